@@ -93,7 +93,7 @@ FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups 
 	connections replies certificates archives
 FUZZ_SECONDS ?= 60
 
-.PHONY: help run test deps build install dist test-all test-full test-long compat move-test deploy-test check sim sim-nodes
+.PHONY: help run test deps build install dist test-all test-serde test-full test-long compat move-test deploy-test check sim sim-nodes
 .PHONY: console test-console screenshots simulator proto proto-check $(LONG_PARTS:%=long-%)
 .PHONY: instructions fuzz bench fmt doc docs references test-docs clean announce fmt-check clippy doc-check deny
 
@@ -140,7 +140,11 @@ dist: deps $(TARGET_DIR)/etcd/benchmark ## Build balsa and kvctl for a release, 
 	scripts/dist $(TARGET_DIR) $(TARGET_DIR)/etcd/benchmark
 	@echo "They are in $(TARGET_DIR)/dist"
 
-test-all: console test test-console test-docs test-full ## Run all tests except the long ones
+# The feature changes `bytes`, so enabling it in `make test` would compile most crates a second time.
+test-serde: ## Test the serde support of raft-core
+	cargo test --locked --package balsa-raft-core --features serde --test it serde -- --include-ignored
+
+test-all: console test test-serde test-console test-docs test-full ## Run all tests except the long ones
 
 # Runs the tests that need RocksDB or etcd on the server $(1), and the process tests that $(2) selects.
 define test-server

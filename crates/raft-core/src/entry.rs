@@ -10,6 +10,7 @@ use crate::types::{Index, Position, RequestId, Term};
 /// decoded. A node that receives one stops with an error instead of skipping an entry that other
 /// nodes apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct EntryKind(pub u8);
 
 impl EntryKind {
@@ -39,6 +40,7 @@ impl fmt::Display for EntryKind {
 
 /// One entry of the replicated log.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Entry {
     /// The term of the leader that appended it.
     pub term: Term,

@@ -198,6 +198,13 @@
 //! From here, [`Event::Read`] adds linearizable reads, [`Event::ChangeMembership`] adds and removes
 //! nodes, and [`Effect::TakeSnapshot`] bounds the log.
 //!
+//! # Serde
+//!
+//! With the feature `serde`, [`Entry`], [`Message`] and [`HardState`] implement `Serialize` and
+//! `Deserialize`, for your own transport or log. A deserialized message needs no further checks:
+//! [`Raft::step`] ignores an invalid one. Add a checksum, though, since a corrupt message may be
+//! valid. The serialized form follows the types, so it may change in a breaking release.
+//!
 //! # Reading the source
 //!
 //! Start reading at [`Raft::step`] in `raft.rs`. Each topic adds its own methods to [`Raft`]:

@@ -8,6 +8,7 @@ use crate::types::{Index, NodeId, Position, RequestId, Term, TransferId};
 /// A message between the cores of two nodes. The transport may drop, duplicate, delay and reorder
 /// messages.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Message {
     /// The sender.
     pub from: NodeId,
@@ -28,6 +29,7 @@ impl fmt::Display for Message {
 /// The number of a heartbeat round within a term. If a majority responds, the sender was still the
 /// leader when it sent the round (thesis, section 6.4).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Round(pub u64);
 
 impl fmt::Display for Round {
@@ -38,6 +40,7 @@ impl fmt::Display for Round {
 
 /// Whether a node is fit to lead. Greater is worse.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Health {
     /// Fit to lead.
     #[default]
@@ -60,6 +63,7 @@ impl fmt::Display for Health {
 
 /// The content of a message.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Body {
     /// AppendEntries (Raft paper, figure 2).
     Append {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 /// The id of a member. A removed member's id is never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct NodeId(pub u64);
 
 /// `n1`, for tests and traces. For operators, `{:x}` shows only the hexadecimal number.
@@ -23,6 +24,7 @@ impl fmt::LowerHex for NodeId {
 /// Identifies one run of a node's process: a random number drawn at each start. It shows whether a
 /// message or report belongs to a process that has exited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Incarnation(pub u64);
 
 impl fmt::Display for Incarnation {
@@ -33,6 +35,7 @@ impl fmt::Display for Incarnation {
 
 /// A Raft term (Raft paper, section 5.1). Term 0 is before the first election.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Term(pub u64);
 
 impl Term {
@@ -60,6 +63,7 @@ impl fmt::Display for Term {
 /// An index in the replicated log. The first entry has index 1. Index 0 belongs to the bootstrap
 /// snapshot, with which every node of a new cluster begins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Index(pub u64);
 
 impl Index {
@@ -95,6 +99,7 @@ impl fmt::Display for Index {
 /// same entries up to it (Log Matching, Raft paper, section 5.3). The order is that of "more up to
 /// date" (section 5.4.1): by term, then by index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Position {
     /// The entry's term.
     pub term: Term,
@@ -122,6 +127,7 @@ impl fmt::Display for Position {
 /// The term of a node and its vote in that term. It is written as one record: a crash between two
 /// records could lead to a second vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct HardState {
     /// The latest term this node has seen.
     pub term: Term,
@@ -193,6 +199,7 @@ impl fmt::Display for Ticket {
 /// the leader about. Writes and reads have separate counters, so a write and a batch of reads may
 /// have equal ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct RequestId {
     /// The node that makes the request.
     pub node: NodeId,
@@ -211,6 +218,7 @@ impl fmt::Display for RequestId {
 
 /// The id of one snapshot transfer. It is unique, and the acknowledgement carries it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct TransferId {
     /// The sender's incarnation.
     pub incarnation: Incarnation,

@@ -68,9 +68,15 @@ const RULES: &[Rule] = &[
     },
     Rule {
         package: "balsa-raft-core",
-        features: &["--all-features"],
+        features: &["--features", "planted-bugs,testing"],
         ours: &[],
         others: Others::Only(&["bytes"]),
+    },
+    Rule {
+        package: "balsa-raft-core",
+        features: &["--all-features"],
+        ours: &[],
+        others: WITHOUT_SYSTEM_ACCESS,
     },
     Rule {
         package: "balsa-raft-storage",

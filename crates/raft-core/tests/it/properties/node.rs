@@ -436,6 +436,41 @@ properties! {
     }
 }
 
+#[cfg(feature = "serde")]
+properties! {
+    #[test]
+    fn serde_preserves_messages_and_their_entries(dice in dice()) {
+        let Event::Message { message, .. } = NodeHarness::new(3, true).message(dice) else {
+            unreachable!("the event is a message")
+        };
+        let json = serde_json::to_string(&message).expect("serialize as JSON");
+        prop_assert_eq!(&serde_json::from_str::<Message>(&json)?, &message);
+        let bytes = postcard::to_stdvec(&message).expect("serialize with postcard");
+        prop_assert_eq!(&postcard::from_bytes::<Message>(&bytes)?, &message);
+    }
+
+    /// The types have no invariants that deserializing could break, because the core checks each
+    /// message itself.
+    #[test]
+    fn serde_builds_no_message_that_causes_a_panic(
+        voters in 1_u64..5,
+        events in vec((dice(), dice(), any::<prop::sample::Index>(), any::<u8>()), 0..100),
+    ) {
+        let mut harness = NodeHarness::new(voters, false);
+        for (event_dice, message_dice, offset, byte) in events {
+            harness.perform_event(event_dice);
+            let Event::Message { incarnation, message } = harness.message(message_dice) else {
+                unreachable!("the event is a message")
+            };
+            let mut bytes = postcard::to_stdvec(&message).expect("serialize with postcard");
+            *offset.get_mut(&mut bytes) = byte;
+            if let Ok(message) = postcard::from_bytes(&bytes) {
+                harness.step(Event::Message { incarnation, message });
+            }
+        }
+    }
+}
+
 /// A leader sends the entries 1 to 3, then a snapshot with another entry 1, then a heartbeat that
 /// commits entry 3. If the snapshot were installed, the log would lack verified entries.
 #[test]
