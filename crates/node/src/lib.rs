@@ -43,7 +43,8 @@
 //!
 //! | Feature | Adds |
 //! |---|---|
-//! | `server` (default) | etcd's gRPC and HTTP API as `Node::serve` and `balsa_node::api`, and the `balsa` binary |
+//! | `server` (default) | etcd's gRPC and HTTP API as `Node::serve` and `balsa_node::api`, and with `tls-aws-lc` the `balsa` binary |
+//! | `tls-aws-lc` (default) | aws-lc-rs for TLS, unless the program installs another [crypto provider](balsa_raft_net::tls#the-crypto-provider); turn it off if the program uses rustls with `ring` |
 //! | `rocksdb` | the state on disk, so that it can be larger than memory; needs a C++ compiler and libclang |
 //!
 //! Without `rocksdb` the state is in memory. The log and the snapshots are always on disk, so no

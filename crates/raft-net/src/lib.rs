@@ -43,6 +43,8 @@
 //! - `tokio`: `PeerClient` and the local transport; `grpc` includes it. Without either, the crate
 //!   needs no async runtime.
 //! - `srv`: finding members through DNS SRV records.
+//! - `tls-aws-lc`: aws-lc-rs as the crypto provider of TLS, unless the program has installed another
+//!   one. Without it, a program that uses TLS must install one; the module `tls` shows how.
 
 #![deny(missing_debug_implementations)]
 

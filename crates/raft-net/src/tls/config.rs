@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, fs};
 
-use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
 use rustls::server::NoServerSessionStorage;
@@ -62,7 +62,7 @@ pub struct CertFiles {
     /// The certificate, followed by those of intermediate CAs.
     pub cert_file: PathBuf,
     /// The key, not encrypted: RSA of 2048 to 8192 bits, ECDSA on P-256, P-384 or P-521, or
-    /// Ed25519.
+    /// Ed25519. The crypto provider `ring` lacks P-521.
     pub key_file: PathBuf,
 }
 
@@ -91,6 +91,12 @@ pub enum TlsError {
     /// A setting is invalid.
     #[error("{0}")]
     Config(String),
+    /// The program has not chosen a [crypto provider](super#the-crypto-provider).
+    #[error(
+        "TLS needs a crypto provider: enable Balsa's feature `tls-aws-lc`, or call \
+         `rustls::crypto::CryptoProvider::install_default` first"
+    )]
+    NoCryptoProvider,
     /// The handshake thread could not be spawned.
     #[error("cannot start the TLS thread: {0}")]
     Thread(String),
@@ -139,8 +145,9 @@ impl TlsConfig {
             return Err(TlsError::Config(why.to_owned()));
         }
 
+        let provider = default_provider()?;
         for name in &self.cipher_suites {
-            if aws_lc_rs::DEFAULT_CIPHER_SUITES.iter().any(|suite| has_name(suite, name)) {
+            if provider.cipher_suites.iter().any(|suite| has_name(suite, name)) {
                 continue;
             }
             // Lists that were written for etcd often have these.
@@ -204,7 +211,7 @@ impl TlsConfig {
     }
 
     pub(super) fn load(&self, contents: &FileContents) -> Result<HandshakeConfig, TlsError> {
-        let provider = Arc::new(self.provider());
+        let provider = Arc::new(self.provider()?);
         let allowed = self.min_version.unwrap_or(TlsVersion::V1_2)
             ..=self.max_version.unwrap_or(TlsVersion::V1_3);
         let versions: Vec<_> = [(TlsVersion::V1_2, &TLS12), (TlsVersion::V1_3, &TLS13)]
@@ -284,14 +291,26 @@ impl TlsConfig {
     }
 
     /// The algorithms, with the allowed cipher suites.
-    fn provider(&self) -> CryptoProvider {
-        let mut provider = aws_lc_rs::default_provider();
+    fn provider(&self) -> Result<CryptoProvider, TlsError> {
+        let mut provider = default_provider()?;
         provider.cipher_suites.retain(|suite| {
             let is_listed = self.cipher_suites.iter().any(|name| has_name(suite, name));
             is_listed || self.cipher_suites.is_empty() || suite.tls13().is_some()
         });
-        provider
+        Ok(provider)
     }
+}
+
+/// The provider that the program has installed, or else that of the feature `tls-aws-lc`. This
+/// installs none, which would decide for the rest of the program.
+///
+/// rustls can also derive a provider from its own features, but only in functions that panic unless
+/// exactly one is enabled.
+fn default_provider() -> Result<CryptoProvider, TlsError> {
+    let provider = CryptoProvider::get_default().map(|installed| CryptoProvider::clone(installed));
+    #[cfg(feature = "tls-aws-lc")]
+    let provider = provider.or_else(|| Some(rustls::crypto::aws_lc_rs::default_provider()));
+    provider.ok_or(TlsError::NoCryptoProvider)
 }
 
 fn has_name(suite: &SupportedCipherSuite, name: &str) -> bool {

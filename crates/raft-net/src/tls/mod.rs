@@ -12,6 +12,17 @@
 //! Each [`Tls`] has a thread for incoming handshakes. Anyone can start a handshake, and each costs
 //! a signature. On that thread they delay neither requests nor heartbeats, and addresses take
 //! turns, so a flood does not delay the handshakes of others.
+//!
+//! # The crypto provider
+//!
+//! The program chooses the cryptography of `rustls`. Either enable the feature `tls-aws-lc`, or
+//! install a provider before [`Tls::load`]. An installed provider takes precedence.
+//!
+//! ```
+//! // Or `rustls::crypto::ring`, or any other provider.
+//! let provider = rustls::crypto::aws_lc_rs::default_provider();
+//! provider.install_default().expect("no other provider is installed");
+//! ```
 
 mod certificate;
 mod config;
@@ -92,7 +103,8 @@ impl Tls {
     /// # Errors
     ///
     /// [`TlsError::File`] if a file is missing or invalid, [`TlsError::Config`] if the settings
-    /// contradict each other, and [`TlsError::Thread`] if no thread can be spawned.
+    /// contradict each other, [`TlsError::NoCryptoProvider`] if the program has not chosen one, and
+    /// [`TlsError::Thread`] if no thread can be spawned.
     pub fn load(config: TlsConfig) -> Result<Tls, TlsError> {
         config.check()?;
         let contents = config.read_files();

@@ -399,6 +399,29 @@ fn the_replica_compiles_neither_the_store_nor_bcrypt() {
     assert_eq!(store_packages("balsa-kv-service"), of_the_store);
 }
 
+/// With two providers enabled, `rustls::ClientConfig::builder` panics. So a library that enables one
+/// breaks every program that has chosen the other.
+#[test]
+fn only_programs_choose_a_crypto_provider() {
+    let providers = |package, features| {
+        let graph = graph_of(package, features);
+        let dependencies = graph.get("rustls").cloned().unwrap_or_default();
+        Vec::from_iter(["aws-lc-rs", "ring"].into_iter().filter(|name| dependencies.contains(*name)))
+    };
+
+    let libraries = [
+        ("balsa-raft-net", &["--features", "srv"][..]),
+        ("balsa-raft-replica", DEFAULT_FEATURES),
+        ("balsa-node", &["--no-default-features", "--features", "rocksdb,server"]),
+    ];
+    for (package, features) in libraries {
+        assert_eq!(providers(package, features), Vec::<&str>::new(), "{package}");
+    }
+    for program in ["balsa-node", "balsa-cli"] {
+        assert_eq!(providers(program, DEFAULT_FEATURES), ["aws-lc-rs"], "{program}");
+    }
+}
+
 #[test]
 fn every_package_has_a_rule() {
     for manifest in repository::files(&["crates", "examples", "proto"], "toml") {
