@@ -90,6 +90,11 @@ pub fn not_served(method: &str) -> Status {
 /// The text that a client receives for a store error. etcd prefixes the errors of its server, but
 /// not those that come from its libraries. Most errors that only Balsa has are not prefixed either.
 pub fn message(error: &Error) -> String {
+    // Clients recognize a full quota by etcd's message.
+    if *error == Error::MemoryFull {
+        return message(&KvError::NoSpace.into());
+    }
+
     let has_no_prefix = matches!(
         error,
         Error::Request(
@@ -114,6 +119,7 @@ pub fn message(error: &Error) -> String {
 pub fn code(error: &Error) -> Code {
     match error {
         Error::Request(error) => kv_code(*error),
+        Error::MemoryFull => kv_code(KvError::NoSpace),
         Error::TooLarge => Code::InvalidArgument,
         // gRPC uses this code for responses over a client's size limit.
         Error::ResponseTooLarge { .. } | Error::ReadTooLarge { .. } | Error::EventsTooLarge => {
@@ -231,6 +237,7 @@ mod tests {
                 "lease already exists",
             ),
             (Error::Request(KvError::LeaseTtlTooLarge), Code::OutOfRange, "too large lease TTL"),
+            (Error::MemoryFull, Code::ResourceExhausted, "mvcc: database space exceeded"),
             (
                 Error::Request(KvError::NoSpace),
                 Code::ResourceExhausted,

@@ -90,6 +90,15 @@ pub enum Error {
     /// Defragmentation needs temporary disk space, and there is too little.
     #[error("the disk has too little free space for defragmentation; free some space first")]
     NoSpaceToReclaim,
+    /// The state is in memory, and has reached its [default quota](crate::Quota::Memory). Nothing
+    /// was done. Reads, deletes and compactions still work. Clients of etcd's API get
+    /// [`KvError::NoSpace`] instead.
+    #[error(
+        "the keys and their history have reached the quota of a state in memory: compact the \
+         history, and set `auto_compaction` to keep it short; for more data, raise `memory_limit` \
+         or `quota_bytes`, or keep the state in RocksDB"
+    )]
+    MemoryFull,
     /// Not all members know this kind of request yet. Nothing was done.
     #[error(
         "this request needs format version {format_version}: all members must run a release that \
@@ -173,6 +182,7 @@ impl Error {
             | Error::NotLeader
             | Error::BadTransferee
             | Error::NoSpaceToReclaim
+            | Error::MemoryFull
             | Error::NeedsUpgrade { .. }
             | Error::Internal(_) => false,
         }

@@ -78,7 +78,7 @@ pub use memory::MemoryLimit;
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
 pub use service::{KvService, KvSettings};
-pub use space::SpaceLimit;
+pub use space::{Quota, SpaceLimit};
 
 // The crates whose types appear in this crate's signatures.
 pub use {

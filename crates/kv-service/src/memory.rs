@@ -60,6 +60,12 @@ impl MemoryLimit {
     pub fn write_buffer_bytes(self) -> u64 {
         self.0 / 64
     }
+
+    /// The default quota of a state in memory, in bytes. A quota counts only keys and values, and
+    /// small ones take several times their size in memory.
+    pub fn quota_bytes(self) -> u64 {
+        self.0 / 8
+    }
 }
 
 impl Default for MemoryLimit {

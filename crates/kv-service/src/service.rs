@@ -15,7 +15,7 @@ use crate::bump::PendingBump;
 use crate::client::{AuthSettings, Client, ClientLimits, ClientSettings, PublishedMembers};
 use crate::memory::MemoryLimit;
 use crate::peer_service::PeerService;
-use crate::space::space_needs;
+use crate::space::{Quota, space_needs};
 
 /// The settings of the key-value store.
 #[derive(Clone, Debug, Default)]
@@ -24,8 +24,8 @@ pub struct KvSettings {
     pub client_urls: Vec<String>,
     /// The limits of requests.
     pub limits: ClientLimits,
-    /// The maximum size of the state, in bytes; `None` for no limit.
-    pub quota: Option<u64>,
+    /// The maximum size of the state.
+    pub quota: Quota,
     /// How much history is kept; `None` for all of it.
     pub auto_compaction: Option<AutoCompaction>,
     /// Passwords and tokens.

@@ -5,7 +5,8 @@
 //!
 //! - **No majority has room on its disk.** The [engine](balsa_raft_replica::space) finds that out,
 //!   and nothing is replicated.
-//! - **A put would exceed the quota.** As in etcd, its member raises the alarm in the log.
+//! - **A put would exceed the quota.** As in etcd, its member raises the alarm in the log. If that
+//!   is a [`Quota::Memory`], which nobody has set, the error explains it.
 //!
 //! A delete writes the deleted keys again, as history, which a history compaction removes later.
 //! The headroom includes that, or nobody could delete the data that fills the disk.
@@ -25,6 +26,20 @@ use tokio::sync::{Mutex, OwnedRwLockReadGuard, RwLock};
 
 use crate::client::Inner;
 use crate::error::Error;
+use crate::memory::MemoryLimit;
+
+/// The maximum size of the state, including the history.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Quota {
+    /// Only the disk limits the state.
+    #[default]
+    Unlimited,
+    /// This many bytes. Puts beyond them fail with [`KvError::NoSpace`].
+    Bytes(u64),
+    /// [`MemoryLimit::quota_bytes`], for a state in memory. Puts beyond that fail with
+    /// [`Error::MemoryFull`].
+    Memory,
+}
 
 /// The disk space that the store needs, including that for the largest possible delete.
 pub fn space_needs(store: &dyn StateStore, reader: &KvReader) -> SpaceNeeds {
@@ -45,6 +60,8 @@ pub struct SpaceLimit {
 pub struct WriteLimits {
     /// The maximum size of the state, in bytes.
     pub quota: Option<u64>,
+    /// Whether that is a [`Quota::Memory`].
+    is_memory_quota: bool,
     /// The bytes that certainly fit into the quota. Each put subtracts its uncompressed size.
     puttable: AtomicU64,
     /// During a shortage, the bytes that deletes may write until the next check of the disk.
@@ -61,9 +78,14 @@ pub struct WriteLimits {
 pub type QuotaGuard = OwnedRwLockReadGuard<()>;
 
 impl WriteLimits {
-    pub fn new(quota: Option<u64>) -> WriteLimits {
+    pub fn new(quota: Quota, memory_limit: MemoryLimit) -> WriteLimits {
         WriteLimits {
-            quota,
+            quota: match quota {
+                Quota::Unlimited => None,
+                Quota::Bytes(bytes) => Some(bytes),
+                Quota::Memory => Some(memory_limit.quota_bytes()),
+            },
+            is_memory_quota: quota == Quota::Memory,
             puttable: AtomicU64::new(0),
             deletable: AtomicU64::new(u64::MAX),
             delays_expiry: AtomicBool::new(false),
@@ -198,6 +220,17 @@ impl Inner {
 
         self.space.puttable.store(left.saturating_sub(buffered), Ordering::Relaxed);
         Ok(exclusive.downgrade())
+    }
+
+    /// Replaces etcd's error for a full quota with [`Error::MemoryFull`], where that is the cause.
+    pub fn explain_no_space(&self, error: Error) -> Error {
+        if !self.space.is_memory_quota || error != Error::Request(KvError::NoSpace) {
+            return error;
+        }
+        let is_raised_by_operator = self.reader.alarms().iter().any(|(alarm, source)| {
+            alarm.kind == AlarmKind::NO_SPACE && source != AlarmSource::Member
+        });
+        if is_raised_by_operator { error } else { Error::MemoryFull }
     }
 
     /// Raises or clears this member's alarm `NOSPACE`, and logs the outcome.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use balsa_kv_service::{
     AuthSettings, ClientLimits, CorruptionChecks, InconsistencyError, KvService, KvSettings,
-    MemoryLimit, find_inconsistency,
+    MemoryLimit, Quota, find_inconsistency,
 };
 use balsa_kv_statemachine::KvStateMachine;
 use balsa_kv_statemachine::background::AutoCompaction;
@@ -46,6 +46,8 @@ pub(crate) const APPLICATION_WITHOUT_ROCKSDB: &str = "balsa-kv-without-rocksdb";
 pub struct NodeBuilder {
     pub(crate) replica: Builder,
     pub(crate) kv: KvSettings,
+    /// `None` for the default, which depends on the store.
+    quota: Option<Quota>,
     etcd_data_dir: Option<DataDir>,
     pub(crate) in_memory: bool,
     store: Option<Arc<dyn StateStore>>,
@@ -185,6 +187,7 @@ impl Default for NodeBuilder {
         NodeBuilder {
             replica: replica.setting_names(&names.replica),
             kv: KvSettings::default(),
+            quota: None,
             etcd_data_dir: None,
             in_memory: false,
             store: None,
@@ -429,16 +432,20 @@ impl NodeBuilder {
         self
     }
 
-    /// The maximum size of the state, in bytes, before puts are rejected and the alarm NOSPACE is
-    /// raised. `None`, the default, means no limit.
+    /// The maximum size of the state and its history, in bytes, before puts are rejected and the
+    /// alarm NOSPACE is raised. `None` means no limit.
+    ///
+    /// By default, a state in memory may take an eighth of the [memory
+    /// limit](NodeBuilder::memory_limit), and further puts fail with
+    /// [`Error::MemoryFull`](crate::Error::MemoryFull). Other stores have no limit by default.
     pub fn quota_bytes(mut self, quota: Option<u64>) -> NodeBuilder {
-        self.kv.quota = quota;
+        self.quota = Some(quota.map_or(Quota::Unlimited, Quota::Bytes));
         self
     }
 
     /// How much memory the node may use. The default is the limit of the process's cgroup, or the
-    /// machine's memory; a program that embeds a node should leave it only a part of that. A state
-    /// in memory is not included.
+    /// machine's memory; a program that embeds a node should leave it only a part of that. It also
+    /// determines the default [quota](NodeBuilder::quota_bytes) of a state in memory.
     pub fn memory_limit(mut self, limit: MemoryLimit) -> NodeBuilder {
         self.kv.memory_limit = limit;
         self
@@ -532,6 +539,7 @@ impl NodeBuilder {
             let backup = InitialBackup { path, revision_bump, importer, names, file };
             self.replica = self.replica.begin_with(Arc::new(backup));
         }
+        self.kv.quota = self.quota.unwrap_or_else(|| self.default_quota());
         let NodeBuilder { replica, kv, in_memory, store, .. } = self;
         let opened = replica.open().await?;
 
@@ -561,6 +569,14 @@ impl NodeBuilder {
         }
 
         Ok(Node(KvService::start(opened, machine, store, kv).await?))
+    }
+
+    /// The history grows with every write. On a disk, the disk's reserve limits it. In memory, it
+    /// would grow until the process is killed, and again at each start.
+    fn default_quota(&self) -> Quota {
+        let has_directory = self.replica.settings().data_dir.path().is_some();
+        let is_in_rocksdb = cfg!(feature = "rocksdb") && !self.in_memory && has_directory;
+        if self.store.is_some() || is_in_rocksdb { Quota::Unlimited } else { Quota::Memory }
     }
 
     /// Whether the start will discard an interrupted restore. Without a backup, it fails instead.

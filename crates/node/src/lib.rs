@@ -47,9 +47,12 @@
 //! | `tls-aws-lc` (default) | aws-lc-rs for TLS, unless the program installs another [crypto provider](balsa_raft_net::tls#the-crypto-provider); turn it off if the program uses rustls with `ring` |
 //! | `rocksdb` | the state on disk, so that it can be larger than memory; needs a C++ compiler and libclang |
 //!
-//! Without `rocksdb` the state is in memory. The log and the snapshots are always on disk, so no
-//! acknowledged write is lost. A node with `rocksdb` takes over the data directory of one without
-//! it, but not the other way round, and the two cannot be members of one cluster.
+//! Without `rocksdb` the state is in memory, and has a [quota](NodeBuilder::quota_bytes) by default.
+//! Its history counts too, so set [`NodeBuilder::auto_compaction`]. The log and the snapshots are
+//! always on disk, so no acknowledged write is lost.
+//!
+//! A node with `rocksdb` takes over the data directory of one without it, but not the other way
+//! round, and the two cannot be members of one cluster.
 
 #![deny(missing_debug_implementations)]
 

@@ -62,7 +62,7 @@ use self::reads::{QUICK_READ_BYTES, is_point_read};
 use crate::calls::PeerCaller;
 use crate::error::Error;
 use crate::memory::{Accounts, MemoryLimit, Pools, SMALL_BYTES};
-use crate::space::{QuotaGuard, SpaceLimit, WriteLimits};
+use crate::space::{Quota, QuotaGuard, SpaceLimit, WriteLimits};
 
 pub use auth::{Auditor, AuthSettings, Identity};
 pub use backend::Backend;
@@ -287,7 +287,7 @@ impl Client {
             reader,
             store,
             limits: settings.limits,
-            space: WriteLimits::new(settings.quota),
+            space: WriteLimits::new(settings.quota, settings.memory_limit),
             leases,
             memory_limit: settings.memory_limit,
             own_accounts: Arc::new(pools.accounts()),
@@ -339,7 +339,7 @@ impl Client {
 /// The settings that the client itself needs.
 pub(crate) struct ClientSettings {
     pub limits: ClientLimits,
-    pub quota: Option<u64>,
+    pub quota: Quota,
     pub auth: AuthSettings,
     pub election_timeout: Duration,
     pub memory_limit: MemoryLimit,
@@ -412,7 +412,8 @@ impl Client {
     /// # Errors
     ///
     /// [`KvError::EmptyKey`], [`Error::TooLarge`] above [`ClientLimits::request_bytes`], or
-    /// [`KvError::NoSpace`] if most disks or the quota are full. After [`Error::TimedOut`] or
+    /// [`KvError::NoSpace`] if most disks or the quota are full, or [`Error::MemoryFull`] if that is
+    /// the default quota of a state in memory. After [`Error::TimedOut`] or
     /// [`Error::Stopped`] it may still take effect; see [`Error::is_outcome_unknown`].
     pub async fn put(
         &self,
@@ -610,7 +611,8 @@ impl Client {
         let mut quota = None;
         if put_bytes > 0 {
             // This comes before the permits, since it may wait for other writes.
-            quota = self.inner.admit_put(put_bytes).await?;
+            let admitted = self.inner.admit_put(put_bytes).await;
+            quota = admitted.map_err(|error| self.inner.explain_no_space(error))?;
         }
 
         // A small entry can write a lot (`ignore_value`), and the free disk space reflects that
@@ -621,7 +623,7 @@ impl Client {
         if self.inner.replica.shortage().is_some() {
             Box::pin(self.admit_during_shortage(operation, put_bytes)).await?;
         }
-        self.admit(operation)?;
+        self.admit(operation).map_err(|error| self.inner.explain_no_space(error))?;
         Ok(AdmittedWrite { payload, in_flight, quota })
     }
 
@@ -635,7 +637,7 @@ impl Client {
         let Reply { outcome, took, view } = written.await?;
         drop(quota);
 
-        let outcome = outcome.map_err(Error::from);
+        let outcome = outcome.map_err(|error| self.inner.explain_no_space(error.into()));
 
         match outcome.inspect_err(|error| self.record_rejection(operation, error))? {
             Response::Deferred(outline) => {

@@ -30,6 +30,8 @@ pub fn builder(directory: &TempDir) -> NodeBuilder {
     Node::builder()
         .data_dir(directory.path())
         .state_in_memory()
+        // As in the `balsa` binary.
+        .quota_bytes(None)
         .memory_limit(MemoryLimit::from_bytes(MEMORY_BYTES))
         .election_timeout(LONG_TIMEOUT)
         .client_limits(ClientLimits { timeout: STEP_TIMEOUT, ..ClientLimits::default() })

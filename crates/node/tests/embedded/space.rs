@@ -9,7 +9,7 @@ use balsa_kv_statemachine::{
     DeleteRangeRequest, KeyRange, KvError, PutRequest, RequestOp, TxnRequest,
 };
 use balsa_node::cluster::{Alarm, AlarmKind};
-use balsa_node::config::{DataDir, DiskReserve};
+use balsa_node::config::{DataDir, DiskReserve, MemoryLimit};
 use balsa_node::{Client, Consistency, Error, Node, NodeBuilder};
 use balsa_raft_core::NodeId;
 use balsa_raft_storage::files::{DiskSpace, File, Files, Lock, OsFiles};
@@ -278,6 +278,47 @@ async fn puts_are_rejected_when_the_state_reaches_its_quota() {
     until_accepted(&client).await;
     assert_eq!(alarms(&client).await, []);
     node.stop().await.expect("stop the node");
+}
+
+#[tokio::test]
+async fn the_history_of_a_state_in_memory_is_bounded_by_default() {
+    let directory = TempDir::new().unwrap();
+    let limit = MemoryLimit::from_bytes(MemoryLimit::MIN_BYTES);
+    let builder = node_in(directory.path()).state_in_memory().memory_limit(limit);
+    let node = builder.start().await.unwrap();
+    let client = node.client();
+
+    let mut mebibytes = 0;
+    let rejected = loop {
+        match client.put("status", vec![7; 1 << 20]).await {
+            Ok(_) => mebibytes += 1,
+            Err(error) => break error,
+        }
+        assert!(mebibytes <= 16, "the history exceeds an eighth of the memory limit");
+    };
+    assert_eq!((mebibytes, &rejected), (15, &Error::MemoryFull));
+    assert!(rejected.to_string().contains("`auto_compaction`"), "{rejected}");
+    assert_eq!(client.put("small", "").await, Err(Error::MemoryFull));
+
+    client.compact_physical(client.revision()).await.expect("compact under an alarm");
+    until("puts to be accepted", async || client.put("status", "").await.is_ok()).await;
+    node.stop().await.expect("stop the node");
+}
+
+#[tokio::test]
+async fn only_a_state_in_memory_has_a_quota_by_default() {
+    let quota = async |configure: fn(NodeBuilder) -> NodeBuilder| {
+        let directory = TempDir::new().unwrap();
+        let builder = node_in(directory.path()).memory_limit(MemoryLimit::from_bytes(8 << 30));
+        let node = configure(builder).start().await.unwrap();
+        let quota = node.client().maintenance().status().quota_bytes;
+        node.stop().await.expect("stop the node");
+        quota
+    };
+    let default = if cfg!(feature = "rocksdb") { None } else { Some(1 << 30) };
+    assert_eq!(quota(|builder| builder).await, default);
+    assert_eq!(quota(|builder| builder.data_dir(DataDir::in_memory())).await, Some(1 << 30));
+    assert_eq!(quota(|builder| builder.state_in_memory().quota_bytes(None)).await, None);
 }
 
 /// A put with `ignore_value` is small in the log but rewrites a large value. The value must count

@@ -223,6 +223,8 @@ fn builder(machine: &Machine, settings: &Settings) -> NodeBuilder {
         .initial_members(settings.initial_members.iter().cloned())
         .leader_priority(settings.priority)
         .heartbeat_interval(HEARTBEAT_INTERVAL)
+        // As in the `balsa` binary. The default would depend on the host's memory.
+        .quota_bytes(None)
         .snapshot_entries(settings.snapshot_entries);
     if !settings.join.is_empty() {
         builder = builder.join(&settings.join);
