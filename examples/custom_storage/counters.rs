@@ -13,7 +13,6 @@
 //! later entries are applied.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use balsa_raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta};
@@ -21,7 +20,7 @@ use balsa_raft_replica::raft_net::MemberStatus;
 use balsa_raft_replica::{MemberRecords, membership};
 use balsa_raft_storage::files::Files;
 use balsa_raft_storage::{
-    RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource, StorageError, advance,
+    RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource, StorageError, Validator, advance,
 };
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -102,6 +101,10 @@ impl MemberRecords for CountersReader {
 impl RawStateMachine for Counters {
     type Reply = Reply;
 
+    fn validator(&self) -> Arc<dyn Validator> {
+        Arc::new(CountersValidator)
+    }
+
     fn applied(&self) -> SnapshotMeta {
         self.with_state(|state| state.applied.clone())
     }
@@ -118,8 +121,8 @@ impl RawStateMachine for Counters {
         replies: &mut Vec<Option<Reply>>,
     ) -> Result<(), StorageError> {
         if let Some(entry) = entries.iter().find(|entry| is_unknown_command(entry)) {
-            let what = format!("{entry} has format {}: upgrade this node", entry.format);
-            return Err(StorageError::io("apply to", FILE, io::Error::other(what)));
+            let why = format!("{entry} has format {}: upgrade this node", entry.format);
+            return Err(StorageError::Rejected { directory: FILE.to_owned(), why });
         }
         // Readers see the state after the whole batch.
         self.change_state(|state| {
@@ -143,15 +146,7 @@ impl RawStateMachine for Counters {
     }
 
     fn install(&mut self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
-        let mut bytes = BytesMut::new();
-        while let Some(chunk) = snapshot.next_chunk(CHUNK_BYTES)? {
-            if chunk.file != SNAPSHOT_FILE {
-                return Err(invalid_snapshot(&format!("it has a file {:?}", chunk.file)));
-            }
-            bytes.put_slice(&chunk.bytes);
-        }
-        let mut state =
-            State::decode(bytes.freeze()).map_err(|error| invalid_snapshot(&error.to_string()))?;
+        let mut state = read_snapshot(snapshot)?;
         state.install_unfinished = true;
         // The new state must be durable before readers see it.
         lock(&self.file).replace(state.encode())?;
@@ -166,6 +161,24 @@ impl RawStateMachine for Counters {
     fn finish_install(&mut self) -> Result<(), StorageError> {
         self.change_state(|state| state.install_unfinished = false);
         self.flush()
+    }
+}
+
+/// Rejects what the counters would fail on, before it is committed or installed.
+struct CountersValidator;
+
+impl Validator for CountersValidator {
+    fn knows_format(&self, format: u8) -> bool {
+        format == FORMAT
+    }
+
+    /// An invalid command only gets an error reply.
+    fn can_decode(&self, _format: u8, _payload: &Bytes) -> bool {
+        true
+    }
+
+    fn check_snapshot(&self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
+        read_snapshot(snapshot).map(drop)
     }
 }
 
@@ -195,6 +208,22 @@ fn read(file: &ReplacedFile) -> Result<Option<State>, StorageError> {
     file.read()?.map(decode).transpose().map_err(|error| file.corrupt(&error.to_string()))
 }
 
+fn read_snapshot(snapshot: &mut dyn SnapshotSource) -> Result<State, StorageError> {
+    let mut bytes = BytesMut::new();
+    while let Some(chunk) = snapshot.next_chunk(CHUNK_BYTES)? {
+        if chunk.file != SNAPSHOT_FILE {
+            return Err(invalid_snapshot(&format!("it has a file {:?}", chunk.file)));
+        }
+        bytes.put_slice(&chunk.bytes);
+    }
+    let state =
+        State::decode(bytes.freeze()).map_err(|error| invalid_snapshot(&error.to_string()))?;
+    if state.applied != *snapshot.meta() {
+        return Err(invalid_snapshot("it does not match its metadata"));
+    }
+    Ok(state)
+}
+
 /// Whether this is a command from a newer version of the service. A node must not skip it, or its
 /// state would diverge from the other nodes'.
 fn is_unknown_command(entry: &Entry) -> bool {
@@ -202,8 +231,13 @@ fn is_unknown_command(entry: &Entry) -> bool {
 }
 
 fn invalid_snapshot(what: &str) -> StorageError {
-    let source = io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
-    StorageError::io("install a snapshot into", FILE, source)
+    StorageError::Corrupt {
+        file: format!("{SNAPSHOT_FILE} in a snapshot"),
+        offset: 0,
+        index: None,
+        what: what.to_owned(),
+        advice: "it must be sent again",
+    }
 }
 
 fn lock(file: &Mutex<ReplacedFile>) -> MutexGuard<'_, ReplacedFile> {
