@@ -146,8 +146,8 @@ pub trait StateStore: Send + Sync {
     ///
     /// # Errors
     ///
-    /// [`StorageError::Rejected`] or [`StorageError::Corrupt`] if the snapshot is not from a state
-    /// store, and [`StorageError::Io`] if an I/O operation fails. The error is fatal.
+    /// If the snapshot is corrupt or not from a state store, or an I/O operation fails. The error is
+    /// fatal.
     fn install(&self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError>;
 
     /// Whether the state is marked as installing.

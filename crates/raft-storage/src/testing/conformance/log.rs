@@ -2,11 +2,11 @@
 //!
 //! After a crash, the store must hold the result of a prefix of the writes that includes every
 //! acknowledged write. The hard state is therefore never older than the last acknowledged one, and
-//! no acknowledged entry is missing.
+//! no acknowledged entry is missing. The store must not report an entry as committed unless it was
+//! told so: the node would apply it, although the next leader may replace it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use balsa_raft_core::{
     Entry, EntryKind, HardState, Incarnation, Index, LogSizes, Membership, NodeId, Position,
@@ -14,7 +14,7 @@ use balsa_raft_core::{
 };
 use bytes::Bytes;
 
-use super::bootstrap;
+use super::{bootstrap, read_during};
 use crate::error::StorageError;
 use crate::log_store::{LogReader, LogStore, LogWrite};
 
@@ -37,10 +37,14 @@ pub trait LogFixture {
     /// the fixture cannot inject errors.
     fn fail_at(&mut self, operation: u64) -> bool;
 
-    /// Restarts the machine, whether or not it has crashed. Unsynced data may be lost. The store
-    /// has already been dropped.
+    /// Restarts the machine, whether or not it has crashed. Unsynced data may be lost, and
+    /// scheduled faults are cancelled. The store has already been dropped.
     fn restart(&mut self);
 }
+
+/// A store may tolerate an error, for example in a file of hints. So the suite assumes that it has
+/// passed the last operation of a run only after this many errors in a row had no effect.
+const TOLERATED_ERRORS: u64 = 8;
 
 /// Runs the log store suite. `make` returns an empty disk for a seed.
 ///
@@ -58,9 +62,13 @@ pub fn log_store(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>) {
 /// If a check fails, or if `seeds` is 0.
 pub fn log_store_with_seeds(seeds: u64, make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>) {
     assert!(seeds > 0, "the suite needs at least one seed");
-    a_new_store_is_empty(&mut *make(1));
+    let restored = SnapshotMeta { position: Position::new(3, 70), ..bootstrap() };
+    a_new_store_is_empty(&mut *make(1), &bootstrap());
+    a_new_store_is_empty(&mut *make(1), &restored);
     reads_respect_their_limits(&mut *make(2));
     invalid_writes_are_rejected(make);
+    only_noted_entries_are_committed(make);
+    rare_writes_match_the_model(make);
 
     for seed in 0..5 * seeds {
         random_runs_match_the_model(seed, &mut *make(seed));
@@ -78,10 +86,10 @@ pub fn log_store_with_seeds(seeds: u64, make: &mut dyn FnMut(u64) -> Box<dyn Log
     }
 }
 
-fn a_new_store_is_empty(fixture: &mut dyn LogFixture) {
-    let model = Model::new(bootstrap());
+fn a_new_store_is_empty(fixture: &mut dyn LogFixture, base: &SnapshotMeta) {
+    let model = Model::new(base.clone());
     for _ in 0..2 {
-        let store = fixture.open(&bootstrap()).expect("open new store");
+        let store = fixture.open(base).expect("open new store");
         assert_eq!(model.difference(&*store), None, "a new store");
         assert_eq!(store.recovered().cut_off_bytes, 0, "a new store has nothing to truncate");
         drop(store);
@@ -111,19 +119,22 @@ fn reads_respect_their_limits(fixture: &mut dyn LogFixture) {
 
     for (first, last) in [(0, 5), (51, 60), (9, 8)] {
         let read = reader.read(Index(first), Index(last), u64::MAX);
-        assert!(matches!(read, Err(StorageError::Missing { .. })), "{first} to {last}");
+        let is_missing = matches!(read, Err(StorageError::Missing { .. }));
+        assert!(is_missing, "{first} to {last} must be missing");
     }
 }
 
 /// Attempts invalid writes. After each one, the log must still have its three entries.
 fn invalid_writes_are_rejected(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>) {
     let beyond = SnapshotMeta { position: command(1, 9, 0).position(), ..bootstrap() };
+    let other_term = SnapshotMeta { position: Position::new(2, 2), ..bootstrap() };
     let invalid = [
         LogWrite::Append(vec![]),
         LogWrite::Append(vec![command(1, 5, 0)]),
         LogWrite::Append(vec![command(1, 4, 0), command(1, 6, 0)]),
         LogWrite::Append(vec![command(0, 4, 0)]),
         LogWrite::Purge(beyond),
+        LogWrite::Purge(other_term),
     ];
 
     for write in invalid {
@@ -132,6 +143,7 @@ fn invalid_writes_are_rejected(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>)
         let good: Vec<_> = (1..=3).map(|index| command(1, index, 0)).collect();
         store.write(&[LogWrite::Append(good)]).expect("write to log");
         assert!(store.write(std::slice::from_ref(&write)).is_err(), "{write:?} was accepted");
+        assert!(store.write(&[hard_state(2)]).is_err(), "a write after {write:?} was accepted");
 
         drop(store);
         fixture.restart();
@@ -140,33 +152,93 @@ fn invalid_writes_are_rejected(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>)
     }
 }
 
+/// Notes each possible commit index of a log with five entries, including one beyond its end.
+fn only_noted_entries_are_committed(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>) {
+    for noted in (0..=6).map(Index) {
+        let mut fixture = make(5);
+        let mut model = Model { noted, ..Model::new(bootstrap()) };
+        let mut store = fixture.open(&bootstrap()).expect("open new store");
+        let append = LogWrite::Append((1..=5).map(|index| command(1, index, 10)).collect());
+        model.apply(&append);
+        store.write(&[append]).expect("write to log");
+
+        if noted > Index::ZERO {
+            store.note_committed(noted).expect("note commit index");
+        }
+        model.apply(&hard_state(2));
+        store.write(&[hard_state(2)]).and_then(|()| store.idle()).expect("write to log");
+        drop(store);
+
+        // Without a restart first, since that may lose the hint.
+        for _ in 0..2 {
+            let store = fixture.open(&bootstrap()).expect("reopen store");
+            assert_eq!(model.difference(&*store), None, "seed 5: after noting {noted}");
+            drop(store);
+            fixture.restart();
+        }
+    }
+}
+
+/// Makes the writes that a short random run may miss, each on a log with five entries and a vote.
+fn rare_writes_match_the_model(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>) {
+    let meta = |term, index| SnapshotMeta { position: Position::new(term, index), ..bootstrap() };
+    let no_vote = LogWrite::HardState(HardState { term: Term(2), vote: None });
+    let entries = LogWrite::Append((1..=5).map(|index| command(1, index, 10)).collect());
+    let rare = [
+        LogWrite::Append(vec![command(2, 2, 10)]),
+        LogWrite::Purge(meta(1, 5)),
+        LogWrite::Reset(meta(2, 3)),
+        LogWrite::Reset(meta(2, 9)),
+    ];
+
+    for write in rare {
+        let mut fixture = make(6);
+        let mut model = Model::new(bootstrap());
+        let mut store = fixture.open(&bootstrap()).expect("open new store");
+        for write in [&no_vote, &entries, &hard_state(2), &write] {
+            model.apply(write);
+            store.write(std::slice::from_ref(write)).expect("write to log");
+        }
+        assert_eq!(model.difference_in_entries(&*store.reader()), None, "seed 6: after {write:?}");
+
+        drop(store);
+        fixture.restart();
+        let store = fixture.open(&bootstrap()).expect("reopen store");
+        assert_eq!(model.difference(&*store), None, "seed 6: after {write:?} and a restart");
+    }
+}
+
 fn random_runs_match_the_model(seed: u64, fixture: &mut dyn LogFixture) {
     let mut random = Random::new(seed);
     let mut model = Model::new(bootstrap());
+    let mut was_clean = true;
     for run in 0..6 {
         let opened = fixture.open(&bootstrap());
         let mut store = opened.unwrap_or_else(|error| panic!("seed {seed}, run {run}: {error}"));
         let difference = model.difference(&*store);
         assert_eq!(difference, None, "seed {seed}: found in run {run}");
+        let is_torn = store.recovered().cut_off_bytes > 0;
+        assert!(!(was_clean && is_torn), "seed {seed}: a torn group after a clean shutdown");
 
+        // A node keeps one reader for as long as it runs.
+        let reader = store.reader();
         for group in 0..random.below(25) {
+            if let Some(index) = model.draw_commit(&mut random) {
+                store.note_committed(index).expect("note commit index");
+            }
             store.write(&random_group(&mut model, &mut random)).expect("write to log");
             if random.one_in(4) {
                 store.idle().expect("idle the log");
             }
             if random.one_in(4) {
-                store
-                    .note_committed(Index(random.below(model.first() + 50)))
-                    .expect("note commit index");
-            }
-            if random.one_in(4) {
-                let difference = model.difference_in_entries(&*store);
+                let difference = model.difference_in_entries(&*reader);
                 assert_eq!(difference, None, "seed {seed}: read in run {run}, group {group}");
             }
         }
 
-        drop(store);
-        if random.one_in(2) {
+        drop((store, reader));
+        was_clean = random.one_in(2);
+        if !was_clean {
             fixture.restart();
         }
     }
@@ -174,46 +246,36 @@ fn random_runs_match_the_model(seed: u64, fixture: &mut dyn LogFixture) {
 
 fn reads_work_during_writes(groups: u64, fixture: &mut dyn LogFixture) {
     let mut store = fixture.open(&bootstrap()).expect("open store");
-    let done = Arc::new(AtomicBool::new(false));
-
-    let threads: Vec<_> = (0..2)
-        .map(|seed| {
-            let reader = store.reader();
-            let done = done.clone();
-            std::thread::spawn(move || read_until(seed, &*reader, &done))
-        })
-        .collect();
-
     let mut model = Model::new(bootstrap());
-    let mut random = Random::new(77);
-    for _ in 0..groups {
-        store.write(&random_group(&mut model, &mut random)).expect("write to log");
-        store.idle().expect("idle the log");
-    }
+    let readers = [0, 1].map(|seed| random_reads(seed, store.reader()));
 
-    done.store(true, Ordering::Release);
-    for thread in threads {
-        thread.join().expect("a reader thread panicked");
-    }
+    let write = || {
+        let mut random = Random::new(77);
+        for _ in 0..groups {
+            store.write(&random_group(&mut model, &mut random)).expect("write to log");
+            store.idle().expect("idle the log");
+        }
+    };
+    let [one, other] = readers;
+    read_during(one, || read_during(other, write));
 
-    assert_eq!(model.difference_in_entries(&*store), None, "after all writes");
+    assert_eq!(model.difference_in_entries(&*store.reader()), None, "after all writes");
 }
 
-fn read_until(seed: u64, reader: &dyn LogReader, done: &AtomicBool) {
+/// Returns a function that makes one read of a log that is being written.
+fn random_reads(seed: u64, reader: Arc<dyn LogReader>) -> impl FnMut() + Send {
     let mut random = Random::new(seed);
     let mut first = 1;
-    while !done.load(Ordering::Acquire) {
-        match reader.read(Index(first), Index(first + 20), 1 + random.below(4_000)) {
-            Ok(read) => {
-                assert!(!read.is_empty(), "a successful read returns at least one entry");
-                for (entry, index) in read.iter().zip(first..) {
-                    assert_eq!(entry.index.0, index, "entries are consecutive");
-                }
-                first += 1 + random.below(read.len() as u64);
+    move || match reader.read(Index(first), Index(first + 20), 1 + random.below(4_000)) {
+        Ok(read) => {
+            assert!(!read.is_empty(), "a successful read returns at least one entry");
+            for (entry, index) in read.iter().zip(first..) {
+                assert_eq!(entry.index.0, index, "entries are consecutive");
             }
-            Err(StorageError::Missing { .. }) => first = 1 + random.below(first * 2),
-            Err(error) => panic!("{error}"),
+            first += 1 + random.below(read.len() as u64);
         }
+        Err(StorageError::Missing { .. }) => first = 1 + random.below(first * 2),
+        Err(error) => panic!("{error}"),
     }
 }
 
@@ -240,6 +302,8 @@ struct Script {
 }
 
 struct Group {
+    /// The commit index that is noted before the writes.
+    committed: Option<Index>,
     writes: Vec<LogWrite>,
     /// The states after none of the writes, after the first one, and so on.
     states: Vec<Model>,
@@ -254,6 +318,7 @@ impl Script {
         let mut model = initial.clone();
         let groups = (0..groups)
             .map(|_| {
+                let committed = model.draw_commit(&mut random);
                 let mut states = vec![model.clone()];
                 let writes = random_group(&mut model, &mut random);
                 for write in &writes {
@@ -261,28 +326,46 @@ impl Script {
                     next.apply(write);
                     states.push(next);
                 }
-                Group { writes, states, idle_after: random.one_in(3) }
+                Group { committed, writes, states, idle_after: random.one_in(3) }
             })
             .collect();
         Script { groups, initial }
     }
 
     /// Writes the groups until the machine crashes. Returns the states that the store may recover
-    /// to, or `None` if the machine did not crash.
-    fn run(&self, fixture: &mut dyn LogFixture) -> Option<Vec<Model>> {
-        let Ok(mut store) = fixture.open(&bootstrap()) else {
-            return Some(vec![self.initial.clone()]);
-        };
+    /// to, or `None` if no call failed.
+    fn run(&self, fixture: &mut dyn LogFixture) -> Option<&[Model]> {
+        match fixture.open(&bootstrap()) {
+            Ok(mut store) => self.write(&mut *store),
+            Err(_) => Some(std::slice::from_ref(&self.initial)),
+        }
+    }
 
+    /// Like [`Script::run`], on an open store.
+    fn write(&self, store: &mut dyn LogStore) -> Option<&[Model]> {
         for group in &self.groups {
+            if group.committed.is_some_and(|index| store.note_committed(index).is_err()) {
+                return Some(&group.states[..1]);
+            }
             if store.write(&group.writes).is_err() {
-                return Some(group.states.clone());
+                return Some(&group.states);
             }
             if group.idle_after && store.idle().is_err() {
-                return Some(group.states[group.states.len() - 1..].to_vec());
+                return Some(group.last_state());
             }
         }
         None
+    }
+
+    /// The only state that the store may recover to if no call failed.
+    fn last_state(&self) -> &[Model] {
+        self.groups.last().expect("a script has groups").last_state()
+    }
+}
+
+impl Group {
+    fn last_state(&self) -> &[Model] {
+        &self.states[self.states.len() - 1..]
     }
 }
 
@@ -297,14 +380,18 @@ fn a_crash_at_any_operation_loses_nothing(
         if !fixture.crash_at(operation) {
             return;
         }
-        let Some(allowed) = script.run(&mut *fixture) else { return };
+        let failed = script.run(&mut *fixture);
         fixture.restart();
 
+        // If no call failed, the script ended before the crash, or the store hid the errors.
         let context = format!("seed {seed}, crash at operation {operation}");
         let store = fixture.open(&bootstrap());
         let store = store.unwrap_or_else(|error| panic!("{context}: {error}"));
-        let mut model = find_model(&allowed, &*store, &context);
+        let mut model = find_model(failed.unwrap_or(script.last_state()), &*store, &context);
         check_further_writes(&mut *fixture, store, &mut model, &context);
+        if failed.is_none() {
+            return;
+        }
     }
 }
 
@@ -330,7 +417,7 @@ fn a_crash_during_recovery_loses_nothing(
 
             let store = fixture.open(&bootstrap());
             let store = store.unwrap_or_else(|error| panic!("{context}: {error}"));
-            let mut model = find_model(&allowed, &*store, &context);
+            let mut model = find_model(allowed, &*store, &context);
             check_further_writes(&mut *fixture, store, &mut model, &context);
             if opened_before_crash {
                 break;
@@ -346,6 +433,7 @@ fn after_an_error_all_writes_are_rejected_until_a_restart(
     make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>,
 ) {
     let script = Script::draw(seed + 2_000, 8);
+    let mut tolerated = 0;
     for operation in 1.. {
         let mut fixture = make(seed * 10_000 + operation);
         let context = format!("seed {seed}, operation {operation} fails");
@@ -354,16 +442,23 @@ fn after_an_error_all_writes_are_rejected_until_a_restart(
             return;
         }
 
-        let failed = script.groups.iter().find(|group| store.write(&group.writes).is_err());
-        let Some(failed) = failed else { return };
-        assert!(store.write(&[hard_state(900)]).is_err(), "{context}: a later write was accepted");
-        assert!(store.idle().is_err(), "{context}: `idle` succeeded after an error");
+        let failed = script.write(&mut *store);
+        if failed.is_some() {
+            let later = store.write(&[hard_state(900)]);
+            assert!(later.is_err(), "{context}: a later write was accepted");
+            assert!(store.idle().is_err(), "{context}: `idle` succeeded after an error");
+        }
         drop(store);
         fixture.restart();
 
         let store = fixture.open(&bootstrap());
         let store = store.unwrap_or_else(|error| panic!("{context}: {error}"));
-        find_model(&failed.states, &*store, &context);
+        find_model(failed.unwrap_or(script.last_state()), &*store, &context);
+
+        tolerated = if failed.is_some() { 0 } else { tolerated + 1 };
+        if tolerated == TOLERATED_ERRORS {
+            return;
+        }
     }
 }
 
@@ -402,11 +497,18 @@ struct Model {
     /// The position before the first entry, and the membership there.
     base: SnapshotMeta,
     entries: BTreeMap<u64, Entry>,
+    /// The last index that was passed to [`LogStore::note_committed`].
+    noted: Index,
 }
 
 impl Model {
     fn new(base: SnapshotMeta) -> Model {
-        Model { hard_state: HardState::default(), base, entries: BTreeMap::new() }
+        Model {
+            hard_state: HardState::default(),
+            base,
+            entries: BTreeMap::new(),
+            noted: Index::ZERO,
+        }
     }
 
     fn last(&self) -> Position {
@@ -448,10 +550,25 @@ impl Model {
         }
     }
 
-    /// Generates a random valid write.
+    /// The highest commit index that the store may report. Purged entries are committed too.
+    fn committed(&self) -> Index {
+        self.noted.clamp(self.base.position.index, self.last().index)
+    }
+
+    /// Sometimes commits more entries, and returns the new commit index.
+    fn draw_commit(&mut self, random: &mut Random) -> Option<Index> {
+        let uncommitted = self.last().index.distance_from(self.committed());
+        (uncommitted > 0 && random.one_in(4)).then(|| {
+            self.noted = Index(self.committed().0 + 1 + random.below(uncommitted));
+            self.noted
+        })
+    }
+
+    /// Generates a random valid write. It replaces no committed entry.
     fn draw(&self, random: &mut Random) -> LogWrite {
         let first = self.first();
         let last = self.last();
+        let uncommitted = self.committed().0 + 1;
         match random.below(20) {
             0..3 => LogWrite::HardState(HardState {
                 term: Term(self.hard_state.term.0.max(last.term.0) + random.below(2)),
@@ -468,7 +585,7 @@ impl Model {
                 LogWrite::Reset(SnapshotMeta { position, membership: random_membership(random) })
             }
             6..8 => {
-                let from = first + random.below(last.index.0 + 2 - first);
+                let from = uncommitted + random.below(last.index.0 + 2 - uncommitted);
                 LogWrite::Append(self.random_entries(from, random))
             }
             _ => LogWrite::Append(self.random_entries(last.index.0 + 1, random)),
@@ -503,9 +620,10 @@ impl Model {
             ));
         }
 
-        let held = self.base.position.index..=self.last().index;
-        if !held.contains(&found.committed) {
-            return Some(format!("committed up to {}, of {held:?}", found.committed));
+        let least = self.base.position.index;
+        let most = self.committed();
+        if !(least..=most).contains(&found.committed) {
+            return Some(format!("committed up to {}, not {least} to {most}", found.committed));
         }
 
         let bytes: u64 = self.entries.values().map(Entry::size).sum();
@@ -524,16 +642,18 @@ impl Model {
             }
         }
 
-        self.difference_in_entries(store)
+        self.difference_in_entries(&*store.reader())
     }
 
     /// Describes how the store's entries differ from the model's, if they do.
-    fn difference_in_entries(&self, store: &dyn LogStore) -> Option<String> {
-        let reader = store.reader();
+    fn difference_in_entries(&self, reader: &dyn LogReader) -> Option<String> {
         for outside in [self.first() - 1, self.last().index.0 + 1] {
-            let last = Index(outside + 10);
-            if let Ok(read) = reader.read(Index(outside), last, u64::MAX) {
-                return Some(format!("{} entries from {outside} on, not none", read.len()));
+            match reader.read(Index(outside), Index(outside + 10), u64::MAX) {
+                Err(StorageError::Missing { .. }) => {}
+                Err(error) => return Some(format!("{outside} must be missing, but: {error}")),
+                Ok(read) => {
+                    return Some(format!("{} entries from {outside} on, not none", read.len()));
+                }
             }
         }
 
@@ -544,7 +664,7 @@ impl Model {
                 Ok(read) => {
                     for entry in read {
                         if self.entries.get(&next) != Some(&entry) {
-                            return Some(format!("{entry} at {next}"));
+                            return Some(format!("the wrong entry at {next}: {entry}"));
                         }
                         next += 1;
                     }

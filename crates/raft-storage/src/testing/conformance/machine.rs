@@ -5,7 +5,7 @@ use std::sync::Arc;
 use balsa_raft_core::{Entry, EntryKind, Index, Membership, NodeId, Random, SnapshotMeta, Term};
 use bytes::Bytes;
 
-use super::bootstrap;
+use super::{CorruptAtEnd, bootstrap};
 use crate::error::StorageError;
 use crate::snapshot_store::SnapshotStore;
 use crate::state_machine::{RawStateMachine, advance};
@@ -66,7 +66,11 @@ pub fn state_machine_with_seeds<F: MachineFixture>(seeds: u64, make: &mut dyn Fn
         let mut here = make(seed);
         let mut there = make(seed + 1_000);
         another_node_can_install_a_snapshot(seed, &mut here, &mut there, &log, &digests);
+        a_failed_install_changes_nothing(seed, make, &log, &digests);
+        a_snapshot_never_undoes_a_flush(seed, &mut make(seed), &log);
+        entries_ahead_of_the_log_are_not_durable(seed, &mut make(seed), &log, &digests);
     }
+    the_validator_predicts_which_commands_fail(make, &log[0]);
 }
 
 /// The digests before the first entry and after each entry, applied one at a time.
@@ -75,9 +79,13 @@ fn digests<F: MachineFixture>(fixture: &mut F, log: &[Entry]) -> Vec<Vec<u8>> {
     assert_eq!(machine.applied(), bootstrap(), "a new machine");
     assert!(!machine.install_unfinished(), "nothing was installed in a new machine");
 
+    let validator = machine.validator();
     let mut applied = bootstrap();
     let mut digests = vec![fixture.digest(&machine)];
     for entry in log {
+        let is_known = entry.kind != EntryKind::COMMAND || validator.knows_format(entry.format);
+        assert!(is_known, "the validator does not know the format of {entry}");
+
         let mut replies = Vec::new();
         machine.apply(std::slice::from_ref(entry), &|_| true, &mut replies).expect("apply entries");
         assert_eq!(replies.len(), 1, "one reply for {entry}");
@@ -105,6 +113,9 @@ fn the_state_does_not_depend_on_the_batches<F: MachineFixture>(
             "seed {seed}: the state after {} depends on the batches",
             applied_count(&machine)
         );
+
+        machine.idle().expect("do background work");
+        check(fixture, &machine, log, digests, &format!("seed {seed}, after `idle`"));
     }
 }
 
@@ -125,7 +136,7 @@ fn a_crash_leaves_an_earlier_state<F: MachineFixture>(
         let found = applied_count(&machine);
         assert!(found as u64 >= least.0, "{context}: {found} found, {least} was durable");
         assert!(found <= most, "{context}: {found} found, {most} were applied");
-        assert_eq!(fixture.digest(&machine), digests[found], "{context}: at {found}");
+        check(fixture, &machine, log, digests, &context);
 
         for _ in 0..4 {
             apply_next(&mut machine, log, &mut random);
@@ -171,10 +182,17 @@ fn another_node_can_install_a_snapshot<F: MachineFixture>(
     let durable = machine.durable().expect("read durable index");
     assert!(durable >= covered.position.index, "{context}: the machine's own state is durable too");
 
+    // The other machine has a state of its own, which the snapshot must replace.
     let mut other = there.open(&bootstrap()).expect("open store");
-    other
-        .install(&mut *snapshots.open_newest().expect("open newest snapshot"))
-        .expect("install snapshot");
+    apply(&mut other, &log[..3], true);
+
+    let open = || snapshots.open_newest().expect("open newest snapshot");
+    let verdict = other.validator().check_snapshot(&mut *open());
+    verdict.unwrap_or_else(|error| panic!("{context}: the validator rejects it: {error}"));
+    other.install(&mut *open()).expect("install snapshot");
+    assert_eq!(other.applied(), covered, "{context}, just installed");
+    check(there, &other, log, digests, &format!("{context}, just installed"));
+    assert!(other.install_unfinished(), "{context}: the installation is marked as unfinished");
     drop(other);
     there.restart();
 
@@ -186,7 +204,10 @@ fn another_node_can_install_a_snapshot<F: MachineFixture>(
     assert_eq!(other.applied(), covered, "{context}, installed");
     assert_eq!(there.digest(&other), digests[applied_count(&other)], "{context}, installed");
 
+    other.flush().expect("flush state");
+    assert!(other.install_unfinished(), "{context}: a flush does not remove the mark");
     other.finish_install().expect("finish install");
+    assert!(!other.install_unfinished(), "{context}: the mark is removed");
     drop(other);
     there.restart();
 
@@ -202,17 +223,168 @@ fn another_node_can_install_a_snapshot<F: MachineFixture>(
     assert_eq!(there.digest(&other), digests[log.len()], "{context}, and the entries after it");
 }
 
+fn a_failed_install_changes_nothing<F: MachineFixture>(
+    seed: u64,
+    make: &mut dyn FnMut(u64) -> F,
+    log: &[Entry],
+    digests: &[Vec<u8>],
+) {
+    let context = format!("seed {seed}, a corrupt snapshot");
+    let mut here = make(seed);
+    let mut machine = here.open(&bootstrap()).expect("open store");
+    apply(&mut machine, &log[..30], true);
+    let snapshots = here.snapshots();
+    let mut sink = snapshots.create().expect("create snapshot");
+    let job = machine.prepare_snapshot().expect("prepare snapshot");
+    let covered = job.run(&mut *sink).expect("run snapshot job");
+    sink.finish(covered).expect("finish snapshot");
+
+    let mut there = make(seed + 1_000);
+    let mut other = there.open(&bootstrap()).expect("open store");
+    apply(&mut other, &log[..10], true);
+    other.flush().expect("flush state");
+    let mut snapshot = CorruptAtEnd(snapshots.open_newest().expect("open newest snapshot"));
+    // It may succeed if the machine does not need the last chunk.
+    let is_installed = other.install(&mut snapshot).is_ok();
+    drop(other);
+    there.restart();
+
+    let other = there.open(&bootstrap()).expect("open store");
+    assert_eq!(applied_count(&other), if is_installed { 30 } else { 10 }, "{context}");
+    check(&there, &other, log, digests, &context);
+    assert_eq!(other.install_unfinished(), is_installed, "{context}: the mark");
+}
+
+/// A snapshot job runs on another thread, so a later flush may overtake it.
+fn a_snapshot_never_undoes_a_flush<F: MachineFixture>(seed: u64, fixture: &mut F, log: &[Entry]) {
+    let mut machine = fixture.open(&bootstrap()).expect("open store");
+    apply(&mut machine, &log[..10], true);
+    let job = machine.prepare_snapshot().expect("prepare snapshot");
+    apply(&mut machine, &log[10..20], true);
+    machine.flush().expect("flush state");
+
+    let snapshots = fixture.snapshots();
+    job.run(&mut *snapshots.create().expect("create snapshot")).expect("run snapshot job");
+    drop((machine, snapshots));
+    fixture.restart();
+
+    let machine = fixture.open(&bootstrap()).expect("open store");
+    assert_eq!(applied_count(&machine), 20, "seed {seed}: an older snapshot has undone a flush");
+}
+
+/// Applies entries ahead of the log, and crashes after the log has synced none, some or all of them.
+fn entries_ahead_of_the_log_are_not_durable<F: MachineFixture>(
+    seed: u64,
+    fixture: &mut F,
+    log: &[Entry],
+    digests: &[Vec<u8>],
+) {
+    let mut random = Random::new(seed);
+    let mut synced = 0;
+    for run in 0..6 {
+        let context = format!("seed {seed}, run {run} ahead of the log");
+        let mut machine = fixture.open(&bootstrap()).expect("open store");
+        assert_eq!(applied_count(&machine), synced, "{context}: not what was synced and flushed");
+        check(fixture, &machine, log, digests, &context);
+        apply_next(&mut machine, log, &mut random);
+        synced = applied_count(&machine);
+
+        let rest = log[synced..].iter().take(5);
+        let count = rest.take_while(|entry| entry.kind != EntryKind::MEMBERSHIP).count();
+        let mut replies = Vec::new();
+        let ahead = &log[synced..synced + count];
+        if !ahead.is_empty() {
+            machine.apply_ahead(ahead, &|_| true, &mut replies).expect("apply entries ahead");
+        }
+        assert!(replies.len() <= count, "{context}: at most one reply for each entry");
+
+        let newly_synced = [0, replies.len() / 2, replies.len()][run % 3];
+        if newly_synced > 0 {
+            synced += newly_synced;
+            machine.log_synced(Index(synced as u64)).expect("report a sync");
+        }
+
+        machine.idle().expect("do background work");
+        machine.flush().expect("flush state");
+        // A machine may keep a batch together until all of it is synced.
+        let durable = machine.durable().expect("read durable index").0 as usize;
+        let least = if newly_synced == replies.len() { synced } else { synced - newly_synced };
+        assert!((least..=synced).contains(&durable), "{context}: {durable} of {synced} is durable");
+        synced = durable;
+        drop(machine);
+        fixture.restart();
+    }
+}
+
+/// A committed command that fails stops every member, so the validator must reject it first. And a
+/// machine that skips a command of an unknown format diverges from those that know it.
+fn the_validator_predicts_which_commands_fail<F: MachineFixture>(
+    make: &mut dyn FnMut(u64) -> F,
+    valid: &Entry,
+) {
+    let formats = [0, valid.format.wrapping_add(1), u8::MAX];
+    let other_formats = formats.map(|format| Entry { format, ..valid.clone() });
+    let truncated = valid.payload.slice(..valid.payload.len() / 2);
+    let payloads = [Bytes::new(), truncated, Bytes::from_static(&[0xff; 9])];
+    let other_payloads = payloads.map(|payload| Entry { payload, ..valid.clone() });
+
+    for entry in other_formats.into_iter().chain(other_payloads) {
+        let mut fixture = make(0);
+        let mut machine = fixture.open(&bootstrap()).expect("open store");
+        let validator = machine.validator();
+        let is_known = validator.knows_format(entry.format);
+        if is_known && !validator.can_decode(entry.format, &entry.payload) {
+            continue;
+        }
+
+        let applied = machine.apply(std::slice::from_ref(&entry), &|_| true, &mut Vec::new());
+        let what = format!("{entry} in format {}", entry.format);
+        if is_known {
+            applied.unwrap_or_else(|error| panic!("the validator accepts {what}, but: {error}"));
+        } else {
+            let is_rejected = matches!(applied, Err(StorageError::Rejected { .. }));
+            assert!(is_rejected, "an unknown format must be rejected: {what} gives {applied:?}");
+        }
+    }
+}
+
+/// Checks that the position, the membership and the state belong to the same entry.
+fn check<F: MachineFixture>(
+    fixture: &F,
+    machine: &F::Machine,
+    log: &[Entry],
+    digests: &[Vec<u8>],
+    context: &str,
+) {
+    let count = applied_count(machine);
+    let mut applied = bootstrap();
+    log[..count].iter().for_each(|entry| advance(&mut applied, entry));
+    assert_eq!(machine.applied(), applied, "{context}: the position and the membership");
+    assert_eq!(fixture.digest(machine), digests[count], "{context}: the state at {count}");
+}
+
 /// Applies a random number of the next entries.
 fn apply_next<M: RawStateMachine>(machine: &mut M, log: &[Entry], random: &mut Random) {
     let rest = &log[applied_count(machine)..];
     let batch = &rest[..rest.len().min(random.below(10) as usize + 1)];
-    let mut replies = Vec::new();
     // Whether a client waits for the reply must not affect the state.
     let is_awaited = random.below(2) == 0;
     if !batch.is_empty() {
-        machine.apply(batch, &|_| is_awaited, &mut replies).expect("apply entries");
+        apply(machine, batch, is_awaited);
     }
+}
+
+fn apply<M: RawStateMachine>(machine: &mut M, batch: &[Entry], is_awaited: bool) {
+    let mut replies = Vec::new();
+    machine.apply(batch, &|_| is_awaited, &mut replies).expect("apply entries");
     assert_eq!(replies.len(), batch.len(), "one reply for each entry");
+    let last = batch.last().expect("a batch is not empty");
+    assert_eq!(machine.applied().position, last.position(), "the position after a batch");
+    if is_awaited {
+        for (entry, reply) in batch.iter().zip(replies) {
+            assert_eq!(reply.is_some(), entry.kind == EntryKind::COMMAND, "the reply to {entry}");
+        }
+    }
 }
 
 /// The number of applied entries.

@@ -1,11 +1,13 @@
 //! The conformance suite for snapshot stores.
 
+use std::fs;
 use std::sync::Arc;
 
-use balsa_raft_core::{Incarnation, NodeId, Position, Random, SnapshotMeta, TransferId};
+use balsa_raft_core::{
+    Incarnation, Membership, NodeId, Position, Random, SnapshotMeta, TransferId,
+};
 use bytes::Bytes;
 
-use super::bootstrap;
 use crate::error::StorageError;
 use crate::snapshot_store::{Chunk, SnapshotSource, SnapshotStore};
 
@@ -28,6 +30,7 @@ pub trait SnapshotFixture {
 }
 
 const SENDER: NodeId = NodeId(2);
+const OTHER_SENDER: NodeId = NodeId(3);
 
 /// Name and contents of each file.
 type Contents = Vec<(String, Vec<u8>)>;
@@ -56,6 +59,8 @@ pub fn snapshot_store_with_seeds(
     a_received_snapshot_is_the_newest_only_after_its_promotion(&mut *make(3));
     an_incomplete_or_damaged_stream_is_rejected(&mut *make(4));
     invalid_file_names_are_rejected(&mut *make(5));
+    transfers_do_not_affect_each_other(&mut *make(6));
+    files_in_the_directory_belong_to_the_snapshot(&mut *make(7));
     for seed in 0..seeds {
         a_crash_at_any_operation_leaves_a_complete_snapshot(seed, make);
     }
@@ -64,7 +69,7 @@ pub fn snapshot_store_with_seeds(
 fn a_finished_snapshot_is_the_newest(fixture: &mut dyn SnapshotFixture) {
     let store = fixture.open().expect("open store");
     assert_eq!(store.newest(), None);
-    assert!(matches!(store.open_newest(), Err(StorageError::Missing { .. })));
+    assert_missing(store.open_newest(), "the snapshot of a new store");
     for index in [5, 9, 30] {
         create_local(&*store, index).expect("create local snapshot");
         check_newest(&*store, index, "finished");
@@ -73,7 +78,9 @@ fn a_finished_snapshot_is_the_newest(fixture: &mut dyn SnapshotFixture) {
     let mut unfinished = store.create().expect("create snapshot");
     unfinished.begin_file("x").expect("begin file");
     unfinished.write(b"y").expect("write file");
+    check_newest(&*store, 30, "while another one is written");
     drop(unfinished);
+    check_newest(&*store, 30, "after an unfinished one was dropped");
     create_local(&*store, 20).expect("create local snapshot");
     check_newest(&*store, 30, "after a snapshot of an older state was finished later");
 
@@ -113,19 +120,64 @@ fn a_received_snapshot_is_the_newest_only_after_its_promotion(fixture: &mut dyn 
     drop(source);
     send(&*store, transfer(2), 9).expect("receive snapshot");
 
-    let first = store.open_received(SENDER, transfer(1));
-    assert!(first.is_err(), "a sender's next transfer replaces the previous one");
+    assert_missing(store.open_received(SENDER, transfer(1)), "a sender's previous transfer");
+    assert_missing(store.promote(SENDER, transfer(1)), "a sender's previous transfer");
     store.discard(SENDER, transfer(2)).expect("discard snapshot");
     store.discard(SENDER, transfer(2)).expect("discard is idempotent");
-    assert!(store.promote(SENDER, transfer(2)).is_err(), "a discarded snapshot was promoted");
+    assert_missing(store.promote(SENDER, transfer(2)), "a discarded snapshot");
 
     send(&*store, transfer(3), 10).expect("receive snapshot");
+    let mut source = store.open_received(SENDER, transfer(3)).expect("open received snapshot");
     store.promote(SENDER, transfer(3)).expect("promote snapshot");
     check_newest(&*store, 10, "promoted");
+    check_source(&mut *source, 10, 100, "opened before its promotion");
+    drop(source);
+
+    store.discard(SENDER, transfer(3)).expect("discard snapshot");
+    send(&*store, transfer(4), 11).expect("receive snapshot");
+    create_local(&*store, 2).expect("create local snapshot");
+    check_newest(&*store, 10, "promoted, after the next transfer and an older local snapshot");
 
     drop(store);
     fixture.restart();
     check_newest(&*fixture.open().expect("open store"), 10, "promoted, after a restart");
+}
+
+fn transfers_do_not_affect_each_other(fixture: &mut dyn SnapshotFixture) {
+    let store = fixture.open().expect("open store");
+    send(&*store, transfer(1), 8).expect("receive snapshot");
+
+    let sink = store.receive(OTHER_SENDER, transfer(1), meta(9)).expect("start receiving snapshot");
+    assert_missing(store.open_received(OTHER_SENDER, transfer(1)), "an unfinished transfer");
+    assert_missing(store.promote(OTHER_SENDER, transfer(1)), "an unfinished transfer");
+    drop(sink);
+
+    let other_process = TransferId { incarnation: Incarnation(8), ..transfer(1) };
+    for (from, id) in [(OTHER_SENDER, transfer(1)), (SENDER, transfer(2)), (SENDER, other_process)]
+    {
+        assert_missing(store.open_received(from, id), "an unknown transfer");
+        store.discard(from, id).expect("discard an unknown transfer");
+    }
+
+    let source = store.open_received(SENDER, transfer(1));
+    check_source(&mut *source.expect("other transfers remove no snapshot"), 8, 100, "received");
+}
+
+fn files_in_the_directory_belong_to_the_snapshot(fixture: &mut dyn SnapshotFixture) {
+    let store = fixture.open().expect("open store");
+    let sink = store.create().expect("create snapshot");
+    let Some(directory) = sink.directory() else { return };
+    for (name, bytes) in contents(4) {
+        fs::write(directory.join(name), bytes).expect("write to the snapshot's directory");
+    }
+    sink.finish(meta(4)).expect("finish snapshot");
+    check_newest(&*store, 4, "written to its directory");
+
+    let source = store.open_newest().expect("open newest snapshot");
+    let Some(directory) = source.directory() else { return };
+    for (name, bytes) in contents(4) {
+        assert_eq!(fs::read(directory.join(&name)).ok(), Some(bytes), "{name} in the directory");
+    }
 }
 
 fn an_incomplete_or_damaged_stream_is_rejected(fixture: &mut dyn SnapshotFixture) {
@@ -140,6 +192,7 @@ fn an_incomplete_or_damaged_stream_is_rejected(fixture: &mut dyn SnapshotFixture
         let taken = stream.iter().try_for_each(|chunk| sink.write(chunk));
         assert!(taken.and_then(|()| sink.finish()).is_err(), "{what} was accepted");
         assert!(store.open_received(SENDER, transfer(1)).is_err(), "{what} can be opened");
+        assert!(store.promote(SENDER, transfer(1)).is_err(), "{what} was promoted");
     };
     rejected(&[], "nothing");
 
@@ -237,7 +290,8 @@ fn run(fixture: &mut dyn SnapshotFixture, done: &mut u64) -> Result<(), StorageE
 }
 
 fn meta(index: u64) -> SnapshotMeta {
-    SnapshotMeta { position: Position::new(1, index), ..bootstrap() }
+    let membership = Membership::from_voters((1..=1 + index % 5).map(NodeId));
+    SnapshotMeta { position: Position::new(1 + index / 4, index), membership }
 }
 
 fn transfer(counter: u64) -> TransferId {
@@ -285,7 +339,7 @@ fn send(store: &dyn SnapshotStore, id: TransferId, index: u64) -> Result<(), Sto
 
 fn check_newest(store: &dyn SnapshotStore, index: u64, context: &str) {
     assert_eq!(store.newest(), Some(meta(index)), "{context}");
-    for max_bytes in [1, 33, 1_000] {
+    for max_bytes in [0, 33, 1_000] {
         check_source(
             &mut *store.open_newest().expect("open newest snapshot"),
             index,
@@ -300,7 +354,7 @@ fn check_source(source: &mut dyn SnapshotSource, index: u64, max_bytes: usize, c
     let chunks = chunks(source, max_bytes);
     let mut read: Contents = Vec::new();
     for chunk in &chunks {
-        assert!(chunk.bytes.len() <= max_bytes, "{context}: a chunk of {}", chunk.bytes.len());
+        assert!(chunk.bytes.len() <= max_bytes.max(1), "{context}: a chunk is too large");
         assert_eq!(chunk.checksum, chunk.compute_checksum(), "{context}: a chunk's checksum");
         if chunk.offset == 0 {
             read.push((chunk.file.clone(), Vec::new()));
@@ -314,7 +368,14 @@ fn check_source(source: &mut dyn SnapshotSource, index: u64, max_bytes: usize, c
     read.sort();
     let mut wanted = contents(index);
     wanted.sort();
-    assert_eq!(read, wanted, "{context}");
+    assert_eq!(read, wanted, "{context}: the files");
+    let size: usize = wanted.iter().map(|(_, bytes)| bytes.len()).sum();
+    assert_eq!(source.size_bytes(), size as u64, "{context}: the size");
+
+    for (at, chunk) in chunks.iter().enumerate() {
+        let is_last = chunks.get(at + 1).is_none_or(|next| next.file != chunk.file);
+        assert_eq!(chunk.ends_file, is_last, "{context}: only its last chunk ends a file");
+    }
 
     let ends = chunks.iter().map(|chunk| chunk.ends_snapshot);
     let only_last = (1..=chunks.len()).map(|at| at == chunks.len());
@@ -322,5 +383,13 @@ fn check_source(source: &mut dyn SnapshotSource, index: u64, max_bytes: usize, c
 }
 
 fn chunks(source: &mut dyn SnapshotSource, max_bytes: usize) -> Vec<Chunk> {
-    std::iter::from_fn(|| source.next_chunk(max_bytes).expect("read chunk")).collect()
+    let next = || source.next_chunk(max_bytes).expect("read chunk");
+    let is_progress = |chunk: &Chunk| !chunk.bytes.is_empty() || chunk.ends_file;
+    std::iter::from_fn(next)
+        .inspect(|chunk| assert!(is_progress(chunk), "an empty chunk within a file"))
+        .collect()
+}
+
+fn assert_missing<T>(result: Result<T, StorageError>, what: &str) {
+    assert!(matches!(result, Err(StorageError::Missing { .. })), "{what} must be missing");
 }

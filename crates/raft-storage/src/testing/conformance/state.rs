@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use balsa_raft_core::{Random, SnapshotMeta};
+use balsa_raft_core::Random;
 use bytes::Bytes;
 
-use super::bootstrap;
+use super::{CorruptAtEnd, bootstrap, read_during};
 use crate::error::StorageError;
 use crate::snapshot_store::SnapshotStore;
 use crate::state_store::{Keyspace, Mutation, Order, StateStore, StateView};
@@ -52,11 +52,68 @@ pub fn state_store(make: &mut dyn FnMut(u64) -> Box<dyn StateFixture>) {
 /// If a check fails, or if `seeds` is 0.
 pub fn state_store_with_seeds(seeds: u64, make: &mut dyn FnMut(u64) -> Box<dyn StateFixture>) {
     assert!(seeds > 0, "the suite needs at least one seed");
+    views_see_whole_batches(&mut *make(1));
+    a_foreign_snapshot_is_rejected(&mut *make(2));
+    a_checkpoint_never_undoes_a_flush(&mut *make(3));
     for seed in 0..seeds {
         random_runs_match_the_model(seed, &mut *make(seed));
         space_is_reclaimed_during_a_checkpoint(seed, &mut *make(seed));
         another_store_can_install_a_checkpoint(seed, &mut *make(seed), &mut *make(seed + 1_000));
+        a_failed_install_changes_nothing(seed, &mut *make(seed), &mut *make(seed + 1_000));
     }
+}
+
+/// Each batch writes its number to all keyspaces, while another thread compares them.
+fn views_see_whole_batches(fixture: &mut dyn StateFixture) {
+    let store = fixture.open(&KEYSPACES).expect("open store");
+    let keyspaces = [0, 1, 2].map(Keyspace);
+    let read = || {
+        let view = store.view();
+        let [first, second, third] =
+            keyspaces.map(|keyspace| number(view.get(keyspace, COUNTER).expect("read state")));
+        assert!(first == second && first == third, "a view has a part of a batch");
+    };
+
+    read_during(read, || {
+        for count in 1..=500_u64 {
+            let value = Bytes::copy_from_slice(&count.to_be_bytes());
+            let put = |keyspace| Mutation::Put(keyspace, Bytes::from(COUNTER), value.clone());
+            store.commit(keyspaces.map(put).into()).expect("commit batch");
+        }
+    });
+}
+
+fn a_foreign_snapshot_is_rejected(fixture: &mut dyn StateFixture) {
+    let store = fixture.open(&KEYSPACES).expect("open store");
+    let snapshots = fixture.snapshots();
+    let mut sink = snapshots.create().expect("create snapshot");
+    sink.begin_file("foreign").and_then(|()| sink.write(b"not a state")).expect("write file");
+    sink.finish(bootstrap()).expect("finish snapshot");
+
+    let open = || snapshots.open_newest().expect("open newest snapshot");
+    assert!(store.preview(&mut *open(), Keyspace(0)).is_err(), "a foreign snapshot has a preview");
+    assert!(store.install(&mut *open()).is_err(), "a foreign snapshot must be rejected");
+}
+
+/// A checkpoint is written on another thread, so a later flush may overtake it.
+fn a_checkpoint_never_undoes_a_flush(fixture: &mut dyn StateFixture) {
+    let mut random = Random::new(3);
+    let mut states = vec![empty()];
+    let store = fixture.open(&KEYSPACES).expect("open store");
+    commit(&*store, &mut states, &mut random);
+    let checkpoint = store.checkpoint().expect("prepare checkpoint");
+    commit(&*store, &mut states, &mut random);
+    store.flush().expect("flush state");
+
+    let snapshots = fixture.snapshots();
+    let mut sink = snapshots.create().expect("create snapshot");
+    checkpoint.write(&mut *sink).expect("write checkpoint");
+    drop((sink, snapshots, store));
+    fixture.restart();
+
+    let store = fixture.open(&KEYSPACES).expect("open store");
+    let context = "flushed, then an older checkpoint was written";
+    check(&*store.view(), &states[states.len() - 1], &mut random, context);
 }
 
 fn random_runs_match_the_model(seed: u64, fixture: &mut dyn StateFixture) {
@@ -64,6 +121,7 @@ fn random_runs_match_the_model(seed: u64, fixture: &mut dyn StateFixture) {
     let mut states = vec![empty()];
     for run in 0..4 {
         let store = fixture.open(&KEYSPACES).expect("open store");
+        assert!(!store.install_unfinished(), "seed {seed}: marked, but nothing was installed");
         let view = store.view();
         let found = counter(&*view) as usize;
         assert!(found < states.len(), "seed {seed}: a state that was never committed");
@@ -127,6 +185,14 @@ fn space_is_reclaimed_during_a_checkpoint(seed: u64, fixture: &mut dyn StateFixt
         "{context}: reclaim runs to completion"
     );
 
+    let mut refusals = 0;
+    let mut has_no_room = |_| {
+        refusals += 1;
+        false
+    };
+    let is_complete = store.reclaim(&mut has_no_room).expect("reclaim disk space");
+    assert_eq!(is_complete, refusals == 0, "{context}: reclaim is incomplete if it has no room");
+
     let last = states.len() - 1;
     check(&*store.view(), &states[last], &mut random, &context);
     for (checkpoint, commits) in [Some(before), between].into_iter().flatten() {
@@ -160,19 +226,19 @@ fn another_store_can_install_a_checkpoint(
     let mut sink = snapshots.create().expect("create snapshot");
     let view = checkpoint.write(&mut *sink).expect("write checkpoint");
     check(&*view, &pinned, &mut random, &context);
-    sink.finish(SnapshotMeta { ..bootstrap() }).expect("finish snapshot");
+    sink.finish(bootstrap()).expect("finish snapshot");
     let durable = number(store.durable_get(Keyspace(0), COUNTER).expect("read state"));
-    assert!(durable >= 20, "{context}: writing it also makes the store's state durable");
+    let is_durable = durable >= number(pinned[0].get(COUNTER).cloned().map(Bytes::from));
+    assert!(is_durable, "{context}: writing it also makes the store's state durable");
 
     let there = other.open(&KEYSPACES).expect("open store");
-    let mut replaced = vec![empty()];
-    commit(&*there, &mut replaced, &mut random);
+    let replaced = fill(&*there, &mut random);
 
     let mut snapshot = snapshots.open_newest().expect("open newest snapshot");
     let preview = there.preview(&mut *snapshot, Keyspace(0)).expect("preview snapshot");
     let counter = preview.get(Keyspace(0), COUNTER).expect("read the preview");
     assert_eq!(counter.map(Vec::from).as_ref(), pinned[0].get(COUNTER), "{context}: the preview");
-    check(&*there.view(), &replaced[1], &mut random, &format!("{context}, after a preview"));
+    check(&*there.view(), &replaced, &mut random, &format!("{context}, after a preview"));
     drop((preview, snapshot));
 
     let before = there.view();
@@ -181,13 +247,15 @@ fn another_store_can_install_a_checkpoint(
         .expect("install snapshot");
     assert!(there.install_unfinished(), "{context}: the state is marked as installing");
     check(&*there.view(), &pinned, &mut random, &format!("{context}, installed"));
-    check(&*before, &replaced[1], &mut random, &format!("{context}, a view from before"));
+    check(&*before, &replaced, &mut random, &format!("{context}, a view from before"));
     drop((there, before));
     other.restart();
 
     let there = other.open(&KEYSPACES).expect("open store");
     assert!(there.install_unfinished(), "{context}: a crash does not remove the mark");
     check(&*there.view(), &pinned, &mut random, &format!("{context}, installed, after a crash"));
+    there.flush().expect("flush state");
+    assert!(there.install_unfinished(), "{context}: a flush does not remove the mark");
     there.finish_install().expect("finish install");
     assert!(!there.install_unfinished(), "{context}: the mark is removed");
 
@@ -199,24 +267,74 @@ fn another_store_can_install_a_checkpoint(
     check(&*there.view(), &pinned, &mut random, &format!("{context}, at the end"));
 }
 
+fn a_failed_install_changes_nothing(
+    seed: u64,
+    fixture: &mut dyn StateFixture,
+    other: &mut dyn StateFixture,
+) {
+    let context = format!("seed {seed}, a corrupt snapshot");
+    let mut random = Random::new(seed);
+    let store = fixture.open(&KEYSPACES).expect("open store");
+    let new = fill(&*store, &mut random);
+    let snapshots = fixture.snapshots();
+    let mut sink = snapshots.create().expect("create snapshot");
+    let checkpoint = store.checkpoint().expect("prepare checkpoint");
+    checkpoint.write(&mut *sink).expect("write checkpoint");
+    sink.finish(bootstrap()).expect("finish snapshot");
+
+    let there = other.open(&KEYSPACES).expect("open store");
+    let old = fill(&*there, &mut random);
+    let mut snapshot = CorruptAtEnd(snapshots.open_newest().expect("open newest snapshot"));
+    // It may succeed if the store does not need the last chunk.
+    let is_installed = there.install(&mut snapshot).is_ok();
+    drop(there);
+    other.restart();
+
+    let there = other.open(&KEYSPACES).expect("open store");
+    check(&*there.view(), if is_installed { &new } else { &old }, &mut random, &context);
+    assert_eq!(there.install_unfinished(), is_installed, "{context}: the mark");
+}
+
 fn empty() -> Maps {
     vec![BTreeMap::new(); KEYSPACES.len()]
 }
 
-/// Commits a random batch, which also increments the counter.
+/// Gives a new store a random, durable state.
+fn fill(store: &dyn StateStore, random: &mut Random) -> Maps {
+    let mut states = vec![empty()];
+    (0..10).for_each(|_| commit(store, &mut states, random));
+    store.flush().expect("flush state");
+    states.pop().expect("there is a state")
+}
+
+/// Commits a random batch, sometimes after a part.
 fn commit(store: &dyn StateStore, states: &mut Vec<Maps>, random: &mut Random) {
+    if random.one_in(5) {
+        store.commit_part(random_batch(states, random)).expect("commit part");
+    }
+    store.commit(random_batch(states, random)).expect("commit batch");
+}
+
+/// Generates a batch, which also increments the counter, and adds the state after it to `states`.
+fn random_batch(states: &mut Vec<Maps>, random: &mut Random) -> Vec<Mutation> {
     let mut state = states[states.len() - 1].clone();
     let count = (states.len() as u64).to_be_bytes();
     let mut batch =
         vec![Mutation::Put(Keyspace(0), Bytes::from(COUNTER), Bytes::copy_from_slice(&count))];
 
+    let mut keyspace = Keyspace(0);
+    let mut key = Bytes::from(random_key(random));
     for _ in 0..random.below(8) {
-        let keyspace = Keyspace(random.below(KEYSPACES.len() as u64) as u8);
-        let key = Bytes::from(random_key(random));
+        // Of several mutations of one key, the last one counts.
+        if !random.one_in(6) {
+            keyspace = Keyspace(random.below(KEYSPACES.len() as u64) as u8);
+            key = Bytes::from(random_key(random));
+        }
         batch.push(if random.one_in(4) {
-            Mutation::Delete(keyspace, key)
+            Mutation::Delete(keyspace, key.clone())
         } else {
-            Mutation::Put(keyspace, key, Bytes::from(vec![7; random.below(30) as usize]))
+            let value = vec![random.bits() as u8; random.below(30) as usize];
+            Mutation::Put(keyspace, key.clone(), value.into())
         });
     }
 
@@ -231,8 +349,8 @@ fn commit(store: &dyn StateStore, states: &mut Vec<Maps>, random: &mut Random) {
         }
     }
 
-    store.commit(batch).expect("commit batch");
     states.push(state);
+    batch
 }
 
 /// Picks a random key from a small set, so that keys repeat. Never returns the counter's key.
@@ -263,14 +381,14 @@ fn check(view: &dyn StateView, state: &Maps, random: &mut Random, context: &str)
         );
 
         let start = random_key(random);
-        let end = random_key(random);
-        let mut part: Vec<_> =
-            all.into_iter().filter(|(key, _)| **key >= start && **key < end).collect();
-        let found = scan(view, keyspace, &start, Some(&end), Order::Ascending);
+        let end = (!random.one_in(4)).then(|| random_key(random));
+        let mut part = all;
+        part.retain(|(key, _)| **key >= start && end.as_ref().is_none_or(|end| *key < end));
+        let found = scan(view, keyspace, &start, end.as_deref(), Order::Ascending);
         assert_eq!(found, owned(&part), "{context}: from {start:?} to {end:?}");
 
         part.reverse();
-        let found = scan(view, keyspace, &start, Some(&end), Order::Descending);
+        let found = scan(view, keyspace, &start, end.as_deref(), Order::Descending);
         assert_eq!(found, owned(&part), "{context}: from {end:?} down to {start:?}");
     }
 }

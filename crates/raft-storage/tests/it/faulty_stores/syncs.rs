@@ -1,21 +1,18 @@
-//! The conformance suites detect stores that skip an fsync or lose votes.
+//! Stores that skip an fsync.
 
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use balsa_raft_core::{HardState, NodeId, SnapshotMeta, Term};
+use balsa_raft_core::{NodeId, SnapshotMeta};
 use balsa_raft_storage::files::{File, Files, Lock};
-use balsa_raft_storage::memory::{MemoryLog, MemoryLogDisk};
 use balsa_raft_storage::segments::{SegmentLog, SegmentsConfig};
 use balsa_raft_storage::snapshots::FileSnapshots;
 use balsa_raft_storage::testing::conformance::{
     LogFixture, SnapshotFixture, log_store_with_seeds, snapshot_store_with_seeds,
 };
 use balsa_raft_storage::testing::{Outage, SimFiles};
-use balsa_raft_storage::{
-    LogReader, LogStore, LogWrite, RecoveredLog, SnapshotStore, StorageError,
-};
+use balsa_raft_storage::{LogStore, SnapshotStore, StorageError};
 
 /// Files on which the syncs of files, or of directories, can be turned into no-ops.
 #[derive(Clone)]
@@ -181,64 +178,4 @@ fn snapshots_whose_files_are_not_synced_are_caught() {
 #[should_panic]
 fn snapshots_whose_directories_are_not_synced_are_caught() {
     snapshot_store_with_seeds(1, &mut |seed| Box::new(FilesWithoutSync::new(seed, true, false)));
-}
-
-/// A log store that loses the vote on restart.
-struct LostVotes {
-    disk: MemoryLogDisk,
-}
-
-struct LogWithoutVote {
-    log: MemoryLog,
-    recovered: RecoveredLog,
-}
-
-impl LogFixture for LostVotes {
-    fn open(&mut self, bootstrap: &SnapshotMeta) -> Result<Box<dyn LogStore>, StorageError> {
-        let log = MemoryLog::open(&self.disk, bootstrap.clone());
-        let mut recovered = log.recovered().clone();
-        recovered.hard_state = HardState { term: Term(recovered.hard_state.term.0), vote: None };
-        Ok(Box::new(LogWithoutVote { log, recovered }))
-    }
-
-    fn crash_at(&mut self, operation: u64) -> bool {
-        self.disk.crash_at(Some(self.disk.writes() + operation));
-        true
-    }
-
-    fn fail_at(&mut self, _operation: u64) -> bool {
-        false
-    }
-
-    fn restart(&mut self) {
-        self.disk.restart();
-    }
-}
-
-impl LogStore for LogWithoutVote {
-    fn recovered(&self) -> &RecoveredLog {
-        &self.recovered
-    }
-
-    fn write(&mut self, group: &[LogWrite]) -> Result<(), StorageError> {
-        self.log.write(group)
-    }
-
-    fn idle(&mut self) -> Result<(), StorageError> {
-        self.log.idle()
-    }
-
-    fn reader(&self) -> Arc<dyn LogReader> {
-        self.log.reader()
-    }
-
-    fn size_bytes(&self) -> u64 {
-        self.log.size_bytes()
-    }
-}
-
-#[test]
-#[should_panic(expected = "hard state")]
-fn a_log_that_forgets_votes_is_caught() {
-    log_store_with_seeds(1, &mut |_| Box::new(LostVotes { disk: MemoryLogDisk::new() }));
 }
