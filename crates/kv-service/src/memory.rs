@@ -61,8 +61,8 @@ impl MemoryLimit {
         self.0 / 64
     }
 
-    /// The default quota of a state in memory, in bytes. A quota counts only keys and values, and
-    /// small ones take several times their size in memory.
+    /// The default quota of a state in memory, in bytes. The state may take several times as much,
+    /// since views and the last snapshot keep old rows, and the allocator rounds sizes up.
     pub fn quota_bytes(self) -> u64 {
         self.0 / 8
     }

@@ -127,6 +127,13 @@ impl WriteLimits {
 }
 
 impl Inner {
+    /// The size of the state that counts toward the quota. Small keys take ten times their size in
+    /// memory, so a [`Quota::Memory`] would not protect the process without their overhead.
+    pub fn state_bytes(&self) -> u64 {
+        let overhead = if self.space.is_memory_quota { self.store.overhead_bytes() } else { 0 };
+        self.store.size_bytes() + overhead
+    }
+
     /// The limit of the disk; `None` if the free space is unknown.
     pub fn disk_limit(&self) -> Option<SpaceLimit> {
         let report = self.replica.space();
@@ -138,7 +145,7 @@ impl Inner {
     /// compress. Otherwise one flush could use up the rest of the quota without a warning.
     pub fn quota_limit(&self) -> Option<SpaceLimit> {
         let total_bytes = self.space.quota?;
-        let used_bytes = self.store.space_needs().flush_bytes + self.store.size_bytes();
+        let used_bytes = self.store.space_needs().flush_bytes + self.state_bytes();
         Some(SpaceLimit { total_bytes, remaining_bytes: total_bytes.saturating_sub(used_bytes) })
     }
 
@@ -202,14 +209,14 @@ impl Inner {
 
         // In this order, a flush in between counts twice instead of never.
         let mut buffered = self.store.space_needs().flush_bytes;
-        let mut left = quota.saturating_sub(self.store.size_bytes() + bytes);
+        let mut left = quota.saturating_sub(self.state_bytes() + bytes);
 
         if (1..=buffered).contains(&left) && self.replica.space().has_room_for_flush() {
             let store = Arc::clone(&self.store);
             let flushed = self.runtime.spawn_blocking(move || store.flush()).await;
             flushed.map_err(|_| Error::Stopped)??;
             buffered = 0;
-            left = quota.saturating_sub(self.store.size_bytes() + bytes);
+            left = quota.saturating_sub(self.state_bytes() + bytes);
         }
 
         if left == 0 {
@@ -237,7 +244,7 @@ impl Inner {
     pub async fn change_own_alarm(&self, action: AlarmAction) {
         if action == AlarmAction::Raise {
             tracing::warn!(
-                state_bytes = self.store.size_bytes(),
+                state_bytes = self.state_bytes(),
                 quota_bytes = self.space.quota,
                 "the state has reached its quota: puts are rejected; delete keys and compact, or \
                  start all members with a larger quota"

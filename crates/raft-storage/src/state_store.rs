@@ -177,6 +177,12 @@ pub trait StateStore: Send + Sync {
     /// not include write buffers.
     fn size_bytes(&self) -> u64;
 
+    /// For a state in memory, a rough estimate of the bytes that its data structures take on top of
+    /// [`StateStore::size_bytes`]. The default is 0.
+    fn overhead_bytes(&self) -> u64 {
+        0
+    }
+
     /// How much disk space the store may need on top of [`StateStore::size_bytes`]. The default
     /// suits a store in memory, whose snapshots are copies.
     fn space_needs(&self) -> SpaceNeeds {

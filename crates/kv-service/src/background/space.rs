@@ -39,7 +39,7 @@ pub async fn keep_limits(client: Client) {
     while !inner.replica.has_ended() {
         let report = *reports.borrow_and_update();
         let needs = inner.store.space_needs();
-        let state_bytes = inner.store.size_bytes();
+        let state_bytes = inner.state_bytes();
         inner.space.update(inner.replica.shortage().as_ref(), state_bytes, needs);
 
         limit_compactions(inner, report.spare_bytes.unwrap_or(u64::MAX)).await;

@@ -306,6 +306,22 @@ async fn the_history_of_a_state_in_memory_is_bounded_by_default() {
 }
 
 #[tokio::test]
+async fn small_keys_count_against_the_default_quota_with_their_overhead() {
+    let directory = TempDir::new().unwrap();
+    let node = node_in(directory.path()).state_in_memory().start().await.unwrap();
+    let client = node.client();
+    let remaining = || client.maintenance().status().quota_limit.unwrap().remaining_bytes;
+    client.put("first", "").await.expect("put a key");
+
+    let before = remaining();
+    for key in 0..10 {
+        client.put(key.to_string(), "").await.expect("put a key");
+    }
+    assert!(before - remaining() >= 10 * 256, "ten keys count as {}", before - remaining());
+    node.stop().await.expect("stop the node");
+}
+
+#[tokio::test]
 async fn only_a_state_in_memory_has_a_quota_by_default() {
     let quota = async |configure: fn(NodeBuilder) -> NodeBuilder| {
         let directory = TempDir::new().unwrap();

@@ -16,6 +16,9 @@ use crate::error::StorageError;
 use crate::snapshot_store::{SnapshotSink, SnapshotSource};
 use crate::state_store::{Checkpoint, Keyspace, Mutation, Order, Scan, StateStore, StateView};
 
+/// The least that a row takes beyond its key and value: a node of the tree, and two `Bytes`.
+const ROW_OVERHEAD_BYTES: u64 = 128;
+
 /// An in-memory [`StateStore`]. Views and checkpoints are cheap.
 pub struct MemoryState {
     disk: MemoryDisk,
@@ -173,6 +176,11 @@ impl StateStore for MemoryState {
 
     fn size_bytes(&self) -> u64 {
         self.current().state.bytes()
+    }
+
+    fn overhead_bytes(&self) -> u64 {
+        let rows: usize = self.current().state.maps.iter().map(Map::size).sum();
+        rows as u64 * ROW_OVERHEAD_BYTES
     }
 }
 

@@ -406,7 +406,9 @@ fn only_programs_choose_a_crypto_provider() {
     let providers = |package, features| {
         let graph = graph_of(package, features);
         let dependencies = graph.get("rustls").cloned().unwrap_or_default();
-        Vec::from_iter(["aws-lc-rs", "ring"].into_iter().filter(|name| dependencies.contains(*name)))
+        Vec::from_iter(
+            ["aws-lc-rs", "ring"].into_iter().filter(|name| dependencies.contains(*name)),
+        )
     };
 
     let libraries = [
