@@ -60,6 +60,12 @@ impl MemoryLimit {
     pub fn write_buffer_bytes(self) -> u64 {
         self.0 / 64
     }
+
+    /// The default quota of a state in memory, in bytes. The state may take several times as much,
+    /// since views and the last snapshot keep old rows, and the allocator rounds sizes up.
+    pub fn quota_bytes(self) -> u64 {
+        self.0 / 8
+    }
 }
 
 impl Default for MemoryLimit {

@@ -146,8 +146,8 @@ pub trait StateStore: Send + Sync {
     ///
     /// # Errors
     ///
-    /// [`StorageError::Rejected`] or [`StorageError::Corrupt`] if the snapshot is not from a state
-    /// store, and [`StorageError::Io`] if an I/O operation fails. The error is fatal.
+    /// If the snapshot is corrupt or not from a state store, or an I/O operation fails. The error is
+    /// fatal.
     fn install(&self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError>;
 
     /// Whether the state is marked as installing.
@@ -176,6 +176,12 @@ pub trait StateStore: Send + Sync {
     /// The size of the state's files, or its estimated size if it is in memory, in bytes. It does
     /// not include write buffers.
     fn size_bytes(&self) -> u64;
+
+    /// For a state in memory, a rough estimate of the bytes that its data structures take on top of
+    /// [`StateStore::size_bytes`]. The default is 0.
+    fn overhead_bytes(&self) -> u64 {
+        0
+    }
 
     /// How much disk space the store may need on top of [`StateStore::size_bytes`]. The default
     /// suits a store in memory, whose snapshots are copies.

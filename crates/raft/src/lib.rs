@@ -130,6 +130,8 @@
 //!
 //! - `grpc` (default): the gRPC transport between members, with TLS. Without it, a cluster needs
 //!   [a transport of your own](config::NetworkConfig::transport).
+//! - `tls-aws-lc`: aws-lc-rs as the crypto provider of TLS. Without it, Balsa leaves that choice to
+//!   your program, which installs a provider of rustls before it loads certificates.
 //! - `testing`: `TestCluster` and `Samples`, for the tests of your state machine.
 
 mod machine;

@@ -215,35 +215,27 @@ pub(super) fn restore(
 }
 
 fn builder(machine: &Machine, settings: &Settings) -> NodeBuilder {
-    let mut builder = balsa_node::Node::builder()
+    balsa_node::Node::builder()
         .auth(AuthSettings { bcrypt_cost: 4, ..AuthSettings::default() })
         .name(&settings.name)
         .data_dir(DataDir::new(machine.disk.borrow().clone()))
-        .cluster(|cluster| cluster.addresses = vec![settings.url.to_string()])
-        .cluster(|cluster| {
-            cluster.token =
-                String::from(if settings.is_second_cluster { "second" } else { "first" })
-        })
         .initial_members(settings.initial_members.iter().cloned())
-        .raft(|raft| raft.leader_priority = settings.priority)
-        .raft(|raft| raft.heartbeat_interval = HEARTBEAT_INTERVAL)
-        .raft(|raft| raft.limits.snapshot_entries = settings.snapshot_entries);
-    if !settings.join.is_empty() {
-        builder = builder.join(&settings.join);
-    }
-    if let Some(name) = &settings.bootstrap_member {
-        builder = builder.cluster(|cluster| cluster.bootstrap_member = Some(name.into()));
-    }
-    if settings.join_existing {
-        builder = builder.cluster(|cluster| cluster.join_existing = true);
-    }
-    if settings.force {
-        builder = match settings.force_from_epoch {
-            Some(epoch) => builder.cluster(|cluster| cluster.force_from_epoch = Some(Epoch(epoch))),
-            None => builder.cluster(|cluster| cluster.force_new_cluster = true),
-        };
-    }
-    settings.relocated.iter().fold(builder, |builder, (name, url)| {
-        builder.cluster(|cluster| cluster.relocate.push(InitialMember::new(name, [url])))
-    })
+        .raft(|raft| {
+            raft.leader_priority = settings.priority;
+            raft.heartbeat_interval = HEARTBEAT_INTERVAL;
+            raft.limits.snapshot_entries = settings.snapshot_entries;
+        })
+        // As in the `balsa` binary. The default would depend on the host's memory.
+        .quota_bytes(None)
+        .cluster(|cluster| {
+            let relocated = settings.relocated.iter();
+            cluster.addresses = vec![settings.url.clone()];
+            cluster.token = if settings.is_second_cluster { "second" } else { "first" }.to_owned();
+            cluster.join = settings.join.clone();
+            cluster.bootstrap_member = settings.bootstrap_member.clone();
+            cluster.join_existing = settings.join_existing;
+            cluster.force_new_cluster = settings.force;
+            cluster.force_from_epoch = settings.force_from_epoch.filter(|_| settings.force).map(Epoch);
+            cluster.relocate = relocated.map(|(name, url)| InitialMember::new(name, [url])).collect();
+        })
 }

@@ -68,9 +68,15 @@ const RULES: &[Rule] = &[
     },
     Rule {
         package: "balsa-raft-core",
-        features: &["--all-features"],
+        features: &["--features", "planted-bugs,testing"],
         ours: &[],
         others: Others::Only(&["bytes"]),
+    },
+    Rule {
+        package: "balsa-raft-core",
+        features: &["--all-features"],
+        ours: &[],
+        others: WITHOUT_SYSTEM_ACCESS,
     },
     Rule {
         package: "balsa-raft-storage",
@@ -409,6 +415,31 @@ fn the_replica_compiles_neither_the_store_nor_bcrypt() {
     assert_eq!(store_packages("balsa-raft"), Vec::<String>::new());
     let of_the_store = ["balsa-kv-service", "balsa-kv-statemachine", "bcrypt"];
     assert_eq!(store_packages("balsa-kv-service"), of_the_store);
+}
+
+/// With two providers enabled, `rustls::ClientConfig::builder` panics. So a library that enables one
+/// breaks every program that has chosen the other.
+#[test]
+fn only_programs_choose_a_crypto_provider() {
+    let providers = |package, features| {
+        let graph = graph_of(package, features);
+        let dependencies = graph.get("rustls").cloned().unwrap_or_default();
+        Vec::from_iter(
+            ["aws-lc-rs", "ring"].into_iter().filter(|name| dependencies.contains(*name)),
+        )
+    };
+
+    let libraries = [
+        ("balsa-raft-net", &["--features", "srv"][..]),
+        ("balsa-raft-replica", DEFAULT_FEATURES),
+        ("balsa-node", &["--no-default-features", "--features", "rocksdb,server"]),
+    ];
+    for (package, features) in libraries {
+        assert_eq!(providers(package, features), Vec::<&str>::new(), "{package}");
+    }
+    for program in ["balsa-node", "balsa-cli"] {
+        assert_eq!(providers(program, DEFAULT_FEATURES), ["aws-lc-rs"], "{program}");
+    }
 }
 
 #[test]
