@@ -5,7 +5,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 
 /// Serves each connection in its own task. A response begins with `ok` or `error`.
-pub async fn serve<F>(
+pub(crate) async fn serve<F>(
     address: &str,
     respond: impl Fn(String) -> F + Clone + Send + 'static,
 ) -> Result<(), BoxError>
@@ -31,7 +31,7 @@ where
 }
 
 /// Responds to `members` (the voters), `leader` and `remove NAME`.
-pub async fn administer(
+pub(crate) async fn administer(
     node: &ReplicatedNode<impl StateMachine>,
     line: &str,
 ) -> Result<String, BoxError> {

@@ -278,7 +278,7 @@ struct Command {
 }
 
 impl Command {
-    pub fn decode(mut bytes: Bytes) -> Result<Command, CounterError> {
+    pub(crate) fn decode(mut bytes: Bytes) -> Result<Command, CounterError> {
         let amount = bytes.try_get_u64_le().map_err(|_| CounterError::InvalidCommand)?;
         let name = String::from_utf8(bytes.to_vec()).map_err(|_| CounterError::InvalidCommand)?;
         Ok(Command { amount, name })
@@ -303,18 +303,18 @@ struct State {
 }
 
 impl State {
-    pub fn new(bootstrap: SnapshotMeta) -> State {
+    pub(crate) fn new(bootstrap: SnapshotMeta) -> State {
         State { applied: bootstrap, install_unfinished: false, counters: BTreeMap::new() }
     }
 
     /// Executes a command. An invalid command produces the same error on every node.
-    pub fn execute(&mut self, payload: Bytes) -> Reply {
+    pub(crate) fn execute(&mut self, payload: Bytes) -> Reply {
         let Command { amount, name } = Command::decode(payload)?;
         self.add(name, amount)
     }
 
     /// Encodes the state for the file.
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.put_slice(MAGIC);
         put_meta(&mut out, &self.applied);
@@ -327,7 +327,7 @@ impl State {
     }
 
     /// Decodes the state.
-    pub fn decode(mut bytes: Bytes) -> Result<State, DecodeError> {
+    pub(crate) fn decode(mut bytes: Bytes) -> Result<State, DecodeError> {
         if !bytes.starts_with(MAGIC) {
             return Err(DecodeError::Invalid("it has the wrong magic number"));
         }

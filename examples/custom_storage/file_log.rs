@@ -169,13 +169,13 @@ enum InvalidWrite {
 
 impl Log {
     /// An empty log after `base`.
-    pub fn new(base: SnapshotMeta) -> Log {
+    pub(crate) fn new(base: SnapshotMeta) -> Log {
         let summary = LogSummary::new(base.clone());
         Log { hard_state: HardState::default(), summary, base, entries: Vec::new() }
     }
 
     /// What a node that starts on this log must know.
-    pub fn recovered(&self) -> RecoveredLog {
+    pub(crate) fn recovered(&self) -> RecoveredLog {
         RecoveredLog {
             hard_state: self.hard_state,
             log: self.summary.clone(),
@@ -185,7 +185,7 @@ impl Log {
     }
 
     /// Applies one write. The log must not be used after an error.
-    pub fn apply(&mut self, write: &LogWrite) -> Result<(), InvalidWrite> {
+    pub(crate) fn apply(&mut self, write: &LogWrite) -> Result<(), InvalidWrite> {
         match write {
             LogWrite::HardState(hard_state) => self.hard_state = *hard_state,
             LogWrite::Append(entries) => self.append(entries)?,
@@ -207,7 +207,7 @@ impl Log {
 
     /// The entries in `first..=last`, limited to `max_bytes` but at least one. Empty if the log
     /// does not contain `first`.
-    pub fn read(&self, first: Index, last: Index, max_bytes: u64) -> Vec<Entry> {
+    pub(crate) fn read(&self, first: Index, last: Index, max_bytes: u64) -> Vec<Entry> {
         if first < self.summary.first_index() {
             return Vec::new();
         }
@@ -222,7 +222,7 @@ impl Log {
     }
 
     /// Encodes the log for the file.
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.put_slice(MAGIC);
         out.put_u64_le(self.hard_state.term.0);
@@ -240,7 +240,7 @@ impl Log {
     }
 
     /// Decodes the log.
-    pub fn decode(mut bytes: Bytes) -> Result<Log, DecodeError> {
+    pub(crate) fn decode(mut bytes: Bytes) -> Result<Log, DecodeError> {
         if !bytes.starts_with(MAGIC) {
             return Err(DecodeError::Invalid("it has the wrong magic number"));
         }

@@ -11,6 +11,8 @@
 //! operation. Write your own components in the same order: implement the trait, pass the suite, and
 //! then run it.
 
+#![allow(missing_debug_implementations, reason = "an example, which is not published")]
+
 pub mod counters;
 pub mod file_log;
 pub mod replaced_file;

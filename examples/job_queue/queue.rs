@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Queue {
+pub(crate) struct Queue {
     pub last_id: u64,
     pub waiting: BTreeMap<u64, String>,
     /// The jobs that workers have taken, each with its remaining ticks.
@@ -17,7 +17,7 @@ pub struct Queue {
 }
 
 #[derive(PartialEq, Serialize, Deserialize)]
-pub enum Command {
+pub(crate) enum Command {
     Push(String),
     /// Takes a job for this many ticks, after which another worker gets it.
     Take(u32),
@@ -29,10 +29,10 @@ pub enum Command {
 }
 
 /// The job that a command affected, with its id.
-pub type Job = Option<(u64, String)>;
+pub(crate) type Job = Option<(u64, String)>;
 
 impl Queue {
-    pub fn execute(&mut self, command: Command) -> Job {
+    pub(crate) fn execute(&mut self, command: Command) -> Job {
         match command {
             Command::Push(job) => {
                 self.last_id += 1;

@@ -22,7 +22,7 @@ impl Replicated for Queue {
     }
 }
 
-pub async fn start(
+pub(crate) async fn start(
     name: &str,
     address: &str,
     join: &[String],

@@ -19,8 +19,6 @@
 //! # Ok::<(), balsa_proto::prost::DecodeError>(())
 //! ```
 
-#![deny(missing_debug_implementations)]
-
 pub mod append;
 #[cfg(feature = "grpc")]
 mod channel;

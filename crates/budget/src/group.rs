@@ -8,7 +8,7 @@ use crate::{Borrower, Usage};
 /// The ledgers of some pools. Each one's credit always reflects what the others have borrowed, so
 /// together they never borrow more than `shared`, unless a permit is forced.
 #[derive(Debug)]
-pub struct Group {
+pub(crate) struct Group {
     shared: u64,
     ledgers: Vec<Ledger>,
     /// The [`Borrower::headroom`] of each pool.
@@ -16,7 +16,7 @@ pub struct Group {
 }
 
 impl Group {
-    pub fn new(shared: u64, pools: &[Borrower]) -> Group {
+    pub(crate) fn new(shared: u64, pools: &[Borrower]) -> Group {
         let ledgers = pools.iter().map(|pool| Ledger::new(pool.limits)).collect();
         let headrooms = pools.iter().map(|pool| pool.headroom).collect();
         let mut group = Group { shared, ledgers, headrooms };
@@ -25,7 +25,7 @@ impl Group {
     }
 
     /// Changes the ledger of a pool. Also returns the tasks whose requests were served, in any pool.
-    pub fn change<T>(
+    pub(crate) fn change<T>(
         &mut self,
         pool: usize,
         change: impl FnOnce(&mut Ledger) -> T,
@@ -44,11 +44,11 @@ impl Group {
         (result, served)
     }
 
-    pub fn usage(&self, pool: usize) -> Usage {
+    pub(crate) fn usage(&self, pool: usize) -> Usage {
         self.ledgers[pool].usage(self.credit(pool, 0))
     }
 
-    pub fn blocks_a_request(&self, pool: usize, account: usize) -> bool {
+    pub(crate) fn blocks_a_request(&self, pool: usize, account: usize) -> bool {
         let is_nearly_exhausted = self.borrowed() > self.shared - self.shared / 4;
         self.ledgers[pool].blocks_a_request(account, is_nearly_exhausted)
     }

@@ -10,11 +10,11 @@ use crate::{Limits, Usage};
 const MIN_ACCOUNTS: usize = 16;
 
 /// The place of a waiting request.
-pub type Ticket = u64;
+pub(crate) type Ticket = u64;
 
 /// What one permit holds.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Allocation {
+pub(crate) struct Allocation {
     pub amount: u64,
     pub is_from_reserve: bool,
     /// The [`QueueHead::id`] of the waiting request that it has overtaken, or 0.
@@ -22,7 +22,7 @@ pub struct Allocation {
 }
 
 #[derive(Debug)]
-pub struct Ledger {
+pub(crate) struct Ledger {
     limits: Limits,
     /// How much the pool may borrow beyond [`Limits::common`], given what the others have borrowed.
     credit: u64,
@@ -77,7 +77,7 @@ impl Balance {
 }
 
 impl Ledger {
-    pub fn new(limits: Limits) -> Ledger {
+    pub(crate) fn new(limits: Limits) -> Ledger {
         Ledger {
             limits,
             credit: 0,
@@ -93,7 +93,7 @@ impl Ledger {
         }
     }
 
-    pub fn open(&mut self) -> usize {
+    pub(crate) fn open(&mut self) -> usize {
         self.vacant.pop().unwrap_or_else(|| {
             self.accounts.push(AccountState::default());
             self.accounts.len() - 1
@@ -101,39 +101,39 @@ impl Ledger {
     }
 
     /// Closes an account without permits and requests. It may still have a turn, which passes.
-    pub fn close(&mut self, id: usize) {
+    pub(crate) fn close(&mut self, id: usize) {
         self.vacant.push(id);
     }
 
     /// The usage, for a pool that can borrow at most `max_credit`.
-    pub fn usage(&self, max_credit: u64) -> Usage {
+    pub(crate) fn usage(&self, max_credit: u64) -> Usage {
         let capacity = self.limits.common + self.limits.reserve + max_credit;
         Usage { capacity, used: self.total.common + self.total.reserve, waiting: self.waiting }
     }
 
     /// The present size of the common part.
-    pub fn common(&self) -> u64 {
+    pub(crate) fn common(&self) -> u64 {
         self.limits.common + self.credit
     }
 
     /// How much the permits exceed the pool's own common part.
-    pub fn borrowed(&self) -> u64 {
+    pub(crate) fn borrowed(&self) -> u64 {
         self.total.common.saturating_sub(self.limits.common)
     }
 
     /// Changes how much the pool may borrow, and serves the requests that then fit.
-    pub fn set_credit(&mut self, credit: u64) {
+    pub(crate) fn set_credit(&mut self, credit: u64) {
         self.credit = credit;
         self.serve_turns();
     }
 
-    pub fn held_by(&self, id: usize) -> u64 {
+    pub(crate) fn held_by(&self, id: usize) -> u64 {
         let Balance { common, reserve } = self.accounts[id].held;
         common + reserve
     }
 
     /// `is_loan_wanted` says that other pools are short of what this one has borrowed.
-    pub fn blocks_a_request(&self, id: usize, is_loan_wanted: bool) -> bool {
+    pub(crate) fn blocks_a_request(&self, id: usize, is_loan_wanted: bool) -> bool {
         let account = &self.accounts[id];
         let has_waiters = !self.turns.is_empty() || !account.queue.is_empty();
         let must_repay = is_loan_wanted && self.borrowed() > 0;
@@ -141,7 +141,7 @@ impl Ledger {
     }
 
     /// Serves a request, or keeps it in the queue under `ticket`.
-    pub fn poll(
+    pub(crate) fn poll(
         &mut self,
         id: usize,
         amount: u64,
@@ -170,7 +170,7 @@ impl Ledger {
     }
 
     /// Withdraws a request, which may have been served already.
-    pub fn cancel(&mut self, id: usize, ticket: Ticket) {
+    pub(crate) fn cancel(&mut self, id: usize, ticket: Ticket) {
         if self.accounts[id].queue.remove(&ticket).is_some() {
             self.waiting -= 1;
         } else if let Some(allocation) = self.granted.remove(&ticket) {
@@ -179,7 +179,12 @@ impl Ledger {
         self.serve(id);
     }
 
-    pub fn try_resize(&mut self, id: usize, allocation: &mut Allocation, amount: u64) -> bool {
+    pub(crate) fn try_resize(
+        &mut self,
+        id: usize,
+        allocation: &mut Allocation,
+        amount: u64,
+    ) -> bool {
         let old = *allocation;
         self.subtract(id, old);
 
@@ -202,7 +207,7 @@ impl Ledger {
     }
 
     /// Resizes in the common part, whatever its limit. Returns whether it is within the limit.
-    pub fn force(&mut self, id: usize, allocation: &mut Allocation, amount: u64) -> bool {
+    pub(crate) fn force(&mut self, id: usize, allocation: &mut Allocation, amount: u64) -> bool {
         self.subtract(id, *allocation);
         *allocation = Allocation { amount, is_from_reserve: false, overtook: self.first_id() };
         self.add(id, *allocation);

@@ -38,8 +38,6 @@
 //! assert!(bob.try_acquire(30).is_some());
 //! ```
 
-#![deny(missing_debug_implementations)]
-
 mod group;
 mod ledger;
 

@@ -20,7 +20,7 @@ const CORRUPT: &str = "etcdserver: corrupt cluster";
 
 /// The exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ExitKind {
+pub(crate) enum ExitKind {
     /// The reader closed stdout. The exit code is 0.
     OutputClosed,
     /// A server or network error, or a malformed flag.
@@ -41,7 +41,7 @@ pub enum ExitKind {
 
 impl ExitKind {
     /// The process exit code.
-    pub fn code(self) -> u8 {
+    pub(crate) fn code(self) -> u8 {
         match self {
             ExitKind::OutputClosed => 0,
             ExitKind::Error => 1,
@@ -57,7 +57,7 @@ impl ExitKind {
 
 /// Which requests may be retried on another server after a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RetryPolicy {
+pub(crate) enum RetryPolicy {
     /// None: the response would be the same.
     Never,
     /// Only reads and other idempotent requests: the request may have been executed.
@@ -68,7 +68,7 @@ pub enum RetryPolicy {
 
 /// Why a command failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
+pub(crate) struct Failure {
     /// The exit code.
     pub exit: ExitKind,
     /// Whether the request may be retried on another server.
@@ -81,33 +81,33 @@ pub struct Failure {
 
 impl Failure {
     /// A failure with a message.
-    pub fn new(exit: ExitKind, message: impl Display) -> Failure {
+    pub(crate) fn new(exit: ExitKind, message: impl Display) -> Failure {
         Failure { exit, retry: RetryPolicy::Never, message: Some(message.to_string()), hint: None }
     }
 
     /// A failure that the command has already printed.
-    pub fn reported() -> Failure {
+    pub(crate) fn reported() -> Failure {
         Failure { exit: ExitKind::Error, retry: RetryPolicy::Never, message: None, hint: None }
     }
 
     /// Attaches a hint.
-    pub fn with_hint(self, hint: impl Display) -> Failure {
+    pub(crate) fn with_hint(self, hint: impl Display) -> Failure {
         Failure { hint: Some(hint.to_string()), ..self }
     }
 
     /// Wraps the message with the operation that failed.
-    pub fn within(self, what: &str) -> Failure {
+    pub(crate) fn within(self, what: &str) -> Failure {
         Failure { message: Some(format!("{what} ({})", self.message())), ..self }
     }
 
     /// The command timeout has expired.
-    pub fn deadline() -> Failure {
+    pub(crate) fn deadline() -> Failure {
         let failure = Failure::new(ExitKind::Error, "context deadline exceeded");
         Failure { retry: RetryPolicy::Reads, ..failure }
     }
 
     /// The request exceeds this client's size limit. Both sizes are in bytes.
-    pub fn too_large(size: impl Display, limit: usize) -> Failure {
+    pub(crate) fn too_large(size: impl Display, limit: usize) -> Failure {
         let message = format!("trying to send message larger than max ({size} vs. {limit})");
         Failure::new(
             ExitKind::Error,
@@ -119,7 +119,7 @@ impl Failure {
     }
 
     /// The message, or an empty string.
-    pub fn message(&self) -> &str {
+    pub(crate) fn message(&self) -> &str {
         self.message.as_deref().unwrap_or_default()
     }
 }
@@ -218,7 +218,7 @@ impl From<ConnectionError> for Failure {
 
 /// Why a request got no response from a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ConnectionError {
+pub(crate) enum ConnectionError {
     /// The request was not sent, or the server did not process it.
     NotExecuted(String),
     /// The connection broke before the response, so the request may have been executed.
@@ -230,7 +230,7 @@ impl ConnectionError {
     ///
     /// A status from a server has no source. One created by the transport does, and its source
     /// shows whether the request was sent.
-    pub fn from_status(status: &Status) -> Option<ConnectionError> {
+    pub(crate) fn from_status(status: &Status) -> Option<ConnectionError> {
         let first = status.source()?;
         let mut source = Some(first);
         while let Some(error) = source {
@@ -261,7 +261,7 @@ fn is_not_executed(error: &(dyn Error + 'static)) -> bool {
 }
 
 /// The root cause of an error, which is its most specific description.
-pub fn root_cause(error: &(dyn Error + 'static)) -> String {
+pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
     let mut last = error;
     while let Some(source) = last.source() {
         last = source;

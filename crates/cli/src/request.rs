@@ -5,15 +5,15 @@ use balsa_proto::etcdserverpb::{Compare, RangeRequest, RequestOp, request_op};
 use bytes::Bytes;
 
 /// As a key, the smallest valid one. As a range end, it means that the range is unbounded.
-pub const UNBOUNDED: Bytes = Bytes::from_static(b"\0");
+pub(crate) const UNBOUNDED: Bytes = Bytes::from_static(b"\0");
 
 /// The key at which a range starts. Servers reject an empty key, so it becomes the smallest one.
-pub fn range_start(key: &[u8]) -> Bytes {
+pub(crate) fn range_start(key: &[u8]) -> Bytes {
     if key.is_empty() { UNBOUNDED } else { Bytes::copy_from_slice(key) }
 }
 
 /// The exclusive end of the range of all keys with a prefix.
-pub fn prefix_end(prefix: &[u8]) -> Bytes {
+pub(crate) fn prefix_end(prefix: &[u8]) -> Bytes {
     let Some(last) = prefix.iter().rposition(|byte| *byte < u8::MAX) else { return UNBOUNDED };
     let mut end = prefix[..=last].to_vec();
     end[last] += 1;
@@ -21,12 +21,12 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
 }
 
 /// A read of all keys with a prefix, in key order.
-pub fn get_prefix(prefix: &[u8]) -> RangeRequest {
+pub(crate) fn get_prefix(prefix: &[u8]) -> RangeRequest {
     RangeRequest { key: range_start(prefix), range_end: prefix_end(prefix), ..Default::default() }
 }
 
 /// A transaction's condition on one key.
-pub fn compare(key: Bytes, result: CompareResult, operand: TargetUnion) -> Compare {
+pub(crate) fn compare(key: Bytes, result: CompareResult, operand: TargetUnion) -> Compare {
     let target = match operand {
         TargetUnion::Version(_) => CompareTarget::Version,
         TargetUnion::CreateRevision(_) => CompareTarget::Create,
@@ -45,7 +45,7 @@ pub fn compare(key: Bytes, result: CompareResult, operand: TargetUnion) -> Compa
 }
 
 /// Wraps a request as an operation of a transaction.
-pub fn txn_op(request: request_op::Request) -> RequestOp {
+pub(crate) fn txn_op(request: request_op::Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 

@@ -29,14 +29,14 @@ use crate::print::{Format, Output};
 use crate::terminal;
 
 /// The default limit for requests, in bytes.
-pub const DEFAULT_REQUEST_BYTES: usize = 2 * 1024 * 1024;
+pub(crate) const DEFAULT_REQUEST_BYTES: usize = 2 * 1024 * 1024;
 
 /// The default limit for responses, in bytes.
 const DEFAULT_RESPONSE_BYTES: usize = i32::MAX as usize;
 
 /// The settings of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
+pub(crate) struct Settings {
     /// The addresses of the servers, with or without a scheme.
     pub endpoints: Vec<String>,
     /// The timeout of the whole command.
@@ -69,7 +69,7 @@ impl Settings {
     /// # Errors
     /// A flag names an unknown output format or a domain without SRV records, or the configuration
     /// file is malformed.
-    pub fn resolve(globals: &GlobalFlags) -> Result<Settings, Failure> {
+    pub(crate) fn resolve(globals: &GlobalFlags) -> Result<Settings, Failure> {
         Settings::resolve_in(globals, None, environment())
     }
 
@@ -78,7 +78,7 @@ impl Settings {
     ///
     /// # Errors
     /// As for [`Settings::resolve`].
-    pub fn resolve_with_cluster(
+    pub(crate) fn resolve_with_cluster(
         globals: &GlobalFlags,
         cluster: Option<bool>,
     ) -> Result<Settings, Failure> {
@@ -201,7 +201,7 @@ impl Settings {
 
 /// The TLS flags. Paths that are not set are empty.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct TlsFlags {
+pub(crate) struct TlsFlags {
     /// The trusted CA bundle.
     pub cacert: String,
     /// The client certificate.
@@ -221,7 +221,7 @@ impl TlsFlags {
     ///
     /// # Errors
     /// A file is missing or invalid.
-    pub fn load(self) -> Result<Option<Tls>, Failure> {
+    pub(crate) fn load(self) -> Result<Option<Tls>, Failure> {
         if self == TlsFlags::default() {
             return Ok(None);
         }
@@ -267,7 +267,7 @@ fn discover(domain: &Domain, is_secure: bool) -> Result<Vec<String>, Failure> {
 }
 
 /// Splits lists of endpoints at their commas.
-pub fn split_endpoints(lists: &[String]) -> Vec<String> {
+pub(crate) fn split_endpoints(lists: &[String]) -> Vec<String> {
     lists
         .iter()
         .flat_map(|list| list.split(','))
@@ -288,7 +288,10 @@ fn limit_bytes(setting: Option<i64>, default: usize) -> usize {
 ///
 /// # Errors
 /// There is no password, and prompting for one failed.
-pub fn credentials(user: String, password: String) -> Result<Option<(String, String)>, Failure> {
+pub(crate) fn credentials(
+    user: String,
+    password: String,
+) -> Result<Option<(String, String)>, Failure> {
     if user.is_empty() {
         return Ok(None);
     }
@@ -313,13 +316,13 @@ const WATCH_VARIABLES: [&str; 2] = ["WATCH_KEY", "WATCH_RANGE_END"];
 
 /// The value of the variable `WATCH_KEY` or `WATCH_RANGE_END`, for the name `KEY` or `RANGE_END`.
 /// `None` if it is absent or empty.
-pub fn watch_variable(name: &str) -> Option<OsString> {
+pub(crate) fn watch_variable(name: &str) -> Option<OsString> {
     let value = |prefix| std::env::var_os(format!("{prefix}WATCH_{name}"));
     PREFIXES.into_iter().filter_map(value).find(|value| !value.is_empty())
 }
 
 /// The environment and the configuration file. Tracks which variables were read.
-pub struct Sources {
+pub(crate) struct Sources {
     variables: Vec<(String, String)>,
     /// The names of the variables that belong to a setting.
     used: Vec<String>,
@@ -331,7 +334,7 @@ impl Sources {
     ///
     /// # Errors
     /// The file cannot be read, or is malformed.
-    pub fn new(
+    pub(crate) fn new(
         globals: &GlobalFlags,
         variables: Vec<(String, String)>,
     ) -> Result<Sources, Failure> {
@@ -348,7 +351,7 @@ impl Sources {
     ///
     /// # Errors
     /// The value in the file is malformed.
-    pub fn get_setting<T: Clone>(
+    pub(crate) fn get_setting<T: Clone>(
         &mut self,
         name: &str,
         flag: &Option<T>,
@@ -385,7 +388,7 @@ impl Sources {
     }
 
     /// Warns about unknown variables.
-    pub fn warn_of_unknown_variables(&self) {
+    pub(crate) fn warn_of_unknown_variables(&self) {
         for (name, _) in &self.variables {
             let ours = PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix));
             if ours.is_some_and(|rest| !WATCH_VARIABLES.contains(&rest))
@@ -403,7 +406,7 @@ fn variable(prefix: &str, flag: &str) -> String {
 }
 
 /// The variable with the path of the configuration file.
-pub const CONFIG_VARIABLE: &str = "KVCTL_CONFIG";
+pub(crate) const CONFIG_VARIABLE: &str = "KVCTL_CONFIG";
 
 /// The default path of the file in the user's configuration directory.
 const CONFIG_PATH: &str = "kvctl/config.yaml";
@@ -435,7 +438,7 @@ const CONFIG_KEYS: [&str; 21] = [
 
 /// The contents of the configuration file.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct ConfigFile {
+pub(crate) struct ConfigFile {
     path: PathBuf,
     /// Name, value as on the command line, and line number.
     entries: Vec<(String, String, usize)>,
@@ -447,7 +450,7 @@ impl ConfigFile {
     ///
     /// # Errors
     /// The file cannot be read, is malformed, or has an unknown key.
-    pub fn find(
+    pub(crate) fn find(
         flag: Option<&Path>,
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<ConfigFile, Failure> {
@@ -474,13 +477,13 @@ impl ConfigFile {
     }
 
     /// The value of a flag.
-    pub fn get(&self, name: &str) -> Option<&str> {
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
         let entry = self.entries.iter().find(|(known, ..)| known == name);
         entry.map(|(_, value, _)| value.as_str())
     }
 
     /// The failure for a malformed value.
-    pub fn malformed(&self, name: &str, reason: &str) -> Failure {
+    pub(crate) fn malformed(&self, name: &str, reason: &str) -> Failure {
         let line = self.entries.iter().find(|(known, ..)| known == name).map(|entry| entry.2);
         invalid_line(&self.path, line.unwrap_or_default(), &format!("{name}: {reason}"))
     }

@@ -10,7 +10,7 @@ use crate::failure::{ExitKind, Failure};
 ///
 /// # Errors
 /// The write failed. A broken pipe ends the command silently and successfully.
-pub fn print(bytes: &[u8]) -> Result<(), Failure> {
+pub(crate) fn print(bytes: &[u8]) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Ok(()) => Ok(()),
@@ -24,12 +24,12 @@ pub fn print(bytes: &[u8]) -> Result<(), Failure> {
 }
 
 /// Writes a line to stderr. Errors are ignored, since there is nowhere to report them.
-pub fn print_error(line: impl Display) {
+pub(crate) fn print_error(line: impl Display) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
 /// Writes a hint or warning to stderr, prefixed with `kvctl:`.
-pub fn print_note(line: impl Display) {
+pub(crate) fn print_note(line: impl Display) {
     print_error(format_args!("kvctl: {line}"));
 }
 
@@ -38,7 +38,7 @@ pub fn print_note(line: impl Display) {
 ///
 /// # Errors
 /// The password cannot be read.
-pub fn ask_password(prompt: &str) -> Result<String, Failure> {
+pub(crate) fn ask_password(prompt: &str) -> Result<String, Failure> {
     print(prompt.as_bytes())?;
     if std::io::stdin().is_terminal() {
         return rpassword::read_password().map_err(password_failure);
@@ -52,7 +52,7 @@ pub fn ask_password(prompt: &str) -> Result<String, Failure> {
 ///
 /// # Errors
 /// Stdin is closed or unreadable.
-pub fn read_password_line() -> Result<String, Failure> {
+pub(crate) fn read_password_line() -> Result<String, Failure> {
     let line = std::io::stdin().lines().next();
     line.ok_or_else(|| password_failure("EOF"))?.map_err(password_failure)
 }
@@ -69,18 +69,18 @@ const DRAW_INTERVAL: Duration = Duration::from_millis(500);
 const BAR_WIDTH: usize = 40;
 
 /// A progress bar on stderr. It is shown only on a terminal, and erased on drop.
-pub struct Progress {
+pub(crate) struct Progress {
     drawn: Option<Instant>,
 }
 
 impl Progress {
     /// Creates a bar, without drawing it yet.
-    pub fn new() -> Progress {
+    pub(crate) fn new() -> Progress {
         Progress { drawn: None }
     }
 
     /// Draws the completed fraction, from 0 to 1.
-    pub fn show(&mut self, fraction: f64) {
+    pub(crate) fn show(&mut self, fraction: f64) {
         let is_recent = self.drawn.is_some_and(|drawn| drawn.elapsed() < DRAW_INTERVAL);
         if is_recent || !std::io::stderr().is_terminal() {
             return;

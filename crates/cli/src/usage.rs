@@ -11,7 +11,7 @@ use crate::failure::{ExitKind, Failure};
 ///
 /// `raw` is the original command line, needed to report an unknown letter within a group of short
 /// flags.
-pub fn describe(error: &clap::Error, raw: &[OsString]) -> String {
+pub(crate) fn describe(error: &clap::Error, raw: &[OsString]) -> String {
     let argument = text(error, ContextKind::InvalidArg);
     let value = text(error, ContextKind::InvalidValue);
     match error.kind() {
@@ -39,7 +39,7 @@ pub fn describe(error: &clap::Error, raw: &[OsString]) -> String {
 }
 
 /// The usage line of the command, to be printed below the error.
-pub fn usage(error: &clap::Error) -> Option<String> {
+pub(crate) fn usage(error: &clap::Error) -> Option<String> {
     error.get(ContextKind::Usage).map(ToString::to_string)
 }
 
@@ -135,7 +135,7 @@ const MAX_DISTANCE: usize = 2;
 
 /// Resolves an abbreviated command name. It must be unambiguous among all etcdctl commands, so that
 /// it keeps its meaning when kvctl gains a command.
-pub fn complete_command(word: &OsStr) -> Option<&'static str> {
+pub(crate) fn complete_command(word: &OsStr) -> Option<&'static str> {
     let word = word.to_str().filter(|word| !word.is_empty())?;
     let mut candidates = COMMANDS.iter().filter(|(name, _)| name.starts_with(word));
     match (candidates.next(), candidates.next()) {
@@ -145,7 +145,7 @@ pub fn complete_command(word: &OsStr) -> Option<&'static str> {
 }
 
 /// The failure for an unknown command, with similar commands as suggestions.
-pub fn unknown_command(words: &[OsString]) -> Failure {
+pub(crate) fn unknown_command(words: &[OsString]) -> Failure {
     let word = words.first().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
     let mut message = format!("unknown command {} for \"kvctl\"\n", quote(word.as_bytes()));
     let lower = word.to_lowercase();

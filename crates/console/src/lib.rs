@@ -12,8 +12,6 @@
 //! assert_eq!(response.headers()["location"], "console/");
 //! ```
 
-#![deny(missing_debug_implementations)]
-
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header};
 

@@ -32,11 +32,11 @@ const REQUESTED_WITH: &str = "x-requested-with";
 
 /// Marks a request that came over TLS.
 #[derive(Clone, Copy)]
-pub struct TlsMarker;
+pub(crate) struct TlsMarker;
 
 /// The allowed hosts and origins.
 #[derive(Debug)]
-pub struct AccessPolicy {
+pub(crate) struct AccessPolicy {
     /// Host names without ports. Empty allows all.
     pub hosts: Vec<String>,
     /// Origins such as `http://example.com:8080`. Empty allows all.
@@ -44,7 +44,7 @@ pub struct AccessPolicy {
 }
 
 /// Rejects requests for hosts or from origins that are not allowed, and adds CORS headers.
-pub async fn check(
+pub(crate) async fn check(
     State(access): State<Arc<AccessPolicy>>,
     request: Request<Body>,
     next: Next,

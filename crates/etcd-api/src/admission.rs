@@ -36,7 +36,7 @@ use crate::{go_grpc, offload, status};
 
 /// What the admission checks of all services share.
 #[derive(Clone)]
-pub struct AdmissionChecks {
+pub(crate) struct AdmissionChecks {
     pub gate: ReadinessGate,
     pub authenticator: Arc<Authenticator>,
     pub metrics: Arc<Metrics>,
@@ -48,7 +48,7 @@ pub struct AdmissionChecks {
 
 /// Wraps a gRPC service with admission checks.
 #[derive(Clone)]
-pub struct Admission<S> {
+pub(crate) struct Admission<S> {
     pub inner: S,
     pub checks: Arc<AdmissionChecks>,
 }
@@ -155,7 +155,7 @@ fn reject(rejection: Status, http: StatusCode) -> Response<ResponseBody> {
 
 /// A response body. It ends with an error when the client's deadline passes.
 #[derive(Default)]
-pub struct ResponseBody {
+pub(crate) struct ResponseBody {
     inner: tonic::body::Body,
     /// The size of the message that the first poll encodes.
     unencoded_bytes: u64,

@@ -35,7 +35,7 @@ use crate::status;
 
 /// The memory of a call apart from its headers, in bytes: its task, and a small request or
 /// response.
-pub const CALL_BYTES: u64 = 12 << 10;
+pub(crate) const CALL_BYTES: u64 = 12 << 10;
 /// The same for a call that stays open. More than half of it is tonic's buffer for requests.
 const LONG_LIVED_BYTES: u64 = 14 << 10;
 
@@ -44,14 +44,14 @@ const GRPC_COPIES: u64 = 2;
 const JSON_COPIES: u64 = 5;
 
 /// Converting more than this many bytes must not block the other clients of a thread.
-pub const BLOCKING_BYTES: u64 = 256 << 10;
+pub(crate) const BLOCKING_BYTES: u64 = 256 << 10;
 
 /// Roughly how many bytes are encoded as protobuf in the time that one takes as JSON.
 const PROTOBUF_SPEEDUP: u64 = 8;
 
 /// Runs a conversion of a response of this many bytes. For a large one, other tasks first move to
 /// another thread, if the runtime can do that.
-pub fn convert<T>(bytes: u64, conversion: impl FnOnce() -> T) -> T {
+pub(crate) fn convert<T>(bytes: u64, conversion: impl FnOnce() -> T) -> T {
     if bytes > BLOCKING_BYTES && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
         tokio::task::block_in_place(conversion)
     } else {
@@ -61,13 +61,13 @@ pub fn convert<T>(bytes: u64, conversion: impl FnOnce() -> T) -> T {
 
 /// Like [`convert`], for encoding a message of this many bytes as protobuf. That is much faster
 /// than JSON, so a part of a list or a batch of events needs no thread switch.
-pub fn encode_protobuf<T>(bytes: usize, encoding: impl FnOnce() -> T) -> T {
+pub(crate) fn encode_protobuf<T>(bytes: usize, encoding: impl FnOnce() -> T) -> T {
     convert(bytes as u64 / PROTOBUF_SPEEDUP, encoding)
 }
 
 /// A call, from its head until its response is sent.
 #[derive(Debug)]
-pub struct Call {
+pub(crate) struct Call {
     pub connection: Arc<ClientConnection>,
     /// How many bytes of the request the connection may buffer before they are read.
     pub max_buffered: AtomicUsize,
@@ -100,7 +100,10 @@ struct CallState {
 
 impl Call {
     /// Admits a call whose head has arrived. Returns `None` if there is no memory for it.
-    pub fn begin(connection: &Arc<ClientConnection>, headers: &HeaderMap) -> Option<Arc<Call>> {
+    pub(crate) fn begin(
+        connection: &Arc<ClientConnection>,
+        headers: &HeaderMap,
+    ) -> Option<Arc<Call>> {
         connection.requests.add(1);
 
         let header_bytes =
@@ -130,22 +133,22 @@ impl Call {
     }
 
     /// The call of a request.
-    pub fn from_extensions(extensions: &Extensions) -> &Arc<Call> {
+    pub(crate) fn from_extensions(extensions: &Extensions) -> &Arc<Call> {
         extensions.get().expect("the connection adds the call to each request")
     }
 
     /// A client that uses the accounts of this call's connection.
-    pub fn client(&self, client: &Backend) -> Backend {
+    pub(crate) fn client(&self, client: &Backend) -> Backend {
         let copies = if self.is_json() { JSON_COPIES } else { GRPC_COPIES };
         client.with_accounts(Arc::clone(&self.connection.accounts), copies)
     }
 
     /// Records that the response will be converted to JSON.
-    pub fn set_json(&self) {
+    pub(crate) fn set_json(&self) {
         self.is_json.store(true, Ordering::Relaxed);
     }
 
-    pub fn is_json(&self) -> bool {
+    pub(crate) fn is_json(&self) -> bool {
         self.is_json.load(Ordering::Relaxed)
     }
 
@@ -155,7 +158,7 @@ impl Call {
     /// # Errors
     ///
     /// If that pool has no room.
-    pub fn set_has_parts(&self) -> Result<(), Status> {
+    pub(crate) fn set_has_parts(&self) -> Result<(), Status> {
         self.has_parts.store(true, Ordering::Relaxed);
         let mut state = self.state();
         let bytes = state.overhead.amount() + state.request.amount();
@@ -163,33 +166,33 @@ impl Call {
     }
 
     /// Whether each chunk of the response must be sent before the next one is produced.
-    pub fn is_streaming(&self) -> bool {
+    pub(crate) fn is_streaming(&self) -> bool {
         self.is_long_lived() || self.has_parts.load(Ordering::Relaxed)
     }
 
     /// Records that the request is too expensive for the thread of its connection.
-    pub fn set_expensive(&self) {
+    pub(crate) fn set_expensive(&self) {
         self.is_expensive.store(true, Ordering::Relaxed);
     }
 
-    pub fn is_expensive(&self) -> bool {
+    pub(crate) fn is_expensive(&self) -> bool {
         self.is_expensive.load(Ordering::Relaxed)
     }
 
     /// Records the name of the caller.
-    pub fn set_user(&self, user: &str) {
+    pub(crate) fn set_user(&self, user: &str) {
         user.clone_into(&mut self.state().summary.user);
         user.clone_into(&mut lock(&self.connection.user));
         self.connection.has_had_user.fetch_or(!user.is_empty(), Ordering::Relaxed);
     }
 
     /// Adds to what is logged if the call turns out to be slow.
-    pub fn describe(&self, change: impl FnOnce(&mut RequestSummary)) {
+    pub(crate) fn describe(&self, change: impl FnOnce(&mut RequestSummary)) {
         change(&mut self.state().summary);
     }
 
     /// Counts this as a short call of a gRPC method, until [`Call::end_request`].
-    pub fn set_open_request(&self, method: Uri) {
+    pub(crate) fn set_open_request(&self, method: Uri) {
         if self.state().open_request.replace(method).is_none() {
             self.connection.clients.open_requests.add(1);
         }
@@ -200,7 +203,7 @@ impl Call {
     /// # Errors
     ///
     /// If there is no memory for it.
-    pub fn set_long_lived(&self) -> Result<(), Status> {
+    pub(crate) fn set_long_lived(&self) -> Result<(), Status> {
         if self.is_long_lived.swap(true, Ordering::Relaxed) {
             return Ok(());
         }
@@ -210,12 +213,12 @@ impl Call {
         if state.overhead.try_resize(bytes) { Ok(()) } else { Err(self.reject()) }
     }
 
-    pub fn is_long_lived(&self) -> bool {
+    pub(crate) fn is_long_lived(&self) -> bool {
         self.is_long_lived.load(Ordering::Relaxed)
     }
 
     /// Counts a rejection for lack of memory, and returns its status.
-    pub fn reject(&self) -> Status {
+    pub(crate) fn reject(&self) -> Status {
         self.connection.clients.rejected.add(1);
         status::too_many_requests()
     }
@@ -228,7 +231,7 @@ impl Call {
     /// # Errors
     ///
     /// If the pool for calls has no room.
-    pub async fn reserve_request(&self, bytes: u64) -> Result<(), Status> {
+    pub(crate) async fn reserve_request(&self, bytes: u64) -> Result<(), Status> {
         let accounts = &self.connection.accounts;
 
         let _parked = {
@@ -264,7 +267,7 @@ impl Call {
     /// # Errors
     ///
     /// Also if that can never fit.
-    pub async fn reserve_decoded(&self, bytes: u64, extra: u64) -> Result<(), Status> {
+    pub(crate) async fn reserve_decoded(&self, bytes: u64, extra: u64) -> Result<(), Status> {
         if extra > SMALL_BYTES && extra > self.connection.accounts.requests.largest() {
             return Err(status::too_many_fields());
         }
@@ -272,13 +275,13 @@ impl Call {
     }
 
     /// Whether this call holds memory for its request that another request waits for.
-    pub fn blocks_a_request(&self) -> bool {
+    pub(crate) fn blocks_a_request(&self) -> bool {
         let holds_some = !self.is_long_lived() && self.state().request.amount() > 0;
         holds_some && self.connection.accounts.requests.blocks_a_request()
     }
 
     /// Records that the request is served, and the head of the response is ready.
-    pub fn end_request(&self) {
+    pub(crate) fn end_request(&self) {
         let mut state = self.state();
         if let Some(method) = state.open_request.take() {
             self.connection.clients.open_requests.subtract(1);
@@ -290,21 +293,21 @@ impl Call {
     }
 
     /// Keeps the permit of a response until the next chunk is sent.
-    pub fn hold(&self, permit: Permit) {
+    pub(crate) fn hold(&self, permit: Permit) {
         if permit.amount() > 0 {
             self.state().response.push(permit);
         }
     }
 
     /// The size of the permits that wait for the next chunk.
-    pub fn held(&self) -> u64 {
+    pub(crate) fn held(&self) -> u64 {
         self.state().response.iter().map(Permit::amount).sum()
     }
 
     /// Attaches permits to the next bytes of the response. Bytes that nobody has reserved overdraw
     /// the budget, since they exist already. Returns `None` if that happens to a short call while
     /// there is no room: any number of those could follow.
-    pub fn chunk(self: &Arc<Call>, data: Bytes) -> Option<Chunk> {
+    pub(crate) fn chunk(self: &Arc<Call>, data: Bytes) -> Option<Chunk> {
         let bytes = data.len() as u64;
         let mut state = self.state();
         state.summary.response_bytes += bytes;
@@ -357,7 +360,7 @@ impl Drop for Call {
 
 /// Bytes of a response, with the permits for them and for their call.
 #[derive(Debug)]
-pub struct Chunk {
+pub(crate) struct Chunk {
     data: Bytes,
     bytes: u64,
     call: Arc<Call>,
@@ -402,7 +405,7 @@ const SHARED_PERIODS: u32 = 10;
 /// Detects a transfer that makes no progress while others wait for its memory. While nobody waits,
 /// a client may be as slow as it likes.
 #[derive(Debug, Default)]
-pub struct StallDetector(Option<StallPeriod>);
+pub(crate) struct StallDetector(Option<StallPeriod>);
 
 #[derive(Debug)]
 struct StallPeriod {
@@ -417,7 +420,7 @@ impl StallDetector {
     /// Call this while the transfer is blocked, with the bytes that it and its whole connection
     /// have moved so far. Returns whether to end it; otherwise the task is woken for the next
     /// check.
-    pub fn poll(
+    pub(crate) fn poll(
         &mut self,
         context: &mut Context<'_>,
         moved: [u64; 2],

@@ -19,7 +19,7 @@ const BUSIEST: usize = 5;
 
 /// All clients of a node.
 #[derive(Debug)]
-pub struct ClientRegistry {
+pub(crate) struct ClientRegistry {
     /// The calls in flight, except for streams and for waiting for a lock.
     pub open_requests: AtomicCount,
     /// The calls that were rejected for lack of memory.
@@ -40,25 +40,25 @@ pub struct ClientRegistry {
 
 /// A statistic that any thread may change.
 #[derive(Debug, Default)]
-pub struct AtomicCount(AtomicU64);
+pub(crate) struct AtomicCount(AtomicU64);
 
 impl AtomicCount {
-    pub fn get(&self) -> u64 {
+    pub(crate) fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 
-    pub fn add(&self, amount: u64) {
+    pub(crate) fn add(&self, amount: u64) {
         self.0.fetch_add(amount, Ordering::Relaxed);
     }
 
-    pub fn subtract(&self, amount: u64) {
+    pub(crate) fn subtract(&self, amount: u64) {
         self.0.fetch_sub(amount, Ordering::Relaxed);
     }
 }
 
 /// One client connection. It lives until its last response is dropped.
 #[derive(Debug)]
-pub struct ClientConnection {
+pub(crate) struct ClientConnection {
     /// `None` for a Unix socket.
     pub address: Option<SocketAddr>,
     pub accounts: Arc<Accounts>,
@@ -100,7 +100,7 @@ struct LoadTable {
 
 /// The load that a connection causes, or all recently closed connections of one host.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct ClientLoad {
+pub(crate) struct ClientLoad {
     /// `HOST:PORT`, `HOST` for closed connections, or `unix`.
     pub address: String,
     pub user: String,
@@ -113,7 +113,7 @@ pub struct ClientLoad {
 
 impl ClientRegistry {
     /// Slow requests are added to the `timeline`.
-    pub fn new(timeline: Arc<Timeline>) -> ClientRegistry {
+    pub(crate) fn new(timeline: Arc<Timeline>) -> ClientRegistry {
         let open = BTreeMap::new();
         let closed = BTreeMap::new();
         let sampled_at = [Instant::now(); 2];
@@ -133,7 +133,7 @@ impl ClientRegistry {
     }
 
     /// Adds a connection.
-    pub fn open(
+    pub(crate) fn open(
         self: &Arc<ClientRegistry>,
         address: Option<SocketAddr>,
         accounts: Accounts,
@@ -168,7 +168,7 @@ impl ClientRegistry {
     }
 
     /// Starts a new interval for the rates. Call it every few seconds.
-    pub fn sample(&self) {
+    pub(crate) fn sample(&self) {
         let connections = self.connections();
         let mut table = lock(&self.table);
         table.sampled_at = [table.sampled_at[1], Instant::now()];
@@ -186,7 +186,7 @@ impl ClientRegistry {
     }
 
     /// The clients with the most requests, traffic, watches or memory, by their rate of requests.
-    pub fn busiest(&self) -> Vec<ClientLoad> {
+    pub(crate) fn busiest(&self) -> Vec<ClientLoad> {
         let connections = self.connections();
 
         let table = lock(&self.table);
@@ -262,12 +262,12 @@ fn difference(now: Totals, earlier: Totals) -> Totals {
 }
 
 /// An address as text. Unix sockets have none.
-pub fn describe(address: Option<impl ToString>) -> String {
+pub(crate) fn describe(address: Option<impl ToString>) -> String {
     address.map_or_else(|| "unix".to_owned(), |address| address.to_string())
 }
 
 /// Locks a mutex, ignoring poisoning.
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(recover)
 }
 

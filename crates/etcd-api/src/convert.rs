@@ -11,7 +11,7 @@ use balsa_proto::{etcdserverpb as wire, mvccpb};
 use balsa_raft_net::MemberStatus;
 use wire::response_op::Response;
 
-pub fn header(header: Header, revision: Revision) -> wire::ResponseHeader {
+pub(crate) fn header(header: Header, revision: Revision) -> wire::ResponseHeader {
     wire::ResponseHeader {
         cluster_id: header.cluster,
         member_id: header.member.0,
@@ -20,16 +20,16 @@ pub fn header(header: Header, revision: Revision) -> wire::ResponseHeader {
     }
 }
 
-pub fn alarm(alarm: Alarm) -> wire::AlarmMember {
+pub(crate) fn alarm(alarm: Alarm) -> wire::AlarmMember {
     // Kinds unknown to etcd are passed through.
     wire::AlarmMember { member_id: alarm.member.0, alarm: alarm.kind.0.cast_signed() }
 }
 
-pub fn key_values(kvs: Vec<KeyValue>) -> Vec<mvccpb::KeyValue> {
+pub(crate) fn key_values(kvs: Vec<KeyValue>) -> Vec<mvccpb::KeyValue> {
     kvs.into_iter().map(key_value).collect()
 }
 
-pub fn range_response(
+pub(crate) fn range_response(
     response: RangeResponse,
     header: wire::ResponseHeader,
 ) -> wire::RangeResponse {
@@ -41,11 +41,14 @@ pub fn range_response(
     }
 }
 
-pub fn put_response(response: PutResponse, header: wire::ResponseHeader) -> wire::PutResponse {
+pub(crate) fn put_response(
+    response: PutResponse,
+    header: wire::ResponseHeader,
+) -> wire::PutResponse {
     wire::PutResponse { header: Some(header), prev_kv: response.prev_kv.map(key_value) }
 }
 
-pub fn delete_range_response(
+pub(crate) fn delete_range_response(
     response: DeleteRangeResponse,
     header: wire::ResponseHeader,
 ) -> wire::DeleteRangeResponse {
@@ -56,7 +59,10 @@ pub fn delete_range_response(
     }
 }
 
-pub fn txn_response(response: TxnResponse, header: wire::ResponseHeader) -> wire::TxnResponse {
+pub(crate) fn txn_response(
+    response: TxnResponse,
+    header: wire::ResponseHeader,
+) -> wire::TxnResponse {
     wire::TxnResponse {
         header: Some(header),
         succeeded: response.succeeded,
@@ -64,7 +70,7 @@ pub fn txn_response(response: TxnResponse, header: wire::ResponseHeader) -> wire
     }
 }
 
-pub fn member(member: MemberStatus) -> wire::Member {
+pub(crate) fn member(member: MemberStatus) -> wire::Member {
     wire::Member {
         id: member.id.0,
         name: member.name,
@@ -100,7 +106,7 @@ fn response_op(response: ResponseOp) -> wire::ResponseOp {
     wire::ResponseOp { response: Some(response) }
 }
 
-pub fn event(event: Event) -> mvccpb::Event {
+pub(crate) fn event(event: Event) -> mvccpb::Event {
     let kind = match event.kind {
         EventKind::Put => mvccpb::event::EventType::Put,
         EventKind::Delete => mvccpb::event::EventType::Delete,
@@ -112,7 +118,7 @@ pub fn event(event: Event) -> mvccpb::Event {
     }
 }
 
-pub fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
+pub(crate) fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
     let KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
     mvccpb::KeyValue {
         key,

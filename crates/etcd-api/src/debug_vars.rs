@@ -6,7 +6,7 @@ use rustix::process::{Resource, getrlimit};
 use serde_json::{Map, Value, json};
 
 /// The page of a member with this status.
-pub fn render(status: &Status) -> String {
+pub(crate) fn render(status: &Status) -> String {
     let variables = json!({
         "file_descriptor_limit": getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
         "raft.status": raft_status(status),

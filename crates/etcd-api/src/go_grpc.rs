@@ -13,7 +13,7 @@ const GRPC: &str = "application/grpc";
 
 /// Why a request's headers were rejected.
 #[derive(Debug)]
-pub struct HeadRejection {
+pub(crate) struct HeadRejection {
     /// The gRPC status.
     pub status: Status,
     /// The HTTP status.
@@ -21,7 +21,7 @@ pub struct HeadRejection {
 }
 
 /// Whether this is a gRPC call, valid or not.
-pub fn is_call<B>(request: &Request<B>) -> bool {
+pub(crate) fn is_call<B>(request: &Request<B>) -> bool {
     let kind = request.headers().get(header::CONTENT_TYPE);
     request.version() == Version::HTTP_2
         && kind.is_some_and(|kind| kind.as_bytes().starts_with(GRPC.as_bytes()))
@@ -32,7 +32,7 @@ pub fn is_call<B>(request: &Request<B>) -> bool {
 /// # Errors
 ///
 /// The first violation.
-pub fn check_head<B>(request: &Request<B>) -> Result<Option<Duration>, HeadRejection> {
+pub(crate) fn check_head<B>(request: &Request<B>) -> Result<Option<Duration>, HeadRejection> {
     let headers = request.headers();
     let reject =
         |http, code, text: String| Err(HeadRejection { status: Status::new(code, text), http });
@@ -73,7 +73,7 @@ pub fn check_head<B>(request: &Request<B>) -> Result<Option<Duration>, HeadRejec
 
 /// Returns whether the messages of a call may be compressed with gzip. Removes the header that says
 /// so, since the service gets them decompressed.
-pub fn take_gzip_encoding(headers: &mut HeaderMap) -> bool {
+pub(crate) fn take_gzip_encoding(headers: &mut HeaderMap) -> bool {
     headers.remove(&GRPC_ENCODING).is_some_and(|encoding| encoding == "gzip")
 }
 
@@ -125,7 +125,7 @@ const MAX_TIMEOUT_LENGTH: usize = 9;
 /// # Errors
 ///
 /// grpc-go's error message.
-pub fn parse_timeout(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
     if text.len() < 2 {
         return Err(format!("transport: timeout string is too short: {text:?}"));
     }
@@ -158,7 +158,7 @@ static GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
 /// Rewrites the status in a response's headers to grpc-go's code and message. `path` is the
 /// request's path, and `message_bytes` the message size limit.
-pub fn reword_status(headers: &mut HeaderMap, path: &str, message_bytes: usize) {
+pub(crate) fn reword_status(headers: &mut HeaderMap, path: &str, message_bytes: usize) {
     // Successful calls have their status in the trailers, not here.
     if !headers.contains_key(&GRPC_STATUS) {
         return;
@@ -170,7 +170,7 @@ pub fn reword_status(headers: &mut HeaderMap, path: &str, message_bytes: usize) 
 
 /// Shortens the name in the error `symbol '…' not found` or `file '…' not found`, which tonic's
 /// reflection service quotes in full.
-pub fn shorten_reflection_error(trailers: &mut HeaderMap) {
+pub(crate) fn shorten_reflection_error(trailers: &mut HeaderMap) {
     if trailers.get(&GRPC_MESSAGE).is_some_and(|message| message.len() > MAX_QUOTED_BYTES)
         && let Some(status) = Status::from_header_map(trailers)
         && let Some((kind @ ("symbol" | "file"), rest)) = status.message().split_once(" '")
@@ -189,7 +189,7 @@ fn replace_status(headers: &mut HeaderMap, status: &Status) {
 }
 
 /// The status for a path without a method.
-pub fn unknown_method(path: &str) -> Status {
+pub(crate) fn unknown_method(path: &str) -> Status {
     let name = path.strip_prefix('/').unwrap_or(path);
     let text = match name.rsplit_once('/') {
         Some((service, _)) if service.contains('/') => return unknown_service(service),
@@ -202,7 +202,7 @@ pub fn unknown_method(path: &str) -> Status {
 }
 
 /// The status for a service that does not exist.
-pub fn unknown_service(service: &str) -> Status {
+pub(crate) fn unknown_service(service: &str) -> Status {
     Status::unimplemented(format!("unknown service {}", excerpt(service)))
 }
 

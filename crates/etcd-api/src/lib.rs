@@ -77,8 +77,6 @@
 //! | `version` | the versions reported to clients |
 //! | `discovery` | a client for etcd's discovery protocol, to bootstrap through another cluster |
 
-#![deny(missing_debug_implementations)]
-
 mod access;
 mod admission;
 mod auth;

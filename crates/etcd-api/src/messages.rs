@@ -32,7 +32,7 @@ use crate::metrics::ClientBytes;
 use crate::{offload, status};
 
 /// A gRPC message starts with a flag and its length.
-pub const PREFIX_BYTES: usize = 5;
+pub(crate) const PREFIX_BYTES: usize = 5;
 
 /// The flag of a compressed message.
 const COMPRESSED: u8 = 1;
@@ -46,7 +46,7 @@ const MAX_CHEAP_EXPANSION: usize = 4;
 
 /// The memory for each decoded comparison or step of a transaction, in bytes. Its encoding may have
 /// only two.
-pub const STEP_BYTES: u64 = 384;
+pub(crate) const STEP_BYTES: u64 = 384;
 
 /// A message with more fields than this is expensive. A step of a transaction counts as two.
 const MAX_CHEAP_FIELDS: usize = 1400;
@@ -64,7 +64,7 @@ const MESSAGE_COST_BYTES: usize = 32;
 const BATCH_BYTES: usize = 32 << 10;
 
 /// The bytes of a request. Reading fails if a message arrives too slowly.
-pub struct BodyReader {
+pub(crate) struct BodyReader {
     pub call: Arc<Call>,
     body: Fuse<BodyDataStream>,
     timeout: Duration,
@@ -78,7 +78,7 @@ pub struct BodyReader {
 
 impl BodyReader {
     /// `timeout` is how long the client may take to send a message.
-    pub fn new(body: Body, call: Arc<Call>, timeout: Duration) -> BodyReader {
+    pub(crate) fn new(body: Body, call: Arc<Call>, timeout: Duration) -> BodyReader {
         BodyReader {
             call,
             body: body.into_data_stream().fuse(),
@@ -92,7 +92,7 @@ impl BodyReader {
 
     /// Restarts the time limits: for the next message, or after the server has made the client
     /// wait. A short call has only one message, so this happens once.
-    pub fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         if self.call.is_long_lived() || !std::mem::replace(&mut self.has_restarted, true) {
             self.limits = None;
         }
@@ -100,7 +100,7 @@ impl BodyReader {
 
     /// Call this before a message is processed. A whole window of tiny messages may have arrived,
     /// and without this, the task would process all of them before any other task runs.
-    pub async fn take_turns(&mut self, message_bytes: usize) {
+    pub(crate) async fn take_turns(&mut self, message_bytes: usize) {
         if self.turn_bytes >= TURN_BYTES {
             self.turn_bytes = 0;
             let_others_run().await;
@@ -109,7 +109,7 @@ impl BodyReader {
     }
 
     /// The next bytes. A long-lived call may be idle unless a message `has_begun`.
-    pub async fn next(&mut self, has_begun: bool) -> Result<Option<Bytes>, Status> {
+    pub(crate) async fn next(&mut self, has_begun: bool) -> Result<Option<Bytes>, Status> {
         poll_fn(|context| {
             let BodyReader { call, body, timeout, received, limits, .. } = self;
             if let Poll::Ready(data) = body.poll_next_unpin(context) {
@@ -136,7 +136,7 @@ impl BodyReader {
 }
 
 /// Passes the gRPC messages of a request on one at a time, each once there is memory for it.
-pub struct RequestReader {
+pub(crate) struct RequestReader {
     pub incoming: BodyReader,
     /// What has been received and not passed on.
     pub buffer: Bytes,
@@ -152,7 +152,7 @@ pub struct RequestReader {
 
 impl RequestReader {
     /// The body for the service.
-    pub fn into_body(self) -> Body {
+    pub(crate) fn into_body(self) -> Body {
         Body::from_stream(stream::try_unfold(self, async |mut requests| {
             let message = requests.next().await?;
             Ok::<_, Status>((!message.is_empty()).then_some((message, requests)))
@@ -373,7 +373,7 @@ fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
 ///
 /// tonic would keep a buffer as large as the largest message for as long as the stream is open. So
 /// it gets an empty stream, and [`take_stream`] replaces its body.
-pub fn stream_response<M: Message + 'static>(
+pub(crate) fn stream_response<M: Message + 'static>(
     messages: impl Stream<Item = Result<M, Status>> + Send + 'static,
 ) -> Response<BoxStream<M>> {
     let body = MessageStreamBody { messages: Some(messages.boxed()), status: None };
@@ -382,7 +382,7 @@ pub fn stream_response<M: Message + 'static>(
 
 /// Responds with one message, which the caller encodes in `parts`, including its prefix. An error
 /// ends the call in the middle of the message, which no client mistakes for a complete one.
-pub fn response_in_parts<M: Default>(
+pub(crate) fn response_in_parts<M: Default>(
     parts: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
 ) -> Response<M> {
     let body = PartsBody(Some(parts.boxed()));
@@ -396,7 +396,7 @@ fn with_body<T>(placeholder: T, body: tonic::body::Body) -> Response<T> {
 }
 
 /// Puts the body of a [`stream_response`] or a [`response_in_parts`] in its place.
-pub fn take_stream(response: &mut http::Response<tonic::body::Body>) {
+pub(crate) fn take_stream(response: &mut http::Response<tonic::body::Body>) {
     if let Some(StreamBody(body)) = response.extensions_mut().remove() {
         std::mem::swap(response.body_mut(), &mut lock(&body));
     }

@@ -30,7 +30,7 @@ use crate::status;
 /// # Errors
 ///
 /// If the server stops, or the work panics.
-pub async fn run<T: Send + 'static>(
+pub(crate) async fn run<T: Send + 'static>(
     call: &Call,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
@@ -81,7 +81,7 @@ async fn run_to_end<T: Send + 'static>(
 /// # Errors
 ///
 /// If the server stops, or the work panics.
-pub async fn drive<F>(call: &Call, mut future: F) -> Result<F::Output, Status>
+pub(crate) async fn drive<F>(call: &Call, mut future: F) -> Result<F::Output, Status>
 where
     F: Future<Output: Send> + Unpin + Send + 'static,
 {
@@ -97,7 +97,7 @@ where
 }
 
 /// Within [`drive`], continues on a blocking thread.
-pub async fn leave_connection_thread(call: &Call) {
+pub(crate) async fn leave_connection_thread(call: &Call) {
     call.set_expensive();
     tokio::task::yield_now().await;
 }

@@ -40,7 +40,7 @@ const MAX_OPEN_REQUESTS: u64 = 250;
 
 /// The state shared by the handlers.
 #[derive(Clone)]
-pub struct PageState {
+pub(crate) struct PageState {
     client: Backend,
     metrics: Arc<Metrics>,
     /// The metrics page as it was last rendered, and when that began. Locked while it is rendered.
@@ -50,7 +50,7 @@ pub struct PageState {
 }
 
 impl PageState {
-    pub fn new(client: Backend, metrics: Arc<Metrics>) -> PageState {
+    pub(crate) fn new(client: Backend, metrics: Arc<Metrics>) -> PageState {
         let rendered = Arc::new(Mutex::new((Instant::now(), Bytes::new())));
         PageState { client, metrics, rendered, rendered_bytes: Arc::new((256 << 10).into()) }
     }
@@ -95,7 +95,7 @@ type Parameters = Query<Vec<(Parameter, String)>>;
 /// The name of a query parameter. A query may have 30,000, so they are not copied into strings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(field_identifier, rename_all = "lowercase")]
-pub enum Parameter {
+pub(crate) enum Parameter {
     Exclude,
     Serializable,
     Verbose,
@@ -104,7 +104,7 @@ pub enum Parameter {
 }
 
 /// All endpoints.
-pub fn router(pages: PageState) -> Router {
+pub(crate) fn router(pages: PageState) -> Router {
     Router::new()
         .route("/version", any(version))
         .route("/debug/vars", any(variables))
@@ -113,12 +113,12 @@ pub fn router(pages: PageState) -> Router {
 }
 
 /// The monitoring endpoints: metrics and health checks.
-pub fn metrics_router(pages: PageState) -> Router {
+pub(crate) fn metrics_router(pages: PageState) -> Router {
     Router::new().merge(status_pages(pages.clone())).with_state(pages)
 }
 
 /// The files of the web console.
-pub fn console_router(mode: balsa_console::Mode, has_gateway: bool) -> Router {
+pub(crate) fn console_router(mode: balsa_console::Mode, has_gateway: bool) -> Router {
     let serve =
         any(async move |Extension(call): Extension<Arc<Call>>, method: Method, uri: Uri| {
             if !has_gateway {
@@ -139,7 +139,7 @@ pub fn console_router(mode: balsa_console::Mode, has_gateway: bool) -> Router {
 
 /// Makes the requests for these pages take turns by address. They need no user, and the checks of a
 /// flood would otherwise all become runnable at once, ahead of everybody's calls.
-pub fn in_turns(pages: Router) -> Router {
+pub(crate) fn in_turns(pages: Router) -> Router {
     pages.route_layer(from_fn_with_state(Arc::default(), take_turns))
 }
 
@@ -158,7 +158,7 @@ async fn take_turns(
 
 /// The redirect to the console, if a browser has sent this request for `/`. Other clients must get
 /// the same response as from etcd.
-pub fn redirect_browser<B>(request: &Request<B>) -> Option<Response<Body>> {
+pub(crate) fn redirect_browser<B>(request: &Request<B>) -> Option<Response<Body>> {
     let accepted = request.headers().get(header::ACCEPT)?;
     // Java's default is `text/html, image/gif, …`, so HTML alone is no sign of a browser.
     let is_browser = accepted.as_bytes().starts_with(b"text/html,application/xhtml+xml");
@@ -167,7 +167,7 @@ pub fn redirect_browser<B>(request: &Request<B>) -> Option<Response<Body>> {
 }
 
 /// The pages of the peer port. Clients such as Patroni read them to find the client URLs.
-pub fn peer_page(client: &Backend, path: &str) -> Option<Page> {
+pub(crate) fn peer_page(client: &Backend, path: &str) -> Option<Page> {
     let json = Response::builder().header(header::CONTENT_TYPE, JSON);
 
     let page = match path {
@@ -244,12 +244,12 @@ fn page(status: StatusCode, kind: HeaderValue, body: impl Into<Body>) -> Respons
 }
 
 /// The response for an unknown path.
-pub fn not_found() -> Response<Body> {
+pub(crate) fn not_found() -> Response<Body> {
     failure(StatusCode::NOT_FOUND, "404 page not found")
 }
 
 /// An error response in the format of Go's HTTP server.
-pub fn failure(status: StatusCode, text: &str) -> Response<Body> {
+pub(crate) fn failure(status: StatusCode, text: &str) -> Response<Body> {
     let mut response = page(status, PLAIN, format!("{text}\n"));
     let nosniff = HeaderValue::from_static("nosniff");
     response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, nosniff);
@@ -270,7 +270,7 @@ fn values(parameters: &[(Parameter, String)], name: Parameter) -> BTreeSet<Strin
 
 /// `/health`: whether the node can serve requests. `serializable=true` checks only this node, not
 /// the cluster; `exclude=ALARM` ignores an alarm.
-pub async fn health(
+pub(crate) async fn health(
     State(pages): State<PageState>,
     method: Method,
     parameters: Parameters,
@@ -334,7 +334,7 @@ async fn check_health(
 }
 
 /// Looks up one key. Unlike a scan, that needs no thread, so it does not queue behind other reads.
-pub async fn read_one_key(pages: &PageState, consistency: Consistency) -> Result<(), Error> {
+pub(crate) async fn read_one_key(pages: &PageState, consistency: Consistency) -> Result<(), Error> {
     let request = RangeRequest { keys_only: true, ..RangeRequest::new(KeyRange::single("health")) };
     pages.client.range(request, consistency).await.map(|_| ())
 }
@@ -368,7 +368,7 @@ const READY: Probe<'_> = (
 );
 
 /// Adds the Kubernetes probes `/livez` and `/readyz`.
-pub fn add_probes(router: Router<PageState>) -> Router<PageState> {
+pub(crate) fn add_probes(router: Router<PageState>) -> Router<PageState> {
     router
         .route("/livez", any(livez))
         .route("/livez/{check}", any(livez_check))

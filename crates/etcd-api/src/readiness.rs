@@ -21,7 +21,7 @@ use crate::status;
 
 /// Holds calls back until the node is ready.
 #[derive(Clone)]
-pub struct ReadinessGate {
+pub(crate) struct ReadinessGate {
     pub client: Backend,
     /// How long a call may wait. It bounds the calls whose clients have left unnoticed.
     pub timeout: Duration,
@@ -31,7 +31,7 @@ pub struct ReadinessGate {
 
 impl ReadinessGate {
     /// Returns once a call to this gRPC or gateway path may be served.
-    pub async fn admit(&self, path: &str) -> Result<(), Status> {
+    pub(crate) async fn admit(&self, path: &str) -> Result<(), Status> {
         if self.client.check_ready().is_err() && !path.starts_with("/balsa") {
             let ready = timeout(self.timeout, self.client.wait_until_ready());
             Box::pin(self.stop.run_until_cancelled(ready)).await;

@@ -25,7 +25,7 @@ use crate::timeline::{SAMPLE_MS, Timeline, event};
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Accepts the reports of other members from now on, and returns the task that records.
-pub fn start(client: Backend, metrics: Arc<Metrics>) -> impl Future<Output = ()> {
+pub(crate) fn start(client: Backend, metrics: Arc<Metrics>) -> impl Future<Output = ()> {
     let timeline = Arc::clone(metrics.timeline());
     timeline.set_member(client.header().member, "");
     if let Some(lost) = client.cluster().replica().lost_tail {

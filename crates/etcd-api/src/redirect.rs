@@ -6,7 +6,7 @@ use http::{HeaderValue, Response, StatusCode, header};
 
 /// The redirect for a path with empty, `.` or `..` segments; `None` for any other path. Its status
 /// tells the client to repeat the method and the body.
-pub fn to_canonical<B: Default>(path: &str, query: Option<&str>) -> Option<Response<B>> {
+pub(crate) fn to_canonical<B: Default>(path: &str, query: Option<&str>) -> Option<Response<B>> {
     // Browsers would read `/\host` as the address of another server.
     let mut location = canonical(path)?.replace('\\', "%5C");
     if let Some(query) = query.filter(|query| !query.is_empty()) {

@@ -43,7 +43,7 @@ use crate::service::{
 use crate::{gateway, pages, redirect, status};
 
 /// One router for each kind of listener.
-pub struct Routers {
+pub(crate) struct Routers {
     /// For gRPC and HTTP.
     pub all: Router,
     /// For gRPC only.
@@ -60,7 +60,7 @@ pub struct Routers {
 
 impl Routers {
     /// The services end their long-lived streams when `stop` is cancelled.
-    pub fn new(
+    pub(crate) fn new(
         client: &Backend,
         authenticator: Arc<Authenticator>,
         metrics: &Arc<Metrics>,
@@ -248,12 +248,12 @@ fn with_reflection(services: ServiceRouter, max_request_bytes: usize) -> Service
 /// Handles all unrouted paths: etcd methods that are not implemented yet, and unknown paths.
 /// Responds with a gRPC status to gRPC requests, and with a redirect or HTTP 404 to others.
 #[derive(Clone)]
-pub struct Fallback {
+pub(crate) struct Fallback {
     metrics: Arc<Metrics>,
 }
 
 impl Fallback {
-    pub fn new(metrics: Arc<Metrics>) -> Fallback {
+    pub(crate) fn new(metrics: Arc<Metrics>) -> Fallback {
         Fallback { metrics }
     }
 

@@ -35,7 +35,7 @@ impl Default for SlowThresholds {
 
 /// What is known about a request that has ended. Values are never logged.
 #[derive(Debug, Default)]
-pub struct RequestSummary {
+pub(crate) struct RequestSummary {
     pub user: String,
     /// The keys; for a transaction, those of its first comparison or step.
     pub keys: Option<KeyRange>,
@@ -47,7 +47,7 @@ pub struct RequestSummary {
 
 impl RequestSummary {
     /// Records the keys, without keeping a large request in memory.
-    pub fn set_keys(&mut self, keys: &KeyRange) {
+    pub(crate) fn set_keys(&mut self, keys: &KeyRange) {
         let copy =
             |key: &Bytes| Bytes::copy_from_slice(&key[..key.len().min(MAX_QUOTED_BYTES + 1)]);
         self.keys = Some(if self.request_bytes <= SMALL_BYTES {
@@ -60,7 +60,7 @@ impl RequestSummary {
 
 /// Where slow requests are recorded.
 #[derive(Debug)]
-pub struct SlowLog {
+pub(crate) struct SlowLog {
     /// The rate limits of both messages.
     windows: [Mutex<LogWindow>; 2],
     timeline: Arc<Timeline>,
@@ -75,12 +75,12 @@ struct LogWindow {
 }
 
 impl SlowLog {
-    pub fn new(timeline: Arc<Timeline>) -> SlowLog {
+    pub(crate) fn new(timeline: Arc<Timeline>) -> SlowLog {
         SlowLog { windows: Default::default(), timeline }
     }
 
     /// Logs a request that took `total`, if it was slow.
-    pub fn record(
+    pub(crate) fn record(
         &self,
         thresholds: SlowThresholds,
         remote: Option<SocketAddr>,

@@ -12,60 +12,60 @@ use balsa_raft_replica::NotReady;
 use tonic::{Code, Status};
 
 /// The status for a store error.
-pub fn from_error(error: Error) -> Status {
+pub(crate) fn from_error(error: Error) -> Status {
     Status::new(code(&error), message(&error))
 }
 
 /// The status for an error in the `Lock` and `Election` services. The code is nearly always
 /// `Unknown`, as in etcd, whose server runs these requests through an internal client that loses
 /// the codes.
-pub fn from_lock_error(error: Error) -> Status {
+pub(crate) fn from_lock_error(error: Error) -> Status {
     if error == Error::Stopped { from_error(error) } else { Status::unknown(message(&error)) }
 }
 
 /// The status for an invalid request.
-pub fn from_kv_error(error: KvError) -> Status {
+pub(crate) fn from_kv_error(error: KvError) -> Status {
     from_error(error.into())
 }
 
 /// The status for a request that learners do not serve.
-pub fn learner() -> Status {
+pub(crate) fn learner() -> Status {
     Status::failed_precondition("etcdserver: rpc not supported for learner")
 }
 
 /// The status for a request that requires a leader, while there is none.
-pub fn no_leader() -> Status {
+pub(crate) fn no_leader() -> Status {
     from_error(Error::NoLeader)
 }
 
 /// The status for a call to a node that is not ready. The console matches on its beginning.
-pub fn not_ready(reason: NotReady) -> Status {
+pub(crate) fn not_ready(reason: NotReady) -> Status {
     Status::unavailable(format!("the member is not ready: {reason}"))
 }
 
 /// The status for requests and streams that end because the node is stopping.
-pub fn stopped() -> Status {
+pub(crate) fn stopped() -> Status {
     from_error(Error::Stopped)
 }
 
 /// The status for a call for which there is no memory.
-pub fn too_many_requests() -> Status {
+pub(crate) fn too_many_requests() -> Status {
     from_error(Error::TooManyRequests)
 }
 
 /// The status for a request whose deadline has passed.
-pub fn deadline_exceeded() -> Status {
+pub(crate) fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
 /// The status for a request whose body arrives too slowly.
-pub fn sent_too_slowly() -> Status {
+pub(crate) fn sent_too_slowly() -> Status {
     Status::deadline_exceeded("timed out receiving the request; send it again")
 }
 
 /// The status for a request with so many fields that it can never be decoded within the memory
 /// limit.
-pub fn too_many_fields() -> Status {
+pub(crate) fn too_many_fields() -> Status {
     Status::invalid_argument(format!(
         "{}: it has too many operations for this member's memory limit",
         message(&Error::TooLarge)
@@ -73,23 +73,23 @@ pub fn too_many_fields() -> Status {
 }
 
 /// The status for a message of a stream that exceeds 2 GiB.
-pub fn too_large_for_grpc() -> Status {
+pub(crate) fn too_large_for_grpc() -> Status {
     Status::resource_exhausted("the response exceeds the size limit of gRPC")
 }
 
 /// The status for an anonymous call that exceeds its size limit.
-pub fn too_large_without_user() -> Status {
+pub(crate) fn too_large_without_user() -> Status {
     Status::unauthenticated("the request is too large for a client without a valid token")
 }
 
 /// The status for an etcd method that is not implemented yet.
-pub fn not_served(method: &str) -> Status {
+pub(crate) fn not_served(method: &str) -> Status {
     Status::unimplemented(format!("{method} is not served by this version of balsa"))
 }
 
 /// The text that a client receives for a store error. etcd prefixes the errors of its server, but
 /// not those that come from its libraries. Most errors that only Balsa has are not prefixed either.
-pub fn message(error: &Error) -> String {
+pub(crate) fn message(error: &Error) -> String {
     // Clients recognize a full quota by etcd's message.
     if *error == Error::MemoryFull {
         return message(&KvError::NoSpace.into());
@@ -116,7 +116,7 @@ pub fn message(error: &Error) -> String {
 }
 
 /// The status code for a store error.
-pub fn code(error: &Error) -> Code {
+pub(crate) fn code(error: &Error) -> Code {
     match error {
         Error::Request(error) => kv_code(*error),
         Error::MemoryFull => kv_code(KvError::NoSpace),
@@ -237,7 +237,6 @@ mod tests {
                 "lease already exists",
             ),
             (Error::Request(KvError::LeaseTtlTooLarge), Code::OutOfRange, "too large lease TTL"),
-            (Error::MemoryFull, Code::ResourceExhausted, "mvcc: database space exceeded"),
             (
                 Error::Request(KvError::NoSpace),
                 Code::ResourceExhausted,
@@ -308,6 +307,13 @@ mod tests {
                 (code, &*format!("etcdserver: {message}"))
             );
         }
+    }
+
+    #[test]
+    fn a_full_memory_is_a_full_quota_for_clients_of_etcd() {
+        let status = from_error(Error::MemoryFull);
+        assert_eq!(status.code(), Code::ResourceExhausted);
+        assert_eq!(status.message(), "etcdserver: mvcc: database space exceeded");
     }
 
     #[test]

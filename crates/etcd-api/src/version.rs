@@ -3,12 +3,12 @@
 /// The version of etcd's API that is served. Clients use it to decide which requests they may send.
 pub const API_VERSION: &str = "3.7.0";
 /// [`API_VERSION`] without the patch version, for metrics.
-pub const CLUSTER_VERSION: &str = "3.7";
+pub(crate) const CLUSTER_VERSION: &str = "3.7";
 /// The version of Balsa.
 pub const BALSA_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The body of `/version`: etcd's fields, and Balsa's own version.
-pub fn json() -> String {
+pub(crate) fn json() -> String {
     let api = API_VERSION;
     let own = BALSA_VERSION;
     format!(r#"{{"etcdserver":"{api}","etcdcluster":"{api}","storage":"{api}","balsa":"{own}"}}"#)

@@ -17,8 +17,6 @@
 //! assert_eq!(error.to_string(), r#"time: missing unit in duration "5""#);
 //! ```
 
-#![deny(missing_debug_implementations)]
-
 mod duration;
 mod number;
 mod string;

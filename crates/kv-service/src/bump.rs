@@ -30,7 +30,7 @@ use crate::error::Error;
 const FILE: &str = "revision-bump";
 
 /// A bump that has been asked for and may not have been applied.
-pub struct PendingBump {
+pub(crate) struct PendingBump {
     data_dir: DataDir,
     step: BumpStep,
 }
@@ -43,7 +43,10 @@ enum BumpStep {
 
 impl PendingBump {
     /// Records a bump by `amount` if this start forces a new cluster, or finds an unfinished one.
-    pub fn prepare(opened: &OpenedNode, amount: u64) -> Result<Option<PendingBump>, StartError> {
+    pub(crate) fn prepare(
+        opened: &OpenedNode,
+        amount: u64,
+    ) -> Result<Option<PendingBump>, StartError> {
         let settings = &opened.settings;
         let data_dir = opened.settings.data_dir.clone();
         let step = match read_step(&data_dir)? {
@@ -62,7 +65,7 @@ impl PendingBump {
     }
 
     /// Applies the bump, if the node is the only member.
-    pub async fn apply(
+    pub(crate) async fn apply(
         &self,
         node: &ReplicaHandle<Reply>,
         state: &KvReader,
@@ -92,7 +95,7 @@ impl PendingBump {
 
     /// Deletes the file. The forced start must be recorded by now, or the next start would repeat
     /// it with another bump.
-    pub fn finish(self) -> Result<(), StartError> {
+    pub(crate) fn finish(self) -> Result<(), StartError> {
         Ok(self.data_dir.remove_note(FILE)?)
     }
 }

@@ -28,7 +28,7 @@ const TRANSFER: &str = "Transfer";
 
 /// A request from another member.
 #[derive(Debug, PartialEq, Eq)]
-pub enum PeerRequest {
+pub(crate) enum PeerRequest {
     Leases(Vec<LeaseRequest>),
     Hash(HashRequest),
     Status,
@@ -37,7 +37,7 @@ pub enum PeerRequest {
 }
 
 /// The response to a [`PeerRequest`].
-pub enum PeerResponse {
+pub(crate) enum PeerResponse {
     /// In the order of the requests.
     Leases(Vec<LeaseReply>),
     Hash {
@@ -51,7 +51,7 @@ pub enum PeerResponse {
 
 /// A request to renew a lease, or to get its remaining TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaseRequest {
+pub(crate) struct LeaseRequest {
     /// The lease.
     pub lease: LeaseId,
     /// Whether to renew the lease, or only return its remaining TTL.
@@ -60,7 +60,7 @@ pub struct LeaseRequest {
 
 /// The reply to a [`LeaseRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaseReply {
+pub(crate) enum LeaseReply {
     /// The lease exists, and was renewed if that was requested.
     Remaining {
         /// The granted TTL, in seconds.
@@ -76,11 +76,11 @@ pub enum LeaseReply {
 }
 
 /// The maximum number of requests in one message.
-pub const MAX_LEASE_REQUESTS: usize = 1000;
+pub(crate) const MAX_LEASE_REQUESTS: usize = 1000;
 
 /// A request for a hash of a member's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HashRequest {
+pub(crate) struct HashRequest {
     /// The changes up to this revision are hashed.
     pub revision: i64,
     /// The member must first apply the entry with this index, so that the revision exists.
@@ -89,7 +89,7 @@ pub struct HashRequest {
 
 /// A hash of a member's data up to a revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DataHash {
+pub(crate) struct DataHash {
     /// The hash.
     pub hash: u32,
     /// The revision of the last compaction. Hashes are comparable only if it is equal.
@@ -98,7 +98,7 @@ pub struct DataHash {
 
 /// Makes the store's calls to the other members of its cluster.
 #[derive(Clone, Debug)]
-pub struct PeerCaller {
+pub(crate) struct PeerCaller {
     pub client: PeerClient,
     pub lineage: Lineage,
     /// This member.
@@ -108,7 +108,7 @@ pub struct PeerCaller {
 impl PeerCaller {
     /// Sends a batch of lease requests to the leader. The replies are in the order of the requests.
     /// They are [`LeaseReply::Retry`] if there is no connection, or no response within the timeout.
-    pub async fn forward_leases(
+    pub(crate) async fn forward_leases(
         &self,
         leader: NodeId,
         requests: &[LeaseRequest],
@@ -127,7 +127,7 @@ impl PeerCaller {
     /// # Errors
     ///
     /// If the member cannot be reached, another one responds, or the call times out.
-    pub async fn fetch_hash(
+    pub(crate) async fn fetch_hash(
         &self,
         peer: &Peer,
         request: HashRequest,
@@ -143,7 +143,7 @@ impl PeerCaller {
     /// # Errors
     ///
     /// If there is no connection, or the call times out.
-    pub async fn fetch_status(
+    pub(crate) async fn fetch_status(
         &self,
         member: NodeId,
         timeout: Duration,
@@ -158,7 +158,7 @@ impl PeerCaller {
     /// # Errors
     ///
     /// If there is no connection, the member rejects the report, or the call times out.
-    pub async fn report_timeline(
+    pub(crate) async fn report_timeline(
         &self,
         member: NodeId,
         report: Bytes,
@@ -173,7 +173,7 @@ impl PeerCaller {
     /// # Errors
     ///
     /// If there is no connection, the transfer fails, or the call times out.
-    pub async fn forward_transfer(
+    pub(crate) async fn forward_transfer(
         &self,
         leader: NodeId,
         to: NodeId,
@@ -201,7 +201,7 @@ impl PeerCaller {
 
 impl PeerRequest {
     /// Decodes a request to one of the methods.
-    pub fn decode(method: &str, request: Bytes) -> Result<PeerRequest, PeerError> {
+    pub(crate) fn decode(method: &str, request: Bytes) -> Result<PeerRequest, PeerError> {
         let invalid = |error: prost::DecodeError| PeerError::InvalidRequest(error.to_string());
 
         match method {
@@ -230,7 +230,7 @@ impl PeerRequest {
 }
 
 impl PeerResponse {
-    pub fn encode(self) -> Bytes {
+    pub(crate) fn encode(self) -> Bytes {
         match self {
             PeerResponse::Leases(replies) => encode(&wire::LeasesReply {
                 leases: replies.iter().map(lease_reply_to_wire).collect(),

@@ -52,8 +52,6 @@
 //! What must be the same on all replicas is in [`balsa_kv_statemachine`]. This crate adds what is local
 //! to a member: clocks, threads, retries and limits.
 
-#![deny(missing_debug_implementations)]
-
 mod background;
 mod bump;
 mod calls;

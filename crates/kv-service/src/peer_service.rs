@@ -13,10 +13,10 @@ use crate::client::{Backend, Client, Inner};
 
 /// Serves application calls. The reference is weak, so that a connection does not keep the store
 /// open.
-pub struct PeerService(Weak<Inner>);
+pub(crate) struct PeerService(Weak<Inner>);
 
 impl PeerService {
-    pub fn new(client: &Client) -> PeerService {
+    pub(crate) fn new(client: &Client) -> PeerService {
         PeerService(Arc::downgrade(&client.inner))
     }
 }

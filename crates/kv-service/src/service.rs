@@ -262,7 +262,7 @@ pub(crate) mod tests {
     use super::*;
 
     /// Starts a cluster of one node, with its state in memory.
-    pub async fn single_node() -> (KvService, TempDir) {
+    pub(crate) async fn single_node() -> (KvService, TempDir) {
         let directory = tempfile::tempdir().expect("create a temp dir");
         // A busy machine must neither make the leader step down nor make a request time out.
         let timeout = std::time::Duration::from_secs(50);

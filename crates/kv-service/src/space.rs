@@ -42,7 +42,7 @@ pub enum Quota {
 }
 
 /// The disk space that the store needs, including that for the largest possible delete.
-pub fn space_needs(store: &dyn StateStore, reader: &KvReader) -> SpaceNeeds {
+pub(crate) fn space_needs(store: &dyn StateStore, reader: &KvReader) -> SpaceNeeds {
     let needs = store.space_needs();
     SpaceNeeds { headroom_bytes: needs.headroom_bytes + reader.view().cleanup_bytes(), ..needs }
 }
@@ -57,7 +57,7 @@ pub struct SpaceLimit {
 }
 
 /// How much the clients of this node may still write.
-pub struct WriteLimits {
+pub(crate) struct WriteLimits {
     /// The maximum size of the state, in bytes.
     pub quota: Option<u64>,
     /// Whether that is a [`Quota::Memory`].
@@ -75,10 +75,10 @@ pub struct WriteLimits {
 }
 
 /// Held from the admission of a put until it is applied.
-pub type QuotaGuard = OwnedRwLockReadGuard<()>;
+pub(crate) type QuotaGuard = OwnedRwLockReadGuard<()>;
 
 impl WriteLimits {
-    pub fn new(quota: Quota, memory_limit: MemoryLimit) -> WriteLimits {
+    pub(crate) fn new(quota: Quota, memory_limit: MemoryLimit) -> WriteLimits {
         WriteLimits {
             quota: match quota {
                 Quota::Unlimited => None,
@@ -95,7 +95,7 @@ impl WriteLimits {
     }
 
     /// Takes in a check of the disk, and what other members have written.
-    pub fn update(&self, shortage: Option<&Shortage>, state_bytes: u64, needs: SpaceNeeds) {
+    pub(crate) fn update(&self, shortage: Option<&Shortage>, state_bytes: u64, needs: SpaceNeeds) {
         if let Some(quota) = self.quota {
             let left = quota.saturating_sub(state_bytes + needs.flush_bytes);
             self.puttable.fetch_min(left, Ordering::Relaxed);
@@ -114,7 +114,11 @@ impl WriteLimits {
     /// # Errors
     ///
     /// [`KvError::TooLarge`]; a smaller delete may be admitted.
-    pub fn admit_deletion(&self, view: &KvView, operation: &Operation) -> Result<(), KvError> {
+    pub(crate) fn admit_deletion(
+        &self,
+        view: &KvView,
+        operation: &Operation,
+    ) -> Result<(), KvError> {
         let bytes = view.deletion_bytes(operation, self.deletable.load(Ordering::Relaxed));
         if take(&self.deletable, bytes) { Ok(()) } else { Err(KvError::TooLarge) }
     }
@@ -129,13 +133,13 @@ impl WriteLimits {
 impl Inner {
     /// The size of the state that counts toward the quota. Small keys take ten times their size in
     /// memory, so a [`Quota::Memory`] would not protect the process without their overhead.
-    pub fn state_bytes(&self) -> u64 {
+    pub(crate) fn state_bytes(&self) -> u64 {
         let overhead = if self.space.is_memory_quota { self.store.overhead_bytes() } else { 0 };
         self.store.size_bytes() + overhead
     }
 
     /// The limit of the disk; `None` if the free space is unknown.
-    pub fn disk_limit(&self) -> Option<SpaceLimit> {
+    pub(crate) fn disk_limit(&self) -> Option<SpaceLimit> {
         let report = self.replica.space();
         let remaining_bytes = report.remaining_bytes()?;
         Some(SpaceLimit { total_bytes: report.total_bytes, remaining_bytes })
@@ -143,14 +147,14 @@ impl Inner {
 
     /// The limit of the quota, if there is one. The write buffers count as if they did not
     /// compress. Otherwise one flush could use up the rest of the quota without a warning.
-    pub fn quota_limit(&self) -> Option<SpaceLimit> {
+    pub(crate) fn quota_limit(&self) -> Option<SpaceLimit> {
         let total_bytes = self.space.quota?;
         let used_bytes = self.store.space_needs().flush_bytes + self.state_bytes();
         Some(SpaceLimit { total_bytes, remaining_bytes: total_bytes.saturating_sub(used_bytes) })
     }
 
     /// The alarms in a view of the state, and those that stand for a shortage.
-    pub fn alarms(&self, view: &KvView) -> Vec<Alarm> {
+    pub(crate) fn alarms(&self, view: &KvView) -> Vec<Alarm> {
         let short = self.replica.shortage().into_iter().flat_map(|shortage| shortage.voters);
         let short = short.map(|member| Alarm { kind: AlarmKind::NO_SPACE, member });
         let raised = view.alarms().iter().map(|(alarm, _)| alarm);
@@ -158,7 +162,7 @@ impl Inner {
     }
 
     /// Drops the expiries of leases that would overflow the disks. The keeper proposes them again.
-    pub fn keep_expiries_that_fit(&self, operations: &mut Vec<Operation>) {
+    pub(crate) fn keep_expiries_that_fit(&self, operations: &mut Vec<Operation>) {
         let count = operations.len();
         if self.replica.shortage().is_some() {
             let view = self.reader.view();
@@ -181,7 +185,7 @@ impl Inner {
     /// # Errors
     ///
     /// [`KvError::NoSpace`], once the alarm is raised. Otherwise the errors of a linearizable read.
-    pub async fn admit_put(&self, bytes: u64) -> Result<Option<QuotaGuard>, Error> {
+    pub(crate) async fn admit_put(&self, bytes: u64) -> Result<Option<QuotaGuard>, Error> {
         let Some(quota) = self.space.quota else { return Ok(None) };
         if let Some(guard) = self.space.try_admit_put(bytes).await {
             return Ok(Some(guard));
@@ -230,7 +234,7 @@ impl Inner {
     }
 
     /// Replaces etcd's error for a full quota with [`Error::MemoryFull`], where that is the cause.
-    pub fn explain_no_space(&self, error: Error) -> Error {
+    pub(crate) fn explain_no_space(&self, error: Error) -> Error {
         if !self.space.is_memory_quota || error != Error::Request(KvError::NoSpace) {
             return error;
         }
@@ -241,7 +245,7 @@ impl Inner {
     }
 
     /// Raises or clears this member's alarm `NOSPACE`, and logs the outcome.
-    pub async fn change_own_alarm(&self, action: AlarmAction) {
+    pub(crate) async fn change_own_alarm(&self, action: AlarmAction) {
         if action == AlarmAction::Raise {
             tracing::warn!(
                 state_bytes = self.state_bytes(),

@@ -90,8 +90,6 @@
 //!   types/        requests, responses, errors, limits, validation
 //! ```
 
-#![deny(missing_debug_implementations)]
-
 pub mod background;
 pub mod backup;
 pub mod codec;

@@ -53,8 +53,6 @@
 //! A node with `rocksdb` takes over the data directory of one without it, but not the other way
 //! round, and the two cannot be members of one cluster.
 
-#![deny(missing_debug_implementations)]
-
 #[cfg(feature = "server")]
 mod adopt;
 mod builder;

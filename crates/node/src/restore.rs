@@ -235,7 +235,7 @@ pub(crate) struct Imported {
 
 impl Imported {
     /// Creates the log. From now on a node can start.
-    pub fn finish(self, restore: Restore) -> Result<RestoreReport, RestoreError> {
+    pub(crate) fn finish(self, restore: Restore) -> Result<RestoreReport, RestoreError> {
         restore.finish(self.covered, &self.owner, self.seed)?;
         Ok(self.report)
     }

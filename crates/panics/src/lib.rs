@@ -24,8 +24,6 @@
 //! assert_eq!(Scope::Request.panics(), 1);
 //! ```
 
-#![deny(missing_debug_implementations)]
-
 use std::cell::Cell;
 use std::marker::PhantomData;
 use std::ops::{Deref, DerefMut};

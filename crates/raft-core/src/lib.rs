@@ -222,8 +222,6 @@
 //! Lines that start with `planted!` are deliberate bugs for the simulator to catch. They expand to
 //! nothing in a normal build, so skip them when you read.
 
-#![deny(missing_debug_implementations)]
-
 #[macro_use]
 mod bug_switch;
 

@@ -107,8 +107,6 @@
 //! | [`recovery`] | crash recovery at startup |
 //! | [`join`], [`handover`], [`shortage`] | the decisions with which a cluster manages its members |
 
-#![deny(missing_debug_implementations)]
-
 pub mod apply_worker;
 mod config;
 pub mod diagnosis;

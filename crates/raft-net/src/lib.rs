@@ -46,8 +46,6 @@
 //! - `tls-aws-lc`: aws-lc-rs as the crypto provider of TLS, unless the program has installed another
 //!   one. Without it, a program that uses TLS must install one; the module `tls` shows how.
 
-#![deny(missing_debug_implementations)]
-
 mod address;
 mod backoff;
 #[cfg(feature = "tokio")]

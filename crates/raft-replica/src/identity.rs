@@ -104,13 +104,13 @@ pub(crate) enum Force {
 }
 
 impl Record {
-    pub fn read(data_dir: &DataDir) -> Result<Record, StorageError> {
+    pub(crate) fn read(data_dir: &DataDir) -> Result<Record, StorageError> {
         let Some(text) = data_dir.read_note(RECORD)? else { return Ok(Record::default()) };
         Record::decode(&text).ok_or_else(|| corrupt(data_dir, RECORD, INVALID))
     }
 
     /// Durably writes the record, if it has changed.
-    pub fn write(&self, data_dir: &DataDir) -> Result<(), StorageError> {
+    pub(crate) fn write(&self, data_dir: &DataDir) -> Result<(), StorageError> {
         if *self == Record::default() {
             return remove_if_present(data_dir, RECORD);
         }

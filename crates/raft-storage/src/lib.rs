@@ -63,8 +63,6 @@
 //! - `rocksdb`: the `rocksdb` module. RocksDB takes minutes to compile.
 //! - `testing`: the `testing` module, with the simulated file system and the conformance suites.
 
-#![deny(missing_debug_implementations)]
-
 mod directory;
 mod dump;
 mod encoding;

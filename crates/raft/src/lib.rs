@@ -137,19 +137,21 @@
 mod machine;
 mod node;
 mod pipe;
+#[cfg(feature = "planted-bugs")]
+mod planted;
 
 pub use balsa_raft_core::{Index, NodeId, Status, Term};
 pub use balsa_raft_net::{MemberChange, MemberStatus};
 pub use balsa_raft_replica::{
     DataDir, FormatVersions, NodeError, NotReady, Span, StartError, Trace, config,
 };
-#[cfg(feature = "planted-bugs")]
-pub use machine::Bug;
 pub use machine::{
     Batch, BoxError, Codec, MessagePack, Migration, Postcard, Replicated, Resolution, Row,
     RowChanges, SnapshotWriter, StateMachine, UnresolvedWrite,
 };
 pub use node::{BackupError, Builder, CompareError, ErrorSource, ReplicatedNode, ReplicationError};
+#[cfg(feature = "planted-bugs")]
+pub use planted::Bug;
 
 /// The causes within a [`StartError`] or a [`ReplicationError`].
 pub mod error {

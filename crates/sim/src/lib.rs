@@ -32,6 +32,8 @@
 //! `sim run` runs seeds, `sim replay SEED` prints the trace of one seed, and `sim shrink SEED`
 //! shrinks a failing run to a short one.
 
+#![allow(missing_debug_implementations, reason = "this crate is not published")]
+
 pub mod admin;
 pub mod bench;
 #[cfg(feature = "planted-bugs")]

@@ -281,16 +281,16 @@ impl fmt::Debug for Cluster<'_> {
 }
 
 impl<'a> Cluster<'a> {
-    pub fn source(connector: &'a dyn Connector) -> Cluster<'a> {
+    pub(crate) fn source(connector: &'a dyn Connector) -> Cluster<'a> {
         Cluster { connector, is_standby: false, next: AtomicUsize::new(0) }
     }
 
-    pub fn standby(connector: &'a dyn Connector) -> Cluster<'a> {
+    pub(crate) fn standby(connector: &'a dyn Connector) -> Cluster<'a> {
         Cluster { connector, is_standby: true, next: AtomicUsize::new(0) }
     }
 
     /// Connects to the first endpoint that responds.
-    pub async fn connect(&self) -> Result<Connection, Error> {
+    pub(crate) async fn connect(&self) -> Result<Connection, Error> {
         let endpoints = self.connector.endpoints();
         let mut errors = Vec::new();
         for _ in endpoints {
@@ -306,7 +306,7 @@ impl<'a> Cluster<'a> {
         Err(Error::Unavailable(errors.join("; ")))
     }
 
-    pub async fn connect_to(&self, endpoint: &str) -> Result<Connection, Error> {
+    pub(crate) async fn connect_to(&self, endpoint: &str) -> Result<Connection, Error> {
         let failed = |why| Error::Unavailable(format!("no connection to {endpoint}: {why}"));
         let mut connection = self.connector.connect(endpoint).await.map_err(failed)?;
 
@@ -318,7 +318,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Connects to every member, at one of its client URLs or else at one of the endpoints.
-    pub async fn connect_to_members(&self) -> Result<Vec<MemberConnection>, Error> {
+    pub(crate) async fn connect_to_members(&self) -> Result<Vec<MemberConnection>, Error> {
         let mut client = ClusterClient::new(self.connect().await?.transport());
         let list = call(client.member_list(MemberListRequest { linearizable: true })).await?;
         let cluster = list.header.unwrap_or_default().cluster_id;
@@ -353,7 +353,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Those of these endpoints at which something listens.
-    pub async fn listening(&self, endpoints: &[String]) -> Vec<String> {
+    pub(crate) async fn listening(&self, endpoints: &[String]) -> Vec<String> {
         let probe = async |endpoint: &String| {
             self.connector.is_listening(endpoint).await.then(|| endpoint.clone())
         };

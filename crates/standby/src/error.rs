@@ -120,12 +120,12 @@ pub(crate) struct Retries<'a> {
 }
 
 impl<'a> Retries<'a> {
-    pub fn new(log: Log<'a>, what: &'static str, backoff: Duration) -> Retries<'a> {
+    pub(crate) fn new(log: Log<'a>, what: &'static str, backoff: Duration) -> Retries<'a> {
         Retries { log, what, backoff, logged_at: None }
     }
 
     /// Waits for the next attempt, or returns the error if that is pointless.
-    pub async fn after(&mut self, error: Error) -> Result<(), Error> {
+    pub(crate) async fn after(&mut self, error: Error) -> Result<(), Error> {
         if !error.is_transient() {
             return Err(error);
         }
@@ -139,7 +139,7 @@ impl<'a> Retries<'a> {
     }
 
     /// Ends the outage, if there is one.
-    pub fn succeeded(&mut self) {
+    pub(crate) fn succeeded(&mut self) {
         if self.logged_at.take().is_some() {
             (self.log)(&format!("can {} again", self.what));
         }

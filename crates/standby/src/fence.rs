@@ -69,15 +69,15 @@ pub async fn unfence(connector: &dyn Connector) -> Result<usize, Error> {
 pub(crate) struct Fence(u64);
 
 impl Fence {
-    pub fn new() -> Fence {
+    pub(crate) fn new() -> Fence {
         Fence(FENCE_PREFIX << 32 | random_id() >> 32)
     }
 
-    pub async fn raise(self, connection: &Connection) -> Result<(), Error> {
+    pub(crate) async fn raise(self, connection: &Connection) -> Result<(), Error> {
         alarm(connection, AlarmAction::Activate, self.0).await.map(drop)
     }
 
-    pub async fn clear(self, connection: &Connection) -> Result<(), Error> {
+    pub(crate) async fn clear(self, connection: &Connection) -> Result<(), Error> {
         alarm(connection, AlarmAction::Deactivate, self.0).await.map(drop)
     }
 }

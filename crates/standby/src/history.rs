@@ -49,7 +49,7 @@ pub(crate) struct SourceHistory {
 
 impl SourceHistory {
     /// Reads what is needed for a comparison with an archive that ends at `head`.
-    pub async fn read(connection: &Connection, head: Option<&Head>) -> Result<Self, Error> {
+    pub(crate) async fn read(connection: &Connection, head: Option<&Head>) -> Result<Self, Error> {
         let header = connection.header().await?;
         let revision = header.revision;
         let compact_revision = connection.compact_revision(1, revision).await?;
@@ -72,7 +72,7 @@ impl SourceHistory {
     }
 
     /// Why this is not the history that ends at `head`; `None` if it is.
-    pub fn difference(&self, head: &Head) -> Option<String> {
+    pub(crate) fn difference(&self, head: &Head) -> Option<String> {
         let recorded = head.revision;
         if self.cluster != head.generation.source_cluster {
             return Some(format!("it is another cluster, {:x}", self.cluster));

@@ -45,8 +45,6 @@
 //! | `standby` | from an archive to a standby; comparing hashes |
 //! | `fence`, `cutover` | freezing the source, and handing its clients over |
 
-#![deny(missing_debug_implementations)]
-
 mod archive;
 mod cluster;
 mod cutover;

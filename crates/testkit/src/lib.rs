@@ -24,6 +24,8 @@
 //! cargo test -p balsa-testkit --no-default-features --test repository
 //! ```
 
+#![allow(missing_debug_implementations, reason = "this crate is not published")]
+
 pub mod binaries;
 #[cfg(feature = "process")]
 pub mod client;

@@ -9,7 +9,7 @@ use std::{env, fs};
 const PLANTED: [&str; 8] = [
     "crates/raft-core/src/planted.rs",
     "crates/raft-driver/src/planted.rs",
-    "crates/raft/src/machine/planted.rs",
+    "crates/raft/src/planted.rs",
     "crates/raft-replica/src/planted.rs",
     "crates/raft-storage/src/planted.rs",
     "crates/kv-service/src/planted.rs",

@@ -33,7 +33,7 @@ const VALUE_WIDTH: f64 = 106.0;
 /// # Panics
 ///
 /// If there is no record.
-pub fn draw(group: Group, records: &[&Record]) -> String {
+pub(crate) fn draw(group: Group, records: &[&Record]) -> String {
     let metrics = group.chart_metrics();
     let all_rows = records.iter().flat_map(|record| &record.rows);
     let rows: Vec<&Row> = all_rows.filter(|row| metrics.contains(&row.metric)).collect();

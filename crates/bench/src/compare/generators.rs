@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The cluster that programs run against.
 #[derive(Debug)]
-pub struct Target {
+pub(crate) struct Target {
     /// The members that the clients connect to, as `host:port`.
     pub endpoints: Vec<String>,
     /// The processes of all members.
@@ -32,7 +32,7 @@ pub struct Target {
 
 /// What a program reported, and what its run cost.
 #[derive(Debug)]
-pub struct Run<T> {
+pub(crate) struct Run<T> {
     pub report: T,
     /// The time from the program's start to its exit.
     pub elapsed: Duration,
@@ -42,7 +42,7 @@ pub struct Run<T> {
 
 /// The report of `kubebench` on the Kubernetes load.
 #[derive(Debug, Deserialize)]
-pub struct KubernetesReport {
+pub(crate) struct KubernetesReport {
     pub writes_per_second: f64,
     /// `kubebench` omits the field if it is 0.
     #[serde(default)]
@@ -56,7 +56,7 @@ pub struct KubernetesReport {
 
 /// The report of `kubebench` on a single operation.
 #[derive(Debug, Deserialize)]
-pub struct OperationReport {
+pub(crate) struct OperationReport {
     pub seconds: f64,
     /// The writes before the compaction of `compact-under-load`.
     #[serde(default)]
@@ -72,7 +72,7 @@ pub struct OperationReport {
 
 /// What clients notice of a slow member. Only that member has a watch and gets renewals.
 #[derive(Debug, Default, Deserialize)]
-pub struct SickReport {
+pub(crate) struct SickReport {
     pub put_at_others: Latency,
     pub get_at_others: Latency,
     pub put_at_slow: Latency,
@@ -84,13 +84,13 @@ pub struct SickReport {
 
 /// The latency of a kind of request, in a report of `kubebench`.
 #[derive(Debug, Default, Deserialize)]
-pub struct Latency {
+pub(crate) struct Latency {
     pub p99_ms: f64,
 }
 
 /// The report of etcd's `benchmark`.
 #[derive(Debug)]
-pub struct BenchmarkReport {
+pub(crate) struct BenchmarkReport {
     pub requests_per_second: f64,
     pub p99_ms: f64,
     pub problems: Vec<String>,
@@ -98,25 +98,29 @@ pub struct BenchmarkReport {
 
 impl Target {
     /// Runs the Kubernetes load of `kubebench`. Spaces separate the flags.
-    pub fn kubernetes(&self, flags: &str) -> Result<KubernetesReport, CompareError> {
+    pub(crate) fn kubernetes(&self, flags: &str) -> Result<KubernetesReport, CompareError> {
         let pids: Vec<String> = self.pids.iter().map(u32::to_string).collect();
         let flags = format!("--json --pids={} {flags}", pids.join(","));
         Ok(self.run_generator("kubebench", &flags, parse_kubebench)?.report)
     }
 
     /// Runs a single operation of `kubebench`. Spaces separate the flags.
-    pub fn operation(&self, name: &str, flags: &str) -> Result<Run<OperationReport>, CompareError> {
+    pub(crate) fn operation(
+        &self,
+        name: &str,
+        flags: &str,
+    ) -> Result<Run<OperationReport>, CompareError> {
         let flags = format!("--json --operation={name} {flags}");
         self.run_generator("kubebench", &flags, parse_kubebench)
     }
 
     /// Runs etcd's `benchmark`. Spaces separate the arguments.
-    pub fn benchmark(&self, args: &str) -> Result<Run<BenchmarkReport>, CompareError> {
+    pub(crate) fn benchmark(&self, args: &str) -> Result<Run<BenchmarkReport>, CompareError> {
         self.run_generator("benchmark", &format!("--precise {args}"), parse_benchmark)
     }
 
     /// Runs a program that must succeed. Its report is its output.
-    pub fn command(
+    pub(crate) fn command(
         &self,
         program: &Path,
         args: Vec<OsString>,
@@ -125,7 +129,7 @@ impl Target {
     }
 
     /// The flag with which every client finds the members.
-    pub fn endpoints_flag(&self) -> OsString {
+    pub(crate) fn endpoints_flag(&self) -> OsString {
         format!("--endpoints={}", self.endpoints.join(",")).into()
     }
 

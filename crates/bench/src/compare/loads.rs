@@ -9,9 +9,9 @@ use super::results::{BALSA, Metric, Row};
 use super::sick::{Case, Fault, Level};
 
 /// The row of `HashKV`, which has a separate bound.
-pub const HASH_ROW: &str = "1 GB, HashKV";
+pub(crate) const HASH_ROW: &str = "1 GB, HashKV";
 /// The row of a large backup's first byte, which has a separate bound.
-pub const FIRST_BYTE_ROW: &str = "8 GB, first byte of a backup";
+pub(crate) const FIRST_BYTE_ROW: &str = "8 GB, first byte of a backup";
 
 /// A name for one or more loads on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -75,7 +75,7 @@ pub enum Selection {
 
 /// What runs on one fresh cluster. Loads run, and are reported, in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Load {
+pub(crate) enum Load {
     Pods8Kb,
     FixedRate,
     Pods100Kb,
@@ -90,7 +90,7 @@ pub enum Load {
 
 /// The loads that share a table and a chart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Group {
+pub(crate) enum Group {
     Kubernetes,
     Small,
     Everyday,
@@ -100,7 +100,7 @@ pub enum Group {
 
 /// A limit for a row of the results.
 #[derive(Clone, Copy, Debug)]
-pub enum Bound {
+pub(crate) enum Bound {
     /// The lowest median of the ratios of Balsa's value to etcd's.
     MinRatio(f64),
     /// The highest median of those ratios.
@@ -110,7 +110,7 @@ pub enum Bound {
 }
 
 /// The selected loads, each once, in the order in which they run.
-pub fn selected(selections: &[Selection]) -> Vec<Load> {
+pub(crate) fn selected(selections: &[Selection]) -> Vec<Load> {
     let mut loads: Vec<Load> = selections.iter().flat_map(|name| name.loads()).collect();
     loads.sort();
     loads.dedup();
@@ -150,7 +150,7 @@ impl Selection {
 }
 
 impl Load {
-    pub fn group(self) -> Group {
+    pub(crate) fn group(self) -> Group {
         match self {
             Self::Pods8Kb | Self::FixedRate | Self::Pods100Kb => Group::Kubernetes,
             Self::Small => Group::Small,
@@ -161,17 +161,17 @@ impl Load {
     }
 
     /// The size of the load's cluster.
-    pub fn members(self) -> usize {
+    pub(crate) fn members(self) -> usize {
         if matches!(self, Self::Gigabyte | Self::ManyKeys | Self::Large) { 1 } else { 3 }
     }
 
     /// The disk space that the load may need at a scale of 1, including logs and backups.
-    pub fn disk_gb(self) -> f64 {
+    pub(crate) fn disk_gb(self) -> f64 {
         if self == Self::Large { 24.0 } else { 8.0 }
     }
 
     /// What `--check` requires of one of the load's rows.
-    pub fn bound(self, row: &Row) -> Option<Bound> {
+    pub(crate) fn bound(self, row: &Row) -> Option<Bound> {
         let bound = match (self, row.metric) {
             (Self::Sick(case), metric) => return sick_bound(case, metric),
             (_, Metric::CancelledWatchers) => Bound::MaxValue(0.0),
@@ -213,10 +213,10 @@ impl fmt::Display for Load {
 }
 
 impl Group {
-    pub const ALL: [Self; 5] =
+    pub(crate) const ALL: [Self; 5] =
         [Self::Kubernetes, Self::Small, Self::Everyday, Self::Large, Self::Sick];
 
-    pub fn title(self) -> &'static str {
+    pub(crate) fn title(self) -> &'static str {
         match self {
             Self::Kubernetes => "The load of Kubernetes",
             Self::Small => "Small requests",
@@ -227,7 +227,7 @@ impl Group {
     }
 
     /// The size of the clusters, and the members that the clients connect to.
-    pub fn endpoints(self) -> &'static str {
+    pub(crate) fn endpoints(self) -> &'static str {
         match self {
             Self::Kubernetes => "three members, each with one API server",
             Self::Small => "three members; each row names those that the clients connect to",
@@ -239,7 +239,7 @@ impl Group {
         }
     }
 
-    pub fn chart_file(self) -> &'static str {
+    pub(crate) fn chart_file(self) -> &'static str {
         match self {
             Self::Kubernetes => "kubernetes.svg",
             Self::Small => "small-requests.svg",
@@ -250,7 +250,7 @@ impl Group {
     }
 
     /// The columns of the chart. The table has all metrics.
-    pub fn chart_metrics(self) -> &'static [Metric] {
+    pub(crate) fn chart_metrics(self) -> &'static [Metric] {
         use Metric::{CpuPerRequest, CpuTime, P99, PeakMemory, Rate, Time, WatchLag};
         match self {
             Self::Kubernetes => &[Rate, CpuPerRequest, P99, WatchLag, PeakMemory],
@@ -265,7 +265,7 @@ impl Group {
 impl Bound {
     /// Describes how the row misses the bound, if it does. A row without a ratio misses every bound
     /// on the ratio.
-    pub fn violation(self, row: &Row) -> Option<String> {
+    pub(crate) fn violation(self, row: &Row) -> Option<String> {
         let ratio = row.ratio().map_or(f64::NAN, |ratio| ratio.median);
         let value = row.values()[BALSA];
 

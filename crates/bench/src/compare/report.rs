@@ -29,7 +29,7 @@ const END_MARKER: &str = "<!-- End of the results. -->";
 
 /// A directory with a page, its charts and the results that they show.
 #[derive(Debug)]
-pub struct Report {
+pub(crate) struct Report {
     directory: PathBuf,
     results: Results,
 }
@@ -53,7 +53,7 @@ pub fn summary(results: &Results) -> String {
 
 impl Report {
     /// Reads the stored results, and checks the page's markers. The directory may be new.
-    pub fn open(directory: &Path) -> Result<Self, CompareError> {
+    pub(crate) fn open(directory: &Path) -> Result<Self, CompareError> {
         let charts = directory.join(CHARTS_DIRECTORY);
         fs::create_dir_all(&charts).map_err(|error| CompareError::file(&charts, &error))?;
 
@@ -73,7 +73,7 @@ impl Report {
     }
 
     /// Replaces the stored results of the loads in `new`, and writes all files.
-    pub fn update(&mut self, new: &Results) -> Result<(), CompareError> {
+    pub(crate) fn update(&mut self, new: &Results) -> Result<(), CompareError> {
         for record in new.records() {
             self.results.insert(record.clone());
         }

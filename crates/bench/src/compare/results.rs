@@ -20,11 +20,11 @@ use serde::{Deserialize, Serialize};
 use super::loads::{Group, Load};
 
 /// The index of Balsa in an array with one element per server.
-pub const BALSA: usize = 0;
+pub(crate) const BALSA: usize = 0;
 /// The index of etcd.
-pub const ETCD: usize = 1;
+pub(crate) const ETCD: usize = 1;
 /// The servers' names, with which a line of their `--version` begins.
-pub const SERVER_NAMES: [&str; 2] = ["Balsa", "etcd"];
+pub(crate) const SERVER_NAMES: [&str; 2] = ["Balsa", "etcd"];
 
 /// The results of both servers under each load that ran.
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ pub struct Results {
 
 /// All rounds of one load in one comparison.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Record {
+pub(crate) struct Record {
     pub load: Load,
     pub setup: Setup,
     pub rounds: usize,
@@ -46,7 +46,7 @@ pub struct Record {
 
 /// What was compared, and where.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Setup {
+pub(crate) struct Setup {
     /// The servers' names and versions.
     pub servers: [String; 2],
     /// Balsa's commit and profile.
@@ -57,7 +57,7 @@ pub struct Setup {
 
 /// One metric of one step of a load.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Row {
+pub(crate) struct Row {
     /// The step's name, such as `1 GB, backup`.
     pub name: String,
     pub metric: Metric,
@@ -67,7 +67,7 @@ pub struct Row {
 
 /// The ratios of Balsa's value to etcd's, over the rounds.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Ratio {
+pub(crate) struct Ratio {
     pub median: f64,
     pub min: f64,
     pub max: f64,
@@ -75,14 +75,14 @@ pub struct Ratio {
 
 /// The result of running one load once on one server.
 #[derive(Debug, Default)]
-pub struct Sample {
+pub(crate) struct Sample {
     figures: Vec<Figure>,
     problems: Vec<String>,
 }
 
 /// What a row measures. CPU time is that of all members, and memory that of the largest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Metric {
+pub(crate) enum Metric {
     /// Successful requests per second. Kubernetes loads count only their writes as requests.
     Rate,
     CpuPerRequest,
@@ -185,7 +185,7 @@ impl Record {
 impl Row {
     /// Each server's median over the rounds. A count of failures is summed instead, because its
     /// median would hide the failures of a minority of the rounds.
-    pub fn values(&self) -> [f64; 2] {
+    pub(crate) fn values(&self) -> [f64; 2] {
         [BALSA, ETCD].map(|side| {
             let values = self.rounds.iter().map(|round| round[side]);
             if self.metric.is_count() { values.sum() } else { median(&sorted(values)) }
@@ -193,7 +193,7 @@ impl Row {
     }
 
     /// The ratios of the rounds. A count has none, nor has a row in which etcd had a value of 0.
-    pub fn ratio(&self) -> Option<Ratio> {
+    pub(crate) fn ratio(&self) -> Option<Ratio> {
         if self.metric.is_count() || self.rounds.iter().any(|round| round[ETCD] == 0.0) {
             return None;
         }
@@ -203,7 +203,7 @@ impl Row {
     }
 
     /// Whether etcd is better, by the median ratio as the table rounds it, or else by the values.
-    pub fn is_won_by_etcd(&self) -> bool {
+    pub(crate) fn is_won_by_etcd(&self) -> bool {
         let in_percent = |ratio: Ratio| [(ratio.median * 100.0).round(), 100.0];
         let [balsa, etcd] = self.ratio().map_or_else(|| self.values(), in_percent);
         if self.metric.is_higher_better() { balsa < etcd } else { balsa > etcd }
@@ -212,7 +212,7 @@ impl Row {
 
 impl Sample {
     /// Adds the figures and the problems of one step.
-    pub fn add(&mut self, name: &str, figures: &[(Metric, f64)], problems: &[String]) {
+    pub(crate) fn add(&mut self, name: &str, figures: &[(Metric, f64)], problems: &[String]) {
         for &(metric, value) in figures {
             // More digits would only be noise in the stored results.
             let value = (value * 1e4).round() / 1e4;
@@ -239,7 +239,7 @@ impl fmt::Display for Sample {
 
 impl Metric {
     /// The heading, with the unit.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Rate => "Requests/s",
             Self::CpuPerRequest => "CPU per request (µs)",
@@ -261,11 +261,11 @@ impl Metric {
         }
     }
 
-    pub fn is_higher_better(self) -> bool {
+    pub(crate) fn is_higher_better(self) -> bool {
         self == Self::Rate
     }
 
-    pub fn format(self, value: f64) -> String {
+    pub(crate) fn format(self, value: f64) -> String {
         if self.is_count() { format!("{value:.0}") } else { figure(value) }
     }
 
@@ -275,7 +275,7 @@ impl Metric {
 }
 
 /// Formats a value with fewer decimals as it grows, and with a thousands separator from 1,000.
-pub fn figure(value: f64) -> String {
+pub(crate) fn figure(value: f64) -> String {
     match value.round() as u64 {
         0 if value < 0.1 => format!("{value:.3}"),
         0..10 => format!("{value:.2}"),

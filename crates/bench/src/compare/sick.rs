@@ -24,21 +24,21 @@ use serde::{Deserialize, Serialize};
 use super::CompareError;
 
 /// The member that is slow.
-pub const SLOW_MEMBER: usize = 0;
+pub(crate) const SLOW_MEMBER: usize = 0;
 
 /// The most that the relay reads at once.
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// A fault, and how hard it is to mask.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Case {
+pub(crate) struct Case {
     pub fault: Fault,
     pub level: Level,
 }
 
 /// What is slow, and the role of its member when the fault begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Fault {
+pub(crate) enum Fault {
     LeaderDisk,
     FollowerDisk,
     LeaderCpu,
@@ -47,7 +47,7 @@ pub enum Fault {
 
 /// The delay of a fault, and the rate of puts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Level {
+pub(crate) enum Level {
     Mild,
     Severe,
     Busy,
@@ -55,7 +55,7 @@ pub enum Level {
 
 /// Forwards the connections to a member's peer port. It accepts no more once it is dropped.
 #[derive(Debug)]
-pub struct Relay {
+pub(crate) struct Relay {
     address: SocketAddr,
     /// Unset until the fault begins.
     delay: Arc<OnceLock<Duration>>,
@@ -64,28 +64,28 @@ pub struct Relay {
 }
 
 impl Case {
-    pub fn all() -> impl Iterator<Item = Self> {
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
         let faults =
             [Fault::LeaderDisk, Fault::FollowerDisk, Fault::LeaderCpu, Fault::LeaderNetwork];
         let levels = [Level::Mild, Level::Severe, Level::Busy];
         faults.into_iter().flat_map(move |fault| levels.map(|level| Self { fault, level }))
     }
 
-    pub fn delay(self) -> Duration {
+    pub(crate) fn delay(self) -> Duration {
         Duration::from_millis(if self.level == Level::Severe { 400 } else { 100 })
     }
 
-    pub fn puts_per_second(self) -> u64 {
+    pub(crate) fn puts_per_second(self) -> u64 {
         if self.level == Level::Busy { 1000 } else { 100 }
     }
 
-    pub fn slows_disk(self) -> bool {
+    pub(crate) fn slows_disk(self) -> bool {
         matches!(self.fault, Fault::LeaderDisk | Fault::FollowerDisk)
     }
 
     /// Prepares a cluster that has not been started. A slow disk is slow from the start, because
     /// `strace` would stop a process that it attaches to later at every system call.
-    pub fn prepare(self, cluster: &mut Cluster) -> Result<Option<Relay>, CompareError> {
+    pub(crate) fn prepare(self, cluster: &mut Cluster) -> Result<Option<Relay>, CompareError> {
         if self.slows_disk() {
             delay_syncs(cluster.process(SLOW_MEMBER).spec_mut(), self.delay());
         }
@@ -101,7 +101,7 @@ impl Case {
     }
 
     /// Stops the process for four fifths of the delay, and lets it run for the rest.
-    pub fn throttle_once(self, process: &Process) {
+    pub(crate) fn throttle_once(self, process: &Process) {
         // Only a process that has exited takes no signal, and the caller checks for that.
         let _ = process.pause();
         thread::sleep(self.delay() * 4 / 5);
@@ -126,7 +126,7 @@ impl fmt::Display for Case {
 
 impl Relay {
     /// Holds all data back for this long from now on, in both directions.
-    pub fn begin_delay(&self, delay: Duration) {
+    pub(crate) fn begin_delay(&self, delay: Duration) {
         self.delay.get_or_init(|| delay);
     }
 
@@ -160,7 +160,7 @@ impl Drop for Relay {
 }
 
 /// Checks that `strace` is installed, and may trace a process.
-pub fn check_strace() -> Result<(), CompareError> {
+pub(crate) fn check_strace() -> Result<(), CompareError> {
     let output = Command::new("strace").args(["-e", "trace=none", "true"]).output();
     let output = output.map_err(|error| CompareError::NoStrace(error.to_string()))?;
     if !output.status.success() {

@@ -46,7 +46,11 @@ const QUIET_CPU: Duration = Duration::from_millis(100);
 const MAX_SETTLE_SECONDS: u32 = 60;
 
 /// Runs a load on the server at index `side`. The cluster is then killed and deleted.
-pub async fn run(comparison: &Comparison, side: usize, load: Load) -> Result<Sample, CompareError> {
+pub(crate) async fn run(
+    comparison: &Comparison,
+    side: usize,
+    load: Load,
+) -> Result<Sample, CompareError> {
     let mut runner = Runner::start(comparison, side, load).await?;
 
     let outcome = match load {

@@ -157,14 +157,14 @@ pub(super) struct Values {
 }
 
 impl Values {
-    pub fn new(size: usize) -> Values {
+    pub(crate) fn new(size: usize) -> Values {
         const DIFFERENT_VALUES: usize = 1 << 20;
         let bytes = (0..).flat_map(|number| mix(number).to_le_bytes());
         Values { buffer: bytes.take(size + DIFFERENT_VALUES).collect(), size }
     }
 
     /// The value for call number `call`.
-    pub fn get(&self, call: u64) -> Bytes {
+    pub(crate) fn get(&self, call: u64) -> Bytes {
         let start = (mix(call) % (self.buffer.len() - self.size) as u64) as usize;
         self.buffer.slice(start..start + self.size)
     }

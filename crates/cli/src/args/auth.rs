@@ -7,7 +7,7 @@ use clap::Subcommand;
 
 /// The subcommands of `auth`.
 #[derive(Clone, Debug, Subcommand)]
-pub enum AuthCommand {
+pub(crate) enum AuthCommand {
     /// Enables authentication. Add the user root first.
     Enable {
         /// The command takes no arguments: any word is an error.
@@ -33,7 +33,7 @@ pub enum AuthCommand {
 
 /// The subcommands of `user`.
 #[derive(Clone, Debug, Subcommand)]
-pub enum UserCommand {
+pub(crate) enum UserCommand {
     /// Adds a user.
     Add {
         /// The user name, and optionally the password.
@@ -98,7 +98,7 @@ pub enum UserCommand {
 
 /// The subcommands of `role`.
 #[derive(Clone, Debug, Subcommand)]
-pub enum RoleCommand {
+pub(crate) enum RoleCommand {
     /// Adds a role.
     Add {
         /// The name of the role.

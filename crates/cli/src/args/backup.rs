@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 
 /// `backup …`
 #[derive(Clone, Debug, Subcommand)]
-pub enum BackupCommand {
+pub(crate) enum BackupCommand {
     /// Records every revision of the cluster in an archive, until interrupted.
     Record(RecordArgs),
     /// Lists the revisions and times that can be restored.
@@ -42,7 +42,7 @@ pub enum BackupCommand {
 
 /// The location of an archive.
 #[derive(Clone, Debug, Args)]
-pub struct ArchiveArg {
+pub(crate) struct ArchiveArg {
     /// A directory, or s3://BUCKET/PREFIX with the credentials and the endpoint in AWS_* variables.
     #[arg(value_name = "ARCHIVE")]
     pub location: String,
@@ -50,7 +50,7 @@ pub struct ArchiveArg {
 
 /// `backup record ARCHIVE`
 #[derive(Clone, Debug, Args)]
-pub struct RecordArgs {
+pub(crate) struct RecordArgs {
     /// The archive.
     #[command(flatten)]
     pub archive: ArchiveArg,
@@ -79,7 +79,7 @@ pub struct RecordArgs {
 
 /// `backup restore ARCHIVE FILE`
 #[derive(Clone, Debug, Args)]
-pub struct RestoreArgs {
+pub(crate) struct RestoreArgs {
     /// The archive.
     #[command(flatten)]
     pub archive: ArchiveArg,
@@ -107,7 +107,7 @@ pub struct RestoreArgs {
 
 /// `standby …`
 #[derive(Clone, Debug, Subcommand)]
-pub enum StandbyCommand {
+pub(crate) enum StandbyCommand {
     /// Replays an archive on the standby, until that is promoted.
     Follow(ArchiveArg),
     /// Shows the standby's revision, lag and last verified revision.
@@ -131,7 +131,7 @@ pub enum StandbyCommand {
 
 /// The source of a standby. The global flags are for the standby, and --user is for both.
 #[derive(Clone, Debug, Args)]
-pub struct SourceArgs {
+pub(crate) struct SourceArgs {
     /// Comma-separated addresses of the source's members. --endpoints are those of the standby.
     #[arg(long, required = true, value_name = "ADDRESSES")]
     pub source_endpoints: Vec<String>,
@@ -156,7 +156,7 @@ pub struct SourceArgs {
 
 /// The source of a standby, and the archive by which its history is recognized.
 #[derive(Clone, Debug, Args)]
-pub struct ComparisonArgs {
+pub(crate) struct ComparisonArgs {
     /// The source.
     #[command(flatten)]
     pub source: SourceArgs,
@@ -168,7 +168,7 @@ pub struct ComparisonArgs {
 
 /// `standby cutover`
 #[derive(Clone, Debug, Args)]
-pub struct CutoverArgs {
+pub(crate) struct CutoverArgs {
     /// The source and the archive.
     #[command(flatten)]
     pub comparison: ComparisonArgs,

@@ -8,7 +8,7 @@ use super::{boolean, number};
 
 /// Which state to read.
 #[derive(Clone, Debug, clap::Args)]
-pub struct ReadArgs {
+pub(crate) struct ReadArgs {
     /// Read at this revision; 0 means the latest.
     #[arg(long, default_value = "0", value_parser = number, allow_hyphen_values = true)]
     pub rev: i64,
@@ -24,7 +24,7 @@ pub struct ReadArgs {
 
 /// `ls [PREFIX]`
 #[derive(Clone, Debug, Parser)]
-pub struct LsArgs {
+pub(crate) struct LsArgs {
     /// The directory to list (default: the top level).
     pub prefix: Option<OsString>,
 
@@ -38,7 +38,7 @@ pub struct LsArgs {
 
 /// `find TEXT [PREFIX]`
 #[derive(Clone, Debug, Parser)]
-pub struct FindArgs {
+pub(crate) struct FindArgs {
     /// The substring to find.
     pub text: OsString,
 
@@ -59,7 +59,7 @@ pub struct FindArgs {
 
 /// `history KEY`
 #[derive(Clone, Debug, Parser)]
-pub struct HistoryArgs {
+pub(crate) struct HistoryArgs {
     /// The key, which may have been deleted.
     // The id `key` belongs to the global flag.
     #[arg(id = "KEY")]
@@ -75,7 +75,7 @@ pub struct HistoryArgs {
 
 /// `console`
 #[derive(Clone, Debug, Parser)]
-pub struct ConsoleArgs {
+pub(crate) struct ConsoleArgs {
     /// The port on 127.0.0.1; 0 picks a free one.
     #[arg(long, default_value = "0")]
     pub port: u16,

@@ -18,11 +18,11 @@ use balsa_go_syntax::{
 };
 use clap::{Parser, Subcommand};
 
-pub use auth::{AuthCommand, RoleCommand, UserCommand};
-pub use backup::{
+pub(crate) use auth::{AuthCommand, RoleCommand, UserCommand};
+pub(crate) use backup::{
     BackupCommand, ComparisonArgs, CutoverArgs, RecordArgs, RestoreArgs, SourceArgs, StandbyCommand,
 };
-pub use browse::{ConsoleArgs, FindArgs, HistoryArgs, LsArgs, ReadArgs};
+pub(crate) use browse::{ConsoleArgs, FindArgs, HistoryArgs, LsArgs, ReadArgs};
 
 /// Reads and writes the keys of a Balsa or etcd cluster, and shows its state.
 #[derive(Debug, Parser)]
@@ -31,7 +31,7 @@ pub use browse::{ConsoleArgs, FindArgs, HistoryArgs, LsArgs, ReadArgs};
     args_override_self = true,
     after_help = "Every global option can also be set in the environment (KVCTL_ENDPOINTS or ETCDCTL_ENDPOINTS for --endpoints) or in the configuration file (endpoints: [10.0.0.1:2379, 10.0.0.2:2379]). A flag overrides the environment, and the environment overrides the file."
 )]
-pub struct Args {
+pub(crate) struct Args {
     /// Flags that every command takes.
     #[command(flatten)]
     pub globals: GlobalFlags,
@@ -44,7 +44,7 @@ pub struct Args {
 /// Flags that every command takes. Absent ones are read from the environment.
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(next_help_heading = "Global options")]
-pub struct GlobalFlags {
+pub(crate) struct GlobalFlags {
     /// The configuration file (default: kvctl/config.yaml in $XDG_CONFIG_HOME or ~/.config).
     #[arg(long, global = true, value_name = "FILE", allow_hyphen_values = true)]
     pub config: Option<PathBuf>,
@@ -136,7 +136,7 @@ pub struct GlobalFlags {
 
 /// The commands.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Puts a key; the value is read from standard input if omitted.
     Put(PutArgs),
     /// Gets a key or a range of keys.
@@ -231,7 +231,7 @@ pub enum Command {
 /// `put KEY [VALUE]`
 #[derive(Clone, Debug, Default, Parser)]
 #[command(name = "put", args_override_self = true)]
-pub struct PutArgs {
+pub(crate) struct PutArgs {
     /// The key, and the value unless it is read from standard input.
     #[arg(value_name = "KEY VALUE")]
     pub words: Vec<OsString>,
@@ -256,7 +256,7 @@ pub struct PutArgs {
 /// `get KEY [RANGE_END]`
 #[derive(Clone, Debug, Default, Parser)]
 #[command(name = "get", args_override_self = true)]
-pub struct GetArgs {
+pub(crate) struct GetArgs {
     /// The key, and optionally the exclusive end of a range.
     #[arg(value_name = "KEY RANGE_END")]
     pub words: Vec<OsString>,
@@ -325,7 +325,7 @@ pub struct GetArgs {
 /// `del KEY [RANGE_END]`
 #[derive(Clone, Debug, Default, Parser)]
 #[command(name = "del", args_override_self = true)]
-pub struct DelArgs {
+pub(crate) struct DelArgs {
     /// The key, and optionally the exclusive end of a range.
     #[arg(value_name = "KEY RANGE_END")]
     pub words: Vec<OsString>,
@@ -349,7 +349,7 @@ pub struct DelArgs {
 
 /// `txn`
 #[derive(Clone, Debug, Parser)]
-pub struct TxnArgs {
+pub(crate) struct TxnArgs {
     /// The command takes no arguments: any word is an error.
     #[arg(hide = true)]
     pub words: Vec<OsString>,
@@ -366,7 +366,7 @@ pub struct TxnArgs {
     args_override_self = true,
     after_help = "The command runs once for each change, with ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and ETCD_WATCH_VALUE in its environment. The variables ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END replace the arguments. With --interactive, each line of standard input is `watch` with its own options and arguments, or `progress`."
 )]
-pub struct WatchArgs {
+pub(crate) struct WatchArgs {
     /// The key, and optionally the exclusive end of a range.
     #[arg(value_name = "KEY RANGE_END")]
     pub words: Vec<OsString>,
@@ -399,7 +399,7 @@ pub struct WatchArgs {
 /// `lease grant|revoke|timetolive|list|keep-alive`
 #[derive(Clone, Debug, Parser)]
 #[command(infer_subcommands = true)]
-pub struct LeaseArgs {
+pub(crate) struct LeaseArgs {
     /// The subcommand.
     #[command(subcommand)]
     pub command: Option<LeaseCommand>,
@@ -407,7 +407,7 @@ pub struct LeaseArgs {
 
 /// The subcommands of `lease`.
 #[derive(Clone, Debug, Subcommand)]
-pub enum LeaseCommand {
+pub(crate) enum LeaseCommand {
     /// Creates a lease, and prints its ID.
     Grant {
         /// Seconds until it expires unless it is renewed.
@@ -454,7 +454,7 @@ pub enum LeaseCommand {
 #[command(
     after_help = "Put -- before a command with options: kvctl lock backup -- rsync -a /data /backup. The command has ETCD_LOCK_KEY and ETCD_LOCK_REV in its environment. If the lock is lost because no server responds, the command is terminated."
 )]
-pub struct LockArgs {
+pub(crate) struct LockArgs {
     /// The name of the lock, and a command to run while it is held.
     #[arg(value_name = "NAME COMMAND")]
     pub words: Vec<OsString>,
@@ -466,7 +466,7 @@ pub struct LockArgs {
 
 /// `elect NAME [PROPOSAL]`
 #[derive(Clone, Debug, Parser)]
-pub struct ElectArgs {
+pub(crate) struct ElectArgs {
     /// The name of the election, and the value to publish when this process leads.
     #[arg(value_name = "NAME PROPOSAL")]
     pub words: Vec<OsString>,
@@ -478,7 +478,7 @@ pub struct ElectArgs {
 
 /// `make-mirror DESTINATION`
 #[derive(Clone, Debug, Parser)]
-pub struct MakeMirrorArgs {
+pub(crate) struct MakeMirrorArgs {
     /// The endpoint of the other cluster.
     #[arg(value_name = "DESTINATION")]
     pub words: Vec<OsString>,
@@ -531,7 +531,7 @@ pub struct MakeMirrorArgs {
 /// `check perf|datascale`
 #[derive(Clone, Debug, Parser)]
 #[command(infer_subcommands = true)]
-pub struct CheckArgs {
+pub(crate) struct CheckArgs {
     /// What to check.
     #[command(subcommand)]
     pub command: Option<CheckCommand>,
@@ -539,7 +539,7 @@ pub struct CheckArgs {
 
 /// The subcommands of `check`.
 #[derive(Clone, Debug, Subcommand)]
-pub enum CheckCommand {
+pub(crate) enum CheckCommand {
     /// Checks write performance for one minute.
     Perf {
         /// How the check runs.
@@ -565,7 +565,7 @@ pub enum CheckCommand {
 
 /// The flags shared by both checks.
 #[derive(Clone, Debug, clap::Args)]
-pub struct CheckLoad {
+pub(crate) struct CheckLoad {
     /// Ignored, as in etcdctl.
     #[arg(hide = true)]
     pub words: Vec<OsString>,
@@ -588,7 +588,7 @@ pub struct CheckLoad {
 #[command(
     after_help = "Any member of a Balsa cluster reports on all members; etcd has no such service. A prefix ends with / or :. One with more than half of the total is split at the next level. Space counts only the latest versions, and writes are the last 10,000. Keys: q quits, s sorts the members, + and - change the prefix depth. Without a terminal, or with --write-out=json, the view is printed once."
 )]
-pub struct TopArgs {
+pub(crate) struct TopArgs {
     /// Print the view once, after one interval.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub once: bool,
@@ -604,7 +604,7 @@ pub struct TopArgs {
 
 /// `compaction REVISION`
 #[derive(Clone, Debug, Parser)]
-pub struct CompactionArgs {
+pub(crate) struct CompactionArgs {
     /// The revision.
     #[arg(value_name = "REVISION")]
     pub words: Vec<OsString>,
@@ -617,7 +617,7 @@ pub struct CompactionArgs {
 /// `alarm list|disarm`
 #[derive(Clone, Debug, Parser)]
 #[command(infer_subcommands = true)]
-pub struct AlarmArgs {
+pub(crate) struct AlarmArgs {
     /// The subcommand.
     #[command(subcommand)]
     pub command: Option<AlarmCommand>,
@@ -625,7 +625,7 @@ pub struct AlarmArgs {
 
 /// The subcommands of `alarm`.
 #[derive(Clone, Debug, Subcommand)]
-pub enum AlarmCommand {
+pub(crate) enum AlarmCommand {
     /// Lists the active alarms, and the member that each concerns.
     List {
         /// The command takes no arguments: any word is an error.
@@ -645,7 +645,7 @@ pub enum AlarmCommand {
 
 /// The subcommands of `snapshot`.
 #[derive(Clone, Debug, Subcommand)]
-pub enum SnapshotCommand {
+pub(crate) enum SnapshotCommand {
     /// Saves all data of one endpoint to a file that `balsa restore` and etcdutl can read.
     Save {
         /// The file.
@@ -659,7 +659,7 @@ pub enum SnapshotCommand {
 
 /// `defrag`
 #[derive(Clone, Debug, Parser)]
-pub struct DefragArgs {
+pub(crate) struct DefragArgs {
     /// Use all members of the cluster, instead of only the given endpoints.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub cluster: Option<bool>,
@@ -672,7 +672,7 @@ pub struct DefragArgs {
 /// `endpoint health|status|hashkv`
 #[derive(Clone, Debug, Parser)]
 #[command(infer_subcommands = true)]
-pub struct EndpointArgs {
+pub(crate) struct EndpointArgs {
     /// Use all members of the cluster, instead of only the given endpoints.
     #[arg(long, global = true, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub cluster: Option<bool>,
@@ -684,7 +684,7 @@ pub struct EndpointArgs {
 
 /// The subcommands of `endpoint`.
 #[derive(Clone, Debug, Subcommand)]
-pub enum EndpointCommand {
+pub(crate) enum EndpointCommand {
     /// Checks that a linearizable read succeeds and no alarm is active.
     Health {
         /// Ignored, as in etcdctl.
@@ -714,7 +714,7 @@ pub enum EndpointCommand {
 /// `member list|add|remove|update|promote`
 #[derive(Clone, Debug, Parser)]
 #[command(infer_subcommands = true)]
-pub struct MemberArgs {
+pub(crate) struct MemberArgs {
     /// The subcommand.
     #[command(subcommand)]
     pub command: Option<MemberCommand>,
@@ -722,7 +722,7 @@ pub struct MemberArgs {
 
 /// The subcommands of `member`.
 #[derive(Clone, Debug, Subcommand)]
-pub enum MemberCommand {
+pub(crate) enum MemberCommand {
     /// Lists all members with their addresses.
     List {
         /// Ignored, as in etcdctl.
@@ -775,7 +775,7 @@ pub enum MemberCommand {
 #[command(
     after_help = "For the current shell: source <(kvctl completion bash). To install permanently: kvctl completion bash > /etc/bash_completion.d/kvctl, kvctl completion zsh > \"${fpath[1]}/_kvctl\", kvctl completion fish > ~/.config/fish/completions/kvctl.fish."
 )]
-pub struct CompletionArgs {
+pub(crate) struct CompletionArgs {
     /// The shell: bash, zsh, fish or powershell.
     #[arg(value_name = "SHELL")]
     pub words: Vec<OsString>,
@@ -783,7 +783,7 @@ pub struct CompletionArgs {
 
 /// `move-leader ID`
 #[derive(Clone, Debug, Parser)]
-pub struct MoveLeaderArgs {
+pub(crate) struct MoveLeaderArgs {
     /// The ID of the new leader, in hexadecimal.
     #[arg(value_name = "ID")]
     pub words: Vec<OsString>,
@@ -791,7 +791,7 @@ pub struct MoveLeaderArgs {
 
 /// `version`
 #[derive(Clone, Debug, Parser)]
-pub struct VersionArgs {
+pub(crate) struct VersionArgs {
     /// Ignored, as in etcdctl.
     #[arg(hide = true)]
     pub words: Vec<OsString>,

@@ -23,7 +23,10 @@ type AuthApi = AuthClient<Connection>;
 ///
 /// # Errors
 /// The arguments are invalid, or the request failed.
-pub async fn run_auth(globals: &GlobalFlags, command: Option<AuthCommand>) -> Result<(), Failure> {
+pub(crate) async fn run_auth(
+    globals: &GlobalFlags,
+    command: Option<AuthCommand>,
+) -> Result<(), Failure> {
     match command {
         None => print_help(&["auth"], &[]),
         Some(AuthCommand::Other(words)) => print_help(&["auth"], &words),
@@ -70,7 +73,10 @@ async fn enable(session: &mut Session) -> Result<(), Failure> {
 ///
 /// # Errors
 /// The arguments are invalid, or the request failed.
-pub async fn run_user(globals: &GlobalFlags, command: Option<UserCommand>) -> Result<(), Failure> {
+pub(crate) async fn run_user(
+    globals: &GlobalFlags,
+    command: Option<UserCommand>,
+) -> Result<(), Failure> {
     let needs = |command, what| format!("user {command} requires {what} as its argument");
     match command {
         None => print_help(&["user"], &[]),
@@ -149,7 +155,10 @@ fn new_password(name: &str, is_interactive: bool) -> Result<String, Failure> {
 ///
 /// # Errors
 /// The arguments are invalid, or the request failed.
-pub async fn run_role(globals: &GlobalFlags, command: Option<RoleCommand>) -> Result<(), Failure> {
+pub(crate) async fn run_role(
+    globals: &GlobalFlags,
+    command: Option<RoleCommand>,
+) -> Result<(), Failure> {
     let needs = |command, what| format!("role {command} command requires {what} as its argument");
     match command {
         None => print_help(&["role"], &[]),

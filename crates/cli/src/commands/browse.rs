@@ -26,7 +26,7 @@ use crate::terminal::{self, Progress};
 const PAGE_SIZE: usize = 1000;
 
 /// Prints one level of the key tree.
-pub async fn run_ls(globals: &GlobalFlags, args: &LsArgs) -> Result<(), Failure> {
+pub(crate) async fn run_ls(globals: &GlobalFlags, args: &LsArgs) -> Result<(), Failure> {
     let mut pages = Paginator::new(globals, &args.read)?;
     let mut request = ListRequest {
         prefix: optional(&args.prefix),
@@ -69,7 +69,7 @@ pub async fn run_ls(globals: &GlobalFlags, args: &LsArgs) -> Result<(), Failure>
 }
 
 /// Prints the keys that match.
-pub async fn run_find(globals: &GlobalFlags, args: &FindArgs) -> Result<(), Failure> {
+pub(crate) async fn run_find(globals: &GlobalFlags, args: &FindArgs) -> Result<(), Failure> {
     let mut pages = Paginator::new(globals, &args.read)?;
     let mut request = SearchRequest {
         prefix: optional(&args.prefix),
@@ -112,7 +112,7 @@ pub async fn run_find(globals: &GlobalFlags, args: &FindArgs) -> Result<(), Fail
 }
 
 /// Prints the versions of a key, newest first.
-pub async fn run_history(globals: &GlobalFlags, args: &HistoryArgs) -> Result<(), Failure> {
+pub(crate) async fn run_history(globals: &GlobalFlags, args: &HistoryArgs) -> Result<(), Failure> {
     let mut pages = Paginator::new(globals, &args.read)?;
     let key = bytes(&args.key);
     let serializable = pages.is_serializable;

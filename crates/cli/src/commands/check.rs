@@ -64,7 +64,7 @@ const DELETE_BATCH_KEYS: i64 = 10_000;
 ///
 /// # Errors
 /// The arguments are invalid, the prefix has keys, or the check fails.
-pub async fn run(globals: &GlobalFlags, args: CheckArgs) -> Result<(), Failure> {
+pub(crate) async fn run(globals: &GlobalFlags, args: CheckArgs) -> Result<(), Failure> {
     match args.command {
         None => print_help(&["check"], &[]),
         Some(CheckCommand::Other(words)) => print_help(&["check"], &words),

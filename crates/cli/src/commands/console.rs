@@ -81,7 +81,7 @@ const READS: &[&str] = &[
 ];
 
 /// The backoff after a connection could not be accepted, usually for lack of file descriptors.
-pub const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 type Body = UnsyncBoxBody<Bytes, Infallible>;
 
@@ -89,7 +89,7 @@ type Body = UnsyncBoxBody<Bytes, Infallible>;
 ///
 /// # Errors
 /// This build has no console, no member responds, or the port is in use.
-pub async fn run(globals: &GlobalFlags, args: &ConsoleArgs) -> Result<(), Failure> {
+pub(crate) async fn run(globals: &GlobalFlags, args: &ConsoleArgs) -> Result<(), Failure> {
     let settings = Settings::resolve(globals)?;
     if !balsa_console::is_built() {
         return Err(Failure::new(ExitKind::Error, "this kvctl was built without the web console")

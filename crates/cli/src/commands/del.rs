@@ -20,7 +20,7 @@ const CANCEL_DELAY: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// The arguments are invalid, or the request failed.
-pub async fn run(globals: &GlobalFlags, args: &DelArgs) -> Result<(), Failure> {
+pub(crate) async fn run(globals: &GlobalFlags, args: &DelArgs) -> Result<(), Failure> {
     let request = request(args)?;
     let settings = Settings::resolve(globals)?;
     let response =
@@ -36,7 +36,7 @@ pub async fn run(globals: &GlobalFlags, args: &DelArgs) -> Result<(), Failure> {
 ///
 /// # Errors
 /// The key is missing, there are too many arguments, or flags conflict.
-pub fn request(args: &DelArgs) -> Result<DeleteRangeRequest, Failure> {
+pub(crate) fn request(args: &DelArgs) -> Result<DeleteRangeRequest, Failure> {
     let usage = "del command needs one argument as key and an optional argument as range_end";
     if args.words.len() > 2 {
         return Err(bad_arguments(usage));

@@ -26,7 +26,7 @@ const TTL: i64 = 60;
 ///
 /// # Errors
 /// The arguments are invalid, a request failed, or leadership was lost.
-pub async fn run(globals: &GlobalFlags, args: &ElectArgs) -> Result<(), Failure> {
+pub(crate) async fn run(globals: &GlobalFlags, args: &ElectArgs) -> Result<(), Failure> {
     let (name, proposal) = match args.words.as_slice() {
         [_] if !args.listen => {
             return Err(bad_arguments("no proposal argument but -l not set"));

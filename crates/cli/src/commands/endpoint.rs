@@ -19,7 +19,7 @@ use crate::terminal;
 ///
 /// # Errors
 /// An endpoint did not respond, or is unhealthy.
-pub async fn run(globals: &GlobalFlags, args: EndpointArgs) -> Result<(), Failure> {
+pub(crate) async fn run(globals: &GlobalFlags, args: EndpointArgs) -> Result<(), Failure> {
     let command = match args.command {
         None => return print_help(&["endpoint"], &[]),
         Some(EndpointCommand::Other(words)) => return print_help(&["endpoint"], &words),
@@ -39,7 +39,7 @@ pub async fn run(globals: &GlobalFlags, args: EndpointArgs) -> Result<(), Failur
 }
 
 /// The given endpoints, or with `--cluster` those of all members.
-pub async fn endpoints(settings: &Settings) -> Result<Vec<String>, Failure> {
+pub(crate) async fn endpoints(settings: &Settings) -> Result<Vec<String>, Failure> {
     if !settings.cluster {
         return Ok(settings.endpoints.clone());
     }
@@ -223,7 +223,7 @@ fn describe_alarms(alarms: &[AlarmMember]) -> String {
 }
 
 /// Prints the failure of one endpoint.
-pub fn print_failure(what: &str, failure: &Failure) {
+pub(crate) fn print_failure(what: &str, failure: &Failure) {
     terminal::print_error(format_args!("{what} ({})", failure.message()));
     if let Some(hint) = &failure.hint {
         terminal::print_note(hint);

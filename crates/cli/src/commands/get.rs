@@ -14,7 +14,7 @@ use crate::settings::Settings;
 ///
 /// # Errors
 /// The arguments are invalid, the request failed, or the format cannot print the response.
-pub async fn run(globals: &GlobalFlags, args: &GetArgs) -> Result<(), Failure> {
+pub(crate) async fn run(globals: &GlobalFlags, args: &GetArgs) -> Result<(), Failure> {
     let request = request(args)?;
     let settings = Settings::resolve(globals)?;
     let response =
@@ -47,7 +47,7 @@ pub async fn run(globals: &GlobalFlags, args: &GetArgs) -> Result<(), Failure> {
 ///
 /// # Errors
 /// The key is missing, or flags conflict or have unknown values.
-pub fn request(args: &GetArgs) -> Result<RangeRequest, Failure> {
+pub(crate) fn request(args: &GetArgs) -> Result<RangeRequest, Failure> {
     let missing = "get command needs one argument as key and an optional argument as range_end";
     // As in etcdctl, a missing key and `--prefix` with `--from-key` are reported first, by
     // `parse_range`.

@@ -20,7 +20,7 @@ use crate::terminal;
 ///
 /// # Errors
 /// The arguments are invalid, or the request failed.
-pub async fn run(globals: &GlobalFlags, args: LeaseArgs) -> Result<(), Failure> {
+pub(crate) async fn run(globals: &GlobalFlags, args: LeaseArgs) -> Result<(), Failure> {
     match args.command {
         None => print_help(&["lease"], &[]),
         Some(LeaseCommand::Other(words)) => print_help(&["lease"], &words),

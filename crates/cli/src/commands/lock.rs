@@ -26,7 +26,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// The name is missing, a request failed, the lock was lost, or the command failed.
-pub async fn run(globals: &GlobalFlags, args: &LockArgs) -> Result<(), Failure> {
+pub(crate) async fn run(globals: &GlobalFlags, args: &LockArgs) -> Result<(), Failure> {
     let Some((name, command)) = args.words.split_first() else {
         return Err(bad_arguments(
             "lock takes a lock name argument and an optional command to execute",

@@ -25,7 +25,7 @@ use crate::terminal;
 ///
 /// # Errors
 /// There are arguments, or the request failed.
-pub async fn run_alarm(globals: &GlobalFlags, args: AlarmArgs) -> Result<(), Failure> {
+pub(crate) async fn run_alarm(globals: &GlobalFlags, args: AlarmArgs) -> Result<(), Failure> {
     let (words, name, kind) = match &args.command {
         None => return print_help(&["alarm"], &[]),
         Some(AlarmCommand::Other(words)) => return print_help(&["alarm"], words),
@@ -80,7 +80,10 @@ fn reject_arguments(words: &[OsString], name: &str) -> Result<(), Failure> {
 ///
 /// # Errors
 /// The revision is missing or not a number, or the server rejects it.
-pub async fn run_compaction(globals: &GlobalFlags, args: &CompactionArgs) -> Result<(), Failure> {
+pub(crate) async fn run_compaction(
+    globals: &GlobalFlags,
+    args: &CompactionArgs,
+) -> Result<(), Failure> {
     let [word] = args.words.as_slice() else {
         return Err(bad_arguments("compaction command needs 1 argument"));
     };
@@ -100,7 +103,7 @@ pub async fn run_compaction(globals: &GlobalFlags, args: &CompactionArgs) -> Res
 ///
 /// # Errors
 /// An endpoint failed or timed out. After a timeout, the server keeps defragmenting.
-pub async fn run_defrag(globals: &GlobalFlags, args: &DefragArgs) -> Result<(), Failure> {
+pub(crate) async fn run_defrag(globals: &GlobalFlags, args: &DefragArgs) -> Result<(), Failure> {
     let settings = Settings::resolve_with_cluster(globals, args.cluster)?;
     let mut failed = false;
 
@@ -133,7 +136,10 @@ pub async fn run_defrag(globals: &GlobalFlags, args: &DefragArgs) -> Result<(), 
 ///
 /// # Errors
 /// The ID is malformed, no endpoint is the leader, or the leader rejects the transfer.
-pub async fn run_move_leader(globals: &GlobalFlags, args: &MoveLeaderArgs) -> Result<(), Failure> {
+pub(crate) async fn run_move_leader(
+    globals: &GlobalFlags,
+    args: &MoveLeaderArgs,
+) -> Result<(), Failure> {
     let [word] = args.words.as_slice() else {
         return Err(bad_arguments("move-leader command needs 1 argument"));
     };

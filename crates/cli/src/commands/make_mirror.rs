@@ -48,7 +48,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 ///
 /// # Errors
 /// The arguments are invalid, or either cluster rejects a request.
-pub async fn run(globals: &GlobalFlags, args: &MakeMirrorArgs) -> Result<(), Failure> {
+pub(crate) async fn run(globals: &GlobalFlags, args: &MakeMirrorArgs) -> Result<(), Failure> {
     let [word] = args.words.as_slice() else {
         return Err(bad_arguments("make-mirror takes one destination argument"));
     };

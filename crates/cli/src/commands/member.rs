@@ -22,7 +22,7 @@ use crate::settings::Settings;
 ///
 /// # Errors
 /// The arguments are invalid, or the request failed.
-pub async fn run(globals: &GlobalFlags, args: MemberArgs) -> Result<(), Failure> {
+pub(crate) async fn run(globals: &GlobalFlags, args: MemberArgs) -> Result<(), Failure> {
     let change = match args.command {
         None => return print_help(&["member"], &[]),
         Some(MemberCommand::Other(words)) => return print_help(&["member"], &words),
@@ -67,7 +67,7 @@ async fn run_list(globals: &GlobalFlags, consistency: &str) -> Result<(), Failur
 ///
 /// # Errors
 /// The request failed.
-pub async fn list(
+pub(crate) async fn list(
     connection: Connection,
     linearizable: bool,
 ) -> Result<MemberListResponse, Failure> {

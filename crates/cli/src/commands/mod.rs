@@ -46,7 +46,7 @@ use crate::{terminal, usage};
 ///
 /// # Errors
 /// The command failed.
-pub fn run(args: Args) -> Result<(), Failure> {
+pub(crate) fn run(args: Args) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

@@ -15,7 +15,7 @@ use crate::failure::{ExitKind, Failure};
 ///
 /// # Errors
 /// The command could not be started. The message matches Go's.
-pub fn start(words: &[OsString], variables: &[(&str, String)]) -> Result<Child, String> {
+pub(crate) fn start(words: &[OsString], variables: &[(&str, String)]) -> Result<Child, String> {
     let program = words.first().ok_or("exec: no command")?;
     let mut command = Command::new(program);
     command.args(&words[1..]).stdin(Stdio::null());
@@ -38,7 +38,7 @@ pub fn start(words: &[OsString], variables: &[(&str, String)]) -> Result<Child, 
 ///
 /// # Errors
 /// The command failed. The message and exit code match etcdctl's.
-pub fn check(status: ExitStatus) -> Result<(), Failure> {
+pub(crate) fn check(status: ExitStatus) -> Result<(), Failure> {
     match (status.code(), status.signal()) {
         (Some(0), _) => Ok(()),
         (Some(code), _) => Err(Failure::new(
@@ -66,7 +66,7 @@ const SIGNALS: [(i32, &str); 7] = [
 ];
 
 /// Handlers for SIGINT and SIGTERM, which then no longer kill the process.
-pub struct ShutdownSignals {
+pub(crate) struct ShutdownSignals {
     interrupt: Signal,
     terminate: Signal,
 }
@@ -76,7 +76,7 @@ impl ShutdownSignals {
     ///
     /// # Errors
     /// The operating system rejects a handler.
-    pub fn receive() -> Result<ShutdownSignals, Failure> {
+    pub(crate) fn receive() -> Result<ShutdownSignals, Failure> {
         let receive = |kind| {
             signal(kind).map_err(|error| {
                 Failure::new(ExitKind::Error, format!("cannot install a signal handler: {error}"))
@@ -89,7 +89,7 @@ impl ShutdownSignals {
     }
 
     /// Waits for the next signal.
-    pub async fn next(&mut self) -> SignalKind {
+    pub(crate) async fn next(&mut self) -> SignalKind {
         tokio::select! {
             _ = self.interrupt.recv() => SignalKind::interrupt(),
             _ = self.terminate.recv() => SignalKind::terminate(),

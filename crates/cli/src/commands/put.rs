@@ -19,7 +19,7 @@ const MISSING_ARGUMENT: &str = "put command needs 1 argument and input from stdi
 ///
 /// # Errors
 /// The arguments are invalid, or the request failed.
-pub async fn run(globals: &GlobalFlags, args: &PutArgs) -> Result<(), Failure> {
+pub(crate) async fn run(globals: &GlobalFlags, args: &PutArgs) -> Result<(), Failure> {
     let settings = Settings::resolve(globals);
     // Errors in the arguments are reported before errors in the settings.
     let limit =
@@ -45,7 +45,11 @@ pub async fn run(globals: &GlobalFlags, args: &PutArgs) -> Result<(), Failure> {
 /// # Errors
 /// The key or the value is missing, there are too many arguments, the value is longer than the
 /// limit, or the lease is not a number.
-pub fn request(args: &PutArgs, input: &mut impl Read, limit: usize) -> Result<PutRequest, Failure> {
+pub(crate) fn request(
+    args: &PutArgs,
+    input: &mut impl Read,
+    limit: usize,
+) -> Result<PutRequest, Failure> {
     let key = bytes(args.words.first().ok_or_else(|| bad_arguments(MISSING_ARGUMENT))?);
     if args.ignore_value && args.words.len() > 1 {
         return Err(bad_arguments("put command needs only 1 argument when 'ignore-value' is set"));

@@ -32,7 +32,7 @@ use crate::settings::Settings;
 use crate::terminal::print_note;
 
 /// A process in the queue: its lease and its key.
-pub struct Contender {
+pub(crate) struct Contender {
     settings: Settings,
     servers: Servers,
     lease: i64,
@@ -45,11 +45,11 @@ pub struct Contender {
 }
 
 /// The lease of a contender. It must be renewed as long as the contender waits or holds the lock.
-pub struct Session(KeepAlive);
+pub(crate) struct Session(KeepAlive);
 
 impl Session {
     /// Keeps the lease alive. Returns when the lease is lost.
-    pub async fn until_lost(&mut self) {
+    pub(crate) async fn until_lost(&mut self) {
         loop {
             match self.0.renew().await {
                 Ok(Some(_)) => {}
@@ -68,7 +68,7 @@ impl Contender {
     ///
     /// # Errors
     /// A request was rejected, or no server responded.
-    pub async fn enter(
+    pub(crate) async fn enter(
         settings: &Settings,
         name: &[u8],
         value: &[u8],
@@ -126,7 +126,7 @@ impl Contender {
     ///
     /// # Errors
     /// A request was rejected, or the key no longer exists.
-    pub async fn until_first(&mut self) -> Result<RangeResponse, Failure> {
+    pub(crate) async fn until_first(&mut self) -> Result<RangeResponse, Failure> {
         loop {
             let predecessor = RangeRequest {
                 sort_target: SortTarget::Create.into(),
@@ -183,7 +183,7 @@ impl Contender {
     ///
     /// # Errors
     /// No server responds. The key is deleted when the lease expires.
-    pub async fn leave(mut self) -> Result<(), Failure> {
+    pub(crate) async fn leave(mut self) -> Result<(), Failure> {
         let request = LeaseRevokeRequest { id: self.lease };
         let revoked = self.servers.request(RequestKind::Idempotent, async |connection| {
             Ok(connection.lease().lease_revoke(request).await?)
@@ -201,11 +201,11 @@ impl Contender {
 }
 
 /// The failure for a contender whose lease expired while it was waiting.
-pub fn lost() -> Failure {
+pub(crate) fn lost() -> Failure {
     Failure::new(ExitKind::Error, "mutex: session is expired")
 }
 
 /// The failure for a contender that a signal interrupted while it was waiting.
-pub fn interrupted() -> Failure {
+pub(crate) fn interrupted() -> Failure {
     Failure::new(ExitKind::Error, "context canceled")
 }

@@ -21,7 +21,10 @@ use crate::terminal;
 ///
 /// # Errors
 /// There is not exactly one file and one endpoint, or the request or the transfer failed.
-pub async fn run(globals: &GlobalFlags, command: Option<SnapshotCommand>) -> Result<(), Failure> {
+pub(crate) async fn run(
+    globals: &GlobalFlags,
+    command: Option<SnapshotCommand>,
+) -> Result<(), Failure> {
     let words = match command {
         None => return print_help(&["snapshot"], &[]),
         Some(SnapshotCommand::Other(words)) => return Err(unknown_subcommand(&words)),

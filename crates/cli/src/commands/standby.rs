@@ -21,7 +21,7 @@ use crate::terminal;
 ///
 /// # Errors
 /// An endpoint does not respond.
-pub async fn run_fence(globals: &GlobalFlags) -> Result<(), Failure> {
+pub(crate) async fn run_fence(globals: &GlobalFlags) -> Result<(), Failure> {
     let revision = fence(&ClusterConnector::new(Settings::resolve(globals)?)?).await?;
     print_line(&format!("Fenced at revision {revision}"))
 }
@@ -30,7 +30,7 @@ pub async fn run_fence(globals: &GlobalFlags) -> Result<(), Failure> {
 ///
 /// # Errors
 /// No endpoint responds.
-pub async fn run_unfence(globals: &GlobalFlags) -> Result<(), Failure> {
+pub(crate) async fn run_unfence(globals: &GlobalFlags) -> Result<(), Failure> {
     let cleared = unfence(&ClusterConnector::new(Settings::resolve(globals)?)?).await?;
     print_line(if cleared > 0 { "Unfenced" } else { "The cluster was not fenced" })
 }
@@ -39,7 +39,7 @@ pub async fn run_unfence(globals: &GlobalFlags) -> Result<(), Failure> {
 ///
 /// # Errors
 /// A cluster does not respond, or is not in the state that the command needs.
-pub async fn run(globals: &GlobalFlags, command: StandbyCommand) -> Result<(), Failure> {
+pub(crate) async fn run(globals: &GlobalFlags, command: StandbyCommand) -> Result<(), Failure> {
     let settings = Settings::resolve(globals)?;
     let connector = ClusterConnector::new(settings.clone())?;
     let standby = Standby::new(&connector, &log);

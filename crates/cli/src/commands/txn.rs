@@ -45,7 +45,7 @@ const MAX_TEXT_FACTOR: u64 = 8;
 ///
 /// # Errors
 /// There are arguments, the script is malformed, or the request failed.
-pub async fn run(globals: &GlobalFlags, args: &TxnArgs) -> Result<(), Failure> {
+pub(crate) async fn run(globals: &GlobalFlags, args: &TxnArgs) -> Result<(), Failure> {
     if !args.words.is_empty() {
         return Err(bad_arguments("txn command does not accept argument"));
     }

@@ -31,7 +31,7 @@ const BAD_ARGUMENT_COUNT: &str = "bad number of arguments";
 ///
 /// # Errors
 /// The arguments are invalid, the server canceled the watch, or a command failed.
-pub async fn run(globals: &GlobalFlags, args: &WatchArgs) -> Result<(), Failure> {
+pub(crate) async fn run(globals: &GlobalFlags, args: &WatchArgs) -> Result<(), Failure> {
     let range = WatchEnv::read()?;
     if args.interactive {
         let settings = Settings::resolve(globals)?;

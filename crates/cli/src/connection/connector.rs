@@ -9,7 +9,7 @@ use crate::failure::Failure;
 use crate::settings::Settings;
 
 /// The cluster at the endpoints of some settings.
-pub struct ClusterConnector {
+pub(crate) struct ClusterConnector {
     settings: Settings,
 }
 
@@ -18,7 +18,7 @@ impl ClusterConnector {
     ///
     /// # Errors
     /// There are none, or one is malformed.
-    pub fn new(settings: Settings) -> Result<ClusterConnector, Failure> {
+    pub(crate) fn new(settings: Settings) -> Result<ClusterConnector, Failure> {
         super::Servers::new(&settings, &settings.endpoints)?;
         Ok(ClusterConnector { settings })
     }

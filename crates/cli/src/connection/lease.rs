@@ -20,7 +20,7 @@ use crate::settings::Settings;
 const RENEWAL_DIVISOR: u32 = 3;
 
 /// Keeps one lease alive.
-pub struct KeepAlive {
+pub(crate) struct KeepAlive {
     servers: Servers,
     id: i64,
     /// When the lease may expire. `None` before the first renewal.
@@ -37,7 +37,7 @@ impl KeepAlive {
     ///
     /// # Errors
     /// An endpoint is malformed.
-    pub fn new(settings: &Settings, id: i64) -> Result<KeepAlive, Failure> {
+    pub(crate) fn new(settings: &Settings, id: i64) -> Result<KeepAlive, Failure> {
         Ok(KeepAlive {
             servers: Servers::with_leader(settings)?,
             id,
@@ -52,7 +52,7 @@ impl KeepAlive {
     ///
     /// # Errors
     /// An endpoint is malformed.
-    pub fn for_new_lease(
+    pub(crate) fn for_new_lease(
         settings: &Settings,
         id: i64,
         requested: Instant,
@@ -68,7 +68,7 @@ impl KeepAlive {
     ///
     /// # Errors
     /// The renewal was rejected, or the first one got no response within the command timeout.
-    pub async fn renew(&mut self) -> Result<Option<LeaseKeepAliveResponse>, Failure> {
+    pub(crate) async fn renew(&mut self) -> Result<Option<LeaseKeepAliveResponse>, Failure> {
         sleep_until(self.due).await;
         match self.expires {
             Some(expires) => {

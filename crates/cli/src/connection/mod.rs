@@ -9,9 +9,9 @@
 //! it delivered, and a [`lease`] keep-alive continues for as long as the lease may be alive.
 
 mod connector;
-pub mod lease;
+pub(crate) mod lease;
 mod target;
-pub mod watch;
+pub(crate) mod watch;
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -41,7 +41,7 @@ use crate::failure::{ExitKind, Failure, RetryPolicy};
 use crate::settings::Settings;
 use crate::terminal;
 
-pub use connector::ClusterConnector;
+pub(crate) use connector::ClusterConnector;
 
 /// The backoff before a request is retried.
 const RETRY_BACKOFF: Duration = Duration::from_millis(25);
@@ -71,11 +71,11 @@ const ADMINISTRATION: [&str; 3] =
 const STREAM_CAPACITY: usize = 100;
 
 /// A type-erased future of a command or a request.
-pub type BoxFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + 'a>>;
+pub(crate) type BoxFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + 'a>>;
 
 /// The kind of a request, which decides whether it may be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RequestKind {
+pub(crate) enum RequestKind {
     /// Changes nothing, so it can always be retried.
     Read,
     /// Changes state, and must not execute twice.
@@ -88,7 +88,7 @@ pub enum RequestKind {
 
 /// A connection to one server, and the transport of all generated gRPC clients.
 #[derive(Clone)]
-pub struct Connection {
+pub(crate) struct Connection {
     channel: Channel,
     /// The gRPC metadata that is added to every request.
     metadata: HeaderMap,
@@ -135,22 +135,22 @@ impl Connection {
     }
 
     /// A client of the KV service, with the configured limit on response size.
-    pub fn kv(&self) -> KvClient<Connection> {
+    pub(crate) fn kv(&self) -> KvClient<Connection> {
         KvClient::new(self.clone()).max_decoding_message_size(self.max_response_bytes)
     }
 
     /// A client of the Lease service.
-    pub fn lease(&self) -> LeaseClient<Connection> {
+    pub(crate) fn lease(&self) -> LeaseClient<Connection> {
         LeaseClient::new(self.clone())
     }
 
     /// A client of the Maintenance service.
-    pub fn maintenance(&self) -> MaintenanceClient<Connection> {
+    pub(crate) fn maintenance(&self) -> MaintenanceClient<Connection> {
         MaintenanceClient::new(self.clone())
     }
 
     /// A client of Balsa's Monitor service, with the configured limit on response size.
-    pub fn monitor(&self) -> MonitorClient<Connection> {
+    pub(crate) fn monitor(&self) -> MonitorClient<Connection> {
         MonitorClient::new(self.clone()).max_decoding_message_size(self.max_response_bytes)
     }
 
@@ -158,7 +158,7 @@ impl Connection {
     ///
     /// # Errors
     /// The request exceeds `--max-request-bytes`.
-    pub fn check_size(&self, request: &impl Message) -> Result<(), Failure> {
+    pub(crate) fn check_size(&self, request: &impl Message) -> Result<(), Failure> {
         let size = request.encoded_len();
         if size > self.max_request_bytes {
             return Err(Failure::too_large(size, self.max_request_bytes));
@@ -213,7 +213,7 @@ async fn log_in(settings: &Settings, connection: Connection) -> Result<Option<St
 ///
 /// # Errors
 /// The connection or the request failed, or the deadline passed.
-pub async fn run_request<T>(
+pub(crate) async fn run_request<T>(
     settings: &Settings,
     endpoints: &[String],
     kind: RequestKind,
@@ -226,14 +226,18 @@ pub async fn run_request<T>(
 ///
 /// # Errors
 /// A description of the failure.
-pub async fn fetch_page(settings: &Settings, endpoint: &str, path: &str) -> Result<String, String> {
+pub(crate) async fn fetch_page(
+    settings: &Settings,
+    endpoint: &str,
+    path: &str,
+) -> Result<String, String> {
     let target = Target::new(endpoint, settings).map_err(|failure| failure.message().to_owned())?;
     let page = timeout(settings.command_timeout, target.fetch_page(path)).await;
     page.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
 }
 
 /// Whether an error message means that the token has expired or is missing.
-pub fn is_login_error(message: &str) -> bool {
+pub(crate) fn is_login_error(message: &str) -> bool {
     LOGIN_ERRORS.iter().any(|known| message.ends_with(known))
 }
 
@@ -291,7 +295,7 @@ const DIAL_BACKOFF: Duration = Duration::from_millis(100);
 /// server is still starting.
 ///
 /// An open connection is reused until a request fails.
-pub struct Servers {
+pub(crate) struct Servers {
     settings: Settings,
     /// Whether a server that has lost its leader should fail requests.
     require_leader: bool,
@@ -313,7 +317,7 @@ impl Servers {
     ///
     /// # Errors
     /// There are none, or one is malformed.
-    pub fn new(settings: &Settings, endpoints: &[String]) -> Result<Servers, Failure> {
+    pub(crate) fn new(settings: &Settings, endpoints: &[String]) -> Result<Servers, Failure> {
         let targets = endpoints.iter().map(|endpoint| Target::new(endpoint, settings));
         let targets = targets.collect::<Result<Vec<_>, _>>()?;
         if targets.is_empty() {
@@ -341,7 +345,7 @@ impl Servers {
     ///
     /// # Errors
     /// As for [`Servers::new`].
-    pub fn with_leader(settings: &Settings) -> Result<Servers, Failure> {
+    pub(crate) fn with_leader(settings: &Settings) -> Result<Servers, Failure> {
         let servers = Servers::new(settings, &settings.endpoints)?;
         Ok(Servers { require_leader: true, ..servers })
     }
@@ -350,7 +354,7 @@ impl Servers {
     ///
     /// # Errors
     /// The connection or the request failed, or the deadline passed.
-    pub async fn request<T>(
+    pub(crate) async fn request<T>(
         &mut self,
         kind: RequestKind,
         send: impl AsyncFn(Connection) -> Result<T, Failure>,
@@ -410,7 +414,7 @@ impl Servers {
     ///
     /// # Errors
     /// The request failed with an error that is not retryable.
-    pub async fn request_with_failover<T>(
+    pub(crate) async fn request_with_failover<T>(
         &mut self,
         kind: RequestKind,
         send: impl AsyncFn(Connection) -> Result<T, Failure>,
@@ -432,7 +436,7 @@ impl Servers {
     ///
     /// # Errors
     /// No server responded before the deadline, or the login failed.
-    pub async fn connect(&mut self, deadline: Instant) -> Result<Connection, Failure> {
+    pub(crate) async fn connect(&mut self, deadline: Instant) -> Result<Connection, Failure> {
         if let Some(connection) = &self.open {
             return Ok(connection.clone());
         }

@@ -37,7 +37,7 @@ enum Address {
 
 /// A parsed endpoint.
 #[derive(Clone, Debug)]
-pub struct Target {
+pub(crate) struct Target {
     /// The endpoint as the user wrote it.
     pub name: String,
     endpoint: Endpoint,
@@ -52,7 +52,7 @@ impl Target {
     ///
     /// # Errors
     /// The endpoint is malformed.
-    pub fn new(name: &str, settings: &Settings) -> Result<Target, Failure> {
+    pub(crate) fn new(name: &str, settings: &Settings) -> Result<Target, Failure> {
         let (scheme, address) = name.split_once("://").unwrap_or(("", name));
         let malformed = |reason: &str| {
             Failure::new(ExitKind::BadArguments, format!("invalid endpoint {name}: {reason}"))
@@ -116,7 +116,7 @@ impl Target {
     ///
     /// # Errors
     /// A description of the failure.
-    pub async fn connect(&self) -> Result<Channel, String> {
+    pub(crate) async fn connect(&self) -> Result<Channel, String> {
         match timeout(self.dial_timeout, self.open()).await {
             Ok(opened) => opened,
             Err(_) => Err("no response within the dial timeout; check its /readyz".to_owned()),
@@ -124,7 +124,7 @@ impl Target {
     }
 
     /// Whether anything accepts a connection within the dial timeout.
-    pub async fn is_listening(&self) -> bool {
+    pub(crate) async fn is_listening(&self) -> bool {
         timeout(self.dial_timeout, self.open_socket()).await.is_ok_and(|socket| socket.is_ok())
     }
 
@@ -132,7 +132,7 @@ impl Target {
     ///
     /// # Errors
     /// A description of the failure.
-    pub async fn fetch_page(&self, path: &str) -> Result<String, String> {
+    pub(crate) async fn fetch_page(&self, path: &str) -> Result<String, String> {
         let (socket, host) = self.open_socket().await?;
         let page = match &self.tls {
             Some(tls) => fetch(tls.connect(socket, host, "http/1.1").await, path).await,
@@ -252,7 +252,7 @@ const TLS: [u8; 2] = [0x16, 0x15];
 /// process. An HTTP/2 server starts with a SETTINGS frame (RFC 9113, section 3.4), and other
 /// servers can often be identified by their first bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocol {
+pub(crate) enum Protocol {
     /// HTTP/2.
     Http2,
     /// TLS.
@@ -265,7 +265,7 @@ pub enum Protocol {
 
 impl Protocol {
     /// Detects the protocol. `None` if more bytes are needed.
-    pub fn detect(bytes: &[u8]) -> Option<Protocol> {
+    pub(crate) fn detect(bytes: &[u8]) -> Option<Protocol> {
         // Go servers send this message to a plaintext client.
         let text = String::from_utf8_lossy(bytes);
         match bytes {

@@ -23,7 +23,7 @@ use crate::failure::{ExitKind, Failure, RetryPolicy};
 use crate::settings::Settings;
 
 /// A watch of a key or a range.
-pub struct Watcher {
+pub(crate) struct Watcher {
     servers: Servers,
     request: WatchCreateRequest,
     /// The first revision not yet delivered. 0 means the first one after the watch is created.
@@ -36,7 +36,10 @@ impl Watcher {
     ///
     /// # Errors
     /// An endpoint is malformed.
-    pub fn new(settings: &Settings, request: WatchCreateRequest) -> Result<Watcher, Failure> {
+    pub(crate) fn new(
+        settings: &Settings,
+        request: WatchCreateRequest,
+    ) -> Result<Watcher, Failure> {
         let servers = Servers::with_leader(settings)?;
         Ok(Watcher { servers, next_revision: request.start_revision, request, stream: None })
     }
@@ -46,7 +49,7 @@ impl Watcher {
     ///
     /// # Errors
     /// The request was rejected with an error that is not retryable.
-    pub async fn next(&mut self) -> Result<WatchResponse, Failure> {
+    pub(crate) async fn next(&mut self) -> Result<WatchResponse, Failure> {
         loop {
             match self.receive().await {
                 Ok(response) => {
@@ -65,7 +68,7 @@ impl Watcher {
     }
 
     /// Requests a progress notification. Does nothing while disconnected.
-    pub async fn request_progress(&mut self) {
+    pub(crate) async fn request_progress(&mut self) {
         if let Some((requests, _)) = &self.stream {
             let request = RequestUnion::ProgressRequest(WatchProgressRequest {});
             // If the connection has just broken, `next` notices it.
@@ -135,7 +138,7 @@ impl Watcher {
 }
 
 /// Why the server canceled a watch.
-pub fn cancel_reason(response: &WatchResponse) -> &str {
+pub(crate) fn cancel_reason(response: &WatchResponse) -> &str {
     match response {
         WatchResponse { compact_revision: 1.., .. } => COMPACTED,
         WatchResponse { cancel_reason, .. } if !cancel_reason.is_empty() => cancel_reason,
@@ -144,7 +147,7 @@ pub fn cancel_reason(response: &WatchResponse) -> &str {
 }
 
 /// etcd's error for a revision that was compacted.
-pub const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
+pub(crate) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 
 #[cfg(test)]
 mod tests {

@@ -14,7 +14,7 @@ use super::{AuthContent, AuthResponse, Health, Response, alarm_name, event_type}
 
 /// Formats a response. `None` if the format does not support it. `hex` affects ids, not keys and
 /// values.
-pub fn render(response: &Response, hex: bool) -> Option<String> {
+pub(crate) fn render(response: &Response, hex: bool) -> Option<String> {
     let mut fields = Fields { text: String::new(), hex };
     match response {
         Response::Put(response) => fields.put(response),

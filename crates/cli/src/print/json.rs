@@ -16,7 +16,7 @@ use serde_json::ser::Formatter;
 use super::{AuthContent, AuthResponse, Health, Response};
 
 /// Formats a response. `hex` affects only the ids in a list of members.
-pub fn render(response: &Response, hex: bool) -> Vec<u8> {
+pub(crate) fn render(response: &Response, hex: bool) -> Vec<u8> {
     match response {
         Response::Put(response) => line(PutResponse::from(response)),
         Response::Get(response) => line(RangeResponse::from(response)),

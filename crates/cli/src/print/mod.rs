@@ -6,9 +6,9 @@ mod simple;
 mod size;
 mod table;
 
-pub use simple::{permitted_keys, unhealthy};
-pub use size::format_size;
-pub use table::table;
+pub(crate) use simple::{permitted_keys, unhealthy};
+pub(crate) use size::format_size;
+pub(crate) use table::table;
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ use crate::failure::{ExitKind, Failure};
 
 /// The output formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
+pub(crate) enum Format {
     /// Short, human-readable text.
     Simple,
     /// One JSON value on a line.
@@ -45,7 +45,7 @@ impl Format {
     ///
     /// # Errors
     /// The name is unknown.
-    pub fn parse(name: &str) -> Result<Format, Failure> {
+    pub(crate) fn parse(name: &str) -> Result<Format, Failure> {
         match name {
             "simple" => Ok(Format::Simple),
             "json" => Ok(Format::Json),
@@ -60,7 +60,7 @@ impl Format {
 
 /// A format and its options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Output {
+pub(crate) struct Output {
     /// The format.
     pub format: Format,
     /// Keys and values (simple) or ids (json, fields) in hexadecimal.
@@ -71,7 +71,7 @@ pub struct Output {
 
 /// The health of one endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Health {
+pub(crate) struct Health {
     /// The endpoint as the user gave it.
     pub endpoint: String,
     /// The duration of the request. `None` if no request was sent.
@@ -82,7 +82,7 @@ pub struct Health {
 
 /// A completed membership change.
 #[derive(Clone, Debug)]
-pub struct MemberChange {
+pub(crate) struct MemberChange {
     /// The id of the changed member.
     pub id: u64,
     /// What was changed.
@@ -99,7 +99,7 @@ pub struct MemberChange {
 
 /// The kind of a membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MemberAction {
+pub(crate) enum MemberAction {
     /// It was added, with the name and the URLs that the user gave.
     Added {
         /// The name.
@@ -123,7 +123,7 @@ fn alarm_name(number: i32) -> String {
 
 /// The remaining TTL of a lease, for `lease timetolive`.
 #[derive(Clone, Debug)]
-pub struct LeaseTime {
+pub(crate) struct LeaseTime {
     /// The response.
     pub response: LeaseTimeToLiveResponse,
     /// Whether the keys were requested.
@@ -131,7 +131,7 @@ pub struct LeaseTime {
 }
 
 /// The name of an event's type.
-pub fn event_type(event: &Event) -> &'static str {
+pub(crate) fn event_type(event: &Event) -> &'static str {
     match EventType::try_from(event.r#type) {
         Ok(EventType::Put) => "PUT",
         Ok(EventType::Delete) => "DELETE",
@@ -141,7 +141,7 @@ pub fn event_type(event: &Event) -> &'static str {
 
 /// A leader transfer.
 #[derive(Clone, Debug)]
-pub struct LeaderTransfer {
+pub(crate) struct LeaderTransfer {
     /// The previous leader.
     pub from: u64,
     /// The new leader.
@@ -152,7 +152,7 @@ pub struct LeaderTransfer {
 
 /// A response about users or roles.
 #[derive(Clone, Debug)]
-pub struct AuthResponse {
+pub(crate) struct AuthResponse {
     /// The header of the response.
     pub header: Option<ResponseHeader>,
     /// The body of the response.
@@ -163,7 +163,7 @@ pub struct AuthResponse {
 
 /// The body of a response about users or roles.
 #[derive(Clone, Debug)]
-pub enum AuthContent {
+pub(crate) enum AuthContent {
     /// A change was made, described by this message.
     Done(String),
     /// Whether authentication is enabled, and the auth revision.
@@ -184,7 +184,7 @@ impl Output {
     ///
     /// # Errors
     /// The format is `table`.
-    pub fn reject_table(&self) -> Result<(), Failure> {
+    pub(crate) fn reject_table(&self) -> Result<(), Failure> {
         match self.format {
             Format::Table => Err(unsupported("table")),
             _ => Ok(()),
@@ -196,7 +196,7 @@ impl Output {
     ///
     /// # Errors
     /// The format is `fields` or `table`.
-    pub fn require_format_for_change(&self) -> Result<(), Failure> {
+    pub(crate) fn require_format_for_change(&self) -> Result<(), Failure> {
         match self.format {
             Format::Simple | Format::Json | Format::Protobuf => Ok(()),
             Format::Fields => Err(unsupported("fields")),
@@ -207,7 +207,7 @@ impl Output {
 
 /// The response to a command.
 #[derive(Clone, Debug)]
-pub enum Response {
+pub(crate) enum Response {
     /// `put`.
     Put(PutResponse),
     /// `get`.
@@ -251,7 +251,7 @@ impl Response {
     ///
     /// # Errors
     /// The format does not support this response.
-    pub fn render(&self, output: Output) -> Result<Vec<u8>, Failure> {
+    pub(crate) fn render(&self, output: Output) -> Result<Vec<u8>, Failure> {
         match output.format {
             Format::Simple => Ok(simple::render(self, output)),
             Format::Json => Ok(json::render(self, output.hex)),
@@ -267,7 +267,7 @@ impl Response {
 }
 
 /// The failure for a format that a command does not support.
-pub fn unsupported(format: &str) -> Failure {
+pub(crate) fn unsupported(format: &str) -> Failure {
     Failure::new(ExitKind::BadFeature, format!("{format} not supported as output format"))
 }
 

@@ -16,7 +16,7 @@ use crate::request::prefix_end;
 
 /// Formats a response. Unhealthy endpoints are omitted. The command prints them to standard error,
 /// with the text from [`unhealthy`].
-pub fn render(response: &Response, output: Output) -> Vec<u8> {
+pub(crate) fn render(response: &Response, output: Output) -> Vec<u8> {
     let mut text = Vec::new();
     match response {
         Response::Put(response) => put(&mut text, response, output),
@@ -65,12 +65,12 @@ pub fn render(response: &Response, output: Output) -> Vec<u8> {
 }
 
 /// The line for an unhealthy endpoint.
-pub fn unhealthy(endpoint: &str, error: &str) -> String {
+pub(crate) fn unhealthy(endpoint: &str, error: &str) -> String {
     format!("{endpoint} is unhealthy: failed to commit proposal: {error}")
 }
 
 /// The keys of a permission.
-pub fn permitted_keys(key: &[u8], range_end: &[u8]) -> String {
+pub(crate) fn permitted_keys(key: &[u8], range_end: &[u8]) -> String {
     let key = String::from_utf8_lossy(key);
     match range_end {
         [] => key.into_owned(),

@@ -9,7 +9,7 @@ use super::{Health, Response};
 use crate::print::format_size;
 
 /// Formats a response. `None` if it is not a list.
-pub fn render(response: &Response) -> Option<String> {
+pub(crate) fn render(response: &Response) -> Option<String> {
     match response {
         Response::Members(list) => Some(table(&MEMBERS, &members(list))),
         Response::Health(list) => Some(table(&HEALTH, &health(list))),
@@ -33,7 +33,7 @@ pub fn render(response: &Response) -> Option<String> {
 }
 
 /// Draws a table. Every row has a cell for each heading.
-pub fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
+pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
     let widths: Vec<usize> = headings
         .iter()
         .enumerate()
@@ -66,13 +66,14 @@ fn row(cells: impl Iterator<Item = String>) -> String {
 }
 
 /// Headings of [`members`].
-pub const MEMBERS: [&str; 6] = ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"];
+pub(crate) const MEMBERS: [&str; 6] =
+    ["ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER"];
 
 /// Headings of [`health`].
-pub const HEALTH: [&str; 4] = ["ENDPOINT", "HEALTH", "TOOK", "ERROR"];
+pub(crate) const HEALTH: [&str; 4] = ["ENDPOINT", "HEALTH", "TOOK", "ERROR"];
 
 /// Headings of [`status`].
-pub const STATUS: [&str; 16] = [
+pub(crate) const STATUS: [&str; 16] = [
     "ENDPOINT",
     "ID",
     "VERSION",
@@ -92,10 +93,10 @@ pub const STATUS: [&str; 16] = [
 ];
 
 /// Headings of [`hashes`].
-pub const HASHES: [&str; 3] = ["ENDPOINT", "HASH", "HASH REVISION"];
+pub(crate) const HASHES: [&str; 3] = ["ENDPOINT", "HASH", "HASH REVISION"];
 
 /// A row for each member.
-pub fn members(list: &MemberListResponse) -> Vec<Vec<String>> {
+pub(crate) fn members(list: &MemberListResponse) -> Vec<Vec<String>> {
     let row = |member: &Member| {
         vec![
             format!("{:x}", member.id),
@@ -111,7 +112,7 @@ pub fn members(list: &MemberListResponse) -> Vec<Vec<String>> {
 }
 
 /// A row for each endpoint.
-pub fn health(list: &[Health]) -> Vec<Vec<String>> {
+pub(crate) fn health(list: &[Health]) -> Vec<Vec<String>> {
     let row = |health: &Health| {
         vec![
             health.endpoint.clone(),
@@ -124,7 +125,7 @@ pub fn health(list: &[Health]) -> Vec<Vec<String>> {
 }
 
 /// A row for each endpoint.
-pub fn status(list: &[(String, StatusResponse)]) -> Vec<Vec<String>> {
+pub(crate) fn status(list: &[(String, StatusResponse)]) -> Vec<Vec<String>> {
     let row = |(endpoint, status): &(String, StatusResponse)| {
         let member = status.header.as_ref().map_or(0, |header| header.member_id);
         let downgrade = status.downgrade_info.clone().unwrap_or_default();
@@ -151,7 +152,7 @@ pub fn status(list: &[(String, StatusResponse)]) -> Vec<Vec<String>> {
 }
 
 /// A row for each endpoint.
-pub fn hashes(list: &[(String, HashKvResponse)]) -> Vec<Vec<String>> {
+pub(crate) fn hashes(list: &[(String, HashKvResponse)]) -> Vec<Vec<String>> {
     let row = |(endpoint, hash): &(String, HashKvResponse)| {
         vec![endpoint.clone(), hash.hash.to_string(), hash.hash_revision.to_string()]
     };

@@ -37,7 +37,7 @@ const MAX_REJECTED_KEYS: usize = 16;
 const MAX_NAME_BYTES: usize = 1024;
 
 /// An open audit log. Dropping it flushes the buffered lines.
-pub struct AuditLog {
+pub(crate) struct AuditLog {
     waiting: Arc<Mutex<LineBuffer>>,
     metrics: Arc<Metrics>,
     /// Tells the thread to end, and gives it a sender to drop when it has written the last lines.
@@ -52,7 +52,7 @@ struct LineBuffer {
 
 impl AuditLog {
     /// Opens the file for appending.
-    pub fn open(path: &Path, metrics: &Arc<Metrics>) -> io::Result<AuditLog> {
+    pub(crate) fn open(path: &Path, metrics: &Arc<Metrics>) -> io::Result<AuditLog> {
         append(path, "")?;
 
         let waiting = Arc::default();
@@ -71,7 +71,7 @@ impl AuditLog {
     }
 
     /// Starts recording a call.
-    pub fn begin(
+    pub(crate) fn begin(
         self: &Arc<Self>,
         method: &str,
         user: &str,

@@ -110,7 +110,7 @@ fn rule_of(method: &str) -> Option<Rule> {
 
 /// The remote end of a connection. Every request carries this in its extensions.
 #[derive(Clone, Debug, Default)]
-pub struct RemoteInfo {
+pub(crate) struct RemoteInfo {
     /// `None` for a Unix socket.
     pub address: Option<SocketAddr>,
     /// The common name in the client certificate, if common names identify users.
@@ -119,13 +119,13 @@ pub struct RemoteInfo {
 
 impl RemoteInfo {
     /// Where a request came from.
-    pub fn from_extensions(extensions: &Extensions) -> RemoteInfo {
+    pub(crate) fn from_extensions(extensions: &Extensions) -> RemoteInfo {
         extensions.get::<RemoteInfo>().cloned().unwrap_or_default()
     }
 }
 
 /// The maximum total size of the messages of an [`AnonymousCall`].
-pub const MAX_ANONYMOUS_BYTES: usize = 8 * 1024;
+pub(crate) const MAX_ANONYMOUS_BYTES: usize = 8 * 1024;
 /// The maximum number of open anonymous calls per address.
 const MAX_ANONYMOUS_CALLS: usize = 1000;
 
@@ -134,7 +134,7 @@ type AnonymousCounts = Arc<Mutex<HashMap<Option<IpAddr>, usize>>>;
 
 /// An open call without a user, such as a login, while authentication is enabled. Anybody can make
 /// such calls, so they have separate, small limits and cannot starve authenticated users.
-pub struct AnonymousCall {
+pub(crate) struct AnonymousCall {
     counts: AnonymousCounts,
     address: Option<IpAddr>,
 }
@@ -164,7 +164,7 @@ impl Drop for AnonymousCall {
 struct AuthOutcome(Option<Arc<AnonymousCall>>);
 
 /// Issues and verifies tokens, and checks which methods a caller may use.
-pub struct Authenticator {
+pub(crate) struct Authenticator {
     client: Backend,
     /// `None` for simple tokens.
     jwt: Option<Jwt>,
@@ -177,7 +177,7 @@ impl Authenticator {
     /// # Errors
     ///
     /// If the audit log cannot be opened.
-    pub fn new(
+    pub(crate) fn new(
         client: Backend,
         jwt: Option<Jwt>,
         audit_log: Option<&Path>,
@@ -190,7 +190,7 @@ impl Authenticator {
     }
 
     /// Whether the call needs no authentication, check or audit record. Such a call is anonymous.
-    pub fn ignores<B>(&self, request: &Request<B>) -> bool {
+    pub(crate) fn ignores<B>(&self, request: &Request<B>) -> bool {
         self.audit.is_none()
             && token_in(request).is_none()
             && request.extensions().get::<RemoteInfo>().is_none_or(|remote| remote.user.is_none())
@@ -199,7 +199,7 @@ impl Authenticator {
 
     /// Checks a call, and puts a [`Backend`] that acts as its caller into the extensions. The
     /// gateway does this before it reads any JSON; a second call returns the same result.
-    pub async fn admit<B>(
+    pub(crate) async fn admit<B>(
         &self,
         request: &mut Request<B>,
     ) -> Result<Option<Arc<AnonymousCall>>, Status> {
@@ -324,7 +324,7 @@ impl Authenticator {
     }
 
     /// Checks a password, and returns a token.
-    pub async fn login(
+    pub(crate) async fn login(
         &self,
         user: &str,
         password: &str,

@@ -33,7 +33,7 @@ const AUTHORITY_INDEX: usize = 1;
 const HUFFMAN: u8 = 0x80;
 
 /// The server's side of an HTTP/2 connection, from which only valid authorities are read.
-pub struct AuthorityFilter<S> {
+pub(crate) struct AuthorityFilter<S> {
     inner: S,
     /// Bytes that were read but not passed on: at most one frame and one read.
     pending: BytesMut,
@@ -44,7 +44,7 @@ pub struct AuthorityFilter<S> {
 
 impl<S> AuthorityFilter<S> {
     /// The client's preface must not have been read from `inner`.
-    pub fn new(inner: S) -> AuthorityFilter<S> {
+    pub(crate) fn new(inner: S) -> AuthorityFilter<S> {
         let next_frame = Some(PREFACE.len());
         AuthorityFilter { inner, pending: BytesMut::new(), next_frame, has_replaced: false }
     }

@@ -56,7 +56,7 @@ const FRAME_BUDGET_BYTES: usize = 32 << 20;
 const HEADER_BYTES: u32 = 16 << 10;
 
 /// Serves a connection until it ends.
-pub async fn serve(
+pub(crate) async fn serve(
     handler: &ConnectionHandler,
     stream: impl AsyncRead + AsyncWrite + Unpin,
     credit: ReadCredit,

@@ -53,7 +53,7 @@ use crate::options::{Options, max_duplicated_sockets};
 use crate::{go_grpc, pages, quote, status};
 use socket::Socket;
 use stream::ClientStream;
-pub use table::ConnectionTable;
+pub(crate) use table::ConnectionTable;
 use table::Slot;
 
 /// The idle time before the first TCP keepalive probe, and the interval between probes.
@@ -67,7 +67,7 @@ const HTTP1_BUFFER_BYTES: usize = 64 << 10;
 const HANG_UP_GRACE: Duration = Duration::from_secs(1);
 
 /// What the sockets of a port share.
-pub struct Port {
+pub(crate) struct Port {
     /// The connections that wait for room in the table.
     pub backlog: Arc<Backlog>,
     pub table: Arc<ConnectionTable>,
@@ -76,7 +76,7 @@ pub struct Port {
 
 /// Handles the connections of one socket.
 #[derive(Clone)]
-pub struct ConnectionHandler {
+pub(crate) struct ConnectionHandler {
     pub http1_router: Router,
     pub http2_router: Router,
     pub options: Arc<Options>,
@@ -103,7 +103,7 @@ impl ConnectionHandler {
     /// # Errors
     ///
     /// If the socket cannot be registered with the runtime.
-    pub fn listen(
+    pub(crate) fn listen(
         self,
         listener: Listener,
         runtime: &Handle,

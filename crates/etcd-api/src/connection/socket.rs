@@ -22,11 +22,11 @@ use crate::call::StallDetector;
 use crate::clients::ClientConnection;
 
 /// An HTTP/2 client starts with these bytes, and a SETTINGS frame (RFC 9113, section 3.4).
-pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The head of a frame starts with its length, in three bytes.
-pub const FRAME_HEAD_BYTES: usize = 9;
+pub(crate) const FRAME_HEAD_BYTES: usize = 9;
 /// A longer frame is invalid, which the HTTP/2 library then reports.
-pub const MAX_FRAME_BYTES: usize = 16 << 10;
+pub(crate) const MAX_FRAME_BYTES: usize = 16 << 10;
 /// Some clients send requests without waiting for the handshake. Reading ahead stops at this size.
 const MAX_UNREAD_BYTES: usize = 16 << 10;
 
@@ -42,21 +42,21 @@ const TLS_WRITE_BUFFER_BYTES: usize = 64 << 10;
 const WRITE_BUFFER_BYTES: usize = 16 << 10;
 
 /// The type of a HEADERS frame.
-pub const HEADERS: u8 = 0x1;
+pub(crate) const HEADERS: u8 = 0x1;
 /// The flag of a HEADERS frame that no CONTINUATION frame follows.
 const END_HEADERS: u8 = 0x4;
 /// What the HTTP/2 library may hold while it waits for a CONTINUATION frame: a map of hundreds of
 /// short headers, which belongs to no call yet.
 const SPLIT_HEADERS_BYTES: usize = 128 << 10;
 /// The credit that an HTTP/2 stream takes. A few bytes can open one, and refer to large headers.
-pub const STREAM_CREDIT: usize = 1 << 10;
+pub(crate) const STREAM_CREDIT: usize = 1 << 10;
 
 /// How many more bytes may be read. At zero, reading is pending and no task is woken: a caller that
 /// lowers the credit must poll again after raising it.
-pub type ReadCredit = Arc<AtomicUsize>;
+pub(crate) type ReadCredit = Arc<AtomicUsize>;
 
 #[derive(Debug)]
-pub struct Socket<S> {
+pub(crate) struct Socket<S> {
     inner: S,
     connection: Arc<ClientConnection>,
     /// Bytes that were received, and are not passed on yet.
@@ -79,7 +79,7 @@ pub struct Socket<S> {
 }
 
 impl<S: AsyncRead + Unpin> Socket<S> {
-    pub fn new(inner: S, connection: Arc<ClientConnection>) -> Socket<S> {
+    pub(crate) fn new(inner: S, connection: Arc<ClientConnection>) -> Socket<S> {
         Socket {
             inner,
             memory: connection.accounts.calls.empty_permit(),
@@ -97,21 +97,21 @@ impl<S: AsyncRead + Unpin> Socket<S> {
     }
 
     /// Records that TLS buffers the writes too.
-    pub fn set_tls(&mut self) {
+    pub(crate) fn set_tls(&mut self) {
         self.is_tls = true;
     }
 
-    pub fn get_ref(&self) -> &S {
+    pub(crate) fn get_ref(&self) -> &S {
         &self.inner
     }
 
     /// The credit for reading, which starts out unlimited.
-    pub fn credit(&self) -> ReadCredit {
+    pub(crate) fn credit(&self) -> ReadCredit {
         Arc::clone(&self.credit)
     }
 
     /// Waits until the client has sent HTTP/2's whole preface, or something else. Returns which.
-    pub async fn read_preface(&mut self) -> io::Result<bool> {
+    pub(crate) async fn read_preface(&mut self) -> io::Result<bool> {
         let mut start = BytesMut::with_capacity(256);
 
         let is_http2 = loop {
@@ -140,7 +140,7 @@ impl<S: AsyncRead + Unpin> Socket<S> {
 
     /// Returns when the client disconnects, unless it sends more than [`MAX_UNREAD_BYTES`] first.
     /// What it sends is kept for later reads. This is cancel safe.
-    pub async fn closed(&mut self) {
+    pub(crate) async fn closed(&mut self) {
         while self.unread.len() < MAX_UNREAD_BYTES {
             match self.inner.read_buf(&mut self.unread).await {
                 Ok(0) | Err(_) => return,

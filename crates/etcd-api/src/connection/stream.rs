@@ -26,7 +26,7 @@ const LARGE_WRITE_BYTES: usize = BUFFER_BYTES / 2;
 ///
 /// The stream also disconnects a client that exceeds its [`PingLimit`].
 #[derive(Debug)]
-pub struct ClientStream<S> {
+pub(crate) struct ClientStream<S> {
     inner: S,
     buffer: BytesMut,
     /// Whether a flush was requested since the buffer was last written.
@@ -41,7 +41,7 @@ pub struct ClientStream<S> {
 
 impl<S> ClientStream<S> {
     /// `min_ping_interval` is the minimum interval between the client's pings.
-    pub fn new(inner: S, min_ping_interval: Duration) -> ClientStream<S> {
+    pub(crate) fn new(inner: S, min_ping_interval: Duration) -> ClientStream<S> {
         ClientStream {
             inner,
             buffer: BytesMut::new(),
@@ -53,7 +53,7 @@ impl<S> ClientStream<S> {
     }
 
     /// Drops the sender when the stream ends.
-    pub fn signal_end(self, alive: oneshot::Sender<()>) -> ClientStream<S> {
+    pub(crate) fn signal_end(self, alive: oneshot::Sender<()>) -> ClientStream<S> {
         ClientStream { _alive: Some(alive), ..self }
     }
 }
@@ -181,7 +181,7 @@ const EARLY_PINGS: u32 = 2;
 
 /// The frame that closes a connection: GOAWAY, `ENHANCE_YOUR_CALM`, and the text that gRPC clients
 /// look for (RFC 9113, 6.8).
-pub const TOO_MANY_PINGS: &[u8] =
+pub(crate) const TOO_MANY_PINGS: &[u8] =
     b"\x00\x00\x16\x07\x00\x00\x00\x00\x00\x7f\xff\xff\xff\x00\x00\x00\x0btoo_many_pings";
 
 /// Limits how often a client may send HTTP/2 PING frames while the server sends it nothing else
@@ -189,7 +189,7 @@ pub const TOO_MANY_PINGS: &[u8] =
 /// disconnected, and then halves its rate. `h2` acks pings itself and has no such setting, so this
 /// counts the acks in its output.
 #[derive(Debug)]
-pub struct PingLimit {
+pub(crate) struct PingLimit {
     min_interval: Duration,
     last: Option<Instant>,
     early: u32,
@@ -197,19 +197,19 @@ pub struct PingLimit {
 
 impl PingLimit {
     /// `min_interval` is the minimum time between two pings.
-    pub fn new(min_interval: Duration) -> PingLimit {
+    pub(crate) fn new(min_interval: Duration) -> PingLimit {
         PingLimit { min_interval, last: None, early: 0 }
     }
 
     /// Call this when other data is written to the client. Clients may ping while they receive
     /// data, to measure the connection.
-    pub fn reset(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.last = None;
         self.early = 0;
     }
 
     /// Call this for all bytes written to the client.
-    pub fn on_write(&mut self, bytes: &[u8]) {
+    pub(crate) fn on_write(&mut self, bytes: &[u8]) {
         let is_ack = |frame: &[u8]| frame.len() == PONG_BYTES && frame.starts_with(PONG_HEAD);
         if !bytes.chunks(PONG_BYTES).all(is_ack) {
             return self.reset();
@@ -222,7 +222,7 @@ impl PingLimit {
     }
 
     /// Whether to disconnect the client. If so, the last written frame is complete.
-    pub fn is_exceeded(&self) -> bool {
+    pub(crate) fn is_exceeded(&self) -> bool {
         self.early > EARLY_PINGS
     }
 }

@@ -60,7 +60,7 @@ const BULKY_BYTES: u64 = 192 << 10;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The connections of the sockets that share a limit.
-pub struct ConnectionTable {
+pub(crate) struct ConnectionTable {
     max_connections: usize,
     /// Whether only the call of a user protects a connection.
     requires_user: Box<dyn Fn() -> bool + Send + Sync>,
@@ -107,14 +107,14 @@ enum EvictionClass {
 }
 
 /// A connection's place in the table. Drop it after the socket is closed.
-pub struct Slot {
+pub(crate) struct Slot {
     pub connection: Arc<ClientConnection>,
     table: Arc<ConnectionTable>,
 }
 
 impl ConnectionTable {
     /// An empty table, which resizes `memory` to cover its connections.
-    pub fn new(
+    pub(crate) fn new(
         max_connections: usize,
         memory: Permit,
         requires_user: impl Fn() -> bool + Send + Sync + 'static,
@@ -137,7 +137,7 @@ impl ConnectionTable {
 
     /// Waits until there is room for a connection. From then on, the connection must close as soon
     /// as it is [evicted](ClientConnection::evicted).
-    pub async fn admit(
+    pub(crate) async fn admit(
         self: &Arc<Self>,
         connection: Arc<ClientConnection>,
         may_use_tls: bool,
@@ -155,7 +155,7 @@ impl ConnectionTable {
     }
 
     /// Evicts connections whenever calls need their memory. Never returns.
-    pub async fn keep_headroom(self: Arc<Self>) {
+    pub(crate) async fn keep_headroom(self: Arc<Self>) {
         loop {
             let has_room = lock(&self.state).reserve(0, EVICTION_HEADROOM_DIVISOR);
             let requires_user = (self.requires_user)();
@@ -326,7 +326,7 @@ impl EvictionClass {
 impl Slot {
     /// Charges the connection for a TLS handshake that has received this many bytes. Returns whether
     /// there is room. The charge stays, since the session keeps the client's certificates.
-    pub fn reserve_handshake(&self, received: usize) -> bool {
+    pub(crate) fn reserve_handshake(&self, received: usize) -> bool {
         let Some(unusual) = received.checked_sub(USUAL_HANDSHAKE_BYTES) else { return true };
         let needed = CONNECTION_BYTES + TLS_SESSION_BYTES + HANDSHAKE_COPIES * unusual as u64;
 

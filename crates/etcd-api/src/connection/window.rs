@@ -28,7 +28,7 @@ use crate::call::{Call, Chunk};
 use crate::clients::{AtomicCount, ClientRegistry, lock};
 
 /// The largest window that HTTP/2 allows, its default, and the smallest that is used.
-pub const MAX_WINDOW: u32 = (1 << 31) - 1;
+pub(crate) const MAX_WINDOW: u32 = (1 << 31) - 1;
 const DEFAULT_WINDOW: u64 = (1 << 16) - 1;
 const MIN_WINDOW: u64 = 16 << 10;
 
@@ -40,7 +40,7 @@ const ALLOWANCE_DIVISOR: u64 = 16;
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Decides the window of one connection.
-pub struct WindowController {
+pub(crate) struct WindowController {
     streams: Arc<StreamRegistry>,
     clients: Arc<ClientRegistry>,
     allowance: u64,
@@ -55,7 +55,7 @@ pub struct WindowController {
 
 /// The streams of a connection that are receiving a request.
 #[derive(Default)]
-pub struct StreamRegistry {
+pub(crate) struct StreamRegistry {
     /// By stream id.
     windows: Mutex<BTreeMap<u32, FlowControl>>,
     /// The short calls whose request is not small.
@@ -66,7 +66,7 @@ pub struct StreamRegistry {
 }
 
 /// A stream's entry in [`StreamRegistry`], which is removed on drop.
-pub struct Registration {
+pub(crate) struct Registration {
     streams: Arc<StreamRegistry>,
     id: u32,
     is_upload: bool,
@@ -80,7 +80,7 @@ struct WindowShare {
 
 impl WindowController {
     /// The window of a new connection, for this capacity of the pool for calls and this size limit.
-    pub fn new(
+    pub(crate) fn new(
         clients: &Arc<ClientRegistry>,
         pool_bytes: u64,
         message_bytes: usize,
@@ -96,12 +96,12 @@ impl WindowController {
         }
     }
 
-    pub fn streams(&self) -> &Arc<StreamRegistry> {
+    pub(crate) fn streams(&self) -> &Arc<StreamRegistry> {
         &self.streams
     }
 
     /// Announces a new size if one is due. Call it whenever the connection has been polled.
-    pub fn adjust(
+    pub(crate) fn adjust(
         &mut self,
         connection: &mut Connection<impl AsyncRead + AsyncWrite + Unpin, Chunk>,
         context: &mut Context<'_>,
@@ -174,7 +174,7 @@ impl WindowController {
 }
 
 impl StreamRegistry {
-    pub fn register(self: &Arc<StreamRegistry>, window: FlowControl) -> Registration {
+    pub(crate) fn register(self: &Arc<StreamRegistry>, window: FlowControl) -> Registration {
         let id = window.stream_id().as_u32();
         lock(&self.windows).insert(id, window);
         Registration { streams: Arc::clone(self), id, is_upload: false }
@@ -183,7 +183,7 @@ impl StreamRegistry {
 
 impl Registration {
     /// Records how many bytes the stream has received in total.
-    pub fn update(&mut self, call: &Call, received: u64) {
+    pub(crate) fn update(&mut self, call: &Call, received: u64) {
         self.set_upload(received > SMALL_BYTES && !call.is_long_lived());
 
         let is_large = self.is_upload && received > DEFAULT_WINDOW / 2;

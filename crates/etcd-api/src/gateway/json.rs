@@ -27,7 +27,7 @@ const COPIES: u64 = 3;
 const PARSER_COST_BYTES: usize = 64;
 
 /// Reads consecutive JSON objects from a request body, ignoring whitespace between them.
-pub struct JsonMessages {
+pub(crate) struct JsonMessages {
     incoming: BodyReader,
     kind: MessageDescriptor,
     /// The maximum size of one message, in bytes of JSON.
@@ -41,7 +41,7 @@ pub struct JsonMessages {
 
 impl JsonMessages {
     /// Reads messages of type `kind`.
-    pub fn new(
+    pub(crate) fn new(
         incoming: BodyReader,
         kind: MessageDescriptor,
         message_bytes: usize,
@@ -63,7 +63,7 @@ impl JsonMessages {
     /// # Errors
     ///
     /// If the JSON is invalid or too large, arrives too slowly, or if there is no memory for it.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let length = loop {
             if let Some(length) = self.end.find(&self.received)? {
                 break length;
@@ -260,7 +260,7 @@ impl<'de> Visitor<'de> for DuplicateFieldCheck {
 /// # Errors
 ///
 /// If the message is not valid.
-pub fn from_message(kind: &MessageDescriptor, mut message: Bytes) -> Result<String, Status> {
+pub(crate) fn from_message(kind: &MessageDescriptor, mut message: Bytes) -> Result<String, Status> {
     let mut json = String::with_capacity(message.len());
     let written =
         convert(COPIES * message.len() as u64, || write_message(kind, &mut message, &mut json));

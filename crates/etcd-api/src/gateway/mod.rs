@@ -64,7 +64,7 @@ const METADATA_PREFIX: &str = "grpc-metadata-";
 
 /// The routes under `/v3/` and `/balsa/`, which call the gRPC `services`. With an authenticator,
 /// callers are checked before their JSON is read.
-pub fn router(
+pub(crate) fn router(
     services: Router,
     authenticator: Option<Arc<Authenticator>>,
     metrics: Arc<Metrics>,
@@ -232,7 +232,7 @@ impl Gateway {
 }
 
 /// Holds a request back until the node is ready, before a WebSocket is accepted or a user checked.
-pub async fn when_ready(
+pub(crate) async fn when_ready(
     State(gate): State<ReadinessGate>,
     request: Request<Body>,
     next: Next,

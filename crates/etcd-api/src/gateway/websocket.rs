@@ -33,7 +33,7 @@ const WAITING_MESSAGES: usize = 1;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Accepts a WebSocket, and connects it to the method at the request's path.
-pub fn handle(
+pub(crate) fn handle(
     gateway: Arc<Gateway>,
     upgrade: WebSocketUpgrade,
     request: &Request<Body>,

@@ -13,7 +13,7 @@ use crate::clients::ClientRegistry;
 use crate::service::standby::lag;
 
 /// Sets the version gauges, which never change.
-pub fn set_versions(registry: &Registry) {
+pub(crate) fn set_versions(registry: &Registry) {
     let api = ("server_version", crate::version::API_VERSION.to_owned());
     let help = "The etcd API version that is served.";
     registry.gauge("etcd_server_version", help, &[api]).set(1);
@@ -25,7 +25,7 @@ pub fn set_versions(registry: &Registry) {
 }
 
 /// Sets the gauges of a standby. They are all 0 in any other cluster.
-pub fn set_standby(registry: &Registry, standby: Option<&StandbyState>) {
+pub(crate) fn set_standby(registry: &Registry, standby: Option<&StandbyState>) {
     let set = |name, help, value: f64| registry.gauge(name, help, &[]).set(value);
     set("balsa_standby", "1 while the cluster is a standby.", standby.is_some().into());
 
@@ -47,7 +47,7 @@ pub fn set_standby(registry: &Registry, standby: Option<&StandbyState>) {
 }
 
 /// Sets the TLS metrics of a port.
-pub fn set_tls(registry: &Registry, port: &str, status: TlsStatus) {
+pub(crate) fn set_tls(registry: &Registry, port: &str, status: TlsStatus) {
     let labels = [("port", port.to_owned())];
     if let Some(seconds) = status.expires_at {
         let help = "When this member's certificate expires, as a Unix timestamp.";
@@ -63,7 +63,7 @@ pub fn set_tls(registry: &Registry, port: &str, status: TlsStatus) {
 }
 
 /// Sets the metrics of open requests.
-pub fn set_clients(registry: &Registry, clients: &ClientRegistry) {
+pub(crate) fn set_clients(registry: &Registry, clients: &ClientRegistry) {
     let set = |name, help, value: u64| registry.gauge(name, help, &[]).set(value as f64);
 
     let help = "Unary requests in flight, except those that wait for a lock.";
@@ -93,7 +93,7 @@ pub fn set_clients(registry: &Registry, clients: &ClientRegistry) {
 }
 
 /// Sets the client traffic counters.
-pub fn set_client_bytes(registry: &Registry, bytes: &ClientBytes) {
+pub(crate) fn set_client_bytes(registry: &Registry, bytes: &ClientBytes) {
     let set = |name, help, value| registry.counter(name, help, &[]).absolute(value);
     let (received, sent) = bytes.read();
     let help = "Bytes received from clients over gRPC.";
@@ -104,7 +104,7 @@ pub fn set_client_bytes(registry: &Registry, bytes: &ClientBytes) {
 
 /// Sets the process gauges. A gauge keeps its last value if the system does not report one. Most
 /// come from `/proc`, which only Linux has.
-pub fn set_process(registry: &Registry) {
+pub(crate) fn set_process(registry: &Registry) {
     let set = |name, help, value: Option<f64>| {
         let gauge = registry.gauge(name, help, &[]);
         if let Some(value) = value {

@@ -25,13 +25,13 @@ static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 /// A gRPC service whose calls are counted.
 #[derive(Clone)]
-pub struct CallCounter<S> {
+pub(crate) struct CallCounter<S> {
     inner: S,
     metrics: Arc<Metrics>,
 }
 
 impl<S> CallCounter<S> {
-    pub fn new(inner: S, metrics: Arc<Metrics>) -> CallCounter<S> {
+    pub(crate) fn new(inner: S, metrics: Arc<Metrics>) -> CallCounter<S> {
         CallCounter { inner, metrics }
     }
 }
@@ -61,7 +61,7 @@ where
 }
 
 /// The response future of a counted call.
-pub struct CountedFuture<F> {
+pub(crate) struct CountedFuture<F> {
     inner: F,
     call: Option<CallRecord>,
 }
@@ -89,7 +89,7 @@ where
 }
 
 /// The response body of a counted call. The trailers carry the status code.
-pub struct CountedBody<B> {
+pub(crate) struct CountedBody<B> {
     inner: B,
     call: Option<CallRecord>,
 }
@@ -193,7 +193,7 @@ const CODES: [&str; 17] = [
 ];
 
 /// The client-facing gRPC methods, by request path.
-pub struct MethodRegistry {
+pub(crate) struct MethodRegistry {
     by_path: HashMap<String, Arc<MethodMetrics>>,
     /// The latency of ranges.
     pub reads: Arc<LatencyHistogram>,
@@ -202,7 +202,7 @@ pub struct MethodRegistry {
 }
 
 /// The counters of one method.
-pub struct MethodMetrics {
+pub(crate) struct MethodMetrics {
     is_short: bool,
     started: Counter,
     handled: [Counter; CODES.len()],
@@ -214,7 +214,7 @@ pub struct MethodMetrics {
 
 impl MethodRegistry {
     /// Creates the counters for all methods. `extensive` adds a latency histogram per method.
-    pub fn new(registry: &Registry, extensive: bool) -> MethodRegistry {
+    pub(crate) fn new(registry: &Registry, extensive: bool) -> MethodRegistry {
         let files = FileDescriptorSet::decode(balsa_proto::FILE_DESCRIPTOR_SET)
             .expect("decode the built-in descriptors");
 
@@ -244,17 +244,17 @@ impl MethodRegistry {
     }
 
     /// The method for a path, if etcd has it.
-    pub fn get(&self, path: &str) -> Option<Arc<MethodMetrics>> {
+    pub(crate) fn get(&self, path: &str) -> Option<Arc<MethodMetrics>> {
         self.by_path.get(path).cloned()
     }
 
     /// Whether a path is that of a method that is known to end soon.
-    pub fn is_short(&self, path: &str) -> bool {
+    pub(crate) fn is_short(&self, path: &str) -> bool {
         self.by_path.get(path).is_some_and(|method| method.is_short)
     }
 
     /// Whether etcd has a service with this name.
-    pub fn has_service(&self, name: &str) -> bool {
+    pub(crate) fn has_service(&self, name: &str) -> bool {
         let of_service = |path: &String| {
             path.strip_prefix('/')
                 .and_then(|path| path.strip_prefix(name))
@@ -312,12 +312,12 @@ impl MethodMetrics {
     }
 
     /// Counts the start of a call.
-    pub fn count_started(&self) {
+    pub(crate) fn count_started(&self) {
         self.started.increment(1);
     }
 
     /// Counts the end of a call.
-    pub fn count_handled(&self, code: Code, took: Duration) {
+    pub(crate) fn count_handled(&self, code: Code, took: Duration) {
         let counter = self.handled.get(code as usize);
         counter.expect("each code has a counter").increment(1);
 

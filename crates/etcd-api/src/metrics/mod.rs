@@ -28,13 +28,13 @@ use crate::clients::ClientRegistry;
 use crate::otlp::Traces;
 use crate::timeline::Timeline;
 
-pub use grpc::{CallCounter, MethodRegistry};
-pub use operations::{KvMethod, OperationMetrics};
+pub(crate) use grpc::{CallCounter, MethodRegistry};
+pub(crate) use operations::{KvMethod, OperationMetrics};
 pub use push::push_metrics;
 
 /// The gRPC traffic between clients and a node, in bytes.
 #[derive(Debug, Default)]
-pub struct ClientBytes {
+pub(crate) struct ClientBytes {
     /// Bytes received.
     pub received: AtomicU64,
     /// Bytes sent.
@@ -43,30 +43,30 @@ pub struct ClientBytes {
 
 impl ClientBytes {
     /// The bytes received and sent so far.
-    pub fn read(&self) -> (u64, u64) {
+    pub(crate) fn read(&self) -> (u64, u64) {
         (self.received.load(Ordering::Relaxed), self.sent.load(Ordering::Relaxed))
     }
 }
 
 /// A latency histogram that can be read at any time, with a relative error of at most 12.5 %.
 #[derive(Debug)]
-pub struct LatencyHistogram(AtomicHistogram);
+pub(crate) struct LatencyHistogram(AtomicHistogram);
 
 impl LatencyHistogram {
     /// An empty histogram.
-    pub fn new() -> LatencyHistogram {
+    pub(crate) fn new() -> LatencyHistogram {
         // Eight buckets per power of two, up to 2^40 µs (12 days).
         LatencyHistogram(AtomicHistogram::new(3, 40).expect("the parameters are valid"))
     }
 
     /// Records a duration.
-    pub fn record(&self, duration: Duration) {
+    pub(crate) fn record(&self, duration: Duration) {
         let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         self.0.increment(micros.min((1 << 40) - 1)).expect("the value is in the range");
     }
 
     /// The upper bound, in microseconds, and the count of each non-empty bucket.
-    pub fn read(&self) -> Vec<(u64, u64)> {
+    pub(crate) fn read(&self) -> Vec<(u64, u64)> {
         let buckets = self.0.load();
         let filled = buckets.iter().filter(|bucket| bucket.count() > 0);
         filled.map(|bucket| (bucket.end(), bucket.count())).collect()

@@ -8,7 +8,7 @@ use metrics::{Gauge, Histogram};
 
 /// A request of the KV service that reads or changes the state.
 #[derive(Clone, Copy, Debug)]
-pub enum KvMethod {
+pub(crate) enum KvMethod {
     Range,
     Put,
     DeleteRange,
@@ -16,7 +16,7 @@ pub enum KvMethod {
 }
 
 /// One histogram for each operation.
-pub struct OperationMetrics {
+pub(crate) struct OperationMetrics {
     pub hashes: Histogram,
     pub history_hashes: Histogram,
     pub defragmentations: Histogram,
@@ -28,7 +28,7 @@ pub struct OperationMetrics {
 }
 
 impl OperationMetrics {
-    pub fn new(registry: &Registry, extensive: bool) -> OperationMetrics {
+    pub(crate) fn new(registry: &Registry, extensive: bool) -> OperationMetrics {
         let seconds = |name, help| registry.seconds(name, help, &[]);
         let success = || ("success", "true".to_owned());
 
@@ -74,7 +74,7 @@ impl OperationMetrics {
     }
 
     /// Records the compactions of this client's node from now on.
-    pub fn observe_compactions(&self, client: &Backend) {
+    pub(crate) fn observe_compactions(&self, client: &Backend) {
         let durations = self.compactions.clone();
         let last = self.last_compaction.clone();
         client.observe_compactions(move |compaction| {
@@ -84,7 +84,7 @@ impl OperationMetrics {
     }
 
     /// Records how long the state machine took for a request that succeeded.
-    pub fn record(&self, execution: KvMethod, took: Duration) {
+    pub(crate) fn record(&self, execution: KvMethod, took: Duration) {
         if let Some(histograms) = &self.executions {
             histograms[execution as usize].record(took);
         }

@@ -176,7 +176,7 @@ pub(super) struct Connector {
 type CollectorStream = TokioIo<Either<Socket, ClientStream>>;
 
 impl Connector {
-    pub fn new(collector: &Collector) -> Connector {
+    pub(crate) fn new(collector: &Collector) -> Connector {
         Connector {
             address: collector.address.clone(),
             config: collector.tls.clone(),

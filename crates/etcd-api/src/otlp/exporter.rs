@@ -20,7 +20,7 @@ const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Exports one signal.
 #[derive(Debug)]
-pub struct Exporter {
+pub(crate) struct Exporter {
     /// `traces` or `metrics`.
     signal: &'static str,
     collector: Collector,
@@ -32,7 +32,7 @@ pub struct Exporter {
 }
 
 impl Exporter {
-    pub fn new(signal: &'static str, collector: &Collector) -> Exporter {
+    pub(crate) fn new(signal: &'static str, collector: &Collector) -> Exporter {
         Exporter {
             signal,
             collector: collector.clone(),
@@ -44,7 +44,7 @@ impl Exporter {
 
     /// Sends a message with `call`, within the collector's timeout. Returns whether the collector
     /// has accepted it.
-    pub async fn export<M: Clone, F: Future<Output = Result<(), Status>>>(
+    pub(crate) async fn export<M: Clone, F: Future<Output = Result<(), Status>>>(
         &self,
         message: M,
         call: impl Fn(Channel, Request<M>) -> F,

@@ -176,7 +176,7 @@ impl Traces {
 }
 
 /// The span of a call in progress.
-pub struct CallSpan {
+pub(crate) struct CallSpan {
     traces: Arc<Traces>,
     span: opentelemetry_sdk::trace::Span,
     context: TraceContext,
@@ -187,7 +187,7 @@ pub struct CallSpan {
 
 impl CallSpan {
     /// Ends the span with the status of the call.
-    pub fn end(mut self, code: Code) {
+    pub(crate) fn end(mut self, code: Code) {
         let now = SystemTime::now();
 
         let admission = self.trace.first_request().map(|end| ("admission", self.start, end));

@@ -16,7 +16,7 @@ use crate::auth::{Authenticator, RemoteInfo};
 use crate::status;
 
 /// Logins, users and roles.
-pub struct AuthHandler {
+pub(crate) struct AuthHandler {
     context: Arc<Context>,
     authenticator: Arc<Authenticator>,
 }
@@ -25,7 +25,7 @@ type Reply<T> = Result<Response<T>, Status>;
 type Header = Option<wire::ResponseHeader>;
 
 impl AuthHandler {
-    pub fn new(context: Arc<Context>, authenticator: Arc<Authenticator>) -> AuthHandler {
+    pub(crate) fn new(context: Arc<Context>, authenticator: Arc<Authenticator>) -> AuthHandler {
         AuthHandler { context, authenticator }
     }
 

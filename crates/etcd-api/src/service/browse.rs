@@ -15,7 +15,7 @@ const MAX_LIMIT: u32 = 1000;
 /// The maximum length of the text of a search, in bytes.
 const MAX_TEXT_BYTES: usize = 1024;
 
-pub async fn list(
+pub(crate) async fn list(
     context: CallContext,
     request: wire::ListRequest,
 ) -> Result<wire::ListResponse, Status> {
@@ -41,7 +41,7 @@ pub async fn list(
     })
 }
 
-pub async fn search(
+pub(crate) async fn search(
     context: CallContext,
     request: wire::SearchRequest,
 ) -> Result<wire::SearchResponse, Status> {
@@ -71,7 +71,7 @@ pub async fn search(
     })
 }
 
-pub async fn history(
+pub(crate) async fn history(
     context: CallContext,
     request: wire::HistoryRequest,
 ) -> Result<wire::HistoryResponse, Status> {

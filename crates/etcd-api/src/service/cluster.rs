@@ -16,12 +16,12 @@ use super::{Context, LearnerPolicy};
 use crate::{convert, status};
 
 /// Lists and changes the members of the cluster.
-pub struct ClusterHandler {
+pub(crate) struct ClusterHandler {
     context: Arc<Context>,
 }
 
 impl ClusterHandler {
-    pub fn new(context: Arc<Context>) -> ClusterHandler {
+    pub(crate) fn new(context: Arc<Context>) -> ClusterHandler {
         ClusterHandler { context }
     }
 }

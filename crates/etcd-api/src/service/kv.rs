@@ -14,12 +14,12 @@ use crate::metrics::KvMethod;
 use crate::{convert, status};
 
 /// Reads and writes keys.
-pub struct KvHandler {
+pub(crate) struct KvHandler {
     context: Arc<Context>,
 }
 
 impl KvHandler {
-    pub fn new(context: Arc<Context>) -> KvHandler {
+    pub(crate) fn new(context: Arc<Context>) -> KvHandler {
         KvHandler { context }
     }
 }

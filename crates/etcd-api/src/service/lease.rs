@@ -20,12 +20,12 @@ use crate::status;
 const NO_LEASE: i64 = -1;
 
 /// Grants, renews and revokes leases.
-pub struct LeaseHandler {
+pub(crate) struct LeaseHandler {
     context: Arc<Context>,
 }
 
 impl LeaseHandler {
-    pub fn new(context: Arc<Context>) -> LeaseHandler {
+    pub(crate) fn new(context: Arc<Context>) -> LeaseHandler {
         LeaseHandler { context }
     }
 }

@@ -26,7 +26,7 @@ use crate::metrics::KvMethod;
 use crate::{call, convert, status};
 
 /// Serves a request for which [`RangeRequest::is_list`] holds.
-pub async fn serve(
+pub(crate) async fn serve(
     context: CallContext,
     request: RangeRequest,
     consistency: Consistency,

@@ -24,12 +24,12 @@ const TTL_SECONDS: i64 = 60;
 
 /// Locks and elections for clients that cannot build them from transactions and watches.
 #[derive(Clone)]
-pub struct LockHandler {
+pub(crate) struct LockHandler {
     context: Arc<Context>,
 }
 
 impl LockHandler {
-    pub fn new(context: Arc<Context>) -> LockHandler {
+    pub(crate) fn new(context: Arc<Context>) -> LockHandler {
         LockHandler { context }
     }
 }

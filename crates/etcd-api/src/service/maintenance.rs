@@ -23,12 +23,12 @@ use crate::{convert, status};
 const NO_SPACE_FOR_SNAPSHOT: &str = "the disk has no room for the snapshot that this member needs";
 
 /// Status, alarms and maintenance, for operators.
-pub struct MaintenanceHandler {
+pub(crate) struct MaintenanceHandler {
     context: Arc<Context>,
 }
 
 impl MaintenanceHandler {
-    pub fn new(context: Arc<Context>) -> MaintenanceHandler {
+    pub(crate) fn new(context: Arc<Context>) -> MaintenanceHandler {
         MaintenanceHandler { context }
     }
 

@@ -10,7 +10,7 @@ mod locks;
 mod maintenance;
 mod monitor;
 mod range_stream;
-pub mod standby;
+pub(crate) mod standby;
 mod watch;
 
 use std::ops::Deref;
@@ -34,21 +34,21 @@ use crate::metrics::{KvMethod, Metrics};
 use crate::options::Options;
 use crate::{convert, status};
 
-pub use auth::AuthHandler;
-pub use cluster::ClusterHandler;
-pub use kv::KvHandler;
-pub use lease::LeaseHandler;
-pub use locks::LockHandler;
-pub use maintenance::MaintenanceHandler;
-pub use monitor::MonitorHandler;
-pub use standby::StandbyHandler;
-pub use watch::WatchHandler;
+pub(crate) use auth::AuthHandler;
+pub(crate) use cluster::ClusterHandler;
+pub(crate) use kv::KvHandler;
+pub(crate) use lease::LeaseHandler;
+pub(crate) use locks::LockHandler;
+pub(crate) use maintenance::MaintenanceHandler;
+pub(crate) use monitor::MonitorHandler;
+pub(crate) use standby::StandbyHandler;
+pub(crate) use watch::WatchHandler;
 
 /// The metadata key with which a client asks to fail fast while there is no leader.
 const HAS_LEADER: &str = "hasleader";
 
 /// What all services share.
-pub struct Context {
+pub(crate) struct Context {
     /// An anonymous client of the node. A call has its own, [`CallContext::client`].
     pub client: Backend,
     /// The maximum number of operations in each branch of a transaction.
@@ -68,7 +68,7 @@ pub struct Context {
 }
 
 /// The context of one call.
-pub struct CallContext {
+pub(crate) struct CallContext {
     /// Acts as the caller, within the accounts of its connection.
     pub client: Backend,
     pub call: Arc<Call>,
@@ -85,30 +85,30 @@ impl Deref for CallContext {
 
 impl CallContext {
     /// Records the keys of the request, in case it is slow.
-    pub fn describe(&self, keys: &KeyRange) {
+    pub(crate) fn describe(&self, keys: &KeyRange) {
         self.call.describe(|summary| summary.set_keys(keys));
     }
 
     /// Returns a response, whose permit is kept until the response is sent.
-    pub fn hold<T>(&self, served: MeteredResponse<T>) -> T {
+    pub(crate) fn hold<T>(&self, served: MeteredResponse<T>) -> T {
         self.call.hold(served.memory);
         self.call.describe(|summary| summary.applied_in = served.took);
         served.response
     }
 
     /// Like [`CallContext::hold`], and records how long the request took in the state machine.
-    pub fn executed<T>(&self, execution: KvMethod, served: MeteredResponse<T>) -> T {
+    pub(crate) fn executed<T>(&self, execution: KvMethod, served: MeteredResponse<T>) -> T {
         self.metrics.operations().record(execution, served.took);
         self.hold(served)
     }
 }
 
 /// Resolves, with the reason, when a long-lived stream must end.
-pub type StreamEnd = Pin<Box<dyn Future<Output = Status> + Send>>;
+pub(crate) type StreamEnd = Pin<Box<dyn Future<Output = Status> + Send>>;
 
 /// What a learner does with a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LearnerPolicy {
+pub(crate) enum LearnerPolicy {
     /// Serve the request.
     Serve,
     /// Reject the request.
@@ -128,7 +128,7 @@ fn consistency(is_serializable: bool) -> Consistency {
 
 impl Context {
     /// The context for the node of this client.
-    pub fn new(
+    pub(crate) fn new(
         client: Backend,
         options: &Options,
         metrics: Arc<Metrics>,
@@ -149,7 +149,7 @@ impl Context {
 
     /// Rejects a request that a learner does not serve, or that requires a leader while there is
     /// none.
-    pub fn admit<T>(
+    pub(crate) fn admit<T>(
         self: &Arc<Context>,
         request: &Request<T>,
         on_learner: LearnerPolicy,
@@ -170,7 +170,7 @@ impl Context {
     /// happens when the server stops, or when the client requires a leader and there has been none
     /// for three election timeouts. The status is always an error: some clients do not reconnect
     /// after a clean end.
-    pub fn end_of_stream(&self, metadata: &MetadataMap) -> StreamEnd {
+    pub(crate) fn end_of_stream(&self, metadata: &MetadataMap) -> StreamEnd {
         let stop = self.stop.clone();
         let leadership = self.leadership.clone();
         let timeout = requires_leader(metadata).then_some(3 * self.client.election_timeout());
@@ -183,14 +183,14 @@ impl Context {
     }
 
     /// The header of a response at a revision.
-    pub fn header(&self, revision: Revision) -> ResponseHeader {
+    pub(crate) fn header(&self, revision: Revision) -> ResponseHeader {
         let term = self.leadership.borrow().term;
         convert::header(Header { term, ..self.identity }, revision)
     }
 
     /// The gRPC status for a failed write. Also counts a failed proposal, unless the write was
     /// executed or was certainly never proposed.
-    pub fn write_error(&self, error: Error) -> Status {
+    pub(crate) fn write_error(&self, error: Error) -> Status {
         match error {
             Error::Request(_)
             | Error::TooLarge

@@ -56,7 +56,7 @@ const MAX_PREFIXES: usize = 100;
 const PARTS: u64 = 1000;
 
 /// Reports what a cluster is doing.
-pub struct MonitorHandler {
+pub(crate) struct MonitorHandler {
     context: Arc<Context>,
     writes: Mutex<Option<(Instant, Arc<RecentWrites>)>>,
     /// The last result, which is still served during a recount.
@@ -73,7 +73,7 @@ struct SpaceUsage {
 }
 
 impl MonitorHandler {
-    pub fn new(context: Arc<Context>) -> MonitorHandler {
+    pub(crate) fn new(context: Arc<Context>) -> MonitorHandler {
         let metrics = Arc::clone(&context.metrics);
 
         let encode = move |client: &Backend| {

@@ -25,7 +25,7 @@ use crate::{convert, status};
 const FIRST_KEYS: i64 = 10;
 
 /// Streams a range in chunks. Each is read when the previous one has been sent.
-pub fn start(
+pub(crate) fn start(
     context: CallContext,
     request: wire::RangeRequest,
 ) -> Result<impl Stream<Item = Result<wire::RangeStreamResponse, Status>>, Status> {

@@ -26,12 +26,12 @@ use super::{Context, LearnerPolicy};
 use crate::status;
 
 /// Executes the commands of a standby.
-pub struct StandbyHandler {
+pub(crate) struct StandbyHandler {
     context: Arc<Context>,
 }
 
 impl StandbyHandler {
-    pub fn new(context: Arc<Context>) -> StandbyHandler {
+    pub(crate) fn new(context: Arc<Context>) -> StandbyHandler {
         StandbyHandler { context }
     }
 }
@@ -65,7 +65,11 @@ impl Standby for StandbyHandler {
 
 /// Sends a client away from a standby. This comes before authentication, since the client has no
 /// token for the standby.
-pub fn admit<B>(client: &Backend, call: &http::Request<B>, is_short: bool) -> Result<(), Status> {
+pub(crate) fn admit<B>(
+    client: &Backend,
+    call: &http::Request<B>,
+    is_short: bool,
+) -> Result<(), Status> {
     if !client.maintenance().is_standby() {
         return Ok(());
     }
@@ -84,7 +88,7 @@ pub fn admit<B>(client: &Backend, call: &http::Request<B>, is_short: bool) -> Re
 }
 
 /// Rejects a standby's command in any other cluster, before its message is read. That may be large.
-pub fn admit_command(client: &Backend, path: &str) -> Result<(), Status> {
+pub(crate) fn admit_command(client: &Backend, path: &str) -> Result<(), Status> {
     if path == "/balsa.standby.v1.Standby/Execute" && !client.maintenance().is_standby() {
         return Err(status::from_error(KvError::from(StandbyError::NotStandby).into()));
     }
@@ -92,7 +96,7 @@ pub fn admit_command(client: &Backend, path: &str) -> Result<(), Status> {
 }
 
 /// How far a standby is behind its source. `None` before the first replay.
-pub fn lag(state: &StandbyState) -> Option<Duration> {
+pub(crate) fn lag(state: &StandbyState) -> Option<Duration> {
     let time_ms = state.position.map(|position| position.time_ms).filter(|time| *time > 0)?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Some(now.saturating_sub(Duration::from_millis(time_ms)))

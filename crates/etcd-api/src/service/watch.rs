@@ -29,12 +29,12 @@ use crate::{convert, status};
 const NO_WATCHER: i64 = -1;
 
 /// Streams changes to keys.
-pub struct WatchHandler {
+pub(crate) struct WatchHandler {
     context: Arc<Context>,
 }
 
 impl WatchHandler {
-    pub fn new(context: Arc<Context>) -> WatchHandler {
+    pub(crate) fn new(context: Arc<Context>) -> WatchHandler {
         WatchHandler { context }
     }
 }

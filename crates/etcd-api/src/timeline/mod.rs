@@ -30,10 +30,10 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::version::BALSA_VERSION;
 
-pub use summary::Scope;
+pub(crate) use summary::Scope;
 
 /// The interval that one sample of the load covers.
-pub const SAMPLE_MS: i64 = 2000;
+pub(crate) const SAMPLE_MS: i64 = 2000;
 /// How long samples are kept.
 const RETENTION_MS: i64 = 3_600_000;
 /// How many events and slow requests are kept, of all members together.
@@ -42,7 +42,7 @@ const MAX_SLOW_REQUESTS: usize = 100;
 
 /// The records of this process, and those that it has received. Times are in milliseconds.
 #[derive(Debug)]
-pub struct Timeline {
+pub(crate) struct Timeline {
     start: Instant,
     records: Mutex<Records>,
     /// Notified when the other members should get the new records.
@@ -88,7 +88,7 @@ impl Default for Timeline {
 /// Recording.
 impl Timeline {
     /// Says which member this process is.
-    pub fn set_member(&self, member: NodeId, name: &str) {
+    pub(crate) fn set_member(&self, member: NodeId, name: &str) {
         let mut records = self.records();
         let own = records.own();
         own.member = member.0;
@@ -96,27 +96,27 @@ impl Timeline {
     }
 
     /// Waits for the end of the current sample's interval.
-    pub async fn sample_due(&self) {
+    pub(crate) async fn sample_due(&self) {
         let end_ms = (self.now_ms() / SAMPLE_MS + 1) * SAMPLE_MS;
         sleep_until(self.start + Duration::from_millis(end_ms.unsigned_abs())).await;
     }
 
     /// Records the load of the interval that has just ended.
-    pub fn record_load(&self, load: Load) {
+    pub(crate) fn record_load(&self, load: Load) {
         self.records().record_load(self.now_ms(), load);
         self.report_due.notify_one();
     }
 
-    pub fn record_event(&self, event: Event) {
+    pub(crate) fn record_event(&self, event: Event) {
         self.records().record_event(self.now_ms(), event);
     }
 
-    pub fn record_slow_request(&self, request: SlowRequest) {
+    pub(crate) fn record_slow_request(&self, request: SlowRequest) {
         self.records().record_slow_request(self.now_ms(), request);
     }
 
     /// Records this member's elections, and why it stopped leading.
-    pub fn notice(&self, notice: &Notice) {
+    pub(crate) fn notice(&self, notice: &Notice) {
         match *notice {
             Notice::RoleChanged { role, term, leader } => {
                 let mut records = self.records();
@@ -149,28 +149,28 @@ impl Timeline {
 /// The exchange with other members.
 impl Timeline {
     /// Waits for the next sample or change of leadership. Only one task may call this.
-    pub async fn report_due(&self) {
+    pub(crate) async fn report_due(&self) {
         self.report_due.notified().await;
     }
 
     /// The time of the latest own record.
-    pub fn latest_ms(&self) -> i64 {
+    pub(crate) fn latest_ms(&self) -> i64 {
         self.records().latest_ms
     }
 
     /// The own records that are later than `after_ms`.
-    pub fn report(&self, after_ms: i64) -> wire::TimelineReport {
+    pub(crate) fn report(&self, after_ms: i64) -> wire::TimelineReport {
         self.records().report(self.now_ms(), after_ms)
     }
 
     /// Adds another member's records, and returns the reply. A repeated report adds nothing.
-    pub fn receive(&self, report: wire::TimelineReport) -> wire::TimelineReport {
+    pub(crate) fn receive(&self, report: wire::TimelineReport) -> wire::TimelineReport {
         self.records().receive(self.now_ms(), report)
     }
 }
 
 /// An event, without the fields that the timeline fills in.
-pub fn event(kind: Kind, subject: Option<NodeId>, detail: &str) -> Event {
+pub(crate) fn event(kind: Kind, subject: Option<NodeId>, detail: &str) -> Event {
     Event {
         kind: kind.into(),
         subject: subject.map_or(0, |member| member.0),

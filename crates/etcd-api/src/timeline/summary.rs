@@ -17,14 +17,14 @@ const SAME_EVENT_MS: u64 = 10_000;
 
 /// Whether a summary includes the slow requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scope {
+pub(crate) enum Scope {
     All,
     WithoutRequests,
 }
 
 impl Timeline {
     /// What is known, with the load of the last `seconds`, or of the last hour if that is 0.
-    pub fn summary(&self, seconds: u32, scope: Scope) -> wire::TimelineResponse {
+    pub(crate) fn summary(&self, seconds: u32, scope: Scope) -> wire::TimelineResponse {
         let window_ms = match seconds {
             0 => RETENTION_MS,
             seconds => RETENTION_MS.min(i64::from(seconds) * 1000),

@@ -190,7 +190,7 @@ async fn compare_at_start(
 /// # Errors
 ///
 /// If this member is far behind the other one, or has compacted the revision.
-pub async fn hash(node: &Inner, request: HashRequest) -> Result<DataHash, Error> {
+pub(crate) async fn hash(node: &Inner, request: HashRequest) -> Result<DataHash, Error> {
     let start = Instant::now();
     let view = loop {
         let view = node.reader.view();

@@ -1,8 +1,8 @@
 //! Background jobs: publishing the member's name, automatic compaction, corruption checks and the
 //! alarm `NOSPACE`. Each one writes through the node's own [`Client`].
 
-pub mod corruption;
-pub mod space;
+pub(crate) mod corruption;
+pub(crate) mod space;
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::error::Error;
 const PUBLISH_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Writes this member's name and client URLs to the store, with retries until it succeeds.
-pub async fn publish(client: Client, attributes: MemberAttributes) {
+pub(crate) async fn publish(client: Client, attributes: MemberAttributes) {
     let member = client.header().member;
     loop {
         let attributes = attributes.clone();
@@ -37,7 +37,11 @@ pub async fn publish(client: Client, attributes: MemberAttributes) {
 }
 
 /// Runs the [`Compactor`] on a timer until the node has ended. Only the leader compacts.
-pub async fn compact_automatically(client: Client, reader: KvReader, setting: AutoCompaction) {
+pub(crate) async fn compact_automatically(
+    client: Client,
+    reader: KvReader,
+    setting: AutoCompaction,
+) {
     let replica = client.cluster().replica();
     let start = Instant::now();
     let mut compactor = Compactor::new(setting);

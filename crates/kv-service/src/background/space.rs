@@ -29,7 +29,7 @@ const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(10);
 const RETRY_AFTER_SUCCESS: Duration = Duration::from_secs(600);
 
 /// Follows the engine's checks of the disk with the alarm, and the limits on writes and compactions.
-pub async fn keep_limits(client: Client) {
+pub(crate) async fn keep_limits(client: Client) {
     let inner = &client.inner;
     let mut reports = inner.replica.space_reports();
     let own_alarm = Alarm { kind: AlarmKind::NO_SPACE, member: inner.replica.member };
@@ -82,7 +82,7 @@ pub async fn keep_limits(client: Client) {
 
 /// Defragments the state while space is short. Usually only a history compaction leaves garbage, so
 /// an attempt follows each one.
-pub async fn defragment_when_short(client: Client) {
+pub(crate) async fn defragment_when_short(client: Client) {
     let inner = &client.inner;
     let mut reports = inner.replica.space_reports();
     // The compact revision at the last attempt, and when to try again without another compaction.

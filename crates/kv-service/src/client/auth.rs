@@ -56,7 +56,11 @@ pub(crate) struct NodeAuth {
 }
 
 impl NodeAuth {
-    pub fn new(settings: AuthSettings, reader: &KvReader, environment: &Environment) -> NodeAuth {
+    pub(crate) fn new(
+        settings: AuthSettings,
+        reader: &KvReader,
+        environment: &Environment,
+    ) -> NodeAuth {
         let auth = NodeAuth {
             passwords: PasswordChecker::new(settings.bcrypt_cost, environment.cores()),
             tokens: Arc::new(SimpleTokens::new(settings.token_ttl)),

@@ -387,7 +387,7 @@ pub(crate) struct Inner {
 }
 
 impl Inner {
-    pub fn environment(&self) -> &Environment {
+    pub(crate) fn environment(&self) -> &Environment {
         self.runtime.environment()
     }
 
@@ -397,7 +397,7 @@ impl Inner {
     }
 
     /// Calls the other members.
-    pub fn peers(&self) -> PeerCaller {
+    pub(crate) fn peers(&self) -> PeerCaller {
         PeerCaller {
             client: self.replica.peers.clone(),
             lineage: self.replica.lineage,

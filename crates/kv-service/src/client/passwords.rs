@@ -55,7 +55,7 @@ const FAILURE_MEMORY: Duration = Duration::from_secs(600);
 /// How many hashes [`WrongPasswords`] keeps.
 const MAX_WRONG_PASSWORDS: usize = 16;
 
-pub struct PasswordChecker {
+pub(crate) struct PasswordChecker {
     cost: u32,
     threads: Arc<Semaphore>,
     by_address: std::sync::Mutex<QueueMap<Option<IpAddr>, Weak<AddressQueue>>>,
@@ -67,7 +67,7 @@ pub struct PasswordChecker {
 }
 
 impl PasswordChecker {
-    pub fn new(cost: u32, cores: usize) -> PasswordChecker {
+    pub(crate) fn new(cost: u32, cores: usize) -> PasswordChecker {
         PasswordChecker {
             cost: cost.clamp(*COSTS.start(), *COSTS.end()),
             threads: Arc::new(Semaphore::new(cores.div_ceil(2))),

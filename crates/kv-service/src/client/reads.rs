@@ -331,7 +331,7 @@ impl Inner {
 
     /// Hashes a view. This may take minutes, so it is cancelled if the caller is gone or the node
     /// stops.
-    pub async fn hash_view(&self, view: KvView, revision: i64) -> Result<HashKv, Error> {
+    pub(crate) async fn hash_view(&self, view: KvView, revision: i64) -> Result<HashKv, Error> {
         let turn = Arc::new(self.hashing.clone().lock_owned().await);
         let (view, _caller) = while_caller_waits(view);
         let stopping = self.stopping.clone();

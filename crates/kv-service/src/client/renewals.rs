@@ -51,7 +51,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_RUN_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Tracks lease deadlines while this node is the leader, and queues requests for the leader.
-pub struct LeaseTracker {
+pub(crate) struct LeaseTracker {
     keeper: Mutex<LeaseKeeper>,
     environment: Environment,
     /// The start of the keeper's clock.
@@ -69,11 +69,11 @@ pub struct LeaseTracker {
 type QueuedRequests = (Vec<LeaseRequest>, oneshot::Sender<Vec<LeaseReply>>);
 
 /// The requests that wait to be sent to the leader.
-pub type LeaseQueue = mpsc::UnboundedReceiver<QueuedRequests>;
+pub(crate) type LeaseQueue = mpsc::UnboundedReceiver<QueuedRequests>;
 
 impl LeaseTracker {
     /// Starts the clock. Also returns the queue of requests to the leader, for [`run`].
-    pub fn new(
+    pub(crate) fn new(
         election_timeout: Duration,
         environment: &Environment,
     ) -> (LeaseTracker, LeaseQueue) {
@@ -223,14 +223,14 @@ impl RenewalBatch {
 
 impl Inner {
     /// The term in which this node is the leader, if it is.
-    pub fn leading_term(&self) -> Option<Term> {
+    pub(crate) fn leading_term(&self) -> Option<Term> {
         let leadership = *self.replica.leadership().borrow();
         (leadership.role == RoleName::Leader).then_some(leadership.term)
     }
 
     /// Serves a batch of lease requests if this node is the leader. One heartbeat round confirms
     /// the whole batch.
-    pub async fn handle_lease_requests(
+    pub(crate) async fn handle_lease_requests(
         self: &Arc<Inner>,
         requests: &[LeaseRequest],
     ) -> Vec<LeaseReply> {
@@ -333,7 +333,7 @@ impl Inner {
 }
 
 /// Starts the node's background tasks for leases.
-pub fn run(client: &Client, queue: LeaseQueue) {
+pub(crate) fn run(client: &Client, queue: LeaseQueue) {
     let runtime = &client.inner.runtime;
     runtime.spawn(send_to_leader(Arc::clone(&client.inner), queue));
     runtime.spawn(expire_leases(client.clone()));

@@ -32,7 +32,7 @@ const CHECKS_PER_TTL: u32 = 10;
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The tokens that this member knows.
-pub struct SimpleTokens {
+pub(crate) struct SimpleTokens {
     ttl: Duration,
     /// `None` until [`SimpleTokens::caught_up`]. Until then the node replays old entries.
     known: Mutex<Option<TokenTable>>,
@@ -53,12 +53,12 @@ struct Token {
 }
 
 impl SimpleTokens {
-    pub fn new(ttl: Duration) -> SimpleTokens {
+    pub(crate) fn new(ttl: Duration) -> SimpleTokens {
         SimpleTokens { ttl, known: Mutex::new(None) }
     }
 
     /// Records that all entries that were committed at this time are applied.
-    pub fn caught_up(&self, at: Instant) {
+    pub(crate) fn caught_up(&self, at: Instant) {
         let mut known = self.lock();
         let known = known.get_or_insert(TokenTable {
             tokens: BTreeMap::new(),
@@ -73,7 +73,7 @@ impl SimpleTokens {
     }
 
     /// Adds the token of a login that is applied.
-    pub fn add(&self, index: Index, caller: &Caller, hash: &[u8]) {
+    pub(crate) fn add(&self, index: Index, caller: &Caller, hash: &[u8]) {
         let Some(TokenTable { tokens, cleaned, caught_up_at }) = &mut *self.lock() else { return };
         let now = Instant::now();
 
@@ -150,7 +150,7 @@ impl Client {
 }
 
 /// Regularly checks that the node is up to date, until it has ended.
-pub async fn track_lag(client: Client) {
+pub(crate) async fn track_lag(client: Client) {
     while !client.inner.replica.has_ended() {
         let interval = match client.catch_up_tokens().await {
             Ok(()) => client.inner.auth.tokens.check_interval(),

@@ -45,7 +45,7 @@ pub(super) enum LeaseLookup {
 
 impl UnappliedLog {
     /// Forgets the entries up to `applied`.
-    pub fn advance(&mut self, applied: Index) {
+    pub(crate) fn advance(&mut self, applied: Index) {
         self.through = self.through.max(applied);
         while let Some(first) = self.leases.first_entry().filter(|first| *first.key() <= applied) {
             let (index, lease) = first.remove_entry();
@@ -54,7 +54,7 @@ impl UnappliedLog {
     }
 
     /// Records a committed entry, if it is the next one.
-    pub fn add(&mut self, entry: &Entry) {
+    pub(crate) fn add(&mut self, entry: &Entry) {
         if entry.index != self.through.next() {
             return;
         }
@@ -89,7 +89,7 @@ impl UnappliedLog {
 
     /// Looks up a lease. `view` must be the state that [`UnappliedLog::advance`] was last called
     /// for.
-    pub fn find(&self, view: &KvView, id: LeaseId) -> Result<LeaseLookup, StorageError> {
+    pub(crate) fn find(&self, view: &KvView, id: LeaseId) -> Result<LeaseLookup, StorageError> {
         let mut found = view.lease(id)?;
 
         for (&(_, index), command) in self.commands.range((id, Index::ZERO)..=(id, self.through)) {

@@ -44,7 +44,7 @@ const MAX_DEPTH: usize = 64;
 
 /// The content of a meta page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Meta {
+pub(crate) struct Meta {
     page_bytes: u32,
     /// The root page of the list of buckets.
     root: u64,
@@ -55,12 +55,12 @@ pub struct Meta {
 
 impl Meta {
     /// The size of the database.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.pages.saturating_mul(self.page_bytes.into())
     }
 
     /// Writes both meta pages.
-    pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
+    pub(crate) fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         for id in 0..2 {
             let mut page = header(id, META, 0, 1);
             [MAGIC, FORMAT, self.page_bytes, 0].into_iter().for_each(|it| page.put_u32_le(it));
@@ -95,7 +95,7 @@ impl Meta {
 }
 
 /// Reads a database.
-pub struct BoltReader<R> {
+pub(crate) struct BoltReader<R> {
     file: R,
     meta: Meta,
     /// The name and the value of each bucket.
@@ -114,7 +114,7 @@ struct Traversal<'a, 'b> {
 }
 
 impl<R: Read + Seek> BoltReader<R> {
-    pub fn open(mut file: R) -> Result<BoltReader<R>, BackupError> {
+    pub(crate) fn open(mut file: R) -> Result<BoltReader<R>, BackupError> {
         let first = Meta::read(&mut file, 0)?;
         let page_bytes = first.map_or(PAGE_BYTES as u64, |meta| meta.page_bytes.into());
         let second = Meta::read(&mut file, page_bytes)?;
@@ -136,21 +136,21 @@ impl<R: Read + Seek> BoltReader<R> {
     }
 
     /// The size of the database.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.meta.bytes()
     }
 
     /// The names of the buckets, in order.
-    pub fn bucket_names(&self) -> Vec<String> {
+    pub(crate) fn bucket_names(&self) -> Vec<String> {
         self.buckets.iter().map(|(name, _)| String::from_utf8_lossy(name).into_owned()).collect()
     }
 
-    pub fn has_bucket(&self, name: &str) -> bool {
+    pub(crate) fn has_bucket(&self, name: &str) -> bool {
         self.buckets.iter().any(|(found, _)| found == name)
     }
 
     /// Visits a bucket's rows in key order. A missing bucket is treated as empty.
-    pub fn for_each(
+    pub(crate) fn for_each(
         &mut self,
         bucket: &str,
         visit: &mut RowVisitor<'_>,
@@ -165,7 +165,7 @@ impl<R: Read + Seek> BoltReader<R> {
     }
 
     /// The value of a key in a small bucket.
-    pub fn get(&mut self, bucket: &str, key: &str) -> Result<Option<Bytes>, BackupError> {
+    pub(crate) fn get(&mut self, bucket: &str, key: &str) -> Result<Option<Bytes>, BackupError> {
         let mut found = None;
         self.for_each(bucket, &mut |other, value| {
             if other == key {
@@ -258,7 +258,7 @@ fn corrupt_page(page: u64) -> BackupError {
 }
 
 /// Writes all pages of a database except the meta pages, children before their parents.
-pub struct BoltWriter<'a> {
+pub(crate) struct BoltWriter<'a> {
     /// `None` only counts the pages.
     out: Option<&'a mut dyn Write>,
     next_page: u64,
@@ -288,12 +288,12 @@ impl Element {
 }
 
 impl<'a> BoltWriter<'a> {
-    pub fn new(out: Option<&'a mut dyn Write>) -> BoltWriter<'a> {
+    pub(crate) fn new(out: Option<&'a mut dyn Write>) -> BoltWriter<'a> {
         BoltWriter { out, next_page: 2, buckets: Vec::new() }
     }
 
     /// Writes a bucket. Buckets must be written in name order, and rows in key order.
-    pub fn bucket(
+    pub(crate) fn bucket(
         &mut self,
         name: &'static str,
         rows: impl IntoIterator<Item = Result<(Bytes, Bytes), BackupError>>,
@@ -319,7 +319,7 @@ impl<'a> BoltWriter<'a> {
     }
 
     /// Writes the list of buckets, and returns the content of the meta pages.
-    pub fn finish(mut self) -> io::Result<Meta> {
+    pub(crate) fn finish(mut self) -> io::Result<Meta> {
         let buckets = std::mem::take(&mut self.buckets);
         let root = self.write_node(&buckets)?;
         Ok(Meta { page_bytes: PAGE_BYTES as u32, root, pages: self.next_page, transaction: 0 })

@@ -18,7 +18,7 @@ use crate::types::response::KeyValue;
 const MAX_COUNT: i64 = 1 << 61;
 
 /// The key of a change's row.
-pub fn change(at: Change, is_deletion: bool) -> Bytes {
+pub(crate) fn change(at: Change, is_deletion: bool) -> Bytes {
     let mut key = Vec::with_capacity(18);
     key.put_i64(at.main);
     key.put_u8(b'_');
@@ -28,7 +28,7 @@ pub fn change(at: Change, is_deletion: bool) -> Bytes {
 }
 
 /// Decodes a change, and whether it is a deletion.
-pub fn read_change(mut key: &[u8]) -> Option<(Change, bool)> {
+pub(crate) fn read_change(mut key: &[u8]) -> Option<(Change, bool)> {
     let main = key.try_get_i64().ok()?;
     let separator = key.try_get_u8().ok()?;
     let sub = u32::try_from(key.try_get_u64().ok()?).ok().filter(|sub| *sub < u32::MAX)?;
@@ -37,13 +37,13 @@ pub fn read_change(mut key: &[u8]) -> Option<(Change, bool)> {
 }
 
 /// The value of a put's row.
-pub fn key_value(kv: KeyValue) -> Bytes {
+pub(crate) fn key_value(kv: KeyValue) -> Bytes {
     message(kv).encode_to_vec().into()
 }
 
 /// The same bytes as [`key_value`], without a copy of the value: what precedes it, the value, and
 /// what follows it.
-pub fn key_value_parts(mut kv: KeyValue) -> [Bytes; 3] {
+pub(crate) fn key_value_parts(mut kv: KeyValue) -> [Bytes; 3] {
     /// The number of the field `value`. Only `lease` has a higher one.
     const VALUE_FIELD: u32 = 5;
 
@@ -59,7 +59,7 @@ pub fn key_value_parts(mut kv: KeyValue) -> [Bytes; 3] {
 }
 
 /// The length of [`key_value`].
-pub fn key_value_length(kv: KeyValue) -> usize {
+pub(crate) fn key_value_length(kv: KeyValue) -> usize {
     message(kv).encoded_len()
 }
 
@@ -76,12 +76,12 @@ fn message(kv: KeyValue) -> mvccpb::KeyValue {
 }
 
 /// The value of a deletion's row.
-pub fn deletion(key: &Bytes) -> Bytes {
+pub(crate) fn deletion(key: &Bytes) -> Bytes {
     key_value(KeyValue { key: key.clone(), ..KeyValue::default() })
 }
 
 /// Decodes a change, its key, and the version that it wrote.
-pub fn read_key_row(row_key: &[u8], row: Bytes) -> Option<(Change, Bytes, Option<Version>)> {
+pub(crate) fn read_key_row(row_key: &[u8], row: Bytes) -> Option<(Change, Bytes, Option<Version>)> {
     let (at, is_deletion) = read_change(row_key)?;
     let mvccpb::KeyValue { key, create_revision: create, mod_revision, version, value, lease } =
         Message::decode(row).ok()?;
@@ -119,24 +119,27 @@ struct LeaseRow {
 }
 
 /// The key and the value of a lease's row.
-pub fn lease(id: LeaseId, ttl_seconds: i64) -> (Bytes, Bytes) {
+pub(crate) fn lease(id: LeaseId, ttl_seconds: i64) -> (Bytes, Bytes) {
     let row = LeaseRow { id: id.0, ttl: ttl_seconds };
     (id.0.to_be_bytes().to_vec().into(), row.encode_to_vec().into())
 }
 
-pub fn read_lease(row: &[u8]) -> Option<GrantLeaseRequest> {
+pub(crate) fn read_lease(row: &[u8]) -> Option<GrantLeaseRequest> {
     let LeaseRow { id, ttl } = Message::decode(row).ok()?;
     Some(GrantLeaseRequest { lease: LeaseId(id), ttl_seconds: ttl })
 }
 
 /// Decodes the status from the `authEnabled` and `authRevision` rows.
-pub fn read_auth_status(enabled: Option<Bytes>, revision: Option<Bytes>) -> Option<AuthStatus> {
+pub(crate) fn read_auth_status(
+    enabled: Option<Bytes>,
+    revision: Option<Bytes>,
+) -> Option<AuthStatus> {
     let revision = revision.map_or(Ok(1), |mut row| row.try_get_u64()).ok()?.max(1);
     let is_enabled = enabled.is_some_and(|row| row[..] == [1]);
     (revision < MAX_COUNT as u64).then_some(AuthStatus { is_enabled, revision, disabled_at: 0 })
 }
 
-pub fn user(name: &str, user: &User) -> Vec<u8> {
+pub(crate) fn user(name: &str, user: &User) -> Vec<u8> {
     let message = authpb::User {
         name: name.to_owned().into(),
         password: user.password_hash.clone().unwrap_or_default(),
@@ -148,7 +151,7 @@ pub fn user(name: &str, user: &User) -> Vec<u8> {
 
 /// Decodes a user and its name. etcd does not record when the password was set, so this assumes the
 /// latest change: tokens from before `auth_revision` are invalid.
-pub fn read_user(row: &[u8], auth_revision: u64) -> Option<(String, User)> {
+pub(crate) fn read_user(row: &[u8], auth_revision: u64) -> Option<(String, User)> {
     let authpb::User { name, password, roles, options } = Message::decode(row).ok()?;
     let user = User {
         password_hash: (!options.is_some_and(|options| options.no_password)).then_some(password),
@@ -158,7 +161,7 @@ pub fn read_user(row: &[u8], auth_revision: u64) -> Option<(String, User)> {
     Some((String::from_utf8(name.into()).ok()?, user))
 }
 
-pub fn role(name: &str, role: &Role) -> Vec<u8> {
+pub(crate) fn role(name: &str, role: &Role) -> Vec<u8> {
     let key_permission = role.permissions().iter().map(permission_message).collect();
     authpb::Role { name: name.to_owned().into(), key_permission }.encode_to_vec()
 }
@@ -168,7 +171,7 @@ pub fn role(name: &str, role: &Role) -> Vec<u8> {
 /// etcd may have stored permissions that grant nothing, such as one with an empty key; these are
 /// dropped. It may also have stored several for one range; these are merged, because a revocation
 /// here removes only one.
-pub fn read_role(row: &[u8]) -> Option<(String, Vec<Permission>)> {
+pub(crate) fn read_role(row: &[u8]) -> Option<(String, Vec<Permission>)> {
     let authpb::Role { name, key_permission } = Message::decode(row).ok()?;
 
     let mut permissions: Vec<Permission> = Vec::new();
@@ -186,7 +189,7 @@ pub fn read_role(row: &[u8]) -> Option<(String, Vec<Permission>)> {
 }
 
 /// What a record of etcd's WAL says.
-pub enum WalRecord {
+pub(crate) enum WalRecord {
     /// The ids of the member that writes the WAL, and of its cluster.
     Owner {
         member: u64,
@@ -240,7 +243,7 @@ struct EntryMessage {
 }
 
 /// The inner `None` stands for the other types of records.
-pub fn read_wal_record(record: &[u8]) -> Option<Option<WalRecord>> {
+pub(crate) fn read_wal_record(record: &[u8]) -> Option<Option<WalRecord>> {
     let RecordMessage { kind, data } = Message::decode(record).ok()?;
 
     Some(match kind {

@@ -43,7 +43,7 @@ pub(crate) struct Executor<'a> {
 
 impl Executor<'_> {
     /// Executes one command. The inner error is its reply.
-    pub fn execute(
+    pub(crate) fn execute(
         &self,
         writer: &mut Writer,
         caller: &Caller,
@@ -145,7 +145,7 @@ impl Executor<'_> {
     }
 
     /// Removes the alarms of nodes that are no longer members, since they cannot clear them.
-    pub fn remove_alarms_of_former_members(&self, writer: &mut Writer) {
+    pub(crate) fn remove_alarms_of_former_members(&self, writer: &mut Writer) {
         let members = &self.applied.membership.members;
         let gone = |(alarm, _): &(Alarm, _)| !members.contains_key(&alarm.member);
         for (alarm, source) in writer.alarms.clone().iter().filter(gone) {

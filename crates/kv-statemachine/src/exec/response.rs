@@ -46,7 +46,7 @@ pub(crate) enum ResponseReads {
 }
 
 impl ResponseReads {
-    pub fn new(is_awaited: bool, bytes: u64) -> ResponseReads {
+    pub(crate) fn new(is_awaited: bool, bytes: u64) -> ResponseReads {
         if !is_awaited {
             return ResponseReads::Skip;
         }
@@ -55,12 +55,12 @@ impl ResponseReads {
     }
 
     /// Whether anything is still read.
-    pub fn is_reading(self) -> bool {
+    pub(crate) fn is_reading(self) -> bool {
         matches!(self, ResponseReads::Within { .. })
     }
 
     /// Reads a range that has already been checked. Returns an empty response if it is not read.
-    pub fn range(
+    pub(crate) fn range(
         &mut self,
         snapshot: Snapshot<'_>,
         request: &RangeRequest,
@@ -85,7 +85,7 @@ impl ResponseReads {
     }
 
     /// Returns a key's previous version for the response, or `None` if it is not read.
-    pub fn previous(
+    pub(crate) fn previous(
         &mut self,
         view: &dyn StateView,
         key: &Bytes,
@@ -95,7 +95,7 @@ impl ResponseReads {
     }
 
     /// Returns the response, marked as [`Response::Deferred`] if part of it was not read.
-    pub fn finish(self, response: Response) -> Response {
+    pub(crate) fn finish(self, response: Response) -> Response {
         match self {
             ResponseReads::Deferred => Response::Deferred(Box::new(response)),
             ResponseReads::Skip | ResponseReads::Within { .. } => response,

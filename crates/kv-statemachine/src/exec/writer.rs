@@ -87,7 +87,7 @@ pub(crate) struct KeyBatch {
 
 impl Writer {
     /// Creates a writer on top of the latest state of `store`, whose rows the overlay reads.
-    pub fn new(
+    pub(crate) fn new(
         store: Arc<dyn StateStore>,
         mut overlay: Overlay,
         applied: AppliedState,
@@ -120,24 +120,24 @@ impl Writer {
     }
 
     /// The `applied` row as of the last finished entry.
-    pub fn applied(&self) -> AppliedState {
+    pub(crate) fn applied(&self) -> AppliedState {
         let Writer { position, revision, compact_revision, progress, live, .. } = *self;
         AppliedState { position, revision, compact_revision, progress, live }
     }
 
     /// Whether it is time to commit.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.overlay.memory_bytes() > self.commit_bytes
     }
 
     /// Commits the rows written so far.
-    pub fn commit(&mut self) -> Result<(), StorageError> {
+    pub(crate) fn commit(&mut self) -> Result<(), StorageError> {
         self.prepare_commit();
         self.overlay.commit(self.store.as_ref())
     }
 
     /// Completes the rows in the overlay, so that they can be committed between two commands.
-    pub fn prepare_commit(&mut self) {
+    pub(crate) fn prepare_commit(&mut self) {
         self.live = self.overlay.live;
         self.write_totals();
     }
@@ -153,7 +153,7 @@ impl Writer {
 
     /// Commits if the writer is full. Whatever the current command has written so far must be
     /// something that [`roll_back`] can undo. A writer that is ahead of the log fails instead.
-    pub fn commit_if_full(&mut self) -> Result<(), StorageError> {
+    pub(crate) fn commit_if_full(&mut self) -> Result<(), StorageError> {
         if !self.is_full() {
             return Ok(());
         }
@@ -166,7 +166,7 @@ impl Writer {
     }
 
     /// The readable state, with the changes of the current command so far.
-    pub fn snapshot(&self) -> Snapshot<'_> {
+    pub(crate) fn snapshot(&self) -> Snapshot<'_> {
         Snapshot {
             view: &self.overlay,
             counts: &self.counts,
@@ -179,19 +179,24 @@ impl Writer {
 
     /// The latest revision as seen by the current command, which is one higher once the command has
     /// changed something.
-    pub fn seen_revision(&self) -> i64 {
+    pub(crate) fn seen_revision(&self) -> i64 {
         self.revision + i64::from(self.changes > 0)
     }
 
     /// Finishes the current command. Its changes, if any, become one revision.
-    pub fn finish(&mut self) {
+    pub(crate) fn finish(&mut self) {
         self.revision = self.seen_revision();
         self.changes = 0;
         self.live = self.overlay.live;
     }
 
     /// Writes a key.
-    pub fn put(&mut self, key: &Bytes, value: Bytes, lease: LeaseId) -> Result<(), StorageError> {
+    pub(crate) fn put(
+        &mut self,
+        key: &Bytes,
+        value: Bytes,
+        lease: LeaseId,
+    ) -> Result<(), StorageError> {
         self.commit_if_full()?;
 
         self.activity.puts += 1;
@@ -220,7 +225,7 @@ impl Writer {
 
     /// Takes the first keys of a scan, to be deleted. No scan can stay open while the writer
     /// writes.
-    pub fn portion(
+    pub(crate) fn portion(
         &self,
         scan: &mut impl Iterator<Item = Result<(Bytes, Version), StorageError>>,
     ) -> Result<KeyBatch, StorageError> {
@@ -240,7 +245,7 @@ impl Writer {
     }
 
     /// Deletes keys. `found` pairs each key with its latest version.
-    pub fn delete(&mut self, found: Vec<(Bytes, Version)>) -> Result<(), StorageError> {
+    pub(crate) fn delete(&mut self, found: Vec<(Bytes, Version)>) -> Result<(), StorageError> {
         for (key, old) in found {
             self.commit_if_full()?;
 

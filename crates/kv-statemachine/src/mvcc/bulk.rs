@@ -78,14 +78,14 @@ fn set_value(version: &mut Version, found: Option<Bytes>) -> Result<(), StorageE
 pub(crate) struct ValueScan<'a>(Scan<'a>);
 
 impl<'a> ValueScan<'a> {
-    pub fn new(view: &'a dyn StateView, revisions: &RangeInclusive<i64>) -> ValueScan<'a> {
+    pub(crate) fn new(view: &'a dyn StateView, revisions: &RangeInclusive<i64>) -> ValueScan<'a> {
         let start = Change::first_of(*revisions.start()).encode();
         let end = Change::first_of(revisions.end() + 1).encode();
         ValueScan(view.scan(VALUES, &start, Some(&end), Order::Ascending))
     }
 
     /// Reads the separate value of a version into it. The version must be newer than the last one.
-    pub fn load(&mut self, version: &mut Version) -> Result<(), StorageError> {
+    pub(crate) fn load(&mut self, version: &mut Version) -> Result<(), StorageError> {
         if matches!(version.value, Value::Inline(_)) {
             return Ok(());
         }
@@ -115,7 +115,7 @@ pub(crate) struct History<'a> {
 }
 
 impl<'a> History<'a> {
-    pub fn new(view: &'a dyn StateView, revisions: &RangeInclusive<i64>) -> History<'a> {
+    pub(crate) fn new(view: &'a dyn StateView, revisions: &RangeInclusive<i64>) -> History<'a> {
         let changes =
             Box::new(changes(view, Change::first_of(*revisions.start()), *revisions.end()));
         History { view, changes, batch: vec::IntoIter::default() }

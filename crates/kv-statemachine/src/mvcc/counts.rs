@@ -36,7 +36,7 @@ pub(crate) struct KeyCounts {
 
 impl KeyCounts {
     /// Builds the index by reading all keys once.
-    pub fn build(view: &dyn StateView) -> Result<KeyCounts, StorageError> {
+    pub(crate) fn build(view: &dyn StateView) -> Result<KeyCounts, StorageError> {
         let mut buckets = Vec::new();
         let mut keys_in_last = BUCKET_MAX;
 
@@ -56,12 +56,12 @@ impl KeyCounts {
     }
 
     /// The total number of keys.
-    pub fn total(&self) -> u64 {
+    pub(crate) fn total(&self) -> u64 {
         self.tree.total()
     }
 
     /// Counts a new key, which `view` already contains.
-    pub fn created(&mut self, view: &dyn StateView, key: &[u8]) -> Result<(), StorageError> {
+    pub(crate) fn created(&mut self, view: &dyn StateView, key: &[u8]) -> Result<(), StorageError> {
         let bucket = self.tree.add(key);
         if bucket.count <= BUCKET_MAX {
             return Ok(());
@@ -78,13 +78,13 @@ impl KeyCounts {
     }
 
     /// Subtracts a deleted key.
-    pub fn deleted(&mut self, key: &[u8]) {
+    pub(crate) fn deleted(&mut self, key: &[u8]) {
         self.tree.remove(key);
     }
 
     /// Returns an upper bound on [`KeyCounts::count`] without reading keys. It overestimates by at
     /// most two buckets.
-    pub fn at_most(&self, start: &[u8], end: Option<&[u8]>) -> u64 {
+    pub(crate) fn at_most(&self, start: &[u8], end: Option<&[u8]>) -> u64 {
         let (from, _) = self.tree.find(start);
         let to = end.map_or(self.total(), |end| {
             let (to, bucket) = self.tree.find(end);
@@ -95,7 +95,7 @@ impl KeyCounts {
 
     /// Counts the keys of `view` in `[start, end)`. Reads no key outside that range: those may be
     /// another client's, and very long.
-    pub fn count(
+    pub(crate) fn count(
         &self,
         view: &dyn StateView,
         start: &[u8],
@@ -192,7 +192,7 @@ impl Default for CountTree {
 
 impl CountTree {
     /// Builds a tree from buckets in order, each with its first key and its count.
-    pub fn build(buckets: Vec<(Bytes, u64)>) -> CountTree {
+    pub(crate) fn build(buckets: Vec<(Bytes, u64)>) -> CountTree {
         let total = buckets.iter().map(|bucket| bucket.1).sum();
         let mut level: Vec<CountEntry> = buckets
             .into_iter()
@@ -209,12 +209,12 @@ impl CountTree {
     }
 
     /// The total number of keys.
-    pub fn total(&self) -> u64 {
+    pub(crate) fn total(&self) -> u64 {
         self.total
     }
 
     /// Returns the number of keys in the buckets before a key's bucket, and that bucket.
-    pub fn find(&self, key: &[u8]) -> (u64, Bucket) {
+    pub(crate) fn find(&self, key: &[u8]) -> (u64, Bucket) {
         let mut before = 0;
         let mut bucket = Bucket { low: lowest(), high: None, count: 0 };
         let mut node = &self.root;
@@ -231,7 +231,7 @@ impl CountTree {
     }
 
     /// Adds a key. Returns its bucket with the new count.
-    pub fn add(&mut self, key: &[u8]) -> Bucket {
+    pub(crate) fn add(&mut self, key: &[u8]) -> Bucket {
         self.total += 1;
         let mut bucket = Bucket { low: lowest(), high: None, count: 0 };
         let mut node = Arc::make_mut(&mut self.root);
@@ -252,7 +252,7 @@ impl CountTree {
     /// # Panics
     ///
     /// If no key is left.
-    pub fn remove(&mut self, key: &[u8]) {
+    pub(crate) fn remove(&mut self, key: &[u8]) {
         assert!(self.total > 0, "removed a key that was never added");
         self.total -= 1;
         let root = Arc::make_mut(&mut self.root);
@@ -263,7 +263,7 @@ impl CountTree {
     }
 
     /// Splits the bucket containing `key` at `middle`, leaving `lower` keys in the lower half.
-    pub fn split(&mut self, key: &[u8], middle: &[u8], lower: u64) {
+    pub(crate) fn split(&mut self, key: &[u8], middle: &[u8], lower: u64) {
         // The key may be a slice of a large command or row, which must not be pinned in memory.
         let middle = Bytes::copy_from_slice(middle);
         let root = Arc::make_mut(&mut self.root);
@@ -275,7 +275,7 @@ impl CountTree {
 
     /// Asserts the invariants.
     #[cfg(test)]
-    pub fn assert_valid(&self) {
+    pub(crate) fn assert_valid(&self) {
         assert_eq!(self.root.entries.iter().map(|entry| entry.sum).sum::<u64>(), self.total);
         self.root.assert_valid();
     }

@@ -21,10 +21,10 @@ pub(crate) struct LiveBytes([u64; KEYSPACE_COUNT - 1]);
 
 impl LiveBytes {
     /// The length of [`LiveBytes::encode`], in bytes.
-    pub const LENGTH: usize = size_of::<LiveBytes>();
+    pub(crate) const LENGTH: usize = size_of::<LiveBytes>();
 
     /// Computes the totals by reading every row.
-    pub fn measure(view: &dyn StateView) -> Result<LiveBytes, StorageError> {
+    pub(crate) fn measure(view: &dyn StateView) -> Result<LiveBytes, StorageError> {
         let mut live = LiveBytes::default();
         for (space, _) in LiveBytes::default().by_keyspace() {
             for row in view.scan(space, &[], None, Order::Ascending) {
@@ -40,32 +40,32 @@ impl LiveBytes {
     }
 
     /// Counts a new row, whose key and value have this length together.
-    pub fn add(&mut self, space: Keyspace, length: usize) {
+    pub(crate) fn add(&mut self, space: Keyspace, length: usize) {
         let total = self.total(space);
         *total = total.saturating_add(Keyspace::row_bytes(length));
     }
 
     /// Subtracts a row that is deleted or overwritten.
-    pub fn subtract(&mut self, space: Keyspace, length: usize) {
+    pub(crate) fn subtract(&mut self, space: Keyspace, length: usize) {
         let total = self.total(space);
         *total = total.saturating_sub(Keyspace::row_bytes(length));
     }
 
     /// The total of one keyspace.
-    pub fn of(&self, space: Keyspace) -> u64 {
+    pub(crate) fn of(&self, space: Keyspace) -> u64 {
         self.0[usize::from(space.0) - 1]
     }
 
-    pub fn by_keyspace(self) -> impl Iterator<Item = (Keyspace, u64)> {
+    pub(crate) fn by_keyspace(self) -> impl Iterator<Item = (Keyspace, u64)> {
         self.0.into_iter().zip(1..).map(|(total, number)| (Keyspace(number), total))
     }
 
-    pub fn encode(&self, row: &mut BytesMut) {
+    pub(crate) fn encode(&self, row: &mut BytesMut) {
         self.0.iter().for_each(|total| row.put_u64(*total));
     }
 
     /// Decodes the totals. Without any bytes they are all 0.
-    pub fn decode(mut row: &[u8]) -> Option<LiveBytes> {
+    pub(crate) fn decode(mut row: &[u8]) -> Option<LiveBytes> {
         match row.len() {
             0 => Some(LiveBytes::default()),
             LiveBytes::LENGTH => Some(LiveBytes(std::array::from_fn(|_| row.get_u64()))),

@@ -33,55 +33,55 @@ pub(crate) struct Overlay {
 pub(super) const CHANGE_OVERHEAD: usize = 256;
 
 impl Overlay {
-    pub fn new(base: Arc<dyn StateView>, recent: RowCache) -> Overlay {
+    pub(crate) fn new(base: Arc<dyn StateView>, recent: RowCache) -> Overlay {
         let live = LiveBytes::default();
         Overlay { base, recent, changed: Default::default(), memory_bytes: 0, live }
     }
 
     /// An upper bound on the memory that the changes take, in bytes.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.memory_bytes
     }
 
-    pub fn put(&mut self, space: Keyspace, key: Bytes, value: Bytes) {
+    pub(crate) fn put(&mut self, space: Keyspace, key: Bytes, value: Bytes) {
         self.memory_bytes += CHANGE_OVERHEAD + key.len() + value.len();
         self.changed[usize::from(space.0)].insert(key, Some(value));
     }
 
     /// Puts a row, and counts it in [`Overlay::live`].
-    pub fn add(&mut self, space: Keyspace, key: Bytes, value: Bytes) {
+    pub(crate) fn add(&mut self, space: Keyspace, key: Bytes, value: Bytes) {
         self.live.add(space, key.len() + value.len());
         self.put(space, key, value);
     }
 
     /// Deletes a row that exists with a value of this length, and subtracts it from
     /// [`Overlay::live`].
-    pub fn remove(&mut self, space: Keyspace, key: Bytes, value_bytes: usize) {
+    pub(crate) fn remove(&mut self, space: Keyspace, key: Bytes, value_bytes: usize) {
         self.live.subtract(space, key.len() + value_bytes);
         self.delete(space, key);
     }
 
-    pub fn delete(&mut self, space: Keyspace, key: Bytes) {
+    pub(crate) fn delete(&mut self, space: Keyspace, key: Bytes) {
         self.memory_bytes += CHANGE_OVERHEAD + key.len();
         self.changed[usize::from(space.0)].insert(key, None);
     }
 
     /// Commits the changes as one atomic batch, and continues on top of the result.
-    pub fn commit(&mut self, store: &dyn StateStore) -> Result<(), StorageError> {
+    pub(crate) fn commit(&mut self, store: &dyn StateStore) -> Result<(), StorageError> {
         store.commit(self.take_batch())?;
         self.base = store.view();
         Ok(())
     }
 
     /// Like [`Overlay::commit`], in the middle of a command.
-    pub fn commit_part(&mut self, store: &dyn StateStore) -> Result<(), StorageError> {
+    pub(crate) fn commit_part(&mut self, store: &dyn StateStore) -> Result<(), StorageError> {
         store.commit_part(self.take_batch())?;
         self.base = store.view();
         Ok(())
     }
 
     /// Returns the changes, ordered by keyspace and key, and the row cache as it is after them.
-    pub fn into_batch(mut self) -> (Vec<Mutation>, RowCache) {
+    pub(crate) fn into_batch(mut self) -> (Vec<Mutation>, RowCache) {
         (self.take_batch(), self.recent)
     }
 
@@ -274,7 +274,7 @@ pub(crate) struct RowCache {
 }
 
 impl RowCache {
-    pub fn get(&self, key: &[u8]) -> Option<&Bytes> {
+    pub(crate) fn get(&self, key: &[u8]) -> Option<&Bytes> {
         let hash = hash(key);
         let (found, row) = self.young.get(&hash).or_else(|| self.old.get(&hash))?;
         (**found == *key).then_some(row)

@@ -40,14 +40,14 @@ impl PageCount {
 
 impl PageCounts {
     /// The start and the count of the nearest page that begins at or before `range`.
-    pub fn find(&self, range: &KeyRange, revision: i64) -> Option<(Bytes, u64)> {
+    pub(crate) fn find(&self, range: &KeyRange, revision: i64) -> Option<(Bytes, u64)> {
         let pages = self.0.lock().unwrap_or_else(recover);
         let earlier = pages.iter().filter(|page| page.precedes(range, revision));
         earlier.map(|page| (page.range.key.clone(), page.count)).max()
     }
 
     /// Records a count in place of the pages before it.
-    pub fn record(&self, range: &KeyRange, revision: i64, count: u64) {
+    pub(crate) fn record(&self, range: &KeyRange, revision: i64, count: u64) {
         if count < MIN_COUNT || range.key.len() + range.range_end.len() > MAX_RANGE_BYTES {
             return;
         }

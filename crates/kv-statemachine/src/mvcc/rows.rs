@@ -101,7 +101,7 @@ pub(crate) const MARK_INTERVAL: i64 = 8;
 
 impl ChangeKind {
     /// The change in the number of keys: 1, 0 or -1.
-    pub fn added_keys(self) -> i64 {
+    pub(crate) fn added_keys(self) -> i64 {
         match self {
             ChangeKind::Created => 1,
             ChangeKind::Updated { .. } => 0,
@@ -110,21 +110,21 @@ impl ChangeKind {
     }
 
     /// The change that wrote the replaced or deleted version; `None` if the key was created.
-    pub fn previous(self) -> Option<Change> {
+    pub(crate) fn previous(self) -> Option<Change> {
         match self {
             ChangeKind::Created => None,
             ChangeKind::Updated { previous } | ChangeKind::Deleted { previous } => Some(previous),
         }
     }
 
-    pub fn is_deletion(self) -> bool {
+    pub(crate) fn is_deletion(self) -> bool {
         matches!(self, ChangeKind::Deleted { .. })
     }
 }
 
 impl Version {
     /// The version that a missing key compares as.
-    pub const MISSING: Version = Version {
+    pub(crate) const MISSING: Version = Version {
         create: 0,
         written: Change { main: 0, sub: 0 },
         version: 0,
@@ -133,7 +133,7 @@ impl Version {
     };
 
     /// The length of the value.
-    pub fn value_bytes(&self) -> usize {
+    pub(crate) fn value_bytes(&self) -> usize {
         match &self.value {
             Value::Inline(value) => value.len(),
             Value::Separate { bytes } => *bytes as usize,
@@ -141,12 +141,12 @@ impl Version {
     }
 
     /// Whether the value is too long to be stored inline.
-    pub fn is_large(&self) -> bool {
+    pub(crate) fn is_large(&self) -> bool {
         self.value_bytes() > MAX_INLINE_BYTES
     }
 
     /// Reads the value.
-    pub fn value(&self, view: &dyn StateView) -> Result<Bytes, StorageError> {
+    pub(crate) fn value(&self, view: &dyn StateView) -> Result<Bytes, StorageError> {
         if let Value::Inline(value) = &self.value {
             return Ok(value.clone());
         }
@@ -156,17 +156,21 @@ impl Version {
     }
 
     /// The version without its value.
-    pub fn without_value(self) -> Version {
+    pub(crate) fn without_value(self) -> Version {
         Version { value: Value::Inline(Bytes::new()), ..self }
     }
 
     /// What [`KeyValue::memory_bytes`] would return, without reading the value.
-    pub fn memory_bytes(&self, key: &[u8]) -> u64 {
+    pub(crate) fn memory_bytes(&self, key: &[u8]) -> u64 {
         READ_ROW_OVERHEAD + (key.len() + self.value_bytes()) as u64
     }
 
     /// Converts the version for a response.
-    pub fn to_kv(&self, view: &dyn StateView, key: &Bytes) -> Result<KeyValue, StorageError> {
+    pub(crate) fn to_kv(
+        &self,
+        view: &dyn StateView,
+        key: &Bytes,
+    ) -> Result<KeyValue, StorageError> {
         Ok(KeyValue {
             key: key.clone(),
             create_revision: Revision(self.create),
@@ -178,7 +182,7 @@ impl Version {
     }
 
     /// Encodes the version as a row of `latest` or `ended`.
-    pub fn encode(&self) -> Bytes {
+    pub(crate) fn encode(&self) -> Bytes {
         let (separate, inline) = match &self.value {
             Value::Inline(value) => (0, &value[..]),
             Value::Separate { bytes } => (*bytes, &[][..]),
@@ -196,7 +200,7 @@ impl Version {
     }
 
     /// Decodes a row. The keyspace name is used in the error message.
-    pub fn decode(space: &str, row: &Bytes) -> Result<Version, StorageError> {
+    pub(crate) fn decode(space: &str, row: &Bytes) -> Result<Version, StorageError> {
         let read = |rest: &mut &[u8]| {
             let create = take_varint(rest)? as i64;
             let main = take_varint(rest)? as i64;
@@ -227,19 +231,19 @@ const HAS_HEADER: u8 = 0x40;
 impl ChangeRow {
     /// How many rows this one counts as where the number of changes to read is limited. A key may
     /// have a megabyte, so each KiB of it counts as another row.
-    pub fn cost_rows(&self) -> usize {
+    pub(crate) fn cost_rows(&self) -> usize {
         1 + self.key.len() / 1024
     }
 
     /// The version that a put wrote, with the length of its value. The value can be read only if
     /// it [is large](Version::is_large).
-    pub fn written_version(&self) -> Option<Version> {
+    pub(crate) fn written_version(&self) -> Option<Version> {
         let VersionHeader { create, version, lease, value_bytes } = self.header?;
         let value = Value::Separate { bytes: value_bytes };
         Some(Version { create, written: self.at, version, lease, value })
     }
 
-    pub fn encode(&self) -> Bytes {
+    pub(crate) fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(32 + self.key.len());
 
         let kind = match self.kind {
@@ -266,7 +270,7 @@ impl ChangeRow {
         out.into()
     }
 
-    pub fn decode(key: &[u8], row: &Bytes) -> Result<ChangeRow, StorageError> {
+    pub(crate) fn decode(key: &[u8], row: &Bytes) -> Result<ChangeRow, StorageError> {
         let read = |rest: &mut &[u8]| {
             let (tag, after) = rest.split_first()?;
             *rest = after;
@@ -306,34 +310,34 @@ impl ChangeRow {
 
 impl Change {
     /// The length of [`Change::encode`], in bytes.
-    pub const LENGTH: usize = 12;
+    pub(crate) const LENGTH: usize = 12;
 
     /// The first change of a revision.
-    pub fn first_of(main: i64) -> Change {
+    pub(crate) fn first_of(main: i64) -> Change {
         Change { main, sub: 0 }
     }
 
     /// The last possible change of a revision.
-    pub fn last_of(main: i64) -> Change {
+    pub(crate) fn last_of(main: i64) -> Change {
         Change { main, sub: u32::MAX }
     }
 
     /// The next possible change.
-    pub fn next(self) -> Change {
+    pub(crate) fn next(self) -> Change {
         match self.sub.checked_add(1) {
             Some(sub) => Change { sub, ..self },
             None => Change::first_of(self.main + 1),
         }
     }
 
-    pub fn encode(self) -> [u8; Change::LENGTH] {
+    pub(crate) fn encode(self) -> [u8; Change::LENGTH] {
         let mut out = [0; Change::LENGTH];
         out[..8].copy_from_slice(&(self.main as u64).to_be_bytes());
         out[8..].copy_from_slice(&self.sub.to_be_bytes());
         out
     }
 
-    pub fn decode(bytes: &[u8]) -> Option<Change> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Change> {
         let bytes: [u8; Change::LENGTH] = bytes.try_into().ok()?;
         let (main, sub) = bytes.split_at(8);
         let main = u64::from_be_bytes(main.try_into().ok()?);

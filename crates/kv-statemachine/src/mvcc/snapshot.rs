@@ -45,7 +45,7 @@ type ExaminedKey = (Bytes, Option<Version>);
 
 impl<'a> Snapshot<'a> {
     /// Resolves a request's revision; 0 or less means the latest.
-    pub fn resolve(&self, revision: i64) -> Result<i64, KvError> {
+    pub(crate) fn resolve(&self, revision: i64) -> Result<i64, KvError> {
         if revision > self.revision {
             return Err(KvError::FutureRevision);
         }
@@ -57,7 +57,7 @@ impl<'a> Snapshot<'a> {
     }
 
     /// Whether a read at a revision sees the latest version of each key.
-    pub fn is_latest(&self, revision: i64) -> bool {
+    pub(crate) fn is_latest(&self, revision: i64) -> bool {
         self.last_change(revision) == Change::last_of(self.revision)
     }
 
@@ -67,7 +67,7 @@ impl<'a> Snapshot<'a> {
     }
 
     /// The version of a key at a revision that [`Snapshot::resolve`] returned.
-    pub fn get(&self, key: &[u8], revision: i64) -> Result<Option<Version>, StorageError> {
+    pub(crate) fn get(&self, key: &[u8], revision: i64) -> Result<Option<Version>, StorageError> {
         let after = self.last_change(revision);
         match latest(self.view, key)? {
             Some(version) if version.written <= after => Ok(Some(version)),
@@ -81,7 +81,7 @@ impl<'a> Snapshot<'a> {
     }
 
     /// The keys of a range at a revision, in ascending order.
-    pub fn keys(&self, range: &KeyRange, revision: i64) -> Result<Keys<'a>, StorageError> {
+    pub(crate) fn keys(&self, range: &KeyRange, revision: i64) -> Result<Keys<'a>, StorageError> {
         if range.is_single() {
             let found = self.get(&range.key, revision)?;
             let key = range.key.clone();
@@ -102,7 +102,7 @@ impl<'a> Snapshot<'a> {
 
     /// Like [`Snapshot::keys`], with the keys that it skips. At a past revision there may be any
     /// number of those between two results, and this lets the caller stop among them.
-    pub fn examined_keys(&self, range: &KeyRange, revision: i64) -> ExaminedKeys<'a> {
+    pub(crate) fn examined_keys(&self, range: &KeyRange, revision: i64) -> ExaminedKeys<'a> {
         if !self.is_latest(revision) && !range.is_single() && !range.is_empty() {
             let after = self.last_change(revision);
             return Box::new(HistoricalScan::new(self.view, &range.key, range.end(), after));
@@ -116,7 +116,7 @@ impl<'a> Snapshot<'a> {
     }
 
     /// The keys of a range at the latest revision, in descending order.
-    pub fn latest_descending(&self, range: &KeyRange) -> Keys<'a> {
+    pub(crate) fn latest_descending(&self, range: &KeyRange) -> Keys<'a> {
         if range.end().is_some_and(|end| end <= range.key.as_ref()) {
             return Box::new(std::iter::empty());
         }
@@ -125,7 +125,7 @@ impl<'a> Snapshot<'a> {
     }
 
     /// The number of keys in a range at a revision.
-    pub fn count(&self, range: &KeyRange, revision: i64) -> Result<u64, StorageError> {
+    pub(crate) fn count(&self, range: &KeyRange, revision: i64) -> Result<u64, StorageError> {
         if range.is_single() {
             return Ok(u64::from(self.get(&range.key, revision)?.is_some()));
         }
@@ -212,7 +212,7 @@ impl<'a> Snapshot<'a> {
 
     /// Checks the revision of a range in a transaction. As in etcd, and unlike outside a
     /// transaction, a negative revision counts as compacted after the first compaction.
-    pub fn check_txn_revision(&self, revision: i64) -> Result<(), KvError> {
+    pub(crate) fn check_txn_revision(&self, revision: i64) -> Result<(), KvError> {
         if revision > self.revision {
             return Err(KvError::FutureRevision);
         }
@@ -236,7 +236,7 @@ struct HistoricalScan<'a> {
 }
 
 impl<'a> HistoricalScan<'a> {
-    pub fn new(
+    pub(crate) fn new(
         view: &'a dyn StateView,
         start: &[u8],
         end: Option<&[u8]>,
@@ -371,12 +371,12 @@ pub(crate) struct ReadBudget {
 
 impl ReadBudget {
     /// A budget of this many bytes and [`MAX_SCANS`] scans.
-    pub fn new(bytes: u64) -> ReadBudget {
+    pub(crate) fn new(bytes: u64) -> ReadBudget {
         ReadBudget { bytes, scans: MAX_SCANS }
     }
 
     /// A budget of this many bytes, and the scans that a transaction is entitled to.
-    pub fn for_txn(bytes: u64, txn: &TxnRequest) -> ReadBudget {
+    pub(crate) fn for_txn(bytes: u64, txn: &TxnRequest) -> ReadBudget {
         ReadBudget { bytes, scans: MAX_SCANS * txn.longest_list().div_ceil(128).max(1) as u64 }
     }
 }
@@ -426,7 +426,7 @@ pub(crate) struct BudgetedView<V> {
 }
 
 impl<V> BudgetedView<V> {
-    pub fn new(view: V, budget: ReadBudget, row_bytes: u64) -> BudgetedView<V> {
+    pub(crate) fn new(view: V, budget: ReadBudget, row_bytes: u64) -> BudgetedView<V> {
         let signed = |amount: u64| i64::try_from(amount).unwrap_or(i64::MAX);
         BudgetedView {
             view,
@@ -438,16 +438,16 @@ impl<V> BudgetedView<V> {
     }
 
     /// A view that never fails, and only counts.
-    pub fn unlimited(view: V) -> BudgetedView<V> {
+    pub(crate) fn unlimited(view: V) -> BudgetedView<V> {
         BudgetedView::new(view, ReadBudget { bytes: u64::MAX, scans: u64::MAX }, READ_ROW_OVERHEAD)
     }
 
     /// What the rows read so far were charged, in bytes.
-    pub fn spent_bytes(&self) -> u64 {
+    pub(crate) fn spent_bytes(&self) -> u64 {
         self.initial_bytes.abs_diff(self.bytes.load(atomic::Ordering::Relaxed))
     }
 
-    pub fn is_exceeded(&self) -> bool {
+    pub(crate) fn is_exceeded(&self) -> bool {
         [&self.bytes, &self.scans].iter().any(|left| left.load(atomic::Ordering::Relaxed) < 0)
     }
 

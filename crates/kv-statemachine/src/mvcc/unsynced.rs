@@ -39,22 +39,22 @@ pub(crate) struct UnsyncedCommits {
 type Rows = [RedBlackTreeMapSync<Bytes, (u64, Option<Bytes>)>; KEYSPACE_COUNT];
 
 impl UnsyncedCommits {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.commits.is_empty()
     }
 
     /// Whether further commits should wait for the log.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.memory_bytes >= UNSYNCED_BYTES
     }
 
     /// Whether background work should wait for the log, so that most of the memory is left to entries.
-    pub fn is_filling(&self) -> bool {
+    pub(crate) fn is_filling(&self) -> bool {
         self.memory_bytes >= UNSYNCED_BYTES / 4
     }
 
     /// Adds a commit that completes the entries up to `index`.
-    pub fn push(&mut self, index: Index, batch: Vec<Mutation>) {
+    pub(crate) fn push(&mut self, index: Index, batch: Vec<Mutation>) {
         let number = self.first_number + self.commits.len() as u64;
         for (space, key, value) in batch.iter().map(parts) {
             self.memory_bytes += memory_bytes(key, value);
@@ -64,7 +64,7 @@ impl UnsyncedCommits {
     }
 
     /// Removes the oldest commit, if the entries up to `synced` include its own.
-    pub fn pop(&mut self, synced: Index) -> Option<Vec<Mutation>> {
+    pub(crate) fn pop(&mut self, synced: Index) -> Option<Vec<Mutation>> {
         self.commits.front().filter(|(index, _)| *index <= synced)?;
         let (_, batch) = self.commits.pop_front()?;
         for (space, key, value) in batch.iter().map(parts) {
@@ -78,7 +78,7 @@ impl UnsyncedCommits {
     }
 
     /// The state after these commits. `stored` must have all earlier ones.
-    pub fn on_top_of(&self, stored: Arc<dyn StateView>) -> Arc<dyn StateView> {
+    pub(crate) fn on_top_of(&self, stored: Arc<dyn StateView>) -> Arc<dyn StateView> {
         if self.is_empty() {
             return stored;
         }

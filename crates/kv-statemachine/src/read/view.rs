@@ -421,16 +421,16 @@ impl KvView {
 pub(crate) struct LatestView(Arc<RwLock<KvView>>);
 
 impl LatestView {
-    pub fn new(first: KvView) -> LatestView {
+    pub(crate) fn new(first: KvView) -> LatestView {
         LatestView(Arc::new(RwLock::new(first)))
     }
 
     /// Borrows the view. Commits block while the guard is held.
-    pub fn read(&self) -> RwLockReadGuard<'_, KvView> {
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, KvView> {
         self.0.read().unwrap_or_else(recover)
     }
 
-    pub fn set(&self, view: KvView) {
+    pub(crate) fn set(&self, view: KvView) {
         *self.0.write().unwrap_or_else(recover) = view;
     }
 }

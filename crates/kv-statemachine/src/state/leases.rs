@@ -87,7 +87,7 @@ impl LeaseTotals {
     /// The length of [`LeaseTotals::encode`], in bytes.
     const LENGTH: usize = 32;
 
-    pub fn encode(&self) -> Bytes {
+    pub(crate) fn encode(&self) -> Bytes {
         let mut row = BytesMut::with_capacity(LeaseTotals::LENGTH);
         row.put_u64(self.count);
         row.put_u64(self.granted);
@@ -96,7 +96,7 @@ impl LeaseTotals {
         row.freeze()
     }
 
-    pub fn decode(mut row: &[u8]) -> Option<LeaseTotals> {
+    pub(crate) fn decode(mut row: &[u8]) -> Option<LeaseTotals> {
         let totals = LeaseTotals {
             count: row.try_get_u64().ok()?,
             granted: row.try_get_u64().ok()?,
@@ -245,7 +245,7 @@ impl LeaseGrowth {
     /// # Errors
     ///
     /// [`KvError::LeaseTooLarge`].
-    pub fn add(
+    pub(crate) fn add(
         &mut self,
         view: &dyn StateView,
         put: &PutRequest,

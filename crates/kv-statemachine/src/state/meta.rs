@@ -59,23 +59,25 @@ pub(crate) struct AppliedState {
 
 impl AppliedState {
     /// The row of a new store.
-    pub fn new(position: Position) -> AppliedState {
+    pub(crate) fn new(position: Position) -> AppliedState {
         let progress = RemovalProgress::default();
         let live = LiveBytes::default();
         AppliedState { position, revision: 1, compact_revision: -1, progress, live }
     }
 
     /// Reads the row. Returns `None` for a new store.
-    pub fn read(view: &dyn StateView) -> Result<Option<AppliedState>, StorageError> {
+    pub(crate) fn read(view: &dyn StateView) -> Result<Option<AppliedState>, StorageError> {
         view.get(META, APPLIED_KEY)?.map(|row| AppliedState::decode(&row)).transpose()
     }
 
     /// Reads the row as it would be after a crash.
-    pub fn read_durable(store: &dyn StateStore) -> Result<Option<AppliedState>, StorageError> {
+    pub(crate) fn read_durable(
+        store: &dyn StateStore,
+    ) -> Result<Option<AppliedState>, StorageError> {
         store.durable_get(META, APPLIED_KEY)?.map(|row| AppliedState::decode(&row)).transpose()
     }
 
-    pub fn write(&self, overlay: &mut Overlay) {
+    pub(crate) fn write(&self, overlay: &mut Overlay) {
         let mut row = BytesMut::with_capacity(52 + LiveBytes::LENGTH);
         row.put_u64(self.position.term.0);
         row.put_u64(self.position.index.0);
@@ -133,12 +135,12 @@ impl Default for RemovalProgress {
 
 impl RemovalProgress {
     /// Decodes the progress. `next` is the output of [`Change::encode`].
-    pub fn decode(through: i64, next: &[u8]) -> Option<RemovalProgress> {
+    pub(crate) fn decode(through: i64, next: &[u8]) -> Option<RemovalProgress> {
         Some(RemovalProgress { through, next: Change::decode(next)? })
     }
 
     /// Whether rows are left to remove.
-    pub fn is_pending(&self, compact_revision: i64) -> bool {
+    pub(crate) fn is_pending(&self, compact_revision: i64) -> bool {
         self.through < compact_revision
     }
 }

@@ -45,17 +45,17 @@ fn tree_of(watcher: &Watcher) -> usize {
 }
 
 impl WatcherIndex {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.parked.is_empty() && self.trees.iter().all(IntervalTree::is_empty)
     }
 
-    pub fn insert(&mut self, watcher: &Arc<Watcher>) {
+    pub(crate) fn insert(&mut self, watcher: &Arc<Watcher>) {
         let tree = &mut self.trees[tree_of(watcher)];
         tree.insert(&watcher.request.range, watcher.number, Arc::clone(watcher));
     }
 
     /// Removes a watcher, if it is present.
-    pub fn remove(&mut self, watcher: &Watcher) {
+    pub(crate) fn remove(&mut self, watcher: &Watcher) {
         if let Some(revision) = self.parked_until.remove(&watcher.number) {
             self.parked.remove(&(revision, watcher.number));
         } else {
@@ -64,7 +64,7 @@ impl WatcherIndex {
     }
 
     /// Removes all watchers and returns them.
-    pub fn take(&mut self) -> Vec<Arc<Watcher>> {
+    pub(crate) fn take(&mut self) -> Vec<Arc<Watcher>> {
         let WatcherIndex { mut trees, parked, .. } = std::mem::take(self);
         trees.iter_mut().flat_map(IntervalTree::take).chain(parked.into_values()).collect()
     }
@@ -97,7 +97,7 @@ impl WatcherIndex {
 
     /// Whether finding the watchers of a change visits at most `limit` of them. This check stops at
     /// the limit too.
-    pub fn visits_at_most(&self, change: &ChangeRow, limit: usize) -> bool {
+    pub(crate) fn visits_at_most(&self, change: &ChangeRow, limit: usize) -> bool {
         if self.parked.first_key_value().is_some_and(|((due, _), _)| *due <= change.at.main) {
             return false;
         }
@@ -172,7 +172,7 @@ struct StreamEvents {
 impl EventBatch {
     /// Reads a batch from `changes`, which are those of the plan's revisions. `memory` returns the
     /// permit that a stream's events start with.
-    pub fn read(
+    pub(crate) fn read(
         plan: &BatchPlan<'_>,
         changes: impl Iterator<Item = Result<ChangeRow, StorageError>>,
         watchers: &mut WatcherIndex,
@@ -256,7 +256,7 @@ impl EventBatch {
     }
 
     /// Queues the events, and wakes their streams.
-    pub fn deliver(&mut self) {
+    pub(crate) fn deliver(&mut self) {
         for StreamEvents { queue, mut meter, watchers, .. } in
             std::mem::take(&mut self.streams).into_values()
         {

@@ -45,12 +45,12 @@ impl<V> Default for IntervalTree<V> {
 }
 
 impl<V> IntervalTree<V> {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_none()
     }
 
     /// Adds a value. `number` must be unique.
-    pub fn insert(&mut self, range: &KeyRange, number: u64, value: V) {
+    pub(crate) fn insert(&mut self, range: &KeyRange, number: u64, value: V) {
         let end = match range.end() {
             _ if range.is_single() => IntervalEnd::Before([&range.key[..], &[0]].concat().into()),
             Some(_) => IntervalEnd::Before(range.range_end.clone()),
@@ -63,12 +63,12 @@ impl<V> IntervalTree<V> {
     }
 
     /// Removes a value, if it is present.
-    pub fn remove(&mut self, range: &KeyRange, number: u64) {
+    pub(crate) fn remove(&mut self, range: &KeyRange, number: u64) {
         remove(&mut self.0, &(range.key.clone(), number));
     }
 
     /// Visits the values whose ranges contain a key, until `visit` breaks.
-    pub fn containing(
+    pub(crate) fn containing(
         &self,
         key: &[u8],
         visit: &mut impl FnMut(&V) -> ControlFlow<()>,
@@ -77,7 +77,7 @@ impl<V> IntervalTree<V> {
     }
 
     /// Removes all values and returns them.
-    pub fn take(&mut self) -> Vec<V> {
+    pub(crate) fn take(&mut self) -> Vec<V> {
         let mut values = Vec::new();
         let mut nodes = Vec::from_iter(self.0.take());
         while let Some(node) = nodes.pop() {

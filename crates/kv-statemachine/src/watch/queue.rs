@@ -35,21 +35,21 @@ pub(super) struct Watcher {
 }
 
 impl Watcher {
-    pub fn next(&self) -> i64 {
+    pub(crate) fn next(&self) -> i64 {
         self.next.load(Ordering::Relaxed)
     }
 
     /// Records that all changes before `next` have been delivered.
-    pub fn advance(&self, next: i64) {
+    pub(crate) fn advance(&self, next: i64) {
         self.next.fetch_max(next, Ordering::Relaxed);
     }
 
-    pub fn has_ended(&self) -> bool {
+    pub(crate) fn has_ended(&self) -> bool {
         self.is_removed.load(Ordering::Relaxed) || self.queue.is_closed()
     }
 
     /// Leaves the watcher to the history reader. It lacks the changes from revision `next` on.
-    pub fn fall_behind(self: &Arc<Watcher>, next: i64) {
+    pub(crate) fn fall_behind(self: &Arc<Watcher>, next: i64) {
         self.advance(next);
         let mut queued = self.queue.lock();
         if !self.has_ended() {
@@ -59,7 +59,7 @@ impl Watcher {
         wake(queued);
     }
 
-    pub fn set_behind(&self, queued: &mut QueueState, is_behind: bool) {
+    pub(crate) fn set_behind(&self, queued: &mut QueueState, is_behind: bool) {
         let is_behind = is_behind && !self.has_ended();
         let was_behind = self.is_behind.swap(is_behind, Ordering::Relaxed);
 
@@ -114,23 +114,23 @@ struct QueuedUpdate {
 }
 
 impl UpdateQueue {
-    pub fn new(counts: Arc<WatchCounters>, memory: WatchMemory) -> UpdateQueue {
+    pub(crate) fn new(counts: Arc<WatchCounters>, memory: WatchMemory) -> UpdateQueue {
         counts.streams.fetch_add(1, Ordering::Relaxed);
         let number = counts.next_number();
         let is_closed = AtomicBool::new(false);
         UpdateQueue { number, memory, counts, is_closed, queued: Mutex::default() }
     }
 
-    pub fn lock(&self) -> MutexGuard<'_, QueueState> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, QueueState> {
         lock(&self.queued)
     }
 
-    pub fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Relaxed)
     }
 
     /// Adds a watcher's events up to `revision`, whose size is `bytes`.
-    pub fn push_events(
+    pub(crate) fn push_events(
         &self,
         watcher: &Arc<Watcher>,
         revision: i64,
@@ -168,7 +168,7 @@ impl UpdateQueue {
     }
 
     /// Adds an update without events, for one watcher or for all.
-    pub fn push(
+    pub(crate) fn push(
         &self,
         queued: &mut QueueState,
         watcher: Option<&Arc<Watcher>>,
@@ -183,7 +183,7 @@ impl UpdateQueue {
     }
 
     /// Pops the next update, with the permits for its memory.
-    pub fn take(&self, queued: &mut QueueState) -> Option<(WatchUpdate, Vec<Permit>)> {
+    pub(crate) fn take(&self, queued: &mut QueueState) -> Option<(WatchUpdate, Vec<Permit>)> {
         while let Some(QueuedUpdate { update, bytes, memory, watcher }) = queued.updates.pop_front()
         {
             queued.bytes -= bytes;
@@ -206,7 +206,7 @@ impl UpdateQueue {
     }
 
     /// Cancels the queued stream-wide progress notifications. Returns whether there were any.
-    pub fn cancel_common_progress(&self) -> bool {
+    pub(crate) fn cancel_common_progress(&self) -> bool {
         let mut queued = self.lock();
         let are_some = queued.common_progress > queued.cancelled_progress;
         queued.cancelled_progress = queued.common_progress;
@@ -214,7 +214,7 @@ impl UpdateQueue {
     }
 
     /// Ends all watchers. Emptying the queue breaks the reference cycle with them.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         let mut queued = self.lock();
         self.is_closed.store(true, Ordering::Relaxed);
         let QueueState { bytes, behind, .. } = std::mem::take(&mut *queued);
@@ -226,7 +226,7 @@ impl UpdateQueue {
 
 impl QueueState {
     /// Whether there are no updates.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.updates.is_empty()
     }
 }
@@ -250,7 +250,7 @@ pub(super) struct WatchCounters {
 
 impl WatchCounters {
     /// A number for a new stream or watcher.
-    pub fn next_number(&self) -> u64 {
+    pub(crate) fn next_number(&self) -> u64 {
         self.last_number.fetch_add(1, Ordering::Relaxed)
     }
 }

@@ -8,7 +8,7 @@ use balsa_raft_core::Random;
 
 use crate::support::{Node, membership, random};
 
-pub fn export(view: &KvView) -> Vec<u8> {
+pub(crate) fn export(view: &KvView) -> Vec<u8> {
     let export = Exporter::measure(view.clone()).unwrap();
     let mut file = Vec::new();
     export.write(&mut file).unwrap();
@@ -16,7 +16,7 @@ pub fn export(view: &KvView) -> Vec<u8> {
     file
 }
 
-pub fn restored(file: &[u8], revision_bump: u64) -> Node {
+pub(crate) fn restored(file: &[u8], revision_bump: u64) -> Node {
     let mut node = Node::new();
     let imported = import(Cursor::new(file), node.store.clone(), membership(), revision_bump);
     let imported = imported.expect("the backup is valid");

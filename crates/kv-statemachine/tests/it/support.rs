@@ -16,27 +16,27 @@ use balsa_raft_storage::{
 };
 use bytes::Bytes;
 
-pub use balsa_kv_model::random;
+pub(crate) use balsa_kv_model::random;
 
 /// The membership that every replica starts with.
-pub fn membership() -> Membership {
+pub(crate) fn membership() -> Membership {
     Membership::from_voters([NodeId(1), NodeId(2), NodeId(3)])
 }
 
 /// A replica on an in-memory store.
-pub struct Node {
+pub(crate) struct Node {
     disk: MemoryDisk,
     pub store: Arc<CountingStore>,
     pub machine: KvStateMachine,
 }
 
 impl Node {
-    pub fn new() -> Node {
+    pub(crate) fn new() -> Node {
         Node::boot(MemoryDisk::new()).expect("open store")
     }
 
     /// Simulates a crash: restarts without a flush.
-    pub fn crash(self) -> Node {
+    pub(crate) fn crash(self) -> Node {
         self.disk.restart();
         Node::boot(self.disk).expect("open store")
     }
@@ -46,7 +46,7 @@ impl Node {
     /// # Errors
     ///
     /// If the state machine fails to open.
-    pub fn restart(mut self) -> Result<Node, StorageError> {
+    pub(crate) fn restart(mut self) -> Result<Node, StorageError> {
         self.machine.flush()?;
         self.disk.restart();
         Node::boot(self.disk)
@@ -57,14 +57,14 @@ impl Node {
     /// # Errors
     ///
     /// If the state machine fails to open.
-    pub fn restart_in_place(&mut self) -> Result<(), StorageError> {
+    pub(crate) fn restart_in_place(&mut self) -> Result<(), StorageError> {
         let before = std::mem::replace(self, Node::new());
         *self = before.restart()?;
         Ok(())
     }
 
     /// Applies a membership change that removes a member.
-    pub fn remove_member(&mut self, member: NodeId) {
+    pub(crate) fn remove_member(&mut self, member: NodeId) {
         let mut membership = self.machine.applied().membership;
         membership.members.remove(&member);
         membership.voters.remove(&member);
@@ -74,7 +74,7 @@ impl Node {
     }
 
     /// Starts a replica on the state that these commits leave, as after a crash.
-    pub fn recover(commits: &[Vec<Mutation>]) -> Node {
+    pub(crate) fn recover(commits: &[Vec<Mutation>]) -> Node {
         let disk = MemoryDisk::new();
         let memory = MemoryState::open(&disk, &KvStateMachine::KEYSPACES).expect("open store");
         memory.commit(commits.concat()).expect("access in-memory store");
@@ -97,23 +97,23 @@ impl Node {
         Ok(Node { disk, store, machine })
     }
 
-    pub fn view(&self) -> KvView {
+    pub(crate) fn view(&self) -> KvView {
         self.machine.reader().view()
     }
 
     /// The last index applied.
-    pub fn index(&self) -> Index {
+    pub(crate) fn index(&self) -> Index {
         self.machine.applied().position.index
     }
 
     /// The next entry, with a command.
-    pub fn entry(&self, operation: Operation) -> Entry {
+    pub(crate) fn entry(&self, operation: Operation) -> Entry {
         let payload = codec::encode(&operation);
         self.entry_of(EntryKind::COMMAND, codec::FORMAT, payload)
     }
 
     /// The next entry, of any kind.
-    pub fn entry_of(&self, kind: EntryKind, format: u8, payload: Bytes) -> Entry {
+    pub(crate) fn entry_of(&self, kind: EntryKind, format: u8, payload: Bytes) -> Entry {
         Entry { term: Term(1), index: self.index().next(), kind, format, payload, request: None }
     }
 
@@ -122,13 +122,13 @@ impl Node {
     /// # Errors
     ///
     /// If the state machine fails.
-    pub fn apply(&mut self, entries: &[Entry]) -> Result<Vec<Option<Reply>>, StorageError> {
+    pub(crate) fn apply(&mut self, entries: &[Entry]) -> Result<Vec<Option<Reply>>, StorageError> {
         self.apply_for(entries, &|_| true)
     }
 
     /// Like [`Node::apply`], with clients waiting for only some of the entries. Both read deferred
     /// responses too.
-    pub fn apply_for(
+    pub(crate) fn apply_for(
         &mut self,
         entries: &[Entry],
         is_awaited: &dyn Fn(&Entry) -> bool,
@@ -140,21 +140,21 @@ impl Node {
     }
 
     /// Applies the first of these entries ahead of the log, as many as the state machine agrees to.
-    pub fn apply_ahead(&mut self, entries: &[Entry]) -> Vec<Option<Reply>> {
+    pub(crate) fn apply_ahead(&mut self, entries: &[Entry]) -> Vec<Option<Reply>> {
         let mut replies = Vec::new();
         self.machine.apply_ahead(entries, &|_| true, &mut replies).expect("access in-memory store");
         completed(entries, replies)
     }
 
     /// Applies one command.
-    pub fn run(&mut self, operation: Operation) -> Reply {
+    pub(crate) fn run(&mut self, operation: Operation) -> Reply {
         let entry = self.entry(operation);
         let replies = self.apply(&[entry]).expect("access in-memory store");
         replies.into_iter().flatten().next().expect("a command has a reply")
     }
 
     /// Applies many commands in large batches.
-    pub fn run_all(&mut self, operations: impl IntoIterator<Item = Operation>) {
+    pub(crate) fn run_all(&mut self, operations: impl IntoIterator<Item = Operation>) {
         let first = self.index().next().0;
         let entries: Vec<Entry> = (first..)
             .zip(operations)
@@ -166,7 +166,7 @@ impl Node {
     }
 
     /// All rows outside the `meta` keyspace, each with the name of its keyspace.
-    pub fn rows(&self) -> Vec<(&'static str, Bytes, Bytes)> {
+    pub(crate) fn rows(&self) -> Vec<(&'static str, Bytes, Bytes)> {
         let view = self.store.view();
         let mut rows = Vec::new();
         for (number, name) in (0..).zip(KvStateMachine::KEYSPACES).skip(1) {
@@ -180,7 +180,7 @@ impl Node {
 
     /// Checks the totals that the state machine keeps against the rows that exist.
     #[track_caller]
-    pub fn assert_sizes_match_rows(&self, at: &str) {
+    pub(crate) fn assert_sizes_match_rows(&self, at: &str) {
         let rows = self.rows();
         for (space, total) in self.view().keyspace_bytes() {
             let name = KvStateMachine::KEYSPACES[usize::from(space.0)];
@@ -195,17 +195,17 @@ impl Node {
     }
 
     /// Removes some compacted history. Returns whether there is more.
-    pub fn idle(&mut self) -> bool {
+    pub(crate) fn idle(&mut self) -> bool {
         self.machine.idle().expect("access in-memory store")
     }
 
     /// Finishes the removal of compacted history.
-    pub fn finish_compaction(&mut self) {
+    pub(crate) fn finish_compaction(&mut self) {
         while self.idle() {}
     }
 
     /// Installs a snapshot of this replica on another one.
-    pub fn send_snapshot(&mut self, to: &mut Node) -> Result<(), StorageError> {
+    pub(crate) fn send_snapshot(&mut self, to: &mut Node) -> Result<(), StorageError> {
         let snapshots = FileSnapshots::open(Arc::new(SimFiles::new(1)))?;
         let mut sink = snapshots.create()?;
         let covered = self.machine.prepare_snapshot()?.run(sink.as_mut())?;
@@ -227,7 +227,11 @@ fn completed(entries: &[Entry], mut replies: Vec<Option<Reply>>) -> Vec<Option<R
 
 /// Usually fixes up a random renewal or expiry with the log index at which its lease was really
 /// granted or renewed.
-pub fn correct_lease_index(operation: Operation, view: &KvView, rng: &mut Random) -> Operation {
+pub(crate) fn correct_lease_index(
+    operation: Operation,
+    view: &KvView,
+    rng: &mut Random,
+) -> Operation {
     let find = |lease| view.lease(lease).expect("access in-memory store");
     match operation {
         Operation::RenewLease { lease, granted_at } if !rng.one_in(4) => {
@@ -247,24 +251,24 @@ pub fn correct_lease_index(operation: Operation, view: &KvView, rng: &mut Random
 }
 
 /// An in-memory store that counts the rows read.
-pub struct CountingStore {
+pub(crate) struct CountingStore {
     inner: MemoryState,
     reads: Arc<AtomicU64>,
     commits: Mutex<Option<Vec<Vec<Mutation>>>>,
 }
 
 impl CountingStore {
-    pub fn new(inner: MemoryState) -> CountingStore {
+    pub(crate) fn new(inner: MemoryState) -> CountingStore {
         CountingStore { inner, reads: Arc::default(), commits: Mutex::default() }
     }
 
     /// All commits so far. Only a replica from [`Node::recover`] records them.
-    pub fn commits(&self) -> Vec<Vec<Mutation>> {
+    pub(crate) fn commits(&self) -> Vec<Vec<Mutation>> {
         self.commits.lock().unwrap().clone().expect("the commits are recorded")
     }
 
     /// The number of rows that all views have returned. A lookup counts as one.
-    pub fn reads(&self) -> u64 {
+    pub(crate) fn reads(&self) -> u64 {
         self.reads.load(Ordering::Relaxed)
     }
 }

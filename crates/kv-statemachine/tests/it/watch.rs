@@ -36,7 +36,7 @@ fn distribute(node: &Node) {
 }
 
 /// Drains all available updates.
-pub fn updates(node: &Node, stream: &mut WatchStream) -> Vec<WatchUpdate> {
+pub(crate) fn updates(node: &Node, stream: &mut WatchStream) -> Vec<WatchUpdate> {
     let mut updates = Vec::new();
     loop {
         distribute(node);
@@ -76,7 +76,7 @@ fn compact(revision: i64) -> Operation {
     Operation::Compact(CompactRequest { revision: Revision(revision) })
 }
 
-pub fn stream(node: &Node) -> WatchStream {
+pub(crate) fn stream(node: &Node) -> WatchStream {
     WatchStream::new(node.machine.reader(), WatchMemory::default())
 }
 

@@ -24,8 +24,8 @@ async fn a_global_recorder_gets_the_metrics_of_each_node() {
         builder(&directories[member])
             .name(MEMBERS[member])
             .initial_members(MEMBERS.into_iter().zip(addresses))
-            .listen_peer(addresses[member])
-            .election_timeout(SHORT_TIMEOUT)
+            .network(|network| network.listen(addresses[member]))
+            .raft(|raft| raft.election_timeout = SHORT_TIMEOUT)
             .start()
     });
     let (first, second) = tokio::try_join!(first, second).expect("start the nodes");

@@ -251,7 +251,7 @@ fn assert_is_deterministic(scenario: impl AsyncFn(u64, Arc<History>)) {
 }
 
 /// Runs a simulation, and fails if it has used a second thread or does not end in a virtual hour.
-pub fn simulate<T>(simulation: impl Future<Output = T>) -> T {
+pub(crate) fn simulate<T>(simulation: impl Future<Output = T>) -> T {
     let threads = Arc::new(Mutex::new(0));
     let counter = Arc::clone(&threads);
     let runtime = tokio::runtime::Builder::new_current_thread()

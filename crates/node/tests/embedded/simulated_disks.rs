@@ -61,7 +61,7 @@ async fn backup_of_green() -> RestoreSource {
     backup
 }
 
-pub async fn backup_of(client: &Client) -> RestoreSource {
+pub(crate) async fn backup_of(client: &Client) -> RestoreSource {
     let mut backup = client.maintenance().backup().await.expect("start the backup");
     let mut bytes = Vec::new();
     while let Some(chunk) = backup.next().await.expect("read the backup") {

@@ -28,14 +28,14 @@ const BETWEEN: u64 = 2 * RESERVE - 1;
 const ENOUGH: u64 = 4 * RESERVE;
 
 /// A simulated disk whose free space is set by the test.
-pub struct SimulatedDisk(AtomicU64);
+pub(crate) struct SimulatedDisk(AtomicU64);
 
 impl SimulatedDisk {
-    pub fn new(free: u64) -> Arc<SimulatedDisk> {
+    pub(crate) fn new(free: u64) -> Arc<SimulatedDisk> {
         Arc::new(SimulatedDisk(AtomicU64::new(free)))
     }
 
-    pub fn set(&self, free: u64) {
+    pub(crate) fn set(&self, free: u64) {
         self.0.store(free, Ordering::Relaxed);
     }
 }

@@ -107,19 +107,19 @@ async fn stall(stalled: Stalled, duration: Duration, writes: usize) {
 }
 
 /// A store in memory whose writes can be blocked.
-pub struct StallingStore {
+pub(crate) struct StallingStore {
     inner: MemoryState,
     gate: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl StallingStore {
-    pub fn new() -> StallingStore {
+    pub(crate) fn new() -> StallingStore {
         let inner = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES);
         StallingStore { inner: inner.expect("open store"), gate: Arc::default() }
     }
 
     /// Blocks writes until the result is dropped.
-    pub fn stall(&self) -> impl Drop + use<> {
+    pub(crate) fn stall(&self) -> impl Drop + use<> {
         tokio::task::block_in_place(|| Arc::clone(&self.gate).blocking_lock_owned())
     }
 }

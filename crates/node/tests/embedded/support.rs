@@ -14,7 +14,7 @@ use tempfile::TempDir;
 const STREAMS: u64 = 4;
 
 /// A single node, with the default state store.
-pub fn node_in(data_dir: impl Into<DataDir>) -> NodeBuilder {
+pub(crate) fn node_in(data_dir: impl Into<DataDir>) -> NodeBuilder {
     let limits = ClientLimits { timeout: STEP_TIMEOUT, ..ClientLimits::default() };
     Node::builder()
         .data_dir(data_dir)
@@ -23,7 +23,7 @@ pub fn node_in(data_dir: impl Into<DataDir>) -> NodeBuilder {
 }
 
 /// A node that listens for peers. So far it is the only initial member.
-pub fn member(directory: &TempDir, name: &str, address: SocketAddr) -> NodeBuilder {
+pub(crate) fn member(directory: &TempDir, name: &str, address: SocketAddr) -> NodeBuilder {
     node_in(directory.path().join(name))
         .name(name)
         .state_in_memory()
@@ -31,12 +31,12 @@ pub fn member(directory: &TempDir, name: &str, address: SocketAddr) -> NodeBuild
         .network(|network| network.listen(address))
 }
 
-pub fn url(address: SocketAddr) -> String {
+pub(crate) fn url(address: SocketAddr) -> String {
     format!("http://{address}")
 }
 
 /// Waits until the nodes have the same state hash.
-pub async fn until_equal(nodes: &[&Node]) {
+pub(crate) async fn until_equal(nodes: &[&Node]) {
     until("equal state hashes", async || {
         let mut hashes = Vec::new();
         for node in nodes {
@@ -51,20 +51,22 @@ pub async fn until_equal(nodes: &[&Node]) {
 }
 
 /// The nodes n1, n2 and n3, connected by gRPC. n1 leads until it stops.
-pub struct Cluster {
+pub(crate) struct Cluster {
     pub nodes: BTreeMap<&'static str, Node>,
     addresses: BTreeMap<&'static str, SocketAddr>,
     pub directory: TempDir,
 }
 
 impl Cluster {
-    pub async fn start() -> Cluster {
+    pub(crate) async fn start() -> Cluster {
         Cluster::start_with(|_, builder| builder).await
     }
 
     /// Starts the nodes, and elects n1. `configure` gets the name of each node, and may change its
     /// settings.
-    pub async fn start_with(configure: impl Fn(&str, NodeBuilder) -> NodeBuilder) -> Cluster {
+    pub(crate) async fn start_with(
+        configure: impl Fn(&str, NodeBuilder) -> NodeBuilder,
+    ) -> Cluster {
         let cluster = Cluster::without_leader(configure).await;
 
         until("connections between all nodes", async || {
@@ -83,7 +85,9 @@ impl Cluster {
     }
 
     /// Starts the nodes, and leaves the first election to their timeouts.
-    pub async fn without_leader(configure: impl Fn(&str, NodeBuilder) -> NodeBuilder) -> Cluster {
+    pub(crate) async fn without_leader(
+        configure: impl Fn(&str, NodeBuilder) -> NodeBuilder,
+    ) -> Cluster {
         let names = ["n1", "n2", "n3"];
         let addresses = names.map(|name| (name, ports::address())).into();
         let directory = TempDir::new().expect("create temp dir");
@@ -95,7 +99,7 @@ impl Cluster {
         cluster
     }
 
-    pub fn builder(&self, name: &str) -> NodeBuilder {
+    pub(crate) fn builder(&self, name: &str) -> NodeBuilder {
         let mut builder = member(&self.directory, name, self.addresses[name]);
         for (other, address) in self.addresses.iter().filter(|(other, _)| **other != name) {
             builder = builder.initial_members([(*other, url(*address))]);
@@ -103,24 +107,24 @@ impl Cluster {
         builder
     }
 
-    pub async fn restart(&mut self, name: &'static str) {
+    pub(crate) async fn restart(&mut self, name: &'static str) {
         let node = self.builder(name).start().await.expect("start node");
         self.nodes.insert(name, node);
     }
 
-    pub async fn stop(&mut self, name: &str) {
+    pub(crate) async fn stop(&mut self, name: &str) {
         self.nodes.remove(name).expect("the node is running").stop().await.expect("stop the node");
     }
 
     /// Waits until all running nodes serve linearizable reads.
-    pub async fn wait_for_leader(&self) {
+    pub(crate) async fn wait_for_leader(&self) {
         for node in self.nodes.values() {
             until("a leader", async || node.client().ready().await).await;
         }
     }
 
     /// Waits until all running nodes have the same state hash.
-    pub async fn assert_equal(&self) {
+    pub(crate) async fn assert_equal(&self) {
         until_equal(&Vec::from_iter(self.nodes.values())).await;
     }
 }

@@ -254,7 +254,7 @@ async fn save_copy(cluster: &mut Cluster, node: usize, to: &str) {
     cluster.start_node(node).await;
 }
 
-pub fn roll_back(cluster: &mut Cluster, node: usize, copy: &str) {
+pub(crate) fn roll_back(cluster: &mut Cluster, node: usize, copy: &str) {
     wipe(cluster, node);
     copy_directory(cluster, copy, &format!("n{}", node + 1));
 }
@@ -358,7 +358,7 @@ async fn backup_with(value: &'static str) -> Vec<u8> {
     download_backup(&cluster).await
 }
 
-pub async fn put(cluster: &mut Cluster, node: usize, value: &'static str) {
+pub(crate) async fn put(cluster: &mut Cluster, node: usize, value: &'static str) {
     let put = PutRequest { key: "key".into(), value: value.into(), ..PutRequest::default() };
     let done = cluster.until("a put", STEP_TIMEOUT, async |cluster| {
         cluster.connection(node).put(put.clone(), CALL_TIMEOUT).await.map(Some)
@@ -366,7 +366,7 @@ pub async fn put(cluster: &mut Cluster, node: usize, value: &'static str) {
     done.await.expect("the put is acknowledged");
 }
 
-pub async fn get(cluster: &mut Cluster, node: usize) -> bytes::Bytes {
+pub(crate) async fn get(cluster: &mut Cluster, node: usize) -> bytes::Bytes {
     let get = RangeRequest { key: "key".into(), ..RangeRequest::default() };
     let found = cluster.until("a get", STEP_TIMEOUT, async |cluster| {
         cluster.connection(node).range(get.clone(), CALL_TIMEOUT).await.map(Some)
@@ -374,7 +374,7 @@ pub async fn get(cluster: &mut Cluster, node: usize) -> bytes::Bytes {
     found.await.expect("the get succeeds").kvs.pop().expect("the key exists").value
 }
 
-pub async fn download_backup(cluster: &Cluster) -> Vec<u8> {
+pub(crate) async fn download_backup(cluster: &Cluster) -> Vec<u8> {
     let mut client = MaintenanceClient::new(connect(&cluster.endpoints()[0]).await);
     let mut chunks =
         client.snapshot(SnapshotRequest {}).await.expect("begin a backup").into_inner();

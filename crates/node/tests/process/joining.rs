@@ -11,7 +11,7 @@ use tokio::net::TcpListener;
 
 /// Sets up nodes with empty directories. The first `seeds` of them are given to `--join`, and the
 /// first one bootstraps the cluster.
-pub fn joining_nodes(nodes: usize, seeds: usize) -> Cluster {
+pub(crate) fn joining_nodes(nodes: usize, seeds: usize) -> Cluster {
     // Without a reserve, there is no ballast for `copy_directory` to copy.
     let mut cluster = Cluster::unstarted(nodes, &[FAST_ELECTIONS, "--disk-reserve-bytes=0"], &[]);
     let urls: Vec<String> = (0..seeds).map(|node| cluster.peer_url(node)).collect();
@@ -26,46 +26,46 @@ pub fn joining_nodes(nodes: usize, seeds: usize) -> Cluster {
 }
 
 /// Starts the first three nodes, and waits until they are voters.
-pub async fn three_voters(nodes: usize) -> Cluster {
+pub(crate) async fn three_voters(nodes: usize) -> Cluster {
     let mut cluster = joining_nodes(nodes, 3);
     start(&mut cluster, &[0, 1, 2]);
     wait_for_voters(&mut cluster, 3).await;
     cluster
 }
 
-pub fn unset(cluster: &mut Cluster, node: usize, flag: &str) {
+pub(crate) fn unset(cluster: &mut Cluster, node: usize, flag: &str) {
     let args = &mut cluster.process(node).spec_mut().args;
     if let Some(at) = args.iter().position(|arg| arg == flag) {
         args.drain(at..at + 2);
     }
 }
 
-pub fn set(cluster: &mut Cluster, node: usize, flag: &str, value: &str) {
+pub(crate) fn set(cluster: &mut Cluster, node: usize, flag: &str, value: &str) {
     unset(cluster, node, flag);
     cluster.process(node).spec_mut().args.extend([flag.into(), value.into()]);
 }
 
-pub fn start(cluster: &mut Cluster, nodes: &[usize]) {
+pub(crate) fn start(cluster: &mut Cluster, nodes: &[usize]) {
     nodes.iter().for_each(|node| cluster.process(*node).start().expect("start the process"));
 }
 
-pub fn wipe(cluster: &mut Cluster, node: usize) {
+pub(crate) fn wipe(cluster: &mut Cluster, node: usize) {
     cluster.kill_node(node);
     fs::remove_dir_all(cluster.directory().join(format!("n{}", node + 1))).expect("wipe");
 }
 
-pub fn copy_directory(cluster: &Cluster, from: &str, to: &str) {
+pub(crate) fn copy_directory(cluster: &Cluster, from: &str, to: &str) {
     let copied =
         Command::new("cp").args(["-a", from, to]).current_dir(cluster.directory()).status();
     assert!(copied.expect("run cp").success());
 }
 
 /// The exit code after which a supervisor must not restart a node.
-pub const NEEDS_OPERATOR: i32 = 78;
+pub(crate) const NEEDS_OPERATOR: i32 = 78;
 
 /// Starts a node unless it is running, and checks that it exits with this code and logs all `words`.
 #[track_caller]
-pub fn assert_exits(cluster: &mut Cluster, node: usize, code: i32, words: &[&str]) {
+pub(crate) fn assert_exits(cluster: &mut Cluster, node: usize, code: i32, words: &[&str]) {
     if !cluster.process(node).is_started() {
         fs::write(&cluster.process(node).spec().log, "").expect("empty the log");
         start(cluster, &[node]);
@@ -85,7 +85,7 @@ fn move_node(cluster: &mut Cluster, node: usize, to: usize) -> String {
 }
 
 /// Waits until all running nodes list `count` members, all of them started voters.
-pub async fn wait_for_voters(cluster: &mut Cluster, count: usize) -> Vec<Member> {
+pub(crate) async fn wait_for_voters(cluster: &mut Cluster, count: usize) -> Vec<Member> {
     let all_agree = async |cluster: &Cluster| {
         let mut members = Vec::new();
         // The last node is usually the one that is not done yet.

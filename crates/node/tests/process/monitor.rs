@@ -24,7 +24,7 @@ async fn prefixes(endpoint: &str) -> PrefixesResponse {
     prefixes.expect("call Prefixes").into_inner()
 }
 
-pub async fn timeline(endpoint: &str) -> TimelineResponse {
+pub(crate) async fn timeline(endpoint: &str) -> TimelineResponse {
     let client = MonitorClient::connect(format!("http://{endpoint}")).await;
     let timeline = client.expect("connect to node").timeline(TimelineRequest::default()).await;
     timeline.expect("call Timeline").into_inner()

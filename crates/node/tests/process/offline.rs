@@ -205,7 +205,11 @@ fn choose_survivor(cluster: &Cluster, nodes: &[usize]) -> usize {
 }
 
 /// All scripts in a section of the guide, with a member's name, directory and peers.
-pub fn commands<const N: usize>(cluster: &Cluster, heading: &str, node: usize) -> [String; N] {
+pub(crate) fn commands<const N: usize>(
+    cluster: &Cluster,
+    heading: &str,
+    node: usize,
+) -> [String; N] {
     let section = GUIDE.split("\n## ").find(|section| section.starts_with(heading));
     let name = format!("n{}", node + 1);
     let mut text = section
@@ -219,7 +223,7 @@ pub fn commands<const N: usize>(cluster: &Cluster, heading: &str, node: usize) -
     scripts.map(str::to_owned).collect::<Vec<_>>().try_into().expect("the test runs every script")
 }
 
-pub async fn put_keys(cluster: &Cluster, numbers: std::ops::Range<u32>) {
+pub(crate) async fn put_keys(cluster: &Cluster, numbers: std::ops::Range<u32>) {
     let mut connection = cluster.connection(0);
     for number in numbers {
         let key = format!("key {number}").into();
@@ -236,7 +240,7 @@ async fn save_backup(cluster: &Cluster, file: &str) -> u64 {
 }
 
 /// Describes a file or a directory tree. Any change, even a new hard link, updates a `ctime`.
-pub fn fingerprint(path: &Path) -> Vec<String> {
+pub(crate) fn fingerprint(path: &Path) -> Vec<String> {
     let file = fs::metadata(path).expect("read the metadata");
     let mut lines = vec![format!("{path:?} {} {}.{}", file.len(), file.ctime(), file.ctime_nsec())];
     if file.is_dir() {
@@ -255,12 +259,12 @@ fn assert_fails(directory: &Path, script: &str, why: &str) {
 }
 
 #[track_caller]
-pub fn succeed(directory: &Path, script: &str) -> String {
+pub(crate) fn succeed(directory: &Path, script: &str) -> String {
     run(directory, script).expect(script)
 }
 
 /// Runs a script with `balsa` on its `PATH`, and returns what it printed.
-pub fn run(directory: &Path, script: &str) -> Result<String, String> {
+pub(crate) fn run(directory: &Path, script: &str) -> Result<String, String> {
     let programs = fs::canonicalize(balsa()).expect("find balsa").with_file_name("");
     let path = format!("{}:{}", programs.display(), std::env::var("PATH").expect("read PATH"));
     let output = Command::new("sh")

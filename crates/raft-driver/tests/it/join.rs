@@ -21,7 +21,7 @@ fn lineage(cluster: u64) -> Lineage {
 }
 
 /// The status of node 1 as the leader of the voters 2, 3 and so on, which are silent this long.
-pub fn leader(silences: &[u32]) -> Status {
+pub(crate) fn leader(silences: &[u32]) -> Status {
     let peer = |(id, silent_timeouts): (u64, &u32)| PeerStatus {
         id: NodeId(id),
         matched: Index(9),

@@ -25,7 +25,7 @@ use crate::transport::PeerError;
 const NOT_STARTED: &str = "the node is waiting to start";
 
 /// Makes a call on a connection.
-pub async fn call(
+pub(crate) async fn call(
     channel: Channel,
     options: &Options,
     method: &str,
@@ -44,7 +44,7 @@ pub async fn call(
 }
 
 /// One method of a node, as a gRPC service.
-pub struct Method {
+pub(crate) struct Method {
     pub service: Arc<PeerService>,
     pub name: String,
 }
@@ -63,7 +63,7 @@ impl UnaryService<RawMessage> for Method {
     }
 }
 
-pub fn to_status(error: PeerError) -> Status {
+pub(crate) fn to_status(error: PeerError) -> Status {
     match error {
         PeerError::NotStarted => Status::not_found(NOT_STARTED),
         PeerError::UnknownMethod => Status::unimplemented(""),
@@ -72,7 +72,7 @@ pub fn to_status(error: PeerError) -> Status {
     }
 }
 
-pub fn from_status(status: Status) -> PeerError {
+pub(crate) fn from_status(status: Status) -> PeerError {
     match status.code() {
         Code::NotFound if status.message() == NOT_STARTED => PeerError::NotStarted,
         Code::Unimplemented => PeerError::UnknownMethod,
@@ -89,7 +89,7 @@ pub fn from_status(status: Status) -> PeerError {
 
 /// A protobuf message that stays encoded.
 #[derive(Debug, Default)]
-pub struct RawMessage(Bytes);
+pub(crate) struct RawMessage(Bytes);
 
 impl Message for RawMessage {
     fn encode_raw(&self, out: &mut impl BufMut) {

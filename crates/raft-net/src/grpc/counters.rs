@@ -11,11 +11,11 @@ use crate::transport::PeerCounts;
 
 /// The maximum number of peers with separate counters, since unknown nodes may use any id. All
 /// further peers are counted together, as node 0.
-pub const MAX_PEERS: usize = 1024;
+pub(crate) const MAX_PEERS: usize = 1024;
 
 /// The counters behind [`PeerCounts`], of all peers.
 #[derive(Default)]
-pub struct Counters {
+pub(crate) struct Counters {
     peers: Mutex<BTreeMap<NodeId, Arc<PeerCounters>>>,
     /// Connections to this node that ended with an error. The peer is not always known.
     pub connections_broken: Counter,
@@ -23,7 +23,7 @@ pub struct Counters {
 
 impl Counters {
     /// The counters of one peer.
-    pub fn peer(&self, peer: NodeId) -> Arc<PeerCounters> {
+    pub(crate) fn peer(&self, peer: NodeId) -> Arc<PeerCounters> {
         let mut peers = self.peers.lock().unwrap_or_else(recover);
         let known = peers.contains_key(&peer) || peers.len() < MAX_PEERS;
         let peer = if known { peer } else { NodeId(0) };
@@ -31,7 +31,7 @@ impl Counters {
     }
 
     /// The current counts.
-    pub fn read(&self) -> BTreeMap<NodeId, PeerCounts> {
+    pub(crate) fn read(&self) -> BTreeMap<NodeId, PeerCounts> {
         let peers = self.peers.lock().unwrap_or_else(recover);
         peers.iter().map(|(peer, counters)| (*peer, counters.read())).collect()
     }
@@ -39,26 +39,26 @@ impl Counters {
 
 /// One counter.
 #[derive(Default)]
-pub struct Counter(AtomicU64);
+pub(crate) struct Counter(AtomicU64);
 
 impl Counter {
     /// Adds one.
-    pub fn increment(&self) {
+    pub(crate) fn increment(&self) {
         self.add(1);
     }
 
     /// Adds a number.
-    pub fn add(&self, more: usize) {
+    pub(crate) fn add(&self, more: usize) {
         self.0.fetch_add(more as u64, Ordering::Relaxed);
     }
 
     /// Subtracts one.
-    pub fn decrement(&self) {
+    pub(crate) fn decrement(&self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// The current count.
-    pub fn read(&self) -> u64 {
+    pub(crate) fn read(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -66,7 +66,7 @@ impl Counter {
 /// The counters of one peer; see [`PeerCounts`] for what each counts.
 #[derive(Default)]
 #[allow(missing_docs)] // Documented in `PeerCounts`, field by field.
-pub struct PeerCounters {
+pub(crate) struct PeerCounters {
     pub frames_sent: Counter,
     pub bytes_sent: Counter,
     pub frames_received: Counter,

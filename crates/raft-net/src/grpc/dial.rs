@@ -39,7 +39,7 @@ use crate::tls::ClientStream;
 use crate::transport::PeerError;
 
 /// An open lane.
-pub struct LaneSession {
+pub(crate) struct LaneSession {
     /// The peer's handshake response.
     pub welcome: Welcome,
     /// The peer's replies. After the welcome no more messages follow. When this stream ends, the
@@ -54,7 +54,7 @@ pub struct LaneSession {
 }
 
 /// The peer to connect to, and this node's identity.
-pub struct Dialer<'a> {
+pub(crate) struct Dialer<'a> {
     /// This node.
     pub identity: &'a Identity,
     /// The settings.
@@ -75,7 +75,7 @@ impl Dialer<'_> {
     ///
     /// The error of the last address. [`PeerError::ConnectionRefused`] only if all addresses
     /// refused the connection.
-    pub async fn open_lane(
+    pub(crate) async fn open_lane(
         &self,
         addresses: &[PeerAddress],
         lane: Lane,
@@ -142,7 +142,7 @@ impl Dialer<'_> {
     /// # Errors
     ///
     /// Those of [`Dialer::open_lane`].
-    pub async fn inquire(
+    pub(crate) async fn inquire(
         &self,
         addresses: &[PeerAddress],
         member: NodeId,
@@ -171,7 +171,7 @@ impl Dialer<'_> {
     /// # Errors
     ///
     /// Those of [`Dialer::open_lane`].
-    pub async fn inquire_on(
+    pub(crate) async fn inquire_on(
         &self,
         client: &mut PeerClient<Channel>,
         member: NodeId,
@@ -196,7 +196,7 @@ impl Dialer<'_> {
     /// # Errors
     ///
     /// Those of [`Dialer::open_lane`].
-    pub async fn fetch_incarnation(
+    pub(crate) async fn fetch_incarnation(
         &self,
         addresses: &[PeerAddress],
     ) -> Result<Incarnation, PeerError> {

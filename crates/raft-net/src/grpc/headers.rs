@@ -16,7 +16,7 @@ use http_body::{Body, Frame, SizeHint};
 const HEADER_BYTES: usize = HEAD_BYTES + CHECKSUM_BYTES;
 
 /// A request body that fails at the first corrupt header.
-pub struct CheckedHeaders<B> {
+pub(crate) struct CheckedHeaders<B> {
     body: CatchDrop<B>,
     headers: HeaderCheck,
 }
@@ -32,7 +32,7 @@ struct HeaderCheck {
 }
 
 impl<B> CheckedHeaders<B> {
-    pub fn new(body: B) -> CheckedHeaders<B> {
+    pub(crate) fn new(body: B) -> CheckedHeaders<B> {
         CheckedHeaders { body: CatchDrop::new(body), headers: HeaderCheck::default() }
     }
 }

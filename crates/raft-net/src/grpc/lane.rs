@@ -32,10 +32,10 @@ const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The connection of the urgent lane, for calls to the peer, and the peer's response to
 /// its handshake. `None` while that lane is not open.
-pub type OpenChannel = Arc<Mutex<Option<(Channel, Welcome)>>>;
+pub(crate) type OpenChannel = Arc<Mutex<Option<(Channel, Welcome)>>>;
 
 /// The task of a lane.
-pub struct LaneTask {
+pub(crate) struct LaneTask {
     /// What all tasks of the transport share.
     pub shared: Arc<Shared>,
     /// The peer.
@@ -60,7 +60,7 @@ pub struct LaneTask {
 
 impl LaneTask {
     /// Runs until it is stopped, or the queue is closed and drained.
-    pub async fn run(self) {
+    pub(crate) async fn run(self) {
         let stop = self.stop.clone();
         tokio::select! {
             () = stop.cancelled() => {}
@@ -371,7 +371,7 @@ fn mix(seed: u64) -> u64 {
 /// A sender never waits. If the queue is full, the frame is dropped. The connection takes frames
 /// when it can write. After a connection breaks, its stream may still be polled for a moment. So
 /// each connection has a number, and only the newest one gets frames.
-pub struct LaneQueue {
+pub(crate) struct LaneQueue {
     max_frames: usize,
     max_bytes: usize,
     state: Mutex<QueueState>,
@@ -389,7 +389,7 @@ struct QueueState {
 
 /// What happened to a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PushOutcome {
+pub(crate) enum PushOutcome {
     /// It is in the queue.
     Queued,
     /// It was dropped: the queue is full or closed.
@@ -401,12 +401,12 @@ pub enum PushOutcome {
 
 impl LaneQueue {
     /// An empty queue. One frame always fits, however large.
-    pub fn new(max_frames: usize, max_bytes: usize) -> LaneQueue {
+    pub(crate) fn new(max_frames: usize, max_bytes: usize) -> LaneQueue {
         LaneQueue { max_frames, max_bytes, state: Mutex::default() }
     }
 
     /// Adds a frame of this size.
-    pub fn push(&self, frame: wire::Frame, bytes: usize) -> PushOutcome {
+    pub(crate) fn push(&self, frame: wire::Frame, bytes: usize) -> PushOutcome {
         let mut state = self.lock();
         let full = !state.frames.is_empty()
             && (state.frames.len() >= self.max_frames || state.bytes + bytes > self.max_bytes);
@@ -430,7 +430,7 @@ impl LaneQueue {
     }
 
     /// Returns the number for a new connection. Earlier connections get no more frames.
-    pub fn next_connection(&self) -> u64 {
+    pub(crate) fn next_connection(&self) -> u64 {
         let mut state = self.lock();
         state.connection += 1;
         let reader = state.reader.take();
@@ -444,7 +444,7 @@ impl LaneQueue {
 
     /// The next frame for a connection; `None` if it is not the newest one, or the
     /// queue is closed and empty.
-    pub fn poll_pop(
+    pub(crate) fn poll_pop(
         &self,
         connection: u64,
         context: &mut Context<'_>,
@@ -490,7 +490,7 @@ impl LaneQueue {
     }
 
     /// Accepts no more frames. Those in the queue can still be sent.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         let mut state = self.lock();
         state.closed = true;
         let reader = state.reader.take();

@@ -22,7 +22,7 @@ use crate::members::member_label;
 use crate::transport::{Peer, PeerError, TransportEvent};
 
 /// The link to one peer.
-pub struct Link {
+pub(crate) struct Link {
     peer: NodeId,
     /// The peer's name in log messages.
     label: String,
@@ -53,7 +53,7 @@ struct LaneHandle {
 
 impl Link {
     /// Starts to connect to the peer.
-    pub fn open(
+    pub(crate) fn open(
         shared: &Arc<Shared>,
         peer: &Peer,
         stop: CancellationToken,
@@ -103,7 +103,7 @@ impl Link {
     }
 
     /// Queues a frame, or drops it and reports that.
-    pub fn send(&self, shared: &Shared, frame: &Frame) {
+    pub(crate) fn send(&self, shared: &Shared, frame: &Frame) {
         self.frames_sent.fetch_add(1, Ordering::Relaxed);
         let wire = codec::frame_to_wire(frame);
         let bytes = prost::Message::encoded_len(&wire);
@@ -128,7 +128,7 @@ impl Link {
     }
 
     /// Checks whether the peer's process still exists. One check runs at a time.
-    pub async fn probe(&self, shared: &Shared) {
+    pub(crate) async fn probe(&self, shared: &Shared) {
         if self.probing.swap(true, Ordering::AcqRel) {
             return;
         }
@@ -154,26 +154,26 @@ impl Link {
     }
 
     /// An open connection to the peer, for unary calls; `None` if there is none.
-    pub fn channel(&self) -> Option<Channel> {
+    pub(crate) fn channel(&self) -> Option<Channel> {
         let open = self.channel.lock().unwrap_or_else(recover);
         open.as_ref().map(|(channel, _)| channel.clone())
     }
 
     /// The peer's response to the handshake. `None` if there is no open connection.
-    pub fn welcome(&self) -> Option<Welcome> {
+    pub(crate) fn welcome(&self) -> Option<Welcome> {
         let open = self.channel.lock().unwrap_or_else(recover);
         open.as_ref().map(|(_, welcome)| *welcome)
     }
 
     /// Cuts the backoff short for all lanes that are waiting to reconnect.
-    pub fn redial_now(&self) {
+    pub(crate) fn redial_now(&self) {
         for lane in &self.lanes {
             lane.redial_requests.send_replace(());
         }
     }
 
     /// Accepts no more frames. The tasks end when the queues are empty.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         for lane in &self.lanes {
             lane.queue.close();
         }
@@ -181,23 +181,23 @@ impl Link {
     }
 
     /// Waits, after [`Link::close`], until the queues are empty and the tasks have ended.
-    pub async fn wait_until_drained(&self) {
+    pub(crate) async fn wait_until_drained(&self) {
         self.tasks.close();
         self.tasks.wait().await;
     }
 
     /// Ends the tasks now.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.stop.cancel();
     }
 
     /// The peer's name in log messages.
-    pub fn label(&self) -> &str {
+    pub(crate) fn label(&self) -> &str {
         &self.label
     }
 
     /// Moves the lanes to these addresses, if they are new.
-    pub fn set_addresses(&self, addresses: &[PeerAddress]) {
+    pub(crate) fn set_addresses(&self, addresses: &[PeerAddress]) {
         if *self.addresses.borrow() != addresses {
             self.addresses.send_replace(addresses.to_vec());
             self.redial_now();
@@ -205,23 +205,23 @@ impl Link {
     }
 
     /// The id of the peer's data directory, as recorded in the membership.
-    pub fn recorded_storage_id(&self) -> Option<u64> {
+    pub(crate) fn recorded_storage_id(&self) -> Option<u64> {
         *self.recorded_storage_id.lock().unwrap_or_else(recover)
     }
 
     /// Sets the recorded id of the peer's data directory.
-    pub fn record_storage_id(&self, storage_id: Option<u64>) {
+    pub(crate) fn record_storage_id(&self, storage_id: Option<u64>) {
         *self.recorded_storage_id.lock().unwrap_or_else(recover) = storage_id;
     }
 
     /// Sets whether the peer is no longer a member. Returns whether that changed.
-    pub fn set_leaving(&self, is_leaving: bool) -> bool {
+    pub(crate) fn set_leaving(&self, is_leaving: bool) -> bool {
         self.is_leaving.swap(is_leaving, Ordering::AcqRel) != is_leaving
     }
 
     /// Waits until the peer is a member again (`false`), or nothing was sent to it for a whole
     /// [`Options::linger`](super::Options::linger) (`true`).
-    pub async fn wait_until_idle(&self, linger: std::time::Duration) -> bool {
+    pub(crate) async fn wait_until_idle(&self, linger: std::time::Duration) -> bool {
         let mut frames_sent = self.frames_sent.load(Ordering::Relaxed);
         loop {
             tokio::time::sleep(linger).await;

@@ -28,7 +28,7 @@ const MAX_PROCESSES: usize = 16;
 
 /// The processes of all peers that have or had a stream.
 #[derive(Default)]
-pub struct PeerProcesses {
+pub(crate) struct PeerProcesses {
     state: Mutex<State>,
 }
 
@@ -55,10 +55,10 @@ struct Process {
 
 /// When an attempt to connect began.
 #[derive(Clone, Copy)]
-pub struct DialStart(u64);
+pub(crate) struct DialStart(u64);
 
 /// The result of a new stream.
-pub struct StreamRegistration {
+pub(crate) struct StreamRegistration {
     /// Whether it is the first one of this process.
     pub first: bool,
     /// Cancelled when the stream must be closed: the process has ended, or is rejected.
@@ -67,7 +67,7 @@ pub struct StreamRegistration {
 
 /// The result of a closed stream.
 #[derive(Debug, PartialEq, Eq)]
-pub enum CloseOutcome {
+pub(crate) enum CloseOutcome {
     /// Other streams of the same process are open.
     OthersOpen,
     /// It was the last one. Connect now to find out whether the process has ended.
@@ -78,12 +78,12 @@ pub enum CloseOutcome {
 
 impl PeerProcesses {
     /// Records that an attempt to connect begins.
-    pub fn begin_dial(&self) -> DialStart {
+    pub(crate) fn begin_dial(&self) -> DialStart {
         DialStart(self.lock().tick())
     }
 
     /// Records a stream from or to this process.
-    pub fn opened(
+    pub(crate) fn opened(
         &self,
         peer: NodeId,
         incarnation: Incarnation,
@@ -112,7 +112,7 @@ impl PeerProcesses {
 
     /// Records that a stream from or to this process is closed. All that came from the stream must
     /// have been delivered.
-    pub fn closed(&self, peer: NodeId, incarnation: Incarnation) -> CloseOutcome {
+    pub(crate) fn closed(&self, peer: NodeId, incarnation: Incarnation) -> CloseOutcome {
         let mut state = self.lock();
         let now = state.tick();
         let processes = state.peers.entry(peer).or_default();
@@ -132,7 +132,7 @@ impl PeerProcesses {
     }
 
     /// Handles a refused dial. Returns the processes that have exited.
-    pub fn connection_refused(&self, peer: NodeId, start: DialStart) -> Vec<Incarnation> {
+    pub(crate) fn connection_refused(&self, peer: NodeId, start: DialStart) -> Vec<Incarnation> {
         let mut state = self.lock();
         let Some(processes) = state.peers.get_mut(&peer) else { return Vec::new() };
         remove_ended(processes, |process| process.open == 0 && process.last_closed < start.0)
@@ -140,7 +140,7 @@ impl PeerProcesses {
 
     /// Handles an attempt that reached this incarnation of the peer. Returns the earlier ones that
     /// have ended. Streams of earlier ones that still look open are closed.
-    pub fn reached(
+    pub(crate) fn reached(
         &self,
         peer: NodeId,
         incarnation: Incarnation,
@@ -158,7 +158,7 @@ impl PeerProcesses {
     }
 
     /// Closes the streams of processes with another data directory than the recorded one.
-    pub fn require_storage_id(&self, peer: NodeId, recorded: u64) {
+    pub(crate) fn require_storage_id(&self, peer: NodeId, recorded: u64) {
         let state = self.lock();
         for process in state.peers.get(&peer).into_iter().flat_map(BTreeMap::values) {
             if process.storage_id != recorded {

@@ -219,7 +219,7 @@ fn invalid(error: DecodeError) -> Status {
 
 /// Serves the connections to the peer port.
 #[derive(Clone)]
-pub struct PeerPort {
+pub(crate) struct PeerPort {
     builder: Builder<ContainedExecutor>,
     service: Arc<PeerService>,
     /// `None` while the node has no identity.
@@ -232,7 +232,7 @@ pub struct PeerPort {
 
 impl PeerPort {
     /// Lanes that peers open run as tasks in `tasks`, until `stop`.
-    pub fn new(
+    pub(crate) fn new(
         options: &Options,
         service: Arc<PeerService>,
         shared: Option<Arc<Shared>>,
@@ -270,7 +270,7 @@ impl PeerPort {
     }
 
     /// Serves a connection until it ends, or soon after the transport is stopped.
-    pub async fn serve(self, stream: Connection) {
+    pub(crate) async fn serve(self, stream: Connection) {
         let from = remote_address(socket_of(&stream));
         if let Err(why) = self.serve_http(stream).await {
             self.counters.connections_broken.increment();

@@ -25,7 +25,7 @@ const MAX_ADDRESSES: usize = 16;
 const MAX_NODES: usize = 64;
 
 /// The shared state.
-pub struct Shared {
+pub(crate) struct Shared {
     /// This node.
     pub identity: Identity,
     /// The settings.
@@ -46,7 +46,7 @@ pub struct Shared {
 }
 
 impl Shared {
-    pub fn new(
+    pub(crate) fn new(
         identity: Identity,
         options: Options,
         events: EventSink,
@@ -66,22 +66,22 @@ impl Shared {
     }
 
     /// The links to all peers.
-    pub fn links(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<Link>>> {
+    pub(crate) fn links(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<Link>>> {
         self.links.lock().unwrap_or_else(recover)
     }
 
     /// The link to one peer.
-    pub fn link(&self, peer: NodeId) -> Option<Arc<Link>> {
+    pub(crate) fn link(&self, peer: NodeId) -> Option<Arc<Link>> {
         self.links().get(&peer).cloned()
     }
 
     /// A peer's name in log messages.
-    pub fn label(&self, peer: NodeId) -> String {
+    pub(crate) fn label(&self, peer: NodeId) -> String {
         self.link(peer).map_or_else(|| member_label(peer, ""), |link| link.label().to_owned())
     }
 
     /// Prepares a connection to a peer.
-    pub fn call(&self, peer: NodeId) -> Dialer<'_> {
+    pub(crate) fn call(&self, peer: NodeId) -> Dialer<'_> {
         let identity = &self.identity;
         let options = &self.options;
         let addresses = self.reported_addresses.own();
@@ -93,12 +93,12 @@ impl Shared {
     }
 
     /// Passes an event to the node.
-    pub fn emit(&self, event: TransportEvent) {
+    pub(crate) fn emit(&self, event: TransportEvent) {
         (self.events)(event);
     }
 
     /// Reports that processes of a peer have ended.
-    pub fn report_gone(&self, peer: NodeId, gone: Vec<Incarnation>) {
+    pub(crate) fn report_gone(&self, peer: NodeId, gone: Vec<Incarnation>) {
         for incarnation in gone {
             tracing::info!(peer = self.label(peer), %incarnation, "the peer's process is gone");
             self.counters.peer(peer).processes_gone.increment();
@@ -107,7 +107,7 @@ impl Shared {
     }
 
     /// Reports a rejected handshake. Only once, until the reason changes or a handshake succeeds.
-    pub fn report_rejection(&self, peer: NodeId, by_peer: bool, error: HandshakeError) {
+    pub(crate) fn report_rejection(&self, peer: NodeId, by_peer: bool, error: HandshakeError) {
         self.counters.peer(peer).handshakes_rejected.increment();
         let mut rejections = self.rejections();
         let known = rejections.contains_key(&(peer, by_peer));
@@ -135,7 +135,7 @@ impl Shared {
 
     /// Records an open stream from or to a peer, until the guard is dropped. All events from the
     /// stream must be passed to the node before that.
-    pub fn opened(self: &Arc<Shared>, peer: &Identity) -> OpenStream {
+    pub(crate) fn opened(self: &Arc<Shared>, peer: &Identity) -> OpenStream {
         let opened = self.processes.opened(peer.node, peer.incarnation, peer.storage_id);
         if opened.first {
             self.emit(TransportEvent::PeerConnected {
@@ -157,7 +157,7 @@ impl Shared {
 }
 
 /// A stream that is open.
-pub struct OpenStream {
+pub(crate) struct OpenStream {
     shared: Arc<Shared>,
     peer: NodeId,
     incarnation: Incarnation,
@@ -166,7 +166,7 @@ pub struct OpenStream {
 
 impl OpenStream {
     /// Waits until the stream must be closed, whatever the state of the connection.
-    pub async fn wait_until_cut(&self) {
+    pub(crate) async fn wait_until_cut(&self) {
         self.cut.cancelled().await;
     }
 }
@@ -193,25 +193,25 @@ impl Drop for OpenStream {
 /// with the new membership. So each handshake carries the sender's addresses, which are tried after
 /// those in the membership.
 #[derive(Default)]
-pub struct ReportedAddresses {
+pub(crate) struct ReportedAddresses {
     own: Mutex<Vec<String>>,
     reported: Mutex<BTreeMap<NodeId, Vec<PeerAddress>>>,
 }
 
 impl ReportedAddresses {
     /// This node's addresses, from its membership.
-    pub fn own(&self) -> Vec<String> {
+    pub(crate) fn own(&self) -> Vec<String> {
         self.own.lock().unwrap_or_else(recover).clone()
     }
 
     /// Sets this node's addresses.
-    pub fn set_own(&self, addresses: &[PeerAddress]) {
+    pub(crate) fn set_own(&self, addresses: &[PeerAddress]) {
         let urls = addresses.iter().map(PeerAddress::url).collect();
         *self.own.lock().unwrap_or_else(recover) = urls;
     }
 
     /// Records the addresses from a node's handshake. Invalid ones are ignored.
-    pub fn record(&self, node: NodeId, addresses: &[String]) {
+    pub(crate) fn record(&self, node: NodeId, addresses: &[String]) {
         let valid = addresses.iter().take(MAX_ADDRESSES).filter_map(|text| text.parse().ok());
         let addresses: Vec<PeerAddress> = valid.collect();
         let mut reported = self.reported();
@@ -222,14 +222,14 @@ impl ReportedAddresses {
     }
 
     /// The addresses that a node reported; empty if it did not.
-    pub fn get(&self, node: NodeId) -> Vec<PeerAddress> {
+    pub(crate) fn get(&self, node: NodeId) -> Vec<PeerAddress> {
         self.reported().get(&node).cloned().unwrap_or_default()
     }
 
     /// The known addresses, followed by any others that the node reported. If all known addresses
     /// use TLS, plaintext ones are skipped. Otherwise an attacker could block the former and
     /// respond at the latter.
-    pub fn with_reported(&self, node: NodeId, known: &[PeerAddress]) -> Vec<PeerAddress> {
+    pub(crate) fn with_reported(&self, node: NodeId, known: &[PeerAddress]) -> Vec<PeerAddress> {
         let mut addresses = known.to_vec();
         let allows_plain = known.is_empty() || !known.iter().all(PeerAddress::is_tls);
         let others = self.get(node).into_iter().filter(|reported| !known.contains(reported));
@@ -238,7 +238,7 @@ impl ReportedAddresses {
     }
 
     /// Removes a node.
-    pub fn forget(&self, node: NodeId) {
+    pub(crate) fn forget(&self, node: NodeId) {
         self.reported().remove(&node);
     }
 

@@ -46,7 +46,7 @@ const CURVES: [Oid<'static>; 4] =
 
 /// A well-formed certificate.
 #[derive(Debug)]
-pub struct Certificate<'a> {
+pub(crate) struct Certificate<'a> {
     /// The fields other than extensions.
     pub fields: X509Certificate<'a>,
     /// Whether the key is RSA, ECDSA or Ed25519. No other kind may sign anything.
@@ -56,7 +56,7 @@ pub struct Certificate<'a> {
 
 /// The extensions of a certificate. Object identifiers are in DER.
 #[derive(Debug, Default)]
-pub struct Extensions<'a> {
+pub(crate) struct Extensions<'a> {
     /// `None` without basic constraints.
     pub is_ca: Option<bool>,
     /// How many intermediate CAs may follow this one.
@@ -83,7 +83,7 @@ pub struct Extensions<'a> {
 
 /// A subject alternative name.
 #[derive(Clone, Copy, Debug)]
-pub enum Name<'a> {
+pub(crate) enum Name<'a> {
     Dns(&'a str),
     Email(&'a str),
     Uri(&'a str),
@@ -93,10 +93,10 @@ pub enum Name<'a> {
 /// The part of a certificate that is malformed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a certificate has a malformed {0}")]
-pub struct Malformed(String);
+pub(crate) struct Malformed(String);
 
 impl<'a> Certificate<'a> {
-    pub fn parse(der: &'a [u8]) -> Result<Certificate<'a>, Malformed> {
+    pub(crate) fn parse(der: &'a [u8]) -> Result<Certificate<'a>, Malformed> {
         let malformed = |part: &str| Malformed(part.to_owned());
         let Ok(([], fields)) = parse_x509_certificate(der) else {
             return Err(malformed("encoding"));
@@ -134,22 +134,22 @@ impl<'a> Certificate<'a> {
 
     /// Whether it may sign certificates, as far as its basic constraints say. Before version 3
     /// there was no field that marks a CA, and `webpki` accepts that only of a trusted one.
-    pub fn is_ca(&self) -> bool {
+    pub(crate) fn is_ca(&self) -> bool {
         self.extensions.is_ca.unwrap_or(self.fields.version() == X509Version::V1)
     }
 
     /// Whether its subject is also its issuer.
-    pub fn is_self_issued(&self) -> bool {
+    pub(crate) fn is_self_issued(&self) -> bool {
         self.fields.subject().as_raw() == self.fields.issuer().as_raw()
     }
 
     /// As in Go, the last one counts if there are several.
-    pub fn common_name(&self) -> Option<&str> {
+    pub(crate) fn common_name(&self) -> Option<&str> {
         self.fields.subject().iter_common_name().last()?.as_str().ok()
     }
 
     /// The DNS names among its alternative names.
-    pub fn dns_names(&self) -> impl Iterator<Item = &'a str> {
+    pub(crate) fn dns_names(&self) -> impl Iterator<Item = &'a str> {
         self.extensions.names.iter().filter_map(|name| match name {
             Name::Dns(name) => Some(*name),
             Name::Email(_) | Name::Uri(_) | Name::IpAddress(_) => None,

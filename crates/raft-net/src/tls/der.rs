@@ -3,40 +3,40 @@
 //! `x509-parser` accepts more than DER allows in some extensions, and fails on parts of others that
 //! nobody needs. Both would make Balsa's verdict differ from etcd's, so extensions are read here.
 
-pub const BOOLEAN: u8 = 0x01;
-pub const INTEGER: u8 = 0x02;
-pub const BIT_STRING: u8 = 0x03;
-pub const OCTET_STRING: u8 = 0x04;
-pub const OID: u8 = 0x06;
-pub const SEQUENCE: u8 = 0x30;
+pub(crate) const BOOLEAN: u8 = 0x01;
+pub(crate) const INTEGER: u8 = 0x02;
+pub(crate) const BIT_STRING: u8 = 0x03;
+pub(crate) const OCTET_STRING: u8 = 0x04;
+pub(crate) const OID: u8 = 0x06;
+pub(crate) const SEQUENCE: u8 = 0x30;
 
 /// The tag `[number]` of a primitive value.
-pub const fn primitive(number: u8) -> u8 {
+pub(crate) const fn primitive(number: u8) -> u8 {
     0x80 | number
 }
 
 /// The tag `[number]` of a value that consists of elements.
-pub const fn constructed(number: u8) -> u8 {
+pub(crate) const fn constructed(number: u8) -> u8 {
     0xa0 | number
 }
 
 /// A series of elements. Each method consumes the next one, and returns `None` if it is malformed
 /// or missing.
 #[derive(Clone, Copy, Debug)]
-pub struct Reader<'a>(pub &'a [u8]);
+pub(crate) struct Reader<'a>(pub &'a [u8]);
 
 impl<'a> Reader<'a> {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Whether the next element has this tag.
-    pub fn is_at(&self, tag: u8) -> bool {
+    pub(crate) fn is_at(&self, tag: u8) -> bool {
         self.0.first() == Some(&tag)
     }
 
     /// The tag and the contents of any element.
-    pub fn any(&mut self) -> Option<(u8, &'a [u8])> {
+    pub(crate) fn any(&mut self) -> Option<(u8, &'a [u8])> {
         let (&[tag, first], mut rest) = self.0.split_first_chunk()?;
         let length = match first {
             // No certificate needs a tag of several bytes.
@@ -56,23 +56,23 @@ impl<'a> Reader<'a> {
     }
 
     /// Any element, with its tag and length.
-    pub fn whole(&mut self) -> Option<&'a [u8]> {
+    pub(crate) fn whole(&mut self) -> Option<&'a [u8]> {
         let start = self.0;
         self.any()?;
         Some(&start[..start.len() - self.0.len()])
     }
 
     /// The contents of an element with this tag.
-    pub fn contents(&mut self, tag: u8) -> Option<&'a [u8]> {
+    pub(crate) fn contents(&mut self, tag: u8) -> Option<&'a [u8]> {
         self.any().filter(|(found, _)| *found == tag).map(|(_, contents)| contents)
     }
 
     /// The elements inside of one with this tag.
-    pub fn nested(&mut self, tag: u8) -> Option<Reader<'a>> {
+    pub(crate) fn nested(&mut self, tag: u8) -> Option<Reader<'a>> {
         self.contents(tag).map(Reader)
     }
 
-    pub fn boolean(&mut self) -> Option<bool> {
+    pub(crate) fn boolean(&mut self) -> Option<bool> {
         match self.contents(BOOLEAN)? {
             [0] => Some(false),
             [0xff] => Some(true),
@@ -81,26 +81,29 @@ impl<'a> Reader<'a> {
     }
 
     /// An integer of up to 64 bits with this tag.
-    pub fn integer(&mut self, tag: u8) -> Option<i64> {
+    pub(crate) fn integer(&mut self, tag: u8) -> Option<i64> {
         let digits = self.contents(tag).filter(|digits| is_integer(digits) && digits.len() <= 8)?;
         let sign = i64::from(digits[0].cast_signed() >> 7);
         Some(digits.iter().fold(sign, |sum, &digit| sum << 8 | i64::from(digit)))
     }
 
     /// The encoded numbers of an object identifier.
-    pub fn oid(&mut self) -> Option<&'a [u8]> {
+    pub(crate) fn oid(&mut self) -> Option<&'a [u8]> {
         self.contents(OID).filter(|oid| is_oid(oid))
     }
 
     /// The bytes of a bit string, whose unused bits are zero.
-    pub fn bits(&mut self) -> Option<&'a [u8]> {
+    pub(crate) fn bits(&mut self) -> Option<&'a [u8]> {
         let (&unused, bytes) = self.contents(BIT_STRING)?.split_first()?;
         let allowed = bytes.last().map_or(0, |last| last.trailing_zeros().min(7));
         (u32::from(unused) <= allowed).then_some(bytes)
     }
 
     /// Calls `read` until no element is left.
-    pub fn list<T>(mut self, mut read: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
+    pub(crate) fn list<T>(
+        mut self,
+        mut read: impl FnMut(&mut Self) -> Option<T>,
+    ) -> Option<Vec<T>> {
         let mut items = Vec::new();
         while !self.is_empty() {
             items.push(read(&mut self)?);
@@ -110,13 +113,13 @@ impl<'a> Reader<'a> {
 }
 
 /// Whether these are the shortest contents of an integer.
-pub fn is_integer(digits: &[u8]) -> bool {
+pub(crate) fn is_integer(digits: &[u8]) -> bool {
     !matches!(digits, [] | [0, 0..0x80, ..] | [0xff, 0x80..=0xff, ..])
 }
 
 /// Whether these are the contents of an object identifier: numbers in base 128, none of which
 /// begins with a zero.
-pub fn is_oid(contents: &[u8]) -> bool {
+pub(crate) fn is_oid(contents: &[u8]) -> bool {
     let is_last = |digit: &u8| *digit < 0x80;
     contents.last().is_some_and(is_last)
         && contents.split_inclusive(is_last).all(|number| number[0] != 0x80)
@@ -124,12 +127,12 @@ pub fn is_oid(contents: &[u8]) -> bool {
 
 /// Whether each number of an object identifier has at most 31 bits. Go requires that of all except
 /// those of policies.
-pub fn has_small_numbers(oid: &[u8]) -> bool {
+pub(crate) fn has_small_numbers(oid: &[u8]) -> bool {
     let mut numbers = oid.split_inclusive(|digit| *digit < 0x80);
     numbers.all(|number| number.len() < 5 || (number.len() == 5 && number[0] < 0x88))
 }
 
-pub fn encode(tag: u8, contents: &[u8]) -> Vec<u8> {
+pub(crate) fn encode(tag: u8, contents: &[u8]) -> Vec<u8> {
     let length = contents.len();
     if length < 0x80 {
         return [&[tag, length as u8], contents].concat();

@@ -3,18 +3,18 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 /// Whether this is a domain name, or empty. Its labels may have any visible ASCII character.
-pub fn is_domain(name: &str) -> bool {
+pub(crate) fn is_domain(name: &str) -> bool {
     let is_label = |label: &str| !label.is_empty() && label.bytes().all(|b| b.is_ascii_graphic());
     name.is_empty() || name.split('.').all(is_label)
 }
 
 /// Whether this is a domain name in a constraint, where a leading dot means its subdomains.
-pub fn is_domain_constraint(name: &str) -> bool {
+pub(crate) fn is_domain_constraint(name: &str) -> bool {
     name != "." && is_domain(name.strip_prefix('.').unwrap_or(name))
 }
 
 /// Whether this is an email address (RFC 5321, section 4.1.2).
-pub fn is_mailbox(address: &str) -> bool {
+pub(crate) fn is_mailbox(address: &str) -> bool {
     let is_quoted = address.starts_with('"');
     let mut rest = address.bytes().skip(is_quoted.into());
     let mut local = Vec::new();
@@ -44,7 +44,7 @@ fn is_domain_in(bytes: impl Iterator<Item = u8>) -> bool {
 
 /// The host of a URI, without the port (RFC 3986, section 3). It is empty if the URI has none, and
 /// `None` if the URI is malformed.
-pub fn uri_host(uri: &str) -> Option<&str> {
+pub(crate) fn uri_host(uri: &str) -> Option<&str> {
     let (uri, fragment) = uri.split_once('#').unwrap_or((uri, ""));
     if uri.bytes().any(|byte| byte.is_ascii_control()) || !has_valid_escapes(fragment) {
         return None;
@@ -92,7 +92,7 @@ pub fn uri_host(uri: &str) -> Option<&str> {
 }
 
 /// Whether a URI has a host that name constraints can apply to: a domain name.
-pub fn has_domain(uri: &str) -> bool {
+pub(crate) fn has_domain(uri: &str) -> bool {
     let host = uri_host(uri).unwrap_or_default();
     let is_address = host.contains(':') || host.parse::<IpAddr>().is_ok();
     !host.is_empty() && is_domain(host) && !is_address

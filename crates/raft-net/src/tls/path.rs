@@ -32,7 +32,7 @@ const MAX_RSA_BITS: usize = 8192;
 
 /// What a certificate is presented for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub(crate) enum Purpose {
     Client,
     Server,
 }
@@ -40,7 +40,7 @@ pub enum Purpose {
 /// Why a path is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the certificate of {subject:?} {flaw}")]
-pub struct PathError {
+pub(crate) struct PathError {
     subject: String,
     flaw: Flaw,
 }
@@ -80,7 +80,9 @@ enum Flaw {
 ///
 /// `webpki` follows names, and checks no signature until it has reached a trusted CA. A few dozen
 /// certificates that share their names would let anybody occupy it for many seconds.
-pub fn possible_issuers(presented: &[Certificate<'_>]) -> Result<BTreeSet<usize>, PathError> {
+pub(crate) fn possible_issuers(
+    presented: &[Certificate<'_>],
+) -> Result<BTreeSet<usize>, PathError> {
     let mut seen = BTreeSet::new();
     let is_copy: Vec<_> = presented.iter().map(|cert| !seen.insert(cert.fields.as_raw())).collect();
 
@@ -109,7 +111,7 @@ pub fn possible_issuers(presented: &[Certificate<'_>]) -> Result<BTreeSet<usize>
 }
 
 /// Checks the size of a presented certificate's key, even if no path needs it.
-pub fn check_key_size(cert: &Certificate<'_>) -> Result<(), PathError> {
+pub(crate) fn check_key_size(cert: &Certificate<'_>) -> Result<(), PathError> {
     let Ok(PublicKey::RSA(key)) = cert.fields.public_key().parsed() else { return Ok(()) };
     let bytes = key.modulus.iter().skip_while(|byte| **byte == 0).count();
     if bytes > MAX_RSA_BITS / 8 { Err(Flaw::KeySize.of(cert)) } else { Ok(()) }
@@ -117,7 +119,7 @@ pub fn check_key_size(cert: &Certificate<'_>) -> Result<(), PathError> {
 
 /// Checks a path whose signatures are valid. It leads from the presented certificate to the trusted
 /// one, and has only one element if those are the same.
-pub fn check_path(
+pub(crate) fn check_path(
     path: &[Certificate<'_>],
     purpose: Purpose,
     now: UnixTime,

@@ -91,7 +91,7 @@ impl TrustStore {
 }
 
 impl Verifier {
-    pub fn new(
+    pub(crate) fn new(
         config: &TlsConfig,
         revoked: RevokedSerials,
         provider: &Arc<CryptoProvider>,
@@ -102,7 +102,7 @@ impl Verifier {
     }
 
     /// Adds a certificate from the file of trusted CAs.
-    pub fn trust(&mut self, der: &CertificateDer<'static>) -> Result<(), Error> {
+    pub(crate) fn trust(&mut self, der: &CertificateDer<'static>) -> Result<(), Error> {
         let cert = parse(der)?;
 
         // A CA often has the same number as the first certificate that it has issued.
@@ -116,11 +116,11 @@ impl Verifier {
     }
 
     /// Whether both have the same CAs and revocations.
-    pub fn trusts_the_same(&self, other: &Verifier) -> bool {
+    pub(crate) fn trusts_the_same(&self, other: &Verifier) -> bool {
         self.trusted == other.trusted && self.revoked == other.revoked
     }
 
-    pub fn check_client(
+    pub(crate) fn check_client(
         &self,
         cert: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],

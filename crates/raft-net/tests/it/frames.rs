@@ -14,7 +14,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 /// Any valid frame.
-pub fn any_frame() -> impl Strategy<Value = Frame> {
+pub(crate) fn any_frame() -> impl Strategy<Value = Frame> {
     let body = prop_oneof![
         10 => message().prop_map(FrameBody::Raft),
         1 => (any::<u64>(), request_id(), any::<u8>(), payload())
@@ -40,7 +40,7 @@ pub fn any_frame() -> impl Strategy<Value = Frame> {
 }
 
 /// Chunk number 3 of a snapshot, of a file of this name.
-pub fn chunk_frame(file: &str) -> Frame {
+pub(crate) fn chunk_frame(file: &str) -> Frame {
     let id = TransferId { incarnation: Incarnation(9), counter: 1 };
     let chunk = Chunk::new(file, 4096, Bytes::from_static(b"content"), true, false);
     Frame::new(FrameBody::SnapshotChunk(SnapshotChunk { id, number: 3, chunk }))

@@ -142,7 +142,7 @@ pub(super) struct Process {
 }
 
 impl Process {
-    pub fn spawn<F>(self: &Arc<Process>, future: F) -> JoinHandle<F::Output>
+    pub(crate) fn spawn<F>(self: &Arc<Process>, future: F) -> JoinHandle<F::Output>
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {
@@ -152,7 +152,7 @@ impl Process {
     }
 
     /// The future is boxed so that programs do not compile each of their tasks a second time.
-    pub async fn run_task<T>(
+    pub(crate) async fn run_task<T>(
         self: Arc<Process>,
         mut future: Pin<Box<dyn Future<Output = T> + Send>>,
     ) -> T {
@@ -172,26 +172,26 @@ impl Process {
     }
 
     /// When the current pause ends, if there is one.
-    pub fn pause_end(&self) -> Option<Instant> {
+    pub(crate) fn pause_end(&self) -> Option<Instant> {
         Some(*lock(&self.paused_until)).filter(|until| *until > Instant::now())
     }
 
-    pub fn with_drift(&self, elapsed: Duration) -> Duration {
+    pub(crate) fn with_drift(&self, elapsed: Duration) -> Duration {
         self.clock_rate.get().map_or(elapsed, |rate| elapsed.mul_f64(*rate))
     }
 
-    pub fn system_time(&self) -> SystemTime {
+    pub(crate) fn system_time(&self) -> SystemTime {
         self.system_time_at_start + self.started.elapsed()
     }
 
-    pub fn fill(&self, bytes: &mut [u8]) {
+    pub(crate) fn fill(&self, bytes: &mut [u8]) {
         let mut random = lock(&self.random);
         for chunk in bytes.chunks_mut(size_of::<u64>()) {
             chunk.copy_from_slice(&random.bits().to_le_bytes()[..chunk.len()]);
         }
     }
 
-    pub fn worker_delay(&self, worker: Worker) -> Duration {
+    pub(crate) fn worker_delay(&self, worker: Worker) -> Duration {
         let mut delay = lock(&self.worker_delay);
         (*delay)(worker)
     }
@@ -208,12 +208,12 @@ impl fmt::Debug for Process {
 pub(crate) struct TaskGroup(Mutex<Option<Vec<AbortHandle>>>);
 
 impl TaskGroup {
-    pub fn new() -> TaskGroup {
+    pub(crate) fn new() -> TaskGroup {
         TaskGroup(Mutex::new(Some(Vec::new())))
     }
 
     /// Adds a task, or cancels it if the group has ended.
-    pub fn add(&self, task: AbortHandle) {
+    pub(crate) fn add(&self, task: AbortHandle) {
         let Some(tasks) = &mut *lock(&self.0) else { return task.abort() };
         if tasks.len() == tasks.capacity() {
             tasks.retain(|task| !task.is_finished());
@@ -223,19 +223,19 @@ impl TaskGroup {
         tasks.push(task);
     }
 
-    pub fn has_ended(&self) -> bool {
+    pub(crate) fn has_ended(&self) -> bool {
         lock(&self.0).is_none()
     }
 
     /// Cancels all tasks, and returns them. They are not polled again.
-    pub fn cancel(&self) -> Vec<AbortHandle> {
+    pub(crate) fn cancel(&self) -> Vec<AbortHandle> {
         let tasks = lock(&self.0).take().unwrap_or_default();
         tasks.iter().for_each(AbortHandle::abort);
         tasks
     }
 
     /// Cancels all tasks, and waits until they are dropped.
-    pub async fn end(&self) {
+    pub(crate) async fn end(&self) {
         for task in self.cancel() {
             while !task.is_finished() {
                 yield_now().await;

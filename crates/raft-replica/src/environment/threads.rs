@@ -85,7 +85,7 @@ impl<T: Send + 'static> Thread<T> {
     /// # Errors
     ///
     /// If the thread cannot be spawned.
-    pub fn spawn(
+    pub(crate) fn spawn(
         environment: &Environment,
         name: String,
         run: impl Future<Output = T> + Send + 'static,
@@ -101,7 +101,7 @@ impl<T: Send + 'static> Thread<T> {
     /// # Errors
     ///
     /// The payload of the loop's panic.
-    pub async fn join(self) -> thread::Result<T> {
+    pub(crate) async fn join(self) -> thread::Result<T> {
         match self {
             Thread::Real(thread) => thread.join(),
             Thread::Simulated(task) => task.await.map_err(|error| {

@@ -26,7 +26,7 @@ use crate::membership::{self, InitialMember};
 /// The maximum number of peer URLs of a member, and the maximum length of each, in bytes. All
 /// members store them and write them with each change.
 const MAX_PEER_URLS: usize = 100;
-pub const MAX_URL_BYTES: usize = 1000;
+pub(crate) const MAX_URL_BYTES: usize = 1000;
 
 /// The settings for membership changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ impl Default for ChangePolicy {
 }
 
 /// What the leader knows about its cluster.
-pub struct Cluster<'a> {
+pub(crate) struct Cluster<'a> {
     /// The leader.
     pub own: NodeId,
     /// The current membership.
@@ -66,7 +66,7 @@ pub struct Cluster<'a> {
 /// # Errors
 ///
 /// The first rule that the change violates.
-pub fn check(
+pub(crate) fn check(
     change: &MemberChange,
     cluster: &Cluster<'_>,
     policy: ChangePolicy,
@@ -137,7 +137,7 @@ pub fn check(
 
 /// Checks that the URLs are exactly `http(s)://host:port` or `unix(s)://path`, and returns them
 /// sorted.
-pub fn checked_urls(urls: &[String]) -> Result<Vec<String>, ChangeRejection> {
+pub(crate) fn checked_urls(urls: &[String]) -> Result<Vec<String>, ChangeRejection> {
     if urls.len() > MAX_PEER_URLS || urls.iter().any(|url| url.len() > MAX_URL_BYTES) {
         return Err(ChangeRejection::BadUrls);
     }

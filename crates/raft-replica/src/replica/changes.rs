@@ -326,7 +326,7 @@ fn convert_change_error(error: CallError) -> Result<(), ChangeFailure> {
 }
 
 /// Serves membership requests on the peer port while the node exists.
-pub struct NodeMemberService<R>(pub Weak<ReplicaHandle<R>>);
+pub(crate) struct NodeMemberService<R>(pub Weak<ReplicaHandle<R>>);
 
 #[async_trait]
 impl<R: Send + 'static> MemberService for NodeMemberService<R> {

@@ -83,7 +83,7 @@ struct Peer {
 struct Samples(VecDeque<Duration>);
 
 impl HealthMonitor {
-    pub fn new(start: Instant) -> HealthMonitor {
+    pub(crate) fn new(start: Instant) -> HealthMonitor {
         HealthMonitor {
             start,
             known: Mutex::default(),
@@ -94,7 +94,7 @@ impl HealthMonitor {
     }
 
     /// Records a write to the log.
-    pub fn on_sync(&self, took: Duration) {
+    pub(crate) fn on_sync(&self, took: Duration) {
         let mut longest = lock(&self.longest_sync);
         *longest = (*longest).max(Some(took));
     }

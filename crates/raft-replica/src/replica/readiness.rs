@@ -68,7 +68,7 @@ pub(crate) struct Readiness {
 }
 
 impl Readiness {
-    pub fn new(recorded_commit: Index, start_cancelled: CancellationToken) -> Readiness {
+    pub(crate) fn new(recorded_commit: Index, start_cancelled: CancellationToken) -> Readiness {
         Readiness {
             recorded_commit,
             start_cancelled,

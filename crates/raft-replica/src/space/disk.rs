@@ -21,7 +21,7 @@ const STATE_DIRECTORIES: [&str; 2] = ["member/state", "member/snapshots"];
 const MIN_LOG_LIMIT_BYTES: u64 = 1 << 20;
 
 /// Lowers the limits that decide the size of the log to shares of its disk.
-pub fn fit_log_to_disk(data_dir: &DataDir, limits: &mut Limits) {
+pub(crate) fn fit_log_to_disk(data_dir: &DataDir, limits: &mut Limits) {
     let Ok(Some(disk)) = measure(data_dir.files(), LOG) else { return };
     for (limit, divisor) in [
         (&mut limits.catch_up_bytes, 4),
@@ -35,7 +35,7 @@ pub fn fit_log_to_disk(data_dir: &DataDir, limits: &mut Limits) {
 
 /// Deletes the ballast if the disk is nearly full. Call it before a start writes anything. It never
 /// creates a ballast, since the directory may turn out to belong to another node.
-pub fn free_space_for_start(data_dir: &DataDir, reserve: DiskReserve) {
+pub(crate) fn free_space_for_start(data_dir: &DataDir, reserve: DiskReserve) {
     let files = data_dir.files();
     if let Ok(Some(disk)) = measure(files, MEMBER)
         && is_nearly_full(disk, reserve)
@@ -46,7 +46,7 @@ pub fn free_space_for_start(data_dir: &DataDir, reserve: DiskReserve) {
 }
 
 /// Tells how much space the state needs.
-pub enum StateMeter {
+pub(crate) enum StateMeter {
     /// The application knows.
     Application(Box<dyn Fn() -> SpaceNeeds + Send>),
     /// The next snapshot is assumed to be as large as the newest one and the log after it.
@@ -77,7 +77,7 @@ impl StateMeter {
 }
 
 /// The disk of a running node.
-pub struct Disk {
+pub(crate) struct Disk {
     data_dir: DataDir,
     reserve: DiskReserve,
     state: StateMeter,
@@ -88,7 +88,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    pub fn new(data_dir: DataDir, reserve: DiskReserve, state: StateMeter) -> Disk {
+    pub(crate) fn new(data_dir: DataDir, reserve: DiskReserve, state: StateMeter) -> Disk {
         Disk { data_dir, reserve, state, is_short: false, failure: None }
     }
 

@@ -137,13 +137,13 @@ pub(crate) struct SpaceMonitor {
 
 impl SpaceMonitor {
     /// Makes the first check. This blocks.
-    pub fn open(mut disk: Disk) -> SpaceMonitor {
+    pub(crate) fn open(mut disk: Disk) -> SpaceMonitor {
         let report = watch::Sender::new(disk.check(0));
         SpaceMonitor { disk: Mutex::new(Some(disk)), report }
     }
 
     /// Records that a leader has offered a snapshot.
-    pub fn on_snapshot_offer(&self, fits: bool) {
+    pub(crate) fn on_snapshot_offer(&self, fits: bool) {
         self.report.send_modify(|report| {
             report.snapshot_offers += 1;
             report.lacks_space_for_snapshot = !fits;
@@ -151,7 +151,7 @@ impl SpaceMonitor {
     }
 
     /// Releases the stores, and leaves the data directory alone from now on.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         lock(&self.disk).take();
     }
 

@@ -16,7 +16,7 @@ const MAX_BACKOFF_AFTER_WRITES: Duration = Duration::from_secs(5);
 
 /// Near a shortage, a snapshot is due each time the free space has shrunk by a reserve. While the
 /// node [needs space](SpaceReport::needs_space), snapshots are also due repeatedly.
-pub struct SnapshotSchedule {
+pub(crate) struct SnapshotSchedule {
     /// The largest free space since the last snapshot, in bytes.
     most_free: u64,
     /// The last snapshot of the current shortage.
@@ -31,13 +31,13 @@ struct Attempt {
 }
 
 impl SnapshotSchedule {
-    pub fn new() -> SnapshotSchedule {
+    pub(crate) fn new() -> SnapshotSchedule {
         let backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         SnapshotSchedule { most_free: 0, last: None, backoff }
     }
 
     /// Returns whether a snapshot is due, and if so records that it is taken.
-    pub fn take_due(&mut self, report: &SpaceReport, applied: Index, now: Instant) -> bool {
+    pub(crate) fn take_due(&mut self, report: &SpaceReport, applied: Index, now: Instant) -> bool {
         let Some(free) = report.free_bytes else { return false };
         if !report.needs_space() {
             self.last = None;

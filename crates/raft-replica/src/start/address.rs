@@ -12,7 +12,7 @@ use crate::settings::{DEFAULT_PEER_URL, Settings};
 
 /// Whether the node must record a new address. A sole voter may, as when a single node grows into a
 /// cluster. Fails if the settings would have no effect.
-pub fn must_move(
+pub(crate) fn must_move(
     settings: &Settings,
     member: &Member,
     will_force: bool,
@@ -52,7 +52,7 @@ pub fn must_move(
 
 /// Waits until a sole voter has recorded its address, or has ended. A node that joined before would
 /// be told the old one.
-pub async fn wait_until_address_is_recorded<R: Send + 'static>(
+pub(crate) async fn wait_until_address_is_recorded<R: Send + 'static>(
     node: &ReplicaHandle<R>,
     advertised: &[String],
 ) {

@@ -20,7 +20,7 @@ use crate::{identity, membership};
 ///
 /// A node whose own log records its directory keeps running. Its cluster has accepted it, so the
 /// peer belongs to another history, such as an earlier restore of the same backup.
-pub async fn stop_if_directory_is_lost<R: Send + 'static>(
+pub(crate) async fn stop_if_directory_is_lost<R: Send + 'static>(
     node: Arc<ReplicaHandle<R>>,
     mut other_directory: watch::Receiver<Option<(NodeId, u64)>>,
     data_dir: DataDir,
@@ -43,7 +43,7 @@ pub async fn stop_if_directory_is_lost<R: Send + 'static>(
 }
 
 /// Records that the member must not run again, and returns the error for this start.
-pub fn dismiss(settings: &Settings, reason: StopReason) -> StartError {
+pub(crate) fn dismiss(settings: &Settings, reason: StopReason) -> StartError {
     match identity::record_dismissal(&settings.data_dir, &reason) {
         Ok(()) => dismissed(settings, reason),
         Err(error) => error.into(),
@@ -51,7 +51,7 @@ pub fn dismiss(settings: &Settings, reason: StopReason) -> StartError {
 }
 
 /// The error for a member that must not run again.
-pub fn dismissed(settings: &Settings, reason: StopReason) -> StartError {
+pub(crate) fn dismissed(settings: &Settings, reason: StopReason) -> StartError {
     let record = identity::dismissal_path(&settings.data_dir);
     if settings.cluster.force_new_cluster {
         return ForceError::Dismissed { reason, record }.into();
@@ -60,7 +60,7 @@ pub fn dismissed(settings: &Settings, reason: StopReason) -> StartError {
 }
 
 /// This node does not listen yet, so whatever responds as its member is another process.
-pub async fn check_is_no_copy(
+pub(crate) async fn check_is_no_copy(
     runtime: &Executor,
     settings: &Settings,
     member: &Member,
@@ -96,7 +96,10 @@ pub async fn check_is_no_copy(
 /// directories restored without the initial members would run as three clusters.
 ///
 /// A shorter list proves no mistake: kubeadm gives each member only those that joined before it.
-pub fn check_restored_members(settings: &Settings, member: &Member) -> Result<Verdict, StartError> {
+pub(crate) fn check_restored_members(
+    settings: &Settings,
+    member: &Member,
+) -> Result<Verdict, StartError> {
     let own = member.identity.node;
     let restored = membership::members(member.recovered.log.membership());
     let given = membership::members(

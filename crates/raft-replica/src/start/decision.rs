@@ -19,7 +19,7 @@ use crate::directory::Work;
 
 /// What a start finds in the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DirectoryState {
+pub(crate) enum DirectoryState {
     /// It has no log.
     Empty,
     /// A crash or an error has interrupted this work on it.
@@ -32,7 +32,7 @@ pub enum DirectoryState {
 
 /// The last thing that has happened to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Phase {
+pub(crate) enum Phase {
     /// This start has created it.
     Created,
     /// It was restored from a backup, and has not run since.
@@ -49,7 +49,7 @@ pub enum Phase {
 
 /// What the settings ask for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Intent {
+pub(crate) struct Intent {
     pub mode: Mode,
     pub force: ForceRequest,
     /// Whether they give members new addresses.
@@ -60,7 +60,7 @@ pub struct Intent {
 
 /// How a node with an empty data directory finds its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
+pub(crate) enum Mode {
     Bootstrap,
     Existing,
     Join,
@@ -68,7 +68,7 @@ pub enum Mode {
 
 /// How the settings ask to force a new cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ForceRequest {
+pub(crate) enum ForceRequest {
     None,
     /// They name no epoch, so they may be left over from the last force.
     Plain,
@@ -77,11 +77,11 @@ pub enum ForceRequest {
 }
 
 /// The verdicts of the checks since the directory last changed.
-pub type Reports = BTreeMap<Check, Verdict>;
+pub(crate) type Reports = BTreeMap<Check, Verdict>;
 
 /// Something that a start must find out. Most checks ask other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Check {
+pub(crate) enum Check {
     /// The backup in the settings is intact.
     Backup,
     /// No initial member runs a cluster already, or knows this member from another directory.
@@ -106,7 +106,7 @@ pub enum Check {
 
 /// The result of a [`Check`]. Any other objection is an error, which ends the start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub(crate) enum Verdict {
     Passed,
     /// The member must not run again.
     Dismissed(StopReason),
@@ -116,7 +116,7 @@ pub enum Verdict {
 
 /// What a start does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub(crate) enum Step {
     Check(Check),
     /// Create a member of the cluster that the check has found.
     Create,
@@ -132,7 +132,7 @@ pub enum Step {
 
 /// What a node that runs does about forcing a new cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ForceAction {
+pub(crate) enum ForceAction {
     None,
     Begin,
     Complete,
@@ -142,14 +142,14 @@ pub enum ForceAction {
 
 impl ForceAction {
     /// Whether the node removes the other members.
-    pub fn takes_effect(self) -> bool {
+    pub(crate) fn takes_effect(self) -> bool {
         matches!(self, ForceAction::Begin | ForceAction::Complete)
     }
 }
 
 /// Why the directory and the settings allow no start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub(crate) enum Refusal {
     Unfinished(Work),
     OtherApplication,
     ForceWithoutData,
@@ -159,7 +159,7 @@ pub enum Refusal {
 }
 
 /// Decides the next step of a start.
-pub fn next_step(directory: DirectoryState, intent: Intent, reports: &Reports) -> Step {
+pub(crate) fn next_step(directory: DirectoryState, intent: Intent, reports: &Reports) -> Step {
     let (checks, last_step) = match directory {
         DirectoryState::Unfinished(work) => plan_for_unfinished(work, intent),
         DirectoryState::Foreign => refuse(Refusal::OtherApplication),

@@ -37,7 +37,7 @@ use crate::settings::{SettingNames, Settings};
 const WARNING_TIMEOUTS: u32 = 10;
 
 /// Takes step 1. `last` is the result of [`last_known`].
-pub async fn check_quorum_is_lost(
+pub(crate) async fn check_quorum_is_lost(
     runtime: &Executor,
     settings: &Settings,
     identity: &Identity,
@@ -79,7 +79,10 @@ pub async fn check_quorum_is_lost(
 
 /// A member's last position and membership: the log's, or those of a snapshot that will replace the
 /// log, since a crash has interrupted its installation.
-pub fn last_known(recovered: &RecoveredLog, newest_snapshot: Option<SnapshotMeta>) -> SnapshotMeta {
+pub(crate) fn last_known(
+    recovered: &RecoveredLog,
+    newest_snapshot: Option<SnapshotMeta>,
+) -> SnapshotMeta {
     let log = &recovered.log;
     match newest_snapshot {
         Some(snapshot) if must_be_reset(log, snapshot.position) => snapshot,
@@ -88,7 +91,7 @@ pub fn last_known(recovered: &RecoveredLog, newest_snapshot: Option<SnapshotMeta
 }
 
 /// Takes step 2 if this start forces a new cluster. `last` is the result of [`last_known`].
-pub async fn begin(
+pub(crate) async fn begin(
     runtime: &Executor,
     action: ForceAction,
     settings: &Settings,
@@ -131,7 +134,7 @@ pub async fn begin(
 }
 
 /// What to tell the operator about a setting that has no effect in this epoch.
-pub fn ignored_warning(settings: &Settings, epoch: Epoch) -> String {
+pub(crate) fn ignored_warning(settings: &Settings, epoch: Epoch) -> String {
     let given = given_setting(settings);
     let force_from_epoch = settings.names.force_from_epoch;
     format!(
@@ -141,7 +144,10 @@ pub fn ignored_warning(settings: &Settings, epoch: Epoch) -> String {
 }
 
 /// Logs the warning about an ignored setting, and repeats it until the node has found a leader.
-pub async fn warn_while_waiting<R: Send + 'static>(node: Arc<ReplicaHandle<R>>, warning: String) {
+pub(crate) async fn warn_while_waiting<R: Send + 'static>(
+    node: Arc<ReplicaHandle<R>>,
+    warning: String,
+) {
     let mut leadership = node.workers.leadership();
     while !node.workers.has_ended() {
         tracing::warn!("{warning}");
@@ -154,7 +160,7 @@ pub async fn warn_while_waiting<R: Send + 'static>(node: Arc<ReplicaHandle<R>>, 
 }
 
 /// Takes step 4, once the entry is durable.
-pub fn finish(settings: &Settings, record: &ClusterRecord) -> Result<(), StorageError> {
+pub(crate) fn finish(settings: &Settings, record: &ClusterRecord) -> Result<(), StorageError> {
     if record.force != Force::Begun {
         return Ok(());
     }
@@ -173,7 +179,7 @@ pub fn finish(settings: &Settings, record: &ClusterRecord) -> Result<(), Storage
 ///
 /// A member that still has a quorum keeps serving: then the force was the mistake. It remembers
 /// that it has `outlived` that epoch, since after a restart it has no quorum at first.
-pub async fn stop_if_left_behind<R: Send + 'static>(
+pub(crate) async fn stop_if_left_behind<R: Send + 'static>(
     node: Arc<ReplicaHandle<R>>,
     mut later_epoch: watch::Receiver<Epoch>,
     mut outlived: Epoch,

@@ -38,7 +38,7 @@ const SLOW_CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Fetches this node's id from the other members, and returns it with the member list. Retries
 /// while they are slow.
-pub async fn wait_for_own_id(
+pub(crate) async fn wait_for_own_id(
     runtime: &Executor,
     settings: &Settings,
 ) -> Result<(Owner, ClusterView), StartError> {
@@ -205,7 +205,7 @@ const RECHECK_TIMEOUTS: u32 = 5;
 /// Checks that a node can bootstrap its cluster: its advertised addresses are in the list of
 /// initial members, and no other initial member belongs to a running cluster. `owner` has the ids
 /// of the new cluster and of this node.
-pub async fn check_bootstrap(
+pub(crate) async fn check_bootstrap(
     runtime: &Executor,
     settings: &Settings,
     owner: &Owner,
@@ -233,7 +233,7 @@ pub async fn check_bootstrap(
 }
 
 /// The cluster that this node bootstraps.
-pub struct Bootstrap {
+pub(crate) struct Bootstrap {
     application: Application,
     peers: PeerClient,
     initial_members: Vec<InitialMember>,
@@ -247,7 +247,7 @@ pub struct Bootstrap {
 }
 
 impl Bootstrap {
-    pub fn new(settings: &Settings, owner: Owner) -> Result<Bootstrap, StartError> {
+    pub(crate) fn new(settings: &Settings, owner: Owner) -> Result<Bootstrap, StartError> {
         Ok(Bootstrap {
             application: settings.application,
             peers: settings.peer_client(),
@@ -262,7 +262,7 @@ impl Bootstrap {
 
     /// Logs an error while another cluster is running, until this one has formed. Stops the node if
     /// another initial member has another initial state.
-    pub async fn watch_for_other_cluster<R: Send + 'static>(
+    pub(crate) async fn watch_for_other_cluster<R: Send + 'static>(
         self,
         runtime: Executor,
         replica: WorkerHandle<R>,
@@ -366,7 +366,7 @@ fn member_at<'a>(reported: &'a ClusterView, own: &InitialMember) -> Option<&'a M
 /// Checks whether a directory without entries is still the one with which this node joins. It is
 /// abandoned if it belongs to a removed member, or to a cluster that never formed because this node
 /// was started without being configured to join.
-pub async fn check_is_same_member(
+pub(crate) async fn check_is_same_member(
     runtime: &Executor,
     settings: &Settings,
     identity: &Identity,
@@ -401,7 +401,7 @@ pub async fn check_is_same_member(
 
 /// Rejects a start with an empty data directory if a peer has seen this node before (docs/rules.md,
 /// rule 13) or knows that it was removed. Unreachable peers would reject it later.
-pub async fn check_unknown_to_peers(
+pub(crate) async fn check_unknown_to_peers(
     runtime: &Executor,
     settings: &Settings,
     identity: &Identity,

@@ -59,7 +59,7 @@ pub trait InitialState: Send + Sync {
 }
 
 /// An initial state that is about to be written to a locked directory.
-pub struct PreparedState {
+pub(crate) struct PreparedState {
     state: Arc<dyn InitialState>,
     restore: Restore,
 }
@@ -67,7 +67,7 @@ pub struct PreparedState {
 impl PreparedState {
     /// For a node with an empty directory, which will belong to `owner`. Changes the cluster id.
     /// `None` if the node gets its state from others, or the application has no initial state.
-    pub async fn new(
+    pub(crate) async fn new(
         runtime: &NodeRuntime,
         settings: &Settings,
         owner: &mut Owner,
@@ -104,7 +104,7 @@ impl PreparedState {
     }
 
     /// Writes the snapshot, and an empty log after it. This call blocks.
-    pub fn write(self, owner: &Owner, seed: u64) -> Result<(), StartError> {
+    pub(crate) fn write(self, owner: &Owner, seed: u64) -> Result<(), StartError> {
         let PreparedState { state, restore } = self;
         if state.origin() == Origin::Backup {
             tracing::info!("restoring the backup");

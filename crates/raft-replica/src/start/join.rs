@@ -35,7 +35,7 @@ use crate::settings::Settings;
 
 /// Waits until there is a cluster to join, or until this node may bootstrap one. Returns what the
 /// new data directory will belong to.
-pub async fn find_owner(
+pub(crate) async fn find_owner(
     runtime: &Executor,
     settings: &Settings,
 ) -> Result<(Owner, ClusterRecord), StartError> {
@@ -121,7 +121,7 @@ fn error(settings: &Settings, mistake: AddressError<'_>, survey: &Survey) -> Sta
 }
 
 /// A node that asks the leader to be a voter at its current address.
-pub struct JoinTask {
+pub(crate) struct JoinTask {
     request: JoinRequest,
     joiner: Joiner,
     /// Whether the node wants to be promoted. Otherwise it only changes its address.
@@ -145,7 +145,7 @@ pub struct JoinTask {
 }
 
 impl JoinTask {
-    pub fn new(settings: &Settings, member: &Member) -> JoinTask {
+    pub(crate) fn new(settings: &Settings, member: &Member) -> JoinTask {
         let Member { identity, record, recovered, .. } = member;
         let log = &recovered.log;
         let sorted = |urls: &[String]| Vec::from_iter(BTreeSet::from_iter(urls.iter().cloned()));
@@ -202,7 +202,7 @@ impl JoinTask {
     }
 
     /// Asks until the replica may start.
-    pub async fn admit(
+    pub(crate) async fn admit(
         &mut self,
         runtime: &Executor,
         settings: &Settings,
@@ -244,7 +244,7 @@ impl JoinTask {
 
     /// Asks until this node is a voter. Stops the node if another process turns out to be its
     /// member.
-    pub async fn finish<R: Send + 'static>(mut self, node: Arc<ReplicaHandle<R>>) {
+    pub(crate) async fn finish<R: Send + 'static>(mut self, node: Arc<ReplicaHandle<R>>) {
         self.request.log_end = None;
         while !node.workers.has_ended() {
             // A learner has caught up if it applies all committed entries within an election

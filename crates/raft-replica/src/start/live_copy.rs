@@ -36,7 +36,7 @@ impl fmt::Display for LostTail {
     }
 }
 
-pub struct OpenedLog {
+pub(crate) struct OpenedLog {
     pub log: Box<dyn LogStore>,
     pub storage_id: u64,
     pub lost_tail: Option<LostTail>,
@@ -44,7 +44,7 @@ pub struct OpenedLog {
 
 /// Like [`DataDir::open_log`], but accepts a sole member's log that has lost its tail. `snapshots`
 /// is the application's snapshot store, if it has one. This call blocks.
-pub fn open_log(
+pub(crate) fn open_log(
     data_dir: &DataDir,
     chosen: Option<Arc<dyn LogFactory>>,
     snapshots: Option<Arc<dyn SnapshotStore>>,

@@ -25,7 +25,7 @@ use crate::settings::{DEFAULT_PEER_URL, Settings};
 use crate::space::{self, StateMeter};
 
 /// A member whose log is open.
-pub struct Member {
+pub(crate) struct Member {
     pub owner: Owner,
     pub identity: Identity,
     pub record: ClusterRecord,

@@ -11,7 +11,7 @@ use crate::settings::Settings;
 
 /// A transport whose addresses are bound. Its methods run on the node's runtime, whichever runtime
 /// starts the node.
-pub struct PeerPort {
+pub(crate) struct PeerPort {
     transport: Arc<dyn Transport>,
     runtime: Executor,
     /// Empty if the node has no peers.
@@ -20,7 +20,10 @@ pub struct PeerPort {
 
 impl PeerPort {
     /// Reserves the addresses. Peers are refused until [`PeerPort::listen`].
-    pub async fn bind(runtime: &Executor, settings: &Settings) -> Result<PeerPort, StartError> {
+    pub(crate) async fn bind(
+        runtime: &Executor,
+        settings: &Settings,
+    ) -> Result<PeerPort, StartError> {
         let transport = Arc::clone(settings.peer_client().transport());
         let mut port = PeerPort { transport, runtime: runtime.clone(), addresses: Vec::new() };
         let own = settings.default_listen.clone();
@@ -33,12 +36,15 @@ impl PeerPort {
     }
 
     /// Fails if an address is in use. A start calls this before it changes the data directory.
-    pub async fn check_is_free(runtime: &Executor, settings: &Settings) -> Result<(), StartError> {
+    pub(crate) async fn check_is_free(
+        runtime: &Executor,
+        settings: &Settings,
+    ) -> Result<(), StartError> {
         PeerPort::bind(runtime, settings).await?.close().await
     }
 
     /// Responds to the surveys of other nodes with `report`, until the port is closed.
-    pub async fn waiting(
+    pub(crate) async fn waiting(
         runtime: &Executor,
         settings: &Settings,
         report: NodeReport,
@@ -48,16 +54,20 @@ impl PeerPort {
         Ok(port)
     }
 
-    pub async fn connect(&self, identity: Identity, events: EventSink) -> Result<(), StartError> {
+    pub(crate) async fn connect(
+        &self,
+        identity: Identity,
+        events: EventSink,
+    ) -> Result<(), StartError> {
         self.run(|transport| async move { transport.connect(identity, events).await }).await
     }
 
-    pub async fn listen(&self, service: PeerService) -> Result<(), StartError> {
+    pub(crate) async fn listen(&self, service: PeerService) -> Result<(), StartError> {
         Ok(self.run(|transport| async move { transport.listen(Arc::new(service)).await }).await??)
     }
 
     /// Releases the addresses, so that they can be bound again.
-    pub async fn close(&self) -> Result<(), StartError> {
+    pub(crate) async fn close(&self) -> Result<(), StartError> {
         self.run(|transport| async move { transport.close().await }).await
     }
 

@@ -26,12 +26,12 @@ use crate::replica::ReplicaHandle;
 use crate::settings::{SettingNames, Settings};
 
 /// Whether a member is a quorum by itself.
-pub fn is_sole_voter(membership: &Membership, member: NodeId) -> bool {
+pub(crate) fn is_sole_voter(membership: &Membership, member: NodeId) -> bool {
     membership.voters.contains(&member) && membership.has_quorum(|id| id == member)
 }
 
 /// Checks that no other node conflicts with this one, if it is the only voter.
-pub async fn check_before_start(
+pub(crate) async fn check_before_start(
     runtime: &Executor,
     settings: &Settings,
     member: &Member,
@@ -50,7 +50,7 @@ pub async fn check_before_start(
 }
 
 /// Compares a sole voter with the other nodes that it knows of.
-pub struct SoleVoterCheck {
+pub(crate) struct SoleVoterCheck {
     /// The nodes that should be in this one's cluster.
     expected_urls: Vec<String>,
     /// The members that a force has removed. Their machines may run another cluster by now.
@@ -68,7 +68,7 @@ struct Others {
 
 impl SoleVoterCheck {
     /// `None` if the member is not the only voter, or knows of no other node.
-    pub fn new(
+    pub(crate) fn new(
         settings: &Settings,
         record: &ClusterRecord,
         membership: &Membership,
@@ -138,7 +138,7 @@ impl SoleVoterCheck {
 
     /// Stops the node if a running node conflicts with it. One that is still waiting gives way.
     /// Returns once there is another voter, whose consent shows that this is the right cluster.
-    pub async fn while_running<R: Send + 'static>(self, node: Arc<ReplicaHandle<R>>) {
+    pub(crate) async fn while_running<R: Send + 'static>(self, node: Arc<ReplicaHandle<R>>) {
         while !node.workers.has_ended() {
             let others = self.survey(&node.runtime).await;
             let log_end = node.workers.status().last.index;

@@ -17,7 +17,7 @@ use crate::settings::Settings;
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What was found at a list of URLs. It is displayed with the result for each.
-pub struct Survey {
+pub(crate) struct Survey {
     /// One for each valid URL, in no particular order.
     pub probes: Vec<Probe>,
     results: BTreeSet<String>,
@@ -25,7 +25,7 @@ pub struct Survey {
 
 impl Survey {
     /// Probes all URLs concurrently.
-    pub async fn take(runtime: &Executor, peers: &PeerClient, urls: &[String]) -> Survey {
+    pub(crate) async fn take(runtime: &Executor, peers: &PeerClient, urls: &[String]) -> Survey {
         let mut probes = JoinSet::new();
         for address in urls.iter().filter_map(|url| url.parse::<PeerAddress>().ok()) {
             let peers = peers.clone();
@@ -48,7 +48,7 @@ impl Survey {
     }
 
     /// The reports of the nodes that have responded.
-    pub fn reports(&self) -> impl Iterator<Item = &NodeReport> {
+    pub(crate) fn reports(&self) -> impl Iterator<Item = &NodeReport> {
         self.probes.iter().flatten()
     }
 }
@@ -71,25 +71,25 @@ fn describe(response: &Result<NodeReport, PeerError>) -> String {
 }
 
 /// Whether the only URL for joining may be a DNS name for all members, this one included.
-pub fn may_share_join_url(settings: &Settings) -> bool {
+pub(crate) fn may_share_join_url(settings: &Settings) -> bool {
     matches!(&settings.cluster.join[..], [url] if !settings.cluster.addresses.contains(url))
 }
 
 /// The time between two attempts of a node that waits for its cluster.
-pub fn poll_interval(election_timeout: Duration) -> Duration {
+pub(crate) fn poll_interval(election_timeout: Duration) -> Duration {
     election_timeout / 4
 }
 
 /// Logs why a node waits, when the reason changes and at intervals.
 #[derive(Default)]
-pub struct WaitLog {
+pub(crate) struct WaitLog {
     last: Option<(String, Instant)>,
     /// Whether the last call wrote a line.
     pub is_fresh: bool,
 }
 
 impl WaitLog {
-    pub fn waits(&mut self, why: impl Display) {
+    pub(crate) fn waits(&mut self, why: impl Display) {
         let why = why.to_string();
         let is_stale = |(last, at): &(_, Instant)| *last != why || at.elapsed() >= LOG_INTERVAL;
         self.is_fresh = self.last.as_ref().is_none_or(is_stale);
@@ -99,7 +99,7 @@ impl WaitLog {
         }
     }
 
-    pub fn has_waited(&self) -> bool {
+    pub(crate) fn has_waited(&self) -> bool {
         self.last.is_some()
     }
 }

@@ -101,19 +101,19 @@ pub struct Leadership {
 
 /// The time since the start of the replica: monotonic, and the same for all threads.
 #[derive(Clone, Debug)]
-pub struct Clock {
+pub(crate) struct Clock {
     environment: Environment,
     start: Instant,
 }
 
 impl Clock {
     /// A clock that starts now.
-    pub fn start(environment: &Environment) -> Clock {
+    pub(crate) fn start(environment: &Environment) -> Clock {
         Clock { environment: environment.clone(), start: environment.now() }
     }
 
     /// The current time.
-    pub fn now(&self) -> Time {
+    pub(crate) fn now(&self) -> Time {
         self.at(self.environment.now())
     }
 
@@ -148,7 +148,7 @@ struct Raft {
 }
 
 /// The data that the threads of a replica share.
-pub struct Shared<R> {
+pub(crate) struct Shared<R> {
     pub environment: Environment,
     /// The clock of all workers.
     clock: Clock,
@@ -182,7 +182,7 @@ pub struct Shared<R> {
 
 impl<R> Shared<R> {
     /// The state at startup: no callers, and no transport yet.
-    pub fn new(
+    pub(crate) fn new(
         clock: Clock,
         raft_worker: RaftWorker,
         limits: &DriverLimits,
@@ -212,7 +212,7 @@ impl<R> Shared<R> {
     }
 
     /// Sets the transport, once. Frames that were sent before are lost, as on a network.
-    pub fn connect(&self, transport: Arc<dyn Transport>) {
+    pub(crate) fn connect(&self, transport: Arc<dyn Transport>) {
         assert!(self.transport.set(transport).is_ok(), "a replica has one transport");
     }
 
@@ -223,7 +223,7 @@ impl<R> Shared<R> {
     }
 
     /// Wakes the worker's thread.
-    pub fn wake(&self, worker: Worker) {
+    pub(crate) fn wake(&self, worker: Worker) {
         // A thread that is not set yet will check for input before it sleeps.
         if let Some(thread) = self.threads[worker as usize].get() {
             thread.unpark();
@@ -231,34 +231,34 @@ impl<R> Shared<R> {
     }
 
     /// Signals all threads to exit.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.is_stopping.store(true, Ordering::SeqCst);
         Worker::ALL.into_iter().for_each(|worker| self.wake(worker));
     }
 
     /// Whether the threads must exit. Callers outlive a simulated crash, and must not run the Raft
     /// worker after it.
-    pub fn is_stopping(&self) -> bool {
+    pub(crate) fn is_stopping(&self) -> bool {
         self.is_stopping.load(Ordering::SeqCst) || self.environment.has_crashed()
     }
 
     /// A copy of the protocol's state.
-    pub fn status(&self) -> Status {
+    pub(crate) fn status(&self) -> Status {
         lock(&self.raft).worker.status()
     }
 
     /// Reads the core between two runs of the Raft worker.
-    pub fn with_core<T>(&self, read: impl FnOnce(&balsa_raft_core::Raft) -> T) -> T {
+    pub(crate) fn with_core<T>(&self, read: impl FnOnce(&balsa_raft_core::Raft) -> T) -> T {
         read(lock(&self.raft).worker.core())
     }
 
     /// The number of requests in flight.
-    pub fn pending_calls(&self) -> u64 {
+    pub(crate) fn pending_calls(&self) -> u64 {
         lock(&self.calls).as_ref().map_or(0, PendingCalls::count)
     }
 
     /// Fails all pending calls with an unknown outcome, and admits no more requests.
-    pub fn end_calls(&self) {
+    pub(crate) fn end_calls(&self) {
         drop(lock(&self.calls).take());
     }
 
@@ -268,7 +268,7 @@ impl<R> Shared<R> {
     /// # Errors
     ///
     /// If too many requests are pending, or the replica has ended.
-    pub fn submit(
+    pub(crate) fn submit(
         &self,
         body: RequestBody,
         timeout: Duration,
@@ -294,7 +294,7 @@ impl<R> Shared<R> {
     }
 
     /// Handles an event of the transport.
-    pub fn deliver(&self, event: TransportEvent) {
+    pub(crate) fn deliver(&self, event: TransportEvent) {
         if self.is_stopping() {
             return;
         }
@@ -313,7 +313,7 @@ impl<R> Shared<R> {
     }
 
     /// Tells the protocol that disk space is needed. Returns after the Raft worker has handled it.
-    pub fn reclaim_space(&self, is_space_short: bool) {
+    pub(crate) fn reclaim_space(&self, is_space_short: bool) {
         lock(&self.inboxes).raft.completions.push_back(Event::ReclaimSpace { is_space_short });
         self.wait_and_run_raft();
     }
@@ -362,7 +362,7 @@ impl<R> Shared<R> {
 
     /// Runs the Raft worker while there is input, unless another thread is running it. Call this
     /// after adding to its inbox.
-    pub fn run_raft(&self) {
+    pub(crate) fn run_raft(&self) {
         self.run_raft_with(|| match self.raft_buffers.try_lock() {
             Ok(buffers) => Some(buffers),
             Err(TryLockError::Poisoned(poisoned)) => Some(recover(poisoned)),
@@ -510,14 +510,14 @@ impl<R> Shared<R> {
     }
 
     /// Begins to stop. The first reason wins.
-    pub fn stop_because(&self, reason: NodeError) {
+    pub(crate) fn stop_because(&self, reason: NodeError) {
         let _ = self.stop_reason.set(reason);
         self.stop();
     }
 }
 
 /// A thread with the workers that it runs.
-pub struct WorkerThread<R> {
+pub(crate) struct WorkerThread<R> {
     shared: Arc<Shared<R>>,
     /// Whether it runs the Raft worker, which is not among `workers`: other threads run it too.
     runs_raft: bool,
@@ -555,7 +555,7 @@ impl ApplySchedule {
 
 /// A running thread. It returns its workers when it exits, so that the calls waiting on them can be
 /// completed.
-pub type WorkerThreadHandle<R> = Thread<(WorkerThread<R>, Result<(), FatalError>)>;
+pub(crate) type WorkerThreadHandle<R> = Thread<(WorkerThread<R>, Result<(), FatalError>)>;
 
 impl<R: Send + 'static> WorkerThread<R> {
     /// Starts a thread for these workers, which it takes out of `workers`.
@@ -563,7 +563,7 @@ impl<R: Send + 'static> WorkerThread<R> {
     /// # Errors
     ///
     /// If the thread cannot be spawned.
-    pub fn start(
+    pub(crate) fn start(
         shared: &Arc<Shared<R>>,
         names: &[Worker],
         workers: &mut Vec<(Worker, Box<dyn AnyWorker<R>>)>,
@@ -677,7 +677,7 @@ impl<R> WorkerThread<R> {
     /// # Errors
     ///
     /// If a write to a disk fails.
-    pub fn end_workers(self, has_failed: bool) -> Result<(), FatalError> {
+    pub(crate) fn end_workers(self, has_failed: bool) -> Result<(), FatalError> {
         let WorkerThread { shared, runs_raft, workers, mut buffers, .. } = self;
         let inboxes = &mut buffers.inboxes;
         let mut result = Ok(());

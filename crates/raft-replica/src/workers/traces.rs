@@ -149,7 +149,7 @@ impl OpenSpan {
 
 impl Tracer {
     /// Records a request, if the current task is traced.
-    pub fn submitted(tracer: &Mutex<Tracer>, call: CallId, environment: &Environment) {
+    pub(crate) fn submitted(tracer: &Mutex<Tracer>, call: CallId, environment: &Environment) {
         let Some(trace) = Trace::current() else { return };
         let now = environment.system_time();
         lock(&trace.times).0.get_or_insert(now);
@@ -157,7 +157,7 @@ impl Tracer {
     }
 
     /// Records the traced writes in a frame from a peer.
-    pub fn received(&mut self, frame: &Frame, now: SystemTime) {
+    pub(crate) fn received(&mut self, frame: &Frame, now: SystemTime) {
         for TracedWrite { index, context } in &frame.traces {
             match &frame.body {
                 FrameBody::Forward { request, .. } => {
@@ -180,7 +180,7 @@ impl Tracer {
 
     /// Reads the output of a run that took from `began` until `now`, and adds traces to its frames.
     /// Returns the spans that have ended.
-    pub fn ran<R>(
+    pub(crate) fn ran<R>(
         &mut self,
         start_time: SystemTime,
         now: SystemTime,

@@ -124,20 +124,20 @@ pub(super) struct LongWrites {
 }
 
 impl LongWrites {
-    pub fn put(&mut self, keyspace: Keyspace, key: &[u8], value: Bytes) {
+    pub(crate) fn put(&mut self, keyspace: Keyspace, key: &[u8], value: Bytes) {
         let mut path = rows_of(keyspace, key);
         let last = path.pop().expect("a long key has a tail");
         self.rows.insert(last, Some(value));
         self.rows.extend(path.into_iter().map(|link| (link, Some(Bytes::new()))));
     }
 
-    pub fn delete(&mut self, keyspace: Keyspace, key: &[u8]) {
+    pub(crate) fn delete(&mut self, keyspace: Keyspace, key: &[u8]) {
         self.delete_last(rows_of(keyspace, key));
     }
 
     /// Returns the rows to write, which include the deletions of the links to empty nodes. `view`
     /// is called for the state before the commit, if that is needed.
-    pub fn finish(
+    pub(crate) fn finish(
         mut self,
         view: impl Fn() -> RocksView,
     ) -> Result<BTreeMap<Row, Option<Bytes>>, StorageError> {
@@ -213,7 +213,7 @@ struct LongBounds {
 }
 
 impl<'a> KeyScan<'a> {
-    pub fn new(
+    pub(crate) fn new(
         view: &'a RocksView,
         keyspace: Keyspace,
         start: &[u8],

@@ -13,16 +13,16 @@ static LIVE_DIRS: Mutex<usize> = Mutex::new(0);
 static DIR_DROPPED: Condvar = Condvar::new();
 
 /// A temporary directory. No test spawns a child process while it exists.
-pub struct TempDir(tempfile::TempDir);
+pub(crate) struct TempDir(tempfile::TempDir);
 
-pub fn temp_dir() -> TempDir {
+pub(crate) fn temp_dir() -> TempDir {
     let directory = tempfile::tempdir().expect("create temp dir");
     *live_dirs() += 1;
     TempDir(directory)
 }
 
 impl TempDir {
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         self.0.path()
     }
 }

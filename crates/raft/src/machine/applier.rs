@@ -26,7 +26,7 @@ const TABLE_FILE: &str = "replicated-rows";
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// A [`StateMachine`] with its reply table, as the [`RawStateMachine`] that a driver runs.
-pub struct Applier<S: StateMachine> {
+pub(crate) struct Applier<S: StateMachine> {
     state: S,
     program: Arc<Program<S>>,
     check: StateCheck,
@@ -46,7 +46,7 @@ impl<S: StateMachine> Applier<S> {
     ///
     /// If the machine fails, or does not return the rows that it was given; or if this program
     /// cannot apply its data.
-    pub fn open(
+    pub(crate) fn open(
         state: S,
         program: Arc<Program<S>>,
         bootstrap: SnapshotMeta,
@@ -78,28 +78,31 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// The state, for reading.
-    pub fn state(&self) -> &S {
+    pub(crate) fn state(&self) -> &S {
         &self.state
     }
 
     /// The index of the last applied entry.
-    pub fn applied_index(&self) -> Index {
+    pub(crate) fn applied_index(&self) -> Index {
         self.table.applied.position.index
     }
 
     /// The highest [version](StateMachine::command_version) of the applied commands and of the
     /// [initial state](Applier::set_initial_version); 0 if there is neither.
-    pub fn data_version(&self) -> u32 {
+    pub(crate) fn data_version(&self) -> u32 {
         self.table.version()
     }
 
     /// Tells whether the last snapshot has restored the state.
-    pub fn snapshot_health(&self) -> Arc<SnapshotHealth> {
+    pub(crate) fn snapshot_health(&self) -> Arc<SnapshotHealth> {
         Arc::clone(&self.check.health)
     }
 
     /// Captures the state for a snapshot.
-    pub fn snapshot(&self, purpose: SnapshotPurpose) -> Result<Box<dyn SnapshotJob>, StorageError> {
+    pub(crate) fn snapshot(
+        &self,
+        purpose: SnapshotPurpose,
+    ) -> Result<Box<dyn SnapshotJob>, StorageError> {
         let prepared = self.check.check_not_shared();
         let prepared = prepared.and_then(|()| self.state.prepare_snapshot_in(self.data_version()));
         let rows = self.table.rows();
@@ -116,12 +119,12 @@ impl<S: StateMachine> Applier<S> {
 
     /// Records that this program has created the state, in `version`. Call it before the first
     /// snapshot of a cluster: an initial state may hold what an older program would drop.
-    pub fn set_initial_version(&mut self, version: u32) {
+    pub(crate) fn set_initial_version(&mut self, version: u32) {
         self.table.set_data_version(DataVersion::new::<S>(version));
     }
 
     /// The size of the reply table, as it counts toward its limit.
-    pub fn table_bytes(&self) -> u64 {
+    pub(crate) fn table_bytes(&self) -> u64 {
         self.table.bytes()
     }
 
@@ -304,14 +307,14 @@ impl<S: StateMachine> Validator for MachineValidator<S> {
 
 /// Checks that a program can use a snapshot, without installing it. As a sink, it keeps only the
 /// reply table, and fails at the end if the data has a version or a codec that `S` lacks.
-pub struct SnapshotCheck<S> {
+pub(crate) struct SnapshotCheck<S> {
     is_in_table: bool,
     rows: Vec<u8>,
     machine: PhantomData<fn() -> S>,
 }
 
 impl<S> SnapshotCheck<S> {
-    pub fn new() -> SnapshotCheck<S> {
+    pub(crate) fn new() -> SnapshotCheck<S> {
         SnapshotCheck { is_in_table: false, rows: Vec::new(), machine: PhantomData }
     }
 }
@@ -369,7 +372,7 @@ fn invalid_rows(error: BoxError) -> StorageError {
 
 /// What a snapshot is for. A state machine writes one at a time.
 #[derive(Clone, Copy)]
-pub enum SnapshotPurpose {
+pub(crate) enum SnapshotPurpose {
     /// It replaces the log. It fails instead of waiting for a backup, whose destination may hang.
     Log,
     Backup,

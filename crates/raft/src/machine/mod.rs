@@ -17,8 +17,6 @@ mod applier;
 mod codec;
 mod fingerprint;
 mod migration;
-#[cfg(feature = "planted-bugs")]
-mod planted;
 mod program;
 mod replicated;
 mod reply_table;
@@ -30,8 +28,6 @@ mod tests;
 
 pub use codec::{Codec, MessagePack, Postcard};
 pub use migration::Migration;
-#[cfg(feature = "planted-bugs")]
-pub use planted::Bug;
 pub use replicated::Replicated;
 pub use session::{Resolution, UnresolvedWrite};
 pub use state_machine::{Batch, BoxError, Row, RowChanges, SnapshotWriter, StateMachine};

@@ -43,7 +43,7 @@ const RECORD_OVERHEAD_BYTES: u64 = 200;
 
 /// What became of an entry with a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome<R> {
+pub(crate) enum Outcome<R> {
     /// The commands were applied. There is one reply for each.
     Applied(Vec<R>),
     /// The write was applied by an earlier entry, with these replies.
@@ -143,7 +143,7 @@ struct Summary {
 }
 
 impl ReplyTable {
-    pub fn new(applied: SnapshotMeta) -> ReplyTable {
+    pub(crate) fn new(applied: SnapshotMeta) -> ReplyTable {
         ReplyTable {
             applied,
             data_version: None,
@@ -156,7 +156,7 @@ impl ReplyTable {
         }
     }
 
-    pub fn from_rows(mut rows: Vec<Row>) -> Result<ReplyTable, BoxError> {
+    pub(crate) fn from_rows(mut rows: Vec<Row>) -> Result<ReplyTable, BoxError> {
         rows.sort_unstable_by_key(|(key, _)| *key);
         let data_version = rows.pop_if(|(key, _)| *key == DATA_VERSION_KEY);
         let mut rows = rows.into_iter();
@@ -187,7 +187,7 @@ impl ReplyTable {
     }
 
     /// All rows, in the order of their keys.
-    pub fn rows(&self) -> Vec<(u64, Bytes)> {
+    pub(crate) fn rows(&self) -> Vec<(u64, Bytes)> {
         let records = self.parts.iter().flat_map(|part| &part.records);
         let mut rows: Vec<_> =
             records.map(|(index, record)| (*index, record.row.clone())).collect();
@@ -198,20 +198,20 @@ impl ReplyTable {
     }
 
     /// The size of the reply table, as it counts toward the limits.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.parts.iter().map(|part| part.bytes).sum()
     }
 
-    pub fn data_version(&self) -> Option<&DataVersion> {
+    pub(crate) fn data_version(&self) -> Option<&DataVersion> {
         self.data_version.as_ref()
     }
 
     /// The version of the data; 0 until the node has data.
-    pub fn version(&self) -> u32 {
+    pub(crate) fn version(&self) -> u32 {
         self.data_version.as_ref().map_or(0, |data| data.version)
     }
 
-    pub fn set_data_version(&mut self, version: DataVersion) {
+    pub(crate) fn set_data_version(&mut self, version: DataVersion) {
         if let Some(changes) = &mut self.changes {
             changes.insert(DATA_VERSION_KEY, Some(version_row(&version)));
         }
@@ -219,7 +219,7 @@ impl ReplyTable {
     }
 
     /// Records changes from now on, for a machine that currently stores these rows.
-    pub fn track_changes(&mut self, stored: Vec<Row>) {
+    pub(crate) fn track_changes(&mut self, stored: Vec<Row>) {
         let mut changes: BTreeMap<_, _> = stored.iter().map(|(key, _)| (*key, None)).collect();
         changes.extend(self.rows().into_iter().map(|(key, row)| (key, Some(row.to_vec()))));
         for (key, row) in stored {
@@ -230,7 +230,7 @@ impl ReplyTable {
         self.changes = Some(changes);
     }
 
-    pub fn take_changes(&mut self) -> BTreeMap<u64, Option<Vec<u8>>> {
+    pub(crate) fn take_changes(&mut self) -> BTreeMap<u64, Option<Vec<u8>>> {
         let Some(mut changes) = self.changes.as_mut().map(std::mem::take) else {
             return BTreeMap::new();
         };
@@ -239,7 +239,7 @@ impl ReplyTable {
     }
 
     /// Applies the proposal of the entry at `self.applied`, unless it is or may be a duplicate.
-    pub fn apply<C, R: Serialize + DeserializeOwned>(
+    pub(crate) fn apply<C, R: Serialize + DeserializeOwned>(
         &mut self,
         Proposal { header, commands }: Proposal<C>,
         codec: &impl Codec,

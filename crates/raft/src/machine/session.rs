@@ -12,14 +12,14 @@ use serde::{Deserialize, Serialize};
 use super::{BoxError, Commands};
 
 /// The format of entries with a [`PendingWrite::payload`].
-pub const FORMAT: u8 = 101;
+pub(crate) const FORMAT: u8 = 101;
 /// The format of entries that only mark a place in the log, at which replicas are compared. They
 /// count as writes without commands.
-pub const MARK_FORMAT: u8 = 102;
+pub(crate) const MARK_FORMAT: u8 = 102;
 
 /// Numbers the writes of one process. It needs no registration: the first write creates it.
 #[derive(Debug)]
-pub struct Session {
+pub(crate) struct Session {
     id: u64,
     table_bytes: u64,
     next: u64,
@@ -31,12 +31,12 @@ impl Session {
     /// A session with an `id` that no other process has had, such as a random number. Its writes
     /// limit the reply table to `table_bytes`. The limit travels with each write, so replicas with
     /// different settings still evict alike.
-    pub fn new(id: u64, table_bytes: u64) -> Session {
+    pub(crate) fn new(id: u64, table_bytes: u64) -> Session {
         Session { id, table_bytes, next: 0, pending: BTreeSet::new() }
     }
 
     /// Begins a write. An idempotency `key` identifies it across sessions.
-    pub fn begin(&mut self, commands: Commands, key: Option<Vec<u8>>) -> PendingWrite {
+    pub(crate) fn begin(&mut self, commands: Commands, key: Option<Vec<u8>>) -> PendingWrite {
         let number = self.next;
         self.next += 1;
         self.pending.insert(number);
@@ -56,13 +56,13 @@ impl Session {
 
     /// Ends a write, whatever its outcome. It must not be sent again: later writes tell the replicas
     /// to forget its reply.
-    pub fn finish(&mut self, write: &PendingWrite) {
+    pub(crate) fn finish(&mut self, write: &PendingWrite) {
         self.pending.remove(&write.number);
     }
 
     /// Ends a write of `count` commands that is in doubt, so that it can be resolved later in the
     /// cluster with this id. Returns `None` for a write with a key, which is resolved by repeating it.
-    pub fn abandon(
+    pub(crate) fn abandon(
         &mut self,
         write: &PendingWrite,
         count: usize,
@@ -94,7 +94,7 @@ impl Session {
     /// This is a retry without the commands. If it comes after the write in the log, it gets the
     /// write's replies. Otherwise it takes the write's place in the reply table, so that a copy that
     /// is still on its way is skipped as a duplicate.
-    pub fn begin_resolution(&mut self, write: &UnresolvedWrite) -> PendingWrite {
+    pub(crate) fn begin_resolution(&mut self, write: &UnresolvedWrite) -> PendingWrite {
         let UnresolvedWrite { session, number, finished_below, sent_at, .. } = *write;
         let mut retry = self.begin(Commands::default(), None);
         retry.header.id = WriteId::Session { session, number, finished_below };
@@ -104,14 +104,14 @@ impl Session {
     }
 
     /// Whether all writes have finished.
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.pending.is_empty()
     }
 }
 
 /// A write that may be sent any number of times, and is applied at most once.
 #[derive(Debug)]
-pub struct PendingWrite {
+pub(crate) struct PendingWrite {
     number: u64,
     header: Header,
     commands: Commands,
@@ -121,7 +121,7 @@ pub struct PendingWrite {
 impl PendingWrite {
     /// The payload for the next attempt, in [`FORMAT`]. `applied` is the index of any committed
     /// entry, the newer the better.
-    pub fn payload(&mut self, applied: Index) -> Bytes {
+    pub(crate) fn payload(&mut self, applied: Index) -> Bytes {
         let is_in_doubt = self.is_in_doubt;
         planted!(RetryLooksNew, let is_in_doubt = false);
         if !is_in_doubt {
@@ -135,18 +135,18 @@ impl PendingWrite {
 
     /// Tells the replicas that the idempotency keys of the entries up to `index` are older than
     /// their window, and may be evicted. Replicas have no clock, so only a writer can tell.
-    pub fn expire_keys_through(&mut self, index: Index) {
+    pub(crate) fn expire_keys_through(&mut self, index: Index) {
         self.header.expired_through = index.0;
     }
 
     /// Records that the outcome of an attempt is unknown.
-    pub fn set_in_doubt(&mut self) {
+    pub(crate) fn set_in_doubt(&mut self) {
         self.is_in_doubt = true;
     }
 
     /// Whether an earlier attempt may have been applied. If so, the write's outcome stays unknown
     /// when a later attempt is rejected or has [expired](super::Outcome::Expired).
-    pub fn is_in_doubt(&self) -> bool {
+    pub(crate) fn is_in_doubt(&self) -> bool {
         self.is_in_doubt
     }
 }
@@ -222,7 +222,7 @@ pub(crate) struct Header {
 
 impl Header {
     /// Splits a payload into its header and its encoded commands.
-    pub fn decode(format: u8, payload: &[u8]) -> Result<(Header, &[u8]), BoxError> {
+    pub(crate) fn decode(format: u8, payload: &[u8]) -> Result<(Header, &[u8]), BoxError> {
         if format != FORMAT {
             return Err(format!("unknown format {format}").into());
         }

@@ -49,7 +49,7 @@ pub struct Builder<S> {
 
 /// The settings that only a [`ReplicatedNode`] has. The methods of the [`Builder`] describe them.
 #[derive(Debug)]
-pub struct Options {
+pub(crate) struct Options {
     pub max_command_bytes: usize,
     pub reply_table_bytes: u64,
     pub key_window: Duration,

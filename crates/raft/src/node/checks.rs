@@ -13,14 +13,14 @@ use balsa_raft_replica::Settings;
 use super::builder::Options;
 
 /// Checks the settings as the user has given them.
-pub fn check_settings(settings: &Settings, options: &Options) -> Result<(), ConfigError> {
+pub(crate) fn check_settings(settings: &Settings, options: &Options) -> Result<(), ConfigError> {
     let checked = check_limits(settings, options).and_then(|()| check_addresses(settings, options));
     checked.map_err(ConfigError::Invalid)
 }
 
 /// Checks that other members can reach a member at this URL. `requires_tls` says whether they use
 /// TLS.
-pub fn check_peer_url(url: &str, requires_tls: bool) -> Result<(), String> {
+pub(crate) fn check_peer_url(url: &str, requires_tls: bool) -> Result<(), String> {
     let address: PeerAddress = url.parse().map_err(|error| format!("{error}"))?;
     if requires_tls && !address.is_tls() {
         return Err(format!(

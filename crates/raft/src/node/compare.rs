@@ -35,7 +35,7 @@ use balsa_raft_replica::membership;
 const EXPECT_MARK: &str = "ExpectMark";
 const GET_DIGEST: &str = "GetDigest";
 /// The methods that [`Digests::call`] serves. Their request is a [`Mark`].
-pub const METHODS: [&str; 2] = [EXPECT_MARK, GET_DIGEST];
+pub(crate) const METHODS: [&str; 2] = [EXPECT_MARK, GET_DIGEST];
 
 /// The pause between two `GetDigest` calls doubles from the first of these to the second.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -170,7 +170,7 @@ fn judge(
 }
 
 /// Hashes what a function writes. This call blocks.
-pub fn digest(write: SnapshotWriter) -> Result<u128, BoxError> {
+pub(crate) fn digest(write: SnapshotWriter) -> Result<u128, BoxError> {
     struct Hasher(XxHash3_128);
 
     impl Write for Hasher {
@@ -292,7 +292,7 @@ impl<R: Send + 'static> Participant<R> {
 }
 
 /// The digests that this member computes for its own and for other nodes' comparisons.
-pub struct Digests {
+pub(crate) struct Digests {
     /// The last request of each node.
     requests: Mutex<BTreeMap<NodeId, Request>>,
     /// Held during a comparison by this node.
@@ -307,7 +307,7 @@ struct Request {
 }
 
 impl Digests {
-    pub fn new(runtime: &NodeRuntime) -> Digests {
+    pub(crate) fn new(runtime: &NodeRuntime) -> Digests {
         Digests {
             requests: Mutex::default(),
             turn: tokio::sync::Mutex::default(),
@@ -317,7 +317,7 @@ impl Digests {
     }
 
     /// Serves one of the [`METHODS`].
-    pub fn call(&self, method: &str, request: &[u8]) -> Result<Bytes, PeerError> {
+    pub(crate) fn call(&self, method: &str, request: &[u8]) -> Result<Bytes, PeerError> {
         let Some(mark) = Mark::decode(request) else {
             return Err(PeerError::InvalidRequest("the request has no mark".to_owned()));
         };
@@ -340,7 +340,7 @@ impl Digests {
 
     /// Begins to hash the state, if `entry` is a mark that is expected. The state must have applied
     /// exactly the entries up to that one.
-    pub fn reach_mark<S: StateMachine>(self: &Arc<Self>, entry: &Entry, state: &S) {
+    pub(crate) fn reach_mark<S: StateMachine>(self: &Arc<Self>, entry: &Entry, state: &S) {
         let Some(mark) = Mark::decode(&entry.payload) else { return };
         if !self.update(mark, Ok(Progress::Hashing)) {
             return;

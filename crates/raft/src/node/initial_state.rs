@@ -23,7 +23,7 @@ type Open<S> = Box<dyn FnOnce(&Path) -> Result<S, BoxError> + Send>;
 
 /// A state machine that is opened when it is first needed. In a new cluster, that is before the log
 /// exists. The methods block.
-pub struct LazyState<S: StateMachine> {
+pub(crate) struct LazyState<S: StateMachine> {
     open: Mutex<Option<Open<S>>>,
     applier: Mutex<Option<Applier<S>>>,
     application: Application,
@@ -38,7 +38,7 @@ pub struct LazyState<S: StateMachine> {
 }
 
 impl<S: StateMachine> LazyState<S> {
-    pub fn new(
+    pub(crate) fn new(
         settings: &Settings,
         options: &Options,
         program: Arc<Program<S>>,
@@ -59,7 +59,7 @@ impl<S: StateMachine> LazyState<S> {
 
     /// Takes the state machine, and opens it if necessary. The arguments are those of
     /// [`Applier::open`].
-    pub fn take(
+    pub(crate) fn take(
         &self,
         bootstrap: SnapshotMeta,
         newest_snapshot: Option<Position>,

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 const STEPS: u32 = 64;
 
 /// When this process applied its recent entries.
-pub struct KeyWindow {
+pub(crate) struct KeyWindow {
     window: Duration,
     /// For each step that had entries: when it began, and its last entry.
     steps: VecDeque<(Instant, Index)>,
@@ -22,12 +22,12 @@ pub struct KeyWindow {
 }
 
 impl KeyWindow {
-    pub fn new(window: Duration) -> KeyWindow {
+    pub(crate) fn new(window: Duration) -> KeyWindow {
         KeyWindow { window, steps: VecDeque::new(), expired_through: Index::ZERO }
     }
 
     /// Records that the entries up to `index` are applied.
-    pub fn record(&mut self, index: Index, now: Instant) {
+    pub(crate) fn record(&mut self, index: Index, now: Instant) {
         match self.steps.back_mut() {
             Some((start, last)) if now - *start < self.window / STEPS => *last = index,
             _ => {
@@ -38,7 +38,7 @@ impl KeyWindow {
     }
 
     /// The last entry that was applied more than a window ago.
-    pub fn expired_through(&mut self, now: Instant) -> Index {
+    pub(crate) fn expired_through(&mut self, now: Instant) -> Index {
         let min_age = self.window.saturating_add(self.window / STEPS);
         while let Some(&(start, last)) = self.steps.front()
             && now - start >= min_age

@@ -23,7 +23,7 @@ use balsa_raft_replica::{lock, panic_message};
 const NOT_CLOSED: &str = "a machine that has failed is not used again";
 
 /// The apply worker's side. Dropping it closes the state machine, even if there are readers.
-pub struct Machine<S: StateMachine> {
+pub(crate) struct Machine<S: StateMachine> {
     shared: Arc<SharedState<S>>,
     applied: watch::Sender<Index>,
     digests: Arc<Digests>,
@@ -31,7 +31,7 @@ pub struct Machine<S: StateMachine> {
 }
 
 /// The readers' side.
-pub struct SharedState<S: StateMachine> {
+pub(crate) struct SharedState<S: StateMachine> {
     /// `None` once it is closed. The lock is held while user code runs, which may take arbitrarily
     /// long.
     applier: StateLock<Option<Applier<S>>>,
@@ -48,7 +48,7 @@ pub struct SharedState<S: StateMachine> {
 }
 
 impl<S: StateMachine> Machine<S> {
-    pub fn new(
+    pub(crate) fn new(
         applier: Applier<S>,
         key_window: Duration,
         environment: Environment,
@@ -212,22 +212,22 @@ impl<S: StateMachine> Drop for Machine<S> {
 
 impl<S: StateMachine> SharedState<S> {
     /// Reads the state between two batches; `None` if it is closed.
-    pub async fn read<T>(&self, read: impl FnOnce(&Applier<S>) -> T) -> Option<T> {
+    pub(crate) async fn read<T>(&self, read: impl FnOnce(&Applier<S>) -> T) -> Option<T> {
         self.applier.read(|applier| applier.as_ref().map(read)).await
     }
 
     /// Like [`SharedState::read`], on a thread that may block.
-    pub fn read_blocking<T>(&self, read: impl FnOnce(&Applier<S>) -> T) -> Option<T> {
+    pub(crate) fn read_blocking<T>(&self, read: impl FnOnce(&Applier<S>) -> T) -> Option<T> {
         self.applier.read_blocking(|applier| applier.as_ref().map(read))
     }
 
     /// The version of the local state; 0 until a node that joins has received data.
-    pub fn data_version(&self) -> u32 {
+    pub(crate) fn data_version(&self) -> u32 {
         self.data_version.load(Ordering::Acquire)
     }
 
     /// The last entry whose idempotency key has outlived its window.
-    pub fn keys_expired_through(&self) -> Index {
+    pub(crate) fn keys_expired_through(&self) -> Index {
         lock(&self.key_window).expired_through(self.environment.now())
     }
 }

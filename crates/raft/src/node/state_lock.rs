@@ -19,7 +19,7 @@ use balsa_raft_replica::lock;
 /// How long the writer waits for the readers that it has woken.
 const READERS_TURN: Duration = Duration::from_millis(10);
 
-pub struct StateLock<T> {
+pub(crate) struct StateLock<T> {
     value: RwLock<T>,
     released: Notify,
     queue: Mutex<ReaderQueue>,
@@ -34,7 +34,7 @@ struct ReaderQueue {
 }
 
 impl<T> StateLock<T> {
-    pub fn new(value: T) -> StateLock<T> {
+    pub(crate) fn new(value: T) -> StateLock<T> {
         StateLock {
             value: RwLock::new(value),
             released: Notify::new(),
@@ -44,7 +44,7 @@ impl<T> StateLock<T> {
     }
 
     /// Reads the value as soon as the writer has released it. Cancel safe.
-    pub async fn read<R>(&self, read: impl FnOnce(&T) -> R) -> R {
+    pub(crate) async fn read<R>(&self, read: impl FnOnce(&T) -> R) -> R {
         let mut _queued = None;
         loop {
             // This comes before the attempt, so that it sees every later release.
@@ -61,12 +61,12 @@ impl<T> StateLock<T> {
     }
 
     /// Reads the value on a thread that may block.
-    pub fn read_blocking<R>(&self, read: impl FnOnce(&T) -> R) -> R {
+    pub(crate) fn read_blocking<R>(&self, read: impl FnOnce(&T) -> R) -> R {
         read(&self.value.read().unwrap_or_else(recover))
     }
 
     /// Changes the value. This blocks. If `write` panics, readers wait until the next write.
-    pub fn write<R>(&self, write: impl FnOnce(&mut T) -> R) -> R {
+    pub(crate) fn write<R>(&self, write: impl FnOnce(&mut T) -> R) -> R {
         self.let_readers_go_first();
 
         let result = write(&mut self.value.write().unwrap_or_else(recover));

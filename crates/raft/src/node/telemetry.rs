@@ -3,7 +3,7 @@
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
 /// Handles of the recorder that was installed when the node started.
-pub struct Metrics {
+pub(crate) struct Metrics {
     pub commands: Counter,
     pub failed_commands: Counter,
     pub retries: Counter,
@@ -15,7 +15,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    pub fn register(member: &str) -> Metrics {
+    pub(crate) fn register(member: &str) -> Metrics {
         let labels = &[("member", member.to_owned())];
         Metrics {
             commands: counter!("raft_commands_total", labels),

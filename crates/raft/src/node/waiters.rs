@@ -18,14 +18,14 @@ const DELAY_PER_WAITER: Duration = Duration::from_micros(10);
 /// Timers are not more precise than this.
 const MIN_DELAY: Duration = Duration::from_millis(1);
 
-pub struct Waiters {
+pub(crate) struct Waiters {
     count: Arc<watch::Sender<u32>>,
     wakeups: watch::Receiver<()>,
 }
 
 impl Waiters {
     /// Spawns the task, which runs until `applied` or the runtime closes.
-    pub fn spawn(runtime: &Executor, mut applied: watch::Receiver<Index>) -> Waiters {
+    pub(crate) fn spawn(runtime: &Executor, mut applied: watch::Receiver<Index>) -> Waiters {
         let count = Arc::new(watch::Sender::new(0_u32));
         let (wake, wakeups) = watch::channel(());
 
@@ -48,7 +48,7 @@ impl Waiters {
     }
 
     /// Registers a waiter, which sees all changes from now on.
-    pub fn register(&self) -> Waiter<'_> {
+    pub(crate) fn register(&self) -> Waiter<'_> {
         let mut wakeups = self.wakeups.clone();
         wakeups.mark_unchanged();
         self.count.send_if_modified(|count| {
@@ -59,14 +59,14 @@ impl Waiters {
     }
 }
 
-pub struct Waiter<'a> {
+pub(crate) struct Waiter<'a> {
     count: &'a watch::Sender<u32>,
     wakeups: watch::Receiver<()>,
 }
 
 impl Waiter<'_> {
     /// Waits until the state may have changed since the last call. Fails if the node has ended.
-    pub async fn changed(&mut self) -> Result<(), watch::Closed> {
+    pub(crate) async fn changed(&mut self) -> Result<(), watch::Closed> {
         self.wakeups.changed().await
     }
 }

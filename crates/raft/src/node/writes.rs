@@ -38,7 +38,7 @@ const MAX_GROUP_DELAY: Duration = Duration::from_millis(5);
 
 /// When a write may be sent.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Admission {
+pub(crate) enum Admission {
     /// Only while a majority has enough disk space, and snapshots restore the state.
     IfSpace,
     /// Its commands free space.
@@ -46,14 +46,14 @@ pub enum Admission {
 }
 
 /// Commands that are ready to be sent.
-pub struct Write {
+pub(crate) struct Write {
     pub commands: Commands,
     pub count: usize,
     pub admission: Admission,
 }
 
 /// The writes of a node that have not finished.
-pub struct Writes<R> {
+pub(crate) struct Writes<R> {
     session: Session,
     /// The groups that have not been sent, each with a task that will take one.
     groups: VecDeque<Group<R>>,
@@ -72,7 +72,7 @@ struct Group<R> {
 }
 
 impl<R> Writes<R> {
-    pub fn new(session: Session) -> Mutex<Writes<R>> {
+    pub(crate) fn new(session: Session) -> Mutex<Writes<R>> {
         Mutex::new(Writes { session, groups: VecDeque::new(), turn: Arc::default() })
     }
 
@@ -84,7 +84,7 @@ impl<R> Writes<R> {
 
 impl<S: StateMachine> Inner<S> {
     /// Encodes commands, and checks that every member can apply them.
-    pub async fn prepare(
+    pub(crate) async fn prepare(
         self: &Arc<Self>,
         commands: impl IntoIterator<Item = S::Command>,
     ) -> Result<Write, ReplicationError> {
@@ -96,7 +96,7 @@ impl<S: StateMachine> Inner<S> {
     }
 
     /// Encodes commands in the types of the data's version.
-    pub fn encode(
+    pub(crate) fn encode(
         &self,
         commands: impl IntoIterator<Item = S::Command>,
     ) -> Result<Write, ReplicationError> {
@@ -120,7 +120,7 @@ impl<S: StateMachine> Inner<S> {
     }
 
     /// Replicates a single command, in a group unless it is the only write.
-    pub async fn write_one(
+    pub(crate) async fn write_one(
         self: &Arc<Self>,
         command: S::Command,
     ) -> Result<S::Reply, ReplicationError> {
@@ -137,7 +137,7 @@ impl<S: StateMachine> Inner<S> {
     }
 
     /// Replicates commands as one entry, and retries until the request timeout.
-    pub async fn replicate(
+    pub(crate) async fn replicate(
         &self,
         Write { commands, count, admission }: Write,
         key: Option<Vec<u8>>,
@@ -165,7 +165,7 @@ impl<S: StateMachine> Inner<S> {
     }
 
     /// Decides the outcome of a write that any node has abandoned.
-    pub async fn resolve(
+    pub(crate) async fn resolve(
         &self,
         unresolved: &UnresolvedWrite,
     ) -> Result<Resolution<S::Reply>, ReplicationError> {

@@ -18,13 +18,13 @@ use crate::support::in_time;
 macro_rules! account {
     ($name:ident { $($field:tt)* }, $command:ident [$($variant:ident),*] $(, $item:item)*) => {
         #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-        pub struct $name {
+        pub(crate) struct $name {
             balance: i64,
             $($field)*
         }
 
         #[derive(PartialEq, Serialize, Deserialize)]
-        pub enum $command {
+        pub(crate) enum $command {
             $($variant(i64)),*
         }
 

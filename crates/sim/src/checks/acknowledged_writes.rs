@@ -11,7 +11,7 @@ use crate::workload::{Outcome, Request, Tag, tag_of};
 
 /// Checks the writes whose clients got a response.
 #[derive(Debug, Default)]
-pub struct AcknowledgedWrites {
+pub(crate) struct AcknowledgedWrites {
     /// The tags of the writes that were reported as failed.
     not_written: BTreeSet<Tag>,
 }

@@ -12,7 +12,7 @@ use super::{Disk, Fact, Invariant, KnownState};
 /// The commit index "increases monotonically" within a process's lifetime, and never passes the end
 /// of the log.
 #[derive(Debug, Default)]
-pub struct MonotonicCommit {
+pub(crate) struct MonotonicCommit {
     /// The last commit index of each process.
     commits: BTreeMap<NodeId, Index>,
 }
@@ -44,7 +44,7 @@ impl Invariant for MonotonicCommit {
 /// A committed entry is durable on a quorum of every active voter set, and the last committed entry
 /// is from the leader's own term. Checked whenever the highest commit index advances.
 #[derive(Debug, Default)]
-pub struct CommitQuorum {
+pub(crate) struct CommitQuorum {
     /// Each node's membership at its previous status, with its version. Between two statuses, a
     /// leader may commit entries under this membership and then append another one.
     memberships: BTreeMap<NodeId, (u64, Membership)>,
@@ -112,7 +112,7 @@ fn possible_positions(known: &KnownState, status: &Status) -> Vec<Position> {
 /// It takes more than one missing copy to cause a wrong commit. This invariant checks each copy
 /// individually, as soon as it is counted.
 #[derive(Debug, Default)]
-pub struct DurableMatchIndexes {
+pub(crate) struct DurableMatchIndexes {
     /// Each leader's term and match indexes at its last status.
     counted: BTreeMap<NodeId, (Term, Vec<(NodeId, Index)>)>,
 }
@@ -208,7 +208,7 @@ fn has_copy(theirs: &Disk, own: &Disk, term: Term, matched: Index) -> bool {
 ///
 /// Checked when the highest commit index advances, and when a disk loses or overwrites entries.
 #[derive(Debug, Default)]
-pub struct ElectionRestriction {
+pub(crate) struct ElectionRestriction {
     /// The highest position that a leader has committed.
     committed: Option<Position>,
     /// A disk has lost or overwritten entries since the last check.

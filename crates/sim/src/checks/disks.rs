@@ -10,7 +10,7 @@ use super::{Disk, Fact, Invariant, KnownState};
 
 /// After a crash, a log store holds everything that was synced, plus a possibly empty prefix of the
 /// group in flight. This is the contract of [`LogStore::write`](balsa_raft_storage::LogStore::write).
-pub fn synced_writes_survive(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
+pub(crate) fn synced_writes_survive(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Booted { node, found } = fact else { return Ok(()) };
     let Some(disk) = known.disks.get(node) else { return Ok(()) };
     let is_found = |disk: &Disk| disk.hard_state == found.hard_state && disk.log == found.log;
@@ -52,7 +52,7 @@ fn one_by_one(group: &[LogWrite]) -> impl Iterator<Item = LogWrite> {
 /// No entry reaches the disk before its term does: hard state and log form one ordered stream of
 /// writes. Otherwise a crash could leave a node with entries from a term in which it can vote
 /// again.
-pub fn terms_before_entries(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
+pub(crate) fn terms_before_entries(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Synced { node, group } = fact else { return Ok(()) };
     let Some(disk) = known.disks.get(node) else { return Ok(()) };
 
@@ -76,7 +76,7 @@ pub fn terms_before_entries(known: &KnownState, fact: &Fact<'_>) -> Result<(), S
 
 /// Anything a message promises is durable on the sender before it is sent ("updated on stable
 /// storage before responding to RPCs").
-pub fn durable_promises(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
+pub(crate) fn durable_promises(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Sent { message } = fact else { return Ok(()) };
     let Some(disk) = known.disks.get(&message.from) else {
         return Err(format!("{message} comes from a node that never started"));
@@ -112,7 +112,7 @@ fn acknowledged(body: &Body) -> Option<Index> {
 /// A leader relies on an acknowledgement for its whole term. If an old snapshot or a delayed append
 /// removed acknowledged entries in that term, the leader would count a copy that does not exist.
 #[derive(Debug, Default)]
-pub struct DurableAcknowledgements {
+pub(crate) struct DurableAcknowledgements {
     /// The latest term in which each node acknowledged entries, and the highest index in it.
     acknowledged: BTreeMap<NodeId, (Term, Index)>,
 }

@@ -10,7 +10,7 @@ use super::{Fact, Invariant, KnownState, leader_in};
 
 /// A term has at most one leader. Any node that sends a leader-only message counts as a leader.
 #[derive(Debug, Default)]
-pub struct ElectionSafety(LeaderHistory);
+pub(crate) struct ElectionSafety(LeaderHistory);
 
 impl Invariant for ElectionSafety {
     fn check(&mut self, _: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
@@ -21,7 +21,7 @@ impl Invariant for ElectionSafety {
 /// A node votes at most once per term, even across a crash, judging by both its messages and its
 /// disk. The hard state on its disk never regresses.
 #[derive(Debug, Default)]
-pub struct OneVote(VoteHistory);
+pub(crate) struct OneVote(VoteHistory);
 
 impl Invariant for OneVote {
     fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
@@ -52,7 +52,7 @@ impl Invariant for OneVote {
 
 /// A leader has durable votes from a quorum of every active voter set.
 #[derive(Debug, Default)]
-pub struct ElectionQuorum {
+pub(crate) struct ElectionQuorum {
     /// The leaders whose votes were counted.
     counted: BTreeSet<(Term, NodeId)>,
 }
@@ -90,7 +90,7 @@ impl Invariant for ElectionQuorum {
 /// A leader that is not a voter in the committed membership steps down ("the leader steps down once
 /// it has committed" the configuration that it is not part of). Otherwise it would keep leading a
 /// cluster that it has left.
-pub fn non_voter_steps_down(_: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
+pub(crate) fn non_voter_steps_down(_: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Status { status } = fact else { return Ok(()) };
     let is_committed = status.commit >= status.membership_index;
     if status.role != RoleName::Leader || !is_committed || status.membership.is_voter(status.id) {

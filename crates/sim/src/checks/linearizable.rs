@@ -18,7 +18,7 @@ use crate::linearizability::{Action, Operation, check};
 use crate::workload::{AFTER_ALL_KEYS, OpId, Outcome, Request, tag_of_value};
 
 /// Compares each response with the model.
-pub fn linearizable(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
+pub(crate) fn linearizable(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Completed { op, request, outcome } = fact else { return Ok(()) };
     // A serializable read may return any earlier state.
     let is_local = matches!(request, Request::LocalRead(_));
@@ -96,7 +96,7 @@ fn check_rejected(
 ///
 /// Time is a logical clock that ticks at every invocation and response.
 #[derive(Debug, Default)]
-pub struct LinearizableKeys {
+pub(crate) struct LinearizableKeys {
     time: u64,
     starts: BTreeMap<OpId, u64>,
     history: Vec<Operation<Bytes, u64>>,

@@ -11,7 +11,7 @@ use super::{Disk, Fact, Invariant, KnownState};
 /// If two logs have an entry with the same index and term, they are identical up to that entry.
 /// Checked for every entry that is written.
 #[derive(Debug, Default)]
-pub struct LogMatching(EntryHistory);
+pub(crate) struct LogMatching(EntryHistory);
 
 impl Invariant for LogMatching {
     fn check(&mut self, known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
@@ -50,7 +50,7 @@ impl Invariant for LogMatching {
 /// Everything it wrote before its election is durable by then, so each write must extend the log on
 /// its disk.
 #[derive(Debug, Default)]
-pub struct LeaderAppendOnly {
+pub(crate) struct LeaderAppendOnly {
     /// The term of each leader, and the end of its log at its last status.
     leaders: BTreeMap<NodeId, (Term, Position)>,
 }
@@ -127,7 +127,7 @@ fn check_only_appends(
 /// An entry that is committed in a term is in the logs of the leaders of all later terms. A new
 /// leader's whole log is on its disk, so the disk is checked.
 #[derive(Debug, Default)]
-pub struct LeaderCompleteness {
+pub(crate) struct LeaderCompleteness {
     /// The leaders that were checked.
     seen: BTreeSet<(Term, NodeId)>,
 }
@@ -151,7 +151,7 @@ impl Invariant for LeaderCompleteness {
 ///
 /// A leader overwrites nothing, and all earlier overwrites are durable, so messages are compared
 /// with the log on disk, as far as that log goes.
-pub fn own_entries(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
+pub(crate) fn own_entries(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Sent { message } = fact else { return Ok(()) };
     let Body::Append { prev, entries, .. } = &message.body else { return Ok(()) };
     let Some(disk) = known.disks.get(&message.from) else { return Ok(()) };

@@ -9,7 +9,7 @@ use super::{Disk, Fact, KnownState};
 /// that precedes the log ("a server always uses the latest configuration in its log, regardless of
 /// whether the entry is committed"). A node is compared with its disk whenever it has no writes in
 /// flight.
-pub fn active_membership(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
+pub(crate) fn active_membership(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Status { status } = fact else { return Ok(()) };
     let Some(disk) = known.disks.get(&status.id) else { return Ok(()) };
     if !is_all_written(status, disk) || disk.log.membership() == &status.membership {
@@ -32,7 +32,7 @@ fn is_all_written(status: &Status, disk: &Disk) -> bool {
 }
 
 /// Two consecutive memberships in a log always have overlapping quorums.
-pub fn membership_steps(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
+pub(crate) fn membership_steps(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     check_each_change(known, fact, |node, log, entry| {
         let Some(before) = log.meta_at(entry.index.prev()) else { return Ok(()) };
         let at = entry.position();
@@ -71,7 +71,7 @@ fn check_step(before: &Membership, next: &Membership) -> Result<(), &'static str
 /// Until then it does not know what is committed, and an earlier leader may have left another
 /// change in some logs. The quorums of the two changes may not overlap, and both could be committed
 /// ("bug in single-server membership changes").
-pub fn changes_after_commit(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
+pub(crate) fn changes_after_commit(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     check_each_change(known, fact, |node, log, entry| {
         let at = entry.position();
         let term = entry.term;

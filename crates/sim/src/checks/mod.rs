@@ -37,53 +37,58 @@ pub use facts::{AppliedWrite, Disk, Fact, KnownState};
 
 /// The names of the properties, each with its source.
 pub(crate) mod property {
-    pub const LEADER_APPEND_ONLY: &str = "leaders only append (Raft paper, figure 3)";
-    pub const STATE_BEHIND_LOG: &str = "a state on disk is never ahead of its log";
-    pub const CHANGES_AFTER_COMMIT: &str =
+    pub(crate) const LEADER_APPEND_ONLY: &str = "leaders only append (Raft paper, figure 3)";
+    pub(crate) const STATE_BEHIND_LOG: &str = "a state on disk is never ahead of its log";
+    pub(crate) const CHANGES_AFTER_COMMIT: &str =
         "memberships change after a commit of the leader's term (Ongaro, raft-dev 2015)";
-    pub const COMMIT_QUORUM: &str =
+    pub(crate) const COMMIT_QUORUM: &str =
         "commits have a quorum of durable copies (Raft paper, sections 5.4.2 and 6)";
-    pub const MONOTONIC_COMMIT: &str = "the commit index never goes back (Raft paper, figure 2)";
-    pub const LEADER_COMPLETENESS: &str = "leader completeness (Raft paper, figure 3)";
-    pub const DURABLE_MATCH_INDEXES: &str =
+    pub(crate) const MONOTONIC_COMMIT: &str =
+        "the commit index never goes back (Raft paper, figure 2)";
+    pub(crate) const LEADER_COMPLETENESS: &str = "leader completeness (Raft paper, figure 3)";
+    pub(crate) const DURABLE_MATCH_INDEXES: &str =
         "copies that a leader counts are on disk (Raft paper, figure 2)";
-    pub const SYNCED_WRITES_SURVIVE: &str = "a disk keeps what was synced";
-    pub const LINEARIZABLE_KEYS: &str = "each key is linearizable (Herlihy and Wing, 1990)";
-    pub const ELECTABLE: &str =
+    pub(crate) const SYNCED_WRITES_SURVIVE: &str = "a disk keeps what was synced";
+    pub(crate) const LINEARIZABLE_KEYS: &str = "each key is linearizable (Herlihy and Wing, 1990)";
+    pub(crate) const ELECTABLE: &str =
         "a node that lacks committed entries cannot be elected (Raft paper, section 5.4)";
-    pub const ELECTION_QUORUM: &str =
+    pub(crate) const ELECTION_QUORUM: &str =
         "leaders have a quorum of durable votes (Raft paper, sections 5.2 and 6)";
-    pub const EQUAL_HASHES: &str = "equal states after equal logs";
-    pub const ACTIVE_MEMBERSHIP: &str =
+    pub(crate) const EQUAL_HASHES: &str = "equal states after equal logs";
+    pub(crate) const ACTIVE_MEMBERSHIP: &str =
         "the membership in force is the last one in the log (Raft paper, section 6)";
-    pub const KEPT_PROMISES: &str =
+    pub(crate) const KEPT_PROMISES: &str =
         "entries acknowledged in a term are kept in that term (Raft paper, section 5.3)";
-    pub const LINEARIZABLE: &str = "linearizability (Herlihy and Wing, 1990)";
-    pub const STATE_MACHINE_SAFETY: &str = "state machine safety (Raft paper, figure 3)";
-    pub const LOG_MATCHING: &str = "log matching (Raft paper, figure 3)";
-    pub const ACKNOWLEDGED_WRITES: &str = "no acknowledged write is lost or applied twice";
-    pub const ELECTION_SAFETY: &str = "election safety (Raft paper, figure 3)";
-    pub const OWN_ENTRIES: &str =
+    pub(crate) const LINEARIZABLE: &str = "linearizability (Herlihy and Wing, 1990)";
+    pub(crate) const STATE_MACHINE_SAFETY: &str = "state machine safety (Raft paper, figure 3)";
+    pub(crate) const LOG_MATCHING: &str = "log matching (Raft paper, figure 3)";
+    pub(crate) const ACKNOWLEDGED_WRITES: &str = "no acknowledged write is lost or applied twice";
+    pub(crate) const ELECTION_SAFETY: &str = "election safety (Raft paper, figure 3)";
+    pub(crate) const OWN_ENTRIES: &str =
         "leaders send only entries of their own logs (Raft paper, figure 2)";
-    pub const DURABLE_PROMISES: &str = "promises are durable (Raft paper, figure 2)";
-    pub const PURGE_BOUND: &str = "purges stay below the durable state and the newest snapshot";
-    pub const MVCC: &str = "versions and revisions are possible (etcd's data model)";
-    pub const MEMBERSHIP_STEPS: &str = "memberships change by safe steps (Raft paper, section 6)";
-    pub const TERMS_BEFORE_ENTRIES: &str =
+    pub(crate) const DURABLE_PROMISES: &str = "promises are durable (Raft paper, figure 2)";
+    pub(crate) const PURGE_BOUND: &str =
+        "purges stay below the durable state and the newest snapshot";
+    pub(crate) const MVCC: &str = "versions and revisions are possible (etcd's data model)";
+    pub(crate) const MEMBERSHIP_STEPS: &str =
+        "memberships change by safe steps (Raft paper, section 6)";
+    pub(crate) const TERMS_BEFORE_ENTRIES: &str =
         "no entry is on a disk before its term (Raft paper, figure 2)";
-    pub const WATCHED_EVENTS: &str =
+    pub(crate) const WATCHED_EVENTS: &str =
         "watches return each event once, in order (etcd's guarantees for watches)";
-    pub const WATCH_PROGRESS: &str =
+    pub(crate) const WATCH_PROGRESS: &str =
         "progress is notified after the events (etcd's guarantees for watches)";
-    pub const WATCH_COMPACTED: &str = "watches end only if events that they need are compacted";
-    pub const REPORTED_CHANGES: &str =
+    pub(crate) const WATCH_COMPACTED: &str =
+        "watches end only if events that they need are compacted";
+    pub(crate) const REPORTED_CHANGES: &str =
         "membership changes reported as done are committed (thesis, section 4.1)";
-    pub const REPORTED_TRANSFERS: &str =
+    pub(crate) const REPORTED_TRANSFERS: &str =
         "leadership transfers reported as done made the node a leader (thesis, section 3.10)";
-    pub const NON_VOTER_STEPS_DOWN: &str =
+    pub(crate) const NON_VOTER_STEPS_DOWN: &str =
         "leaders are voters of the membership that they committed (Raft paper, section 6)";
-    pub const READY_STATE: &str = "a ready node has no older state than before its start (ADR 32)";
-    pub const ONE_VOTE: &str = "one vote per term (Raft paper, section 5.2)";
+    pub(crate) const READY_STATE: &str =
+        "a ready node has no older state than before its start (ADR 32)";
+    pub(crate) const ONE_VOTE: &str = "one vote per term (Raft paper, section 5.2)";
 }
 
 /// A property that must always hold. A stateless invariant can be a plain function.

@@ -17,7 +17,7 @@ use crate::workload::{Outcome, Request, Tag, tag_of};
 
 /// The versions and revisions seen in responses so far.
 #[derive(Debug, Default)]
-pub struct Mvcc {
+pub(crate) struct Mvcc {
     /// All versions, by key and revision.
     versions: BTreeMap<(Bytes, Revision), KeyValue>,
     /// The tag of the write that created each revision.

@@ -8,7 +8,7 @@ use crate::admin::{AdminRequest, AdminResponse};
 
 /// A membership change that is reported as successful is committed and matches the request. An
 /// uncommitted change could still be lost.
-pub fn reported_changes(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
+pub(crate) fn reported_changes(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::AdminResponded { node, response } = fact else { return Ok(()) };
     let AdminRequest::Change(change) = &response.request else { return Ok(()) };
     let checked = match &response.result {
@@ -37,7 +37,7 @@ fn check_is_committed(known: &KnownState, change: &Change, at: Position) -> Resu
 }
 
 /// The node that a successful leader transfer names did become the leader after the request.
-pub fn reported_transfers(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
+pub(crate) fn reported_transfers(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::AdminResponded { node, response } = fact else { return Ok(()) };
     check_has_led(known, *node, response)
         .map_err(|why| format!("{node} responded \"{response}\": {why}"))

@@ -11,7 +11,7 @@ use super::{Fact, Invariant, KnownState};
 /// All nodes apply the same entry at an index, in order and without gaps. A snapshot replaces all
 /// entries up to its position, and holds the last membership among them.
 #[derive(Debug, Default)]
-pub struct StateMachineSafety {
+pub(crate) struct StateMachineSafety {
     /// All entries that were applied anywhere.
     committed: CommittedLog,
     /// The last applied index of each node.
@@ -66,7 +66,7 @@ impl StateMachineSafety {
 /// The entries that a state or a snapshot stores are in the log on the node's own disk. Otherwise a
 /// crash could leave the state ahead of the log. Entries before the start of the log are exempt: a
 /// snapshot covers them and will replace the state.
-pub fn state_behind_log(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
+pub(crate) fn state_behind_log(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Storing { node, last } = fact else { return Ok(()) };
     let Some(disk) = known.disks.get(node) else { return Ok(()) };
     if last.index <= disk.log.base().index || disk.log.holds(*last) {
@@ -79,7 +79,7 @@ pub fn state_behind_log(known: &KnownState, fact: &Fact<'_>) -> Result<(), Strin
 /// When a process becomes ready, its state includes every entry that the node's earlier processes
 /// have applied, and may have shown.
 #[derive(Debug, Default)]
-pub struct ReadyState {
+pub(crate) struct ReadyState {
     /// The highest index that each node has ever applied.
     highest: BTreeMap<NodeId, Index>,
 }
@@ -104,7 +104,7 @@ impl Invariant for ReadyState {
 
 /// The log is purged only up to what both the durable state and a complete snapshot contain.
 /// Later entries exist only in the log.
-pub fn purge_bound(_: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
+pub(crate) fn purge_bound(_: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::Purging { node, last, durable, snapshot } = fact else { return Ok(()) };
     if last <= durable.min(snapshot) {
         return Ok(());
@@ -117,7 +117,7 @@ pub fn purge_bound(_: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
 
 /// All nodes have the same state after the same entries.
 #[derive(Debug, Default)]
-pub struct EqualHashes {
+pub(crate) struct EqualHashes {
     /// The first hash reported for each index, and the node that reported it.
     hashes: BTreeMap<Index, (StateHash, NodeId)>,
 }

@@ -10,14 +10,14 @@ use bytes::Bytes;
 use super::{Fact, Invariant, KnownState};
 
 /// Feeds facts to one invariant.
-pub struct History<I> {
+pub(crate) struct History<I> {
     pub known: KnownState,
     pub invariant: I,
 }
 
 impl<I: Invariant> History<I> {
     /// Three nodes that have started with empty logs.
-    pub fn new(invariant: I) -> History<I> {
+    pub(crate) fn new(invariant: I) -> History<I> {
         let mut history = History { known: KnownState::default(), invariant };
         for id in 1..=3 {
             history.accepts(&Fact::Booted { node: NodeId(id), found: &fresh() });
@@ -25,17 +25,17 @@ impl<I: Invariant> History<I> {
         history
     }
 
-    pub fn accepts(&mut self, fact: &Fact<'_>) {
+    pub(crate) fn accepts(&mut self, fact: &Fact<'_>) {
         if let Err(what) = self.observe(fact) {
             panic!("a valid history was rejected: {what}");
         }
     }
 
-    pub fn rejects(&mut self, fact: &Fact<'_>) -> String {
+    pub(crate) fn rejects(&mut self, fact: &Fact<'_>) -> String {
         self.observe(fact).expect_err("an invalid history was accepted")
     }
 
-    pub fn synced(&mut self, node: u64, group: &[LogWrite]) {
+    pub(crate) fn synced(&mut self, node: u64, group: &[LogWrite]) {
         self.accepts(&Fact::Synced { node: NodeId(node), group });
     }
 
@@ -45,18 +45,18 @@ impl<I: Invariant> History<I> {
     }
 }
 
-pub fn membership() -> Membership {
+pub(crate) fn membership() -> Membership {
     Membership::from_voters([1, 2, 3].map(NodeId))
 }
 
 /// The log that a node recovers on its first start.
-pub fn fresh() -> RecoveredLog {
+pub(crate) fn fresh() -> RecoveredLog {
     let log = LogSummary::new(SnapshotMeta::bootstrap(membership()));
     let committed = log.base().index;
     RecoveredLog { hard_state: HardState::default(), log, committed, cut_off_bytes: 0 }
 }
 
-pub fn entry(term: u64, index: u64, payload: &'static str) -> Entry {
+pub(crate) fn entry(term: u64, index: u64, payload: &'static str) -> Entry {
     Entry {
         term: Term(term),
         index: Index(index),
@@ -68,22 +68,22 @@ pub fn entry(term: u64, index: u64, payload: &'static str) -> Entry {
 }
 
 /// An entry that changes the membership.
-pub fn change(term: u64, index: u64, membership: &Membership) -> Entry {
+pub(crate) fn change(term: u64, index: u64, membership: &Membership) -> Entry {
     let kind = EntryKind::MEMBERSHIP;
     let format = Membership::FORMAT;
     Entry { kind, format, payload: membership.encode(), ..entry(term, index, "") }
 }
 
-pub fn vote(term: u64, whom: u64) -> LogWrite {
+pub(crate) fn vote(term: u64, whom: u64) -> LogWrite {
     LogWrite::HardState(HardState { term: Term(term), vote: Some(NodeId(whom)) })
 }
 
-pub fn message(from: u64, to: u64, term: u64, body: Body) -> Message {
+pub(crate) fn message(from: u64, to: u64, term: u64, body: Body) -> Message {
     Message { from: NodeId(from), to: NodeId(to), term: Term(term), body }
 }
 
 /// The status of a node whose log ends at the commit index.
-pub fn status(node: u64, role: RoleName, term: u64, commit: u64) -> Status {
+pub(crate) fn status(node: u64, role: RoleName, term: u64, commit: u64) -> Status {
     Status {
         id: NodeId(node),
         role,

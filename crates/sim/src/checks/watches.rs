@@ -12,7 +12,7 @@ use balsa_kv_statemachine::{KeyValue, Revision};
 use super::{Fact, Invariant, KnownState};
 
 /// The changes that a watch must deliver for `revisions`, in order.
-pub fn changes<'a>(
+pub(crate) fn changes<'a>(
     model: &'a Model,
     request: &'a WatchRequest,
     revisions: RangeInclusive<i64>,
@@ -26,7 +26,7 @@ pub fn changes<'a>(
 
 /// A watch delivers every event in its range exactly once and in order, even across reconnects.
 #[derive(Debug, Default)]
-pub struct WatchedEvents {
+pub(crate) struct WatchedEvents {
     /// By watch id: all events before this revision have been delivered.
     next: BTreeMap<u64, i64>,
 }
@@ -94,7 +94,7 @@ fn is_event_of(known: &KnownState, request: &WatchRequest, change: &Change, even
 }
 
 /// A progress notification is sent only after all events up to its revision.
-pub fn progress_after_events(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
+pub(crate) fn progress_after_events(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::WatchProgressed { watch, request, next, revision } = *fact else { return Ok(()) };
     let latest = known.model.revision();
     if revision > latest {
@@ -114,7 +114,7 @@ pub fn progress_after_events(known: &KnownState, fact: &Fact<'_>) -> Result<(), 
 
 /// A compaction cancels a watch only if it removes changes that the watch has yet to deliver. If
 /// the watch had caught up, the compaction must wait for it.
-pub fn ended_by_compaction(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
+pub(crate) fn ended_by_compaction(known: &KnownState, fact: &Fact<'_>) -> Result<(), String> {
     let Fact::WatchCompacted { watch, next, compact_revision, is_up_to_date } = *fact else {
         return Ok(());
     };

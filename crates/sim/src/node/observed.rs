@@ -81,7 +81,7 @@ impl Observations {
 }
 
 /// A log store that records writes and delegates to an inner store.
-pub struct ObservedLog {
+pub(crate) struct ObservedLog {
     inner: Box<dyn LogStore>,
     recovered: RecoveredLog,
     observations: Observations,
@@ -92,23 +92,23 @@ pub struct ObservedLog {
 
 /// An index that [`ObservedMachine`] sets and [`ObservedLog`] reads.
 #[derive(Clone, Debug, Default)]
-pub struct DurableIndex(Arc<AtomicU64>);
+pub(crate) struct DurableIndex(Arc<AtomicU64>);
 
 impl DurableIndex {
     /// Sets the index.
-    pub fn set(&self, index: Index) {
+    pub(crate) fn set(&self, index: Index) {
         self.0.store(index.0, Ordering::SeqCst);
     }
 
     /// The index that was set last.
-    pub fn get(&self) -> Index {
+    pub(crate) fn get(&self) -> Index {
         Index(self.0.load(Ordering::SeqCst))
     }
 }
 
 impl ObservedLog {
     /// Wraps a log store.
-    pub fn new(
+    pub(crate) fn new(
         inner: Box<dyn LogStore>,
         observations: Observations,
         durable: DurableIndex,
@@ -161,7 +161,7 @@ impl LogStore for ObservedLog {
 }
 
 /// A state machine that records what it applies and delegates to an inner one.
-pub struct ObservedMachine {
+pub(crate) struct ObservedMachine {
     inner: KvStateMachine,
     observations: Observations,
     durable: DurableIndex,
@@ -180,7 +180,7 @@ impl ObservedMachine {
     /// # Errors
     ///
     /// If its durable state cannot be read.
-    pub fn new(
+    pub(crate) fn new(
         inner: KvStateMachine,
         observations: Observations,
         durable: DurableIndex,
@@ -190,7 +190,7 @@ impl ObservedMachine {
     }
 
     /// A reader of the store.
-    pub fn reader(&self) -> KvReader {
+    pub(crate) fn reader(&self) -> KvReader {
         self.inner.reader()
     }
 

@@ -19,7 +19,7 @@ pub(super) struct LiveCopy {
 
 impl LiveCopy {
     /// Copies the files in a random order, and skips those that are gone when their turn comes.
-    pub async fn take(world: &World, machine: &Machine) -> LiveCopy {
+    pub(crate) async fn take(world: &World, machine: &Machine) -> LiveCopy {
         let listed = file_names(machine);
         let mut remaining = Vec::from_iter(listed.clone());
         let mut copy = LiveCopy { files: Vec::new(), has_raced: false };
@@ -36,12 +36,12 @@ impl LiveCopy {
     }
 
     /// Whether the machine has files that are not in the copy.
-    pub fn lacks_files_of(&self, machine: &Machine) -> bool {
+    pub(crate) fn lacks_files_of(&self, machine: &Machine) -> bool {
         file_names(machine).iter().any(|name| self.files.iter().all(|(copied, _)| copied != name))
     }
 
     /// Durably writes the copy to a disk on which no node runs, over the files that it has.
-    pub fn write_to(&self, disk: &SimFiles) -> SimFiles {
+    pub(crate) fn write_to(&self, disk: &SimFiles) -> SimFiles {
         for (path, contents) in &self.files {
             let (parent, name) = path.rsplit_once('/').expect("all files are below `member`");
             let mut directory: Arc<dyn Files> = Arc::new(disk.clone());

@@ -31,7 +31,7 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    pub const ALL: [Fault; 11] = [
+    pub(crate) const ALL: [Fault; 11] = [
         Fault::Crash,
         Fault::CrashAll,
         Fault::CrashInDiskOperation,
@@ -46,7 +46,7 @@ impl Fault {
     ];
 
     /// Injects the fault into a cluster, aiming at one of its machines.
-    pub fn inject(self, world: &World, cluster: &[Machine], target: &Machine) {
+    pub(crate) fn inject(self, world: &World, cluster: &[Machine], target: &Machine) {
         world.announce("fault", format!("{self:?} at {}", target.id));
         match self {
             Fault::Crash => crash(world, target),

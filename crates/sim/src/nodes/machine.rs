@@ -119,7 +119,7 @@ pub(super) enum Standing {
 }
 
 impl Machine {
-    pub fn new(id: NodeId, settings: Settings, disk_seed: u64) -> Machine {
+    pub(crate) fn new(id: NodeId, settings: Settings, disk_seed: u64) -> Machine {
         Machine {
             id,
             settings: RefCell::new(settings),
@@ -137,15 +137,15 @@ impl Machine {
         }
     }
 
-    pub fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         self.settings.borrow().name.clone()
     }
 
-    pub fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         self.settings.borrow().url.clone()
     }
 
-    pub fn process(&self) -> Option<Rc<Process>> {
+    pub(crate) fn process(&self) -> Option<Rc<Process>> {
         match &*self.state.borrow() {
             State::Up(process) => Some(Rc::clone(process)),
             _ => None,
@@ -153,27 +153,27 @@ impl Machine {
     }
 
     /// Its node, once that has started.
-    pub fn node(&self) -> Option<Rc<Node>> {
+    pub(crate) fn node(&self) -> Option<Rc<Node>> {
         self.process()?.node.get().cloned()
     }
 
-    pub fn ready_node(&self) -> Option<Rc<Node>> {
+    pub(crate) fn ready_node(&self) -> Option<Rc<Node>> {
         self.node().filter(|node| node.is_ready.get())
     }
 
-    pub fn complaint(&self) -> Option<Complaint> {
+    pub(crate) fn complaint(&self) -> Option<Complaint> {
         match &*self.state.borrow() {
             State::Reported(complaint) => Some(complaint.clone()),
             _ => None,
         }
     }
 
-    pub fn is_off(&self) -> bool {
+    pub(crate) fn is_off(&self) -> bool {
         matches!(*self.state.borrow(), State::Off)
     }
 
     /// What the machine is doing, for a failure's message.
-    pub fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         match &*self.state.borrow() {
             State::Off => "is off".to_owned(),
             State::Down { .. } => "is down".to_owned(),
@@ -185,7 +185,7 @@ impl Machine {
     }
 
     /// Kills the node if it is running, and keeps it off.
-    pub fn turn_off(&self, world: &World, outage: Outage) {
+    pub(crate) fn turn_off(&self, world: &World, outage: Outage) {
         if let State::Up(process) = self.state.replace(State::Off) {
             process.crash(world);
             let disk = self.disk.borrow().clone();
@@ -196,13 +196,13 @@ impl Machine {
     }
 
     /// Kills the node if it is running, and starts it after `delay`.
-    pub fn restart(&self, world: &World, outage: Outage, delay: Duration) {
+    pub(crate) fn restart(&self, world: &World, outage: Outage, delay: Duration) {
         self.turn_off(world, outage);
         self.state.replace(State::Down { until: world.now() + delay });
     }
 
     /// Pauses the process, unless there is none or it is paused.
-    pub fn pause(&self, world: &World, duration: Duration) {
+    pub(crate) fn pause(&self, world: &World, duration: Duration) {
         if let Some(process) = self.process().filter(|process| !process.simulated.is_paused()) {
             world.count("pauses");
             world.trace(self.id, "pause", format!("for {duration:?}"));
@@ -211,7 +211,7 @@ impl Machine {
     }
 
     /// Turns the machine off, and gives it another disk with the data of `history`.
-    pub fn replace_disk(&self, world: &World, disk: SimFiles, history: Option<HistoryId>) {
+    pub(crate) fn replace_disk(&self, world: &World, disk: SimFiles, history: Option<HistoryId>) {
         self.turn_off(world, Outage::Kill);
         self.disk.replace(disk);
         self.history.set(history);
@@ -221,20 +221,20 @@ impl Machine {
     }
 
     /// Turns the machine off, and gives it an empty disk.
-    pub fn wipe(&self, world: &World) {
+    pub(crate) fn wipe(&self, world: &World) {
         self.replace_disk(world, SimFiles::new(world.bits()), None);
         self.member.set(None);
         self.was_forced.set(false);
     }
 
     /// Lets another program take all but this many bytes of the disk.
-    pub fn leave_free(&self, bytes: u64) {
+    pub(crate) fn leave_free(&self, bytes: u64) {
         let disk = self.disk.borrow();
         disk.limit_space(Some(disk.used_bytes() + bytes));
     }
 
     /// A copy of the disk, such as a snapshot of a volume in use.
-    pub fn copy_disk(&self) -> SimFiles {
+    pub(crate) fn copy_disk(&self) -> SimFiles {
         self.disk.borrow().fork().restart(Outage::PowerLoss)
     }
 }

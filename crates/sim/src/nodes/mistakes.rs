@@ -51,7 +51,7 @@ pub(super) enum Mistake {
 }
 
 impl Mistake {
-    pub const OF_A_CLUSTER: [Mistake; 11] = [
+    pub(crate) const OF_A_CLUSTER: [Mistake; 11] = [
         Mistake::Wipe,
         Mistake::RollBack,
         Mistake::Clone,
@@ -64,11 +64,11 @@ impl Mistake {
         Mistake::Misdirect,
         Mistake::RestoreVolumes,
     ];
-    pub const OF_A_SOLE_MEMBER: [Mistake; 1] = [Mistake::StartFromLiveCopy];
+    pub(crate) const OF_A_SOLE_MEMBER: [Mistake; 1] = [Mistake::StartFromLiveCopy];
 
     /// In how many of a hundred runs the operator makes this mistake. Those that can lose data are
     /// in most.
-    pub fn percent_of_runs(self) -> u64 {
+    pub(crate) fn percent_of_runs(self) -> u64 {
         match self {
             Mistake::Wipe | Mistake::RollBack | Mistake::Force | Mistake::StartFromLiveCopy => 70,
             _ => 35,
@@ -100,7 +100,11 @@ struct DirectoryCopy {
 }
 
 impl<'a> CarelessOperator<'a> {
-    pub fn new(operator: &'a Operator<'a>, spare: &'a Machine, foreign: &'a Machine) -> Self {
+    pub(crate) fn new(
+        operator: &'a Operator<'a>,
+        spare: &'a Machine,
+        foreign: &'a Machine,
+    ) -> Self {
         CarelessOperator {
             operator,
             spare,
@@ -113,7 +117,7 @@ impl<'a> CarelessOperator<'a> {
     }
 
     /// Whether the cluster can get over this mistake, if it is made now.
-    pub fn may_make(&self, mistake: Mistake) -> bool {
+    pub(crate) fn may_make(&self, mistake: Mistake) -> bool {
         let operator = self.operator;
         let is_in_order = operator.is_in_order();
         match (mistake, operator.style) {
@@ -127,7 +131,7 @@ impl<'a> CarelessOperator<'a> {
     }
 
     /// Makes a mistake, on this machine if it concerns only one.
-    pub async fn make(&mut self, mistake: Mistake, target: &Machine) {
+    pub(crate) async fn make(&mut self, mistake: Mistake, target: &Machine) {
         let world = self.operator.world;
         world.announce("operator", format!("{mistake:?} at {}", target.id));
         self.has_acted = true;
@@ -160,7 +164,7 @@ impl<'a> CarelessOperator<'a> {
     }
 
     /// Copies a member's directory, and takes a backup from it.
-    pub async fn save_copies(&mut self, machine: &Machine) {
+    pub(crate) async fn save_copies(&mut self, machine: &Machine) {
         if self.operator.is_in_order() && self.operator.is_healthy() {
             if let Some(copy) = DirectoryCopy::take(self.operator.world, machine).await {
                 self.copies.insert(machine.id, copy);

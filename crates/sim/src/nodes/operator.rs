@@ -36,7 +36,12 @@ pub(super) enum Style {
 
 impl Style {
     /// The settings of `machines` machines, of which the first `voters` form the cluster.
-    pub fn settings(self, voters: u64, machines: u64, snapshot_entries: u64) -> Vec<Settings> {
+    pub(crate) fn settings(
+        self,
+        voters: u64,
+        machines: u64,
+        snapshot_entries: u64,
+    ) -> Vec<Settings> {
         let member = |number| (format!("n{number}"), url(number));
         let members: Vec<_> = (1..=voters).map(member).collect();
         let common = match self {
@@ -67,7 +72,7 @@ pub(super) struct Operator<'a> {
 
 impl Operator<'_> {
     /// Ends all faults, and repairs the cluster until it is healthy.
-    pub async fn recover(&self) {
+    pub(crate) async fn recover(&self) {
         let world = self.world;
         faults::end_all(world);
         let deadline = world.now() + RECOVERY_TIMEOUT;
@@ -84,7 +89,7 @@ impl Operator<'_> {
     }
 
     /// Fails the run, because something has not happened although the faults have ended.
-    pub async fn give_up(&self, what: &str) {
+    pub(crate) async fn give_up(&self, what: &str) {
         let describe = |machine: &Machine| format!("{} {}", machine.id, machine.describe());
         let states: Vec<_> = self.cluster.iter().map(describe).collect();
         let unready = self.cluster.iter().find(|machine| machine.ready_node().is_none());
@@ -94,7 +99,7 @@ impl Operator<'_> {
     }
 
     /// Takes the next step for each machine that needs one.
-    pub async fn repair(&self) {
+    pub(crate) async fn repair(&self) {
         for machine in self.cluster {
             self.repair_machine(machine);
         }
@@ -111,7 +116,7 @@ impl Operator<'_> {
     }
 
     /// Whether every earlier mistake is repaired. Faults may still keep nodes from running.
-    pub fn is_in_order(&self) -> bool {
+    pub(crate) fn is_in_order(&self) -> bool {
         self.confirm_voters();
         self.world.origin.get().is_none()
             && self.cluster.iter().all(|machine| {
@@ -124,7 +129,7 @@ impl Operator<'_> {
     }
 
     /// Whether all nodes are ready, and know each other as the only members.
-    pub fn is_healthy(&self) -> bool {
+    pub(crate) fn is_healthy(&self) -> bool {
         let expected = |machine: &Machine| {
             Some((machine.member.get()?, machine.name(), vec![machine.url()], false))
         };
@@ -145,7 +150,7 @@ impl Operator<'_> {
     }
 
     /// The machine that leads the current history, as far as it knows.
-    pub fn leader(&self) -> Option<&Machine> {
+    pub(crate) fn leader(&self) -> Option<&Machine> {
         self.cluster.iter().find(|machine| {
             machine.node().is_some_and(|node| {
                 Some(node.history) == self.world.current.get() && node.leader() == Some(node.member)
@@ -154,12 +159,12 @@ impl Operator<'_> {
     }
 
     /// The names and URLs of the cluster's machines.
-    pub fn members(&self) -> Vec<(String, String)> {
+    pub(crate) fn members(&self) -> Vec<(String, String)> {
         self.cluster.iter().map(|machine| (machine.name(), machine.url())).collect()
     }
 
     /// Gives all machines the current addresses, and removes the settings that have done their job.
-    pub fn correct_settings(&self) {
+    pub(crate) fn correct_settings(&self) {
         let is_healthy = self.is_healthy();
         let join = self.join_urls();
         for machine in self.cluster {
@@ -173,7 +178,7 @@ impl Operator<'_> {
     }
 
     /// Empties a machine's directory, so that it returns as a new member.
-    pub fn replace(&self, machine: &Machine) {
+    pub(crate) fn replace(&self, machine: &Machine) {
         self.world.count("members replaced");
         self.world.trace(machine.id, "operator", "empties the directory for a new member".into());
         machine.wipe(self.world);
@@ -185,7 +190,7 @@ impl Operator<'_> {
     }
 
     /// Restores a backup on all machines but the `forgotten` one, and starts their nodes.
-    pub fn restore(&self, backup: &Backup, forgotten: Option<NodeId>) {
+    pub(crate) fn restore(&self, backup: &Backup, forgotten: Option<NodeId>) {
         let world = self.world;
         world.count("restores");
         world.origin.set(Some(backup.origin));

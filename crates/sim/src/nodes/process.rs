@@ -62,7 +62,7 @@ pub(super) struct Backup {
 }
 
 impl Process {
-    pub fn new(world: &World, machine: &Machine) -> Process {
+    pub(crate) fn new(world: &World, machine: &Machine) -> Process {
         let simulated = SimulatedProcess::new(world.bits(), UNIX_EPOCH + world.now());
         let mut random = Random::new(world.bits());
         let max_delay_ms = Arc::clone(&machine.max_delay_ms);
@@ -88,7 +88,7 @@ impl Process {
     }
 
     /// Starts the node. Like the server, this does not wait until it has replayed its log.
-    pub async fn start(
+    pub(crate) async fn start(
         &self,
         world: &World,
         machine: &Machine,
@@ -126,7 +126,7 @@ impl Process {
     }
 
     /// Stops the process for a while. Its connections stay open.
-    pub fn pause(&self, world: &World, duration: Duration) {
+    pub(crate) fn pause(&self, world: &World, duration: Duration) {
         let until = self.simulated.environment().now() + duration;
         self.simulated.pause(until);
         world.network.pause(&self.url, until);
@@ -136,7 +136,7 @@ impl Process {
     }
 
     /// Ends the process at once. The caller decides what its disk keeps.
-    pub fn crash(&self, world: &World) {
+    pub(crate) fn crash(&self, world: &World) {
         self.ended.cancel();
         self.simulated.crash();
         world.network.kill(&self.url);
@@ -146,7 +146,10 @@ impl Process {
 impl Node {
     /// Makes a call that waits while the process is paused and fails when it ends, as one over a
     /// connection would.
-    pub async fn call<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    pub(crate) async fn call<T>(
+        &self,
+        call: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
         tokio::select! {
             biased;
             () = self.ended.cancelled() => Err(Error::Stopped),
@@ -154,28 +157,28 @@ impl Node {
         }
     }
 
-    pub fn has_ended(&self) -> bool {
+    pub(crate) fn has_ended(&self) -> bool {
         self.ended.is_cancelled()
     }
 
-    pub fn status(&self) -> Status {
+    pub(crate) fn status(&self) -> Status {
         self.client.cluster().replica().status()
     }
 
-    pub fn leader(&self) -> Option<NodeId> {
+    pub(crate) fn leader(&self) -> Option<NodeId> {
         self.client.cluster().replica().leadership().borrow().leader
     }
 
-    pub fn members(&self) -> Vec<MemberStatus> {
+    pub(crate) fn members(&self) -> Vec<MemberStatus> {
         self.client.cluster().known_members().expect("the state is in memory")
     }
 
     /// The call behind the API's `Lock`.
-    pub async fn acquire_lock(&self, name: &Bytes, lease: LeaseId) -> Result<(), Error> {
+    pub(crate) async fn acquire_lock(&self, name: &Bytes, lease: LeaseId) -> Result<(), Error> {
         self.client.acquire_lock(name, lease, Bytes::new()).await.map(drop)
     }
 
-    pub async fn backup(&self) -> Result<Backup, Error> {
+    pub(crate) async fn backup(&self) -> Result<Backup, Error> {
         let origin = Origin { parent: self.history, revision: self.reader.view().revision() };
         let mut chunks = self.call(self.client.maintenance().backup()).await?;
         let mut file = Vec::new();
@@ -185,7 +188,7 @@ impl Node {
         Ok(Backup { file: file.into(), origin, max_revision: self.reader.view().revision() })
     }
 
-    pub fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let Status { role, membership, .. } = self.status();
         let readiness =
             self.client.check_ready().map_or_else(|why| why.to_string(), |()| "ready".into());
@@ -235,7 +238,9 @@ fn builder(machine: &Machine, settings: &Settings) -> NodeBuilder {
             cluster.bootstrap_member = settings.bootstrap_member.clone();
             cluster.join_existing = settings.join_existing;
             cluster.force_new_cluster = settings.force;
-            cluster.force_from_epoch = settings.force_from_epoch.filter(|_| settings.force).map(Epoch);
-            cluster.relocate = relocated.map(|(name, url)| InitialMember::new(name, [url])).collect();
+            cluster.force_from_epoch =
+                settings.force_from_epoch.filter(|_| settings.force).map(Epoch);
+            cluster.relocate =
+                relocated.map(|(name, url)| InitialMember::new(name, [url])).collect();
         })
 }

@@ -44,17 +44,17 @@ pub(super) enum Detail {
 }
 
 impl Events {
-    pub fn new(clock: Clock) -> Events {
+    pub(crate) fn new(clock: Clock) -> Events {
         Events { clock, queue: Arc::default(), added: Arc::default() }
     }
 
-    pub fn send(&self, detail: Detail) {
+    pub(crate) fn send(&self, detail: Detail) {
         self.push(detail);
         self.added.notify_one();
     }
 
     /// Reports all frames of a network.
-    pub fn observe(&self, network: &LocalNetwork) {
+    pub(crate) fn observe(&self, network: &LocalNetwork) {
         let events = self.clone();
         network.observe(move |from, to, frame| {
             events.send(Detail::Frame { from: from.into(), to: to.into(), frame: frame.clone() });
@@ -82,19 +82,19 @@ pub(super) struct Recorder {
 }
 
 impl Recorder {
-    pub fn new(trace: Trace, events: Events) -> Recorder {
+    pub(crate) fn new(trace: Trace, events: Events) -> Recorder {
         Recorder { trace, events, term_starts: BTreeMap::new(), log_ends: BTreeMap::new() }
     }
 
     /// Records events for as long as it is polled.
-    pub async fn run(&mut self, world: &World) {
+    pub(crate) async fn run(&mut self, world: &World) {
         loop {
             self.events.added.notified().await;
             self.record_queued(world);
         }
     }
 
-    pub fn record_queued(&mut self, world: &World) {
+    pub(crate) fn record_queued(&mut self, world: &World) {
         let queued = std::mem::take(&mut *self.events.queue());
         for (at, detail) in queued {
             match detail {

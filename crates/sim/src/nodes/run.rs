@@ -39,7 +39,7 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub fn new(mut random: Random) -> Plan {
+    pub(crate) fn new(mut random: Random) -> Plan {
         let style = if random.percent(50) { Style::Join } else { Style::InitialMembers };
         let voters = match random.below(20) {
             0..2 => 1,
@@ -60,7 +60,7 @@ impl Plan {
     }
 
     /// The settings of the voters, of a spare machine, and of the second cluster's only member.
-    pub fn settings(&self) -> Vec<Settings> {
+    pub(crate) fn settings(&self) -> Vec<Settings> {
         let voters = self.voters as u64;
         let mut settings = self.style.settings(voters, voters + 2, self.snapshot_entries);
         let Settings { name, url, .. } = settings.pop().expect("there are machines");
@@ -76,7 +76,7 @@ impl Plan {
     }
 
     /// Runs the plan, with faults and mistakes for the time of `chaos`.
-    pub async fn run(&self, world: &Rc<World>, chaos: Duration) {
+    pub(crate) async fn run(&self, world: &Rc<World>, chaos: Duration) {
         world.announce("setup", format!("{self:?}"));
         world.has_drift.set(self.has_drift);
         let (cluster, [spare, foreign]) = world.machines.split_at(self.voters) else {

@@ -65,18 +65,18 @@ pub(super) enum Milestone {
 pub(super) struct Clock(Instant);
 
 impl Clock {
-    pub fn start() -> Clock {
+    pub(crate) fn start() -> Clock {
         Clock(Instant::now())
     }
 
-    pub fn now(self) -> Duration {
+    pub(crate) fn now(self) -> Duration {
         self.0.elapsed()
     }
 }
 
 impl World {
     /// A world with a machine for each of the settings. All machines are off.
-    pub fn new(random: Random, settings: Vec<Settings>, events: Events) -> World {
+    pub(crate) fn new(random: Random, settings: Vec<Settings>, events: Events) -> World {
         let machine = |(settings, number)| {
             Machine::new(NodeId(number), settings, random.fork("disks").fork_number(number).bits())
         };
@@ -102,33 +102,33 @@ impl World {
         world
     }
 
-    pub fn machine(&self, id: NodeId) -> &Machine {
+    pub(crate) fn machine(&self, id: NodeId) -> &Machine {
         &self.machines[id.0 as usize - 1]
     }
 
     /// A random node that is ready, in this history if one is given.
-    pub fn any_node(&self, history: Option<HistoryId>) -> Option<Rc<Node>> {
+    pub(crate) fn any_node(&self, history: Option<HistoryId>) -> Option<Rc<Node>> {
         let ready = self.machines.iter().filter_map(Machine::ready_node);
         let matching = ready.filter(|node| history.is_none_or(|history| node.history == history));
         self.pick(&matching.collect::<Vec<_>>()).cloned()
     }
 
-    pub fn has_clients(&self) -> bool {
+    pub(crate) fn has_clients(&self) -> bool {
         self.has_clients.get()
     }
 
     /// Lets each client finish what it is doing.
-    pub fn stop_clients(&self) {
+    pub(crate) fn stop_clients(&self) {
         self.has_clients.set(false);
     }
 
     /// Delays each message by a random time up to this one.
-    pub fn set_latency(&self, max_ms: u64) {
+    pub(crate) fn set_latency(&self, max_ms: u64) {
         self.set_latency_with(max_ms, Vec::new());
     }
 
     /// Also delays the messages from and to some URLs, each by its number of milliseconds.
-    pub fn set_latency_with(&self, max_ms: u64, slow: Vec<(String, u64)>) {
+    pub(crate) fn set_latency_with(&self, max_ms: u64, slow: Vec<(String, u64)>) {
         let random = Arc::new(Mutex::new(Random::new(self.bits())));
         self.network.set_latency(move |from, to| {
             let usual_ms = random.lock().expect("no panic under this lock").between(0, max_ms);
@@ -138,7 +138,7 @@ impl World {
     }
 
     /// Restores all links, and their usual latency.
-    pub fn heal_network(&self) {
+    pub(crate) fn heal_network(&self) {
         self.network.heal();
         self.set_latency(HEALTHY_LATENCY_MS);
         self.machines.iter().for_each(|machine| machine.is_partitioned.set(false));
@@ -148,43 +148,43 @@ impl World {
 
 /// Time and random numbers.
 impl World {
-    pub fn now(&self) -> Duration {
+    pub(crate) fn now(&self) -> Duration {
         self.events.clock.now()
     }
 
     /// A new, higher number. It orders the steps within one millisecond.
-    pub fn tick(&self) -> u64 {
+    pub(crate) fn tick(&self) -> u64 {
         self.ticks.update(|ticks| ticks + 1);
         self.ticks.get()
     }
 
-    pub fn bits(&self) -> u64 {
+    pub(crate) fn bits(&self) -> u64 {
         self.random.borrow_mut().bits()
     }
 
-    pub fn below(&self, bound: u64) -> u64 {
+    pub(crate) fn below(&self, bound: u64) -> u64 {
         self.random.borrow_mut().below(bound)
     }
 
-    pub fn percent(&self, cases: u64) -> bool {
+    pub(crate) fn percent(&self, cases: u64) -> bool {
         self.random.borrow_mut().percent(cases)
     }
 
-    pub fn pick<'a, T>(&self, items: &'a [T]) -> Option<&'a T> {
+    pub(crate) fn pick<'a, T>(&self, items: &'a [T]) -> Option<&'a T> {
         self.random.borrow_mut().pick(items)
     }
 
-    pub fn duration(&self, min_ms: u64, max_ms: u64) -> Duration {
+    pub(crate) fn duration(&self, min_ms: u64, max_ms: u64) -> Duration {
         Duration::from_millis(self.random.borrow_mut().between(min_ms, max_ms))
     }
 
     /// Sleeps for a random time.
-    pub async fn pause(&self, min_ms: u64, max_ms: u64) {
+    pub(crate) async fn pause(&self, min_ms: u64, max_ms: u64) {
         sleep(self.duration(min_ms, max_ms)).await;
     }
 
     /// Waits until a condition holds. Returns whether that has happened within `limit`.
-    pub async fn wait_for(&self, limit: Duration, holds: impl Fn() -> bool) -> bool {
+    pub(crate) async fn wait_for(&self, limit: Duration, holds: impl Fn() -> bool) -> bool {
         let deadline = self.now() + limit;
         while !holds() {
             if self.now() >= deadline {
@@ -195,21 +195,21 @@ impl World {
         true
     }
 
-    pub fn reach(&self, machine: NodeId, milestone: Milestone) {
+    pub(crate) fn reach(&self, machine: NodeId, milestone: Milestone) {
         let (last, reached) = &self.milestones[milestone as usize];
         last.set(machine);
         reached.notify_waiters();
     }
 
     /// Waits until a machine reaches the milestone, and returns it.
-    pub async fn next_at(&self, milestone: Milestone) -> NodeId {
+    pub(crate) async fn next_at(&self, milestone: Milestone) -> NodeId {
         let (last, reached) = &self.milestones[milestone as usize];
         reached.notified().await;
         last.get()
     }
 
     /// Records that a node has acknowledged a write.
-    pub fn acknowledged_by(&self, node: &Node) {
+    pub(crate) fn acknowledged_by(&self, node: &Node) {
         if !node.has_written.replace(true) {
             self.reach(node.machine, Milestone::FirstWrite);
         }
@@ -219,34 +219,38 @@ impl World {
 /// The trace and the checks.
 impl World {
     /// Adds a step of a machine to the trace.
-    pub fn trace(&self, machine: NodeId, what: &'static str, text: String) {
+    pub(crate) fn trace(&self, machine: NodeId, what: &'static str, text: String) {
         self.events.send(Detail::Step { machine: Some(machine), what, text });
     }
 
     /// Adds a step that concerns the whole cluster to the trace.
-    pub fn announce(&self, what: &'static str, text: String) {
+    pub(crate) fn announce(&self, what: &'static str, text: String) {
         self.events.send(Detail::Step { machine: None, what, text });
     }
 
-    pub fn count(&self, what: &'static str) {
+    pub(crate) fn count(&self, what: &'static str) {
         *self.counts.borrow_mut().entry(what).or_default() += 1;
     }
 
     /// Ends the run with a violation, unless there has been one.
-    pub fn fail(&self, machine: NodeId, invariant: &'static str, what: String) {
+    pub(crate) fn fail(&self, machine: NodeId, invariant: &'static str, what: String) {
         self.violation.get_or_init(|| Violation { invariant, what: format!("{machine}: {what}") });
         self.failed.cancel();
     }
 
     /// The history of a node that has been ready.
-    pub fn history(&self, id: HistoryId) -> RefMut<'_, History> {
+    pub(crate) fn history(&self, id: HistoryId) -> RefMut<'_, History> {
         RefMut::map(self.histories.borrow_mut(), |histories| {
             histories.get_mut(&id).expect("a history is known once one of its nodes is ready")
         })
     }
 
     /// Checks something that a node has shown against its history.
-    pub fn check(&self, node: &Node, check: impl FnOnce(&mut History) -> Result<(), Violation>) {
+    pub(crate) fn check(
+        &self,
+        node: &Node,
+        check: impl FnOnce(&mut History) -> Result<(), Violation>,
+    ) {
         let result = check(&mut self.history(node.history));
         if let Err(Violation { invariant, what }) = result {
             self.fail(node.machine, invariant, what);
@@ -254,7 +258,7 @@ impl World {
     }
 
     /// Checks the state of a ready node.
-    pub fn check_state(&self, node: &Node) {
+    pub(crate) fn check_state(&self, node: &Node) {
         // A response may be handled after its process has ended, and the next one has gone on.
         if node.has_ended() {
             return;
@@ -264,7 +268,7 @@ impl World {
     }
 
     /// Checks the history and the state of a node that has just become ready.
-    pub fn check_ready(&self, node: &Node) {
+    pub(crate) fn check_ready(&self, node: &Node) {
         if !self.histories.borrow().contains_key(&node.history) {
             let history = self.begin_history(node);
             self.histories.borrow_mut().insert(node.history, history);
@@ -273,7 +277,7 @@ impl World {
     }
 
     /// Runs the checks that need whole histories.
-    pub fn finish(&self) -> Result<(), Violation> {
+    pub(crate) fn finish(&self) -> Result<(), Violation> {
         self.histories.borrow().values().try_for_each(History::finish)
     }
 

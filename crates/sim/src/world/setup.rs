@@ -26,7 +26,7 @@ const MAX_DRIFT_PPM: u64 = 50_000;
 
 /// The settings of a run.
 #[derive(Clone, Debug)]
-pub struct Setup {
+pub(crate) struct Setup {
     /// The initial voters.
     pub nodes: Vec<NodeId>,
     /// The initial learners.
@@ -73,7 +73,7 @@ pub struct Setup {
 
 /// What happens in a recovery phase in which all nodes are healed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FinalStage {
+pub(crate) enum FinalStage {
     /// No further faults.
     Calm,
     /// Some links between voters stay down.
@@ -82,7 +82,7 @@ pub enum FinalStage {
 
 impl Setup {
     /// Draws the settings of a run.
-    pub fn draw(rng: &mut Random, options: &Options) -> Setup {
+    pub(crate) fn draw(rng: &mut Random, options: &Options) -> Setup {
         let options = &with_scenario_defaults(options);
         let drawn_size = match rng.below(20) {
             0 => 1,
@@ -173,7 +173,7 @@ impl Setup {
 
     /// Sets limits under which a member that was away for several seconds needs a snapshot of many
     /// chunks, and the leader can retain the log until that snapshot has arrived.
-    pub fn catch_up_under_load(&mut self) {
+    pub(crate) fn catch_up_under_load(&mut self) {
         self.catches_up_under_load = true;
         self.limits.snapshot_entries = self.limits.snapshot_entries.min(20);
         self.limits.trailing_bytes = self.limits.trailing_bytes.min(1_000);
@@ -183,7 +183,7 @@ impl Setup {
     }
 
     /// The configuration of a node for one run of its process.
-    pub fn config(&self, id: NodeId, incarnation: Incarnation) -> DriverConfig {
+    pub(crate) fn config(&self, id: NodeId, incarnation: Incarnation) -> DriverConfig {
         let mut config = Config::new(id, incarnation);
         config.election_timeout = self.election_timeout;
         config.heartbeat_interval = self.heartbeat_interval;
@@ -195,7 +195,7 @@ impl Setup {
     }
 
     /// The initial membership.
-    pub fn membership(&self) -> Membership {
+    pub(crate) fn membership(&self) -> Membership {
         let mut membership = Membership::from_voters(self.nodes.iter().copied());
         let learners = self.learners.iter().map(|id| (*id, Member::default()));
         membership.members.extend(learners);
@@ -203,14 +203,14 @@ impl Setup {
     }
 
     /// Creates the clock of a new node, with a random offset and drift.
-    pub fn clock(&self, now: Time, rng: &mut Random) -> Clock {
+    pub(crate) fn clock(&self, now: Time, rng: &mut Random) -> Clock {
         let drift_ppm = rng.between(0, 2 * self.max_drift_ppm) as i64;
         Clock::new(now, Time(rng.below(1 << 40)), drift_ppm - self.max_drift_ppm as i64)
     }
 
     /// The maximum number of entries in a log with nothing left to apply or purge. It is higher if
     /// the log is retained for a member that never catches up.
-    pub fn max_log_entries(&self, is_kept: bool) -> u64 {
+    pub(crate) fn max_log_entries(&self, is_kept: bool) -> u64 {
         let Limits { snapshot_entries, trailing_bytes, catch_up_bytes, .. } = self.limits;
         let kept = if is_kept { catch_up_bytes } else { 0 };
         snapshot_entries + trailing_bytes.max(kept) / Entry::OVERHEAD

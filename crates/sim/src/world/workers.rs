@@ -395,7 +395,7 @@ fn worker_name(worker: Worker) -> &'static str {
 /// Draws the delays and durations of a node's workers. Every run starts after a small random delay,
 /// so that no code can rely on which of two runs comes first.
 #[derive(Debug)]
-pub struct WorkerTiming {
+pub(crate) struct WorkerTiming {
     rng: Random,
     /// The maximum fsync latency, in microseconds.
     sync_us: u64,
@@ -403,12 +403,12 @@ pub struct WorkerTiming {
 
 impl WorkerTiming {
     /// Creates the timing of a node whose fsyncs take up to `sync_us`.
-    pub fn new(rng: Random, sync_us: u64) -> WorkerTiming {
+    pub(crate) fn new(rng: Random, sync_us: u64) -> WorkerTiming {
         WorkerTiming { rng, sync_us }
     }
 
     /// The scheduling delay of a worker that has work, in microseconds.
-    pub fn delay_us(&mut self, worker: Worker, slow_disk: bool) -> u64 {
+    pub(crate) fn delay_us(&mut self, worker: Worker, slow_disk: bool) -> u64 {
         match worker {
             Worker::Raft => self.rng.between(2, 60),
             // An fsync may delay the start of a run or prolong it; `duration_us` draws the latter
@@ -425,7 +425,12 @@ impl WorkerTiming {
 
     /// How long a run takes, in microseconds. The other workers do not see its results until it
     /// completes. If disk reads stay slow for another `slow_reads_us`, a read completes after that.
-    pub fn duration_us(&mut self, worker: Worker, slow_disk: bool, slow_reads_us: u64) -> u64 {
+    pub(crate) fn duration_us(
+        &mut self,
+        worker: Worker,
+        slow_disk: bool,
+        slow_reads_us: u64,
+    ) -> u64 {
         match worker {
             Worker::Raft | Worker::Apply => 0,
             Worker::Fetch if slow_reads_us > 0 => slow_reads_us + self.rng.below(20_000),
@@ -440,7 +445,7 @@ impl WorkerTiming {
     }
 
     /// The idle time after a write before the log store does its idle work, in microseconds.
-    pub fn idle_us(&mut self) -> u64 {
+    pub(crate) fn idle_us(&mut self) -> u64 {
         self.rng.between(500, 30_000)
     }
 }

@@ -12,7 +12,7 @@ use tempfile::NamedTempFile;
 use super::Storage;
 
 #[derive(Debug)]
-pub struct Directory {
+pub(crate) struct Directory {
     pub root: PathBuf,
 }
 

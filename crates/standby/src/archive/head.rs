@@ -28,20 +28,20 @@ pub(crate) struct Head {
 
 impl Head {
     /// The history that the source had when the recorder halted, as if it had been recorded.
-    pub fn halted_at(&self) -> Option<Head> {
+    pub(crate) fn halted_at(&self) -> Option<Head> {
         let Halt { source_cluster, revision, fingerprint, .. } = self.halt.clone()?;
         let generation = Generation { source_cluster, ..Generation::default() };
         Some(Head { generation, revision, fingerprint, ..Head::default() })
     }
 
     /// The revision and the number of keys, for an operator.
-    pub fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let keys = self.fingerprint.as_ref().map(|known| format!(" with {} keys", known.key_count));
         format!("revision {}{}", self.revision, keys.unwrap_or_default())
     }
 
     /// The segment with this head, and without contents.
-    pub fn to_segment(&self) -> Segment {
+    pub(crate) fn to_segment(&self) -> Segment {
         Segment {
             number: self.number,
             generation: Some(self.generation.clone()),

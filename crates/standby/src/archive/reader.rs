@@ -35,7 +35,7 @@ pub(crate) struct SegmentReader {
 
 impl SegmentReader {
     /// Begins at the segment `first`, for a caller that has the history up to `revision`.
-    pub async fn open(
+    pub(crate) async fn open(
         archive: &Archive,
         generation: u64,
         first: u64,
@@ -54,7 +54,7 @@ impl SegmentReader {
     }
 
     /// Looks for later segments. Only these tell a lost segment from one that is not written yet.
-    pub async fn list(&mut self) -> Result<(), Error> {
+    pub(crate) async fn list(&mut self) -> Result<(), Error> {
         if let Some(last) = self.archive.segment_numbers(self.next).await?.last() {
             self.listed_end = last + 1;
         }
@@ -62,17 +62,17 @@ impl SegmentReader {
     }
 
     /// The number of the segment that is read next.
-    pub fn position(&self) -> u64 {
+    pub(crate) fn position(&self) -> u64 {
         self.next
     }
 
     /// The number after the last segment that was listed.
-    pub fn listed_end(&self) -> u64 {
+    pub(crate) fn listed_end(&self) -> u64 {
         self.listed_end
     }
 
     /// Reads a segment. The reader must not be used after an error.
-    pub async fn next(&mut self) -> Result<Next, Error> {
+    pub(crate) async fn next(&mut self) -> Result<Next, Error> {
         self.read().await.map_err(|error| match error {
             Error::Broken { problem, .. } => {
                 Error::Broken { problem, last_revision: Some(self.revision) }

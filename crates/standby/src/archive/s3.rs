@@ -17,7 +17,7 @@ use crate::error::Error;
 const MAX_RETRIES: usize = 3;
 
 #[derive(Debug)]
-pub struct Bucket {
+pub(crate) struct Bucket {
     store: AmazonS3,
     name: String,
     prefix: String,
@@ -25,7 +25,7 @@ pub struct Bucket {
 
 impl Bucket {
     /// `path` is `BUCKET` or `BUCKET/PREFIX`.
-    pub fn from_environment(path: &str) -> Result<Bucket, Error> {
+    pub(crate) fn from_environment(path: &str) -> Result<Bucket, Error> {
         let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
         let retry = RetryConfig { max_retries: MAX_RETRIES, ..RetryConfig::default() };
         let store = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry).build();

@@ -44,13 +44,17 @@ pub(super) struct Polls<'a> {
 }
 
 impl<'a> Polls<'a> {
-    pub fn new(recorder: &Recorder<'a>, connection: &'a Connection, is_balsa: bool) -> Polls<'a> {
+    pub(crate) fn new(
+        recorder: &Recorder<'a>,
+        connection: &'a Connection,
+        is_balsa: bool,
+    ) -> Polls<'a> {
         let interval = recorder.settings.poll_interval;
         Polls { connection, interval, clock: recorder.clock, is_balsa, ttls: Mutex::default() }
     }
 
     /// Polls until a call fails.
-    pub async fn run(
+    pub(crate) async fn run(
         &self,
         observations: UnboundedSender<Observation>,
         compact_revision: i64,
@@ -65,13 +69,13 @@ impl<'a> Polls<'a> {
     }
 
     /// Looks up the leases that were not looked up lately. A lease's id may be used again.
-    pub async fn refresh_ttls(&self, mut ids: BTreeSet<i64>) -> Result<(), Error> {
+    pub(crate) async fn refresh_ttls(&self, mut ids: BTreeSet<i64>) -> Result<(), Error> {
         ids.retain(|id| self.ttls().get(id).is_none_or(|(_, at)| at.elapsed() > self.interval));
         self.look_up(ids.into_iter().collect()).await
     }
 
     /// Those of these leases whose TTLs are known.
-    pub fn known_ttls(&self, ids: impl IntoIterator<Item = i64>) -> Vec<LeaseGrant> {
+    pub(crate) fn known_ttls(&self, ids: impl IntoIterator<Item = i64>) -> Vec<LeaseGrant> {
         let ttls = self.ttls();
         let known = |id| ttls.get(&id).map(|&(ttl_seconds, _)| LeaseGrant { id, ttl_seconds });
         ids.into_iter().filter_map(known).collect()

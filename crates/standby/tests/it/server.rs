@@ -42,18 +42,18 @@ use tonic::transport::Endpoint;
 const CALL_DELAY: Duration = Duration::from_millis(2);
 
 /// The keys of a store at each of its revisions, including the compacted ones.
-pub type History = BTreeMap<i64, Vec<KeyValue>>;
+pub(crate) type History = BTreeMap<i64, Vec<KeyValue>>;
 
 type Messages = BoxStream<'static, Vec<u8>>;
 
 /// A member. Clones share it.
 #[derive(Clone)]
-pub struct Server {
+pub(crate) struct Server {
     state: Arc<Mutex<State>>,
     endpoints: Vec<String>,
 }
 
-pub struct State {
+pub(crate) struct State {
     pub machine: KvStateMachine,
     pub history: History,
     /// The member ids of the alarms `CORRUPT`.
@@ -72,12 +72,12 @@ pub struct State {
 
 impl Server {
     /// An empty etcd.
-    pub fn source() -> Server {
+    pub(crate) fn source() -> Server {
         Server::new(empty_machine(), false)
     }
 
     /// A Balsa that was restored with `--standby` from this snapshot file.
-    pub fn standby(file: &[u8]) -> Server {
+    pub(crate) fn standby(file: &[u8]) -> Server {
         let (database, hash) = file.split_at(file.len() - SHA256.output_len());
         let origin = Bytes::copy_from_slice(hash);
         let imported = import_standby(Cursor::new(database), empty_store(), membership(), origin);
@@ -100,7 +100,7 @@ impl Server {
         Server { state: Arc::new(Mutex::new(state)), endpoints: vec!["member".to_owned()] }
     }
 
-    pub fn lock(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap()
     }
 
@@ -194,30 +194,30 @@ impl Connector for Server {
 }
 
 impl State {
-    pub fn view(&self) -> KvView {
+    pub(crate) fn view(&self) -> KvView {
         self.machine.reader().view()
     }
 
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.view().revision()
     }
 
-    pub fn is_up(&self) -> bool {
+    pub(crate) fn is_up(&self) -> bool {
         self.connections.is_some()
     }
 
     /// Breaks all connections, and accepts no more.
-    pub fn kill(&mut self) {
+    pub(crate) fn kill(&mut self) {
         self.connections = None;
         self.written = watch::Sender::new(());
     }
 
-    pub fn start(&mut self) {
+    pub(crate) fn start(&mut self) {
         self.connections.get_or_insert_default();
     }
 
     /// Replaces the data while the member is down. Its cluster id stays.
-    pub fn replace(&mut self, machine: KvStateMachine, history: History) {
+    pub(crate) fn replace(&mut self, machine: KvStateMachine, history: History) {
         self.kill();
         self.machine = machine;
         self.history = history;
@@ -225,7 +225,7 @@ impl State {
         self.record_revision();
     }
 
-    pub fn execute(&mut self, operation: &Operation) -> Result<Response, KvError> {
+    pub(crate) fn execute(&mut self, operation: &Operation) -> Result<Response, KvError> {
         let entry = Entry {
             term: Term(1),
             index: self.machine.applied().position.index.next(),
@@ -241,7 +241,7 @@ impl State {
     }
 
     /// A snapshot file.
-    pub fn snapshot(&self) -> Vec<u8> {
+    pub(crate) fn snapshot(&self) -> Vec<u8> {
         let mut file = Vec::new();
         Exporter::measure(self.view()).and_then(|export| export.write(&mut file)).expect("export");
         file.extend_from_slice(digest(&SHA256, &file).as_ref());
@@ -365,17 +365,17 @@ impl State {
     }
 }
 
-pub fn empty_machine() -> KvStateMachine {
+pub(crate) fn empty_machine() -> KvStateMachine {
     KvStateMachine::open(empty_store(), SnapshotMeta::bootstrap(membership())).expect("open")
 }
 
 /// The store that `restore` makes of a snapshot file.
-pub fn restored_machine(file: &[u8], revision_bump: u64) -> KvStateMachine {
+pub(crate) fn restored_machine(file: &[u8], revision_bump: u64) -> KvStateMachine {
     let database = Cursor::new(&file[..file.len() - SHA256.output_len()]);
     import(database, empty_store(), membership(), revision_bump).expect("import").machine
 }
 
-pub fn all_keys(view: &KvView) -> Vec<KeyValue> {
+pub(crate) fn all_keys(view: &KvView) -> Vec<KeyValue> {
     let all = view.range(&RangeRequest::new(KeyRange::prefix(""))).expect("read in memory");
     all.kvs.into_iter().map(key_value).collect()
 }

@@ -9,7 +9,7 @@ use balsa_standby::bytes::Bytes;
 use balsa_standby::{Storage, async_trait};
 
 #[derive(Debug, Default)]
-pub struct Objects {
+pub(crate) struct Objects {
     pub all: Mutex<BTreeMap<String, Bytes>>,
     /// In bytes; `None` is unlimited.
     pub capacity: Mutex<Option<usize>>,
@@ -19,17 +19,17 @@ pub struct Objects {
 
 impl Objects {
     /// A copy that nothing writes to, and that takes no time.
-    pub fn frozen(&self) -> Objects {
+    pub(crate) fn frozen(&self) -> Objects {
         Objects { all: Mutex::new(self.all.lock().unwrap().clone()), ..Objects::default() }
     }
 
     /// Leaves no room for more than the present objects.
-    pub fn fill(&self) {
+    pub(crate) fn fill(&self) {
         *self.capacity.lock().unwrap() = Some(used_bytes(&self.all.lock().unwrap()));
     }
 
     /// The objects of a directory, in order.
-    pub fn in_directory(&self, directory: &str) -> Vec<(String, Bytes)> {
+    pub(crate) fn in_directory(&self, directory: &str) -> Vec<(String, Bytes)> {
         let mut all = self.all.lock().unwrap().clone();
         all.retain(|name, _| name.starts_with(directory));
         all.into_iter().collect()

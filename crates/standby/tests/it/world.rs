@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use crate::server::{History, Server, all_keys, empty_machine, restored_machine};
 use crate::storage::Objects;
 
-pub const DAY_MS: i64 = 86_400_000;
+pub(crate) const DAY_MS: i64 = 86_400_000;
 
 /// The timeout of the standby's commands.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -29,25 +29,25 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Runs a test on one thread, with a clock that advances only while all tasks wait.
-pub fn simulate<T>(test: impl Future<Output = T>) -> T {
+pub(crate) fn simulate<T>(test: impl Future<Output = T>) -> T {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_time().start_paused(true).build().expect("build a runtime");
     LocalSet::new().block_on(&runtime, test)
 }
 
 /// A task that is killed when this is dropped.
-pub struct Process<T>(JoinHandle<T>);
+pub(crate) struct Process<T>(JoinHandle<T>);
 
 impl<T: 'static> Process<T> {
-    pub fn spawn(run: impl Future<Output = T> + 'static) -> Process<T> {
+    pub(crate) fn spawn(run: impl Future<Output = T> + 'static) -> Process<T> {
         Process(spawn_local(run))
     }
 
-    pub fn has_exited(&self) -> bool {
+    pub(crate) fn has_exited(&self) -> bool {
         self.0.is_finished()
     }
 
-    pub async fn wait(mut self) -> T {
+    pub(crate) async fn wait(mut self) -> T {
         (&mut self.0).await.expect("the process has not panicked")
     }
 }
@@ -60,7 +60,7 @@ impl<T> Drop for Process<T> {
 
 /// The recorder's wall clock, and the lines of all processes. Clones share them.
 #[derive(Clone)]
-pub struct Journal {
+pub(crate) struct Journal {
     start: Instant,
     /// By how much the clock is wrong, in milliseconds.
     pub clock_error: Arc<AtomicI64>,
@@ -68,7 +68,7 @@ pub struct Journal {
 }
 
 impl Journal {
-    pub fn true_time(&self) -> Timestamp {
+    pub(crate) fn true_time(&self) -> Timestamp {
         Timestamp(20_000 * DAY_MS.cast_unsigned() + self.start.elapsed().as_millis() as u64)
     }
 
@@ -78,17 +78,17 @@ impl Journal {
     }
 
     /// The test's output shows this if it fails.
-    pub fn log(&self, line: &str) {
+    pub(crate) fn log(&self, line: &str) {
         let line = format!("{:7.3} {line}", self.start.elapsed().as_secs_f64());
         self.lines.lock().unwrap().push(line);
     }
 
-    pub fn has_logged(&self, text: &str) -> bool {
+    pub(crate) fn has_logged(&self, text: &str) -> bool {
         self.lines.lock().unwrap().iter().any(|line| line.contains(text))
     }
 }
 
-pub struct World {
+pub(crate) struct World {
     pub source: Server,
     /// The histories that the source had before its present one.
     pub earlier: Vec<History>,
@@ -106,7 +106,7 @@ pub struct World {
 
 impl World {
     /// An empty source, and nothing else.
-    pub fn new() -> World {
+    pub(crate) fn new() -> World {
         World {
             source: Server::source(),
             earlier: Vec::new(),
@@ -131,7 +131,7 @@ impl World {
     }
 
     /// A source with some keys, which is being recorded and followed.
-    pub async fn with_standby() -> World {
+    pub(crate) async fn with_standby() -> World {
         let mut world = World::new();
         (0..20).for_each(|number| world.put(&format!("key {number}")));
         world.start_recorder();
@@ -141,51 +141,51 @@ impl World {
         world
     }
 
-    pub fn archive(&self) -> Archive {
+    pub(crate) fn archive(&self) -> Archive {
         Archive::new(self.objects.clone())
     }
 
     /// The archive as it is now.
-    pub fn frozen_archive(&self) -> Archive {
+    pub(crate) fn frozen_archive(&self) -> Archive {
         Archive::new(Arc::new(self.objects.frozen()))
     }
 
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.source.lock().revision()
     }
 
     /// Writes to the source, unless it is down or fenced. An invalid operation has no effect.
-    pub fn write(&self, operation: &Operation) {
+    pub(crate) fn write(&self, operation: &Operation) {
         let mut source = self.source.lock();
         if source.is_up() && source.fences.is_empty() && source.execute(operation).is_ok() {
             self.writes.borrow_mut().push((Instant::now(), source.revision()));
         }
     }
 
-    pub fn put_request(&self, key: &str) -> PutRequest {
+    pub(crate) fn put_request(&self, key: &str) -> PutRequest {
         self.values.set(self.values.get() + 1);
         PutRequest::new(key.to_owned(), format!("value {}", self.values.get()))
     }
 
-    pub fn put(&self, key: &str) {
+    pub(crate) fn put(&self, key: &str) {
         self.write(&Operation::Put(self.put_request(key)));
     }
 
-    pub fn compact(&self) {
+    pub(crate) fn compact(&self) {
         self.write(&Operation::Compact(CompactRequest { revision: Revision(self.revision()) }));
     }
 
-    pub fn add_role(&self, role: &str) {
+    pub(crate) fn add_role(&self, role: &str) {
         self.write(&Operation::Auth(AuthChange::AddRole { role: role.to_owned() }));
     }
 
     /// The source loses its disk, and starts again.
-    pub fn wipe_source(&mut self) {
+    pub(crate) fn wipe_source(&mut self) {
         self.replace_source(empty_machine(), History::new());
     }
 
     /// `backup` is a snapshot file, and the history up to it.
-    pub fn restore_source(&mut self, backup: &(Vec<u8>, History), revision_bump: u64) {
+    pub(crate) fn restore_source(&mut self, backup: &(Vec<u8>, History), revision_bump: u64) {
         self.replace_source(restored_machine(&backup.0, revision_bump), backup.1.clone());
     }
 
@@ -198,7 +198,7 @@ impl World {
     }
 
     /// Whether the source has gone through all these states, each with its revision, in one history.
-    pub fn has_had(&self, states: &[&(i64, Vec<KeyValue>)]) -> bool {
+    pub(crate) fn has_had(&self, states: &[&(i64, Vec<KeyValue>)]) -> bool {
         let has_all = |history: &History| {
             states.iter().all(|(revision, keys)| history.get(revision) == Some(keys))
         };
@@ -206,7 +206,7 @@ impl World {
     }
 
     /// Kills the recorder, if there is one, and starts another.
-    pub fn start_recorder(&mut self) {
+    pub(crate) fn start_recorder(&mut self) {
         let source = self.source.clone();
         let archive = self.archive();
         let settings = self.settings;
@@ -222,7 +222,7 @@ impl World {
     }
 
     /// Restores a new standby, and follows it. Returns false if the archive has no snapshot.
-    pub async fn create_standby(&mut self) -> bool {
+    pub(crate) async fn create_standby(&mut self) -> bool {
         let file = tempfile::NamedTempFile::new().expect("create a file").into_temp_path();
         if self.frozen_archive().download(&file, &mut |_| {}).await.is_err() {
             return false;
@@ -233,7 +233,7 @@ impl World {
     }
 
     /// Kills the follower, if there is one, and starts another.
-    pub fn start_follower(&mut self) {
+    pub(crate) fn start_follower(&mut self) {
         let Some(standby) = self.standby.clone() else { return };
         let archive = self.archive();
         let journal = self.journal.clone();
@@ -246,13 +246,13 @@ impl World {
     }
 
     /// The standby's revision and keys.
-    pub fn standby_state(&self) -> (i64, Vec<KeyValue>) {
+    pub(crate) fn standby_state(&self) -> (i64, Vec<KeyValue>) {
         let view = self.standby.as_ref().expect("there is a standby").lock().view();
         (view.revision(), all_keys(&view))
     }
 
     /// Compares the hashes, whatever comes of it, and then runs a cutover.
-    pub fn cut_over(
+    pub(crate) fn cut_over(
         &self,
         stop_source: impl AsyncFnOnce() -> Result<(), String> + 'static,
     ) -> Process<Result<i64, Error>> {
@@ -273,7 +273,7 @@ impl World {
     }
 
     /// Kills the source, and promotes the standby by force once it has replayed what it can.
-    pub async fn force_promotion(&self) -> Result<i64, Error> {
+    pub(crate) async fn force_promotion(&self) -> Result<i64, Error> {
         self.source.lock().kill();
         sleep(TIMEOUT).await;
         let standby = self.standby.as_ref().expect("there is a standby");
@@ -281,7 +281,7 @@ impl World {
     }
 
     /// Waits until the archive has all that the source has, and passes its verification.
-    pub async fn until_recorded(&self) {
+    pub(crate) async fn until_recorded(&self) {
         self.until("the source's revision in the archive", async || {
             let report = self.frozen_archive().verify().await;
             report.is_ok_and(|report| {
@@ -291,7 +291,7 @@ impl World {
         .await;
     }
 
-    pub async fn until_followed(&self) {
+    pub(crate) async fn until_followed(&self) {
         let standby = self.standby.as_ref().expect("there is a standby");
         self.until("the standby", async || {
             let view = standby.lock().view();
@@ -301,7 +301,7 @@ impl World {
         .await;
     }
 
-    pub async fn until(&self, what: &str, condition: impl AsyncFn() -> bool) {
+    pub(crate) async fn until(&self, what: &str, condition: impl AsyncFn() -> bool) {
         let start = Instant::now();
         while !condition().await {
             assert!(start.elapsed() < PATIENCE, "timed out waiting for {what}");
@@ -319,7 +319,7 @@ impl Drop for World {
 }
 
 /// Restores a moment. Returns the report, and the revision and the keys of the file.
-pub async fn restore(
+pub(crate) async fn restore(
     archive: &Archive,
     point: RestorePoint,
     snapshot: Option<u64>,

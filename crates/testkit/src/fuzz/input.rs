@@ -1,46 +1,46 @@
 //! Draws values from the fuzzer's input.
 
 /// The unconsumed input. Once it is exhausted, every number is 0, so no input is too short.
-pub struct Input<'a> {
+pub(crate) struct Input<'a> {
     rest: &'a [u8],
 }
 
 impl<'a> Input<'a> {
     /// Draws values from these bytes.
-    pub fn new(bytes: &'a [u8]) -> Input<'a> {
+    pub(crate) fn new(bytes: &'a [u8]) -> Input<'a> {
         Input { rest: bytes }
     }
 
     /// Whether the input is exhausted.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
     /// The next `most` bytes, or all that remain.
-    pub fn take(&mut self, most: usize) -> &'a [u8] {
+    pub(crate) fn take(&mut self, most: usize) -> &'a [u8] {
         let (taken, rest) = self.rest.split_at(most.min(self.rest.len()));
         self.rest = rest;
         taken
     }
 
     /// The next byte.
-    pub fn byte(&mut self) -> u8 {
+    pub(crate) fn byte(&mut self) -> u8 {
         self.take(1).first().copied().unwrap_or(0)
     }
 
     /// True or false.
-    pub fn flag(&mut self) -> bool {
+    pub(crate) fn flag(&mut self) -> bool {
         self.byte() & 1 == 1
     }
 
     /// A number below `end`. `end` must be from 1 to 2¹⁶.
-    pub fn below(&mut self, end: usize) -> usize {
+    pub(crate) fn below(&mut self, end: usize) -> usize {
         (usize::from(self.byte()) | usize::from(self.byte()) << 8) % end
     }
 
     /// A 64-bit number. Most are small; some are near the largest 64-, 63- or 32-bit value, where
     /// bugs are common.
-    pub fn number(&mut self) -> u64 {
+    pub(crate) fn number(&mut self) -> u64 {
         let byte = self.byte();
         match byte {
             0..=199 => u64::from(byte % 50),
@@ -57,13 +57,13 @@ impl<'a> Input<'a> {
     }
 
     /// Up to 255 bytes.
-    pub fn short_bytes(&mut self) -> &'a [u8] {
+    pub(crate) fn short_bytes(&mut self) -> &'a [u8] {
         let length = usize::from(self.byte());
         self.take(length)
     }
 
     /// All remaining bytes.
-    pub fn rest(self) -> &'a [u8] {
+    pub(crate) fn rest(self) -> &'a [u8] {
         self.rest
     }
 }

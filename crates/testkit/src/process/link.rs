@@ -18,7 +18,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 const MAX_CHUNKS: usize = 1024;
 
 /// The links with faults, as (from, to).
-pub type Links = BTreeMap<(usize, usize), Link>;
+pub(crate) type Links = BTreeMap<(usize, usize), Link>;
 
 /// The faults of a link from one node to another. The opposite direction is another link.
 #[derive(Clone, Copy, Debug, Default)]
@@ -34,7 +34,7 @@ pub struct Link {
 }
 
 /// Copies bytes in one direction until one end closes.
-pub async fn relay(
+pub(crate) async fn relay(
     mut input: impl AsyncRead + Unpin,
     mut output: OwnedWriteHalf,
     link: (usize, usize),

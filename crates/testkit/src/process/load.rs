@@ -15,7 +15,7 @@ use super::{CALL_TIMEOUT, Record};
 use crate::wait::until;
 
 /// The prefix of all keys that a load writes.
-pub const PREFIX: &str = "load/";
+pub(crate) const PREFIX: &str = "load/";
 
 /// A client's backoff after a failed write.
 const FAILURE_BACKOFF: Duration = Duration::from_millis(10);

@@ -15,7 +15,7 @@ const MAX_RANDOM_BYTES: usize = 2000;
 /// # Panics
 ///
 /// If the target panics or has no corpus.
-pub fn run(target: &str, run: impl Fn(&[u8])) {
+pub(crate) fn run(target: &str, run: impl Fn(&[u8])) {
     let corpus = corpus(target);
     for input in &corpus {
         run(input);

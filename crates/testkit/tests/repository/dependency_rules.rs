@@ -431,7 +431,7 @@ fn only_programs_choose_a_crypto_provider() {
 
     let libraries = [
         ("balsa-raft-net", &["--features", "srv"][..]),
-        ("balsa-raft-replica", DEFAULT_FEATURES),
+        ("balsa-raft", DEFAULT_FEATURES),
         ("balsa-node", &["--no-default-features", "--features", "rocksdb,server"]),
     ];
     for (package, features) in libraries {

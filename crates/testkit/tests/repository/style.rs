@@ -209,14 +209,14 @@ fn banned_words(source: &Source, bans: &[Ban]) -> Vec<String> {
 }
 
 /// Whether the code has the word, and not only as the end of a longer word.
-pub fn has_word(code: &str, word: &str) -> bool {
+pub(crate) fn has_word(code: &str, word: &str) -> bool {
     let is_part = |letter: char| letter.is_alphanumeric() || letter == '_';
     code.match_indices(word).any(|(at, _)| !code[..at].ends_with(is_part))
 }
 
 /// Returns a line without its comment. Two slashes after an odd number of quotes count as part
 /// of a string.
-pub fn without_comment(line: &str) -> &str {
+pub(crate) fn without_comment(line: &str) -> &str {
     line.match_indices("//")
         .find(|(at, _)| line[..*at].matches('"').count().is_multiple_of(2))
         .map_or(line, |(at, _)| &line[..at])

@@ -6,7 +6,7 @@ use balsa_raft::Replicated;
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Queue {
+pub(crate) struct Queue {
     last_id: u64,
     pub waiting: BTreeMap<u64, String>,
     /// The jobs that workers have taken, each with its remaining ticks.
@@ -15,7 +15,7 @@ pub struct Queue {
 }
 
 #[derive(PartialEq, Serialize, Deserialize)]
-pub enum Command {
+pub(crate) enum Command {
     Push(String),
     /// Takes a job for this many ticks, after which another worker gets it.
     Take(u32),
@@ -25,10 +25,10 @@ pub enum Command {
 }
 
 /// The job that a command affected, with its id.
-pub type Job = Option<(u64, String)>;
+pub(crate) type Job = Option<(u64, String)>;
 
 impl Queue {
-    pub fn execute(&mut self, command: Command) -> Job {
+    pub(crate) fn execute(&mut self, command: Command) -> Job {
         match command {
             Command::Push(job) => {
                 self.last_id += 1;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::queue::{self as v2, Job};
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Queue {
+pub(crate) struct Queue {
     last_id: u64,
     pub waiting: BTreeMap<u64, String>,
     pub taken: BTreeMap<u64, Lease>,
@@ -18,14 +18,14 @@ pub struct Queue {
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Lease {
+pub(crate) struct Lease {
     job: String,
     ticks: u32,
     pub worker: Option<String>,
 }
 
 #[derive(PartialEq, Serialize, Deserialize)]
-pub enum Command {
+pub(crate) enum Command {
     Push(String),
     Take { ticks: u32, worker: Option<String> },
     Finish(u64),

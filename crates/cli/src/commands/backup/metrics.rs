@@ -24,7 +24,7 @@ const MAX_CONNECTIONS: usize = 16;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Responds to every request with the metrics. Returns only if it cannot listen.
-pub async fn serve(address: Option<SocketAddr>, render: &dyn Fn() -> String) -> Failure {
+pub(crate) async fn serve(address: Option<SocketAddr>, render: &dyn Fn() -> String) -> Failure {
     let Some(address) = address else { return pending().await };
     let listener = match TcpListener::bind(address).await {
         Ok(listener) => listener,
@@ -57,7 +57,7 @@ pub async fn serve(address: Option<SocketAddr>, render: &dyn Fn() -> String) -> 
 }
 
 /// The page.
-pub fn render(status: &RecorderStatus, settings: &RecorderSettings) -> String {
+pub(crate) fn render(status: &RecorderStatus, settings: &RecorderSettings) -> String {
     let seconds = |time: Timestamp| Duration::from_millis(time.0).as_secs_f64();
     let metrics = [
         (

@@ -20,7 +20,7 @@ use crate::terminal::{self, Progress};
 ///
 /// # Errors
 /// The archive cannot be used, or lacks what was asked for.
-pub async fn run(globals: &GlobalFlags, command: BackupCommand) -> Result<(), Failure> {
+pub(crate) async fn run(globals: &GlobalFlags, command: BackupCommand) -> Result<(), Failure> {
     match command {
         BackupCommand::Record(args) => record(globals, &args).await,
         BackupCommand::List(archive) => list(globals, &Archive::at(&archive.location)?).await,
@@ -53,7 +53,7 @@ pub async fn run(globals: &GlobalFlags, command: BackupCommand) -> Result<(), Fa
 }
 
 /// Writes a line of a long-running command to stderr, with the time.
-pub fn log(message: &str) {
+pub(crate) fn log(message: &str) {
     terminal::print_error(format_args!("{} {message}", Timestamp::now()));
 }
 

@@ -42,7 +42,7 @@ const MAX_DEPTH: u32 = 8;
 ///
 /// # Errors
 /// No server responds, or the server is not Balsa. Later failures are shown in the view.
-pub async fn run(globals: &GlobalFlags, args: &TopArgs) -> Result<(), Failure> {
+pub(crate) async fn run(globals: &GlobalFlags, args: &TopArgs) -> Result<(), Failure> {
     let settings = Settings::resolve(globals)?;
     let format = settings.output.format;
     match format {

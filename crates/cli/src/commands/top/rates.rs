@@ -9,13 +9,13 @@ use balsa_proto::balsa::monitor::v1::{
 
 /// Remembers the last status of each member.
 #[derive(Default)]
-pub struct Rates {
+pub(crate) struct Rates {
     earlier: BTreeMap<u64, MemberStatus>,
 }
 
 /// The cluster as of one poll.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Cluster {
+pub(crate) struct Cluster {
     pub id: u64,
     pub is_fenced: bool,
     /// Sorted by member ID.
@@ -24,7 +24,7 @@ pub struct Cluster {
 
 /// A member and its activity.
 #[derive(Clone, Debug, PartialEq)]
-pub struct MemberView {
+pub(crate) struct MemberView {
     pub id: u64,
     pub name: String,
     pub alarms: Vec<String>,
@@ -34,7 +34,7 @@ pub struct MemberView {
 
 /// The status of a member.
 #[derive(Clone, Debug, PartialEq)]
-pub struct StatusView {
+pub(crate) struct StatusView {
     pub role: Role,
     pub term: u64,
     pub revision: i64,
@@ -52,7 +52,7 @@ pub struct StatusView {
 
 /// A member's rates (per second) and latencies since the previous poll.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Activity {
+pub(crate) struct Activity {
     pub writes: f64,
     pub reads: f64,
     pub received_bytes: f64,
@@ -66,14 +66,14 @@ pub struct Activity {
 
 /// The p50 and p99 latencies, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Quantiles {
+pub(crate) struct Quantiles {
     pub p50: u64,
     pub p99: u64,
 }
 
 impl Rates {
     /// Compares a response with the previous ones.
-    pub fn update(&mut self, response: MembersResponse) -> Cluster {
+    pub(crate) fn update(&mut self, response: MembersResponse) -> Cluster {
         let statuses = response.members.iter().filter_map(|member| member.status.as_ref());
         let leader = statuses.filter(|status| status.role() == Role::Leader);
         // A deposed leader may not know yet that it has been replaced.
@@ -164,18 +164,18 @@ fn quantiles(buckets: &BTreeMap<u64, u64>) -> Option<Quantiles> {
 
 impl Cluster {
     /// The leader, if it responded.
-    pub fn leader(&self) -> Option<(&MemberView, &StatusView)> {
+    pub(crate) fn leader(&self) -> Option<(&MemberView, &StatusView)> {
         let leaders = self.responding().filter(|(_, status)| status.role == Role::Leader);
         leaders.max_by_key(|(_, status)| status.term)
     }
 
     /// The members that responded.
-    pub fn responding(&self) -> impl Iterator<Item = (&MemberView, &StatusView)> {
+    pub(crate) fn responding(&self) -> impl Iterator<Item = (&MemberView, &StatusView)> {
         self.members.iter().filter_map(|member| Some((member, member.status.as_ref().ok()?)))
     }
 
     /// The cluster's write rate, in revisions per second.
-    pub fn revisions(&self) -> Option<f64> {
+    pub(crate) fn revisions(&self) -> Option<f64> {
         let first = self.leader().or_else(|| self.responding().next());
         Some(first?.1.recent.as_ref()?.revisions)
     }
@@ -183,7 +183,7 @@ impl Cluster {
 
 /// A prefix and its share of the total.
 #[derive(Clone, Debug, PartialEq)]
-pub struct PrefixView {
+pub(crate) struct PrefixView {
     /// With terminal control characters escaped.
     pub prefix: String,
     pub keys: u64,
@@ -194,14 +194,14 @@ pub struct PrefixView {
 }
 
 /// The prefixes that take the most space.
-pub fn space(response: &PrefixesResponse) -> Vec<PrefixView> {
+pub(crate) fn space(response: &PrefixesResponse) -> Vec<PrefixView> {
     let Some(space) = &response.space else { return Vec::new() };
     views(&space.prefixes, space.bytes, |bytes| Some(bytes as f64))
 }
 
 /// The prefixes that get the most writes. `revisions` is the cluster's revisions per second. The
 /// rates assume that the current writes are distributed like the sampled ones.
-pub fn writes(response: &PrefixesResponse, revisions: Option<f64>) -> Vec<PrefixView> {
+pub(crate) fn writes(response: &PrefixesResponse, revisions: Option<f64>) -> Vec<PrefixView> {
     let Some(writes) = &response.writes else { return Vec::new() };
     let counted = (writes.last_revision - writes.first_revision + 1) as f64;
     let rate = |changes| revisions.map(|revisions| changes as f64 / counted * revisions);

@@ -26,12 +26,12 @@ use super::rates::{
 use crate::print::format_size;
 
 /// Explains to the user how prefixes are chosen.
-pub const PREFIX_RULE: &str = "A prefix ends with / or :. One with more than half of the total is \
+pub(crate) const PREFIX_RULE: &str = "A prefix ends with / or :. One with more than half of the total is \
                                split at the next level.";
 
 /// What is shown.
 #[derive(Default)]
-pub struct View {
+pub(crate) struct View {
     /// The latest state of the members.
     pub cluster: Option<Cluster>,
     /// The latest prefix statistics.
@@ -48,7 +48,7 @@ pub struct View {
 
 /// The order of the members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Order {
+pub(crate) enum Order {
     /// By name.
     #[default]
     Name,
@@ -62,7 +62,7 @@ pub enum Order {
 
 impl Order {
     /// The next order in the cycle.
-    pub fn next(self) -> Order {
+    pub(crate) fn next(self) -> Order {
         match self {
             Order::Name => Order::Lag,
             Order::Lag => Order::Writes,
@@ -163,7 +163,7 @@ impl Widget for &View {
 
 impl View {
     /// Renders the view as text, with as many lines as it needs.
-    pub fn to_text(&self, width: u16) -> String {
+    pub(crate) fn to_text(&self, width: u16) -> String {
         let lists = self.prefixes.as_ref().map_or(0, |response| {
             let space = response.space.as_ref().map_or(0, |space| space.prefixes.len());
             let writes = response.writes.as_ref().map_or(0, |writes| writes.prefixes.len());
@@ -396,12 +396,12 @@ fn right(text: String) -> Cell<'static> {
 }
 
 /// The name of a member, or its id before its first start.
-pub fn name(member: &MemberView) -> String {
+pub(crate) fn name(member: &MemberView) -> String {
     if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() }
 }
 
 /// The name of a role.
-pub fn role(role: Role) -> &'static str {
+pub(crate) fn role(role: Role) -> &'static str {
     match role {
         Role::Unspecified => "unknown",
         Role::Follower => "follower",
@@ -450,7 +450,7 @@ fn time(micros: u64) -> String {
 }
 
 /// A duration in seconds, or in minutes if it is long.
-pub fn seconds(duration: Duration) -> String {
+pub(crate) fn seconds(duration: Duration) -> String {
     match duration.as_secs() {
         seconds @ ..120 => format!("{seconds} s"),
         seconds => format!("{} min", seconds / 60),

@@ -25,7 +25,7 @@ const OTHER_CONNECTIONS: usize = 128;
 const STREAM_MESSAGES: usize = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Abuse {
+pub(crate) enum Abuse {
     /// Ordinary requests, as fast as possible.
     Flood,
     /// Ordinary requests whose responses are never read.
@@ -52,11 +52,12 @@ struct Attack {
 }
 
 impl Abuse {
-    pub const ALL: [Abuse; 4] = [Abuse::Flood, Abuse::Unread, Abuse::HalfSent, Abuse::Largest];
+    pub(crate) const ALL: [Abuse; 4] =
+        [Abuse::Flood, Abuse::Unread, Abuse::HalfSent, Abuse::Largest];
 
     /// Abuses targets of one protocol, and returns how many requests were begun. In production the
     /// clients would run on other machines, so their thread has a low priority.
-    pub async fn run(self, targets: Vec<Target>, duration: Duration) -> u64 {
+    pub(crate) async fn run(self, targets: Vec<Target>, duration: Duration) -> u64 {
         let is_grpc = targets[0].protocol == Protocol::Grpc;
         let requests =
             targets.into_iter().map(|target| Request { bytes: self.encode(&target), target });

@@ -32,7 +32,7 @@ const KEY: &str = "quiet/key";
 
 /// What was measured during some time.
 #[derive(Clone, Default)]
-pub struct Period {
+pub(crate) struct Period {
     /// Of each read, and of each write until its event has arrived.
     pub latencies: Vec<Duration>,
     /// The slowest `/livez`.
@@ -42,7 +42,7 @@ pub struct Period {
 }
 
 /// Runs on its own thread, which panics if the client is hurt.
-pub struct QuietClient {
+pub(crate) struct QuietClient {
     current: Arc<Mutex<Period>>,
     total: Period,
     stop: CancellationToken,
@@ -51,7 +51,11 @@ pub struct QuietClient {
 
 impl QuietClient {
     /// Returns once the client has its lock and its watch.
-    pub async fn start(endpoint: &str, token: Option<String>, pids: Vec<u32>) -> QuietClient {
+    pub(crate) async fn start(
+        endpoint: &str,
+        token: Option<String>,
+        pids: Vec<u32>,
+    ) -> QuietClient {
         let current = Arc::<Mutex<Period>>::default();
         let stop = CancellationToken::new();
         let endpoint = endpoint.to_owned();
@@ -73,7 +77,7 @@ impl QuietClient {
     }
 
     /// Returns what was measured since the last call.
-    pub fn end_period(&mut self) -> Period {
+    pub(crate) fn end_period(&mut self) -> Period {
         assert!(!self.thread.is_finished(), "the quiet client was hurt");
         let period = std::mem::take(&mut *self.current.lock().expect("lock period"));
         self.total.latencies.extend(&period.latencies);
@@ -83,7 +87,7 @@ impl QuietClient {
     }
 
     /// Like [`QuietClient::end_period`], once a read and a write have shown that all is well.
-    pub async fn end_period_after_requests(&mut self) -> Period {
+    pub(crate) async fn end_period_after_requests(&mut self) -> Period {
         let count = || self.current.lock().expect("lock period").latencies.len();
         let before = count();
         while count() < before + 3 && !self.thread.is_finished() {
@@ -93,7 +97,7 @@ impl QuietClient {
     }
 
     /// Returns the total.
-    pub async fn stop(mut self) -> Period {
+    pub(crate) async fn stop(mut self) -> Period {
         self.end_period_after_requests().await;
         self.stop.cancel();
         self.thread.join().expect("the quiet client is not hurt");

@@ -32,7 +32,7 @@ const PAGES: [&str; 4] = ["/metrics", "/health", "/livez", "/readyz"];
 const LARGEST_BYTES: usize = 1_500_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocol {
+pub(crate) enum Protocol {
     Grpc,
     /// HTTP/1.1: the JSON gateway, and the pages.
     Http,
@@ -40,7 +40,7 @@ pub enum Protocol {
 }
 
 #[derive(Clone)]
-pub struct Target {
+pub(crate) struct Target {
     pub endpoint: String,
     pub protocol: Protocol,
     pub path: String,
@@ -52,7 +52,7 @@ pub struct Target {
 }
 
 /// All methods over all protocols that serve them, and the pages on both ports.
-pub fn all(endpoint: &str, metrics_endpoint: &str) -> Vec<Target> {
+pub(crate) fn all(endpoint: &str, metrics_endpoint: &str) -> Vec<Target> {
     let requests: Vec<_> = REQUESTS.trim().lines().map(|line| parse_request(line.trim())).collect();
     let standard =
         [tonic_health::pb::FILE_DESCRIPTOR_SET, tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET];

@@ -10,7 +10,7 @@ const COLUMNS: u64 = 48;
 const NODES: [&str; 3] = ["leader", "follower 1", "follower 2"];
 
 /// One write, from the client's request until all nodes have applied it.
-pub struct Picture<'a> {
+pub(crate) struct Picture<'a> {
     /// When the client sent the write, in Unix microseconds.
     pub sent: u64,
     /// When the client received the response.

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 /// A run of a worker. Times are in Unix microseconds.
 #[derive(Clone, Debug)]
-pub struct Run {
+pub(crate) struct Run {
     /// 0 is the leader; 1 and 2 are the followers.
     pub node: usize,
     /// The worker's name.
@@ -30,7 +30,7 @@ pub struct Run {
 }
 
 /// Tails the logs of all nodes.
-pub struct Trace {
+pub(crate) struct Trace {
     logs: Vec<Log>,
 }
 
@@ -43,7 +43,7 @@ struct Log {
 
 impl Trace {
     /// Opens the logs of a cluster with three nodes.
-    pub fn open(cluster: &Cluster, leader: usize) -> Trace {
+    pub(crate) fn open(cluster: &Cluster, leader: usize) -> Trace {
         let nodes = [vec![leader], cluster.others(leader)].concat();
         let open = |node: usize| {
             let path = cluster.directory().join(format!("n{}.log", node + 1));
@@ -54,7 +54,7 @@ impl Trace {
     }
 
     /// All logged runs that started at or after this time, sorted by start time.
-    pub fn runs_since(&mut self, moment: u64) -> Vec<Run> {
+    pub(crate) fn runs_since(&mut self, moment: u64) -> Vec<Run> {
         let mut all = Vec::new();
         for (node, log) in self.logs.iter_mut().enumerate() {
             log.read_on(node);

@@ -21,7 +21,7 @@ const QUEUE_LENGTH: u64 = 40;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Writes the sample data unless it is there, and starts a client of each member.
-pub async fn start(members: &[SocketAddr]) -> io::Result<()> {
+pub(crate) async fn start(members: &[SocketAddr]) -> io::Result<()> {
     let mut gateway = Gateway::connect(members[0]).await?;
 
     if gateway.call("kv/range", json!({ "key": base64(README) })).await?["kvs"].is_null() {

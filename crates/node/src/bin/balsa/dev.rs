@@ -65,7 +65,7 @@ enum DevError {
 }
 
 /// Runs a cluster until a signal stops it.
-pub fn run(settings: DevSettings) -> ExitCode {
+pub(crate) fn run(settings: DevSettings) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let ended = match runtime {
         Ok(runtime) => runtime.block_on(run_cluster(&settings)),
@@ -272,7 +272,7 @@ impl ClusterDirectory {
     /// # Errors
     ///
     /// If a cluster is running there, if it holds another cluster's data, or on an I/O error.
-    pub fn lock(settings: &DevSettings) -> Result<ClusterDirectory, DevError> {
+    pub(crate) fn lock(settings: &DevSettings) -> Result<ClusterDirectory, DevError> {
         let path = &settings.data_dir;
         let made = fs::create_dir_all(path);
         made.map_err(system(format!("cannot create the directory {}", path.display())))?;
@@ -350,7 +350,7 @@ struct NodeProcess {
 }
 
 impl NodeProcess {
-    pub fn start(settings: &DevSettings, index: u16) -> Result<NodeProcess, DevError> {
+    pub(crate) fn start(settings: &DevSettings, index: u16) -> Result<NodeProcess, DevError> {
         let name = name(index);
         let log = settings.data_dir.join(format!("{name}.log"));
 
@@ -379,7 +379,7 @@ impl NodeProcess {
     }
 
     /// The exit status, if the node has exited.
-    pub fn ended(&mut self) -> Result<Option<ExitStatus>, DevError> {
+    pub(crate) fn ended(&mut self) -> Result<Option<ExitStatus>, DevError> {
         let status = self.child.try_wait();
         let status = status.map_err(system(format!("cannot get the status of {}", self.name)))?;
         self.has_ended |= status.is_some();
@@ -388,19 +388,19 @@ impl NodeProcess {
 
     /// Whether the node is ready, according to its log. A probe request could reach another program
     /// at the same address.
-    pub fn serves(&self) -> bool {
+    pub(crate) fn serves(&self) -> bool {
         self.log_since_start().lines().any(|line| line.contains(READY))
     }
 
     /// The last log lines of this run.
-    pub fn last_lines(&self) -> String {
+    pub(crate) fn last_lines(&self) -> String {
         let log_since_start = self.log_since_start();
         let lines: Vec<&str> = log_since_start.lines().collect();
         lines[lines.len().saturating_sub(LAST_LINES)..].join("\n")
     }
 
     /// The error for a node that has exited.
-    pub fn failed(&self, status: ExitStatus) -> DevError {
+    pub(crate) fn failed(&self, status: ExitStatus) -> DevError {
         DevError::Ended {
             name: self.name.clone(),
             status,

@@ -19,7 +19,7 @@ use crate::flags::{ClusterState, Discovery, FLAGS, Settings, node_builder};
 
 /// Why discovery failed.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub(crate) enum Error {
     #[error("{}", .0.explain(&FLAGS))]
     Start(#[from] NodeStartError),
     #[error(transparent)]
@@ -43,7 +43,7 @@ pub enum Error {
 }
 
 /// Adds the discovered members to the settings, if the node needs them.
-pub async fn find_initial_members(settings: &mut Settings) -> Result<(), Error> {
+pub(crate) async fn find_initial_members(settings: &mut Settings) -> Result<(), Error> {
     let Some(discovery) = settings.discovery.clone() else { return Ok(()) };
     if let Discovery::Srv(_) = discovery {
         // The record may use another name for the advertised address. That should not trigger the

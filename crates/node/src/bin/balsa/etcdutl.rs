@@ -12,7 +12,7 @@ use crate::flags::table::{Flag, Kind, Role, flag};
 use crate::flags::{FlagError, Values, parse_args};
 use crate::restore::{self, RestoreSettings};
 
-pub const USAGE: &str = "\
+pub(crate) const USAGE: &str = "\
 Usage:
 
   etcdutl snapshot restore FILE [flags]  Create a data directory; see `etcd restore --help`.
@@ -31,13 +31,13 @@ static FLAGS: LazyLock<Vec<Flag>> = LazyLock::new(|| {
 });
 
 /// What to do.
-pub enum Command {
+pub(crate) enum Command {
     Print(String),
     Restore(Box<RestoreSettings>),
 }
 
 /// Parses the command line, and runs the command unless it is a restore.
-pub fn read(line: impl IntoIterator<Item = String>) -> Result<Command, FlagError> {
+pub(crate) fn read(line: impl IntoIterator<Item = String>) -> Result<Command, FlagError> {
     let line = parse_args(line, &FLAGS, 3)?;
 
     let mut given: BTreeMap<_, _> = line.flags.into_iter().collect();

@@ -10,13 +10,13 @@ use crate::flags::DevSettings;
 use crate::flags::table::{describe, describe_all};
 
 /// Whether this build can keep the state on disk.
-pub const HAS_ROCKSDB: bool = cfg!(feature = "rocksdb");
+pub(crate) const HAS_ROCKSDB: bool = cfg!(feature = "rocksdb");
 
 /// The name of this build.
-pub const BUILD: &str = if HAS_ROCKSDB { "full" } else { "small, without RocksDB" };
+pub(crate) const BUILD: &str = if HAS_ROCKSDB { "full" } else { "small, without RocksDB" };
 
 /// The text of `--version`. Scripts look for the first line.
-pub fn version() -> String {
+pub(crate) fn version() -> String {
     let console = if has_console() { "included" } else { "missing" };
     format!(
         "etcd Version: {API_VERSION}\nBalsa Version: {BALSA_VERSION}\nBuild: {BUILD}\n\
@@ -25,7 +25,7 @@ pub fn version() -> String {
 }
 
 /// The text of `--help`.
-pub fn usage() -> String {
+pub(crate) fn usage() -> String {
     let mut text = String::from(
         "Usage:\n\
          \n\
@@ -47,7 +47,7 @@ pub fn usage() -> String {
 }
 
 /// The text of `balsa dev --help`.
-pub fn dev_usage() -> String {
+pub(crate) fn dev_usage() -> String {
     let mut text = String::from(
         "Usage:\n\
          \n\
@@ -64,7 +64,7 @@ pub fn dev_usage() -> String {
 }
 
 /// The text of `balsa restore --help`.
-pub fn restore_usage() -> String {
+pub(crate) fn restore_usage() -> String {
     let mut text = String::from(
         "Usage:\n\
          \n\
@@ -82,7 +82,7 @@ pub fn restore_usage() -> String {
 }
 
 /// The text of `balsa inspect --help`.
-pub fn inspect_usage() -> String {
+pub(crate) fn inspect_usage() -> String {
     let mut text = String::from(
         "Usage:\n\
          \n\
@@ -98,7 +98,7 @@ pub fn inspect_usage() -> String {
 }
 
 /// The text of `balsa export --help`.
-pub fn export_usage() -> String {
+pub(crate) fn export_usage() -> String {
     let mut text = String::from(
         "Usage:\n\
          \n\

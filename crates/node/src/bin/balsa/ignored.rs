@@ -20,7 +20,7 @@ struct IgnoredFlag {
 }
 
 /// Logs a warning for each ignored flag whose value differs from the actual one.
-pub async fn warn(settings: &Settings, client: &Client) {
+pub(crate) async fn warn(settings: &Settings, client: &Client) {
     if !settings.joining.urls.is_empty() || !settings.joining.relocated.is_empty() {
         // Such a node changes its address itself, and has no use for the other flags.
         return;

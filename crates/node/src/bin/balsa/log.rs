@@ -53,7 +53,7 @@ static QUEUES: OnceLock<Vec<Arc<LineQueue>>> = OnceLock::new();
 const OWN_CRATES: &str = "balsa";
 
 #[derive(Debug, thiserror::Error)]
-pub enum LogError {
+pub(crate) enum LogError {
     /// An output cannot be opened.
     #[error(transparent)]
     Output(#[from] OutputError),
@@ -70,7 +70,7 @@ pub enum LogError {
 /// # Panics
 ///
 /// If it was called before.
-pub fn start(settings: &Settings) -> Result<(), LogError> {
+pub(crate) fn start(settings: &Settings) -> Result<(), LogError> {
     let targets = parse_targets(&std::env::var(FILTER_VARIABLE).unwrap_or_default())?;
     let outputs = Outputs::open(&settings.log_outputs, settings.log_rotation, settings.log_format)?;
     QUEUES.get_or_init(|| outputs.queues());
@@ -83,13 +83,13 @@ pub fn start(settings: &Settings) -> Result<(), LogError> {
 }
 
 /// Waits until the queued lines are written, unless an output is blocked. Call this before exiting.
-pub fn flush() {
+pub(crate) fn flush() {
     let deadline = Instant::now() + FLUSH_TIMEOUT;
     QUEUES.get().into_iter().flatten().for_each(|queue| queue.flush(deadline));
 }
 
 /// How many queued lines have not reached their output.
-pub fn lost_lines() -> u64 {
+pub(crate) fn lost_lines() -> u64 {
     QUEUES.get().into_iter().flatten().map(|queue| queue.lost_lines()).sum()
 }
 
@@ -140,7 +140,7 @@ fn parse_targets(filter: &str) -> Result<Targets, LogError> {
 }
 
 /// One line of the log.
-pub struct LogLine {
+pub(crate) struct LogLine {
     level: &'static str,
     time: String,
     caller: String,
@@ -150,7 +150,7 @@ pub struct LogLine {
 
 impl LogLine {
     /// Converts an event.
-    pub fn read(event: &Event<'_>, time: SystemTime) -> LogLine {
+    pub(crate) fn read(event: &Event<'_>, time: SystemTime) -> LogLine {
         let metadata = event.metadata();
         let mut line = LogLine {
             level: level_name(*metadata.level()),
@@ -182,7 +182,7 @@ impl LogLine {
     }
 
     /// As a JSON object.
-    pub fn json(&self) -> String {
+    pub(crate) fn json(&self) -> String {
         let mut text = String::with_capacity(256);
         text.push('{');
         let head = [
@@ -203,7 +203,7 @@ impl LogLine {
     }
 
     /// As human-readable text.
-    pub fn console(&self) -> String {
+    pub(crate) fn console(&self) -> String {
         let LogLine { level, time, caller, message, .. } = self;
         let mut text = format!("{time}\t{level}\t{caller}\t{message}");
 
@@ -294,13 +294,13 @@ fn utc(time: SystemTime) -> String {
 /// An output cannot be opened.
 #[derive(Debug, thiserror::Error)]
 #[error("--log-outputs: cannot open {name}: {error}")]
-pub struct OutputError {
+pub(crate) struct OutputError {
     name: String,
     error: io::Error,
 }
 
 /// All outputs. Each line goes to all of them.
-pub struct Outputs(Vec<Output>);
+pub(crate) struct Outputs(Vec<Output>);
 
 enum Output {
     RegularFile(Mutex<File>),
@@ -318,7 +318,7 @@ enum Sink {
 impl Outputs {
     /// Opens outputs: `stderr`, `stdout`, `systemd/journal`, or files by path or `file://` URL.
     /// `default` is standard error. `rotation` applies to each file.
-    pub fn open(
+    pub(crate) fn open(
         names: &[String],
         rotation: Option<Rotation>,
         format: LogFormat,
@@ -331,7 +331,7 @@ impl Outputs {
     }
 
     /// Writes a line. Errors are ignored, since logging must not stop the node.
-    pub fn write(&self, level: Level, line: &str) {
+    pub(crate) fn write(&self, level: Level, line: &str) {
         for output in &self.0 {
             match output {
                 Output::RegularFile(file) => {

@@ -20,7 +20,7 @@ use tracing::Level;
 const MAX_QUEUED_BYTES: usize = 1 << 20;
 
 /// The lines that wait for one output. Its thread runs until the process exits.
-pub struct LineQueue {
+pub(crate) struct LineQueue {
     state: Mutex<QueueState>,
     /// Notified when there is work for the thread, and when it has finished a batch.
     changed: Condvar,
@@ -40,7 +40,7 @@ struct QueueState {
 impl LineQueue {
     /// Starts a thread that passes the lines to `write`. `describe_loss` formats the line that
     /// reports a number of lost ones.
-    pub fn start(
+    pub(crate) fn start(
         write: impl FnMut(Level, &str) -> io::Result<()> + Send + 'static,
         describe_loss: impl Fn(u64) -> String + Send + 'static,
     ) -> io::Result<Arc<LineQueue>> {
@@ -52,7 +52,7 @@ impl LineQueue {
     }
 
     /// Queues a line, or drops it if the queue is full. Never waits for the output.
-    pub fn push(&self, level: Level, line: &str) {
+    pub(crate) fn push(&self, level: Level, line: &str) {
         let limit = if level == Level::ERROR { 2 * MAX_QUEUED_BYTES } else { MAX_QUEUED_BYTES };
         let mut state = self.lock();
 
@@ -71,7 +71,7 @@ impl LineQueue {
     }
 
     /// Waits until the lines that are queued now have been written, or until the deadline.
-    pub fn flush(&self, deadline: Instant) {
+    pub(crate) fn flush(&self, deadline: Instant) {
         let state = self.lock();
         let queued = state.queued;
         let timeout = deadline.saturating_duration_since(Instant::now());
@@ -79,7 +79,7 @@ impl LineQueue {
     }
 
     /// How many lines have not reached the output.
-    pub fn lost_lines(&self) -> u64 {
+    pub(crate) fn lost_lines(&self) -> u64 {
         self.lock().lost
     }
 

@@ -24,7 +24,7 @@ const DAY_SECONDS: u64 = 24 * 60 * 60;
 
 /// When a log file is rotated, and which backups are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rotation {
+pub(crate) struct Rotation {
     max_bytes: u64,
     max_age: Duration,
     max_backups: u64,
@@ -34,7 +34,7 @@ pub struct Rotation {
 impl Rotation {
     /// Parses `--log-rotation-config-json`. As in Go, keys may have any case, and unknown ones are
     /// ignored.
-    pub fn parse(json: &str) -> Result<Rotation, String> {
+    pub(crate) fn parse(json: &str) -> Result<Rotation, String> {
         let config: Map<_, _> = serde_json::from_str(json).map_err(|error| error.to_string())?;
 
         let get = |name: &str| {
@@ -58,7 +58,7 @@ impl Rotation {
 }
 
 /// A log file that is replaced when it is full.
-pub struct RotatingFile {
+pub(crate) struct RotatingFile {
     path: PathBuf,
     file: File,
     max_bytes: u64,
@@ -68,7 +68,7 @@ pub struct RotatingFile {
 
 impl RotatingFile {
     /// Opens the file for appending, and creates its directory if necessary.
-    pub fn open(path: &Path, rotation: Rotation) -> io::Result<RotatingFile> {
+    pub(crate) fn open(path: &Path, rotation: Rotation) -> io::Result<RotatingFile> {
         let path = std::path::absolute(path)?;
         let file = open_for_appending(&path)?;
 
@@ -87,7 +87,7 @@ impl RotatingFile {
 
     /// Appends a line. If the file is full and cannot be rotated, the line is not written, and the
     /// next call tries again.
-    pub fn write(&mut self, line: &[u8]) -> io::Result<()> {
+    pub(crate) fn write(&mut self, line: &[u8]) -> io::Result<()> {
         let metadata = self.file.metadata()?;
         if metadata.len() > 0 && metadata.len() + line.len() as u64 > self.max_bytes {
             match fs::rename(&self.path, backup_path(&self.path, SystemTime::now())) {

@@ -16,17 +16,17 @@ use crate::help;
 
 const DATA_DIR: Flag = implemented("data-dir", Kind::Text, "", "the member's data directory");
 
-pub const INSPECT_FLAGS: &[Flag] = &[
+pub(crate) const INSPECT_FLAGS: &[Flag] = &[
     DATA_DIR,
     implemented("write-out", Kind::Text, "simple", "the output format: simple or json"),
 ];
 
-pub const EXPORT_FLAGS: &[Flag] = &[
+pub(crate) const EXPORT_FLAGS: &[Flag] = &[
     DATA_DIR,
     implemented("to-index", Kind::Number, "", "the last log entry to include; all if not set"),
 ];
 
-pub fn inspect(line: impl IntoIterator<Item = String>) -> Result<String, FlagError> {
+pub(crate) fn inspect(line: impl IntoIterator<Item = String>) -> Result<String, FlagError> {
     let line = parse_args(line, INSPECT_FLAGS, 0)?;
     if line.help {
         return Ok(help::inspect_usage());
@@ -43,7 +43,7 @@ pub fn inspect(line: impl IntoIterator<Item = String>) -> Result<String, FlagErr
     Ok(format(&member, fields(&member).map_err(unreadable)?))
 }
 
-pub fn export(line: impl IntoIterator<Item = String>) -> Result<String, FlagError> {
+pub(crate) fn export(line: impl IntoIterator<Item = String>) -> Result<String, FlagError> {
     let line = parse_args(line, EXPORT_FLAGS, 1)?;
     if line.help {
         return Ok(help::export_usage());

@@ -10,13 +10,13 @@ use tracing_subscriber::layer::{Context, Layer};
 
 use crate::log::LogLine;
 
-pub struct PanicInjection {
+pub(crate) struct PanicInjection {
     message: String,
     has_panicked: AtomicBool,
 }
 
 impl PanicInjection {
-    pub fn from_environment() -> Option<PanicInjection> {
+    pub(crate) fn from_environment() -> Option<PanicInjection> {
         let message = std::env::var("BALSA_PANIC_AT").ok()?;
         Some(PanicInjection { message, has_panicked: AtomicBool::new(false) })
     }

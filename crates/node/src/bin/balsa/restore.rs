@@ -13,7 +13,7 @@ use crate::flags::{
 };
 
 /// Flags shared with a node have the same defaults.
-pub const FLAGS: &[Flag] = &[
+pub(crate) const FLAGS: &[Flag] = &[
     implemented("name", Kind::Text, "default", "the name of this member"),
     implemented("data-dir", Kind::Text, "", "the data directory to create; NAME.balsa if not set"),
     implemented("initial-cluster", Kind::Text, "", "all members, as NAME=URL; else only this one"),
@@ -51,7 +51,7 @@ pub const FLAGS: &[Flag] = &[
 
 /// The settings of `balsa restore`.
 #[derive(Debug, PartialEq, Eq)]
-pub struct RestoreSettings {
+pub(crate) struct RestoreSettings {
     source: RestoreSource,
     revision_bump: u64,
     is_standby: bool,
@@ -64,7 +64,7 @@ pub struct RestoreSettings {
 
 impl RestoreSettings {
     /// Parses the command line after `balsa restore`; `None` if it asks for help.
-    pub fn read(line: impl IntoIterator<Item = String>) -> Result<Option<Self>, FlagError> {
+    pub(crate) fn read(line: impl IntoIterator<Item = String>) -> Result<Option<Self>, FlagError> {
         let line = parse_args(line, FLAGS, 1)?;
         if line.help {
             return Ok(None);
@@ -74,7 +74,7 @@ impl RestoreSettings {
     }
 
     /// Validates the flags, and the arguments that are not flags.
-    pub fn new(values: &Values, words: &[String]) -> Result<Self, FlagError> {
+    pub(crate) fn new(values: &Values, words: &[String]) -> Result<Self, FlagError> {
         let usage = |text: &str| Err(FlagError::Usage(text.to_owned()));
         let source = match (words, values.text("from-data-dir")) {
             ([file], "") if values.switch("skip-hash-check")? => {
@@ -129,7 +129,7 @@ impl RestoreSettings {
     }
 
     /// Restores, and prints the result.
-    pub fn run(self) -> Result<(), balsa_node::backup::RestoreError> {
+    pub(crate) fn run(self) -> Result<(), balsa_node::backup::RestoreError> {
         let members = self.initial_members.len();
         let node = with_log_store(node_builder(), self.log_store)
             .name(&self.name)

@@ -28,11 +28,11 @@ use crate::flags::{ClusterState, FLAGS, Settings, Sockets, node_builder, with_lo
 use crate::{discovery, help, ignored, log};
 
 /// The log message when the node serves reads and writes.
-pub const READY: &str = "ready to serve client requests";
+pub(crate) const READY: &str = "ready to serve client requests";
 /// The exit code if the node fails to start, or stops unexpectedly.
-pub const EXIT_FAILURE: u8 = 1;
+pub(crate) const EXIT_FAILURE: u8 = 1;
 /// The exit code for invalid flags. systemd does not restart the node after it.
-pub const EXIT_USAGE: u8 = 2;
+pub(crate) const EXIT_USAGE: u8 = 2;
 /// The exit code after a disk failure: `EX_IOERR`.
 const EXIT_DISK: u8 = 74;
 /// The exit code if the node must not be restarted before an operator has acted: `EX_CONFIG`.
@@ -101,7 +101,7 @@ impl RunError {
     }
 }
 
-pub fn run(settings: Settings) -> ExitCode {
+pub(crate) fn run(settings: Settings) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let ended = match runtime {
         Ok(runtime) => {
@@ -636,7 +636,7 @@ fn end_of_stdin() -> tokio::sync::oneshot::Receiver<()> {
 }
 
 /// Sends a state such as `READY=1` to systemd, if systemd started this process and expects it.
-pub fn notify_systemd(state: &str) {
+pub(crate) fn notify_systemd(state: &str) {
     let Some(path) = env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = send_to_systemd(path.as_encoded_bytes(), state) {
         tracing::warn!(state, %error, "failed to notify systemd");

@@ -42,7 +42,7 @@ struct History {
 
 /// What a power loss found in the files that hold the Raft log: the segments, or RocksDB's WAL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Loss {
+pub(crate) struct Loss {
     /// Bytes that were truncated or zeroed.
     pub bytes: u64,
     /// Completed syncs of files that still exist.
@@ -51,7 +51,7 @@ pub struct Loss {
 
 /// Discards all unsynced data from the files under `data`, according to the journals in `journals`,
 /// and deletes the journals. The nodes must be stopped.
-pub fn lose_power(data: &Path, journals: &Path) -> io::Result<Loss> {
+pub(crate) fn lose_power(data: &Path, journals: &Path) -> io::Result<Loss> {
     // A restarted node syncs what its previous process left unsynced, so the journals must be read
     // in the order in which their processes started.
     let paths = fs::read_dir(journals)?.map(|journal| Ok(journal?.path()));

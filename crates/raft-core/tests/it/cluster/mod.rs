@@ -14,12 +14,12 @@ use std::fmt::Write as _;
 use balsa_raft_core::{Config, Delivery, Effect, Event, Message, NodeId};
 use balsa_raft_core::{SnapshotMeta, Ticket, Time, Write, WriteSeq};
 
-pub use network::{Link, Network, Packet};
-pub use node::{Auto, Batch, Fetch, LogView, Node, State};
-pub use safety::{Checker, CoreStatus, View};
+pub(crate) use network::{Link, Network, Packet};
+pub(crate) use node::{Auto, Batch, Fetch, LogView, Node, State};
+pub(crate) use safety::{Checker, CoreStatus, View};
 
 /// An error describes a violated property (which one, where and how) or an invalid command.
-pub type Outcome = Result<(), String>;
+pub(crate) type Outcome = Result<(), String>;
 
 /// A command fails if messages or timers have not settled after this many rounds. No script needs
 /// that many.
@@ -27,7 +27,7 @@ const MAX_ROUNDS: usize = 1_000;
 
 /// The cluster.
 #[derive(Default)]
-pub struct Cluster {
+pub(crate) struct Cluster {
     pub now: Time,
     pub nodes: BTreeMap<NodeId, Node>,
     pub network: Network,
@@ -38,32 +38,32 @@ pub struct Cluster {
 
 impl Cluster {
     /// Adds a node that is not running yet.
-    pub fn add(&mut self, config: Config, base: SnapshotMeta, auto: Auto) {
+    pub(crate) fn add(&mut self, config: Config, base: SnapshotMeta, auto: Auto) {
         self.nodes.insert(config.id, Node::new(config, base, auto));
     }
 
     /// Allocates the next request number.
-    pub fn ticket(&mut self) -> Ticket {
+    pub(crate) fn ticket(&mut self) -> Ticket {
         self.tickets += 1;
         Ticket(self.tickets)
     }
 
     /// The node with this id, or an error if there is none.
-    pub fn node(&mut self, id: NodeId) -> Result<&mut Node, String> {
+    pub(crate) fn node(&mut self, id: NodeId) -> Result<&mut Node, String> {
         self.nodes.get_mut(&id).ok_or_else(|| format!("there is no node {id}"))
     }
 
     /// The output since the last call.
-    pub fn take_output(&mut self) -> String {
+    pub(crate) fn take_output(&mut self) -> String {
         std::mem::take(&mut self.output)
     }
 
-    pub fn print(&mut self, line: impl std::fmt::Display) {
+    pub(crate) fn print(&mut self, line: impl std::fmt::Display) {
         writeln!(self.output, "{line}").expect("write to string");
     }
 
     /// Starts a node from its disk.
-    pub fn boot(&mut self, id: NodeId) -> Outcome {
+    pub(crate) fn boot(&mut self, id: NodeId) -> Outcome {
         let now = self.now;
         self.node(id)?.boot(now)?;
         self.check()
@@ -71,7 +71,7 @@ impl Cluster {
 
     /// Gives a node an external event, then does the work that is automatic on this node
     /// ([`Auto`]).
-    pub fn step(&mut self, id: NodeId, event: Event) -> Outcome {
+    pub(crate) fn step(&mut self, id: NodeId, event: Event) -> Outcome {
         if self.node(id)?.raft.is_none() {
             return Err(format!("{id} is down"));
         }
@@ -84,7 +84,7 @@ impl Cluster {
     }
 
     /// Like [`Cluster::step`], but does not print the event. Used for completions.
-    pub fn step_quietly(&mut self, id: NodeId, event: Event) -> Outcome {
+    pub(crate) fn step_quietly(&mut self, id: NodeId, event: Event) -> Outcome {
         let now = self.now;
         let mut effects = self.node(id)?.step(now, event);
         let effects: Vec<Effect> = effects.drain().collect();
@@ -163,7 +163,7 @@ impl Cluster {
     }
 
     /// Drops a packet. The sender notices only if it is a snapshot.
-    pub fn lose(&mut self, (from, to): Link, packet: Packet) -> Outcome {
+    pub(crate) fn lose(&mut self, (from, to): Link, packet: Packet) -> Outcome {
         match packet {
             Packet::Snapshot { id, .. } if self.node(from)?.raft.is_some() => {
                 self.step_quietly(from, Event::SnapshotSent { to, id, delivery: Delivery::Failed })
@@ -173,7 +173,7 @@ impl Cluster {
     }
 
     /// Delivers a packet, if the link works and the receiver is up.
-    pub fn deliver(&mut self, link: Link, packet: Packet) -> Outcome {
+    pub(crate) fn deliver(&mut self, link: Link, packet: Packet) -> Outcome {
         let (from, to) = link;
         let is_up = self.nodes.get(&to).is_some_and(|node| node.raft.is_some());
         if self.network.is_cut(link) || !is_up {
@@ -198,13 +198,13 @@ impl Cluster {
     }
 
     /// Kills a node's process.
-    pub fn crash(&mut self, id: NodeId) -> Outcome {
+    pub(crate) fn crash(&mut self, id: NodeId) -> Outcome {
         self.node(id)?.crash();
         self.check()
     }
 
     /// Whether a request has a response.
-    pub fn has_response(&self, ticket: Ticket) -> bool {
+    pub(crate) fn has_response(&self, ticket: Ticket) -> bool {
         self.checker.has_response(ticket)
     }
 
@@ -230,14 +230,14 @@ impl Cluster {
     }
 
     /// Performs the writes up to `up_to` and reports them.
-    pub fn persist(&mut self, id: NodeId, up_to: Option<WriteSeq>) -> Outcome {
+    pub(crate) fn persist(&mut self, id: NodeId, up_to: Option<WriteSeq>) -> Outcome {
         self.node(id)?.perform(up_to);
         let performed = self.node(id)?.performed;
         self.step_quietly(id, Event::Persisted(performed))
     }
 
     /// Applies the oldest batch and reports it.
-    pub fn apply(&mut self, id: NodeId) -> Outcome {
+    pub(crate) fn apply(&mut self, id: NodeId) -> Outcome {
         match self.node(id)?.apply_one() {
             Some(index) => self.step_quietly(id, Event::Applied(index)),
             None => Err(format!("{id} has nothing to apply")),
@@ -245,7 +245,7 @@ impl Cluster {
     }
 
     /// Completes the oldest fetch.
-    pub fn fetch(&mut self, id: NodeId) -> Outcome {
+    pub(crate) fn fetch(&mut self, id: NodeId) -> Outcome {
         match self.node(id)?.read() {
             Some(event) => self.step_quietly(id, event),
             None => Err(format!("{id} has nothing to fetch")),
@@ -253,7 +253,7 @@ impl Cluster {
     }
 
     /// Takes the snapshot that the core requested, or fails it.
-    pub fn take_snapshot(&mut self, id: NodeId, succeeds: bool) -> Outcome {
+    pub(crate) fn take_snapshot(&mut self, id: NodeId, succeeds: bool) -> Outcome {
         let node = self.node(id)?;
         if !node.snapshot_wanted {
             return Err(format!("no snapshot was requested on {id}"));
@@ -269,7 +269,7 @@ impl Cluster {
     }
 
     /// Delivers packets until there are none. Work that waits for commands continues to wait.
-    pub fn stabilize(&mut self) -> Outcome {
+    pub(crate) fn stabilize(&mut self) -> Outcome {
         for _ in 0..MAX_ROUNDS {
             if !self.deliver_some(None, None, usize::MAX)? {
                 return Ok(());
@@ -279,7 +279,7 @@ impl Cluster {
     }
 
     /// Delivers the packets in flight. Returns whether there were any.
-    pub fn deliver_some(
+    pub(crate) fn deliver_some(
         &mut self,
         from: Option<NodeId>,
         to: Option<NodeId>,
@@ -294,7 +294,7 @@ impl Cluster {
     }
 
     /// Advances the time. Timers fire when they are due; network and disks take no time.
-    pub fn elapse_until(&mut self, end: Time) -> Outcome {
+    pub(crate) fn elapse_until(&mut self, end: Time) -> Outcome {
         self.stabilize()?;
         let mut wakeups_at_now = 0;
         loop {
@@ -321,7 +321,7 @@ impl Cluster {
     }
 
     /// The nodes that are up.
-    pub fn running(&self) -> Vec<NodeId> {
+    pub(crate) fn running(&self) -> Vec<NodeId> {
         let up = self.nodes.iter().filter(|(_, node)| node.raft.is_some());
         up.map(|(id, _)| *id).collect()
     }

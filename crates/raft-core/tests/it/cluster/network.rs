@@ -8,11 +8,11 @@ use balsa_raft_core::{Incarnation, Message, NodeId, SnapshotMeta, Term, Transfer
 use super::node::State;
 
 /// Sender and receiver.
-pub type Link = (NodeId, NodeId);
+pub(crate) type Link = (NodeId, NodeId);
 
 /// A packet between two nodes.
 #[derive(Clone, Debug)]
-pub enum Packet {
+pub(crate) enum Packet {
     Message { incarnation: Incarnation, message: Message },
     Snapshot { term: Term, id: TransferId, meta: SnapshotMeta, state: State },
 }
@@ -29,7 +29,7 @@ impl fmt::Display for Packet {
 /// Packets in flight, cut links, and named groups of packets that a script holds back for later
 /// delivery.
 #[derive(Default)]
-pub struct Network {
+pub(crate) struct Network {
     queues: BTreeMap<Link, VecDeque<Packet>>,
     cut: BTreeSet<Link>,
     held: BTreeMap<String, Vec<(Link, Packet)>>,
@@ -37,25 +37,25 @@ pub struct Network {
 
 impl Network {
     /// Whether this link drops packets.
-    pub fn is_cut(&self, link: Link) -> bool {
+    pub(crate) fn is_cut(&self, link: Link) -> bool {
         self.cut.contains(&link)
     }
 
-    pub fn push(&mut self, link: Link, packet: Packet) {
+    pub(crate) fn push(&mut self, link: Link, packet: Packet) {
         self.queues.entry(link).or_default().push_back(packet);
     }
 
     /// Marks a link as cut. The cluster drops packets when they are sent or delivered on it.
-    pub fn cut(&mut self, link: Link) {
+    pub(crate) fn cut(&mut self, link: Link) {
         self.cut.insert(link);
     }
 
-    pub fn heal(&mut self) {
+    pub(crate) fn heal(&mut self) {
         self.cut.clear();
     }
 
     /// Removes up to `count` packets from each matching link.
-    pub fn take(
+    pub(crate) fn take(
         &mut self,
         from: Option<NodeId>,
         to: Option<NodeId>,
@@ -72,28 +72,28 @@ impl Network {
     }
 
     /// The links with packets in flight, and how many.
-    pub fn links(&self) -> Vec<(Link, usize)> {
+    pub(crate) fn links(&self) -> Vec<(Link, usize)> {
         let lengths = self.queues.iter().map(|(link, queue)| (*link, queue.len()));
         lengths.filter(|(_, length)| *length > 0).collect()
     }
 
     /// Removes one packet from a link, at any position of the queue.
-    pub fn take_one(&mut self, link: Link, position: usize) -> Option<Packet> {
+    pub(crate) fn take_one(&mut self, link: Link, position: usize) -> Option<Packet> {
         self.queues.get_mut(&link)?.remove(position)
     }
 
     /// Holds packets back under a name.
-    pub fn hold(&mut self, name: &str, packets: Vec<(Link, Packet)>) {
+    pub(crate) fn hold(&mut self, name: &str, packets: Vec<(Link, Packet)>) {
         self.held.entry(name.to_owned()).or_default().extend(packets);
     }
 
     /// Returns the packets that were held back under a name.
-    pub fn take_held(&mut self, name: &str) -> Option<Vec<(Link, Packet)>> {
+    pub(crate) fn take_held(&mut self, name: &str) -> Option<Vec<(Link, Packet)>> {
         self.held.remove(name)
     }
 
     /// All packets in flight, by link.
-    pub fn iter(&self) -> impl Iterator<Item = (Link, &Packet)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (Link, &Packet)> {
         self.queues.iter().flat_map(|(link, queue)| queue.iter().map(|packet| (*link, packet)))
     }
 }

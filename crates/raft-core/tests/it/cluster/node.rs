@@ -10,19 +10,19 @@ use balsa_raft_core::{
 
 /// The state machine: a list of all applied entries, from index 1 on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct State {
+pub(crate) struct State {
     pub applied: Vec<Entry>,
 }
 
 impl State {
-    pub fn index(&self) -> Index {
+    pub(crate) fn index(&self) -> Index {
         self.applied.last().map_or(Index::ZERO, |entry| entry.index)
     }
 }
 
 /// Work for the state machine.
 #[derive(Clone, Debug)]
-pub enum Batch {
+pub(crate) enum Batch {
     Entries(Vec<Entry>),
     /// Entries that must stay in memory.
     Ahead(Vec<Entry>),
@@ -34,7 +34,7 @@ pub enum Batch {
 
 /// A read of old entries from the log.
 #[derive(Clone, Debug)]
-pub struct Fetch {
+pub(crate) struct Fetch {
     pub id: u64,
     /// The log's epoch, which increases when entries are replaced.
     pub epoch: u64,
@@ -45,7 +45,7 @@ pub struct Fetch {
 
 /// The kinds of work that are done automatically. Other work waits for a command.
 #[derive(Clone, Copy, Debug)]
-pub struct Auto {
+pub(crate) struct Auto {
     pub disk: bool,
     pub apply: bool,
     pub fetch: bool,
@@ -59,7 +59,7 @@ impl Default for Auto {
 }
 
 /// One node. A crash loses the core, `memory`, `writes` and all other pending work.
-pub struct Node {
+pub(crate) struct Node {
     pub config: Config,
     /// How many times the process was started.
     pub boots: u64,
@@ -93,7 +93,7 @@ pub struct Node {
 
 impl Node {
     /// A new node that is not running yet. Its log begins after `base`.
-    pub fn new(config: Config, base: SnapshotMeta, auto: Auto) -> Node {
+    pub(crate) fn new(config: Config, base: SnapshotMeta, auto: Auto) -> Node {
         Node {
             config,
             boots: 0,
@@ -116,12 +116,12 @@ impl Node {
     }
 
     /// The incarnation of the current or most recent process. In hexadecimal, 23 is n2's third.
-    pub fn incarnation(&self) -> Incarnation {
+    pub(crate) fn incarnation(&self) -> Incarnation {
         Incarnation(self.config.id.0 * 16 + self.boots)
     }
 
     /// Starts the process from its disk.
-    pub fn boot(&mut self, now: Time) -> Result<(), String> {
+    pub(crate) fn boot(&mut self, now: Time) -> Result<(), String> {
         self.boots += 1;
         self.config.incarnation = self.incarnation();
         if self.state.index() < self.disk.base.position.index {
@@ -142,7 +142,7 @@ impl Node {
     }
 
     /// Kills the process. Everything that is not on disk is lost.
-    pub fn crash(&mut self) {
+    pub(crate) fn crash(&mut self) {
         self.raft = None;
         self.memory = self.disk.clone();
         self.writes.clear();
@@ -157,7 +157,7 @@ impl Node {
     /// Gives the core one event. Also checks that [`Raft::refresh`] brings the status from before
     /// the event to the value that [`Raft::status`] returns, and that a leader that steps down
     /// reports exactly one reason.
-    pub fn step(&mut self, now: Time, event: Event) -> Effects {
+    pub(crate) fn step(&mut self, now: Time, event: Event) -> Effects {
         let mut effects = Effects::new();
         if let Some(raft) = &mut self.raft {
             let before = raft.status();
@@ -174,12 +174,12 @@ impl Node {
         effects
     }
 
-    pub fn status(&self) -> Option<Status> {
+    pub(crate) fn status(&self) -> Option<Status> {
         self.raft.as_ref().map(Raft::status)
     }
 
     /// Performs the writes up to `up_to`, in order; all writes if it is `None`.
-    pub fn perform(&mut self, up_to: Option<WriteSeq>) {
+    pub(crate) fn perform(&mut self, up_to: Option<WriteSeq>) {
         while let Some(write) = self.writes.front() {
             if up_to.is_some_and(|up_to| write.seq > up_to) {
                 return;
@@ -195,7 +195,7 @@ impl Node {
     }
 
     /// Applies the oldest batch. Returns the applied index.
-    pub fn apply_one(&mut self) -> Option<Index> {
+    pub(crate) fn apply_one(&mut self) -> Option<Index> {
         match self.batches.pop_front()? {
             Batch::Entries(entries) => self.state.applied.extend(entries),
             Batch::Ahead(entries) => self.ahead.extend(entries),
@@ -208,7 +208,7 @@ impl Node {
     }
 
     /// Reads the entries for the oldest fetch.
-    pub fn read(&mut self) -> Option<Event> {
+    pub(crate) fn read(&mut self) -> Option<Event> {
         let Fetch { id, epoch, first, last, max_bytes } = self.fetches.pop_front()?;
         let mut bytes = 0;
         let mut entries = Vec::new();
@@ -225,7 +225,7 @@ impl Node {
     }
 
     /// Takes a snapshot of the current state.
-    pub fn take_snapshot(&mut self) -> SnapshotMeta {
+    pub(crate) fn take_snapshot(&mut self) -> SnapshotMeta {
         self.snapshot_wanted = false;
         let meta =
             self.disk.summary().meta_at(self.state.index()).expect("applied index is in the log");
@@ -237,7 +237,7 @@ impl Node {
 /// The log and the hard state after a sequence of writes. Each node has two: one for the writes
 /// that its core issued, and one for those on its disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LogView {
+pub(crate) struct LogView {
     pub hard_state: HardState,
     /// The log begins after this position.
     pub base: SnapshotMeta,
@@ -247,12 +247,12 @@ pub struct LogView {
 
 impl LogView {
     /// An empty log that begins after `base`.
-    pub fn new(base: SnapshotMeta) -> LogView {
+    pub(crate) fn new(base: SnapshotMeta) -> LogView {
         LogView { base, ..LogView::default() }
     }
 
     /// Performs one write.
-    pub fn write(&mut self, op: &WriteOp) {
+    pub(crate) fn write(&mut self, op: &WriteOp) {
         match op {
             WriteOp::HardState(hard_state) => self.hard_state = *hard_state,
             WriteOp::Append(entries) => {
@@ -271,30 +271,30 @@ impl LogView {
         }
     }
 
-    pub fn last(&self) -> Position {
+    pub(crate) fn last(&self) -> Position {
         self.entries.last().map_or(self.base.position, Entry::position)
     }
 
     /// The entry at `index`, if it is above the base.
-    pub fn entry(&self, index: Index) -> Option<&Entry> {
+    pub(crate) fn entry(&self, index: Index) -> Option<&Entry> {
         let offset = index.distance_from(self.base.position.index).checked_sub(1)?;
         self.entries.get(offset as usize)
     }
 
     /// The term at `index`, the base included.
-    pub fn term_at(&self, index: Index) -> Option<Term> {
+    pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         let base = self.base.position;
         if index == base.index { Some(base.term) } else { self.entry(index).map(|e| e.term) }
     }
 
     /// Whether this entry is in the log, or is purged and thus in a snapshot.
-    pub fn covers(&self, position: Position) -> bool {
+    pub(crate) fn covers(&self, position: Position) -> bool {
         position.index < self.base.position.index
             || self.term_at(position.index) == Some(position.term)
     }
 
     /// The memberships in the log, from the one at its base. The last one is current.
-    pub fn memberships(&self) -> Vec<(Index, Membership)> {
+    pub(crate) fn memberships(&self) -> Vec<(Index, Membership)> {
         let entries = self.entries.iter().filter(|entry| entry.kind == EntryKind::MEMBERSHIP);
         let later = entries.map(|entry| {
             let membership = Membership::decode(entry.format, &entry.payload);
@@ -305,12 +305,12 @@ impl LogView {
     }
 
     /// The current membership.
-    pub fn membership(&self) -> Membership {
+    pub(crate) fn membership(&self) -> Membership {
         self.memberships().pop().expect("the base has a membership").1
     }
 
     /// The log's summary, as a log store would return it.
-    pub fn summary(&self) -> LogSummary {
+    pub(crate) fn summary(&self) -> LogSummary {
         let mut summary = LogSummary::new(self.base.clone());
         self.entries.iter().for_each(|entry| {
             summary.append(entry).expect("the entries are consecutive");

@@ -9,29 +9,29 @@ use bytes::Bytes;
 use goldenscript::{Argument, ArgumentConsumer};
 
 /// A parsed value, or why the command is invalid.
-pub type Parsed<T> = Result<T, String>;
+pub(crate) type Parsed<T> = Result<T, String>;
 
 /// The arguments of one command.
-pub struct Args<'a>(pub ArgumentConsumer<'a>);
+pub(crate) struct Args<'a>(pub ArgumentConsumer<'a>);
 
 impl Args<'_> {
     /// The next positional argument, which is required.
-    pub fn text(&mut self) -> Parsed<String> {
+    pub(crate) fn text(&mut self) -> Parsed<String> {
         self.0.next_pos().map(str::to_owned).ok_or_else(|| "an argument is missing".to_owned())
     }
 
     /// The next positional argument as a node id, which is required.
-    pub fn node(&mut self) -> Parsed<NodeId> {
+    pub(crate) fn node(&mut self) -> Parsed<NodeId> {
         number(&self.text()?).map(NodeId)
     }
 
     /// The next positional argument as a node, if there is one.
-    pub fn optional_node(&mut self) -> Parsed<Option<NodeId>> {
+    pub(crate) fn optional_node(&mut self) -> Parsed<Option<NodeId>> {
         self.0.next_pos().map(|text| number(text).map(NodeId)).transpose()
     }
 
     /// The value of `key=…`, if it is given.
-    pub fn optional<T: FromStr>(&mut self, key: &str) -> Parsed<Option<T>> {
+    pub(crate) fn optional<T: FromStr>(&mut self, key: &str) -> Parsed<Option<T>> {
         let value = self
             .0
             .take_key(key)
@@ -40,17 +40,17 @@ impl Args<'_> {
     }
 
     /// The value of `key=…`, which is required.
-    pub fn required<T: FromStr>(&mut self, key: &str) -> Parsed<T> {
+    pub(crate) fn required<T: FromStr>(&mut self, key: &str) -> Parsed<T> {
         self.optional(key)?.ok_or_else(|| format!("{key}=… is missing"))
     }
 
     /// The value of `key=index@term`, which is required.
-    pub fn position(&mut self, key: &str) -> Parsed<Position> {
+    pub(crate) fn position(&mut self, key: &str) -> Parsed<Position> {
         position(&self.required::<String>(key)?)
     }
 
     /// The value of `request=node/incarnation/counter`, if it is given.
-    pub fn request(&mut self) -> Parsed<Option<RequestId>> {
+    pub(crate) fn request(&mut self) -> Parsed<Option<RequestId>> {
         let Some(text) = self.optional::<String>("request")? else { return Ok(None) };
         let numbers: Vec<u64> = text.split('/').map(number).collect::<Parsed<_>>()?;
         let [node, incarnation, counter] = numbers[..] else {
@@ -62,17 +62,17 @@ impl Args<'_> {
     }
 
     /// The remaining arguments, as entries.
-    pub fn entries(&mut self) -> Parsed<Vec<Entry>> {
+    pub(crate) fn entries(&mut self) -> Parsed<Vec<Entry>> {
         self.0.by_ref().map(entry).collect()
     }
 
     /// Checks that no argument is left.
-    pub fn end(self) -> Parsed<()> {
+    pub(crate) fn end(self) -> Parsed<()> {
         self.0.reject_next().map_err(|error| error.to_string())
     }
 }
 
-pub fn number(text: &str) -> Parsed<u64> {
+pub(crate) fn number(text: &str) -> Parsed<u64> {
     text.parse().map_err(|_| format!("{text} is not a number"))
 }
 
@@ -80,7 +80,7 @@ fn byte(text: &str) -> Parsed<u8> {
     text.parse().map_err(|_| format!("{text} is not a number below 256"))
 }
 
-pub fn position(text: &str) -> Parsed<Position> {
+pub(crate) fn position(text: &str) -> Parsed<Position> {
     let (index, term) =
         text.split_once('@').ok_or_else(|| format!("{text} is not a position index@term"))?;
     Ok(Position::new(number(term)?, number(index)?))
@@ -104,7 +104,7 @@ fn entry(argument: &Argument) -> Parsed<Entry> {
 }
 
 /// The hard state from `term=2 vote=1`. The vote is optional.
-pub fn hard_state(args: &mut Args) -> Parsed<HardState> {
+pub(crate) fn hard_state(args: &mut Args) -> Parsed<HardState> {
     let term = Term(args.required("term")?);
     Ok(HardState { term, vote: args.optional("vote")?.map(NodeId) })
 }

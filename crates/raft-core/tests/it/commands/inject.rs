@@ -8,7 +8,7 @@ use crate::cluster::{Cluster, Outcome, State};
 
 /// `FROM TO term=T start=N KIND …`: a message or a snapshot from the sender's Nth incarnation, by
 /// default the first.
-pub fn inject(cluster: &mut Cluster, args: &mut Args) -> Outcome {
+pub(crate) fn inject(cluster: &mut Cluster, args: &mut Args) -> Outcome {
     let from = args.node()?;
     let to = args.node()?;
     let term = Term(args.required("term")?);

@@ -68,7 +68,7 @@ use crate::cluster::{Auto, Cluster, Link, Outcome, State};
 
 /// Runs one script on a fresh cluster.
 #[derive(Default)]
-pub struct Runner {
+pub(crate) struct Runner {
     cluster: Cluster,
 }
 

@@ -5,7 +5,7 @@ use balsa_raft_core::{Entry, NodeId, PeerState, Status, Time};
 use crate::cluster::{Cluster, LogView, Node, Outcome};
 
 /// Prints one line for a node, and one for each of its peers.
-pub fn status(cluster: &mut Cluster, id: NodeId) -> Outcome {
+pub(crate) fn status(cluster: &mut Cluster, id: NodeId) -> Outcome {
     let node = cluster.node(id)?;
     let Some(status) = node.status() else {
         cluster.print(format!("{id} down"));
@@ -41,7 +41,7 @@ fn status_lines(status: &Status, node: &Node) -> Vec<String> {
 }
 
 /// Prints a log in one line.
-pub fn log(cluster: &mut Cluster, id: NodeId, of_disk: bool) -> Outcome {
+pub(crate) fn log(cluster: &mut Cluster, id: NodeId, of_disk: bool) -> Outcome {
     let node = cluster.node(id)?;
     let (name, log): (_, &LogView) =
         if of_disk { ("disk", &node.disk) } else { ("log", &node.memory) };
@@ -57,7 +57,7 @@ pub fn log(cluster: &mut Cluster, id: NodeId, of_disk: bool) -> Outcome {
 }
 
 /// Prints when the node's next timer is due.
-pub fn clock(cluster: &mut Cluster, id: NodeId) -> Outcome {
+pub(crate) fn clock(cluster: &mut Cluster, id: NodeId) -> Outcome {
     let now = cluster.now;
     let Some(raft) = &cluster.node(id)?.raft else { return Err(format!("{id} is down")) };
     let line = match raft.next_wakeup() {
@@ -69,7 +69,7 @@ pub fn clock(cluster: &mut Cluster, id: NodeId) -> Outcome {
 }
 
 /// Prints the packets in flight.
-pub fn network(cluster: &mut Cluster) -> Outcome {
+pub(crate) fn network(cluster: &mut Cluster) -> Outcome {
     let lines: Vec<String> = cluster
         .network
         .iter()

@@ -19,7 +19,7 @@ macro_rules! properties {
                 check(10_000);
             }
 
-            pub fn check(cases: u32) {
+            pub(crate) fn check(cases: u32) {
                 let mut config = ProptestConfig::with_cases(cases);
                 config.failure_persistence = None;
                 proptest!(config, |($($input in $from),+)| $body);

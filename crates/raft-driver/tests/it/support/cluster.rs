@@ -19,9 +19,9 @@ use super::disks::Disks;
 const DELAY: Duration = Duration::from_millis(1);
 
 /// The limit on concurrent requests per node.
-pub const ADMITTED_REQUESTS: u64 = 20;
+pub(crate) const ADMITTED_REQUESTS: u64 = 20;
 
-pub struct Cluster {
+pub(crate) struct Cluster {
     pub now: Time,
     pub nodes: BTreeMap<NodeId, Node>,
     /// Links that drop all frames, as (from, to).
@@ -39,7 +39,7 @@ pub struct Cluster {
     calls: u64,
 }
 
-pub struct Node {
+pub(crate) struct Node {
     pub disks: Disks,
     /// `None` while the node is down.
     pub driver: Option<Driver<Journal>>,
@@ -58,7 +58,7 @@ struct InFlight {
 
 impl Cluster {
     /// Starts nodes 1 to `count`. The seed determines the order in which workers run.
-    pub fn new(count: u64, seed: u64, limits: Limits) -> Cluster {
+    pub(crate) fn new(count: u64, seed: u64, limits: Limits) -> Cluster {
         println!("seed {seed}");
         let bootstrap = SnapshotMeta::bootstrap(Membership::from_voters((1..=count).map(NodeId)));
         let mut cluster = Cluster {
@@ -85,7 +85,7 @@ impl Cluster {
     }
 
     /// Starts a node that is down.
-    pub fn start(&mut self, id: NodeId) {
+    pub(crate) fn start(&mut self, id: NodeId) {
         let limits = self.limits.clone();
         let node = self.nodes.get_mut(&id).expect("the node exists");
         node.incarnation = Incarnation(node.incarnation.0 + 1);
@@ -108,7 +108,7 @@ impl Cluster {
     }
 
     /// Cuts a node's power and notifies its peers that it is gone.
-    pub fn crash(&mut self, id: NodeId) {
+    pub(crate) fn crash(&mut self, id: NodeId) {
         let node = self.nodes.get_mut(&id).expect("the node exists");
         node.driver = None;
         node.disks.restart();
@@ -121,7 +121,7 @@ impl Cluster {
     }
 
     /// Delivers all frames that a node has sent, except those on cut links.
-    pub fn deliver_frames_from(&mut self, id: NodeId) {
+    pub(crate) fn deliver_frames_from(&mut self, id: NodeId) {
         let frames = std::mem::take(&mut self.frames);
         let (own, others) = frames.into_iter().partition(|frame| frame.from == id);
         self.frames = others;
@@ -131,7 +131,7 @@ impl Cluster {
     }
 
     /// Sends a request to a node. The response will be in [`Cluster::responses`].
-    pub fn ask(&mut self, id: NodeId, body: RequestBody) -> CallId {
+    pub(crate) fn ask(&mut self, id: NodeId, body: RequestBody) -> CallId {
         self.calls += 1;
         let call = CallId(self.calls);
         let deadline = self.now.after(Duration::from_secs(5));
@@ -139,12 +139,12 @@ impl Cluster {
         call
     }
 
-    pub fn write(&mut self, id: NodeId, text: &str) -> CallId {
+    pub(crate) fn write(&mut self, id: NodeId, text: &str) -> CallId {
         self.ask(id, RequestBody::Write { format: 1, payload: journal::command(text) })
     }
 
     /// Runs until a call completes, and returns its response.
-    pub fn response(
+    pub(crate) fn response(
         &mut self,
         id: NodeId,
         call: CallId,
@@ -154,23 +154,23 @@ impl Cluster {
     }
 
     /// Runs until all running nodes agree on a leader, and returns it.
-    pub fn leader(&mut self) -> NodeId {
+    pub(crate) fn leader(&mut self) -> NodeId {
         self.run_until(|cluster| cluster.known_leader().is_some());
         self.known_leader().expect("there is a leader")
     }
 
-    pub fn driver(&mut self, id: NodeId) -> &mut Driver<Journal> {
+    pub(crate) fn driver(&mut self, id: NodeId) -> &mut Driver<Journal> {
         let node = self.nodes.get_mut(&id).expect("the node exists");
         node.driver.as_mut().expect("node is running")
     }
 
     /// The texts that a node has applied.
-    pub fn texts(&self, id: NodeId) -> Vec<(u64, String)> {
+    pub(crate) fn texts(&self, id: NodeId) -> Vec<(u64, String)> {
         self.nodes[&id].driver.as_ref().expect("node is running").machine().texts()
     }
 
     /// Runs until the condition holds, for at most a minute of simulated time.
-    pub fn run_until(&mut self, holds: impl Fn(&Cluster) -> bool) {
+    pub(crate) fn run_until(&mut self, holds: impl Fn(&Cluster) -> bool) {
         let limit = self.now.after(Duration::from_secs(60));
         while !holds(self) {
             assert!(self.now < limit, "timed out waiting for the condition");
@@ -179,13 +179,13 @@ impl Cluster {
     }
 
     /// Runs for a duration.
-    pub fn run_for(&mut self, duration: Duration) {
+    pub(crate) fn run_for(&mut self, duration: Duration) {
         let end = self.now.after(duration);
         self.run_until(|cluster| cluster.now >= end);
     }
 
     /// Runs a random worker that has work. If there is none, advances the time.
-    pub fn step(&mut self) {
+    pub(crate) fn step(&mut self) {
         self.deliver_due();
         let now = self.now;
         let ready: Vec<(NodeId, Worker)> = self
@@ -206,7 +206,7 @@ impl Cluster {
     }
 
     /// Runs a worker and passes on its output.
-    pub fn run_worker(&mut self, id: NodeId, worker: Worker) -> Result<(), FatalError> {
+    pub(crate) fn run_worker(&mut self, id: NodeId, worker: Worker) -> Result<(), FatalError> {
         let now = self.now;
         let result = self.driver(id).run(worker, now);
         let outgoing = self.driver(id).take_outgoing();

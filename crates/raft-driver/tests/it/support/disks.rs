@@ -14,7 +14,7 @@ use balsa_raft_storage::{
 use balsa_testkit::journal::{Journal, SPACES};
 
 /// The disks of one node.
-pub struct Disks {
+pub(crate) struct Disks {
     pub log: MemoryLogDisk,
     pub state: MemoryDisk,
     pub snapshots: SimFiles,
@@ -26,11 +26,11 @@ pub struct Disks {
 }
 
 /// The number of writes in each group.
-pub type Groups = Arc<Mutex<Vec<usize>>>;
+pub(crate) type Groups = Arc<Mutex<Vec<usize>>>;
 
 /// Calls to a log and its reader.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct LogCounters {
+pub(crate) struct LogCounters {
     pub idle_calls: u64,
     /// The last commit index passed to the log.
     pub committed: Index,
@@ -39,7 +39,7 @@ pub struct LogCounters {
 }
 
 impl Disks {
-    pub fn new(seed: u64, bootstrap: SnapshotMeta) -> Disks {
+    pub(crate) fn new(seed: u64, bootstrap: SnapshotMeta) -> Disks {
         Disks {
             log: MemoryLogDisk::new(),
             state: MemoryDisk::with_seed(seed),
@@ -51,25 +51,25 @@ impl Disks {
     }
 
     /// Opens all stores.
-    pub fn open(&self) -> Stores<Journal> {
+    pub(crate) fn open(&self) -> Stores<Journal> {
         let log = self.open_log();
         let state = MemoryState::open(&self.state, &SPACES).expect("open state store");
         let machine = Journal::open(Arc::new(state), self.bootstrap.clone());
         Stores { log, machine, snapshots: self.open_snapshots() }
     }
 
-    pub fn open_log(&self) -> Box<dyn LogStore> {
+    pub(crate) fn open_log(&self) -> Box<dyn LogStore> {
         let inner = MemoryLog::open(&self.log, self.bootstrap.clone());
         Box::new(CountedLog { inner, groups: self.groups.clone(), counters: self.counters.clone() })
     }
 
-    pub fn open_snapshots(&self) -> Arc<dyn SnapshotStore> {
+    pub(crate) fn open_snapshots(&self) -> Arc<dyn SnapshotStore> {
         let files = Arc::new(self.snapshots.clone());
         Arc::new(FileSnapshots::open(files).expect("open snapshot store"))
     }
 
     /// Corrupts all snapshots that the node has written itself.
-    pub fn damage_snapshots(&self) {
+    pub(crate) fn damage_snapshots(&self) {
         let files = &self.snapshots;
         let own = files.list("").expect("list files");
         for directory in own.iter().filter(|name| name.starts_with("own-")) {
@@ -82,7 +82,7 @@ impl Disks {
     }
 
     /// Simulates a power loss: data that was not synced is lost.
-    pub fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         self.log.restart();
         self.state.restart();
         self.snapshots = self.snapshots.restart(Outage::PowerLoss);
@@ -90,7 +90,7 @@ impl Disks {
 }
 
 /// Writes a new snapshot of the state machine.
-pub fn take_snapshot(machine: &mut Journal, store: &dyn SnapshotStore) -> SnapshotMeta {
+pub(crate) fn take_snapshot(machine: &mut Journal, store: &dyn SnapshotStore) -> SnapshotMeta {
     let mut sink = store.create().expect("create snapshot");
     let job = machine.prepare_snapshot().expect("prepare snapshot");
     let meta = job.run(sink.as_mut()).expect("write snapshot");

@@ -1,14 +1,14 @@
 //! Shared by the driver tests: disks that survive restarts, and clusters.
 
-pub mod cluster;
-pub mod disks;
+pub(crate) mod cluster;
+pub(crate) mod disks;
 
 use balsa_raft_core::{Entry, EntryKind, Index, Term, Time};
 use balsa_raft_driver::{Driver, Worker};
 use balsa_testkit::journal::{self, Journal};
 
 /// An entry with a command.
-pub fn entry(term: u64, index: u64, text: &str) -> Entry {
+pub(crate) fn entry(term: u64, index: u64, text: &str) -> Entry {
     let term = Term(term);
     let index = Index(index);
     let kind = EntryKind::COMMAND;
@@ -16,7 +16,7 @@ pub fn entry(term: u64, index: u64, text: &str) -> Entry {
 }
 
 /// Runs a worker that has work. Returns whether there was one.
-pub fn run_worker(driver: &mut Driver<Journal>) -> bool {
+pub(crate) fn run_worker(driver: &mut Driver<Journal>) -> bool {
     let ready = Worker::ALL.into_iter().find(|worker| driver.has_work(*worker, Time(0)));
     let Some(worker) = ready else { return false };
     driver.run(worker, Time(0)).expect("run worker");
@@ -24,6 +24,6 @@ pub fn run_worker(driver: &mut Driver<Journal>) -> bool {
 }
 
 /// Runs the workers until none has work.
-pub fn run_until_idle(driver: &mut Driver<Journal>) {
+pub(crate) fn run_until_idle(driver: &mut Driver<Journal>) {
     while run_worker(driver) {}
 }

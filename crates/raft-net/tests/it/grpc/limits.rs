@@ -23,7 +23,7 @@ use super::support::{
 };
 
 /// A client that can send any message. It connects when the test waits for the first reply.
-pub struct RawPeer {
+pub(crate) struct RawPeer {
     runtime: Runtime,
     address: String,
     requests: mpsc::Sender<wire::LaneRequest>,
@@ -32,7 +32,7 @@ pub struct RawPeer {
     replies: Option<Streaming<wire::LaneReply>>,
 }
 
-pub fn hello(sender: u64, receiver: u64) -> wire::Hello {
+pub(crate) fn hello(sender: u64, receiver: u64) -> wire::Hello {
     wire::Hello {
         protocol_version: PROTOCOL_VERSION,
         lineage: wire_lineage(),
@@ -46,7 +46,7 @@ pub fn hello(sender: u64, receiver: u64) -> wire::Hello {
 }
 
 impl RawPeer {
-    pub fn dial(node: &TestNode) -> RawPeer {
+    pub(crate) fn dial(node: &TestNode) -> RawPeer {
         let (requests, unsent) = mpsc::channel(16);
         RawPeer {
             runtime: Runtime::new().expect("build a runtime"),
@@ -58,7 +58,7 @@ impl RawPeer {
     }
 
     /// Node 2 connects to node 1 and is accepted.
-    pub fn connected(node: &TestNode, lane: wire::Lane) -> RawPeer {
+    pub(crate) fn connected(node: &TestNode, lane: wire::Lane) -> RawPeer {
         let mut raw = RawPeer::dial(node);
         raw.send(Message::Hello(wire::Hello { lane: lane.into(), ..hello(2, 1) }));
         let reply =
@@ -67,13 +67,13 @@ impl RawPeer {
         raw
     }
 
-    pub fn send(&mut self, message: Message) {
+    pub(crate) fn send(&mut self, message: Message) {
         let request = wire::LaneRequest { message: Some(message) };
         self.requests.try_send(request).expect("the node is listening");
     }
 
     /// The next reply; `None` at the end.
-    pub fn reply(&mut self) -> Result<Option<wire::LaneReply>, Status> {
+    pub(crate) fn reply(&mut self) -> Result<Option<wire::LaneReply>, Status> {
         let RawPeer { runtime, address, unsent, replies, .. } = self;
         runtime.block_on(async {
             if let Some(unsent) = unsent.take() {

@@ -17,7 +17,7 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status, Streaming};
 
 /// The peer's process.
-pub struct SlowPeer {
+pub(crate) struct SlowPeer {
     peer: Peer,
     reads_bulk: watch::Sender<bool>,
     frames: Receiver<(Lane, u64)>,
@@ -26,7 +26,7 @@ pub struct SlowPeer {
 }
 
 impl SlowPeer {
-    pub fn start(listener: TcpListener, identity: Identity, window_bytes: u32) -> SlowPeer {
+    pub(crate) fn start(listener: TcpListener, identity: Identity, window_bytes: u32) -> SlowPeer {
         let runtime = Runtime::new().expect("build a runtime");
         let address = listener.local_addr().expect("the listener is bound");
         let (reads_bulk, may_read_bulk) = watch::channel(false);
@@ -48,16 +48,16 @@ impl SlowPeer {
         SlowPeer { peer, reads_bulk, frames, _runtime: runtime }
     }
 
-    pub fn as_peer(&self) -> Peer {
+    pub(crate) fn as_peer(&self) -> Peer {
         self.peer.clone()
     }
 
-    pub fn read_bulk(&self) {
+    pub(crate) fn read_bulk(&self) {
         self.reads_bulk.send_replace(true);
     }
 
     /// The lane of the next frame, and its heartbeat's round or its append's index.
-    pub fn next_frame(&self) -> (Lane, u64) {
+    pub(crate) fn next_frame(&self) -> (Lane, u64) {
         self.frames.recv_timeout(STEP_TIMEOUT).expect("receive a frame")
     }
 }

@@ -24,17 +24,17 @@ use tokio::runtime::{Builder, Runtime};
 
 /// The streams that a node opens to a peer immediately: those of the urgent and the bulk lane. The
 /// snapshot lane opens when it is first needed.
-pub const STREAMS_ONE_WAY: u64 = 2;
+pub(crate) const STREAMS_ONE_WAY: u64 = 2;
 
 /// The streams between two nodes that both connect to each other.
-pub const STREAMS_BOTH_WAYS: u64 = 2 * STREAMS_ONE_WAY;
+pub(crate) const STREAMS_BOTH_WAYS: u64 = 2 * STREAMS_ONE_WAY;
 
 /// The cluster of all nodes, except those that test another cluster.
-pub const CLUSTER: u64 = 0xc1;
+pub(crate) const CLUSTER: u64 = 0xc1;
 
 /// A node that is only a transport on its own runtime. Killing the runtime closes all sockets at
 /// any point, as `kill -9` does.
-pub struct TestNode {
+pub(crate) struct TestNode {
     pub identity: Identity,
     pub address: SocketAddr,
     pub transport: Arc<GrpcTransport>,
@@ -44,16 +44,16 @@ pub struct TestNode {
     _panics: NoContainedPanics,
 }
 
-pub fn lineage(cluster: u64) -> Lineage {
+pub(crate) fn lineage(cluster: u64) -> Lineage {
     Lineage::new("test", cluster)
 }
 
 /// The lineage of [`CLUSTER`], for handwritten messages.
-pub fn wire_lineage() -> Option<wire::Lineage> {
+pub(crate) fn wire_lineage() -> Option<wire::Lineage> {
     Some(wire::Lineage { application: "test".to_owned(), cluster: CLUSTER, epoch: 0 })
 }
 
-pub fn identity(node: u64, incarnation: u64) -> Identity {
+pub(crate) fn identity(node: u64, incarnation: u64) -> Identity {
     Identity {
         lineage: lineage(CLUSTER),
         node: NodeId(node),
@@ -63,12 +63,12 @@ pub fn identity(node: u64, incarnation: u64) -> Identity {
 }
 
 /// A socket on a port that no other test uses, even after the socket is closed.
-pub fn listen() -> TcpListener {
+pub(crate) fn listen() -> TcpListener {
     TcpListener::bind(ports::address()).expect("bind an allocated port")
 }
 
 /// Settings with which a stalled machine breaks no connection, and no test waits for a backoff.
-pub fn test_options() -> Options {
+pub(crate) fn test_options() -> Options {
     Options {
         connect_timeout: STEP_TIMEOUT,
         handshake_timeout: STEP_TIMEOUT,
@@ -81,7 +81,7 @@ pub fn test_options() -> Options {
 
 /// What a test node knows about members. It allows only removals.
 #[derive(Default)]
-pub struct TestMembers {
+pub(crate) struct TestMembers {
     pub view: Mutex<Option<ClusterView>>,
     pub removed: Mutex<Vec<NodeId>>,
     /// The nodes that must have a record of this one's data directory.
@@ -121,19 +121,19 @@ impl MemberService for TestMembers {
 }
 
 /// The client of a node that is not running.
-pub fn outsider() -> PeerClient {
+pub(crate) fn outsider() -> PeerClient {
     PeerClient::new(Arc::new(GrpcTransport::new(test_options())))
 }
 
 impl TestNode {
-    pub fn start(listener: TcpListener, identity: Identity, options: Options) -> TestNode {
+    pub(crate) fn start(listener: TcpListener, identity: Identity, options: Options) -> TestNode {
         let node = TestNode::at(&listener, identity, options);
         node.serve(listener, None);
         node
     }
 
     /// A node that does not serve yet: connections to the listener wait.
-    pub fn at(listener: &TcpListener, identity: Identity, options: Options) -> TestNode {
+    pub(crate) fn at(listener: &TcpListener, identity: Identity, options: Options) -> TestNode {
         let runtime = Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
@@ -158,24 +158,28 @@ impl TestNode {
         }
     }
 
-    pub fn serve(&self, listener: TcpListener, application: Option<Arc<dyn ApplicationService>>) {
+    pub(crate) fn serve(
+        &self,
+        listener: TcpListener,
+        application: Option<Arc<dyn ApplicationService>>,
+    ) {
         let members = Arc::clone(&self.members);
         let service = PeerService::running(self.identity.welcome(), members, application);
         let _entered = self.runtime.enter();
         self.transport.serve(listener, Arc::new(service)).expect("the listener can be used");
     }
 
-    pub fn set_peers(&self, peers: Vec<Peer>) {
+    pub(crate) fn set_peers(&self, peers: Vec<Peer>) {
         self.members.peers.lock().unwrap().clone_from(&peers);
         self.transport.set_peers(peers);
     }
 
-    pub fn id(&self) -> NodeId {
+    pub(crate) fn id(&self) -> NodeId {
         self.identity.node
     }
 
     /// This node as a peer of others.
-    pub fn as_peer(&self) -> Peer {
+    pub(crate) fn as_peer(&self) -> Peer {
         Peer {
             id: self.id(),
             name: String::new(),
@@ -185,21 +189,21 @@ impl TestNode {
     }
 
     /// Sets the peers of this node.
-    pub fn knows(&self, peers: &[&TestNode]) {
+    pub(crate) fn knows(&self, peers: &[&TestNode]) {
         self.set_peers(peers.iter().map(|peer| peer.as_peer()).collect());
     }
 
-    pub fn send(&self, to: &TestNode, body: Body) {
+    pub(crate) fn send(&self, to: &TestNode, body: Body) {
         self.send_to(to.id(), body);
     }
 
-    pub fn send_to(&self, to: NodeId, body: Body) {
+    pub(crate) fn send_to(&self, to: NodeId, body: Body) {
         let message = Message { from: self.id(), to, term: Term(1), body };
         self.transport.send(to, Frame::new(FrameBody::Raft(message)));
     }
 
     /// The next event for which `pick` returns something. Other events are skipped.
-    pub fn wait_for<T>(&self, what: &str, pick: impl Fn(TransportEvent) -> Option<T>) -> T {
+    pub(crate) fn wait_for<T>(&self, what: &str, pick: impl Fn(TransportEvent) -> Option<T>) -> T {
         let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -217,7 +221,7 @@ impl TestNode {
     }
 
     /// The next message. Other events are skipped.
-    pub fn wait_for_message(&self) -> Body {
+    pub(crate) fn wait_for_message(&self) -> Body {
         self.wait_for("a message", |event| match event {
             TransportEvent::Frame {
                 frame: Frame { body: FrameBody::Raft(message), .. }, ..
@@ -226,7 +230,7 @@ impl TestNode {
         })
     }
 
-    pub fn wait_until_connected_to(&self, peer: &TestNode) {
+    pub(crate) fn wait_until_connected_to(&self, peer: &TestNode) {
         let expected = TransportEvent::PeerConnected {
             peer: peer.id(),
             incarnation: peer.identity.incarnation,
@@ -235,7 +239,7 @@ impl TestNode {
         self.wait_for("a connection", |event| (event == expected).then_some(()));
     }
 
-    pub fn wait_until_gone(&self, peer: NodeId) -> Incarnation {
+    pub(crate) fn wait_until_gone(&self, peer: NodeId) -> Incarnation {
         self.wait_for("the end of a process", |event| match event {
             TransportEvent::PeerGone { peer: gone, incarnation } if gone == peer => {
                 Some(incarnation)
@@ -245,30 +249,30 @@ impl TestNode {
     }
 
     /// All events so far.
-    pub fn events_so_far(&self) -> Vec<TransportEvent> {
+    pub(crate) fn events_so_far(&self) -> Vec<TransportEvent> {
         self.events.try_iter().collect()
     }
 
     /// All events so far, after waiting up to `time` for the first one.
-    pub fn events_within(&self, time: Duration) -> Vec<TransportEvent> {
+    pub(crate) fn events_within(&self, time: Duration) -> Vec<TransportEvent> {
         self.events.recv_timeout(time).into_iter().chain(self.events.try_iter()).collect()
     }
 
-    pub fn counts_of(&self, peer: &TestNode) -> PeerCounts {
+    pub(crate) fn counts_of(&self, peer: &TestNode) -> PeerCounts {
         self.transport.stats().peers.get(&peer.id()).copied().unwrap_or_default()
     }
 
-    pub fn kill(self) {
+    pub(crate) fn kill(self) {
         self.runtime.shutdown_background();
     }
 
-    pub fn shut_down(self) {
+    pub(crate) fn shut_down(self) {
         self.runtime.block_on(self.transport.close());
     }
 }
 
 /// Two connected nodes.
-pub fn pair(options: &Options) -> (TestNode, TestNode) {
+pub(crate) fn pair(options: &Options) -> (TestNode, TestNode) {
     let one = TestNode::start(listen(), identity(1, 101), options.clone());
     let two = TestNode::start(listen(), identity(2, 102), options.clone());
     connect(&one, &two);
@@ -276,7 +280,7 @@ pub fn pair(options: &Options) -> (TestNode, TestNode) {
 }
 
 /// Makes two nodes peers, and waits until they are connected in both directions.
-pub fn connect(one: &TestNode, two: &TestNode) {
+pub(crate) fn connect(one: &TestNode, two: &TestNode) {
     one.knows(&[two]);
     two.knows(&[one]);
     until_blocking("the lanes to be open", || {
@@ -285,12 +289,12 @@ pub fn connect(one: &TestNode, two: &TestNode) {
     });
 }
 
-pub fn heartbeat(round: u64) -> Body {
+pub(crate) fn heartbeat(round: u64) -> Body {
     Body::Heartbeat { round: Round(round), commit: Index(0), keep_log_from: None }
 }
 
 /// An append of one entry, at this index.
-pub fn append(index: u64, payload_bytes: usize) -> Body {
+pub(crate) fn append(index: u64, payload_bytes: usize) -> Body {
     let entry = Entry {
         term: Term(1),
         index: Index(index),
@@ -303,7 +307,7 @@ pub fn append(index: u64, payload_bytes: usize) -> Body {
 }
 
 /// The index of an append made by [`append`].
-pub fn appended(body: &Body) -> u64 {
+pub(crate) fn appended(body: &Body) -> u64 {
     match body {
         Body::Append { prev, .. } => prev.index.0 + 1,
         other => panic!("not an append: {other}"),

@@ -10,7 +10,7 @@ use balsa_testkit::wait::STEP_TIMEOUT;
 
 /// The faults of a log, which a test can change while the log runs.
 #[derive(Default)]
-pub struct LogFaults {
+pub(crate) struct LogFaults {
     /// Makes writes hang.
     pub writes: Blocker,
     outcome: Mutex<WriteOutcome>,
@@ -19,7 +19,7 @@ pub struct LogFaults {
 
 /// What happens to writes.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub enum WriteOutcome {
+pub(crate) enum WriteOutcome {
     #[default]
     Done,
     Failed,
@@ -28,31 +28,31 @@ pub enum WriteOutcome {
 
 impl LogFaults {
     /// Sets what happens to writes from now on.
-    pub fn set_write_outcome(&self, outcome: WriteOutcome) {
+    pub(crate) fn set_write_outcome(&self, outcome: WriteOutcome) {
         *lock(&self.outcome) = outcome;
     }
 
     /// How many times `idle` was called.
-    pub fn idle_calls(&self) -> u64 {
+    pub(crate) fn idle_calls(&self) -> u64 {
         self.idle_calls.load(Ordering::SeqCst)
     }
 }
 
 /// Blocks threads until a test unblocks them.
 #[derive(Default)]
-pub struct Blocker {
+pub(crate) struct Blocker {
     is_blocked: Mutex<bool>,
     unblocked: Condvar,
 }
 
 impl Blocker {
     /// Blocks all threads that call [`wait`](Self::wait).
-    pub fn block(&self) {
+    pub(crate) fn block(&self) {
         *lock(&self.is_blocked) = true;
     }
 
     /// Lets all blocked threads continue.
-    pub fn unblock(&self) {
+    pub(crate) fn unblock(&self) {
         *lock(&self.is_blocked) = false;
         self.unblocked.notify_all();
     }
@@ -67,7 +67,7 @@ impl Blocker {
 }
 
 /// A log with its faults.
-pub struct FaultyLog {
+pub(crate) struct FaultyLog {
     pub inner: SegmentLog,
     pub faults: Arc<LogFaults>,
 }

@@ -5,12 +5,12 @@ use balsa_raft_storage::{RawStateMachine, SnapshotJob, SnapshotSource, StorageEr
 use balsa_testkit::journal::{Journal, Reply, command};
 
 /// The text at which it fails.
-pub const FAIL: &str = "fail";
+pub(crate) const FAIL: &str = "fail";
 /// The text at which it panics.
-pub const PANIC: &str = "panic";
+pub(crate) const PANIC: &str = "panic";
 
 /// A [`Journal`] that can fail and panic.
-pub struct FaultyMachine(pub Journal);
+pub(crate) struct FaultyMachine(pub Journal);
 
 impl RawStateMachine for FaultyMachine {
     type Reply = Reply;

@@ -1,7 +1,7 @@
 //! Shared code of the replica tests: a node whose disks survive restarts and can fail.
 
-pub mod faulty_log;
-pub mod faulty_machine;
+pub(crate) mod faulty_log;
+pub(crate) mod faulty_machine;
 
 use std::sync::Arc;
 use std::task::{Context, Waker};
@@ -26,17 +26,17 @@ use faulty_log::{FaultyLog, LogFaults};
 use faulty_machine::FaultyMachine;
 
 /// The version of the journal's commands.
-pub const FORMAT: u8 = 1;
+pub(crate) const FORMAT: u8 = 1;
 
 /// The result of a write.
-pub type Written = Result<(Position, Reply), CallError>;
+pub(crate) type Written = Result<(Position, Reply), CallError>;
 
 /// The result of a write whose outcome is unknown because the node is stopping.
-pub const UNKNOWN: CallError =
+pub(crate) const UNKNOWN: CallError =
     CallError::Request(RequestError::Unknown(IndeterminateReason::Stopping));
 
 /// Node 1: its settings, and its disks, which survive restarts.
-pub struct TestNode {
+pub(crate) struct TestNode {
     pub config: DriverConfig,
     pub threads: Threads,
     /// Receives all notices of the replica.
@@ -54,12 +54,12 @@ pub struct TestNode {
 
 impl TestNode {
     /// New disks; node 1 is the only voter.
-    pub fn new() -> TestNode {
+    pub(crate) fn new() -> TestNode {
         TestNode::with_voters(1)
     }
 
     /// New disks; node 1 is one of `voters` voters.
-    pub fn with_voters(voters: u64) -> TestNode {
+    pub(crate) fn with_voters(voters: u64) -> TestNode {
         let mut raft = Config::new(NodeId(1), Incarnation(0));
         // A leader steps down if its disk hangs for two election timeouts (docs/rules.md, rule 12).
         // The tests let disks hang, so the timeout is long. A single voter does not wait for it.
@@ -79,7 +79,7 @@ impl TestNode {
     }
 
     /// Starts the replica.
-    pub fn start(&mut self) -> WorkerSet<Reply> {
+    pub(crate) fn start(&mut self) -> WorkerSet<Reply> {
         self.starts += 1;
         self.config.raft.incarnation = Incarnation(self.starts);
         let mut segments = SegmentsConfig::new(NodeId(1), 1, self.starts, self.bootstrap.clone());
@@ -106,7 +106,7 @@ impl TestNode {
     }
 
     /// Starts the replica and waits until it is the leader.
-    pub async fn start_as_leader(&mut self) -> (WorkerSet<Reply>, WorkerHandle<Reply>) {
+    pub(crate) async fn start_as_leader(&mut self) -> (WorkerSet<Reply>, WorkerHandle<Reply>) {
         let replica = self.start();
         let handle = replica.handle();
         let mut leadership = handle.leadership();
@@ -117,7 +117,7 @@ impl TestNode {
 
     /// Simulates a loss of power: unsynced data is lost, and all faults end. The replica must
     /// have ended before.
-    pub fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         self.log = self.log.restart(Outage::PowerLoss);
         self.snapshots = self.snapshots.restart(Outage::PowerLoss);
         self.state.restart();
@@ -125,7 +125,7 @@ impl TestNode {
     }
 
     /// All texts in the state machine, in order.
-    pub fn texts(&self) -> Vec<String> {
+    pub(crate) fn texts(&self) -> Vec<String> {
         let state = self.current_state.clone().expect("the node was started");
         let texts = Journal::open(state, self.bootstrap.clone()).texts();
         texts.into_iter().map(|(_, text)| text).collect()
@@ -134,7 +134,7 @@ impl TestNode {
 
 /// Several ways to distribute the workers over threads. In the first two, the log worker has
 /// its own thread.
-pub fn thread_layouts() -> Vec<Threads> {
+pub(crate) fn thread_layouts() -> Vec<Threads> {
     let threads =
         |groups: &[&[Worker]]| Threads(groups.iter().map(|group| group.to_vec()).collect());
     vec![
@@ -146,13 +146,13 @@ pub fn thread_layouts() -> Vec<Threads> {
 }
 
 /// Writes a text.
-pub async fn write(handle: &WorkerHandle<Reply>, text: &str) -> Written {
+pub(crate) async fn write(handle: &WorkerHandle<Reply>, text: &str) -> Written {
     in_time("the write completes", handle.write(FORMAT, command(text), STEP_TIMEOUT)).await
 }
 
 /// Hangs the log's disk and writes the texts in order. Returns when all of them are waiting for the
 /// disk.
-pub async fn write_while_log_hangs(
+pub(crate) async fn write_while_log_hangs(
     node: &TestNode,
     handle: &WorkerHandle<Reply>,
     texts: impl IntoIterator<Item = String>,
@@ -175,7 +175,7 @@ pub async fn write_while_log_hangs(
 }
 
 /// Waits for something, for at most [`STEP_TIMEOUT`].
-pub async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> T {
+pub(crate) async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> T {
     let done = tokio::time::timeout(STEP_TIMEOUT, future).await;
     done.unwrap_or_else(|_| panic!("not within {STEP_TIMEOUT:?}: {what}"))
 }

@@ -36,7 +36,7 @@ const DATA: u8 = 2;
 const BLOCK_BYTES: usize = 1 << 20;
 
 /// Encodes a snapshot as a backup, a block at a time.
-pub struct Encoder {
+pub(crate) struct Encoder {
     /// `None` once it is read to its end.
     source: Option<Source>,
     /// The last entry that the backup includes.
@@ -47,7 +47,7 @@ pub struct Encoder {
 }
 
 /// Where a backup comes from.
-pub enum Source {
+pub(crate) enum Source {
     /// A snapshot on the node's disk.
     Stored(Box<dyn SnapshotSource>),
     /// The state machine itself.
@@ -67,7 +67,7 @@ impl Source {
 }
 
 /// What a verified backup says about itself.
-pub struct Summary {
+pub(crate) struct Summary {
     pub application: Application,
     /// The last entry that it includes.
     pub position: Position,
@@ -75,7 +75,7 @@ pub struct Summary {
 }
 
 impl Encoder {
-    pub fn new(application: Application, position: Position, source: Source) -> Encoder {
+    pub(crate) fn new(application: Application, position: Position, source: Source) -> Encoder {
         let mut buffer = MAGIC.to_vec();
         buffer.push(FORMAT);
         put_block(&mut buffer, application.to_string().as_bytes());
@@ -86,7 +86,7 @@ impl Encoder {
     }
 
     /// The next bytes of the backup, or `None` at its end. This call blocks.
-    pub fn next_bytes(&mut self) -> Result<Option<Vec<u8>>, StorageError> {
+    pub(crate) fn next_bytes(&mut self) -> Result<Option<Vec<u8>>, StorageError> {
         let Some(source) = &mut self.source else { return Ok(None) };
         let mut bytes = std::mem::take(&mut self.buffer);
 
@@ -109,7 +109,7 @@ impl Encoder {
 }
 
 /// Reads and verifies a whole backup, and writes its files to `sink`. This call blocks.
-pub fn read(path: &Path, sink: &mut dyn SnapshotSink) -> Result<Summary, StartError> {
+pub(crate) fn read(path: &Path, sink: &mut dyn SnapshotSink) -> Result<Summary, StartError> {
     let file = File::open(path).map_err(|error| unusable(path, error))?;
     let mut decoder = Decoder { path, file: BufReader::new(file), hasher: XxHash3_128::new() };
 
@@ -129,7 +129,7 @@ pub fn read(path: &Path, sink: &mut dyn SnapshotSink) -> Result<Summary, StartEr
 }
 
 /// The error for a backup that cannot be restored.
-pub fn unusable(
+pub(crate) fn unusable(
     path: &Path,
     why: impl Into<Box<dyn std::error::Error + Send + Sync>>,
 ) -> StartError {

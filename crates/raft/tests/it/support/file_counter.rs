@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 /// A counter that writes its file only when it is flushed. Like a copy of a database, its snapshots
 /// include the rows.
 #[derive(Debug)]
-pub struct FileCounter {
+pub(crate) struct FileCounter {
     path: PathBuf,
     contents: Contents,
     /// The total that the file had at the start.
@@ -25,7 +25,7 @@ struct Contents {
 }
 
 impl FileCounter {
-    pub fn open(directory: &Path) -> Result<FileCounter, BoxError> {
+    pub(crate) fn open(directory: &Path) -> Result<FileCounter, BoxError> {
         let path = directory.join("counter");
         let contents = match fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Contents::default(),
@@ -34,7 +34,7 @@ impl FileCounter {
         Ok(FileCounter { path, opened_with: contents.total, contents })
     }
 
-    pub fn total(&self) -> u64 {
+    pub(crate) fn total(&self) -> u64 {
         self.contents.total
     }
 }

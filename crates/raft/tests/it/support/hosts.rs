@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use super::in_time;
 
-pub const NAMES: [&str; 3] = ["a", "b", "c"];
+pub(crate) const NAMES: [&str; 3] = ["a", "b", "c"];
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Counter(pub u64);
+pub(crate) struct Counter(pub u64);
 
 impl Replicated for Counter {
     type Command = u64;
@@ -24,17 +24,17 @@ impl Replicated for Counter {
     }
 }
 
-pub fn url(name: &str) -> String {
+pub(crate) fn url(name: &str) -> String {
     format!("http://{name}.test:1")
 }
 
 /// The initial members with these names.
-pub fn members<'a>(names: &[&'a str]) -> Vec<(&'a str, String)> {
+pub(crate) fn members<'a>(names: &[&'a str]) -> Vec<(&'a str, String)> {
     names.iter().map(|name| (*name, url(name))).collect()
 }
 
 /// A node without an address, whose data directory is in memory.
-pub fn single<S: StateMachine>() -> Builder<S> {
+pub(crate) fn single<S: StateMachine>() -> Builder<S> {
     ReplicatedNode::builder()
         .in_memory()
         .raft(|raft| raft.heartbeat_interval = Duration::from_millis(30))
@@ -43,7 +43,7 @@ pub fn single<S: StateMachine>() -> Builder<S> {
 }
 
 /// Like [`single`], on the host with this name.
-pub fn host<S: StateMachine>(network: &LocalNetwork, name: &str) -> Builder<S> {
+pub(crate) fn host<S: StateMachine>(network: &LocalNetwork, name: &str) -> Builder<S> {
     single()
         .name(name)
         .address(url(name))
@@ -51,13 +51,15 @@ pub fn host<S: StateMachine>(network: &LocalNetwork, name: &str) -> Builder<S> {
 }
 
 /// Reads a counter linearizably.
-pub async fn total(node: &ReplicatedNode<Counter>) -> u64 {
+pub(crate) async fn total(node: &ReplicatedNode<Counter>) -> u64 {
     node.read(|counter| counter.0).await.expect("read")
 }
 
 /// Asserts that a node finds an initial member with another state. If that member responds late,
 /// the node has started by then.
-pub async fn assert_other_state_is_found(started: Result<ReplicatedNode<Counter>, StartError>) {
+pub(crate) async fn assert_other_state_is_found(
+    started: Result<ReplicatedNode<Counter>, StartError>,
+) {
     let error = match started {
         Ok(node) => in_time("it ends", node.wait()).await.expect_err("a conflict").to_string(),
         Err(error) => error.to_string(),

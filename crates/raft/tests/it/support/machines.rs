@@ -37,7 +37,7 @@ pub(crate) use {data, machine};
 
 /// Asserts that a call has failed, with this text in its message.
 #[track_caller]
-pub fn assert_fails<T, E: std::fmt::Display>(result: Result<T, E>, expected: &str) {
+pub(crate) fn assert_fails<T, E: std::fmt::Display>(result: Result<T, E>, expected: &str) {
     let error = result.err().unwrap_or_else(|| panic!("no error with {expected:?}")).to_string();
     assert!(error.contains(expected), "{error}");
 }

@@ -8,10 +8,10 @@ use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, Share
 
 /// Keeps the counters and gauges by their names.
 #[derive(Default)]
-pub struct Values(pub Mutex<BTreeMap<String, Arc<AtomicU64>>>);
+pub(crate) struct Values(pub Mutex<BTreeMap<String, Arc<AtomicU64>>>);
 
 impl Values {
-    pub fn get(&self, name: &str) -> Arc<AtomicU64> {
+    pub(crate) fn get(&self, name: &str) -> Arc<AtomicU64> {
         Arc::clone(self.0.lock().expect("lock").entry(name.to_owned()).or_default())
     }
 }

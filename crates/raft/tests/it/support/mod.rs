@@ -1,9 +1,9 @@
 //! Shared code of the tests.
 
-pub mod file_counter;
-pub mod hosts;
-pub mod machines;
-pub mod metrics;
+pub(crate) mod file_counter;
+pub(crate) mod hosts;
+pub(crate) mod machines;
+pub(crate) mod metrics;
 
 use balsa_raft::testing::TestCluster;
 use balsa_raft::{Builder, StateMachine};
@@ -11,7 +11,7 @@ use balsa_testkit::election::{LONG_TIMEOUT, campaign};
 use balsa_testkit::wait::STEP_TIMEOUT;
 
 /// Starts three nodes. Node 0 leads until it stops.
-pub async fn stable_cluster<S: StateMachine + Default>(
+pub(crate) async fn stable_cluster<S: StateMachine + Default>(
     configure: impl Fn(Builder<S>) -> Builder<S> + Send + Sync + 'static,
 ) -> TestCluster<S> {
     let configure =
@@ -24,7 +24,7 @@ pub async fn stable_cluster<S: StateMachine + Default>(
 }
 
 /// Waits for something, for at most [`STEP_TIMEOUT`].
-pub async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> T {
+pub(crate) async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> T {
     let done = tokio::time::timeout(STEP_TIMEOUT, future).await;
     done.unwrap_or_else(|_| panic!("not within {STEP_TIMEOUT:?}: {what}"))
 }

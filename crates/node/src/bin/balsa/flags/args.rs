@@ -4,7 +4,7 @@ use super::table::{self, EXPERIMENTAL, Flag, Kind};
 
 /// An error in the flags.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum FlagError {
+pub(crate) enum FlagError {
     /// The command line is malformed.
     #[error("{0}; see balsa --help")]
     Usage(String),
@@ -19,14 +19,14 @@ pub enum FlagError {
 
 impl FlagError {
     /// The error for an invalid value.
-    pub fn invalid(name: &str, value: &str, why: impl std::fmt::Display) -> FlagError {
+    pub(crate) fn invalid(name: &str, value: &str, why: impl std::fmt::Display) -> FlagError {
         FlagError::Invalid(format!("--{name} {value:?}: {why}"))
     }
 }
 
 /// A parsed command line.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Args {
+pub(crate) struct Args {
     /// The flags with their values, in order.
     pub flags: Vec<(&'static str, String)>,
     /// The positional arguments.
@@ -40,7 +40,7 @@ pub struct Args {
 /// Parses a command line, without the program name. The syntax is Go's: `--name x`, `--name=x`,
 /// `-name x`, or just the name for a boolean. Up to `max_words` positional arguments may appear
 /// between the flags.
-pub fn parse_args(
+pub(crate) fn parse_args(
     args: impl IntoIterator<Item = String>,
     flags: &'static [Flag],
     max_words: usize,

@@ -16,7 +16,7 @@ const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 const UNASSIGNED: [&str; 2] = ["203.0.113.1", "2001:db8::1"];
 
 /// The flags to replace, with their new values. There are none without a default route.
-pub fn advertised_urls(values: &Values) -> Result<Vec<(&'static str, String)>, FlagError> {
+pub(crate) fn advertised_urls(values: &Values) -> Result<Vec<(&'static str, String)>, FlagError> {
     let mut ports = vec![("advertise-client-urls", DEFAULT_CLIENT_URL, "listen-client-urls")];
     if !is_known_as_localhost(values) {
         ports.push(("initial-advertise-peer-urls", DEFAULT_PEER_URL, "listen-peer-urls"));

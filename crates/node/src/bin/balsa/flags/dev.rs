@@ -23,7 +23,7 @@ const FLAGS: &[Flag] = &[
 
 /// The settings of `balsa dev`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DevSettings {
+pub(crate) struct DevSettings {
     /// The number of nodes: odd, 9 at most.
     pub nodes: u16,
     /// The first node's client port. Its peer port is the next one.
@@ -38,7 +38,9 @@ pub struct DevSettings {
 
 impl DevSettings {
     /// Parses the command line after `balsa dev`; `None` if it asks for help.
-    pub fn read(line: impl IntoIterator<Item = String>) -> Result<Option<DevSettings>, FlagError> {
+    pub(crate) fn read(
+        line: impl IntoIterator<Item = String>,
+    ) -> Result<Option<DevSettings>, FlagError> {
         let line = parse_args(line, FLAGS, 0)?;
         if line.help {
             return Ok(None);
@@ -76,22 +78,22 @@ impl DevSettings {
     }
 
     /// The flags that define the cluster, without its directory.
-    pub fn cluster_flags(&self) -> String {
+    pub(crate) fn cluster_flags(&self) -> String {
         format!("--nodes {} --host {} --base-port {}", self.nodes, self.host, self.base_port)
     }
 
     /// The name, description and default of each flag.
-    pub fn describe() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
+    pub(crate) fn describe() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
         describe(FLAGS)
     }
 
     /// A node's client port. The first node is 0.
-    pub fn client_port(&self, node: u16) -> u16 {
+    pub(crate) fn client_port(&self, node: u16) -> u16 {
         self.base_port + node * PORT_DISTANCE
     }
 
     /// A node's peer port.
-    pub fn peer_port(&self, node: u16) -> u16 {
+    pub(crate) fn peer_port(&self, node: u16) -> u16 {
         self.client_port(node) + 1
     }
 }

@@ -21,7 +21,7 @@ const NO_V2_DISCOVERY: &str = "v2 discovery (--discovery) is removed, as in etcd
 
 /// Where a node with an empty data directory finds the other members.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Discovery {
+pub(crate) enum Discovery {
     /// In the SRV records of a domain.
     Srv(Domain),
     /// In another cluster, with the TLS settings for its endpoints.
@@ -30,7 +30,7 @@ pub enum Discovery {
 
 impl Discovery {
     /// Reads and validates the flags. `None` without discovery. The error messages are etcd's.
-    pub fn read(values: &Values) -> Result<Option<Discovery>, FlagError> {
+    pub(crate) fn read(values: &Values) -> Result<Option<Discovery>, FlagError> {
         let is_set = |name| !values.text(name).is_empty();
         let why = if is_set("discovery") {
             NO_V2_DISCOVERY

@@ -52,7 +52,7 @@ const SOCKET_SECTION: &str = "socket-options";
 type Flags = BTreeMap<&'static str, String>;
 
 /// Reads the flags in a file.
-pub fn read(path: &Path, warnings: &mut Vec<String>) -> Result<Flags, FlagError> {
+pub(crate) fn read(path: &Path, warnings: &mut Vec<String>) -> Result<Flags, FlagError> {
     let at = path.display();
     let bytes = std::fs::read(path)
         .map_err(|error| FlagError::Unavailable(format!("cannot read {at}: {error}")))?;

@@ -14,7 +14,7 @@ const PEER_PORT: u16 = 2380;
 
 /// How a node joins its cluster, and follows changes of addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct JoinSettings {
+pub(crate) struct JoinSettings {
     /// The peer URLs of members; empty if an operator manages the members.
     pub urls: Vec<String>,
     /// The node that bootstraps the cluster if all of `urls` have no data.
@@ -28,7 +28,7 @@ pub struct JoinSettings {
 }
 
 impl JoinSettings {
-    pub fn read(values: &Values) -> Result<JoinSettings, FlagError> {
+    pub(crate) fn read(values: &Values) -> Result<JoinSettings, FlagError> {
         let urls: Vec<String> = values.urls("join")?.iter().map(Url::to_string).collect();
         let bootstrap_member = Some(values.text("bootstrap-member")).filter(|it| !it.is_empty());
         let relocated = parse_members(values, "relocate")?;
@@ -59,7 +59,7 @@ impl JoinSettings {
 ///
 /// The node advertises its entry in `--relocate`, or the address on which it listens, or else the
 /// local address from which it reaches the other members.
-pub fn default_peer_urls(values: &Values) -> Result<Vec<(&'static str, String)>, FlagError> {
+pub(crate) fn default_peer_urls(values: &Values) -> Result<Vec<(&'static str, String)>, FlagError> {
     const ADVERTISE: &str = "initial-advertise-peer-urls";
     const LISTEN: &str = "listen-peer-urls";
 
@@ -106,7 +106,7 @@ pub fn default_peer_urls(values: &Values) -> Result<Vec<(&'static str, String)>,
 }
 
 /// The source address of the route to a host. Connecting a UDP socket sends nothing.
-pub fn local_ip_towards(host: &str) -> Option<IpAddr> {
+pub(crate) fn local_ip_towards(host: &str) -> Option<IpAddr> {
     (host, PEER_PORT).to_socket_addrs().ok()?.find_map(|remote| {
         let socket = UdpSocket::bind(if remote.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
         socket.connect(remote).ok()?;

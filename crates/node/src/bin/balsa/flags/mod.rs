@@ -15,26 +15,26 @@ mod join;
 mod names;
 mod otlp;
 mod settings;
-pub mod table;
+pub(crate) mod table;
 mod tls;
 mod values;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
-pub use args::{FlagError, parse_args};
-pub use dev::DevSettings;
-pub use discovery::Discovery;
-pub use names::{FLAGS, node_builder};
-pub use settings::{
+pub(crate) use args::{FlagError, parse_args};
+pub(crate) use dev::DevSettings;
+pub(crate) use discovery::Discovery;
+pub(crate) use names::{FLAGS, node_builder};
+pub(crate) use settings::{
     ClusterState, LogFormat, Settings, Sockets, initial_members, log_store, revision_bump,
     with_log_store,
 };
-pub use values::Values;
+pub(crate) use values::Values;
 
 /// What the binary should do.
 #[derive(Debug)]
-pub enum Invocation {
+pub(crate) enum Invocation {
     /// Print the help.
     Help,
     /// Print the versions.
@@ -44,7 +44,7 @@ pub enum Invocation {
 }
 
 /// Reads the command line (without the program's name) and the environment.
-pub fn read(
+pub(crate) fn read(
     line: impl IntoIterator<Item = String>,
     environment: impl IntoIterator<Item = (String, String)>,
 ) -> Result<Invocation, FlagError> {

@@ -4,12 +4,12 @@ use balsa_node::config::NodeSettingNames;
 use balsa_node::{Node, NodeBuilder, replica};
 
 /// The builder from which every command of the binary starts.
-pub fn node_builder() -> NodeBuilder {
+pub(crate) fn node_builder() -> NodeBuilder {
     Node::builder().setting_names(&FLAGS)
 }
 
 /// The names with which every error is explained.
-pub const FLAGS: NodeSettingNames = NodeSettingNames {
+pub(crate) const FLAGS: NodeSettingNames = NodeSettingNames {
     replica: replica::SettingNames {
         name: "--name",
         cluster_token: "--initial-cluster-token",

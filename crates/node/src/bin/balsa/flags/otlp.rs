@@ -20,7 +20,7 @@ const MIN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The trace collector, and how many calls per million are sampled. Without that number,
 /// `OTEL_TRACES_SAMPLER` decides.
-pub fn traces(
+pub(crate) fn traces(
     values: &Values,
     warnings: &mut Vec<String>,
 ) -> Result<Option<(Collector, Option<u32>)>, FlagError> {
@@ -43,7 +43,7 @@ pub fn traces(
 }
 
 /// The metrics collector, and the push interval.
-pub fn pushed_metrics(
+pub(crate) fn pushed_metrics(
     values: &Values,
     warnings: &mut Vec<String>,
 ) -> Result<Option<(Collector, Duration)>, FlagError> {

@@ -33,11 +33,11 @@ const NEW_CLUSTER_FLAGS: [&str; 3] =
 const REQUEST_TIME: Duration = Duration::from_secs(5);
 
 /// Listen addresses, and whether each uses TLS.
-pub type Sockets = Vec<(ListenAddress, Encryption)>;
+pub(crate) type Sockets = Vec<(ListenAddress, Encryption)>;
 
 /// The settings of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
+pub(crate) struct Settings {
     /// The name of the member.
     pub name: String,
     /// The data directory.
@@ -173,7 +173,7 @@ fn member_at(name: String, urls: &[Url]) -> InitialMember {
 
 /// Whether the cluster exists already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClusterState {
+pub(crate) enum ClusterState {
     /// This node is one of its initial members.
     New,
     /// This node joins it.
@@ -182,7 +182,7 @@ pub enum ClusterState {
 
 /// The format of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LogFormat {
+pub(crate) enum LogFormat {
     /// One JSON object per line.
     Json,
     /// Human-readable text.
@@ -191,7 +191,7 @@ pub enum LogFormat {
 
 impl Settings {
     /// Reads and validates the flags, and adds a warning for each value that is adjusted.
-    pub fn new(values: &Values, warnings: &mut Vec<String>) -> Result<Settings, FlagError> {
+    pub(crate) fn new(values: &Values, warnings: &mut Vec<String>) -> Result<Settings, FlagError> {
         let joining = JoinSettings::read(values)?;
         let values = &values.with(default_peer_urls(values)?);
         let values = &values.with(default_route::advertised_urls(values)?);
@@ -332,13 +332,13 @@ impl Settings {
     }
 
     /// The request timeout, which leaves time for an election during a write.
-    pub fn request_timeout(&self) -> Duration {
+    pub(crate) fn request_timeout(&self) -> Duration {
         REQUEST_TIME + 2 * self.election_timeout
     }
 }
 
 /// The name that `--log-store` gives, unless it is `auto`.
-pub fn log_store(values: &Values) -> Result<Option<&'static str>, FlagError> {
+pub(crate) fn log_store(values: &Values) -> Result<Option<&'static str>, FlagError> {
     let choices = [("auto", None), ("segments", Some("segments")), ("rocksdb", Some("rocksdb"))];
     match values.choose("log-store", &choices)? {
         Some(name) if built_in_log_store(name).is_none() => {
@@ -350,7 +350,7 @@ pub fn log_store(values: &Values) -> Result<Option<&'static str>, FlagError> {
 }
 
 /// Applies the result of [`log_store`].
-pub fn with_log_store(builder: NodeBuilder, name: Option<&str>) -> NodeBuilder {
+pub(crate) fn with_log_store(builder: NodeBuilder, name: Option<&str>) -> NodeBuilder {
     builder.storage(|storage| storage.log_store = name.and_then(built_in_log_store))
 }
 
@@ -372,7 +372,7 @@ fn force_from_epoch(values: &Values) -> Result<Option<Epoch>, FlagError> {
 }
 
 /// The amount of `--bump-revision`, for a restore or a forced new cluster.
-pub fn revision_bump(values: &Values) -> Result<u64, FlagError> {
+pub(crate) fn revision_bump(values: &Values) -> Result<u64, FlagError> {
     let amount = values.number_up_to("bump-revision", 1 << 60)?;
     if (amount > 0) != values.switch("mark-compacted")? {
         let text = "--bump-revision and --mark-compacted need each other";
@@ -692,7 +692,7 @@ fn bootstrap(
 /// appears once for each.
 ///
 /// This member must be among them. Its URLs are compared with the advertised ones at bootstrap.
-pub fn initial_members(
+pub(crate) fn initial_members(
     values: &Values,
     name: &str,
     advertised: &[Url],

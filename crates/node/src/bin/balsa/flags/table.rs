@@ -2,7 +2,7 @@
 
 /// A flag of the command line, the environment and the configuration file.
 #[derive(Clone, Debug)]
-pub struct Flag {
+pub(crate) struct Flag {
     /// Its name, without dashes.
     pub name: &'static str,
     /// The type of its value.
@@ -15,7 +15,7 @@ pub struct Flag {
 
 /// The type of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub(crate) enum Kind {
     /// Any text.
     Text,
     /// `true` or `false`; the name alone means `true`.
@@ -28,7 +28,7 @@ pub enum Kind {
 
 /// What a flag does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub(crate) enum Role {
     /// It is implemented. The text describes it.
     Implemented(&'static str),
     /// It has no effect here. It is accepted with a warning.
@@ -45,12 +45,17 @@ use Kind::{Bool, Number, Text, Time};
 use Role::{Ignored, Implemented, NoEffect, Removed};
 
 /// A flag with any role.
-pub const fn flag(name: &'static str, kind: Kind, default: &'static str, role: Role) -> Flag {
+pub(crate) const fn flag(
+    name: &'static str,
+    kind: Kind,
+    default: &'static str,
+    role: Role,
+) -> Flag {
     Flag { name, kind, default, role }
 }
 
 /// A flag that is implemented, with its help text.
-pub const fn implemented(
+pub(crate) const fn implemented(
     name: &'static str,
     kind: Kind,
     default: &'static str,
@@ -60,7 +65,7 @@ pub const fn implemented(
 }
 
 /// All flags of a node.
-pub const FLAGS: &[Flag] = &[
+pub(crate) const FLAGS: &[Flag] = &[
     // The member.
     implemented("name", Text, "default", "the name of this member, unique in its cluster"),
     implemented("data-dir", Text, "", "the data directory; NAME.balsa if not set"),
@@ -546,7 +551,7 @@ pub const FLAGS: &[Flag] = &[
 ];
 
 /// etcd's feature gates, and whether each has an effect here. All that have one are alpha features.
-pub const FEATURES: [(&str, bool); 11] = [
+pub(crate) const FEATURES: [(&str, bool); 11] = [
     ("InitialCorruptCheck", true),
     ("CompactHashCheck", true),
     ("AllAlpha", true),
@@ -561,22 +566,22 @@ pub const FEATURES: [(&str, bool); 11] = [
 ];
 
 /// The prefix of etcd's experimental flags.
-pub const EXPERIMENTAL: &str = "experimental-";
+pub(crate) const EXPERIMENTAL: &str = "experimental-";
 
 /// Finds a flag by its name. Later versions of etcd have removed the prefix from most experimental
 /// flags, and scripts still use the old names.
-pub fn find(flags: &'static [Flag], name: &str) -> Option<&'static Flag> {
+pub(crate) fn find(flags: &'static [Flag], name: &str) -> Option<&'static Flag> {
     let named = |name| flags.iter().find(|flag| flag.name == name);
     named(name).or_else(|| named(name.strip_prefix(EXPERIMENTAL)?))
 }
 
 /// The name, description and default of each implemented node flag.
-pub fn describe_all() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
+pub(crate) fn describe_all() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
     describe(FLAGS)
 }
 
 /// The name, description and default of each implemented flag in `flags`.
-pub fn describe(
+pub(crate) fn describe(
     flags: &'static [Flag],
 ) -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
     flags.iter().filter_map(|flag| match flag.role {

@@ -21,7 +21,7 @@ const YEAR: Duration = HOUR.saturating_mul(365 * 24);
 const MAX_YEARS: u64 = 1000;
 
 /// The names of the flags of one port.
-pub struct PortFlags {
+pub(crate) struct PortFlags {
     /// `client` or `peer`.
     port: &'static str,
     /// Certificate and key.
@@ -40,7 +40,7 @@ pub struct PortFlags {
     advertise_urls: &'static str,
 }
 
-pub const CLIENT: PortFlags = PortFlags {
+pub(crate) const CLIENT: PortFlags = PortFlags {
     port: "client",
     cert: ["cert-file", "key-file"],
     client_cert: None,
@@ -55,7 +55,7 @@ pub const CLIENT: PortFlags = PortFlags {
     advertise_urls: "advertise-client-urls",
 };
 
-pub const PEER: PortFlags = PortFlags {
+pub(crate) const PEER: PortFlags = PortFlags {
     port: "peer",
     cert: ["peer-cert-file", "peer-key-file"],
     client_cert: Some(["peer-client-cert-file", "peer-client-key-file"]),
@@ -72,7 +72,7 @@ pub const PEER: PortFlags = PortFlags {
 
 /// The TLS settings of one port.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PortTls {
+pub(crate) struct PortTls {
     port: &'static str,
     config: TlsConfig,
     self_signed: Option<SelfSignedCert>,
@@ -89,7 +89,7 @@ struct SelfSignedCert {
 
 impl PortFlags {
     /// Reads and validates the flags. `None` if the port has no TLS.
-    pub fn read(
+    pub(crate) fn read(
         &self,
         values: &Values,
         warnings: &mut Vec<String>,
@@ -210,14 +210,14 @@ impl PortTls {
     /// For servers found through a domain's SRV records. A forged record could name any host that
     /// has a certificate from the system's CAs. So, as in etcd, unless other CAs are configured,
     /// the certificate must cover the domain.
-    pub fn expect_domain(&mut self, domain: &str) {
+    pub(crate) fn expect_domain(&mut self, domain: &str) {
         if self.config.trusted_ca_file.is_none() {
             self.config.server_name = Some(domain.to_owned());
         }
     }
 
     /// Loads the certificates, or generates them in the data directory.
-    pub fn load(&self, data_dir: &Path) -> Result<Tls, TlsError> {
+    pub(crate) fn load(&self, data_dir: &Path) -> Result<Tls, TlsError> {
         let port = self.port;
         let mut config = self.config.clone();
         if let Some(self_signed) = &self.self_signed {
@@ -302,7 +302,7 @@ fn versions(values: &Values) -> Result<(Option<TlsVersion>, Option<TlsVersion>),
     Err(FlagError::Invalid(why.to_owned()))
 }
 
-pub fn cert_files(
+pub(crate) fn cert_files(
     values: &Values,
     [cert, key]: [&'static str; 2],
 ) -> Result<Option<CertFiles>, FlagError> {
@@ -313,7 +313,7 @@ pub fn cert_files(
     }
 }
 
-pub fn path(values: &Values, name: &'static str) -> Option<PathBuf> {
+pub(crate) fn path(values: &Values, name: &'static str) -> Option<PathBuf> {
     Some(values.text(name)).filter(|text| !text.is_empty()).map(PathBuf::from)
 }
 

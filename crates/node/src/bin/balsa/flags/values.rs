@@ -19,7 +19,7 @@ const ETCD_DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 
 /// The values that are set, and the defaults of the others.
 #[derive(Debug)]
-pub struct Values {
+pub(crate) struct Values {
     flags: &'static [Flag],
     given: BTreeMap<&'static str, String>,
     /// The environment variables that are not flags.
@@ -29,7 +29,7 @@ pub struct Values {
 impl Values {
     /// The values of a node's flags. Templates leave unused settings empty, so an empty text counts
     /// as not set. An empty boolean stays an error: it may stand for a protection.
-    pub fn new(mut given: BTreeMap<&'static str, String>) -> Values {
+    pub(crate) fn new(mut given: BTreeMap<&'static str, String>) -> Values {
         given.retain(|&name, value| match name {
             // Ids are derived from the token, even from an empty one.
             "initial-cluster-token" => true,
@@ -40,29 +40,32 @@ impl Values {
     }
 
     /// The values of another command's flags.
-    pub fn with_table(flags: &'static [Flag], given: BTreeMap<&'static str, String>) -> Values {
+    pub(crate) fn with_table(
+        flags: &'static [Flag],
+        given: BTreeMap<&'static str, String>,
+    ) -> Values {
         Values { flags, given, variables: BTreeMap::new() }
     }
 
     /// Adds environment variables that are not flags. An empty one counts as not set.
-    pub fn with_variables(self, variables: Vec<(String, String)>) -> Values {
+    pub(crate) fn with_variables(self, variables: Vec<(String, String)>) -> Values {
         let variables = variables.into_iter().filter(|(_, value)| !value.is_empty()).collect();
         Values { variables, ..self }
     }
 
     /// The value of such a variable.
-    pub fn variable(&self, name: &str) -> Option<&str> {
+    pub(crate) fn variable(&self, name: &str) -> Option<&str> {
         self.variables.get(name).map(String::as_str)
     }
 
     /// Whether a variable with a list of OpenTelemetry exporters has `otlp`.
-    pub fn selects_otlp(&self, variable: &str) -> bool {
+    pub(crate) fn selects_otlp(&self, variable: &str) -> bool {
         let mut exporters = self.variable(variable).unwrap_or_default().split(',');
         exporters.any(|exporter| exporter.trim().eq_ignore_ascii_case("otlp"))
     }
 
     /// Whether tracing is on.
-    pub fn has_tracing(&self) -> Result<bool, FlagError> {
+    pub(crate) fn has_tracing(&self) -> Result<bool, FlagError> {
         let flag = "enable-distributed-tracing";
         if self.is_given(flag) {
             self.switch(flag)
@@ -72,7 +75,7 @@ impl Values {
     }
 
     /// Warns about flags without effect. Their values are not validated.
-    pub fn check(&self, warnings: &mut Vec<String>) -> Result<(), FlagError> {
+    pub(crate) fn check(&self, warnings: &mut Vec<String>) -> Result<(), FlagError> {
         for flag in self.flags {
             if !self.is_given(flag.name) || self.is_default(flag) {
                 continue;
@@ -107,7 +110,7 @@ impl Values {
     }
 
     /// Whether `--feature-gates` switches an alpha feature on or off; `None` if it does neither.
-    pub fn alpha_feature(&self, name: &str) -> Result<Option<bool>, FlagError> {
+    pub(crate) fn alpha_feature(&self, name: &str) -> Result<Option<bool>, FlagError> {
         let gates = self.feature_gates()?;
         Ok(gates.get(name).or(gates.get("AllAlpha")).copied())
     }
@@ -129,29 +132,29 @@ impl Values {
     }
 
     /// Whether the flag is set.
-    pub fn is_given(&self, name: &str) -> bool {
+    pub(crate) fn is_given(&self, name: &str) -> bool {
         self.given.contains_key(name)
     }
 
     /// The value as text.
-    pub fn text(&self, name: &'static str) -> &str {
+    pub(crate) fn text(&self, name: &'static str) -> &str {
         let default = || find(self.flags, name).expect("the flag is in the table").default;
         self.given.get(name).map_or_else(default, String::as_str)
     }
 
     /// The value as a boolean.
-    pub fn switch(&self, name: &'static str) -> Result<bool, FlagError> {
+    pub(crate) fn switch(&self, name: &'static str) -> Result<bool, FlagError> {
         let text = self.text(name);
         parse_bool(text).map_err(|_| FlagError::invalid(name, text, "it is neither true nor false"))
     }
 
     /// The value as a non-negative integer.
-    pub fn number(&self, name: &'static str) -> Result<u64, FlagError> {
+    pub(crate) fn number(&self, name: &'static str) -> Result<u64, FlagError> {
         self.integer(name)
     }
 
     /// The value as a signed integer.
-    pub fn signed(&self, name: &'static str) -> Result<i64, FlagError> {
+    pub(crate) fn signed(&self, name: &'static str) -> Result<i64, FlagError> {
         self.integer(name)
     }
 
@@ -163,7 +166,7 @@ impl Values {
 
     /// The value as a number. A number outside the range is replaced by the nearest one within it,
     /// with a warning.
-    pub fn clamped(
+    pub(crate) fn clamped(
         &self,
         name: &'static str,
         range: RangeInclusive<u64>,
@@ -178,7 +181,7 @@ impl Values {
     }
 
     /// The value as a duration.
-    pub fn time(&self, name: &'static str) -> Result<Duration, FlagError> {
+    pub(crate) fn time(&self, name: &'static str) -> Result<Duration, FlagError> {
         let text = self.text(name);
         parse_time(text).ok_or_else(|| {
             FlagError::invalid(name, text, "it is not a duration such as 1h, 2m3.5s or 300ms")
@@ -186,12 +189,12 @@ impl Values {
     }
 
     /// The value as a duration, given in milliseconds.
-    pub fn milliseconds(&self, name: &'static str) -> Result<Duration, FlagError> {
+    pub(crate) fn milliseconds(&self, name: &'static str) -> Result<Duration, FlagError> {
         self.number(name).map(Duration::from_millis)
     }
 
     /// The value as a number up to a maximum.
-    pub fn number_up_to<T: TryFrom<u64>>(
+    pub(crate) fn number_up_to<T: TryFrom<u64>>(
         &self,
         name: &'static str,
         most: u64,
@@ -206,7 +209,7 @@ impl Values {
     }
 
     /// The value as one of `choices`, in upper or lower case.
-    pub fn choose<T: Copy>(
+    pub(crate) fn choose<T: Copy>(
         &self,
         name: &'static str,
         choices: &[(&'static str, T)],
@@ -220,13 +223,13 @@ impl Values {
     }
 
     /// The same values, with these flags set too.
-    pub fn with(&self, flags: Vec<(&'static str, String)>) -> Values {
+    pub(crate) fn with(&self, flags: Vec<(&'static str, String)>) -> Values {
         let given = self.given.clone().into_iter().chain(flags).collect();
         Values { flags: self.flags, given, variables: self.variables.clone() }
     }
 
     /// The value as comma-separated URLs.
-    pub fn urls(&self, name: &'static str) -> Result<Vec<Url>, FlagError> {
+    pub(crate) fn urls(&self, name: &'static str) -> Result<Vec<Url>, FlagError> {
         let text = self.text(name);
         Url::parse_all(text).map_err(|why| FlagError::invalid(name, text, why))
     }
@@ -251,7 +254,7 @@ fn parse_integer(text: &str) -> Option<i128> {
 
 /// Parses a duration such as `300ms` or `1h2m3.5s`. `None` if it is invalid. A negative duration
 /// becomes zero, which etcd treats alike.
-pub fn parse_time(text: &str) -> Option<Duration> {
+pub(crate) fn parse_time(text: &str) -> Option<Duration> {
     let nanoseconds = parse_signed_duration(text).ok()?;
     Some(Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(0)))
 }
@@ -259,7 +262,7 @@ pub fn parse_time(text: &str) -> Option<Duration> {
 /// A URL at which a node listens or is reached: `http://host:port` or `unix://path`, and with TLS
 /// `https://host:port` or `unixs://path`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Url {
+pub(crate) struct Url {
     pub is_tls: bool,
     address: Address,
 }
@@ -274,7 +277,7 @@ enum Address {
 
 impl Url {
     /// Parses a URL. The error says what is wrong.
-    pub fn parse(text: &str) -> Result<Url, String> {
+    pub(crate) fn parse(text: &str) -> Result<Url, String> {
         let (scheme, rest) = text.split_once(':').unwrap_or_default();
         let scheme = &*scheme.to_ascii_lowercase();
         let is_tls = matches!(scheme, "https" | "unixs");
@@ -308,7 +311,7 @@ impl Url {
     }
 
     /// Parses comma-separated URLs. Returns them sorted and deduplicated.
-    pub fn parse_all(text: &str) -> Result<Vec<Url>, String> {
+    pub(crate) fn parse_all(text: &str) -> Result<Vec<Url>, String> {
         let mut urls = Vec::new();
         for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
             urls.push(Url::parse(part).map_err(|why| format!("{part}: {why}"))?);
@@ -319,7 +322,7 @@ impl Url {
     }
 
     /// The host name or the IP address, as in a certificate.
-    pub fn host(&self) -> &str {
+    pub(crate) fn host(&self) -> &str {
         match &self.address {
             Address::Tcp { host, .. } => host.trim_matches(['[', ']']),
             Address::Unix(path) => host_of_unix_socket(path),
@@ -327,7 +330,7 @@ impl Url {
     }
 
     /// The port, unless this is a Unix socket.
-    pub fn port(&self) -> Option<u16> {
+    pub(crate) fn port(&self) -> Option<u16> {
         match self.address {
             Address::Tcp { port, .. } => Some(port),
             Address::Unix(_) => None,
@@ -335,14 +338,14 @@ impl Url {
     }
 
     /// The host, if it is an IP address.
-    pub fn ip(&self) -> Option<IpAddr> {
+    pub(crate) fn ip(&self) -> Option<IpAddr> {
         let ip = self.host().parse().ok().filter(|_| matches!(self.address, Address::Tcp { .. }));
         ip.as_ref().map(IpAddr::to_canonical)
     }
 
     /// The address to bind. Host names other than `localhost` are rejected, since their address may
     /// change. As in Go, `0.0.0.0` stands for all addresses of both families.
-    pub fn bind_address(&self) -> Result<ListenAddress, String> {
+    pub(crate) fn bind_address(&self) -> Result<ListenAddress, String> {
         let (host, port) = match &self.address {
             Address::Tcp { host, port } => (host.as_str(), *port),
             Address::Unix(path) => return Ok(ListenAddress::Unix(path.into())),

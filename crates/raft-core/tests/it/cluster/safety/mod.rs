@@ -21,7 +21,7 @@ use super::Outcome;
 use super::node::{LogView, State};
 
 /// What the checker sees of one node.
-pub struct View<'a> {
+pub(crate) struct View<'a> {
     pub id: NodeId,
     /// How many times its process was started.
     pub boots: u64,
@@ -38,7 +38,7 @@ pub struct View<'a> {
 
 /// The status of a core.
 #[derive(Clone, Debug)]
-pub struct CoreStatus {
+pub(crate) struct CoreStatus {
     pub role: RoleName,
     pub term: Term,
     pub commit: Index,
@@ -47,7 +47,7 @@ pub struct CoreStatus {
 
 /// The part of the history that the properties need.
 #[derive(Default)]
-pub struct Checker {
+pub(crate) struct Checker {
     leaders: LeaderHistory,
     votes: VoteHistory,
     entries: EntryHistory,
@@ -67,7 +67,7 @@ pub struct Checker {
 
 impl Checker {
     /// Checks all nodes.
-    pub fn observe(&mut self, views: &[View]) -> Outcome {
+    pub(crate) fn observe(&mut self, views: &[View]) -> Outcome {
         for view in views {
             self.log_matching(view.memory)?;
             self.log_matching(view.disk)?;
@@ -245,7 +245,7 @@ impl Checker {
     }
 
     /// Checks a message when it is sent: its claims about the sender's log and disk must be true.
-    pub fn sends(&mut self, sender: &View, message: &Message) -> Outcome {
+    pub(crate) fn sends(&mut self, sender: &View, message: &Message) -> Outcome {
         let id = sender.id;
         let found = sender.disk.hard_state;
         if let Some(hard_state) = hard_state_in(message) {
@@ -294,18 +294,18 @@ impl Checker {
     }
 
     /// Records the start of a read. It must see all that is committed now.
-    pub fn read_begins(&mut self, ticket: Ticket) {
+    pub(crate) fn read_begins(&mut self, ticket: Ticket) {
         self.reads.insert(ticket, self.committed.last());
     }
 
     /// Whether a request has a response.
-    pub fn has_response(&self, ticket: Ticket) -> bool {
+    pub(crate) fn has_response(&self, ticket: Ticket) -> bool {
         self.responded.contains(&ticket)
     }
 
     /// Checks a response. Each request gets exactly one. Linearizable reads (thesis, section 6.4):
     /// a read sees everything that was committed when it began.
-    pub fn response(&mut self, ticket: Ticket, reply: &Reply) -> Outcome {
+    pub(crate) fn response(&mut self, ticket: Ticket, reply: &Reply) -> Outcome {
         if !self.responded.insert(ticket) {
             return Err(format!("second response: {ticket} got {reply}"));
         }
@@ -319,7 +319,7 @@ impl Checker {
 }
 
 /// Whether every quorum of `old` shares a node with every quorum of `new`.
-pub fn always_meet(old: &Membership, new: &Membership) -> bool {
+pub(crate) fn always_meet(old: &Membership, new: &Membership) -> bool {
     let voters: BTreeSet<NodeId> = old.all_voters().chain(new.all_voters()).collect();
     let voters: Vec<NodeId> = voters.into_iter().collect();
     (0_u32..1 << voters.len()).all(|set| {
