@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_raft_core::{Config, Incarnation, NodeId};
-use balsa_raft_storage::SnapshotStore;
 
 use crate::membership::peer_url;
 use crate::workers::NoopObserver;
@@ -22,8 +21,8 @@ pub use balsa_raft_net::{
     socket::{ListenAddress, PortSharing},
     tls::{CertFiles, Tls, TlsConfig, TlsError, TlsStatus, TlsVersion},
 };
-pub use balsa_raft_storage::LogFactory;
 pub use balsa_raft_storage::segments::SegmentLogFactory;
+pub use balsa_raft_storage::{LogFactory, SnapshotStore};
 pub use tokio_util::sync::CancellationToken;
 
 pub use crate::directory::DataDir;

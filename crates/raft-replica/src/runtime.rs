@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 
-use crate::environment::{Environment, Executor, TaskGroup};
+use crate::environment::{Environment, Executor, STACK_BYTES, TaskGroup};
 use crate::error::StartError;
 
 /// How long [`OwnedRuntime::end`] waits for threads that are busy.
@@ -119,11 +119,12 @@ impl NodeRuntime {
 
         let net = Builder::new_multi_thread()
             .thread_name("balsa-net")
+            .thread_stack_size(STACK_BYTES)
             .worker_threads(environment.cores().div_ceil(CORES_PER_NET_THREAD))
             .enable_all()
             .build();
         let mut pool = Builder::new_current_thread();
-        pool.max_blocking_threads(READ_THREADS);
+        pool.max_blocking_threads(READ_THREADS).thread_stack_size(STACK_BYTES);
         let read_threads = pool.thread_name("balsa-read").build();
 
         let own = |runtime: io::Result<Runtime>| {

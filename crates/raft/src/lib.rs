@@ -129,7 +129,8 @@
 //! # Features
 //!
 //! - `grpc` (default): the gRPC transport between members, with TLS. Without it, a cluster needs
-//!   [a transport of your own](config::NetworkConfig::transport).
+//!   [a transport of your own](config::NetworkConfig::transport), or a
+//!   [`LocalNetwork`](config::LocalNetwork) within one process.
 //! - `tls-aws-lc`: aws-lc-rs as the crypto provider of TLS. Without it, Balsa leaves that choice to
 //!   your program, which installs a provider of rustls before it loads certificates.
 //! - `testing`: `TestCluster` and `Samples`, for the tests of your state machine.
@@ -215,6 +216,7 @@ pub mod testing {
     //! cluster.snapshot().await;
     //! cluster.stop(0).await;
     //! cluster.restart_as::<New>(0, Builder::start).await?;
+    //! cluster.node_as::<New>(0).wait_until_ready().await?;
     //! cluster.check_versions(old_total, new_total).await?;
     //!
     //! // Roll it back.

@@ -10,6 +10,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 
 use balsa_raft_core::SnapshotMeta;
+use balsa_raft_replica::environment::STACK_BYTES;
 use balsa_raft_storage::{SnapshotJob, SnapshotSink, StorageError};
 use bytes::{Buf, Bytes};
 
@@ -41,7 +42,7 @@ pub(crate) fn tee<W, R: Send>(
 }
 
 fn builder() -> thread::Builder {
-    thread::Builder::new().name("balsa-snapshot".to_owned())
+    thread::Builder::new().name("balsa-snapshot".to_owned()).stack_size(STACK_BYTES)
 }
 
 struct Tee<'a> {

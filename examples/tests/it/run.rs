@@ -20,8 +20,12 @@ fn the_embedding_tutorial_works() {
 #[test]
 fn the_upgrade_tutorial_quotes_the_job_queue() {
     let page = include_str!("../../../docs/tutorials/upgrade.md");
-    let sources =
-        [include_str!("../../job_queue/queue.rs"), include_str!("../../job_queue/replication.rs")];
+    let sources = [
+        include_str!("../../job_queue/queue.rs"),
+        include_str!("../../job_queue/replication.rs"),
+        include_str!("upgrade/version_3.rs"),
+        include_str!("upgrade/mod.rs"),
+    ];
 
     let excerpts = blocks(page, "rust,ignore");
     assert!(!excerpts.is_empty());

@@ -37,6 +37,10 @@ pub(crate) use simulated::TaskGroup;
 pub use threads::Parker;
 pub(crate) use threads::Thread;
 
+/// The stack size of a node's threads: twice that of a main thread, so that they can decode any
+/// command that its writer could. Only the part that is used takes memory.
+pub const STACK_BYTES: usize = 16 << 20;
+
 use simulated::Process;
 
 /// The number of cores of a simulated machine. A seed must give the same run on every real one.

@@ -93,7 +93,8 @@ impl<T: Send + 'static> Thread<T> {
         if let Some(process) = &environment.0 {
             return Ok(Thread::Simulated(process.spawn(run)));
         }
-        thread::Builder::new().name(name).spawn(move || run_on_this_thread(run)).map(Thread::Real)
+        let builder = thread::Builder::new().name(name).stack_size(super::STACK_BYTES);
+        builder.spawn(move || run_on_this_thread(run)).map(Thread::Real)
     }
 
     /// Waits until the loop has ended. Only another loop may call this, since it blocks.

@@ -174,7 +174,10 @@ impl ConfigError {
             }
             Self::NoPeerUrl { name } => format!("member {name:?} has no peer URL"),
             Self::NotAnInitialMember { name } => {
-                format!("{name:?} is not among the members of the initial cluster")
+                format!(
+                    "{name:?} is not among the members of the initial cluster: check {}",
+                    names.name
+                )
             }
             Self::DuplicateName { name } => {
                 format!("{name:?} appears twice among the members of the initial cluster")

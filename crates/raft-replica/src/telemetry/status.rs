@@ -39,8 +39,11 @@ impl StatusMetrics {
         let mut history = lock(&self.history);
         history.has_ended = true;
         set_leadership(&self.registry, false, false);
+        self.registry.gauge("raft_ready", READY_HELP, &[]).set(0);
     }
 }
+
+const READY_HELP: &str = "1 once this member has caught up after its start, and serves clients.";
 
 impl<R: Send + 'static> ReplicaHandle<R> {
     /// The registry with [Raft's metrics](crate::telemetry), to which an application may add its own.
@@ -60,8 +63,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let set = |name, help, value: u64| registry.gauge(name, help, &[]).set(value as f64);
         let is_learner = status.role == RoleName::Learner;
         set("raft_is_learner", "1 if this member is a learner.", is_learner.into());
-        let help = "1 once this member has caught up after its start, and serves clients.";
-        set("raft_ready", help, self.check_ready().is_ok().into());
+        set("raft_ready", READY_HELP, (self.check_ready().is_ok() && !self.has_ended()).into());
         set("raft_term", "The current term.", status.hard_state.term.0);
         set("raft_commit_index", "The commit index.", status.commit.0);
         set("raft_applied_index", "The applied index of this member.", status.applied.0);

@@ -282,8 +282,9 @@ impl<S: StateMachine> Validator for MachineValidator<S> {
 
     fn can_decode(&self, format: u8, payload: &Bytes) -> bool {
         let is_write = || {
-            Header::decode(format, payload)
-                .is_ok_and(|(_, commands)| self.0.decode(commands).is_ok())
+            Header::decode(format, payload).is_ok_and(|(header, commands)| {
+                header.version <= S::VERSION && self.0.decode(commands).is_ok()
+            })
         };
         format == MARK_FORMAT || is_write()
     }

@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 
+use rmp_serde::{Deserializer, Serializer};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -85,12 +86,10 @@ impl MessagePack {
     /// # Errors
     ///
     /// If the value cannot be encoded, or the stream fails.
-    pub fn write<T: Serialize + ?Sized>(
-        &self,
-        value: &T,
-        mut out: impl Write,
-    ) -> Result<(), BoxError> {
-        Ok(rmp_serde::encode::write_named(&mut out, value)?)
+    pub fn write<T: Serialize + ?Sized>(&self, value: &T, out: impl Write) -> Result<(), BoxError> {
+        // Serde's tagged and flattened types always decode their contents as human-readable.
+        let mut serializer = Serializer::new(out).with_struct_map().with_human_readable();
+        Ok(value.serialize(&mut serializer)?)
     }
 
     /// Decodes a value from a stream, as [`Replicated::restore`](crate::Replicated::restore) does.
@@ -99,7 +98,7 @@ impl MessagePack {
     ///
     /// If the stream fails, or does not hold a `T`.
     pub fn read<T: DeserializeOwned>(&self, stream: impl Read) -> Result<T, BoxError> {
-        Ok(rmp_serde::from_read(stream)?)
+        Ok(T::deserialize(&mut Deserializer::new(stream).with_human_readable())?)
     }
 }
 
@@ -111,6 +110,6 @@ impl Codec for MessagePack {
     }
 
     fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, BoxError> {
-        Ok(rmp_serde::from_slice(bytes)?)
+        Ok(T::deserialize(&mut Deserializer::from_read_ref(bytes).with_human_readable())?)
     }
 }

@@ -127,7 +127,7 @@ impl Serializer for Hasher {
     serialize_integers!(serialize_bool: bool, serialize_char: char);
 
     fn serialize_i128(self, value: i128) -> Result<u64, Error> {
-        Ok(i64::try_from(value).map_or(mix((value >> 64) as u64, value as u64), |low| low as u64))
+        i64::try_from(value).map_or(self.serialize_u128(value as u128), |low| Ok(low as u64))
     }
 
     fn serialize_u128(self, value: u128) -> Result<u64, Error> {

@@ -70,10 +70,14 @@ use super::{BoxError, Replicated, StateMachine, fingerprint};
 ///
 /// The node checks each value that it downgrades: upgrading it must give the same value again.
 ///
-/// Old entries, snapshots and backups are not rewritten. Remove a migration only after you have
+/// Old entries, snapshots and backups are not rewritten. Once you have
 /// [finalized the upgrade](crate::ReplicatedNode::finalize_upgrade), and each member has then
-/// [taken a snapshot](crate::ReplicatedNode::take_snapshot). A program that still needs it refuses
-/// to start.
+/// [taken a snapshot](crate::ReplicatedNode::take_snapshot), a release can replace its migrations by
+/// [`Migration::removed`]. Do not just delete them: old data that happens to decode as the new type,
+/// such as an amount in another unit, would be taken as it is.
+///
+/// Replies have no migration. If their type changes, a retry across the upgrade may get
+/// [`ReplyUnavailable`](crate::ReplicationError::ReplyUnavailable).
 pub struct Migration<S: StateMachine> {
     version: u32,
     conversion: Conversion<S>,
@@ -82,6 +86,7 @@ pub struct Migration<S: StateMachine> {
 enum Conversion<S: StateMachine> {
     Commands(Box<dyn OldCommands<S>>),
     State(Box<dyn OldState<S>>),
+    Removed,
 }
 
 impl<S: StateMachine> fmt::Debug for Migration<S> {
@@ -101,11 +106,18 @@ impl<S: StateMachine> Migration<S> {
         let conversion = Conversion::Commands(Box::new(Functions { upgrade, downgrade }));
         Migration { version, conversion }
     }
+
+    /// Declares that this program no longer reads what `version` and earlier ones wrote. It refuses
+    /// to start on such data.
+    pub fn removed(version: u32) -> Migration<S> {
+        Migration { version, conversion: Conversion::Removed }
+    }
 }
 
 impl<S: Replicated> Migration<S> {
     /// Declares that the state had the type `Old` up to and including `version`, with snapshots in
-    /// [`MessagePack`].
+    /// [`MessagePack`]. [`Replicated::restore`] is not called for those, so `upgrade` must also
+    /// rebuild the fields that serde skips.
     pub fn state<Old: Serialize + DeserializeOwned + 'static>(
         version: u32,
         upgrade: fn(Old) -> S,
@@ -136,6 +148,17 @@ impl<S: StateMachine> Migrations<S> {
             )),
             None => Ok(()),
         }
+    }
+
+    /// Checks that the migration for data of this version has not been removed.
+    pub(crate) fn check_is_kept(&self, version: u32) -> Result<(), String> {
+        let is_removed = |migration: &Migration<S>| {
+            matches!(migration.conversion, Conversion::Removed) && version <= migration.version
+        };
+        if self.0.iter().any(is_removed) {
+            return Err(format!("the migration from version {version} has been removed too early"));
+        }
+        Ok(())
     }
 
     /// The old type of the commands in this version, and the last version that had it.

@@ -140,7 +140,9 @@ impl<S: StateMachine> Program<S> {
             let fingerprint = bytes.try_get_u32_le()?;
             let (command, rest) =
                 bytes.split_at_checked(length as usize).ok_or("it is truncated")?;
-            commands.push(self.decode_one(command, type_version, fingerprint)?);
+            let decoded = self.decode_one(command, type_version, fingerprint);
+            commands
+                .push(decoded.map_err(|why| format!("version {type_version} wrote it: {why}"))?);
             bytes = rest;
         }
         Ok(commands)
@@ -152,10 +154,20 @@ impl<S: StateMachine> Program<S> {
         type_version: u32,
         fingerprint: u32,
     ) -> Result<S::Command, BoxError> {
-        match self.migrations.commands_of(type_version) {
-            Some((_, old)) => old.decode(bytes, fingerprint),
-            None => check_fingerprint(S::codec().decode(bytes)?, fingerprint),
+        self.migrations.check_is_kept(type_version)?;
+        if let Some((_, old)) = self.migrations.commands_of(type_version) {
+            return old.decode(bytes, fingerprint);
         }
+
+        // An untagged variant has no name in the fingerprint.
+        let command = check_fingerprint(S::codec().decode(bytes)?, fingerprint)?;
+        let version = S::command_version(&command);
+        if version > type_version {
+            return Err(
+                format!("it decodes to a command whose `command_version` is {version}").into()
+            );
+        }
+        Ok(command)
     }
 }
 

@@ -129,8 +129,19 @@ pub trait Replicated:
         MessagePack.write(self, out)
     }
 
-    /// Decodes the state of a snapshot. To rebuild a field with `#[serde(skip)]`, such as an index,
-    /// call [`MessagePack::read`] and then fill it.
+    /// Decodes the state of a snapshot. To rebuild a field with `#[serde(skip)]`, such as an index:
+    ///
+    /// ```
+    /// # use std::collections::BTreeSet;
+    /// # use balsa_raft::{BoxError, MessagePack};
+    /// # #[derive(serde::Deserialize)]
+    /// # struct Users { names: Vec<String>, #[serde(skip)] index: BTreeSet<String> }
+    /// fn restore(snapshot: &mut impl std::io::Read) -> Result<Users, BoxError> {
+    ///     let mut users: Users = MessagePack.read(snapshot)?;
+    ///     users.index = users.names.iter().cloned().collect();
+    ///     Ok(users)
+    /// }
+    /// ```
     ///
     /// This is called at startup and when a node receives a snapshot, but also **for every snapshot
     /// that the node writes**, to verify it. That result is dropped, so the method must have no side
@@ -199,7 +210,7 @@ impl<S: Replicated> StateMachine for S {
             let copy = snapshot::write(&state, <S as Replicated>::VERSION, &mut io::sink())?;
             if digest(&copy.digest())? != hash {
                 let why = "two equal states have different digests: use a `BTreeSet` instead of a \
-                           `HashSet`, or implement `Replicated::digest`";
+                           hash set, or implement `Replicated::digest`";
                 return Err(why.into());
             }
             Ok(out.write_all(&hash.to_le_bytes())?)

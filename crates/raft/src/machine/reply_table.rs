@@ -40,6 +40,9 @@ const DATA_VERSION_KEY: u64 = i64::MAX as u64;
 const VERSION: u8 = 1;
 /// What a record counts toward the limit in addition to its row: about its share of the maps.
 const RECORD_OVERHEAD_BYTES: u64 = 200;
+/// Stands for the replies of a write without commands. It is never dropped, since it tells a
+/// resolution that its write was not applied.
+const NO_REPLIES: &[u8] = &[0];
 
 /// What became of an entry with a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,6 +117,10 @@ struct Record {
 impl Record {
     fn replies(&self) -> &[u8] {
         &self.row[self.id_bytes..]
+    }
+
+    fn can_drop_replies(&self) -> bool {
+        self.replies().len() > NO_REPLIES.len()
     }
 
     /// The size, as it counts toward the limit.
@@ -279,8 +286,11 @@ impl ReplyTable {
         };
         let part = &self.parts[part_of(id)];
         if let Some(index) = index {
-            let replies = part.records[index].replies().split_first_chunk();
-            let replies = replies.and_then(|(fingerprint, bytes)| {
+            let stored = part.records[index].replies();
+            if stored == NO_REPLIES {
+                return Some(Outcome::Duplicate(Vec::new()));
+            }
+            let replies = stored.split_first_chunk().and_then(|(fingerprint, bytes)| {
                 check_fingerprint(codec.decode(bytes).ok()?, u32::from_le_bytes(*fingerprint)).ok()
             });
             return Some(replies.map_or(Outcome::ReplyUnavailable, Outcome::Duplicate));
@@ -319,6 +329,10 @@ impl ReplyTable {
         let mut row = postcard::to_stdvec(&id).expect("an id is encodable");
         let id_bytes = row.len();
         let encoded = fingerprint(replies).map_err(BoxError::from).and_then(|fingerprint| {
+            if replies.is_empty() {
+                row.extend(NO_REPLIES);
+                return Ok(());
+            }
             row.extend(fingerprint.to_le_bytes());
             codec.encode(replies, &mut row)
         });
@@ -364,7 +378,7 @@ impl ReplyTable {
         let after = records.range(*replies_dropped_through + 1..);
         for (&index, record) in after.take_while(|(index, _)| **index <= old) {
             *replies_dropped_through = index;
-            if !record.replies().is_empty() {
+            if record.can_drop_replies() {
                 return Some(index);
             }
         }
@@ -394,7 +408,7 @@ impl ReplyTable {
         match &record.id {
             WriteId::Key(key) => {
                 self.by_key.insert(key.clone(), index);
-                if reply_bytes > 0 {
+                if record.can_drop_replies() {
                     self.key_replies.insert((reply_bytes, Reverse(index)));
                 }
             }

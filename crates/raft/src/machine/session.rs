@@ -139,6 +139,11 @@ impl PendingWrite {
         self.header.expired_through = index.0;
     }
 
+    /// The version that the data has once this write is applied, at least.
+    pub(crate) fn version(&self) -> u32 {
+        self.header.version
+    }
+
     /// Records that the outcome of an attempt is unknown.
     pub(crate) fn set_in_doubt(&mut self) {
         self.is_in_doubt = true;

@@ -43,11 +43,12 @@ pub(crate) fn write<S: Replicated>(
 
     let invalid = |what: &str, why| InvalidSnapshot(format!("{what} ({why})"));
     encoded.map_err(|why| invalid("the state cannot be encoded", why))?;
-    let copy = decoded.map_err(|why| invalid("the state's snapshot cannot be decoded", why))?;
+    let (copy, _) =
+        decoded.map_err(|why| invalid("the state's snapshot cannot be decoded", why))?;
     if !is_equal(state, &copy) {
         let why = "the state's snapshot decodes to another state: look for a field with \
-                   `#[serde(skip)]` that `Replicated::restore` does not rebuild, a nested `Option`, \
-                   untagged variants that look alike, or a migration that loses data";
+                   `#[serde(skip)]` that `Replicated::restore` or a migration does not rebuild, a \
+                   nested `Option`, untagged variants that look alike, or a migration that loses data";
         return Err(InvalidSnapshot(why.to_owned()).into());
     }
     Ok(copy)
@@ -61,13 +62,19 @@ pub(crate) fn read<S: Replicated>(snapshot: &mut dyn Read) -> Result<S, BoxError
     // The stream's checksum is at its end, and damage is the better explanation.
     io::copy(snapshot, &mut io::sink())?;
 
-    decoded.map_err(|why| {
+    let (state, type_version) = decoded.map_err(|why| {
         let what = format!(
             "this program cannot decode it ({why}). The data is intact. Give each new field of the \
              state `#[serde(default)]` with an empty value, or add a `Migration::state`"
         );
-        InvalidSnapshot(what).into()
-    })
+        InvalidSnapshot(what)
+    })?;
+
+    // No snapshot has been made of this state yet, and it must not serve reads without its indexes.
+    if Migrations::<S>::new().state_of(type_version).is_some() {
+        write(&state, <S as Replicated>::VERSION, &mut io::sink())?;
+    }
+    Ok(state)
 }
 
 fn encode<S: Replicated>(state: &S, version: u32, out: &mut impl Write) -> Result<(), BoxError> {
@@ -83,7 +90,8 @@ fn encode<S: Replicated>(state: &S, version: u32, out: &mut impl Write) -> Resul
     state.snapshot(out)
 }
 
-fn decode<S: Replicated>(snapshot: &mut dyn Read) -> Result<S, BoxError> {
+/// Returns the state, and the version of the type in the snapshot.
+fn decode<S: Replicated>(snapshot: &mut dyn Read) -> Result<(S, u32), BoxError> {
     if denies_unknown_fields::<S>() {
         return Err("remove `#[serde(deny_unknown_fields)]` from the state, or no release that adds \
                     a field could be rolled back; a snapshot that would lose data is rejected anyway"
@@ -94,10 +102,13 @@ fn decode<S: Replicated>(snapshot: &mut dyn Read) -> Result<S, BoxError> {
     let mut header = [[0; 4]; 2];
     snapshot.read_exact(header.as_flattened_mut())?;
     let [type_version, fingerprint] = header.map(u32::from_le_bytes);
-    match Migrations::<S>::new().state_of(type_version) {
+    let migrations = Migrations::<S>::new();
+    migrations.check_is_kept(type_version)?;
+    let state = match migrations.state_of(type_version) {
         Some((_, old)) => old.decode(&mut snapshot, fingerprint),
         None => check_fingerprint(S::restore(&mut snapshot)?, fingerprint),
-    }
+    };
+    Ok((state.map_err(|why| format!("version {type_version} wrote it: {why}"))?, type_version))
 }
 
 /// Whether the state's own struct rejects a field that it does not know. No data of this release
@@ -153,6 +164,7 @@ impl SnapshotHealth {
 
 /// Checks a small state long before its first snapshot is due, so that a mistake in its type shows
 /// in the first test: after the first write since the start, the second, the fourth, and so on.
+/// After a failure it checks every write, since one that frees space may remove the cause.
 #[derive(Debug, Default)]
 pub(crate) struct StateCheck {
     pub(crate) health: Arc<SnapshotHealth>,
@@ -170,7 +182,7 @@ impl StateCheck {
     pub(crate) fn is_due(&mut self, writes: usize) -> bool {
         self.writes += writes as u64;
         writes > 0
-            && self.writes >= 2 * self.checked
+            && (self.writes >= 2 * self.checked || self.health.check().is_err())
             && self.snapshot_bytes < SMALL_STATE_BYTES
             && !self.is_shared
     }

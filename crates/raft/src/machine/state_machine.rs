@@ -97,7 +97,7 @@ pub type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), BoxError>
 /// | add a command | add a variant, and return the new version from [`command_version`](StateMachine::command_version) |
 /// | add a field | give it `#[serde(default)]` and an *empty* default: 0, `false`, `None`, or an empty string or collection. A command that fills it has the new version. Beside or within `#[serde(flatten)]`, it also needs `skip_serializing_if` |
 /// | rename a field or a variant | keep the old name in `#[serde(rename)]` |
-/// | widen a number, reorder fields or variants, rename a type | nothing; but a command that needs the new range has the new version |
+/// | widen a number up to 64 bits, reorder fields or variants, rename a type | nothing; but a command that needs the new range has the new version |
 /// | change anything else | add a [`Migration`] |
 ///
 /// A node rejects a new command until all members have its version. Its first use raises the
@@ -114,13 +114,17 @@ pub type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), BoxError>
 ///
 /// - **The effect of a command must never change**, since nodes apply the same entry with different
 ///   releases. Otherwise the replicas diverge. Add a new command instead.
+/// - Nor may its meaning, where the new type decodes the same data: a `Vec` that becomes a set, an
+///   untagged variant that looks like an older one, or a field with `skip_serializing_if` whose
+///   default is not empty. Those need a [`Migration`].
 /// - Only new commands may put something new into the state, or older programs cannot restore its
 ///   snapshots. Migrate a database in a command, not when you open it.
 /// - A release that changes a type must raise `VERSION`. Otherwise it does not ask the other members,
 ///   and they stop at its first new command.
 pub trait StateMachine: Send + Sync + Sized + 'static {
     /// A change of the state. A write is rejected unless its command decodes to an equal one, and is
-    /// nested at most 256 deep. Derive `PartialEq`, so that the comparison sees every field.
+    /// nested at most 256 deep. Derive `PartialEq`, so that the comparison sees every field. The
+    /// node's threads have stacks of 16 MiB, so do not write from a thread with a larger one.
     type Command: PartialEq + Serialize + DeserializeOwned + Send + 'static;
 
     /// The result of a command, for the caller who wrote it. Every node computes and encodes it,

@@ -196,3 +196,22 @@ fn the_size_of_replies_does_not_decide_which_keys_are_known() {
     assert_eq!(applied_again(1), [true, true, true, true, false, true, false, true]);
     assert_eq!(applied_again(400), applied_again(1));
 }
+
+#[test]
+fn a_cancelled_write_stays_cancelled_when_replies_are_dropped() {
+    let mut applier = open();
+    let mut session = Session::new(1, 1000);
+    let write = session.begin(encode([1]), None);
+    let unresolved = session.abandon(&write, 1, 0).expect("the write has no key");
+
+    for _ in 0..2 {
+        let payload = session.begin_resolution(&unresolved).payload(Index::ZERO);
+        let outcome = apply(&mut applier, FORMAT, &payload).expect("apply");
+        assert!(
+            matches!(outcome, Outcome::Applied(none) | Outcome::Duplicate(none) if none.is_empty())
+        );
+
+        let large = session.begin(encode([0; 2000]), None).payload(applier.applied_index());
+        apply(&mut applier, FORMAT, &large).expect("apply");
+    }
+}

@@ -139,7 +139,7 @@ pub enum ReplicationError {
     #[error("the outcome is unknown: the write is older than the cluster's table of replies")]
     Expired,
     /// The write was applied once, by an earlier attempt. Its reply was dropped to make room for
-    /// idempotency keys, or does not survive a round trip through its encoding.
+    /// others, does not survive its encoding, or has the type of another release.
     #[error("the write was applied, but its reply is no longer available")]
     ReplyUnavailable,
 }

@@ -54,7 +54,7 @@ impl Samples {
     ///
     /// # Errors
     ///
-    /// If a command or a state does not survive its encoding.
+    /// If a command or a state does not survive its encoding, or all commands are left out.
     pub fn record<S: Replicated>(
         mut state: S,
         commands: impl IntoIterator<Item = S::Command>,
@@ -63,7 +63,13 @@ impl Samples {
         let program = Program::<S>::new()?;
         let mut samples = Samples::begin(&state, data_version)?;
         for (position, command) in commands.into_iter().enumerate() {
-            samples.push(&program, &mut state, command).map_err(|why| failed(position, why))?;
+            samples
+                .push(&program, &mut state, command)
+                .map_err(|why| failed::<S>(position, why))?;
+        }
+
+        if samples.steps.is_empty() {
+            return Err(format!("version {data_version} has none of the commands").into());
         }
         Ok(samples)
     }
@@ -77,12 +83,14 @@ impl Samples {
     pub fn replay<S: Replicated>(&self) -> Result<Samples, BoxError> {
         let program = Program::<S>::new()?;
         let mut state: S = snapshot::read(&mut &self.first_snapshot[..])
-            .map_err(|why| format!("the first snapshot: {why}"))?;
+            .map_err(|why| format!("{}, the first snapshot: {why}", describe::<S>()))?;
         self.data.check_is_known::<S>()?;
 
         let mut samples = Samples::begin(&state, self.data.version)?;
         for (position, step) in self.steps.iter().enumerate() {
-            samples.replay_step(&program, &mut state, step).map_err(|why| failed(position, why))?;
+            samples
+                .replay_step(&program, &mut state, step)
+                .map_err(|why| failed::<S>(position, why))?;
         }
         Ok(samples)
     }
@@ -102,7 +110,9 @@ impl Samples {
     ///
     /// If the file cannot be read, or does not hold samples.
     pub fn load(path: impl AsRef<Path>) -> Result<Samples, BoxError> {
-        Postcard.decode(&std::fs::read(path)?)
+        let path = path.as_ref();
+        let read = || Postcard.decode(&std::fs::read(path)?);
+        read().map_err(|why: BoxError| format!("{}: {why}", path.display()).into())
     }
 
     fn begin<S: Replicated>(state: &S, data_version: u32) -> Result<Samples, BoxError> {
@@ -141,9 +151,11 @@ impl Samples {
         step: &Step,
     ) -> Result<(), BoxError> {
         let decoded = program.decode(&step.command);
-        for command in decoded.map_err(|why| format!("this program cannot decode it ({why})"))? {
+        let advice = "if it is new, raise `VERSION` and its `command_version`; if its type has \
+                      changed, add a `Migration::commands`";
+        for command in decoded.map_err(|why| format!("cannot decode it ({why}): {advice}"))? {
             if !self.push(program, state, command)? {
-                return Err("this program takes it for a command of a later version".into());
+                return Err("its `command_version` or a migration gives it a later version".into());
             }
         }
 
@@ -156,6 +168,10 @@ impl Samples {
     }
 }
 
-fn failed(position: usize, why: BoxError) -> BoxError {
-    format!("command {position}: {why}").into()
+fn failed<S: Replicated>(position: usize, why: BoxError) -> BoxError {
+    format!("{}, command {position}: {why}", describe::<S>()).into()
+}
+
+fn describe<S: Replicated>() -> String {
+    format!("{} (version {})", std::any::type_name::<S>(), S::VERSION)
 }

@@ -1,6 +1,6 @@
 //! The metrics that a `ReplicatedNode` has in addition to Raft's. The crate's front page lists them.
 
-use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
+use metrics::{Counter, Gauge, Histogram};
 
 /// Handles of the recorder that was installed when the node started.
 pub(crate) struct Metrics {
@@ -17,15 +17,31 @@ pub(crate) struct Metrics {
 impl Metrics {
     pub(crate) fn register(member: &str) -> Metrics {
         let labels = &[("member", member.to_owned())];
+        let counter = |name: &'static str, help: &'static str| {
+            metrics::describe_counter!(name, help);
+            metrics::counter!(name, labels)
+        };
+        let gauge = |name: &'static str, help: &'static str| {
+            metrics::describe_gauge!(name, help);
+            metrics::gauge!(name, labels)
+        };
+        let histogram = |name: &'static str, help: &'static str| {
+            metrics::describe_histogram!(name, help);
+            metrics::histogram!(name, labels)
+        };
+
         Metrics {
-            commands: counter!("raft_commands_total", labels),
-            failed_commands: counter!("raft_commands_failed_total", labels),
-            retries: counter!("raft_write_retries_total", labels),
-            duplicates: counter!("raft_write_duplicates_total", labels),
-            write_seconds: histogram!("raft_write_duration_seconds", labels),
-            read_seconds: histogram!("raft_read_duration_seconds", labels),
-            replicas_diverged: gauge!("raft_replicas_diverged", labels),
-            reply_table_bytes: gauge!("raft_reply_table_bytes", labels),
+            commands: counter("raft_commands_total", "Commands written through this node."),
+            failed_commands: counter("raft_commands_failed_total", "Commands whose write failed."),
+            retries: counter("raft_write_retries_total", "Repeated attempts to write."),
+            duplicates: counter("raft_write_duplicates_total", "Retries of applied writes."),
+            write_seconds: histogram("raft_write_duration_seconds", "The latency of writes."),
+            read_seconds: histogram("raft_read_duration_seconds", "The latency of reads."),
+            replicas_diverged: gauge(
+                "raft_replicas_diverged",
+                "1 if a comparison found that replicas differ.",
+            ),
+            reply_table_bytes: gauge("raft_reply_table_bytes", "The size of the reply table."),
         }
     }
 }

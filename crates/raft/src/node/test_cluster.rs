@@ -258,7 +258,8 @@ impl<S: StateMachine> TestCluster<S> {
     }
 
     /// Like [`TestCluster::check_replicas`], while some nodes were
-    /// [restarted as](TestCluster::restart_as) a `T`. `other_value` is called for those.
+    /// [restarted as](TestCluster::restart_as) a `T`. `other_value` is called for those. Every node
+    /// must be an `S` or a `T`, so start a new cluster for each pair of releases.
     ///
     /// # Errors
     ///

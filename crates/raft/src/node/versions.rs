@@ -7,9 +7,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use balsa_raft_core::{Incarnation, NodeId};
-use balsa_raft_net::{ApplicationCall, Peer, PeerError};
+use balsa_raft_net::{ApplicationCall, Peer, PeerError, Welcome};
 use balsa_raft_replica::{FormatVersions, lock, membership};
 use bytes::{Buf, Bytes};
 use tokio::task::JoinSet;
@@ -20,6 +21,8 @@ use crate::machine::{Commands, FIRST_VERSION, Program, StateMachine};
 
 /// Asks a member to decode commands. The response is a [`Verdict`].
 pub(super) const CHECK_COMMANDS: &str = "CheckCommands";
+/// The longest time that one such call may take.
+const MAX_CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Upgrades; see the [rules for versions](StateMachine#versions).
 impl<S: StateMachine> ReplicatedNode<S> {
@@ -92,12 +95,15 @@ impl<S: StateMachine> Inner<S> {
 
         let write = self.encode(commands)?;
         self.check_version(write.commands.version).await?;
+        let mut timeout = self.running.handle.election_timeout;
         while self.state.data_version() < S::VERSION
-            && !self.ask_older_members(&write.commands).await?
+            && !self.ask_older_members(&write.commands, timeout).await?
         {
             if self.running.handle.has_ended() {
                 return Err(ReplicationError::Stopped);
             }
+            // A large command may need longer.
+            timeout = timeout.saturating_mul(2).min(MAX_CHECK_TIMEOUT);
             self.running.handle.wait_for_leader_change().await;
         }
         Ok(write)
@@ -118,12 +124,30 @@ impl<S: StateMachine> Inner<S> {
         Ok(())
     }
 
+    /// Fails if a connected member lacks a version that the data does not have yet.
+    pub(super) fn check_no_member_is_older(&self, needed: u32) -> Result<(), ReplicationError> {
+        if needed <= self.state.data_version().max(FIRST_VERSION) {
+            return Ok(());
+        }
+
+        let node = &self.running.handle;
+        let members = node.status().membership.members.into_keys();
+        let versions = members.filter_map(|id| Some(node.welcome(id)?.format_version));
+        match versions.min() {
+            Some(cluster) if cluster < needed => {
+                Err(ReplicationError::NeedsUpgrade { needed, cluster })
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Waits until a member of each older version has decoded the commands, or has been silent for
-    /// an election timeout. Returns whether the members that can apply them are a quorum. The others
+    /// `timeout`. Returns whether the members that can apply them are a quorum. The others
     /// are down or silent; if one of those cannot decode the commands later, only that one stops.
     async fn ask_older_members(
         self: &Arc<Self>,
         commands: &Commands,
+        timeout: Duration,
     ) -> Result<bool, ReplicationError> {
         let node = &self.running.handle;
         let membership = node.status().membership;
@@ -144,7 +168,7 @@ impl<S: StateMachine> Inner<S> {
             }
 
             asked.insert(peer.id, version);
-            let call = Arc::clone(self).ask(peer, process, commands.bytes.clone().into());
+            let call = Arc::clone(self).ask(peer, welcome, commands.bytes.clone().into(), timeout);
             node.runtime.spawn_in(&mut calls, call);
         }
 
@@ -167,8 +191,9 @@ impl<S: StateMachine> Inner<S> {
     async fn ask(
         self: Arc<Self>,
         peer: Peer,
-        process: Incarnation,
+        welcome: Welcome,
         request: Bytes,
+        timeout: Duration,
     ) -> Result<(NodeId, Verdict), PeerError> {
         let node = &self.running.handle;
         let call = ApplicationCall {
@@ -176,11 +201,14 @@ impl<S: StateMachine> Inner<S> {
             sender: node.member,
             method: CHECK_COMMANDS,
             request,
-            timeout: node.election_timeout,
+            timeout,
         };
-        let verdict = Verdict::decode(node.peers.call_at(&peer.addresses, call).await?)?;
-        lock(&self.program_versions.0).insert(peer.id, (process, verdict.version));
-        Ok((peer.id, verdict))
+        let verdict = node.peers.call_at(&peer.addresses, call).await.and_then(Verdict::decode);
+
+        // A silent member counts as the version that it announces, so that another can speak for it.
+        let version = verdict.as_ref().map_or(welcome.format_version, |verdict| verdict.version);
+        lock(&self.program_versions.0).insert(peer.id, (welcome.sender.incarnation, version));
+        Ok((peer.id, verdict?))
     }
 
     fn format_versions(&self) -> FormatVersions {

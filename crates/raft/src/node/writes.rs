@@ -219,6 +219,10 @@ impl<S: StateMachine> Inner<S> {
                 }
             }
 
+            // A member may have been rolled back since the last attempt.
+            self.check_no_member_is_older(write.version())
+                .map_err(|error| give_up(write, error))?;
+
             let payload = write.payload(*self.state.applied.borrow());
             let response = node.workers.write(FORMAT, payload, patience.min(left)).await;
             let error = match response.map(|(_, outcome)| outcome) {

@@ -1,7 +1,10 @@
 //! Tests of releases that change a type, and of the samples that check a release.
 
+use std::collections::BTreeSet;
+use std::io::Read;
+
 use balsa_raft::testing::{Samples, TestCluster};
-use balsa_raft::{Builder, DataDir, Migration, ReplicationError};
+use balsa_raft::{BoxError, Builder, DataDir, MessagePack, Migration, ReplicationError};
 use balsa_testkit::wait::until;
 
 use crate::support::hosts::single;
@@ -46,6 +49,7 @@ machine!(Second { sum: u64 }, |state, command: Command| -> u64 { execute(&mut st
 // A later release, which has removed the migrations.
 machine!(Third { sum: u64 }, |state, command: Command| -> u64 { execute(&mut state.sum, command) }
     const VERSION: u32 = 3;
+    fn migrations() -> Vec<Migration<Third>> { vec![Migration::removed(1)] }
 );
 
 #[tokio::test(flavor = "multi_thread")]
@@ -60,7 +64,7 @@ async fn a_restart_and_a_backup_both_lead_to_the_new_types() {
     old.stop().await.expect("stop");
 
     let third = || single::<Third>().data_dir(data_dir.clone()).start();
-    assert_fails(third().await, "add a `Migration::state`");
+    assert_fails(third().await, "removed too early");
 
     let restored = single::<Second>().restore_from(&backup).start().await.expect("restore");
     assert_eq!(restored.write(Command::Add(1)).await, Ok(6));
@@ -130,6 +134,47 @@ async fn a_migration_needs_a_higher_version() {
     assert_fails(single::<Forgetful>().start().await, "raise `VERSION` above it");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_migration_that_forgets_an_index_does_not_start() {
+    machine!(Indexed { sum: u64, #[serde(skip)] index: BTreeSet<u64> }, |_state, _: Add| -> () {}
+        const VERSION: u32 = 2;
+
+        fn restore(snapshot: &mut impl Read) -> Result<Indexed, BoxError> {
+            let Indexed { sum, .. } = MessagePack.read(snapshot)?;
+            Ok(Indexed { sum, index: [sum].into() })
+        }
+
+        fn migrations() -> Vec<Migration<Indexed>> {
+            let upgrade = |First { total }| Indexed { sum: total, index: BTreeSet::new() };
+            vec![Migration::state(1, upgrade, |new| First { total: new.sum })]
+        }
+    );
+
+    let data_dir = DataDir::in_memory();
+    let old = single::<First>().data_dir(data_dir.clone()).start().await.expect("start");
+    old.stop().await.expect("stop");
+    assert_fails(single::<Indexed>().data_dir(data_dir).start().await, "does not rebuild");
+}
+
+#[test]
+fn a_new_untagged_variant_does_not_capture_an_old_command() {
+    data! {
+        #[serde(untagged)]
+        enum Old { Deposit { amount: u64 } }
+
+        #[serde(untagged)]
+        enum New { Hold { amount: u64, until: Option<u64> }, Deposit { amount: u64 } }
+    }
+    machine!(Released {}, |_state, _: Old| -> () {});
+    machine!(Next {}, |_state, _: New| -> () {}
+        const VERSION: u32 = 2;
+        fn command_version(new: &New) -> u32 { if matches!(new, New::Hold { .. }) { 2 } else { 1 } }
+    );
+
+    let samples = Samples::record(Released {}, [Old::Deposit { amount: 10 }], 1).expect("record");
+    assert_fails(samples.replay::<Next>(), "decodes to a command whose `command_version` is 2");
+}
+
 fn samples_of_first() -> Samples {
     Samples::record(First::default(), [Add(5), Add(7)], 1).expect("record")
 }
@@ -158,7 +203,7 @@ fn samples_find_the_mistakes_that_a_cluster_cannot_find_in_advance() {
         const VERSION: u32 = 2;
         fn command_version(_: &Add) -> u32 { 2 }
     );
-    assert_fails(samples_of_first().replay::<TooHigh>(), "a command of a later version");
+    assert_fails(samples_of_first().replay::<TooHigh>(), "`command_version` is 2");
 
     data! {
         enum Old { Add(u32) }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io::Read;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
 use balsa_raft::testing::TestCluster;
@@ -73,7 +74,20 @@ async fn a_command_that_decodes_to_another_is_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_state_that_shares_data_with_its_clones_never_gets_a_snapshot() {
     #[derive(Clone, Debug, Default, Serialize, Deserialize)]
+    #[serde(from = "u64", into = "u64")]
     struct Shared(Arc<Mutex<u64>>);
+
+    impl From<u64> for Shared {
+        fn from(total: u64) -> Shared {
+            Shared(Arc::new(Mutex::new(total)))
+        }
+    }
+
+    impl From<Shared> for u64 {
+        fn from(shared: Shared) -> u64 {
+            shared.get()
+        }
+    }
 
     impl Shared {
         fn get(&self) -> u64 {
@@ -346,4 +360,48 @@ async fn a_hash_set_needs_a_digest_to_be_compared() {
 
     assert_fails(compare::<Plain>().await, "implement `Replicated::digest`");
     compare::<Sorted>().await.expect("the replicas are equal");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_resume_once_a_small_state_has_lost_its_lossy_value() {
+    machine!(Small { lossy: Option<Option<u8>> }, |state, is_lossy: bool| -> () {
+            state.lossy = is_lossy.then_some(None);
+        }
+        fn frees_space(is_lossy: &bool) -> bool { !is_lossy }
+    );
+
+    let node = single::<Small>().start().await.expect("start");
+    for is_lossy in [false, false, false, true] {
+        node.write(is_lossy).await.expect("write");
+    }
+    assert_fails(node.write(true).await, "cannot be decoded");
+    node.write(false).await.expect("the command frees space");
+    node.write(true).await.expect("write");
+}
+
+/// An address has two encodings, and a tagged enum expects the one for humans.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_address_within_a_tagged_enum_survives() {
+    data! { #[serde(tag = "type")] enum Host { Fixed { address: IpAddr } } }
+    machine!(Hosts { all: Vec<Host> }, |state, host: Host| -> () { state.all.push(host) });
+
+    let node = single::<Hosts>().start().await.expect("start");
+    node.write(Host::Fixed { address: [10, 0, 0, 1].into() }).await.expect("write");
+    node.take_snapshot().await.expect("take a snapshot");
+}
+
+/// The writer has the stack of a main thread, which is larger than the default of other threads.
+#[test]
+fn a_command_with_large_levels_fits_the_stacks_of_the_node() {
+    data! { enum Tree { Leaf, Node { weights: [[u64; 32]; 8], next: Option<Box<Tree>> } } }
+    machine!(Trees {}, |_state, _: Tree| -> () {});
+
+    let write = async {
+        let grow = |tree, _| Tree::Node { weights: [[0; 32]; 8], next: Some(Box::new(tree)) };
+        let node = single::<Trees>().start().await.expect("start");
+        node.write((0..50).fold(Tree::Leaf, grow)).await.expect("write");
+    };
+    let run = || tokio::runtime::Runtime::new().expect("start a runtime").block_on(write);
+    let writer = std::thread::Builder::new().stack_size(8 << 20).spawn(run);
+    writer.expect("spawn a thread").join().expect("the write succeeds");
 }

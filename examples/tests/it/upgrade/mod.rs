@@ -99,13 +99,11 @@ fn each_release_reads_the_samples_of_the_previous_one() -> Result<(), balsa_raft
     let released = Samples::record(version_1::Queue::default(), commands, 1)?;
     released.replay::<Queue>()?.replay::<version_1::Queue>()?;
 
-    let commands = [
-        Command::Push("a".into()),
-        Command::Push("b".into()),
-        Command::Take(2),
-        Command::Cancel(2),
-    ];
-    let released = Samples::record(Queue::default(), commands, 2)?;
+    let push = || Command::Push("a".into());
+    let commands = || [push(), push(), Command::Take(2), Command::Cancel(2)];
+    Samples::record(Queue::default(), commands(), 1)?.replay::<version_1::Queue>()?;
+
+    let released = Samples::record(Queue::default(), commands(), 2)?;
     released.replay::<version_3::Queue>()?.replay::<Queue>()?;
     Ok(())
 }
