@@ -15,10 +15,10 @@ use tonic::transport::Channel;
 use super::support::send_http;
 
 const BALSA: &str = env!("CARGO_BIN_EXE_balsa");
-pub const READY: &str = "ready to serve client requests";
+pub(crate) const READY: &str = "ready to serve client requests";
 
 /// Runs the binary until it exits. Returns its exit code, standard output and standard error.
-pub fn run(flags: &[&str]) -> (Option<i32>, String, String) {
+pub(crate) fn run(flags: &[&str]) -> (Option<i32>, String, String) {
     let output = Command::new(BALSA).env_clear().args(flags).output();
     let Output { status, stdout, stderr } = output.expect("run balsa");
     let text = |bytes| String::from_utf8(bytes).expect("output is UTF-8");
@@ -26,7 +26,7 @@ pub fn run(flags: &[&str]) -> (Option<i32>, String, String) {
 }
 
 /// A [`Process`] with a working directory, and with addresses for its flags.
-pub struct Balsa {
+pub(crate) struct Balsa {
     pub process: Process,
     pub client: SocketAddr,
     pub peer: SocketAddr,
@@ -34,7 +34,7 @@ pub struct Balsa {
 }
 
 impl Balsa {
-    pub fn unstarted() -> Balsa {
+    pub(crate) fn unstarted() -> Balsa {
         let directory = tempfile::tempdir().expect("create temp dir");
         let process = Process::new(Spec {
             name: "balsa".to_owned(),
@@ -47,14 +47,14 @@ impl Balsa {
     }
 
     /// Starts a single node with these extra flags.
-    pub fn node(flags: &str) -> Balsa {
+    pub(crate) fn node(flags: &str) -> Balsa {
         let mut node = Balsa::unstarted();
         node.start_node(flags);
         node
     }
 
     /// The flags of a single node named n1. Later flags override them.
-    pub fn node_flags(&self) -> String {
+    pub(crate) fn node_flags(&self) -> String {
         let Balsa { client, peer, .. } = self;
         format!(
             "--name n1 {NO_ELECTIONS} \
@@ -64,12 +64,16 @@ impl Balsa {
     }
 
     /// Starts the process with [`Balsa::node_flags`] and these.
-    pub fn start_node(&mut self, flags: &str) {
+    pub(crate) fn start_node(&mut self, flags: &str) {
         self.start_with(&format!("{} {flags}", self.node_flags()), |command| command);
     }
 
     /// Starts the process with only these arguments, and with an empty log.
-    pub fn start_with(&mut self, args: &str, adjust: impl FnOnce(&mut Command) -> &mut Command) {
+    pub(crate) fn start_with(
+        &mut self,
+        args: &str,
+        adjust: impl FnOnce(&mut Command) -> &mut Command,
+    ) {
         fs::write(&self.process.spec().log, "").expect("clear the log");
         let started = self.process.start_with(|command| {
             adjust(command.current_dir(&self.directory).args(args.split_whitespace()))
@@ -78,17 +82,17 @@ impl Balsa {
     }
 
     /// A path in the working directory.
-    pub fn path(&self, relative: &str) -> PathBuf {
+    pub(crate) fn path(&self, relative: &str) -> PathBuf {
         self.directory.path().join(relative)
     }
 
     /// Standard output and standard error since the last start.
-    pub fn log(&self) -> String {
+    pub(crate) fn log(&self) -> String {
         fs::read_to_string(&self.process.spec().log).expect("read the log")
     }
 
     /// Waits for a text in the log, and fails if the process exits first.
-    pub fn wait_for_log(&mut self, text: &str) {
+    pub(crate) fn wait_for_log(&mut self, text: &str) {
         until_blocking(&format!("{text:?} in the log"), || {
             self.process.check().expect("the process is running");
             self.log().contains(text)
@@ -96,32 +100,32 @@ impl Balsa {
     }
 
     /// Waits until the node serves reads and writes.
-    pub fn ready(&mut self) {
+    pub(crate) fn ready(&mut self) {
         self.wait_for_log(READY);
     }
 
     /// A client of the `KV` service.
-    pub async fn kv(&self) -> KvClient<Channel> {
+    pub(crate) async fn kv(&self) -> KvClient<Channel> {
         KvClient::connect(format!("http://{}", self.client)).await.expect("connect to node")
     }
 
     /// Sends an HTTP request. Returns the response's head and body.
-    pub async fn page(&self, path: &str) -> (String, String) {
+    pub(crate) async fn page(&self, path: &str) -> (String, String) {
         send_http(self.client, &format!("GET {path} HTTP/1.0\r\n\r\n")).await
     }
 
     /// Whether the client address accepts connections.
-    pub fn listens(&self) -> bool {
+    pub(crate) fn listens(&self) -> bool {
         TcpStream::connect(self.client).is_ok()
     }
 
     /// Waits for the process to exit.
-    pub fn exit_code(&mut self) -> Option<i32> {
+    pub(crate) fn exit_code(&mut self) -> Option<i32> {
         self.process.wait(STEP_TIMEOUT).expect("the process exits").code()
     }
 
     /// Sends SIGTERM. The process must exit with code 0.
-    pub fn stop(&mut self) {
+    pub(crate) fn stop(&mut self) {
         assert_eq!(self.process.stop(STEP_TIMEOUT).expect("the process exits").code(), Some(0));
     }
 }

@@ -23,10 +23,10 @@ use tonic::transport::{Channel, Endpoint};
 const MEMORY_BYTES: u64 = 14 * (64 << 20);
 
 /// A timeout that a test waits for.
-pub const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
+pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A single node whose timeouts outlast any stall of a busy machine.
-pub fn builder(directory: &TempDir) -> NodeBuilder {
+pub(crate) fn builder(directory: &TempDir) -> NodeBuilder {
     Node::builder()
         .data_dir(directory.path())
         .state_in_memory()
@@ -38,7 +38,7 @@ pub fn builder(directory: &TempDir) -> NodeBuilder {
 }
 
 /// A node and its server.
-pub struct TestServer {
+pub(crate) struct TestServer {
     /// The client address.
     pub address: SocketAddr,
     /// The metrics address.
@@ -54,17 +54,17 @@ pub struct TestServer {
 
 impl TestServer {
     /// A single node that is the leader.
-    pub async fn start() -> TestServer {
+    pub(crate) async fn start() -> TestServer {
         TestServer::with(Options::default()).await
     }
 
     /// A single leader with custom options.
-    pub async fn with(options: Options) -> TestServer {
+    pub(crate) async fn with(options: Options) -> TestServer {
         TestServer::with_node(options, |node| node).await
     }
 
     /// Like [`TestServer::with`]. `configure` changes the node's settings.
-    pub async fn with_node(
+    pub(crate) async fn with_node(
         options: Options,
         configure: impl FnOnce(NodeBuilder) -> NodeBuilder,
     ) -> TestServer {
@@ -74,12 +74,12 @@ impl TestServer {
     }
 
     /// A node that was ready, but whose only peer has stopped. Its calls wait for a leader.
-    pub async fn without_leader() -> TestServer {
+    pub(crate) async fn without_leader() -> TestServer {
         TestServer::without_leader_and(Options::default(), STEP_TIMEOUT).await
     }
 
     /// Like [`TestServer::without_leader`], with custom options and a timeout for requests.
-    pub async fn without_leader_and(options: Options, timeout: Duration) -> TestServer {
+    pub(crate) async fn without_leader_and(options: Options, timeout: Duration) -> TestServer {
         let addresses = [ports::address(), ports::address()];
         let served =
             TestServer::launch(options, timeout, |node| one_of_two(node, addresses, 0)).await;
@@ -97,7 +97,7 @@ impl TestServer {
     }
 
     /// A node whose only peer has never run.
-    pub async fn not_ready() -> TestServer {
+    pub(crate) async fn not_ready() -> TestServer {
         let addresses = [ports::address(), ports::address()];
         TestServer::launch(Options::default(), STEP_TIMEOUT, |node| one_of_two(node, addresses, 0))
             .await
@@ -147,7 +147,7 @@ impl TestServer {
     /// all that arrives until the connection closes.
     ///
     /// That server starts after the request is sent, so a stalled test cannot miss the timeout.
-    pub async fn send_with_short_head_timeout(&self, request: &str) -> String {
+    pub(crate) async fn send_with_short_head_timeout(&self, request: &str) -> String {
         let address = ports::address();
         let listeners =
             Listeners { clients: vec![listen(address).into()], http: vec![], metrics: vec![] };
@@ -166,20 +166,20 @@ impl TestServer {
     }
 
     /// A channel to the server.
-    pub async fn channel(&self) -> Channel {
+    pub(crate) async fn channel(&self) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.address));
         endpoint.expect("parse URL").connect().await.expect("connect to node")
     }
 
     /// A client of the `KV` service.
-    pub async fn kv(&self) -> KvClient<Channel> {
+    pub(crate) async fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel().await)
             .max_decoding_message_size(usize::MAX)
             .max_encoding_message_size(usize::MAX)
     }
 
     /// Sends an HTTP/1.1 request. Returns the response's head and body.
-    pub async fn page(&self, path: &str) -> (String, String) {
+    pub(crate) async fn page(&self, path: &str) -> (String, String) {
         send_http(
             self.address,
             &format!("GET {path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n"),
@@ -188,7 +188,7 @@ impl TestServer {
     }
 
     /// The metrics.
-    pub async fn metrics_text(&self) -> String {
+    pub(crate) async fn metrics_text(&self) -> String {
         send_http(self.metrics, "GET /metrics HTTP/1.0\r\n\r\n").await.1
     }
 }
@@ -209,7 +209,7 @@ fn listen(address: SocketAddr) -> TcpListener {
 
 /// Sends an HTTP request and reads until the server closes the connection. Returns the head and the
 /// body of the response.
-pub async fn send_http(address: SocketAddr, request: &str) -> (String, String) {
+pub(crate) async fn send_http(address: SocketAddr, request: &str) -> (String, String) {
     let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
         stream.write_all(request.as_bytes()).await?;
@@ -226,7 +226,7 @@ pub async fn send_http(address: SocketAddr, request: &str) -> (String, String) {
 
 /// Begins a gRPC call, sends `body` without ending it unless `is_complete`, and returns the status in
 /// the response's headers. A gRPC client would enforce a timeout itself, but here the node must.
-pub async fn raw_call(
+pub(crate) async fn raw_call(
     address: SocketAddr,
     request: http::request::Builder,
     body: &'static [u8],
@@ -245,22 +245,22 @@ pub async fn raw_call(
 }
 
 /// A request to write one key.
-pub fn put(key: &'static str, value: &'static str) -> wire::PutRequest {
+pub(crate) fn put(key: &'static str, value: &'static str) -> wire::PutRequest {
     wire::PutRequest { key: key.into(), value: value.into(), ..Default::default() }
 }
 
 /// A request to read one key.
-pub fn get(key: &'static str) -> wire::RangeRequest {
+pub(crate) fn get(key: &'static str) -> wire::RangeRequest {
     wire::RangeRequest { key: key.into(), ..Default::default() }
 }
 
 /// An operation of a transaction.
-pub fn op(request: wire::request_op::Request) -> wire::RequestOp {
+pub(crate) fn op(request: wire::request_op::Request) -> wire::RequestOp {
     wire::RequestOp { request: Some(request) }
 }
 
 /// Asserts that the metrics contain this line.
 #[track_caller]
-pub fn assert_line(text: &str, line: &str) {
+pub(crate) fn assert_line(text: &str, line: &str) {
     assert!(text.lines().any(|found| found == line), "{line:?} is not in\n{text}");
 }

@@ -36,21 +36,21 @@ impl Drop for TempDir {
 
 /// The right to spawn child processes. Its holder must not call [`temp_dir`], which would block.
 #[cfg(feature = "rocksdb")]
-pub struct Spawner {
+pub(crate) struct Spawner {
     _exclusive: MutexGuard<'static, usize>,
 }
 
 #[cfg(feature = "rocksdb")]
 impl Spawner {
     /// Waits until no other test has a [`TempDir`] or a `Spawner`.
-    pub fn acquire() -> Spawner {
+    pub(crate) fn acquire() -> Spawner {
         let idle = DIR_DROPPED.wait_while(live_dirs(), |count| *count > 0);
         Spawner { _exclusive: idle.unwrap_or_else(PoisonError::into_inner) }
     }
 
     /// A command that runs one test of this binary with stdout piped. `module` is the test's
     /// `module_path!()`.
-    pub fn rerun(&self, module: &str, test: &str) -> std::process::Command {
+    pub(crate) fn rerun(&self, module: &str, test: &str) -> std::process::Command {
         let (_crate_name, module) = module.split_once("::").expect("the test is in a module");
         let binary = std::env::current_exe().expect("find the test binary");
         let mut command = std::process::Command::new(binary);

@@ -18,7 +18,7 @@ const WRITE: Ticket = Ticket(1);
 const READ: Ticket = Ticket(2);
 const CHANGE: Ticket = Ticket(3);
 
-pub struct Cluster {
+pub(crate) struct Cluster {
     /// For how long a node has not heard from its leader when a message arrives.
     pub silence: Time,
     nodes: BTreeMap<NodeId, (NodeSetup, Rc<Node>)>,
@@ -36,13 +36,13 @@ pub struct Cluster {
     leaders: BTreeMap<Term, NodeId>,
 }
 
-pub fn id(number: u64) -> NodeId {
+pub(crate) fn id(number: u64) -> NodeId {
     NodeId(number)
 }
 
 /// Setting up.
 impl Cluster {
-    pub fn new(nodes: u64, label: &str) -> Cluster {
+    pub(crate) fn new(nodes: u64, label: &str) -> Cluster {
         let node = |id| {
             let setup = NodeSetup {
                 config: Config::new(id, Incarnation(1)),
@@ -71,12 +71,12 @@ impl Cluster {
         }
     }
 
-    pub fn configure(&mut self, change: impl Fn(&mut Config)) {
+    pub(crate) fn configure(&mut self, change: impl Fn(&mut Config)) {
         self.set_up(|setup| change(&mut setup.config));
     }
 
     /// Makes only the first nodes members.
-    pub fn begin_with_voters(&mut self, count: u64) -> &mut Cluster {
+    pub(crate) fn begin_with_voters(&mut self, count: u64) -> &mut Cluster {
         self.set_up(|setup| {
             setup.initial_members = Membership::from_voters((1..=count).map(NodeId))
         });
@@ -84,12 +84,12 @@ impl Cluster {
     }
 
     /// Elects a leader before the recording begins.
-    pub fn begin_with_leader(&mut self, node: u64) {
+    pub(crate) fn begin_with_leader(&mut self, node: u64) {
         self.time_out(node).settle().heartbeat(node).settle();
         self.recording.omit_steps();
     }
 
-    pub fn finish(self) -> Recording {
+    pub(crate) fn finish(self) -> Recording {
         self.recording
     }
 
@@ -104,41 +104,41 @@ impl Cluster {
 
 /// The schedule.
 impl Cluster {
-    pub fn say(&mut self, text: &str) {
+    pub(crate) fn say(&mut self, text: &str) {
         self.step(None, "chapter", text);
     }
 
-    pub fn time_out(&mut self, node: u64) -> &mut Cluster {
+    pub(crate) fn time_out(&mut self, node: u64) -> &mut Cluster {
         self.event(id(node), "timeout", "", Event::Wakeup)
     }
 
-    pub fn heartbeat(&mut self, node: u64) -> &mut Cluster {
+    pub(crate) fn heartbeat(&mut self, node: u64) -> &mut Cluster {
         self.event(id(node), "heartbeat", "", Event::Wakeup)
     }
 
-    pub fn write(&mut self, node: u64, name: &'static str) -> &mut Cluster {
+    pub(crate) fn write(&mut self, node: u64, name: &'static str) -> &mut Cluster {
         let proposal = Proposal { ticket: WRITE, format: 0, payload: name.into(), request: None };
         self.event(id(node), "request", &format!("write {name}"), Event::Propose(vec![proposal]))
     }
 
-    pub fn read(&mut self, node: u64) -> &mut Cluster {
+    pub(crate) fn read(&mut self, node: u64) -> &mut Cluster {
         self.event(id(node), "request", "read", Event::Read(READ))
     }
 
-    pub fn change(&mut self, node: u64, step: Step) -> &mut Cluster {
+    pub(crate) fn change(&mut self, node: u64, step: Step) -> &mut Cluster {
         let change = Change::Steps { steps: vec![step], leave: LeaveMode::Auto };
         let text = change.to_string();
         self.event(id(node), "operator", &text, Event::ChangeMembership { ticket: CHANGE, change })
     }
 
     /// Makes the node's writes wait for [`Cluster::sync`], until it crashes.
-    pub fn slow_disk(&mut self, node: u64) -> &mut Cluster {
+    pub(crate) fn slow_disk(&mut self, node: u64) -> &mut Cluster {
         self.setup(id(node)).slow_disk = true;
         self
     }
 
     /// Completes the node's oldest write.
-    pub fn sync(&mut self, node: u64) -> &mut Cluster {
+    pub(crate) fn sync(&mut self, node: u64) -> &mut Cluster {
         if self.step(Some(id(node)), "synced", "") {
             self.react(id(node), &NodeEvent::Written);
         }
@@ -146,7 +146,7 @@ impl Cluster {
     }
 
     /// Cuts the node's power. It loses its unsynced writes, its clients and its last messages.
-    pub fn crash(&mut self, node: u64) -> &mut Cluster {
+    pub(crate) fn crash(&mut self, node: u64) -> &mut Cluster {
         let node = id(node);
         if self.step(Some(node), "crash", "") {
             self.down.insert(node);
@@ -158,7 +158,7 @@ impl Cluster {
         self
     }
 
-    pub fn restart(&mut self, node: u64) -> &mut Cluster {
+    pub(crate) fn restart(&mut self, node: u64) -> &mut Cluster {
         if self.step(Some(id(node)), "boot", "") {
             self.down.remove(&id(node));
             self.show(id(node));
@@ -167,22 +167,22 @@ impl Cluster {
     }
 
     /// Separates these nodes from the others.
-    pub fn partition(&mut self, nodes: &[u64]) -> &mut Cluster {
+    pub(crate) fn partition(&mut self, nodes: &[u64]) -> &mut Cluster {
         let names: Vec<_> = nodes.iter().map(|node| id(*node).to_string()).collect();
         let text = format!("the network separates {} from the others", names.join(", "));
         self.set_partition(nodes, "fault", &text)
     }
 
-    pub fn heal(&mut self) -> &mut Cluster {
+    pub(crate) fn heal(&mut self) -> &mut Cluster {
         self.set_partition(&[], "healed", "")
     }
 
     /// Delivers messages in the order in which they were sent, until there are none.
-    pub fn settle(&mut self) -> &mut Cluster {
+    pub(crate) fn settle(&mut self) -> &mut Cluster {
         self.settle_until(|_| false)
     }
 
-    pub fn settle_until(&mut self, is_reached: impl Fn(&Cluster) -> bool) -> &mut Cluster {
+    pub(crate) fn settle_until(&mut self, is_reached: impl Fn(&Cluster) -> bool) -> &mut Cluster {
         while !is_reached(self) && self.recording.violation().is_none() {
             self.lose_undeliverable();
             let Some(packet) = self.packets.pop_front() else { break };
@@ -197,7 +197,7 @@ impl Cluster {
     }
 
     /// Reports a violation unless the node leads.
-    pub fn expect_leader(&mut self, node: u64) {
+    pub(crate) fn expect_leader(&mut self, node: u64) {
         if !self.leads(node) {
             let text = format!(
                 "The cluster has lost its leader {}, although that node was healthy and had a majority.",
@@ -207,11 +207,11 @@ impl Cluster {
         }
     }
 
-    pub fn status(&self, node: u64) -> Status {
+    pub(crate) fn status(&self, node: u64) -> Status {
         self.nodes[&id(node)].1.status()
     }
 
-    pub fn leads(&self, node: u64) -> bool {
+    pub(crate) fn leads(&self, node: u64) -> bool {
         self.status(node).role == RoleName::Leader
     }
 }

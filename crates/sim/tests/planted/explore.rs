@@ -6,7 +6,7 @@ use balsa_sim::explore::search::StopReason;
 use balsa_sim::explore::{bugs, scenarios};
 
 /// Each bug must be caught within this many states.
-pub const MAX_STATES: u64 = 600_000;
+pub(crate) const MAX_STATES: u64 = 600_000;
 
 #[test]
 fn each_bug_is_listed_once_with_a_scenario() {

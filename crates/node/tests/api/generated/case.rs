@@ -13,7 +13,7 @@ use super::messages::{Format, Generator, Shape, choose, corrupt, filler, up_to_p
 use super::schema::{Method, Schema};
 
 /// Seeds below this one generate smaller requests, so that the short form is quick.
-pub const FIRST_LARGE_SEED: u64 = 1000;
+pub(crate) const FIRST_LARGE_SEED: u64 = 1000;
 
 /// The default limit of a gRPC message, in bytes.
 const MESSAGE_BYTES: u32 = 2 << 20;
@@ -44,7 +44,7 @@ const HEADERS: [&str; 18] = [
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Transport {
+pub(crate) enum Transport {
     Grpc,
     JsonOverHttp1,
     JsonOverHttp2,
@@ -52,7 +52,7 @@ pub enum Transport {
 }
 
 /// One request, which is sent `calls` times on one connection.
-pub struct Case {
+pub(crate) struct Case {
     pub transport: Transport,
     /// Whether the client sends the token of the restricted user.
     pub is_user: bool,
@@ -76,7 +76,7 @@ pub struct Case {
 }
 
 impl Case {
-    pub fn generate(schema: &Schema, seed: u64) -> Case {
+    pub(crate) fn generate(schema: &Schema, seed: u64) -> Case {
         let mut rng = Random::new(seed);
         let method = choose_method(schema, seed, &mut rng);
         let (transport, path) = match method.gateway_path {
@@ -127,7 +127,7 @@ impl Case {
         case
     }
 
-    pub fn body_bytes(&self) -> usize {
+    pub(crate) fn body_bytes(&self) -> usize {
         self.messages.iter().map(Bytes::len).sum()
     }
 

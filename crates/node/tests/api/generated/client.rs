@@ -23,7 +23,7 @@ const WINDOW_BYTES: u32 = 1 << 30;
 
 /// What a client has seen so far.
 #[derive(Debug, Default)]
-pub struct Traffic {
+pub(crate) struct Traffic {
     /// The bytes written to the socket.
     pub sent_bytes: Cell<u64>,
     /// The size of all responses that are not errors.
@@ -58,7 +58,7 @@ impl Traffic {
 type Outcome = Result<(), Box<dyn Error>>;
 
 /// Returns when the server has ended all calls or the connection.
-pub async fn send(case: &Case, address: SocketAddr, token: &str, traffic: &Traffic) {
+pub(crate) async fn send(case: &Case, address: SocketAddr, token: &str, traffic: &Traffic) {
     let socket = TcpStream::connect(address).await.expect("connect to the server");
     socket.set_nodelay(true).expect("disable Nagle's algorithm");
     // An orderly close would wait behind the bytes that the server has chosen not to read.

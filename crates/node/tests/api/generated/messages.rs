@@ -12,14 +12,14 @@ use super::schema::{Field, Kind, Schema};
 use super::{PERMITTED_PREFIX, USER};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Format {
+pub(crate) enum Format {
     Protobuf,
     Json,
 }
 
 /// What all messages of a case have in common.
 #[derive(Clone, Copy, Debug)]
-pub struct Shape {
+pub(crate) struct Shape {
     /// About how many leaves a message has.
     pub leaves: u64,
     /// How many lists of one element are nested before the message branches out.
@@ -41,7 +41,7 @@ pub struct Shape {
 
 impl Shape {
     /// A message has up to `2^scale` leaves, and strings of up to `2^(scale + 4)` bytes.
-    pub fn random(rng: &mut Random, scale: u64) -> Shape {
+    pub(crate) fn random(rng: &mut Random, scale: u64) -> Shape {
         Shape {
             leaves: if rng.percent(70) { up_to_power(rng, scale) } else { 1 },
             depth: choose(rng, &[0, 0, 0, 2, 12, 20, 24, 27, 28, 29, 32, 49, 200]),
@@ -56,7 +56,7 @@ impl Shape {
     }
 }
 
-pub struct Generator<'a> {
+pub(crate) struct Generator<'a> {
     schema: &'a Schema,
     rng: Random,
     format: Format,
@@ -67,12 +67,17 @@ pub struct Generator<'a> {
 }
 
 impl<'a> Generator<'a> {
-    pub fn new(schema: &'a Schema, rng: Random, format: Format, shape: Shape) -> Generator<'a> {
+    pub(crate) fn new(
+        schema: &'a Schema,
+        rng: Random,
+        format: Format,
+        shape: Shape,
+    ) -> Generator<'a> {
         Generator { schema, rng, format, shape, unused_long_bytes: shape.long_bytes, values: 0 }
     }
 
     /// An encoded message of the type with this index.
-    pub fn generate(&mut self, of_type: usize) -> Vec<u8> {
+    pub(crate) fn generate(&mut self, of_type: usize) -> Vec<u8> {
         self.values += 1;
         self.message(of_type, self.shape.leaves, self.shape.depth)
     }
@@ -255,7 +260,7 @@ impl<'a> Generator<'a> {
 }
 
 /// Cuts a message off, or overwrites or inserts some bytes.
-pub fn corrupt(rng: &mut Random, message: &mut Vec<u8>) {
+pub(crate) fn corrupt(rng: &mut Random, message: &mut Vec<u8>) {
     let position = rng.below(message.len() as u64 + 1) as usize;
     match rng.below(3) {
         0 => message.truncate(position),
@@ -269,17 +274,17 @@ pub fn corrupt(rng: &mut Random, message: &mut Vec<u8>) {
 }
 
 /// A byte to fill a long string with. Most of them grow when they are escaped.
-pub fn filler(rng: &mut Random) -> u8 {
+pub(crate) fn filler(rng: &mut Random) -> u8 {
     choose(rng, b"aa1%\\!\x7f\xff")
 }
 
 /// A number from 1 to `2^exponent`. Each order of magnitude is as likely as any other.
-pub fn up_to_power(rng: &mut Random, exponent: u64) -> u64 {
+pub(crate) fn up_to_power(rng: &mut Random, exponent: u64) -> u64 {
     let high = 1 << rng.between(0, exponent);
     rng.between(high / 2 + 1, high)
 }
 
-pub fn choose<T: Copy>(rng: &mut Random, items: &[T]) -> T {
+pub(crate) fn choose<T: Copy>(rng: &mut Random, items: &[T]) -> T {
     *rng.pick(items).expect("there is something to choose from")
 }
 

@@ -6,13 +6,13 @@ use balsa_proto::gateway::GATEWAY_ROUTES;
 use prost_reflect::{DescriptorPool, FieldDescriptor, MessageDescriptor, MethodDescriptor};
 
 /// What the generator needs of the descriptors, in a form that is quick to walk.
-pub struct Schema {
+pub(crate) struct Schema {
     pub methods: Vec<Method>,
     /// The fields of each message type.
     pub types: Vec<Vec<Field>>,
 }
 
-pub struct Method {
+pub(crate) struct Method {
     pub grpc_path: String,
     pub gateway_path: Option<&'static str>,
     /// The index of the request's type.
@@ -24,7 +24,7 @@ pub struct Method {
     pub may_stay_open: bool,
 }
 
-pub struct Field {
+pub(crate) struct Field {
     pub number: u32,
     pub name: String,
     pub kind: Kind,
@@ -35,7 +35,7 @@ pub struct Field {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub(crate) enum Kind {
     /// An integer or an enum.
     Number,
     Bool,
@@ -49,7 +49,7 @@ pub enum Kind {
 const WAITING: [&str; 3] = ["Lock", "Campaign", "Authenticate"];
 
 impl Schema {
-    pub fn load() -> Schema {
+    pub(crate) fn load() -> Schema {
         let mut pool = DescriptorPool::new();
         for files in [
             balsa_proto::FILE_DESCRIPTOR_SET,

@@ -26,7 +26,7 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use super::{Cost, PERMITTED_PREFIX, USER};
 use crate::support::builder;
 
-pub struct MeasuredServer {
+pub(crate) struct MeasuredServer {
     pub address: SocketAddr,
     /// The token of the restricted user.
     pub token: String,
@@ -42,7 +42,7 @@ pub struct MeasuredServer {
 }
 
 impl MeasuredServer {
-    pub async fn start() -> MeasuredServer {
+    pub(crate) async fn start() -> MeasuredServer {
         let address = ports::address();
         let directory = tempfile::tempdir().expect("create temp dir");
         let auth = AuthSettings { bcrypt_cost: 4, token_ttl: Duration::from_secs(24 * 3600) };
@@ -84,7 +84,7 @@ impl MeasuredServer {
     }
 
     /// Polls one task, if any is ready, and returns what that has allocated.
-    pub fn turn(&self) -> Cost {
+    pub(crate) fn turn(&self) -> Cost {
         // With an event interval of 1, the runtime returns to this future after each task.
         let poll_one_task = || self.runtime.block_on(yield_once());
         let allocated = allocation_counter::measure(poll_one_task);
@@ -92,17 +92,17 @@ impl MeasuredServer {
     }
 
     /// Whether all connections and calls have ended.
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.runtime.metrics().num_alive_tasks() <= self.idle_tasks
     }
 
     /// The longest field of a log line since the last call, in bytes.
-    pub fn take_longest_logged_bytes(&self) -> u64 {
+    pub(crate) fn take_longest_logged_bytes(&self) -> u64 {
         self.longest_logged_bytes.swap(0, Ordering::Relaxed)
     }
 
     /// Removes all keys, history and leases, so that a case does not depend on earlier ones.
-    pub async fn clear(&self) -> Result<(), Error> {
+    pub(crate) async fn clear(&self) -> Result<(), Error> {
         let client = self.node.client();
         for lease in client.leases().await? {
             // It may have expired in the meantime.
