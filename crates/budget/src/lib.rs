@@ -40,6 +40,7 @@
 
 mod group;
 mod ledger;
+mod resources;
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -48,6 +49,8 @@ use std::task::{Context, Poll, Waker};
 use balsa_panics::recover;
 use group::Group;
 use ledger::{Allocation, Ledger, Ticket};
+
+pub use resources::{Accounts, Pools, Resources, SMALL_BYTES};
 
 /// The size of a [`Pool`], in the unit of its permits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,17 +8,17 @@
 //!   hide the response of a write that has been executed.
 //!
 //! gRPC calls are not checked: a web page cannot send them over HTTP/2, and those that it sends
-//! over HTTP/1 are rejected ([`go_grpc::check_head`]).
+//! over HTTP/1 are rejected ([`crate::go_grpc::check_head`]).
 
 use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::State;
 use axum::middleware::Next;
+use balsa_connection::{Call, is_grpc, quote::excerpt};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 
-use crate::quote::excerpt;
-use crate::{go_grpc, pages, redirect};
+use crate::{pages, redirect};
 
 /// The `Access-Control-Allow-Origin` value that allows every origin.
 const ALL: HeaderValue = HeaderValue::from_static("*");
@@ -29,10 +29,6 @@ const HEADERS: HeaderValue = HeaderValue::from_static("accept, content-type, aut
 const SEC_FETCH_SITE: &str = "sec-fetch-site";
 /// The console sets this. A page of another origin cannot, since [`HEADERS`] does not list it.
 const REQUESTED_WITH: &str = "x-requested-with";
-
-/// Marks a request that came over TLS.
-#[derive(Clone, Copy)]
-pub(crate) struct TlsMarker;
 
 /// The allowed hosts and origins.
 #[derive(Debug)]
@@ -49,12 +45,13 @@ pub(crate) async fn check(
     request: Request<Body>,
     next: Next,
 ) -> Response<Body> {
-    if go_grpc::is_call(&request) {
+    if is_grpc(&request) {
         return next.run(request).await;
     }
 
     let host = host(&request);
-    let checks_host = !access.hosts.is_empty() && request.extensions().get::<TlsMarker>().is_none();
+    let checks_host = !access.hosts.is_empty()
+        && !Call::from_extensions(request.extensions()).connection.is_tls();
     if checks_host && !access.hosts.iter().any(|allowed| allowed == host) {
         let host = excerpt(host);
         let text = format!(

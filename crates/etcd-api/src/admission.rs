@@ -18,21 +18,22 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::body::Body as HttpBody;
+use balsa_connection::{BodyReader, Call, convert, offload};
+use balsa_raft_replica::Trace;
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use http::{Request, Response, StatusCode};
 use http_body::{Body, Frame, SizeHint};
 use tokio::time::Sleep;
 use tonic::Status;
-use tower_service::Service;
+use tonic::codegen::BoxFuture;
 
 use crate::auth::{AnonymousCall, Authenticator, MAX_ANONYMOUS_BYTES};
-use crate::call::{Call, convert};
-use crate::messages::{BodyReader, RequestReader, take_stream};
+use crate::messages::{RequestReader, take_stream};
 use crate::metrics::{ClientBytes, Metrics};
 use crate::readiness::ReadinessGate;
 use crate::service::standby;
-use crate::{go_grpc, offload, status};
+use crate::{go_grpc, status};
 
 /// What the admission checks of all services share.
 #[derive(Clone)]
@@ -46,29 +47,22 @@ pub(crate) struct AdmissionChecks {
     pub sending_timeout: Duration,
 }
 
-/// Wraps a gRPC service with admission checks.
-#[derive(Clone)]
-pub(crate) struct Admission<S> {
-    pub inner: S,
-    pub checks: Arc<AdmissionChecks>,
+/// Starts a call of a generated gRPC service.
+pub(crate) type Handler = Box<
+    dyn Fn(Request<HttpBody>) -> BoxFuture<Response<tonic::body::Body>, Infallible> + Send + Sync,
+>;
+
+/// A gRPC service behind its admission checks.
+pub(crate) struct Admission {
+    pub handler: Handler,
+    pub checks: AdmissionChecks,
 }
 
-impl<S> Service<Request<HttpBody>> for Admission<S>
-where
-    S: Service<Request<HttpBody>, Response = Response<tonic::body::Body>, Error = Infallible>,
-    S: Clone + Send + 'static,
-    S::Future: Unpin + Send + 'static,
-{
-    type Response = Response<ResponseBody>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.inner.poll_ready(context)
-    }
-
-    fn call(&mut self, request: Request<HttpBody>) -> Self::Future {
-        let Admission { inner, checks } = self.clone();
+impl Admission {
+    pub(crate) fn call(
+        self: Arc<Self>,
+        request: Request<HttpBody>,
+    ) -> BoxFuture<Response<ResponseBody>, Infallible> {
         Box::pin(async move {
             let mut deadline = match go_grpc::check_head(&request) {
                 Ok(timeout) => timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout))),
@@ -77,7 +71,7 @@ where
 
             let served = tokio::select! {
                 biased;
-                served = checks.serve(inner, request) => served,
+                served = self.checks.serve(&self.handler, request) => served,
                 Some(()) = OptionFuture::from(deadline.as_mut()) => Err(status::deadline_exceeded()),
             };
 
@@ -90,15 +84,11 @@ where
 }
 
 impl AdmissionChecks {
-    async fn serve<S>(
+    async fn serve(
         &self,
-        mut service: S,
+        handler: &Handler,
         mut request: Request<HttpBody>,
-    ) -> Result<Response<ResponseBody>, Status>
-    where
-        S: Service<Request<HttpBody>, Response = Response<tonic::body::Body>, Error = Infallible>,
-        S::Future: Unpin + Send + 'static,
-    {
+    ) -> Result<Response<ResponseBody>, Status> {
         let call = Arc::clone(Call::from_extensions(request.extensions()));
         let uri = request.uri().clone();
 
@@ -106,7 +96,7 @@ impl AdmissionChecks {
         if is_short {
             call.set_open_request(uri.clone())
         } else {
-            call.set_long_lived()?
+            call.set_long_lived().map_err(status::from_call_error)?
         }
 
         self.gate.admit(uri.path()).await?;
@@ -130,8 +120,10 @@ impl AdmissionChecks {
             traffic: self.metrics.client_bytes(),
         };
 
-        let serving = service.call(request.map(|body| requests(body).into_body()));
-        let Ok(mut response) = offload::drive(&call, serving).await?;
+        let serving = handler(request.map(|body| requests(body).into_body()));
+        let Ok(mut response) = offload::drive(&call, serving, Trace::continue_in)
+            .await
+            .map_err(status::from_call_error)?;
         take_stream(&mut response);
         go_grpc::reword_status(response.headers_mut(), uri.path(), self.message_bytes);
 

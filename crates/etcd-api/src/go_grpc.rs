@@ -4,10 +4,9 @@
 
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderName, Method, Request, StatusCode, Version, header};
+use balsa_connection::quote::{MAX_QUOTED_BYTES, excerpt};
+use http::{HeaderMap, HeaderName, Method, Request, StatusCode, header};
 use tonic::{Code, Status};
-
-use crate::quote::{MAX_QUOTED_BYTES, excerpt};
 
 const GRPC: &str = "application/grpc";
 
@@ -18,13 +17,6 @@ pub(crate) struct HeadRejection {
     pub status: Status,
     /// The HTTP status.
     pub http: StatusCode,
-}
-
-/// Whether this is a gRPC call, valid or not.
-pub(crate) fn is_call<B>(request: &Request<B>) -> bool {
-    let kind = request.headers().get(header::CONTENT_TYPE);
-    request.version() == Version::HTTP_2
-        && kind.is_some_and(|kind| kind.as_bytes().starts_with(GRPC.as_bytes()))
 }
 
 /// Checks the headers of a call. Returns the client's timeout, if any.

@@ -53,7 +53,6 @@
 //! | `startup_probes` | liveness probes before there is a node |
 //! | `recorder` | sampling the load, noticing events, and sharing both with the other members |
 //! | `router` | the service or handler for each path |
-//! | `connection` | client connections and their eviction, flow control, write coalescing, ping limits |
 //! | `admission` | the checks that run before a gRPC message is read |
 //! | `service` | the gRPC services |
 //! | `access` | host and origin checks for HTTP requests |
@@ -65,13 +64,9 @@
 //! | `auth` | authentication, per-method rules, JWTs, the audit log |
 //! | `metrics` | Prometheus metrics, also pushed over OTLP |
 //! | `otlp` | the OpenTelemetry collector, and tracing |
-//! | `offload` | moving expensive work off the threads that serve connections |
-//! | `call` | the memory that one call holds; detecting stalled clients |
-//! | `clients` | the connections, their accounts and their load |
 //! | `slow` | the log of slow requests |
 //! | `timeline` | the recent load, events and slow requests of all members |
 //! | `go_grpc` | grpc-go's header checks and error messages |
-//! | `quote` | how much of a client's input errors and logs show |
 //! | `convert` | from the store's responses to etcd's messages |
 //! | `status` | from errors to gRPC statuses |
 //! | `version` | the versions reported to clients |
@@ -80,9 +75,6 @@
 mod access;
 mod admission;
 mod auth;
-mod call;
-mod clients;
-mod connection;
 mod convert;
 mod debug_vars;
 mod discovery;
@@ -90,11 +82,9 @@ mod gateway;
 mod go_grpc;
 mod messages;
 mod metrics;
-mod offload;
 mod options;
 mod otlp;
 mod pages;
-mod quote;
 mod readiness;
 mod recorder;
 mod redirect;
@@ -113,6 +103,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_budget::{Limits, Pool};
+use balsa_connection::{ClientRegistry, ConnectionHandler, ConnectionTable, Port, Settings};
 use balsa_kv_service::server::{Backend, Pools};
 use balsa_kv_service::{Client, ClientLimits};
 use balsa_raft_net::listener::Backlog;
@@ -126,9 +117,9 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use auth::Authenticator;
-use connection::{ConnectionHandler, ConnectionTable, Port};
 use options::max_backlog;
-use router::Routers;
+use router::{ApiRouter, Routers};
+use slow::SlowCalls;
 
 pub use auth::{Jwt, JwtError};
 pub use balsa_console::{Mode as ConsoleMode, is_built as has_console};
@@ -170,6 +161,7 @@ pub struct Server {
     health: HealthReporter,
     addresses: Vec<ListenAddress>,
     drain_timeout: Duration,
+    clients: Arc<ClientRegistry>,
 }
 
 impl fmt::Debug for Server {
@@ -278,6 +270,7 @@ impl Server {
             health: routers.health,
             addresses: Vec::new(),
             drain_timeout: options.drain_timeout,
+            clients: Arc::clone(metrics.clients()),
         };
 
         let auth = client.clone();
@@ -302,20 +295,24 @@ impl Server {
         let ready = CancellationToken::new();
         let prefer_http1 = |listener: Listener| listener.prefer_http1_until(ready.clone());
         let with_grpc = listeners.clients.into_iter().map(prefer_http1).collect();
-        server.spawn(follow_node(client.clone(), ready, server.health.clone()));
+        server.spawn(follow_node(client.clone(), ready.clone(), server.health.clone()));
 
-        for (listeners, http1_router, http2_router, port, withholds_http2_for) in [
-            (with_grpc, http1, http2, &for_clients, Some(client.clone())),
+        let slow =
+            SlowCalls { log: Arc::clone(&metrics.slow_log), thresholds: options.slow_requests };
+        let settings = Settings { observer: Some(Arc::new(slow)), ..options.connection_settings() };
+        let settings = Arc::new(settings);
+
+        for (listeners, http1, http2, port, http2_after) in [
+            (with_grpc, http1, http2, &for_clients, Some(ready)),
             (listeners.http, routers.http.clone(), routers.http, &for_clients, None),
             (listeners.metrics, routers.metrics.clone(), routers.metrics, &for_metrics, None),
         ] {
             let handler = ConnectionHandler {
-                http1_router,
-                http2_router,
-                options: Arc::new(options.clone()),
+                http1,
+                http2,
+                settings: Arc::clone(&settings),
                 port: Arc::clone(port),
-                metrics: Arc::clone(&metrics),
-                withholds_http2_for,
+                http2_after,
                 stop: server.stop.clone(),
             };
 
@@ -370,10 +367,19 @@ impl Server {
         let memory = pools.calls.account().empty_permit();
         let table = ConnectionTable::new(max_connections, memory, requires_user);
         self.spawn(Arc::clone(&table).keep_headroom());
-        Arc::new(Port { backlog: Backlog::new("client", max_backlog), table, pools })
+        Arc::new(Port {
+            backlog: Backlog::new("client", max_backlog),
+            table,
+            pools,
+            clients: Arc::clone(&self.clients),
+        })
     }
 
-    fn listen(&mut self, listener: Listener, handler: ConnectionHandler) -> io::Result<()> {
+    fn listen(
+        &mut self,
+        listener: Listener,
+        handler: ConnectionHandler<ApiRouter>,
+    ) -> io::Result<()> {
         self.addresses.push(listener.address()?);
         handler.listen(listener, &self.runtime, &self.tasks)
     }

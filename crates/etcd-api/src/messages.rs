@@ -4,32 +4,28 @@
 //! Compressed requests are decompressed here and not by tonic, so that every limit applies to their
 //! real size. Responses are never compressed, which gRPC leaves to the server.
 
-use std::future::poll_fn;
 use std::io::{ErrorKind, Read as _};
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
-use axum::body::{Body, BodyDataStream};
+use axum::body::Body;
+use balsa_connection::offload::{self, let_others_run};
+use balsa_connection::{BLOCKING_BYTES, BodyReader, encode_protobuf, lock};
 use balsa_kv_service::server::SMALL_BYTES;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use flate2::bufread::MultiGzDecoder;
-use futures_util::stream::Fuse;
 use futures_util::{Stream, StreamExt as _, stream};
 use http::HeaderMap;
 use http_body::Frame;
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-use tokio::time::{Sleep, sleep};
 use tonic::codegen::BoxStream;
 use tonic::{Response, Status};
 
-use crate::call::{BLOCKING_BYTES, Call, StallDetector, encode_protobuf};
-use crate::clients::lock;
 use crate::metrics::ClientBytes;
-use crate::{offload, status};
+use crate::status;
 
 /// A gRPC message starts with a flag and its length.
 pub(crate) const PREFIX_BYTES: usize = 5;
@@ -55,85 +51,8 @@ const MAX_CHEAP_FIELDS: usize = 1400;
 const NESTED: u32 = 4;
 const COMPARE: u32 = 1;
 
-/// A call lets other tasks run after this many bytes of messages, of which each counts
-/// [`MESSAGE_COST_BYTES`] more than its length.
-const TURN_BYTES: usize = 32 << 10;
-const MESSAGE_COST_BYTES: usize = 32;
-
 /// Small messages of a stream are sent together, up to this many bytes.
 const BATCH_BYTES: usize = 32 << 10;
-
-/// The bytes of a request. Reading fails if a message arrives too slowly.
-pub(crate) struct BodyReader {
-    pub call: Arc<Call>,
-    body: Fuse<BodyDataStream>,
-    timeout: Duration,
-    received: u64,
-    /// The time limits of the current message, from when it was first waited for.
-    limits: Option<(Pin<Box<Sleep>>, StallDetector)>,
-    has_restarted: bool,
-    /// The messages of this turn; see [`TURN_BYTES`].
-    turn_bytes: usize,
-}
-
-impl BodyReader {
-    /// `timeout` is how long the client may take to send a message.
-    pub(crate) fn new(body: Body, call: Arc<Call>, timeout: Duration) -> BodyReader {
-        BodyReader {
-            call,
-            body: body.into_data_stream().fuse(),
-            timeout,
-            received: 0,
-            limits: None,
-            has_restarted: false,
-            turn_bytes: 0,
-        }
-    }
-
-    /// Restarts the time limits: for the next message, or after the server has made the client
-    /// wait. A short call has only one message, so this happens once.
-    pub(crate) fn restart(&mut self) {
-        if self.call.is_long_lived() || !std::mem::replace(&mut self.has_restarted, true) {
-            self.limits = None;
-        }
-    }
-
-    /// Call this before a message is processed. A whole window of tiny messages may have arrived,
-    /// and without this, the task would process all of them before any other task runs.
-    pub(crate) async fn take_turns(&mut self, message_bytes: usize) {
-        if self.turn_bytes >= TURN_BYTES {
-            self.turn_bytes = 0;
-            let_others_run().await;
-        }
-        self.turn_bytes += MESSAGE_COST_BYTES + message_bytes;
-    }
-
-    /// The next bytes. A long-lived call may be idle unless a message `has_begun`.
-    pub(crate) async fn next(&mut self, has_begun: bool) -> Result<Option<Bytes>, Status> {
-        poll_fn(|context| {
-            let BodyReader { call, body, timeout, received, limits, .. } = self;
-            if let Poll::Ready(data) = body.poll_next_unpin(context) {
-                let data =
-                    data.transpose().map_err(|error| Status::from_error(error.into_inner()))?;
-                *received += data.as_ref().map_or(0, Bytes::len) as u64;
-                return Poll::Ready(Ok(data));
-            }
-
-            if has_begun || !call.is_long_lived() {
-                let new = || (Box::pin(sleep(*timeout)), StallDetector::default());
-                let (deadline, stall) = limits.get_or_insert_with(new);
-                let moved = [*received, call.connection.received.get()];
-                let is_stalled = stall.poll(context, moved, || call.blocks_a_request());
-                call.connection.clients.stalled.add(is_stalled.into());
-                if is_stalled || deadline.as_mut().poll(context).is_ready() {
-                    return Poll::Ready(Err(status::sent_too_slowly()));
-                }
-            }
-            Poll::Pending
-        })
-        .await
-    }
-}
 
 /// Passes the gRPC messages of a request on one at a time, each once there is memory for it.
 pub(crate) struct RequestReader {
@@ -177,7 +96,7 @@ impl RequestReader {
         let call = Arc::clone(&self.incoming.call);
         let bytes = 2 * length as u64;
         if bytes > SMALL_BYTES {
-            call.reserve_request(bytes).await?;
+            call.reserve_request(bytes).await.map_err(status::from_call_error)?;
             self.incoming.restart();
         }
 
@@ -202,7 +121,9 @@ impl RequestReader {
 
         if self.is_txn {
             let decoded_bytes = txn_items(encoded, 0) * STEP_BYTES;
-            call.reserve_decoded(2 * message.len() as u64, decoded_bytes).await?;
+            call.reserve_decoded(2 * message.len() as u64, decoded_bytes)
+                .await
+                .map_err(status::from_call_error)?;
         }
 
         if call.is_long_lived() {
@@ -230,7 +151,7 @@ impl RequestReader {
         let hint = compressed.last_chunk().map_or(0, |size| u32::from_le_bytes(*size) as usize);
         for capacity in [hint, limit].into_iter().filter(|capacity| *capacity <= limit) {
             let bytes = capacity.max(compressed.len()) as u64;
-            self.incoming.call.reserve_request(2 * bytes).await?;
+            self.incoming.call.reserve_request(2 * bytes).await.map_err(status::from_call_error)?;
 
             let is_cheap = GZIP_COST * bytes <= BLOCKING_BYTES
                 && capacity <= MAX_CHEAP_EXPANSION * compressed.len();
@@ -241,7 +162,9 @@ impl RequestReader {
                 gunzip(&compressed, capacity)
             } else {
                 let compressed = compressed.clone();
-                offload::run(&self.incoming.call, move || gunzip(&compressed, capacity)).await?
+                offload::run(&self.incoming.call, move || gunzip(&compressed, capacity))
+                    .await
+                    .map_err(status::from_call_error)?
             };
 
             if let Some(message) = decompressed? {
@@ -264,7 +187,12 @@ impl RequestReader {
         if self.buffer.is_empty() {
             // Even an empty slice keeps its allocation.
             self.buffer = Bytes::new();
-            self.buffer = self.incoming.next(false).await?.unwrap_or_default();
+            self.buffer = self
+                .incoming
+                .next(false)
+                .await
+                .map_err(status::from_call_error)?
+                .unwrap_or_default();
         }
         if self.buffer.is_empty() || self.buffer.len() >= length {
             return Ok(());
@@ -273,22 +201,13 @@ impl RequestReader {
         let mut joined = BytesMut::with_capacity(length);
         joined.put(std::mem::take(&mut self.buffer));
         while joined.len() < length
-            && let Some(data) = self.incoming.next(true).await?
+            && let Some(data) = self.incoming.next(true).await.map_err(status::from_call_error)?
         {
             joined.put(data);
         }
         self.buffer = joined.freeze();
         Ok(())
     }
-}
-
-/// Waits until the other tasks that are ready have run.
-///
-/// `yield_now` alone is ready at its second poll. A stream that finds no further request sends the
-/// responses that it has, and then polls again within the same turn.
-async fn let_others_run() {
-    // This fails only if the server stops.
-    let _ = tokio::spawn(tokio::task::yield_now()).await;
 }
 
 /// Decompresses a message and adds its prefix. Returns `None` as soon as it exceeds `capacity`
@@ -489,6 +408,9 @@ fn encode(message: impl Message, out: &mut BytesMut) -> Result<(), Status> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use balsa_connection::Call;
     use balsa_kv_service::MemoryLimit;
     use balsa_kv_service::server::Pools;
     use balsa_proto::etcdserverpb::request_op::Request;
@@ -499,12 +421,11 @@ mod tests {
 
     use super::*;
     use crate::metrics::Metrics;
-    use crate::slow::SlowThresholds;
 
     const MESSAGE_BYTES: usize = 1 << 20;
 
     fn pools() -> Pools {
-        Pools::new(MemoryLimit::from_bytes(MemoryLimit::MIN_BYTES))
+        MemoryLimit::from_bytes(MemoryLimit::MIN_BYTES).pools()
     }
 
     /// A call on a new connection that sends these messages, compressed.
@@ -519,7 +440,7 @@ mod tests {
         }
 
         let metrics = Metrics::default();
-        let connection = metrics.clients().open(None, pools.accounts(), SlowThresholds::default());
+        let connection = metrics.clients().open(None, pools.accounts(), None);
         let call = Call::begin(&connection, &HeaderMap::new()).expect("there is room for a call");
         RequestReader {
             incoming: BodyReader::new(body.into(), call, Duration::from_secs(60)),

@@ -92,6 +92,22 @@ impl Options {
         self.connections.unwrap_or(files)
     }
 
+    /// What the connections need of these options.
+    pub(crate) fn connection_settings(&self) -> balsa_connection::Settings {
+        balsa_connection::Settings {
+            message_bytes: self.message_bytes(),
+            concurrent_streams: self.concurrent_streams,
+            keepalive_interval: self.keepalive_interval,
+            keepalive_timeout: self.keepalive_timeout,
+            keepalive_min_time: self.keepalive_min_time,
+            head_timeout: self.head_timeout,
+            reads_common_name: self.has_cert_users,
+            duplicated_sockets: max_duplicated_sockets(),
+            rejection: crate::router::no_memory,
+            observer: None,
+        }
+    }
+
     /// The maximum size of a message, in bytes.
     pub fn message_bytes(&self) -> usize {
         self.request_bytes.saturating_add(Options::MESSAGE_OVERHEAD)
@@ -109,7 +125,7 @@ pub(super) fn max_backlog() -> usize {
 }
 
 /// How many HTTP/1 connections may have a second file descriptor.
-pub(super) fn max_duplicated_sockets() -> usize {
+fn max_duplicated_sockets() -> usize {
     open_files_limit() / 8
 }
 

@@ -11,6 +11,7 @@ use axum::body::Body;
 use axum::extract::{Extension, Path, Query, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::routing::any;
+use balsa_connection::Call;
 use balsa_kv_service::server::Backend;
 use balsa_kv_service::{Consistency, Error};
 use balsa_kv_statemachine::standby::StandbyError;
@@ -25,7 +26,6 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::Mutex;
 
-use crate::call::Call;
 use crate::metrics::Metrics;
 use crate::{debug_vars, redirect, status, version};
 
@@ -150,7 +150,10 @@ async fn take_turns(
 ) -> Response<Body> {
     let call = Call::from_extensions(request.extensions());
     if call.connection.open_calls.get() > MAX_OPEN_REQUESTS {
-        return failure(StatusCode::TOO_MANY_REQUESTS, call.reject().message());
+        return failure(
+            StatusCode::TOO_MANY_REQUESTS,
+            crate::status::from_call_error(call.reject()).message(),
+        );
     }
     let address = call.connection.address.map(|address| address.ip());
     turns.run(address, page.run(request)).await

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{self, Poll};
 
@@ -9,6 +10,8 @@ use axum::Router;
 use axum::body::Body;
 use axum::middleware::from_fn_with_state;
 use axum::routing::any;
+use axum::routing::future::RouteFuture;
+use balsa_connection::is_grpc;
 use balsa_kv_service::server::Backend;
 use balsa_proto::balsa::monitor::v1::monitor_server::MonitorServer;
 use balsa_proto::balsa::standby::v1::standby_server::StandbyServer;
@@ -21,18 +24,19 @@ use balsa_proto::etcdserverpb::watch_server::WatchServer;
 use balsa_proto::v3electionpb::election_server::ElectionServer;
 use balsa_proto::v3lockpb::lock_server::LockServer;
 use balsa_raft_net::codec::MAX_CONTENT_BYTES;
-use http::{Request, Response};
+use http::{Request, Response, StatusCode};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
+use tonic::codegen::BoxFuture;
 use tonic::server::NamedService;
 use tonic_health::server::{HealthReporter, health_reporter};
 use tower_service::Service;
 
 use crate::access::{self, AccessPolicy};
-use crate::admission::{Admission, AdmissionChecks};
+use crate::admission::{Admission, AdmissionChecks, ResponseBody};
 use crate::auth::Authenticator;
-use crate::go_grpc::{is_call, unknown_method, unknown_service};
-use crate::metrics::{CallCounter, Metrics};
+use crate::go_grpc::{unknown_method, unknown_service};
+use crate::metrics::{CallCounter, CountedFuture, Metrics};
 use crate::options::Options;
 use crate::pages::PageState;
 use crate::readiness::ReadinessGate;
@@ -45,15 +49,15 @@ use crate::{gateway, pages, redirect, status};
 /// One router for each kind of listener.
 pub(crate) struct Routers {
     /// For gRPC and HTTP.
-    pub all: Router,
+    pub all: ApiRouter,
     /// For gRPC only.
-    pub grpc: Router,
+    pub grpc: ApiRouter,
     /// For HTTP only.
-    pub http: Router,
+    pub http: ApiRouter,
     /// For metrics and health checks only.
-    pub metrics: Router,
+    pub metrics: ApiRouter,
     /// Responds to everything with 404.
-    pub nothing: Router,
+    pub nothing: ApiRouter,
     /// Sets the status of the standard gRPC health service.
     pub health: HealthReporter,
 }
@@ -89,8 +93,8 @@ impl Routers {
         let standby = StandbyServer::new(StandbyHandler::new(context.clone()))
             .max_decoding_message_size(MAX_CONTENT_BYTES);
         let for_standby = AdmissionChecks { message_bytes: MAX_CONTENT_BYTES, ..checks.clone() };
-        let services = ServiceRouter { router: Router::new(), checks: Arc::new(for_standby) };
-        let services = ServiceRouter { checks: Arc::new(checks), ..services.add(standby) };
+        let services = GrpcServices { list: Vec::new(), checks: for_standby };
+        let services = GrpcServices { checks, ..services.add(standby) };
 
         // Responses have no size limit except that of gRPC itself.
         let max_request_bytes = options.message_bytes();
@@ -125,10 +129,11 @@ impl Routers {
         let services =
             services.add(kv).add(lease).add(auth).add(cluster).add(maintenance).add(monitor);
         let services = services.add(watch).add(lock).add(election).add(health_service);
-        let grpc = with_reflection(services, max_request_bytes).router;
+        let services: Arc<[_]> = with_reflection(services, max_request_bytes).list.into();
 
         let fallback = CallCounter::new(Fallback::new(Arc::clone(metrics)), Arc::clone(metrics));
-        let grpc = grpc.fallback_service(fallback.clone());
+        let nothing = Router::new().fallback_service(fallback.clone());
+        let grpc = ApiRouter { services: Arc::clone(&services), others: nothing.clone() };
 
         let pages = PageState::new(client.clone(), Arc::clone(metrics));
         let mut http = pages::router(pages.clone());
@@ -138,8 +143,8 @@ impl Routers {
         http = pages::in_turns(http);
 
         if options.has_gateway {
-            let calls =
-                gateway::router(grpc.clone(), Some(authenticator), Arc::clone(metrics), options);
+            let grpc = Router::new().fallback_service(grpc.clone());
+            let calls = gateway::router(grpc, Some(authenticator), Arc::clone(metrics), options);
             http = http.merge(calls.route_layer(from_fn_with_state(gate, gateway::when_ready)));
         }
 
@@ -160,66 +165,100 @@ impl Routers {
             .layer(from_fn_with_state(Arc::new(access), access::check));
 
         let monitoring = pages::in_turns(pages::metrics_router(pages));
+        let without_grpc = |others| ApiRouter { services: Arc::default(), others };
         Routers {
-            all: grpc.clone().fallback_service(http.clone()),
+            all: ApiRouter { services, others: http.clone() },
             grpc,
-            http,
-            metrics: monitoring.fallback_service(fallback.clone()),
-            nothing: Router::new().fallback_service(fallback),
+            http: without_grpc(http),
+            metrics: without_grpc(monitoring.fallback_service(fallback)),
+            nothing: without_grpc(nothing),
             health,
         }
     }
 }
 
-/// Collects gRPC services, each routed by its name.
-struct ServiceRouter {
-    router: Router,
-    checks: Arc<AdmissionChecks>,
+/// Passes a request to the gRPC service that its path names, or else to the other routes. A call
+/// avoids axum's router, which would allocate for its path, its route and its response.
+#[derive(Clone)]
+pub(crate) struct ApiRouter {
+    services: Arc<[(&'static str, Arc<Admission>)]>,
+    others: Router,
 }
 
-impl ServiceRouter {
-    /// The service must reject messages above [`AdmissionChecks::message_bytes`]. Admission
-    /// reserves no memory for those, while tonic allocates whatever a message within its own limit
-    /// announces.
-    fn add<S: GrpcService>(self, inner: S) -> ServiceRouter {
-        let path = format!("/{}/{{*method}}", S::NAME);
-        let admission = Admission { inner, checks: Arc::clone(&self.checks) };
-        let counted = CallCounter::new(admission, Arc::clone(&self.checks.metrics));
-        ServiceRouter { router: self.router.route_service(&path, counted), ..self }
+impl Service<Request<Body>> for ApiRouter {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = ApiFuture;
+
+    fn poll_ready(&mut self, _: &mut task::Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> ApiFuture {
+        let name = request.uri().path().strip_prefix('/').and_then(|path| path.split_once('/'));
+        let name = name.filter(|(_, method)| !method.is_empty()).map(|(service, _)| service);
+        match self.services.iter().find(|(service, _)| Some(*service) == name) {
+            Some((_, admission)) => {
+                let serve = |request| Arc::clone(admission).call(request);
+                ApiFuture::Grpc(admission.checks.metrics.count_call(request, serve))
+            }
+            None => ApiFuture::Other(Box::pin(self.others.call(request))),
+        }
     }
 }
 
-/// A generated gRPC service.
-trait GrpcService:
-    Service<
-        Request<Body>,
-        Response = Response<tonic::body::Body>,
-        Error = Infallible,
-        Future: Unpin + Send + 'static,
-    > + NamedService
-    + Clone
-    + Send
-    + Sync
-    + 'static
-{
+pub(crate) enum ApiFuture {
+    Grpc(CountedFuture<BoxFuture<Response<ResponseBody>, Infallible>>),
+    /// Boxed, since it has room for a whole request.
+    Other(Pin<Box<RouteFuture<Infallible>>>),
 }
 
-impl<S> GrpcService for S where
-    S: Service<
-            Request<Body>,
-            Response = Response<tonic::body::Body>,
-            Error = Infallible,
-            Future: Unpin + Send + 'static,
-        > + NamedService
-        + Clone
-        + Send
-        + Sync
-        + 'static
-{
+impl Future for ApiFuture {
+    type Output = Result<Response<Body>, Infallible>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut task::Context<'_>) -> Poll<Self::Output> {
+        match self.get_mut() {
+            ApiFuture::Grpc(call) => {
+                Pin::new(call).poll(context).map_ok(|response| response.map(Body::new))
+            }
+            ApiFuture::Other(route) => route.as_mut().poll(context),
+        }
+    }
+}
+
+/// The response to a request for whose call there is no memory.
+pub(crate) fn no_memory(is_grpc: bool) -> Response<Body> {
+    let status = status::too_many_requests();
+    if is_grpc {
+        status.into_http()
+    } else {
+        pages::failure(StatusCode::TOO_MANY_REQUESTS, status.message())
+    }
+}
+
+/// Collects gRPC services, each with its name.
+struct GrpcServices {
+    list: Vec<(&'static str, Arc<Admission>)>,
+    checks: AdmissionChecks,
+}
+
+impl GrpcServices {
+    /// The service must reject messages above [`AdmissionChecks::message_bytes`]. Admission
+    /// reserves no memory for those, while tonic allocates whatever a message within its own limit
+    /// announces.
+    fn add<S>(mut self, service: S) -> GrpcServices
+    where
+        S: Service<Request<Body>, Future = BoxFuture<Response<tonic::body::Body>, Infallible>>,
+        S: NamedService + Clone + Send + Sync + 'static,
+    {
+        let handler = Box::new(move |request| service.clone().call(request));
+        self.list.push((S::NAME, Arc::new(Admission { handler, checks: self.checks.clone() })));
+        self
+    }
 }
 
 /// Adds gRPC reflection, with which clients can list the services and their messages.
-fn with_reflection(services: ServiceRouter, max_request_bytes: usize) -> ServiceRouter {
+fn with_reflection(services: GrpcServices, max_request_bytes: usize) -> GrpcServices {
     let builder = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(balsa_proto::FILE_DESCRIPTOR_SET)
@@ -258,7 +297,7 @@ impl Fallback {
     }
 
     fn respond<B>(&self, request: &Request<B>) -> Response<Body> {
-        if is_call(request) {
+        if is_grpc(request) {
             return self.rejection(request.uri().path()).into_http();
         }
 
@@ -296,7 +335,7 @@ impl<B> Service<Request<B>> for Fallback {
 
 #[cfg(test)]
 mod tests {
-    use http::{StatusCode, Version, header};
+    use http::{Version, header};
 
     use super::*;
 

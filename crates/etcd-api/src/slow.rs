@@ -4,13 +4,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use balsa_kv_service::server::SMALL_BYTES;
-use balsa_kv_statemachine::KeyRange;
+use balsa_connection::{
+    AtomicCount, CallObserver, CallSummary, ClientConnection, lock, quote::escaped,
+};
 use balsa_proto::balsa::monitor::v1::SlowRequest;
-use bytes::Bytes;
 
-use crate::clients::lock;
-use crate::quote::{MAX_QUOTED_BYTES, escaped};
 use crate::timeline::Timeline;
 
 /// At most this many lines per message are logged in each interval, and one per client. So a single
@@ -33,37 +31,36 @@ impl Default for SlowThresholds {
     }
 }
 
-/// What is known about a request that has ended. Values are never logged.
-#[derive(Debug, Default)]
-pub(crate) struct RequestSummary {
-    pub user: String,
-    /// The keys; for a transaction, those of its first comparison or step.
-    pub keys: Option<KeyRange>,
-    pub request_bytes: u64,
-    pub response_bytes: u64,
-    /// See [`SlowThresholds::apply`].
-    pub applied_in: Duration,
-}
-
-impl RequestSummary {
-    /// Records the keys, without keeping a large request in memory.
-    pub(crate) fn set_keys(&mut self, keys: &KeyRange) {
-        let copy =
-            |key: &Bytes| Bytes::copy_from_slice(&key[..key.len().min(MAX_QUOTED_BYTES + 1)]);
-        self.keys = Some(if self.request_bytes <= SMALL_BYTES {
-            keys.clone()
-        } else {
-            KeyRange { key: copy(&keys.key), range_end: copy(&keys.range_end) }
-        });
-    }
-}
-
 /// Where slow requests are recorded.
 #[derive(Debug)]
 pub(crate) struct SlowLog {
     /// The rate limits of both messages.
     windows: [Mutex<LogWindow>; 2],
     timeline: Arc<Timeline>,
+    /// The requests that took too long to read or apply, whether they were logged or not.
+    pub slow_applies: AtomicCount,
+}
+
+/// Passes the calls of one server to the log.
+#[derive(Debug)]
+pub(crate) struct SlowCalls {
+    pub log: Arc<SlowLog>,
+    pub thresholds: SlowThresholds,
+}
+
+impl CallObserver for SlowCalls {
+    fn call_ended(
+        &self,
+        connection: &ClientConnection,
+        path: &str,
+        took: Duration,
+        summary: &CallSummary,
+    ) {
+        self.log.record(self.thresholds, connection.address, path, took, summary);
+        if summary.work > self.thresholds.apply {
+            self.log.slow_applies.add(1);
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -76,7 +73,7 @@ struct LogWindow {
 
 impl SlowLog {
     pub(crate) fn new(timeline: Arc<Timeline>) -> SlowLog {
-        SlowLog { windows: Default::default(), timeline }
+        SlowLog { windows: Default::default(), timeline, slow_applies: AtomicCount::default() }
     }
 
     /// Logs a request that took `total`, if it was slow.
@@ -86,10 +83,10 @@ impl SlowLog {
         remote: Option<SocketAddr>,
         method: &str,
         total: Duration,
-        summary: &RequestSummary,
+        summary: &CallSummary,
     ) {
         let checks = [
-            ("apply request took too long", summary.applied_in, thresholds.apply),
+            ("apply request took too long", summary.work, thresholds.apply),
             ("request stats", total, thresholds.unary),
         ];
 
@@ -100,9 +97,9 @@ impl SlowLog {
                 && let Some(suppressed) = window().admit(Instant::now(), remote)
             {
                 let (key, range_end) = summary
-                    .keys
+                    .subject
                     .as_ref()
-                    .map(|keys| (escaped(&keys.key), escaped(&keys.range_end)))
+                    .map(|[key, range_end]| (escaped(key), escaped(range_end)))
                     .unzip();
 
                 tracing::warn!(
@@ -132,16 +129,16 @@ fn slow_request(
     remote: Option<SocketAddr>,
     method: &str,
     took: Duration,
-    summary: &RequestSummary,
+    summary: &CallSummary,
 ) -> SlowRequest {
-    let keys = summary.keys.as_ref();
+    let keys = summary.subject.as_ref();
     SlowRequest {
         took_us: u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
         method: method.to_owned(),
         address: address(remote),
         user: escaped(&summary.user),
-        key: keys.map(|keys| escaped(&keys.key)).unwrap_or_default(),
-        range_end: keys.map(|keys| escaped(&keys.range_end)).unwrap_or_default(),
+        key: keys.map(|[key, _]| escaped(key)).unwrap_or_default(),
+        range_end: keys.map(|[_, range_end]| escaped(range_end)).unwrap_or_default(),
         request_bytes: summary.request_bytes,
         response_bytes: summary.response_bytes,
         ..SlowRequest::default()

@@ -4,6 +4,7 @@
 // The error enums are non-exhaustive. The lint reports a variant that has no code here.
 #![warn(clippy::wildcard_enum_match_arm)]
 
+use balsa_connection::CallError;
 use balsa_kv_service::Error;
 use balsa_kv_statemachine::KvError;
 use balsa_kv_statemachine::auth::AuthError;
@@ -48,6 +49,20 @@ pub(crate) fn stopped() -> Status {
     from_error(Error::Stopped)
 }
 
+/// The status for a call that its connection cannot serve.
+pub(crate) fn from_call_error(error: CallError) -> Status {
+    match error {
+        CallError::NoMemory => too_many_requests(),
+        CallError::NeverFits => too_many_fields(),
+        CallError::TooMuchBuffered => too_large_without_user(),
+        CallError::SentTooSlowly => sent_too_slowly(),
+        CallError::Reset => Status::cancelled(error.to_string()),
+        CallError::Body(source) => Status::from_error(Box::new(source)),
+        CallError::Panicked(message) => Status::internal(message),
+        CallError::Stopped => stopped(),
+    }
+}
+
 /// The status for a call for which there is no memory.
 pub(crate) fn too_many_requests() -> Status {
     from_error(Error::TooManyRequests)
@@ -59,7 +74,7 @@ pub(crate) fn deadline_exceeded() -> Status {
 }
 
 /// The status for a request whose body arrives too slowly.
-pub(crate) fn sent_too_slowly() -> Status {
+fn sent_too_slowly() -> Status {
     Status::deadline_exceeded("timed out receiving the request; send it again")
 }
 

@@ -92,7 +92,7 @@ pub mod server {
         Auditor, Backend, BrowsePage, Identity, ListReader, LockKey, MeteredResponse,
         NodeWatchStream, RenewalBatch, StreamItem, keys_below, network,
     };
-    pub use crate::memory::{Accounts, Pools, Resources, SMALL_BYTES};
+    pub use balsa_budget::{Accounts, Pools, Resources, SMALL_BYTES};
 }
 
 /// The pause before a call to another member is repeated.

@@ -18,13 +18,9 @@
 use std::fs;
 use std::path::Path;
 
-use balsa_budget::{Account, Borrower, Limits, Pool};
+use balsa_budget::{Borrower, Limits, Pool, Pools};
 use balsa_raft_driver::DriverLimits;
 use balsa_raft_replica::environment::Environment;
-
-/// Requests and responses of up to this many bytes need no permit of their own. The permit of their
-/// call covers them.
-pub const SMALL_BYTES: u64 = 4 << 10;
 
 /// A connection that has this many bytes of responses gets no more until it has read some.
 const RESPONSE_SHARE: u64 = 64 << 20;
@@ -99,43 +95,14 @@ fn system_limit(read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
     Some(limit)
 }
 
-/// One value for each resource that clients compete for: a [`Pool`], or an [`Account`] with it.
-#[derive(Clone, Debug)]
-pub struct Resources<T> {
-    /// Bytes of connections, open calls, streams and watchers, and of requests that wait to be
-    /// read. These may stay forever, so nothing queues for this pool: a call for which there is no
-    /// room is rejected.
-    pub calls: T,
-    /// Bytes of the requests that are being received or served.
-    pub requests: T,
-    /// Bytes of responses, from before they are built until they are sent.
-    pub responses: T,
-    /// Bytes of the writes that are in Raft and not applied yet.
-    pub proposals: T,
-    /// Bytes of the events in the queues of watch streams.
-    pub events: T,
-    /// Threads for the first attempt of a read, which is aborted if it turns out to be large.
-    pub quick_reads: T,
-    /// Threads for large reads.
-    pub long_reads: T,
-    /// Threads for parsing and checking expensive requests. The holder of one waits for no pool.
-    pub conversions: T,
-}
-
-/// The resources of one node.
-pub type Pools = Resources<Pool>;
-
-/// One client's part of the resources.
-pub type Accounts = Resources<Account>;
-
-impl Pools {
+impl MemoryLimit {
     /// Divides the memory. The rest is for the state, and for storing and applying Raft's log.
-    pub fn new(limit: MemoryLimit) -> Pools {
-        Pools::for_cores(limit, Environment::default().cores())
+    pub fn pools(self) -> Pools {
+        self.pools_for_cores(Environment::default().cores())
     }
 
-    /// Like [`Pools::new`], for a machine with this many cores.
-    pub(crate) fn for_cores(limit: MemoryLimit, cores: usize) -> Pools {
+    /// Like [`MemoryLimit::pools`], for a machine with this many cores.
+    pub(crate) fn pools_for_cores(self, cores: usize) -> Pools {
         let bytes = |capacity: u64, share| Limits {
             common: capacity - capacity / 8,
             reserve: capacity / 8,
@@ -146,11 +113,11 @@ impl Pools {
         let cores = cores as u64;
         let long_reads = cores.clamp(2, 12);
 
-        let shared = limit.0 / 3;
+        let shared = self.0 / 3;
 
-        let calls = Limits { minimum: MIN_CALL_BYTES, ..bytes(limit.0 / 8, u64::MAX) };
-        let requests = bytes(limit.0 / 32, limit.0 / 16);
-        let responses = bytes(limit.0 / 16, (limit.0 / 24).min(RESPONSE_SHARE));
+        let calls = Limits { minimum: MIN_CALL_BYTES, ..bytes(self.0 / 8, u64::MAX) };
+        let requests = bytes(self.0 / 32, self.0 / 16);
+        let responses = bytes(self.0 / 16, (self.0 / 24).min(RESPONSE_SHARE));
 
         // Requests and responses can wait, so they leave room for new connections and calls.
         // Requests borrow little: a flood of them fills whatever it gets, and the allocator keeps
@@ -165,9 +132,9 @@ impl Pools {
         );
 
         // More proposals would only queue for longer, and Raft never rejects this many.
-        let proposals = (limit.0 / 64).min(DriverLimits::default().admitted_bytes);
+        let proposals = (self.0 / 64).min(DriverLimits::default().admitted_bytes);
         // A watch whose events do not fit reads them from the history later.
-        let events = limit.0 / 32;
+        let events = self.0 / 32;
 
         Pools {
             calls,
@@ -179,34 +146,6 @@ impl Pools {
             long_reads: threads(long_reads, long_reads - 1),
             conversions: threads(long_reads, long_reads - 1),
         }
-    }
-
-    /// Opens the accounts of a new client.
-    pub fn accounts(&self) -> Accounts {
-        Accounts {
-            calls: self.calls.account(),
-            requests: self.requests.account(),
-            responses: self.responses.account(),
-            proposals: self.proposals.account(),
-            events: self.events.account(),
-            quick_reads: self.quick_reads.account(),
-            long_reads: self.long_reads.account(),
-            conversions: self.conversions.account(),
-        }
-    }
-}
-
-impl<T> Resources<T> {
-    /// The resources that are measured in bytes, by name.
-    pub fn memory(&self) -> [(&'static str, &T); 5] {
-        let Resources { calls, requests, responses, proposals, events, .. } = self;
-        [
-            ("calls", calls),
-            ("requests", requests),
-            ("responses", responses),
-            ("proposals", proposals),
-            ("events", events),
-        ]
     }
 }
 

@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
+use balsa_connection::quote;
 use balsa_kv_service::Error;
 use balsa_kv_service::server::Auditor;
 use balsa_kv_statemachine::auth::RequiredPermission;
@@ -22,7 +23,7 @@ use balsa_panics::recover;
 use serde_json::{Value, json};
 
 use crate::metrics::Metrics;
-use crate::{clients, quote, status};
+use crate::status;
 
 /// How often buffered lines are written.
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
@@ -79,8 +80,10 @@ impl AuditLog {
     ) -> Arc<dyn Auditor> {
         let method = Value::from(quote::escaped(method));
         let user = Value::from(shorten(user.as_bytes()));
-        let head =
-            format!(r#""user":{user},"from":"{}","method":{method}"#, clients::describe(from));
+        let head = format!(
+            r#""user":{user},"from":"{}","method":{method}"#,
+            balsa_connection::describe(from)
+        );
         Arc::new(CallAuditor {
             log: Arc::clone(self),
             head,

@@ -21,6 +21,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
+use balsa_connection::{Call, offload};
 use balsa_kv_service::Error;
 use balsa_kv_service::server::{Backend, Identity, network};
 use balsa_kv_statemachine::auth::{AuthError, Caller, RequiredPermission};
@@ -28,9 +29,8 @@ use balsa_panics::recover;
 use http::{Extensions, HeaderValue, Request, header};
 use tonic::Status;
 
-use crate::call::Call;
 use crate::metrics::Metrics;
-use crate::{offload, status};
+use crate::status;
 use audit::AuditLog;
 
 pub use jwt::{Jwt, JwtError};
@@ -108,7 +108,7 @@ fn rule_of(method: &str) -> Option<Rule> {
     row.map(|(.., rule)| *rule)
 }
 
-/// The remote end of a connection. Every request carries this in its extensions.
+/// The remote end of a connection.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RemoteInfo {
     /// `None` for a Unix socket.
@@ -120,7 +120,10 @@ pub(crate) struct RemoteInfo {
 impl RemoteInfo {
     /// Where a request came from.
     pub(crate) fn from_extensions(extensions: &Extensions) -> RemoteInfo {
-        extensions.get::<RemoteInfo>().cloned().unwrap_or_default()
+        let call = Call::from_extensions(extensions);
+        // The gateway ignores certificates: a browser would present one on behalf of any web page.
+        let user = call.connection.common_name().filter(|_| !call.is_json()).cloned();
+        RemoteInfo { address: call.connection.address, user }
     }
 }
 
@@ -193,7 +196,7 @@ impl Authenticator {
     pub(crate) fn ignores<B>(&self, request: &Request<B>) -> bool {
         self.audit.is_none()
             && token_in(request).is_none()
-            && request.extensions().get::<RemoteInfo>().is_none_or(|remote| remote.user.is_none())
+            && RemoteInfo::from_extensions(request.extensions()).user.is_none()
             && !self.client.auth().status().is_enabled
     }
 

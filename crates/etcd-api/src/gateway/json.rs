@@ -3,6 +3,7 @@
 
 use std::fmt::{self, Write as _};
 
+use balsa_connection::{BLOCKING_BYTES, BodyReader, convert, offload, quote::excerpt};
 use balsa_kv_service::server::SMALL_BYTES;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -15,10 +16,8 @@ use serde::de::{
 };
 use tonic::Status;
 
-use crate::call::{BLOCKING_BYTES, convert};
-use crate::messages::{BodyReader, STEP_BYTES};
-use crate::offload;
-use crate::quote::excerpt;
+use crate::messages::STEP_BYTES;
+use crate::status;
 
 /// How many copies of a request's JSON exist while it is converted, apart from its fields.
 const COPIES: u64 = 3;
@@ -77,7 +76,7 @@ impl JsonMessages {
             if self.received.len() > self.message_bytes {
                 return Err(self.reject_large().await);
             }
-            match self.incoming.next(self.end.has_begun()).await? {
+            match self.incoming.next(self.end.has_begun()).await.map_err(status::from_call_error)? {
                 Some(data) => self.add(data).await?,
                 None if self.received.is_empty() => return Ok(None),
                 None => return Err(incomplete()),
@@ -88,7 +87,7 @@ impl JsonMessages {
         let bytes = COPIES * length as u64;
         let extra = std::mem::take(&mut self.end).fields * STEP_BYTES;
 
-        self.incoming.call.reserve_decoded(bytes, extra).await?;
+        self.incoming.call.reserve_decoded(bytes, extra).await.map_err(status::from_call_error)?;
         self.incoming.restart();
         self.incoming.take_turns(length + PARSER_COST_BYTES).await;
 
@@ -96,7 +95,10 @@ impl JsonMessages {
             return to_message(&self.kind, &json).map(Some);
         }
         let kind = self.kind.clone();
-        offload::run(&self.incoming.call, move || to_message(&kind, &json)).await?.map(Some)
+        offload::run(&self.incoming.call, move || to_message(&kind, &json))
+            .await
+            .map_err(status::from_call_error)?
+            .map(Some)
     }
 
     /// Adds bytes once there is memory for them. A short call reserves its whole request, if it has
@@ -105,13 +107,18 @@ impl JsonMessages {
         let length = (self.received.len() + data.len()) as u64;
 
         if self.incoming.call.is_long_lived() {
-            self.incoming.call.reserve_request(COPIES * length).await?;
+            self.incoming
+                .call
+                .reserve_request(COPIES * length)
+                .await
+                .map_err(status::from_call_error)?;
         } else if length > SMALL_BYTES {
             let expected = self.declared.unwrap_or(length.next_power_of_two());
             self.incoming
                 .call
                 .reserve_request(COPIES * expected.min(self.message_bytes as u64))
-                .await?;
+                .await
+                .map_err(status::from_call_error)?;
             self.incoming.restart();
         }
 

@@ -32,6 +32,7 @@ use axum::extract::ws::WebSocketUpgrade;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::middleware::Next;
 use axum::routing::any;
+use balsa_connection::{BodyReader, Call, quote::excerpt};
 use balsa_proto::gateway::{GATEWAY_ROUTES, http_status};
 use bytes::{Buf as _, Bytes};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -45,14 +46,13 @@ use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Code, Extensions, Status};
 use tower_service::Service as _;
 
-use crate::auth::{Authenticator, MAX_ANONYMOUS_BYTES, RemoteInfo};
-use crate::call::Call;
+use crate::auth::{Authenticator, MAX_ANONYMOUS_BYTES};
 use crate::go_grpc::parse_timeout;
-use crate::messages::{BodyReader, PREFIX_BYTES};
+use crate::messages::PREFIX_BYTES;
 use crate::metrics::Metrics;
 use crate::options::Options;
-use crate::quote::excerpt;
 use crate::readiness::ReadinessGate;
+use crate::status;
 use json::JsonMessages;
 
 /// JSON is longer than the message it encodes: base64 alone adds a third.
@@ -139,9 +139,6 @@ impl Gateway {
         call.set_json();
         let mut extensions = Extensions::new();
         extensions.insert(Arc::clone(call));
-        // Ignore the certificate's user: a browser would present it on behalf of any web page.
-        extensions
-            .insert(RemoteInfo { user: None, ..RemoteInfo::from_extensions(&head.extensions) });
 
         let length = head.headers.get(header::CONTENT_LENGTH);
         let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
@@ -221,7 +218,9 @@ impl Gateway {
     /// Checks the caller, and returns the size limit for its JSON.
     async fn admit(&self, head: &mut Request<()>) -> Result<usize, Status> {
         if !self.metrics.methods().is_short(head.uri().path()) {
-            Call::from_extensions(head.extensions()).set_long_lived()?;
+            Call::from_extensions(head.extensions())
+                .set_long_lived()
+                .map_err(status::from_call_error)?;
         }
         let is_anonymous = match &self.authenticator {
             Some(authenticator) => authenticator.admit(head).await?.is_some(),

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::pin::pin;
 
+use balsa_connection::{ConnectionHandler, ConnectionTable, Port};
 use balsa_proto::etcdserverpb as wire;
 use balsa_proto::etcdserverpb::watch_server::{Watch, WatchServer};
 use balsa_raft_net::listener::{Backlog, Listener};
@@ -21,7 +22,6 @@ use tonic::Streaming;
 use wire::watch_request::RequestUnion;
 
 use super::*;
-use crate::connection::{ConnectionHandler, ConnectionTable, Port};
 use crate::metrics::Metrics;
 
 /// The timeout for everything that a test waits for.
@@ -97,22 +97,14 @@ fn serve() -> Served {
     let metrics = Arc::new(Metrics::default());
     let router = router(services, None, Arc::clone(&metrics), &options);
     let tasks = TaskTracker::new();
-    let stop = CancellationToken::new();
-    let handler = ConnectionHandler {
-        withholds_http2_for: None,
-        http1_router: router.clone(),
-        http2_router: router,
-        options: Arc::new(options),
-        port: Arc::new(Port {
-            backlog: Backlog::new("client", 9),
-            pools: balsa_kv_service::server::Pools::new(balsa_kv_service::MemoryLimit::from_bytes(
-                0,
-            )),
-            table: ConnectionTable::new(9, balsa_budget::Permit::default(), || false),
-        }),
-        metrics,
-        stop: stop.clone(),
+    let port = Port {
+        backlog: Backlog::new("client", 9),
+        pools: balsa_kv_service::MemoryLimit::from_bytes(0).pools(),
+        table: ConnectionTable::new(9, balsa_budget::Permit::default(), || false),
+        clients: Arc::default(),
     };
+    let handler = ConnectionHandler::new(router, Arc::new(port), options.connection_settings());
+    let stop = handler.stop.clone();
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
     let address = listener.local_addr().expect("get the local address");
     handler

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::ws::{Message, Utf8Bytes, WebSocket, WebSocketUpgrade};
+use balsa_connection::Call;
 use balsa_panics::{Scope, contain};
 use bytes::Bytes;
 use futures_util::stream::SplitSink;
@@ -21,7 +22,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::{Gateway, rejection};
-use crate::call::Call;
+use crate::status;
 
 /// The maximum size of a client message. Streaming requests are small.
 const MESSAGE_BYTES: usize = 64 * 1024;
@@ -40,7 +41,7 @@ pub(crate) fn handle(
 ) -> Response<Body> {
     let open_call = Arc::clone(Call::from_extensions(request.extensions()));
     let Some(buffers) = open_call.connection.accounts.calls.try_acquire(READ_BUFFER_BYTES) else {
-        return rejection(&open_call.reject());
+        return rejection(&status::from_call_error(open_call.reject()));
     };
 
     let (sender, receiver) = mpsc::channel(WAITING_MESSAGES);

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use balsa_connection::ClientRegistry;
 use balsa_kv_statemachine::standby::StandbyState;
 use balsa_panics::Scope;
 use balsa_raft_net::tls::TlsStatus;
@@ -9,8 +10,8 @@ use balsa_raft_replica::telemetry::Registry;
 use rustix::process::{Resource, getrlimit};
 
 use super::ClientBytes;
-use crate::clients::ClientRegistry;
 use crate::service::standby::lag;
+use crate::slow::SlowLog;
 
 /// Sets the version gauges, which never change.
 pub(crate) fn set_versions(registry: &Registry) {
@@ -63,7 +64,7 @@ pub(crate) fn set_tls(registry: &Registry, port: &str, status: TlsStatus) {
 }
 
 /// Sets the metrics of open requests.
-pub(crate) fn set_clients(registry: &Registry, clients: &ClientRegistry) {
+pub(crate) fn set_clients(registry: &Registry, clients: &ClientRegistry, slow_log: &SlowLog) {
     let set = |name, help, value: u64| registry.gauge(name, help, &[]).set(value as f64);
 
     let help = "Unary requests in flight, except those that wait for a lock.";
@@ -79,7 +80,9 @@ pub(crate) fn set_clients(registry: &Registry, clients: &ClientRegistry) {
     let help = "Idle or anonymous connections that were closed to make room for others.";
     count("balsa_evicted_connections_total", help, clients.evicted.get());
     let help = "Requests served by this member that exceeded the warning apply duration.";
-    count("etcd_server_slow_apply_total", help, clients.slow_applies.get());
+    count("etcd_server_slow_apply_total", help, slow_log.slow_applies.get());
+    let help = "Client connections that broke or carried invalid HTTP.";
+    count("balsa_client_connections_broken_total", help, clients.broken.get());
 
     let help = "Panics that ended one connection, request, dial or export. Each is a bug.";
     for scope in Scope::ALL {

@@ -51,12 +51,23 @@ where
     }
 
     fn call(&mut self, request: Request<R>) -> Self::Future {
+        self.metrics.count_call(request, |request| self.inner.call(request))
+    }
+}
+
+impl Metrics {
+    /// Counts the call that `serve` starts.
+    pub(crate) fn count_call<R, F>(
+        &self,
+        request: Request<R>,
+        serve: impl FnOnce(Request<R>) -> F,
+    ) -> CountedFuture<F> {
         let path = request.uri().path();
-        let mut call = self.metrics.methods().get(path).map(CallRecord::start);
-        if let (Some(traces), Some(call)) = (&self.metrics.traces, &mut call) {
+        let mut call = self.methods().get(path).map(CallRecord::start);
+        if let (Some(traces), Some(call)) = (&self.traces, &mut call) {
             call.span = traces.start_call(path, request.headers()).map(Box::new);
         }
-        CountedFuture { inner: self.inner.call(request), call }
+        CountedFuture { inner: serve(request), call }
     }
 }
 

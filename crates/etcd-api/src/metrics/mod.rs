@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use ::histogram::AtomicHistogram;
+use balsa_connection::ClientRegistry;
 use balsa_kv_service::server::Backend;
 use balsa_raft_driver::Worker;
 use balsa_raft_driver::queues::Notice;
@@ -24,11 +25,11 @@ use balsa_raft_replica::telemetry::{Family, Registry, doubling};
 use balsa_raft_replica::{Observer, Span};
 use metrics::{Counter, Histogram};
 
-use crate::clients::ClientRegistry;
 use crate::otlp::Traces;
+use crate::slow::SlowLog;
 use crate::timeline::Timeline;
 
-pub(crate) use grpc::{CallCounter, MethodRegistry};
+pub(crate) use grpc::{CallCounter, CountedFuture, MethodRegistry};
 pub(crate) use operations::{KvMethod, OperationMetrics};
 pub use push::push_metrics;
 
@@ -93,6 +94,7 @@ pub struct Metrics {
     methods: MethodRegistry,
     operations: OperationMetrics,
     clients: Arc<ClientRegistry>,
+    pub(crate) slow_log: Arc<SlowLog>,
     timeline: Arc<Timeline>,
     log_syncs: LatencyHistogram,
     failed_proposals: Counter,
@@ -101,7 +103,6 @@ pub struct Metrics {
     client_bytes: Arc<ClientBytes>,
     health_ok: Counter,
     health_failed: Counter,
-    broken_connections: Counter,
     failed_logins: Counter,
     lost_audit_lines: Counter,
     created: Instant,
@@ -137,7 +138,8 @@ impl Metrics {
         Metrics {
             methods: MethodRegistry::new(&registry, extensive),
             operations: OperationMetrics::new(&registry, extensive),
-            clients: Arc::new(ClientRegistry::new(Arc::clone(&timeline))),
+            clients: Arc::default(),
+            slow_log: Arc::new(SlowLog::new(Arc::clone(&timeline))),
             timeline,
             log_syncs: LatencyHistogram::new(),
             failed_proposals: counter(
@@ -157,10 +159,6 @@ impl Metrics {
             client_bytes: Arc::default(),
             health_ok: counter("etcd_server_health_success", "Health checks that passed."),
             health_failed: counter("etcd_server_health_failures", "Health checks that failed."),
-            broken_connections: counter(
-                "balsa_client_connections_broken_total",
-                "Client connections that broke or carried invalid HTTP.",
-            ),
             failed_logins: counter(
                 "balsa_logins_failed_total",
                 "Logins with an unknown user or a wrong password.",
@@ -235,7 +233,7 @@ impl Metrics {
         }
 
         gauges::set_standby(&self.registry, client.maintenance().standby_status().standby.as_ref());
-        gauges::set_clients(&self.registry, &self.clients);
+        gauges::set_clients(&self.registry, &self.clients, &self.slow_log);
         gauges::set_client_bytes(&self.registry, &self.client_bytes);
     }
 
@@ -293,11 +291,6 @@ impl Metrics {
     /// Counts a lease grant.
     pub(crate) fn count_lease(&self, ttl_seconds: i64) {
         self.lease_ttls.record(ttl_seconds as f64);
-    }
-
-    /// Counts a connection that ended with an error.
-    pub(crate) fn count_broken_connection(&self) {
-        self.broken_connections.increment(1);
     }
 
     /// Counts a login with an unknown user or a wrong password.

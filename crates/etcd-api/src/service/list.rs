@@ -23,7 +23,7 @@ use tonic::{Response, Status};
 use super::CallContext;
 use crate::messages::{PREFIX_BYTES, response_in_parts};
 use crate::metrics::KvMethod;
-use crate::{call, convert, status};
+use crate::{convert, status};
 
 /// Serves a request for which [`RangeRequest::is_list`] holds.
 pub(crate) async fn serve(
@@ -46,7 +46,7 @@ pub(crate) async fn serve(
     let end = RangeResponse { more: first.more, count: first.count, ..RangeResponse::default() };
     let first = encode(Some(length), RangeResponse { more: false, count: 0, ..first });
 
-    context.call.set_has_parts()?;
+    context.call.set_has_parts().map_err(status::from_call_error)?;
     // Nothing is read ahead for a client that may not read at all.
     let rest = NextPart::Unread(Box::new(rest));
     let others = stream::try_unfold(Some(ResponseTail { context, rest, end }), async |remaining| {
@@ -111,7 +111,7 @@ impl NextPart {
 /// Encodes a part. The first one begins with the `length` of the whole message.
 fn encode(length: Option<i32>, part: RangeResponse) -> Bytes {
     let bytes = part.encoded_len();
-    call::encode_protobuf(bytes, move || {
+    balsa_connection::encode_protobuf(bytes, move || {
         let mut out = BytesMut::with_capacity(PREFIX_BYTES + bytes);
         if let Some(length) = length {
             out.put_u8(0);

@@ -18,6 +18,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use balsa_connection::Call;
 use balsa_kv_service::server::{Backend, Identity, MeteredResponse};
 use balsa_kv_service::{Consistency, Error, Header};
 use balsa_kv_statemachine::{KeyRange, Revision};
@@ -29,7 +30,6 @@ use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
-use crate::call::Call;
 use crate::metrics::{KvMethod, Metrics};
 use crate::options::Options;
 use crate::{convert, status};
@@ -46,6 +46,10 @@ pub(crate) use watch::WatchHandler;
 
 /// The metadata key with which a client asks to fail fast while there is no leader.
 const HAS_LEADER: &str = "hasleader";
+
+/// How many copies of a response exist while it is encoded as protobuf, and as JSON.
+const GRPC_COPIES: u64 = 2;
+const JSON_COPIES: u64 = 5;
 
 /// What all services share.
 pub(crate) struct Context {
@@ -86,13 +90,13 @@ impl Deref for CallContext {
 impl CallContext {
     /// Records the keys of the request, in case it is slow.
     pub(crate) fn describe(&self, keys: &KeyRange) {
-        self.call.describe(|summary| summary.set_keys(keys));
+        self.call.describe(|summary| summary.set_subject([&keys.key, &keys.range_end]));
     }
 
     /// Returns a response, whose permit is kept until the response is sent.
     pub(crate) fn hold<T>(&self, served: MeteredResponse<T>) -> T {
         self.call.hold(served.memory);
-        self.call.describe(|summary| summary.applied_in = served.took);
+        self.call.describe(|summary| summary.work = served.took);
         served.response
     }
 
@@ -162,7 +166,9 @@ impl Context {
             return Err(status::no_leader());
         }
         let call = Arc::clone(Call::from_extensions(request.extensions()));
-        let client = call.client(request.extensions().get().unwrap_or(&self.client));
+        let caller = request.extensions().get().unwrap_or(&self.client);
+        let copies = if call.is_json() { JSON_COPIES } else { GRPC_COPIES };
+        let client = caller.with_accounts(Arc::clone(&call.connection.accounts), copies);
         Ok(CallContext { client, call, shared: Arc::clone(self) })
     }
 

@@ -13,6 +13,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use balsa_connection::ClientLoad;
 use balsa_kv_service::server::Backend;
 use balsa_kv_service::{Cause, Consistency, Diagnosis, Error, NodeStatus};
 use balsa_kv_statemachine::auth::RequiredPermission;
@@ -30,7 +31,6 @@ use tonic::{Request, Response, Status};
 
 use super::standby::lag;
 use super::{Context, LearnerPolicy, browse};
-use crate::clients::ClientLoad;
 use crate::metrics::{LatencyHistogram, Metrics};
 use crate::status;
 use crate::timeline::Scope;

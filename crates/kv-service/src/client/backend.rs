@@ -8,6 +8,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
+use balsa_budget::{Accounts, Pools};
 use balsa_kv_statemachine::auth::{Caller, RequiredPermission};
 use balsa_kv_statemachine::{
     DeleteRangeRequest, DeleteRangeResponse, FinishedCompaction, KeyRange, KeyValue, KvView,
@@ -23,7 +24,7 @@ use super::{
     RenewalBatch,
 };
 use crate::error::Error;
-use crate::memory::{Accounts, MemoryLimit, Pools};
+use crate::memory::MemoryLimit;
 
 /// A [`Client`] in the hands of a server, which acts for remote callers. It dereferences to that
 /// client.

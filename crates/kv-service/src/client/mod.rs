@@ -39,7 +39,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use balsa_budget::{Meter, Permit};
+use balsa_budget::{Accounts, Meter, Permit, Pools, SMALL_BYTES};
 use balsa_kv_statemachine::auth::{Caller, needs_of_txn};
 use balsa_kv_statemachine::limits::{CHANGED_ROW_OVERHEAD, MAX_ALARMS};
 use balsa_kv_statemachine::standby::StandbyError;
@@ -63,7 +63,7 @@ use tokio_util::sync::CancellationToken;
 use self::reads::{QUICK_READ_BYTES, is_point_read};
 use crate::calls::PeerCaller;
 use crate::error::Error;
-use crate::memory::{Accounts, MemoryLimit, Pools, SMALL_BYTES};
+use crate::memory::MemoryLimit;
 use crate::space::{Quota, QuotaGuard, SpaceLimit, WriteLimits};
 
 pub use auth::{Auditor, AuthSettings, Identity};
@@ -281,7 +281,7 @@ impl Client {
     ) -> (Client, LeaseQueue) {
         let environment = node.handle.runtime.environment();
         let (leases, lease_queue) = LeaseTracker::new(settings.election_timeout, environment);
-        let pools = Pools::for_cores(settings.memory_limit, environment.cores());
+        let pools = settings.memory_limit.pools_for_cores(environment.cores());
 
         let client = Client::for_node(Arc::new(Inner {
             replica: Arc::clone(&node.handle),

@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use balsa_budget::{Meter, Permit};
+use balsa_budget::{Meter, Permit, SMALL_BYTES};
 use balsa_kv_statemachine::auth::{Access, RequiredPermission};
 use balsa_kv_statemachine::{
     HashKv, HashPart, KeyRange, KeyValue, KvView, RangeRequest, RangeResponse, ReadError,
@@ -35,7 +35,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{Client, Consistency, Inner, Maintenance};
 use crate::error::Error;
-use crate::memory::SMALL_BYTES;
 
 /// A quick read is aborted after this many bytes of rows.
 pub(super) const QUICK_READ_BYTES: u64 = 512 << 10;

@@ -4,13 +4,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use balsa_budget::Pools;
 use balsa_kv_statemachine::Alarm;
 use balsa_kv_statemachine::watch::WatchCounts;
 use balsa_panics::recover;
 use balsa_raft_replica::telemetry::Registry;
 
 use super::{Backend, FormatVersions, LeaseCounts, NodeActivity, NodeStatus};
-use crate::memory::{MemoryLimit, Pools};
+use crate::memory::MemoryLimit;
 
 /// How often the metrics are sampled for the program's recorder.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);

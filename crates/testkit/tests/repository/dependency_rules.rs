@@ -216,6 +216,20 @@ const RULES: &[Rule] = &[
         ],
         others: WITHOUT_BUILD_TOOLS,
     },
+    // The connections know neither the store nor its API. They share the listeners of the peer port.
+    Rule {
+        package: "balsa-connection",
+        features: DEFAULT_FEATURES,
+        ours: &[
+            "balsa-budget",
+            "balsa-panics",
+            "balsa-proto",
+            "balsa-raft-core",
+            "balsa-raft-net",
+            "balsa-raft-storage",
+        ],
+        others: WITHOUT_BUILD_TOOLS,
+    },
     Rule {
         package: "balsa-console",
         features: DEFAULT_FEATURES,
@@ -227,6 +241,7 @@ const RULES: &[Rule] = &[
         features: DEFAULT_FEATURES,
         ours: &[
             "balsa-budget",
+            "balsa-connection",
             "balsa-console",
             "balsa-kv-service",
             "balsa-kv-statemachine",
@@ -263,6 +278,7 @@ const RULES: &[Rule] = &[
         features: DEFAULT_FEATURES,
         ours: &[
             "balsa-budget",
+            "balsa-connection",
             "balsa-console",
             "balsa-etcd-api",
             "balsa-go-syntax",

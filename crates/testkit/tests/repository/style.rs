@@ -15,6 +15,7 @@ const BANS: &[Ban] = &[
     Ban {
         directories: &[
             "crates/budget/src/",
+            "crates/connection/src/",
             "crates/etcd-api/src/",
             "crates/kv-service/src/",
             "crates/kv-statemachine/src/",

@@ -60,7 +60,7 @@ const BULKY_BYTES: u64 = 192 << 10;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The connections of the sockets that share a limit.
-pub(crate) struct ConnectionTable {
+pub struct ConnectionTable {
     max_connections: usize,
     /// Whether only the call of a user protects a connection.
     requires_user: Box<dyn Fn() -> bool + Send + Sync>,
@@ -68,6 +68,13 @@ pub(crate) struct ConnectionTable {
     /// Notified when a connection has closed by itself.
     vacancy: Notify,
     log: LogLimit,
+}
+
+impl std::fmt::Debug for ConnectionTable {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut table = f.debug_struct("ConnectionTable");
+        table.field("max_connections", &self.max_connections).finish_non_exhaustive()
+    }
 }
 
 struct TableState {
@@ -114,7 +121,7 @@ pub(crate) struct Slot {
 
 impl ConnectionTable {
     /// An empty table, which resizes `memory` to cover its connections.
-    pub(crate) fn new(
+    pub fn new(
         max_connections: usize,
         memory: Permit,
         requires_user: impl Fn() -> bool + Send + Sync + 'static,
@@ -155,7 +162,7 @@ impl ConnectionTable {
     }
 
     /// Evicts connections whenever calls need their memory. Never returns.
-    pub(crate) async fn keep_headroom(self: Arc<Self>) {
+    pub async fn keep_headroom(self: Arc<Self>) {
         loop {
             let has_room = lock(&self.state).reserve(0, EVICTION_HEADROOM_DIVISOR);
             let requires_user = (self.requires_user)();
@@ -374,15 +381,12 @@ impl Drop for Slot {
 #[cfg(test)]
 mod tests {
     use balsa_budget::{Limits, Pool};
-    use balsa_kv_service::MemoryLimit;
-    use balsa_kv_service::server::Pools;
     use futures_util::FutureExt as _;
     use http::HeaderMap;
 
     use super::*;
     use crate::call::Call;
     use crate::clients::ClientRegistry;
-    use crate::slow::SlowThresholds;
 
     const MINUTE: Duration = Duration::from_secs(60);
 
@@ -399,14 +403,14 @@ mod tests {
             let pool = Pool::new(Limits { common, reserve: 0, share: u64::MAX, minimum: 0 });
             let memory = pool.account().empty_permit();
             let table = ConnectionTable::new(max_connections, memory, move || requires_user);
-            Port { table, clients: Arc::new(ClientRegistry::new(Arc::default())), pool }
+            Port { table, clients: Arc::new(ClientRegistry::default()), pool }
         }
 
         /// Opens a connection from 10.0.0.`host`, which stays until it is evicted.
         async fn connect(&self, host: u8) -> Arc<ClientConnection> {
             let address = Some(([10, 0, 0, host], 1).into());
-            let accounts = Pools::new(MemoryLimit::from_bytes(0)).accounts();
-            let connection = self.clients.open(address, accounts, SlowThresholds::default());
+            let accounts = crate::test_pools().accounts();
+            let connection = self.clients.open(address, accounts, None);
             let slot = self.table.admit(Arc::clone(&connection), false).await;
             tokio::spawn(async move {
                 slot.connection.evicted.cancelled().await;
@@ -482,8 +486,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_large_handshake_is_charged_and_leaves_room_for_calls() {
         let port = Port::new(usize::MAX, false);
-        let accounts = Pools::new(MemoryLimit::from_bytes(0)).accounts();
-        let connection = port.clients.open(None, accounts, SlowThresholds::default());
+        let accounts = crate::test_pools().accounts();
+        let connection = port.clients.open(None, accounts, None);
         let slot = port.table.admit(connection, true).await;
 
         assert!(slot.reserve_handshake(USUAL_HANDSHAKE_BYTES));

@@ -1,27 +1,17 @@
 //! Serves clients whose `:authority` header is not a host and a port.
 //!
-//! etcd ignores this header, so clients get away with sending a socket's path, a list of addresses
-//! (gRPC's C core) or `#initially=[…]` (etcd's Go client 3.5.0). `h2` resets such calls, and has no
+//! gRPC's server in Go ignores this header, so clients get away with sending a socket's path, a list of addresses
+//! (gRPC's C core) or `#initially=[…]` (a resolver in Go). `h2` resets such calls, and has no
 //! option to accept them. So the value is overwritten with dashes before `h2` reads it.
 //!
 //! This depends only on HTTP/2 (RFC 9113) and HPACK (RFC 7541). No frame changes its length. The
 //! new value is never longer than the old one, so the decoder's table of headers evicts no entry
 //! that the client still refers to. Whatever cannot be parsed is left for `h2` to reject.
-//!
-//! A client sends the same authority with every call. So if the first one is valid, the rest of the
-//! connection is not inspected.
 
 use std::borrow::Cow;
-use std::io::{self, IoSlice};
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
 
-use bytes::{Buf as _, BytesMut};
 use httlib_huffman::DecoderSpeed;
 use http::uri::Authority;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-
-use super::socket::{FRAME_HEAD_BYTES, HEADERS, MAX_FRAME_BYTES, PREFACE};
 
 /// The flags of a HEADERS frame that put fields before the header block.
 const PADDED: u8 = 0x8;
@@ -32,108 +22,9 @@ const AUTHORITY_INDEX: usize = 1;
 /// The bit that marks a string as Huffman-coded.
 const HUFFMAN: u8 = 0x80;
 
-/// The server's side of an HTTP/2 connection, from which only valid authorities are read.
-pub(crate) struct AuthorityFilter<S> {
-    inner: S,
-    /// Bytes that were read but not passed on: at most one frame and one read.
-    pending: BytesMut,
-    /// How many bytes come before the next frame to inspect; `None` once inspection has ended.
-    next_frame: Option<usize>,
-    has_replaced: bool,
-}
-
-impl<S> AuthorityFilter<S> {
-    /// The client's preface must not have been read from `inner`.
-    pub(crate) fn new(inner: S) -> AuthorityFilter<S> {
-        let next_frame = Some(PREFACE.len());
-        AuthorityFilter { inner, pending: BytesMut::new(), next_frame, has_replaced: false }
-    }
-
-    /// Inspects the pending frames, as far as they have arrived.
-    fn inspect(&mut self) {
-        while let Some(start) = self.next_frame
-            && let Some(&[high, middle, low, kind, flags, ..]) = self.pending.get(start..)
-        {
-            let length = u32::from_be_bytes([0, high, middle, low]) as usize;
-            let end = start + FRAME_HEAD_BYTES + length;
-
-            if kind == HEADERS && length <= MAX_FRAME_BYTES {
-                let Some(payload) = self.pending.get_mut(end - length..end) else { return };
-                self.has_replaced |= replace_authority(payload, flags).is_some();
-            }
-            self.next_frame = (kind != HEADERS || self.has_replaced).then_some(end);
-        }
-    }
-}
-
-impl<S: AsyncRead + Unpin> AsyncRead for AuthorityFilter<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        if self.next_frame.is_none() && self.pending.is_empty() {
-            return Pin::new(&mut self.inner).poll_read(context, buffer);
-        }
-
-        while self.pending.is_empty() || self.next_frame == Some(0) {
-            let filled = buffer.filled().len();
-            ready!(Pin::new(&mut self.inner).poll_read(context, buffer))?;
-            if buffer.filled().len() == filled {
-                return Poll::Ready(Ok(()));
-            }
-            self.pending.extend_from_slice(&buffer.filled()[filled..]);
-            buffer.set_filled(filled);
-            self.inspect();
-        }
-
-        let inspected = self.pending.len().min(self.next_frame.unwrap_or(usize::MAX));
-        let length = inspected.min(buffer.remaining());
-        buffer.put_slice(&self.pending[..length]);
-        self.pending.advance(length);
-        self.next_frame = self.next_frame.map(|start| start - length);
-
-        if self.pending.is_empty() {
-            // Free the memory, so that idle connections hold none.
-            self.pending = BytesMut::new();
-        }
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for AuthorityFilter<S> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.inner).poll_write(context, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.inner).poll_write_vectored(context, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.inner.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_shutdown(context)
-    }
-}
-
 /// Overwrites an invalid authority in the payload of a HEADERS frame. Returns `None` if nothing was
 /// changed. Pseudo-headers come first, so CONTINUATION frames need no inspection.
-fn replace_authority(mut payload: &mut [u8], flags: u8) -> Option<()> {
+pub(crate) fn replace_authority(mut payload: &mut [u8], flags: u8) -> Option<()> {
     if flags & PADDED != 0 {
         let padding = usize::from(*payload.split_off_first_mut()?);
         payload.split_off_mut(payload.len().checked_sub(padding)?..)?;
@@ -226,9 +117,10 @@ impl<'a> StringLiteral<'a> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+    use std::time::Duration;
 
     use super::*;
+    use crate::frames::{FrameScanner, HEADERS, PREFACE};
 
     const DATA: u8 = 0;
 
@@ -268,17 +160,19 @@ mod tests {
         bytes
     }
 
-    async fn filter(sent: &[u8], bytes_per_read: usize) -> Vec<u8> {
-        let (mut client, server) = duplex(bytes_per_read);
-        let mut server = AuthorityFilter::new(server);
-        let mut received = Vec::new();
-        let send = async move { client.write_all(sent).await };
-        tokio::try_join!(send, server.read_to_end(&mut received)).expect("transfer the bytes");
-        received
+    fn filter(sent: &[u8], bytes_per_read: usize) -> Vec<u8> {
+        let mut scanner = FrameScanner::new(Duration::ZERO);
+        let mut bytes = Vec::new();
+        let mut passed = 0;
+        for read in sent.chunks(bytes_per_read) {
+            bytes.extend(read);
+            passed += scanner.scan(&mut bytes[passed..], &mut { usize::MAX }, 0);
+        }
+        bytes[..passed].to_vec()
     }
 
-    #[tokio::test]
-    async fn only_invalid_authorities_change_however_the_bytes_arrive() {
+    #[test]
+    fn only_invalid_authorities_change_however_the_bytes_arrive() {
         for (sent, expected) in [
             (plain("a:1,b:2"), plain(&"-".repeat(7))),
             (huffman("/etcd.sock"), plain(&"-".repeat(7))),
@@ -288,15 +182,15 @@ mod tests {
             (huffman("###"), huffman("###")),
         ] {
             for bytes_per_read in [1, 2, 7, 40, 4096] {
-                assert_eq!(filter(&connection(&sent), bytes_per_read).await, connection(&expected));
+                assert_eq!(filter(&connection(&sent), bytes_per_read), connection(&expected));
             }
         }
     }
 
-    #[tokio::test]
-    async fn an_oversized_frame_is_not_buffered() {
+    #[test]
+    fn an_oversized_frame_is_not_buffered() {
         let head = [PREFACE, &[0xff, 0xff, 0xff, HEADERS, 0, 0, 0, 0, 1]].concat();
-        assert_eq!(filter(&head, 100).await, head);
+        assert_eq!(filter(&head, 100), head);
     }
 
     #[test]

@@ -4,22 +4,21 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Instant;
 
-use balsa_kv_service::server::Accounts;
+use balsa_budget::Accounts;
 use balsa_panics::recover;
 use tokio_util::sync::CancellationToken;
 
-use crate::slow::{SlowLog, SlowThresholds};
-use crate::timeline::Timeline;
+use crate::call::CallObserver;
 
 /// How many clients are listed for each kind of load.
 const BUSIEST: usize = 5;
 
 /// All clients of a node.
-#[derive(Debug)]
-pub(crate) struct ClientRegistry {
+#[derive(Debug, Default)]
+pub struct ClientRegistry {
     /// The calls in flight, except for streams and for waiting for a lock.
     pub open_requests: AtomicCount,
     /// The calls that were rejected for lack of memory.
@@ -28,60 +27,68 @@ pub(crate) struct ClientRegistry {
     pub stalled: AtomicCount,
     /// The connections that were closed to make room for others.
     pub evicted: AtomicCount,
+    /// The connections that ended with an error.
+    pub broken: AtomicCount,
     /// The connections that have a large receive window.
     pub large_windows: AtomicCount,
     /// The bytes of responses that are not written to their sockets yet.
     pub unsent_bytes: AtomicCount,
-    /// The requests that took too long to read or apply, whether they were logged or not.
-    pub slow_applies: AtomicCount,
-    pub slow_log: SlowLog,
     table: Mutex<LoadTable>,
 }
 
 /// A statistic that any thread may change.
 #[derive(Debug, Default)]
-pub(crate) struct AtomicCount(AtomicU64);
+pub struct AtomicCount(AtomicU64);
 
 impl AtomicCount {
-    pub(crate) fn get(&self) -> u64 {
+    /// The current value.
+    pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn add(&self, amount: u64) {
+    /// Raises the value.
+    pub fn add(&self, amount: u64) {
         self.0.fetch_add(amount, Ordering::Relaxed);
     }
 
-    pub(crate) fn subtract(&self, amount: u64) {
+    /// Lowers the value.
+    pub fn subtract(&self, amount: u64) {
         self.0.fetch_sub(amount, Ordering::Relaxed);
     }
 }
 
 /// One client connection. It lives until its last response is dropped.
 #[derive(Debug)]
-pub(crate) struct ClientConnection {
+pub struct ClientConnection {
     /// `None` for a Unix socket.
     pub address: Option<SocketAddr>,
+    /// Its part of the budget.
     pub accounts: Arc<Accounts>,
+    /// The registry that it belongs to.
     pub clients: Arc<ClientRegistry>,
-    pub thresholds: SlowThresholds,
+    pub(crate) observer: Option<Arc<dyn CallObserver>>,
+    /// Set after a TLS handshake, to the common name in the client's certificate.
+    pub(crate) tls: OnceLock<Option<Arc<str>>>,
     /// The user of its latest call.
-    pub user: Mutex<String>,
+    pub(crate) user: Mutex<String>,
     /// Whether any of its calls had a user.
-    pub has_had_user: AtomicBool,
+    pub(crate) has_had_user: AtomicBool,
     /// Whether it speaks HTTP/1, or has become a WebSocket.
-    pub is_http1: AtomicBool,
+    pub(crate) is_http1: AtomicBool,
+    /// The calls that have begun and not ended.
     pub open_calls: AtomicCount,
     /// When its latest call began, or else when it was accepted.
-    pub last_used: Mutex<tokio::time::Instant>,
+    pub(crate) last_used: Mutex<tokio::time::Instant>,
     /// Cancelled when it must close, to make room for others.
     pub evicted: CancellationToken,
-    pub requests: AtomicCount,
+    pub(crate) requests: AtomicCount,
     /// In bytes, without TLS.
-    pub received: AtomicCount,
-    pub sent: AtomicCount,
+    pub(crate) received: AtomicCount,
+    pub(crate) sent: AtomicCount,
+    /// The subscriptions that the service keeps for it.
     pub watches: AtomicCount,
     /// Unique among the connections of a node.
-    pub number: u64,
+    pub(crate) number: u64,
 }
 
 /// Requests, bytes received, and bytes sent.
@@ -100,44 +107,33 @@ struct LoadTable {
 
 /// The load that a connection causes, or all recently closed connections of one host.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct ClientLoad {
+pub struct ClientLoad {
     /// `HOST:PORT`, `HOST` for closed connections, or `unix`.
     pub address: String,
+    /// The user of its latest call.
     pub user: String,
     /// Requests, bytes received and bytes sent per second, over the last 5 to 10 seconds.
     pub rates: [u64; 3],
+    /// Its subscriptions.
     pub watches: u64,
     /// What it holds of the memory budget, in bytes.
     pub memory_bytes: u64,
 }
 
-impl ClientRegistry {
-    /// Slow requests are added to the `timeline`.
-    pub(crate) fn new(timeline: Arc<Timeline>) -> ClientRegistry {
-        let open = BTreeMap::new();
-        let closed = BTreeMap::new();
+impl Default for LoadTable {
+    fn default() -> LoadTable {
         let sampled_at = [Instant::now(); 2];
-        let table = Mutex::new(LoadTable { last_number: 0, sampled_at, open, closed });
-
-        ClientRegistry {
-            open_requests: AtomicCount::default(),
-            rejected: AtomicCount::default(),
-            stalled: AtomicCount::default(),
-            evicted: AtomicCount::default(),
-            large_windows: AtomicCount::default(),
-            unsent_bytes: AtomicCount::default(),
-            slow_applies: AtomicCount::default(),
-            slow_log: SlowLog::new(timeline),
-            table,
-        }
+        LoadTable { last_number: 0, sampled_at, open: BTreeMap::new(), closed: BTreeMap::new() }
     }
+}
 
+impl ClientRegistry {
     /// Adds a connection.
-    pub(crate) fn open(
+    pub fn open(
         self: &Arc<ClientRegistry>,
         address: Option<SocketAddr>,
         accounts: Accounts,
-        thresholds: SlowThresholds,
+        observer: Option<Arc<dyn CallObserver>>,
     ) -> Arc<ClientConnection> {
         let mut table = lock(&self.table);
         table.last_number += 1;
@@ -149,7 +145,8 @@ impl ClientRegistry {
             address,
             accounts,
             clients,
-            thresholds,
+            observer,
+            tls: OnceLock::new(),
             user: Mutex::default(),
             has_had_user: AtomicBool::new(false),
             is_http1: AtomicBool::new(false),
@@ -168,7 +165,7 @@ impl ClientRegistry {
     }
 
     /// Starts a new interval for the rates. Call it every few seconds.
-    pub(crate) fn sample(&self) {
+    pub fn sample(&self) {
         let connections = self.connections();
         let mut table = lock(&self.table);
         table.sampled_at = [table.sampled_at[1], Instant::now()];
@@ -186,7 +183,7 @@ impl ClientRegistry {
     }
 
     /// The clients with the most requests, traffic, watches or memory, by their rate of requests.
-    pub(crate) fn busiest(&self) -> Vec<ClientLoad> {
+    pub fn busiest(&self) -> Vec<ClientLoad> {
         let connections = self.connections();
 
         let table = lock(&self.table);
@@ -238,6 +235,16 @@ impl ClientRegistry {
 }
 
 impl ClientConnection {
+    /// Whether it uses TLS.
+    pub fn is_tls(&self) -> bool {
+        self.tls.get().is_some()
+    }
+
+    /// The common name in the client's certificate, if the server [reads it](crate::Settings).
+    pub fn common_name(&self) -> Option<&Arc<str>> {
+        self.tls.get()?.as_ref()
+    }
+
     fn totals(&self) -> Totals {
         [self.requests.get(), self.received.get(), self.sent.get()]
     }
@@ -262,29 +269,27 @@ fn difference(now: Totals, earlier: Totals) -> Totals {
 }
 
 /// An address as text. Unix sockets have none.
-pub(crate) fn describe(address: Option<impl ToString>) -> String {
+pub fn describe(address: Option<impl ToString>) -> String {
     address.map_or_else(|| "unix".to_owned(), |address| address.to_string())
 }
 
 /// Locks a mutex, ignoring poisoning.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(recover)
 }
 
 #[cfg(test)]
 mod tests {
-    use balsa_kv_service::MemoryLimit;
-    use balsa_kv_service::server::Pools;
 
     use super::*;
 
     #[test]
     fn the_busiest_clients_of_each_kind_are_listed_even_if_they_have_left() {
-        let clients = Arc::new(ClientRegistry::new(Arc::default()));
-        let pools = Pools::new(MemoryLimit::from_bytes(0));
+        let clients = Arc::new(ClientRegistry::default());
+        let pools = crate::test_pools();
         let open = |port| {
             let address = SocketAddr::from(([10, 0, 0, 1], port));
-            clients.open(Some(address), pools.accounts(), SlowThresholds::default())
+            clients.open(Some(address), pools.accounts(), None)
         };
         let connections: Vec<_> = (1..=20).map(open).collect();
         connections.iter().zip(1..).for_each(|(it, number)| it.requests.add(1000 * number));

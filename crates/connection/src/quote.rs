@@ -5,21 +5,21 @@
 //! trickle of anonymous requests would occupy the threads that serve connections.
 
 /// How much of a value is quoted, in bytes.
-pub(crate) const MAX_QUOTED_BYTES: usize = 100;
+pub const MAX_QUOTED_BYTES: usize = 100;
 
 /// The beginning of a value, for an error message. Invalid UTF-8 is replaced.
-pub(crate) fn excerpt(value: impl AsRef<[u8]>) -> String {
+pub fn excerpt(value: impl AsRef<[u8]>) -> String {
     let (shown, ellipsis) = cut(value.as_ref(), MAX_QUOTED_BYTES);
     format!("{}{ellipsis}", String::from_utf8_lossy(shown))
 }
 
 /// The beginning of a value, for a log line. All but printable ASCII is escaped.
-pub(crate) fn escaped(value: impl AsRef<[u8]>) -> String {
+pub fn escaped(value: impl AsRef<[u8]>) -> String {
     escaped_up_to(value.as_ref(), MAX_QUOTED_BYTES)
 }
 
 /// Like [`escaped`], with another limit.
-pub(crate) fn escaped_up_to(value: &[u8], max_bytes: usize) -> String {
+pub fn escaped_up_to(value: &[u8], max_bytes: usize) -> String {
     let (shown, ellipsis) = cut(value, max_bytes);
     format!("{}{ellipsis}", shown.escape_ascii())
 }

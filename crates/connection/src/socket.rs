@@ -13,6 +13,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
 
 use balsa_budget::Permit;
 use bytes::{Buf as _, BytesMut};
@@ -20,13 +21,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
 use crate::call::StallDetector;
 use crate::clients::ClientConnection;
+use crate::frames::{self, FrameScanner, TOO_MANY_PINGS};
 
-/// An HTTP/2 client starts with these bytes, and a SETTINGS frame (RFC 9113, section 3.4).
-pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// The head of a frame starts with its length, in three bytes.
-pub(crate) const FRAME_HEAD_BYTES: usize = 9;
-/// A longer frame is invalid, which the HTTP/2 library then reports.
-pub(crate) const MAX_FRAME_BYTES: usize = 16 << 10;
 /// Some clients send requests without waiting for the handshake. Reading ahead stops at this size.
 const MAX_UNREAD_BYTES: usize = 16 << 10;
 
@@ -41,15 +37,9 @@ const INITIAL_READ_BUFFER_BYTES: usize = 8 << 10;
 const TLS_WRITE_BUFFER_BYTES: usize = 64 << 10;
 const WRITE_BUFFER_BYTES: usize = 16 << 10;
 
-/// The type of a HEADERS frame.
-pub(crate) const HEADERS: u8 = 0x1;
-/// The flag of a HEADERS frame that no CONTINUATION frame follows.
-const END_HEADERS: u8 = 0x4;
 /// What the HTTP/2 library may hold while it waits for a CONTINUATION frame: a map of hundreds of
 /// short headers, which belongs to no call yet.
 const SPLIT_HEADERS_BYTES: usize = 128 << 10;
-/// The credit that an HTTP/2 stream takes. A few bytes can open one, and refer to large headers.
-pub(crate) const STREAM_CREDIT: usize = 1 << 10;
 
 /// How many more bytes may be read. At zero, reading is pending and no task is woken: a caller that
 /// lowers the credit must poll again after raising it.
@@ -61,6 +51,8 @@ pub(crate) struct Socket<S> {
     connection: Arc<ClientConnection>,
     /// Bytes that were received, and are not passed on yet.
     unread: BytesMut,
+    /// How many of those have been scanned, and may be passed on.
+    scanned: usize,
     credit: ReadCredit,
     stall: StallDetector,
     /// Whether the latest write or flush was pending.
@@ -71,7 +63,6 @@ pub(crate) struct Socket<S> {
     reader: Option<Waker>,
     /// Set if the client speaks HTTP/2.
     frames: Option<FrameScanner>,
-    is_tls: bool,
     /// How much the read buffers have grown, in bytes. They do not shrink.
     read_buffer_growth: usize,
     /// Covers what the buffers take beyond those of a quiet connection.
@@ -85,20 +76,15 @@ impl<S: AsyncRead + Unpin> Socket<S> {
             memory: connection.accounts.calls.empty_permit(),
             connection,
             unread: BytesMut::new(),
+            scanned: 0,
             credit: Arc::new(usize::MAX.into()),
             stall: StallDetector::default(),
             is_blocked: false,
             write_debt: 0,
             reader: None,
             frames: None,
-            is_tls: false,
             read_buffer_growth: 0,
         }
-    }
-
-    /// Records that TLS buffers the writes too.
-    pub(crate) fn set_tls(&mut self) {
-        self.is_tls = true;
     }
 
     pub(crate) fn get_ref(&self) -> &S {
@@ -111,22 +97,13 @@ impl<S: AsyncRead + Unpin> Socket<S> {
     }
 
     /// Waits until the client has sent HTTP/2's whole preface, or something else. Returns which.
-    pub(crate) async fn read_preface(&mut self) -> io::Result<bool> {
+    pub(crate) async fn read_preface(&mut self, min_ping_interval: Duration) -> io::Result<bool> {
         let mut start = BytesMut::with_capacity(256);
 
         let is_http2 = loop {
-            if !start.iter().zip(PREFACE).all(|(found, expected)| found == expected) {
-                break false;
+            if let Some(is_http2) = frames::is_http2(&start) {
+                break is_http2;
             }
-            if let Some(&[high, middle, low, ..]) = start.get(PREFACE.len()..) {
-                let length = u32::from_be_bytes([0, high, middle, low]) as usize;
-                if length > MAX_FRAME_BYTES
-                    || start.len() >= PREFACE.len() + FRAME_HEAD_BYTES + length
-                {
-                    break true;
-                }
-            }
-
             if self.inner.read_buf(&mut start).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
@@ -134,7 +111,7 @@ impl<S: AsyncRead + Unpin> Socket<S> {
 
         self.connection.received.add(start.len() as u64);
         self.unread = start;
-        self.frames = is_http2.then(|| FrameScanner { skip: PREFACE.len(), ..Default::default() });
+        self.frames = is_http2.then(|| FrameScanner::new(min_ping_interval));
         Ok(is_http2)
     }
 
@@ -163,6 +140,36 @@ impl<S> Socket<S> {
         self.frames.as_ref().is_some_and(|frames| frames.has_split_headers)
     }
 
+    /// Returns how many of these bytes may be passed on, and takes the credit for them.
+    fn scan(&mut self, bytes: &mut [u8]) -> usize {
+        let mut credit = self.credit.load(Ordering::Relaxed);
+        let scanned = match &mut self.frames {
+            Some(frames) => frames.scan(bytes, &mut credit, self.connection.sent.get()),
+            None => bytes.len(),
+        };
+        self.credit.store(credit.saturating_sub(scanned), Ordering::Relaxed);
+        scanned
+    }
+
+    /// Passes on what has been scanned of the unread bytes. Returns how many that were.
+    fn take_unread(&mut self, buffer: &mut ReadBuf<'_>) -> usize {
+        if self.scanned == 0 {
+            let mut unread = std::mem::take(&mut self.unread);
+            self.scanned = self.scan(&mut unread);
+            self.unread = unread;
+        }
+
+        let bytes = self.scanned.min(buffer.remaining());
+        buffer.put_slice(&self.unread[..bytes]);
+        self.scanned -= bytes;
+        self.unread.advance(bytes);
+        if self.unread.is_empty() {
+            // Free the memory, so that idle connections hold none.
+            self.unread = BytesMut::new();
+        }
+        bytes
+    }
+
     /// Charges for a read of `bytes` into a buffer that had `room` for that many.
     fn charge_read(&mut self, bytes: usize, room: usize) -> io::Result<()> {
         // Large room gives away a frame or a head that arrives in small pieces.
@@ -181,7 +188,8 @@ impl<S> Socket<S> {
             bytes += SPLIT_HEADERS_BYTES;
         }
         if self.is_blocked {
-            bytes += WRITE_BUFFER_BYTES + if self.is_tls { TLS_WRITE_BUFFER_BYTES } else { 0 };
+            bytes += WRITE_BUFFER_BYTES
+                + if self.connection.is_tls() { TLS_WRITE_BUFFER_BYTES } else { 0 };
         }
 
         if self.memory.force_resize(bytes as u64) {
@@ -232,43 +240,42 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
             return Poll::Pending;
         }
 
-        let mut credit = self.credit.load(Ordering::Relaxed);
-        if credit == 0 {
+        if self.scanned == 0 && self.credit.load(Ordering::Relaxed) == 0 {
             return Poll::Pending;
         }
 
         let start = buffer.filled().len();
         let room = buffer.remaining();
-        let has_unread = !self.unread.is_empty();
-        if has_unread {
-            buffer.put_slice(&self.unread[..self.unread.len().min(room)]);
-        } else {
+        let mut bytes = if self.unread.is_empty() { 0 } else { self.take_unread(buffer) };
+
+        // What is unread now is the beginning of a frame.
+        while bytes == 0 && room > 0 {
             ready!(Pin::new(&mut self.inner).poll_read(context, buffer))?;
-            let received = buffer.filled().len() - start;
-            self.connection.received.add(received as u64);
-            self.charge_read(received, room)?;
+            let received = &mut buffer.filled_mut()[start..];
+            self.connection.received.add(received.len() as u64);
+            self.charge_read(received.len(), room)?;
+
+            if received.is_empty() {
+                // The library reports a frame that the end of the connection has cut off.
+                self.scanned = self.unread.len();
+                bytes = self.take_unread(buffer);
+                break;
+            }
+
+            // Usually everything passes, without a copy.
+            if self.unread.is_empty() {
+                bytes = self.scan(received);
+            }
+            self.unread.extend_from_slice(&received[bytes..]);
+            buffer.set_filled(start + bytes);
+            if bytes == 0 {
+                bytes = self.take_unread(buffer);
+            }
         }
 
-        // Hold back the streams that the credit does not cover.
-        let read = &buffer.filled()[start..];
-        let bytes =
-            self.frames.as_mut().map_or(read.len(), |frames| frames.scan(read, &mut credit));
-
-        if !has_unread {
-            self.unread.extend_from_slice(&read[bytes..]);
-        } else if bytes < self.unread.len() {
-            self.unread.advance(bytes);
-        } else {
-            // Free the memory, so that idle connections hold none.
-            self.unread = BytesMut::new();
-        }
-        buffer.set_filled(start + bytes);
         if self.has_split_headers() {
             self.charge()?;
         }
-
-        self.credit.store(credit.saturating_sub(bytes), Ordering::Relaxed);
-
         if self.is_blocked {
             self.write_debt = bytes * WRITTEN_PER_READ_BYTE;
         }
@@ -303,6 +310,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
         let flushed = Pin::new(&mut self.inner).poll_flush(context).map_ok(|()| 0);
         ready!(self.count(context, flushed))?;
         self.stall = StallDetector::default();
+
+        if self.frames.as_ref().is_some_and(|frames| frames.pings.is_exceeded()) {
+            // If the frame cannot be written immediately, the client does not learn the reason.
+            let _ = Pin::new(&mut self.inner).poll_write(context, TOO_MANY_PINGS);
+            return Poll::Ready(Err(io::Error::other("the client pings too often")));
+        }
         Poll::Ready(Ok(()))
     }
 
@@ -311,78 +324,26 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
     }
 }
 
-/// Follows the frames of an HTTP/2 connection (RFC 9113, section 4.1).
-#[derive(Debug, Default)]
-struct FrameScanner {
-    /// How many bytes come before the next frame.
-    skip: usize,
-    /// How many bytes of that frame's head have passed, and what they say.
-    head: usize,
-    length: usize,
-    is_headers: bool,
-    /// Whether any header block has had several frames. Clients need that only above 16 KiB.
-    has_split_headers: bool,
-}
-
-impl FrameScanner {
-    /// Takes [`STREAM_CREDIT`] for each HEADERS frame, and stops within the head of the first one
-    /// for which nothing is left. Returns how many bytes pass: some, unless the credit was zero.
-    fn scan(&mut self, bytes: &[u8], credit: &mut usize) -> usize {
-        /// The length is followed by the type, and then the flags.
-        const LENGTH_BYTES: usize = 3;
-
-        let mut position = 0;
-
-        while let Some(&byte) = bytes.get(position) {
-            if self.skip > 0 {
-                let skipped = self.skip.min(bytes.len() - position);
-                self.skip -= skipped;
-                position += skipped;
-            } else if self.head < LENGTH_BYTES {
-                self.length = (self.length << 8) | usize::from(byte);
-                self.head += 1;
-                position += 1;
-            } else if self.head > LENGTH_BYTES {
-                self.has_split_headers |= self.is_headers && byte & END_HEADERS == 0;
-                self.skip = FRAME_HEAD_BYTES - self.head + self.length;
-                self.head = 0;
-                self.length = 0;
-            } else if byte == HEADERS && *credit == 0 {
-                break;
-            } else {
-                self.is_headers = byte == HEADERS;
-                if self.is_headers {
-                    *credit = credit.saturating_sub(STREAM_CREDIT);
-                }
-                self.head += 1;
-                position += 1;
-            }
-        }
-        position
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use balsa_kv_service::MemoryLimit;
-    use balsa_kv_service::server::Pools;
+    use balsa_budget::Pools;
     use futures_util::FutureExt as _;
     use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
 
     use super::*;
     use crate::clients::ClientRegistry;
-    use crate::slow::SlowThresholds;
+    use crate::frames::{END_HEADERS, HEADERS, PREFACE, STREAM_CREDIT};
 
     /// A client and its socket, with room for `capacity` bytes in each direction.
     fn connect(pools: &Pools, capacity: usize) -> (DuplexStream, Socket<DuplexStream>) {
         let (client, server) = duplex(capacity);
-        let clients = Arc::new(ClientRegistry::new(Arc::default()));
-        let connection = clients.open(None, pools.accounts(), SlowThresholds::default());
+        let clients = Arc::new(ClientRegistry::default());
+        let connection = clients.open(None, pools.accounts(), None);
         (client, Socket::new(server, connection))
     }
 
     fn pools() -> Pools {
-        Pools::new(MemoryLimit::from_bytes(0))
+        crate::test_pools()
     }
 
     /// How many bytes can be read now, up to `limit`.
@@ -423,7 +384,7 @@ mod tests {
         for bytes_per_read in [1, 5, 13, 1000] {
             let (mut client, mut socket) = connect(&pools(), 1000);
             client.write_all(&sent).await.expect("send");
-            assert!(socket.read_preface().await.expect("read the preface"));
+            assert!(socket.read_preface(Duration::ZERO).await.expect("read the preface"));
 
             let mut received = Vec::new();
             let mut buffer = vec![0; bytes_per_read];
@@ -432,8 +393,9 @@ mod tests {
                 while let Some(read) = socket.read(&mut buffer).now_or_never() {
                     received.extend_from_slice(&buffer[..read.expect("read")]);
                 }
-                let begun = received.len() - PREFACE.len() - settings.len() - 4;
-                assert_eq!(begun / headers.len() + 1, 4 * turn);
+                let frames = received.len() - PREFACE.len() - settings.len();
+                // The rest of a turn's last frame may follow in the next turn.
+                assert_eq!(frames.div_ceil(headers.len()), 4 * turn);
             }
 
             socket.credit().store(usize::MAX, Ordering::Relaxed);
@@ -449,7 +411,7 @@ mod tests {
         let (mut client, mut socket) = connect(&pools, 1000);
         let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
         client.write_all(&[PREFACE, &settings].concat()).await.expect("send");
-        assert!(socket.read_preface().await.expect("read the preface"));
+        assert!(socket.read_preface(Duration::ZERO).await.expect("read the preface"));
 
         for (flags, charged) in [(END_HEADERS, 0), (0, SPLIT_HEADERS_BYTES)] {
             client.write_all(&[0, 0, 1, HEADERS, flags, 0, 0, 0, 1, 0x82]).await.expect("send");
@@ -476,7 +438,7 @@ mod tests {
         assert!(used() >= 32 << 10);
 
         let mut others = pools.calls.account().empty_permit();
-        others.force_resize(MemoryLimit::MIN_BYTES);
+        others.force_resize(8 << 20);
         client.write_all(&[0]).await.expect("send");
         socket.read(&mut vec![0; 8 << 20]).await.expect_err("the pool has no room");
     }

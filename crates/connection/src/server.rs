@@ -4,31 +4,24 @@
 //! request, whatever its path. Timeouts keep a slow, silent or disconnected client from holding
 //! resources forever, and the [`ConnectionTable`] evicts idle connections when others need room.
 
-mod authority;
-mod http2;
-mod socket;
-mod stream;
-mod table;
-mod window;
-
 use std::convert::Infallible;
 use std::future::pending;
-use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use std::{fmt, io};
 
+use axum::BoxError;
 use axum::body::Body;
-use axum::{BoxError, Router};
-use balsa_kv_service::server::{Backend, Pools};
+use balsa_budget::Pools;
 use balsa_raft_net::listener::{
     self, Backlog, BacklogEntry, Connection, Listener, has_data, socket_of,
 };
 use bytes::Bytes;
-use http::{Request, Response, StatusCode};
+use http::{Request, Response, StatusCode, Version, header};
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -42,19 +35,14 @@ use tokio::time::{sleep, timeout};
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tower_service::Service as _;
+use tower_service::Service;
 
-use crate::access::TlsMarker;
-use crate::auth::RemoteInfo;
-use crate::call::Call;
-use crate::clients::ClientConnection;
-use crate::metrics::Metrics;
-use crate::options::{Options, max_duplicated_sockets};
-use crate::{go_grpc, pages, quote, status};
-use socket::Socket;
-use stream::ClientStream;
-pub(crate) use table::ConnectionTable;
-use table::Slot;
+use crate::call::{Call, CallError, CallObserver};
+use crate::clients::{ClientConnection, ClientRegistry};
+use crate::socket::Socket;
+use crate::stream::ClientStream;
+use crate::table::{ConnectionTable, Slot};
+use crate::{http2, quote};
 
 /// The idle time before the first TCP keepalive probe, and the interval between probes.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
@@ -66,44 +54,143 @@ const HTTP1_BUFFER_BYTES: usize = 64 << 10;
 /// How long pipelined requests are still served after the client has closed its side.
 const HANG_UP_GRACE: Duration = Duration::from_secs(1);
 
+/// A service that can be served. It must always be ready, since the budget provides the backpressure.
+pub trait HttpService:
+    Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send>
+    + Clone
+    + Send
+    + Sync
+    + 'static
+{
+}
+
+impl<S> HttpService for S where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send>
+        + Clone
+        + Send
+        + Sync
+        + 'static
+{
+}
+
+/// The limits and the timeouts of connections.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The maximum size of a message, in bytes. A stream's window may grow to this.
+    pub message_bytes: usize,
+    /// The maximum number of streams of a connection, or 0 for as many as the budget allows.
+    pub concurrent_streams: u32,
+    /// The idle time after which a client is pinged. Zero disables pings.
+    pub keepalive_interval: Duration,
+    /// How long to wait for the response to a ping. Zero disables pings.
+    pub keepalive_timeout: Duration,
+    /// The minimum interval between a client's pings while nothing else is sent to it.
+    pub keepalive_min_time: Duration,
+    /// The timeout for the first bytes of a connection, and for the head of an HTTP/1 request.
+    pub head_timeout: Duration,
+    /// Whether a connection has the [common name](ClientConnection::common_name) of its certificate.
+    pub reads_common_name: bool,
+    /// How many HTTP/1 connections may have a second file descriptor, to notice a hang-up.
+    pub duplicated_sockets: usize,
+    /// The response to a request for whose call there is no memory, by whether it [is gRPC](is_grpc).
+    pub rejection: fn(bool) -> Response<Body>,
+    /// Learns of the calls that have ended.
+    pub observer: Option<Arc<dyn CallObserver>>,
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings {
+            message_bytes: 4 << 20,
+            concurrent_streams: 0,
+            keepalive_interval: Duration::ZERO,
+            keepalive_timeout: Duration::ZERO,
+            keepalive_min_time: Duration::ZERO,
+            head_timeout: Duration::from_secs(60),
+            reads_common_name: false,
+            duplicated_sockets: 0,
+            rejection: |_| {
+                let mut response = Response::default();
+                *response.status_mut() = StatusCode::TOO_MANY_REQUESTS;
+                response
+            },
+            observer: None,
+        }
+    }
+}
+
 /// What the sockets of a port share.
-pub(crate) struct Port {
+#[derive(Debug)]
+pub struct Port {
     /// The connections that wait for room in the table.
     pub backlog: Arc<Backlog>,
+    /// The open connections.
     pub table: Arc<ConnectionTable>,
+    /// The budget, with which each connection gets its own accounts.
     pub pools: Pools,
+    /// Counts the load of the connections.
+    pub clients: Arc<ClientRegistry>,
 }
 
 /// Handles the connections of one socket.
 #[derive(Clone)]
-pub(crate) struct ConnectionHandler {
-    pub http1_router: Router,
-    pub http2_router: Router,
-    pub options: Arc<Options>,
+pub struct ConnectionHandler<S> {
+    /// Serves the connections that speak HTTP/1.
+    pub http1: S,
+    /// Serves those that speak HTTP/2.
+    pub http2: S,
+    /// The limits and the timeouts.
+    pub settings: Arc<Settings>,
+    /// The budget and the table.
     pub port: Arc<Port>,
-    pub metrics: Arc<Metrics>,
-    /// On a port with gRPC, the node for whose readiness the HTTP/2 handshake waits.
-    pub withholds_http2_for: Option<Backend>,
+    /// If set, the HTTP/2 handshake waits until this is cancelled.
+    pub http2_after: Option<CancellationToken>,
     /// After this is cancelled, only open requests are completed.
     pub stop: CancellationToken,
 }
 
-/// Passes the requests of one connection to the router.
-#[derive(Clone)]
-struct ConnectionService {
-    router: Router,
-    connection: Arc<ClientConnection>,
-    remote: RemoteInfo,
-    is_tls: bool,
+impl<S> fmt::Debug for ConnectionHandler<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConnectionHandler")
+            .field("settings", &self.settings)
+            .finish_non_exhaustive()
+    }
 }
 
-impl ConnectionHandler {
+/// Passes the requests of one connection to the service.
+#[derive(Clone)]
+pub(crate) struct Endpoint<S> {
+    service: S,
+    pub connection: Arc<ClientConnection>,
+    rejection: fn(bool) -> Response<Body>,
+}
+
+/// Whether a request is a gRPC call, by its protocol and its content type.
+pub fn is_grpc<B>(request: &Request<B>) -> bool {
+    let kind = request.headers().get(header::CONTENT_TYPE);
+    request.version() == Version::HTTP_2
+        && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+}
+
+impl<S: HttpService> ConnectionHandler<S> {
+    /// A handler with one service for both protocols.
+    pub fn new(service: S, port: Arc<Port>, settings: Settings) -> ConnectionHandler<S> {
+        ConnectionHandler {
+            http1: service.clone(),
+            http2: service,
+            settings: Arc::new(settings),
+            port,
+            http2_after: None,
+            stop: CancellationToken::new(),
+        }
+    }
+
     /// Accepts and serves connections, as `tasks` on the runtime.
     ///
     /// # Errors
     ///
     /// If the socket cannot be registered with the runtime.
-    pub(crate) fn listen(
+    pub fn listen(
         self,
         listener: Listener,
         runtime: &Handle,
@@ -118,8 +205,8 @@ impl ConnectionHandler {
     /// Waits for room in the table, performs the TLS handshake, and serves the connection.
     async fn accept(self, incoming: listener::Incoming, entry: BacklogEntry) {
         let accounts = self.port.pools.accounts();
-        let connection =
-            self.metrics.clients().open(incoming.address(), accounts, self.options.slow_requests);
+        let observer = self.settings.observer.clone();
+        let connection = self.port.clients.open(incoming.address(), accounts, observer);
 
         let admission = self.port.table.admit(connection, incoming.may_use_tls());
         let Some(slot) = Box::pin(entry.wait_for(admission)).await.map(Arc::new) else { return };
@@ -140,7 +227,7 @@ impl ConnectionHandler {
         let connection = &slot.connection;
 
         // Each phase is boxed, so that a connection does not pay for the futures of the others.
-        let start = Box::pin(timeout(self.options.head_timeout, self.start(stream, connection)));
+        let start = Box::pin(timeout(self.settings.head_timeout, self.start(stream, connection)));
         let started = tokio::select! {
             started = start => started,
             () = connection.evicted.cancelled() => return,
@@ -152,8 +239,12 @@ impl ConnectionHandler {
         connection.is_http1.store(!is_http2, Ordering::Relaxed);
         let credit = socket.credit();
         let (alive, closed) = oneshot::channel();
-        let duplicate = if is_http2 { None } else { duplicate(socket.get_ref()) };
-        let stream = ClientStream::new(socket, self.options.keepalive_min_time).signal_end(alive);
+        let duplicate = if is_http2 {
+            None
+        } else {
+            duplicate(socket.get_ref(), self.settings.duplicated_sockets)
+        };
+        let stream = ClientStream::new(socket).signal_end(alive);
         let stream = Box::new(stream);
 
         let ended = if is_http2 {
@@ -169,7 +260,7 @@ impl ConnectionHandler {
         };
 
         if let Err(error) = ended {
-            self.metrics.count_broken_connection();
+            self.port.clients.broken.add(1);
             // The error may have the text of the client's GOAWAY frame.
             tracing::debug!(error = quote::escaped(error.to_string()), "connection broken");
         }
@@ -183,47 +274,39 @@ impl ConnectionHandler {
         &self,
         mut stream: Connection,
         connection: &Arc<ClientConnection>,
-    ) -> Option<(Socket<Connection>, ConnectionService, bool)> {
+    ) -> Option<(Socket<Connection>, Endpoint<S>, bool)> {
         if !has_data(&mut stream).await || enable_keepalive(&stream).is_err() {
             return None;
         }
 
-        let is_tls = matches!(stream, Either::Right(_));
-        let user = match &stream {
-            Either::Right(stream) if self.options.has_cert_users => {
-                stream.common_name().map(Arc::from)
-            }
-            _ => None,
-        };
-        let remote = RemoteInfo { address: connection.address, user };
-
-        let mut socket = Socket::new(stream, Arc::clone(connection));
-        if is_tls {
-            socket.set_tls();
+        if let Either::Right(stream) = &stream {
+            let name = self.settings.reads_common_name.then(|| stream.common_name()).flatten();
+            connection.tls.get_or_init(|| name.map(Arc::from));
         }
 
-        let is_http2 = socket.read_preface().await.ok()?;
+        let mut socket = Socket::new(stream, Arc::clone(connection));
+        let is_http2 = socket.read_preface(self.settings.keepalive_min_time).await.ok()?;
 
         // A gRPC balancer sends calls to every server that has completed the handshake. Closing the
         // connection instead would make the client back off, for up to two minutes.
-        if is_http2 && let Some(node) = &self.withholds_http2_for {
+        if is_http2 && let Some(ready) = &self.http2_after {
             tokio::select! {
                 biased;
-                ready = node.wait_until_ready() => ready.ok()?,
+                () = ready.cancelled() => {}
                 () = socket.closed() => return None,
             }
         }
 
         let connection = Arc::clone(connection);
-        let router = if is_http2 { &self.http2_router } else { &self.http1_router };
-        let endpoint = ConnectionService { router: router.clone(), connection, remote, is_tls };
+        let service = if is_http2 { &self.http2 } else { &self.http1 }.clone();
+        let endpoint = Endpoint { service, connection, rejection: self.settings.rejection };
         Some((socket, endpoint, is_http2))
     }
 
     async fn serve_http1(
         &self,
         stream: Box<ClientStream<Socket<Connection>>>,
-        endpoint: ConnectionService,
+        endpoint: Endpoint<S>,
     ) -> hyper::Result<()> {
         let has_served = AtomicBool::new(false);
 
@@ -236,7 +319,7 @@ impl ConnectionHandler {
                     tokio::task::yield_now().await;
                 }
                 let Some(call) = Call::begin(&endpoint.connection, request.headers()) else {
-                    return Ok::<_, Infallible>(rejection(&request));
+                    return Ok::<_, Infallible>(endpoint.reject(&request));
                 };
                 let response = endpoint.respond(request.map(Body::new), &call).await;
                 Ok(response.map(|inner| Body::new(Http1Body { inner, call })))
@@ -245,9 +328,9 @@ impl ConnectionHandler {
 
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
-            .header_read_timeout(self.options.head_timeout)
+            .header_read_timeout(self.settings.head_timeout)
             .max_buf_size(HTTP1_BUFFER_BYTES)
-            // As in etcd, since some clients compare header names case-sensitively.
+            // As in Go, since some clients compare header names case-sensitively.
             .title_case_headers(true)
             .serve_connection(TokioIo::new(stream), service)
             .with_upgrades();
@@ -263,27 +346,20 @@ impl ConnectionHandler {
     }
 }
 
-impl ConnectionService {
-    async fn respond(&self, mut request: Request<Body>, call: &Arc<Call>) -> Response<Body> {
-        let extensions = request.extensions_mut();
-        extensions.insert(Arc::clone(call));
-        extensions.insert(self.remote.clone());
-        if self.is_tls {
-            extensions.insert(TlsMarker);
-        }
-        let Ok(response) = self.router.clone().call(request).await;
+impl<S: HttpService> Endpoint<S> {
+    pub(crate) async fn respond(
+        &self,
+        mut request: Request<Body>,
+        call: &Arc<Call>,
+    ) -> Response<Body> {
+        request.extensions_mut().insert(Arc::clone(call));
+        let Ok(response) = self.service.clone().call(request).await;
         call.end_request();
         response
     }
-}
 
-/// The response to a request for whose call there is no memory.
-fn rejection<B>(request: &Request<B>) -> Response<Body> {
-    let status = status::too_many_requests();
-    if go_grpc::is_call(request) {
-        status.into_http()
-    } else {
-        pages::failure(StatusCode::TOO_MANY_REQUESTS, status.message())
+    pub(crate) fn reject<B>(&self, request: &Request<B>) -> Response<Body> {
+        (self.rejection)(is_grpc(request))
     }
 }
 
@@ -304,7 +380,7 @@ impl http_body::Body for Http1Body {
         let frame = ready!(Pin::new(&mut self.inner).poll_frame(context));
         Poll::Ready(frame.map(|frame| match frame?.into_data() {
             Ok(data) => {
-                let chunk = self.call.chunk(data).ok_or_else(status::too_many_requests)?;
+                let chunk = self.call.chunk(data).ok_or(CallError::NoMemory)?;
                 Ok(Frame::data(Bytes::from_owner(chunk)))
             }
             Err(trailers) => Ok(trailers),
@@ -322,13 +398,13 @@ impl http_body::Body for Http1Body {
 
 /// A second descriptor of the socket, whose readiness is tracked separately. Returns `None` if
 /// descriptors are scarce.
-fn duplicate(connection: &Connection) -> Option<TcpStream> {
+fn duplicate(connection: &Connection, limit: usize) -> Option<TcpStream> {
     let descriptor = match socket_of(connection) {
         Either::Left(stream) => stream.as_fd(),
         Either::Right(stream) => stream.as_fd(),
     };
     // A new descriptor gets the lowest free number, so this bounds how many duplicates exist.
-    let is_allowed = |new: &OwnedFd| (new.as_raw_fd() as usize) < max_duplicated_sockets();
+    let is_allowed = |new: &OwnedFd| (new.as_raw_fd() as usize) < limit;
     let duplicate = descriptor.try_clone_to_owned().ok().filter(is_allowed)?;
     // It is only polled, so the type does not matter for a Unix socket.
     TcpStream::from_std(duplicate.into()).ok()

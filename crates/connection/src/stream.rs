@@ -1,9 +1,8 @@
-//! Coalesces the writes to a client, and limits its pings.
+//! Coalesces the writes to a client.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -23,8 +22,6 @@ const LARGE_WRITE_BYTES: usize = BUFFER_BYTES / 2;
 /// So a flush returns success before the bytes are written. It wakes the task, and the next poll
 /// writes them. This only works for a connection task, which reads or flushes on every poll and
 /// shuts the stream down when it ends.
-///
-/// The stream also disconnects a client that exceeds its [`PingLimit`].
 #[derive(Debug)]
 pub(crate) struct ClientStream<S> {
     inner: S,
@@ -34,20 +31,17 @@ pub(crate) struct ClientStream<S> {
     /// Whether the connection uses HTTP/1, which has one response at a time and flushes
     /// immediately.
     is_http1: bool,
-    pings: PingLimit,
     /// Dropped with the stream.
     _alive: Option<oneshot::Sender<()>>,
 }
 
 impl<S> ClientStream<S> {
-    /// `min_ping_interval` is the minimum interval between the client's pings.
-    pub(crate) fn new(inner: S, min_ping_interval: Duration) -> ClientStream<S> {
+    pub(crate) fn new(inner: S) -> ClientStream<S> {
         ClientStream {
             inner,
             buffer: BytesMut::new(),
             is_due: false,
             is_http1: false,
-            pings: PingLimit::new(min_ping_interval),
             _alive: None,
         }
     }
@@ -88,13 +82,6 @@ impl<S: AsyncWrite + Unpin> ClientStream<S> {
         ready!(Pin::new(&mut self.inner).poll_flush(context))?;
 
         self.is_due = false;
-
-        if self.pings.is_exceeded() {
-            // Only complete frames have been written so far. If the GOAWAY cannot be written
-            // immediately, the client does not learn the reason.
-            let _ = Pin::new(&mut self.inner).poll_write(context, TOO_MANY_PINGS);
-            return Poll::Ready(Err(io::Error::other("the client pings too often")));
-        }
         Poll::Ready(Ok(()))
     }
 }
@@ -128,7 +115,6 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
             }
             None => ready!(Pin::new(&mut self.inner).poll_write(context, bytes))?,
         };
-        self.pings.on_write(&bytes[..written]);
         Poll::Ready(Ok(written))
     }
 
@@ -141,8 +127,6 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
             return self.poll_write(context, bytes);
         }
 
-        // Ping acks are always written as one slice.
-        self.pings.reset();
         self.is_http1 |= slices.first().is_some_and(|slice| slice.starts_with(b"HTTP/1."));
 
         let length = slices.iter().map(|slice| slice.len()).sum();
@@ -169,61 +153,6 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_write_buffer(context))?;
         Pin::new(&mut self.inner).poll_shutdown(context)
-    }
-}
-
-/// The start of a PING ack frame: length, type and flag (RFC 9113, 6.7).
-const PONG_HEAD: &[u8] = &[0, 0, 8, 6, 1];
-/// The length of the whole ack.
-const PONG_BYTES: usize = 17;
-/// How many early pings are tolerated while nothing else is sent.
-const EARLY_PINGS: u32 = 2;
-
-/// The frame that closes a connection: GOAWAY, `ENHANCE_YOUR_CALM`, and the text that gRPC clients
-/// look for (RFC 9113, 6.8).
-pub(crate) const TOO_MANY_PINGS: &[u8] =
-    b"\x00\x00\x16\x07\x00\x00\x00\x00\x00\x7f\xff\xff\xff\x00\x00\x00\x0btoo_many_pings";
-
-/// Limits how often a client may send HTTP/2 PING frames while the server sends it nothing else
-/// (`--grpc-keepalive-min-time`). As in etcd, a client that pings more often gets an error and is
-/// disconnected, and then halves its rate. `h2` acks pings itself and has no such setting, so this
-/// counts the acks in its output.
-#[derive(Debug)]
-pub(crate) struct PingLimit {
-    min_interval: Duration,
-    last: Option<Instant>,
-    early: u32,
-}
-
-impl PingLimit {
-    /// `min_interval` is the minimum time between two pings.
-    pub(crate) fn new(min_interval: Duration) -> PingLimit {
-        PingLimit { min_interval, last: None, early: 0 }
-    }
-
-    /// Call this when other data is written to the client. Clients may ping while they receive
-    /// data, to measure the connection.
-    pub(crate) fn reset(&mut self) {
-        self.last = None;
-        self.early = 0;
-    }
-
-    /// Call this for all bytes written to the client.
-    pub(crate) fn on_write(&mut self, bytes: &[u8]) {
-        let is_ack = |frame: &[u8]| frame.len() == PONG_BYTES && frame.starts_with(PONG_HEAD);
-        if !bytes.chunks(PONG_BYTES).all(is_ack) {
-            return self.reset();
-        }
-        let now = Instant::now();
-        let last = self.last.replace(now);
-        if last.is_some_and(|last| now.duration_since(last) < self.min_interval) {
-            self.early += 1;
-        }
-    }
-
-    /// Whether to disconnect the client. If so, the last written frame is complete.
-    pub(crate) fn is_exceeded(&self) -> bool {
-        self.early > EARLY_PINGS
     }
 }
 
@@ -280,7 +209,7 @@ mod tests {
         let wakes = Arc::new(WakeCounter::default());
         let waker = Waker::from(wakes.clone());
         let context = &mut Context::from_waker(&waker);
-        let mut stream = ClientStream::new(Writes::default(), Duration::ZERO);
+        let mut stream = ClientStream::new(Writes::default());
         let mut stream = Pin::new(&mut stream);
         assert!(is_done(stream.as_mut().poll_write(context, b"a")));
         assert!(is_done(stream.as_mut().poll_flush(context)));
@@ -301,7 +230,7 @@ mod tests {
     #[test]
     fn a_large_write_flushes_the_buffer_first() {
         let context = &mut Context::from_waker(Waker::noop());
-        let mut stream = ClientStream::new(Writes::default(), Duration::ZERO);
+        let mut stream = ClientStream::new(Writes::default());
         let mut stream = Pin::new(&mut stream);
         let large = vec![7; LARGE_WRITE_BYTES + 1];
         assert!(is_done(stream.as_mut().poll_write(context, b"small")));
@@ -312,7 +241,7 @@ mod tests {
     #[test]
     fn the_buffer_has_a_size_limit() {
         let context = &mut Context::from_waker(Waker::noop());
-        let mut stream = ClientStream::new(Writes::default(), Duration::ZERO);
+        let mut stream = ClientStream::new(Writes::default());
         let mut stream = Pin::new(&mut stream);
         for _ in 0..100 {
             assert!(is_done(stream.as_mut().poll_write(context, &[1; 1000])));
@@ -325,7 +254,7 @@ mod tests {
     #[test]
     fn a_shutdown_writes_the_buffer() {
         let context = &mut Context::from_waker(Waker::noop());
-        let mut stream = ClientStream::new(Writes::default(), Duration::ZERO);
+        let mut stream = ClientStream::new(Writes::default());
         let mut stream = Pin::new(&mut stream);
         assert!(is_done(stream.as_mut().poll_write(context, b"bye")));
         assert!(is_done(stream.as_mut().poll_shutdown(context)));
@@ -340,7 +269,7 @@ mod tests {
         let sent: Vec<u8> = (0..20 * sizes.iter().sum::<usize>()).map(|at| at as u8).collect();
         let expected = sent.clone();
         let writing = tokio::spawn(async move {
-            let mut writer = ClientStream::new(writer, Duration::ZERO);
+            let mut writer = ClientStream::new(writer);
             let mut left = &sent[..];
             for size in sizes.iter().cycle().take(20 * sizes.len()) {
                 let (chunk, rest) = left.split_at(*size);
@@ -357,26 +286,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_pings_too_often_gets_the_reason() {
-        let ack = [0, 0, 8, 6, 1, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8];
-        let (mut client, server) = duplex(4096);
-        let mut server = ClientStream::new(server, Duration::from_secs(3600));
-        for _ in 0..4 {
-            server.write_all(&ack).await.expect("buffer the write");
-        }
-        server.shutdown().await.expect_err("the client pings too often");
-        drop(server);
-        let mut received = Vec::new();
-        client.read_to_end(&mut received).await.expect("read to the end");
-        assert_eq!(received, [&ack.repeat(4), TOO_MANY_PINGS].concat());
-    }
-
-    #[tokio::test]
     async fn a_read_writes_the_buffer_first() {
         let (mut client, server) = duplex(64);
         let serving = tokio::spawn(async move {
             // Like TLS, this stream has its own buffer.
-            let mut server = ClientStream::new(tokio::io::BufWriter::new(server), Duration::ZERO);
+            let mut server = ClientStream::new(tokio::io::BufWriter::new(server));
             server.write_all(b"welcome").await.expect("the client is there");
             server.flush().await.expect("the client is there");
             let mut bytes = [0; 8];
@@ -391,39 +305,5 @@ mod tests {
         assert_eq!(&received, b"welcome");
         drop(client);
         serving.await.expect("join the task").expect("the end is no error");
-    }
-
-    const PONG: &[u8] = &[0, 0, 8, 6, 1, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8];
-    const DATA: &[u8] = &[0, 0, 1, 0, 0, 0, 0, 0, 1, 9];
-    const HOUR: Duration = Duration::from_secs(3600);
-
-    /// Whether the limit is exceeded after each of these writes.
-    fn exceeded_after_each(min_interval: Duration, writes: &[&[u8]]) -> Vec<bool> {
-        let mut limit = PingLimit::new(min_interval);
-        let exceeds = |bytes: &&[u8]| {
-            limit.on_write(bytes);
-            limit.is_exceeded()
-        };
-        writes.iter().map(exceeds).collect()
-    }
-
-    #[test]
-    fn the_third_early_ping_exceeds_the_limit() {
-        assert_eq!(exceeded_after_each(HOUR, &[PONG; 4]), [false, false, false, true]);
-        assert_eq!(exceeded_after_each(Duration::ZERO, &[PONG; 4]), [false; 4], "none is early");
-    }
-
-    #[test]
-    fn a_client_may_ping_while_it_receives_data() {
-        assert_eq!(exceeded_after_each(HOUR, &[PONG, PONG, PONG, DATA].repeat(5)), [false; 20]);
-        let together = [DATA, PONG].concat();
-        assert_eq!(exceeded_after_each(HOUR, &[&together[..]; 9]), [false; 9]);
-    }
-
-    #[test]
-    fn the_goaway_frame_is_valid() {
-        assert_eq!(TOO_MANY_PINGS.len(), 9 + usize::from(TOO_MANY_PINGS[2]));
-        assert_eq!(TOO_MANY_PINGS[3], 7, "GOAWAY");
-        assert_eq!(TOO_MANY_PINGS[13..17], [0, 0, 0, 0xb], "ENHANCE_YOUR_CALM");
     }
 }

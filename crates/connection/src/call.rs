@@ -20,18 +20,15 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Context;
 use std::time::{Duration, Instant};
 
-use balsa_budget::Permit;
-use balsa_kv_service::server::{Backend, SMALL_BYTES};
+use balsa_budget::{Permit, SMALL_BYTES};
 use bytes::{Buf, Bytes};
 use futures_util::task::AtomicWaker;
 use http::{Extensions, HeaderMap, Uri};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::{Sleep, sleep};
-use tonic::Status;
 
 use crate::clients::{AtomicCount, ClientConnection, lock};
-use crate::slow::RequestSummary;
-use crate::status;
+use crate::quote::MAX_QUOTED_BYTES;
 
 /// The memory of a call apart from its headers, in bytes: its task, and a small request or
 /// response.
@@ -39,19 +36,15 @@ pub(crate) const CALL_BYTES: u64 = 12 << 10;
 /// The same for a call that stays open. More than half of it is tonic's buffer for requests.
 const LONG_LIVED_BYTES: u64 = 14 << 10;
 
-/// How many copies of a response exist while it is encoded as protobuf, and as JSON.
-const GRPC_COPIES: u64 = 2;
-const JSON_COPIES: u64 = 5;
-
 /// Converting more than this many bytes must not block the other clients of a thread.
-pub(crate) const BLOCKING_BYTES: u64 = 256 << 10;
+pub const BLOCKING_BYTES: u64 = 256 << 10;
 
 /// Roughly how many bytes are encoded as protobuf in the time that one takes as JSON.
 const PROTOBUF_SPEEDUP: u64 = 8;
 
 /// Runs a conversion of a response of this many bytes. For a large one, other tasks first move to
 /// another thread, if the runtime can do that.
-pub(crate) fn convert<T>(bytes: u64, conversion: impl FnOnce() -> T) -> T {
+pub fn convert<T>(bytes: u64, conversion: impl FnOnce() -> T) -> T {
     if bytes > BLOCKING_BYTES && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
         tokio::task::block_in_place(conversion)
     } else {
@@ -61,22 +54,90 @@ pub(crate) fn convert<T>(bytes: u64, conversion: impl FnOnce() -> T) -> T {
 
 /// Like [`convert`], for encoding a message of this many bytes as protobuf. That is much faster
 /// than JSON, so a part of a list or a batch of events needs no thread switch.
-pub(crate) fn encode_protobuf<T>(bytes: usize, encoding: impl FnOnce() -> T) -> T {
+pub fn encode_protobuf<T>(bytes: usize, encoding: impl FnOnce() -> T) -> T {
     convert(bytes as u64 / PROTOBUF_SPEEDUP, encoding)
+}
+
+/// Why a call cannot go on. The service turns it into a response.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum CallError {
+    /// The budget has no room at the moment.
+    #[error("there is no memory for the call")]
+    NoMemory,
+    /// The decoded request would be larger than its whole pool.
+    #[error("the request does not fit in the memory for requests")]
+    NeverFits,
+    /// More than [`Call::max_buffered`] bytes have arrived before they were read.
+    #[error("the request is larger than this client may send")]
+    TooMuchBuffered,
+    /// The client has not sent a message in time, or has stalled while others waited.
+    #[error("timed out receiving the request")]
+    SentTooSlowly,
+    /// The client has reset the stream.
+    #[error("the client has reset the stream")]
+    Reset,
+    /// The body has failed for another reason, such as a broken HTTP/1 connection.
+    #[error(transparent)]
+    Body(Arc<dyn std::error::Error + Send + Sync>),
+    /// Offloaded work has panicked, with this message.
+    #[error("{0}")]
+    Panicked(String),
+    /// The server stops.
+    #[error("the server stops")]
+    Stopped,
+}
+
+/// What is known about a call, for a log of slow ones.
+#[derive(Debug, Default)]
+pub struct CallSummary {
+    /// The name of the caller, if it has one.
+    pub user: String,
+    /// What the request is about, as the start and the end of a range.
+    pub subject: Option<[Bytes; 2]>,
+    /// The size of the request's messages.
+    pub request_bytes: u64,
+    /// The size of the response's body.
+    pub response_bytes: u64,
+    /// How long the service has worked on the request, without the time in queues.
+    pub work: Duration,
+}
+
+impl CallSummary {
+    /// Records the subject, without keeping a large request in memory.
+    pub fn set_subject(&mut self, range: [&Bytes; 2]) {
+        let is_small = self.request_bytes <= SMALL_BYTES;
+        let excerpt =
+            |bytes: &Bytes| Bytes::copy_from_slice(&bytes[..bytes.len().min(MAX_QUOTED_BYTES + 1)]);
+        self.subject =
+            Some(range.map(|bytes| if is_small { bytes.clone() } else { excerpt(bytes) }));
+    }
+}
+
+/// Learns of each [open request](Call::set_open_request) once its response has been sent.
+pub trait CallObserver: std::fmt::Debug + Send + Sync {
+    /// `took` is the time until the head of the response was ready.
+    fn call_ended(
+        &self,
+        connection: &ClientConnection,
+        path: &str,
+        took: Duration,
+        summary: &CallSummary,
+    );
 }
 
 /// A call, from its head until its response is sent.
 #[derive(Debug)]
-pub(crate) struct Call {
+pub struct Call {
+    /// The connection on which it has arrived.
     pub connection: Arc<ClientConnection>,
     /// How many bytes of the request the connection may buffer before they are read.
     pub max_buffered: AtomicUsize,
     /// The bytes of the response that have been written to the socket.
-    pub sent: AtomicCount,
+    pub(crate) sent: AtomicCount,
     /// The bytes of the [`Chunk`]s that exist.
-    pub unsent: AtomicCount,
+    pub(crate) unsent: AtomicCount,
     /// Woken when a chunk is dropped.
-    pub chunk_sent: AtomicWaker,
+    pub(crate) chunk_sent: AtomicWaker,
     is_long_lived: AtomicBool,
     is_json: AtomicBool,
     has_parts: AtomicBool,
@@ -95,15 +156,12 @@ struct CallState {
     open_request: Option<Uri>,
     /// The same once the response is ready, and how long that took.
     served: Option<(Uri, Duration)>,
-    summary: RequestSummary,
+    summary: CallSummary,
 }
 
 impl Call {
     /// Admits a call whose head has arrived. Returns `None` if there is no memory for it.
-    pub(crate) fn begin(
-        connection: &Arc<ClientConnection>,
-        headers: &HeaderMap,
-    ) -> Option<Arc<Call>> {
+    pub fn begin(connection: &Arc<ClientConnection>, headers: &HeaderMap) -> Option<Arc<Call>> {
         connection.requests.add(1);
 
         let header_bytes =
@@ -133,22 +191,17 @@ impl Call {
     }
 
     /// The call of a request.
-    pub(crate) fn from_extensions(extensions: &Extensions) -> &Arc<Call> {
+    pub fn from_extensions(extensions: &Extensions) -> &Arc<Call> {
         extensions.get().expect("the connection adds the call to each request")
     }
 
-    /// A client that uses the accounts of this call's connection.
-    pub(crate) fn client(&self, client: &Backend) -> Backend {
-        let copies = if self.is_json() { JSON_COPIES } else { GRPC_COPIES };
-        client.with_accounts(Arc::clone(&self.connection.accounts), copies)
-    }
-
     /// Records that the response will be converted to JSON.
-    pub(crate) fn set_json(&self) {
+    pub fn set_json(&self) {
         self.is_json.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_json(&self) -> bool {
+    /// Whether the response will be converted to JSON.
+    pub fn is_json(&self) -> bool {
         self.is_json.load(Ordering::Relaxed)
     }
 
@@ -158,7 +211,7 @@ impl Call {
     /// # Errors
     ///
     /// If that pool has no room.
-    pub(crate) fn set_has_parts(&self) -> Result<(), Status> {
+    pub fn set_has_parts(&self) -> Result<(), CallError> {
         self.has_parts.store(true, Ordering::Relaxed);
         let mut state = self.state();
         let bytes = state.overhead.amount() + state.request.amount();
@@ -180,19 +233,19 @@ impl Call {
     }
 
     /// Records the name of the caller.
-    pub(crate) fn set_user(&self, user: &str) {
+    pub fn set_user(&self, user: &str) {
         user.clone_into(&mut self.state().summary.user);
         user.clone_into(&mut lock(&self.connection.user));
         self.connection.has_had_user.fetch_or(!user.is_empty(), Ordering::Relaxed);
     }
 
     /// Adds to what is logged if the call turns out to be slow.
-    pub(crate) fn describe(&self, change: impl FnOnce(&mut RequestSummary)) {
+    pub fn describe(&self, change: impl FnOnce(&mut CallSummary)) {
         change(&mut self.state().summary);
     }
 
     /// Counts this as a short call of a gRPC method, until [`Call::end_request`].
-    pub(crate) fn set_open_request(&self, method: Uri) {
+    pub fn set_open_request(&self, method: Uri) {
         if self.state().open_request.replace(method).is_none() {
             self.connection.clients.open_requests.add(1);
         }
@@ -203,7 +256,7 @@ impl Call {
     /// # Errors
     ///
     /// If there is no memory for it.
-    pub(crate) fn set_long_lived(&self) -> Result<(), Status> {
+    pub fn set_long_lived(&self) -> Result<(), CallError> {
         if self.is_long_lived.swap(true, Ordering::Relaxed) {
             return Ok(());
         }
@@ -213,14 +266,15 @@ impl Call {
         if state.overhead.try_resize(bytes) { Ok(()) } else { Err(self.reject()) }
     }
 
-    pub(crate) fn is_long_lived(&self) -> bool {
+    /// Whether the call may stay open for any time.
+    pub fn is_long_lived(&self) -> bool {
         self.is_long_lived.load(Ordering::Relaxed)
     }
 
-    /// Counts a rejection for lack of memory, and returns its status.
-    pub(crate) fn reject(&self) -> Status {
+    /// Counts a rejection for lack of memory, and returns its error.
+    pub fn reject(&self) -> CallError {
         self.connection.clients.rejected.add(1);
-        status::too_many_requests()
+        CallError::NoMemory
     }
 
     /// Waits until the request may take this many bytes in total.
@@ -231,7 +285,7 @@ impl Call {
     /// # Errors
     ///
     /// If the pool for calls has no room.
-    pub(crate) async fn reserve_request(&self, bytes: u64) -> Result<(), Status> {
+    pub async fn reserve_request(&self, bytes: u64) -> Result<(), CallError> {
         let accounts = &self.connection.accounts;
 
         let _parked = {
@@ -267,9 +321,9 @@ impl Call {
     /// # Errors
     ///
     /// Also if that can never fit.
-    pub(crate) async fn reserve_decoded(&self, bytes: u64, extra: u64) -> Result<(), Status> {
+    pub async fn reserve_decoded(&self, bytes: u64, extra: u64) -> Result<(), CallError> {
         if extra > SMALL_BYTES && extra > self.connection.accounts.requests.largest() {
-            return Err(status::too_many_fields());
+            return Err(CallError::NeverFits);
         }
         self.reserve_request(bytes + extra).await
     }
@@ -281,7 +335,7 @@ impl Call {
     }
 
     /// Records that the request is served, and the head of the response is ready.
-    pub(crate) fn end_request(&self) {
+    pub fn end_request(&self) {
         let mut state = self.state();
         if let Some(method) = state.open_request.take() {
             self.connection.clients.open_requests.subtract(1);
@@ -293,21 +347,21 @@ impl Call {
     }
 
     /// Keeps the permit of a response until the next chunk is sent.
-    pub(crate) fn hold(&self, permit: Permit) {
+    pub fn hold(&self, permit: Permit) {
         if permit.amount() > 0 {
             self.state().response.push(permit);
         }
     }
 
     /// The size of the permits that wait for the next chunk.
-    pub(crate) fn held(&self) -> u64 {
+    pub fn held(&self) -> u64 {
         self.state().response.iter().map(Permit::amount).sum()
     }
 
     /// Attaches permits to the next bytes of the response. Bytes that nobody has reserved overdraw
     /// the budget, since they exist already. Returns `None` if that happens to a short call while
     /// there is no room: any number of those could follow.
-    pub(crate) fn chunk(self: &Arc<Call>, data: Bytes) -> Option<Chunk> {
+    pub fn chunk(self: &Arc<Call>, data: Bytes) -> Option<Chunk> {
         let bytes = data.len() as u64;
         let mut state = self.state();
         state.summary.response_bytes += bytes;
@@ -347,20 +401,16 @@ impl Drop for Call {
     fn drop(&mut self) {
         self.end_request();
         self.connection.open_calls.subtract(1);
-        let ClientConnection { clients, thresholds, address, .. } = &*self.connection;
         let state = self.state();
-        if let Some((method, took)) = &state.served {
-            clients.slow_log.record(*thresholds, *address, method.path(), *took, &state.summary);
-            if state.summary.applied_in > thresholds.apply {
-                clients.slow_applies.add(1);
-            }
+        if let (Some((uri, took)), Some(observer)) = (&state.served, &self.connection.observer) {
+            observer.call_ended(&self.connection, uri.path(), *took, &state.summary);
         }
     }
 }
 
 /// Bytes of a response, with the permits for them and for their call.
 #[derive(Debug)]
-pub(crate) struct Chunk {
+pub struct Chunk {
     data: Bytes,
     bytes: u64,
     call: Arc<Call>,

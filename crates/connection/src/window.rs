@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex};
 use std::task::Context;
 use std::time::Duration;
 
-use balsa_kv_service::server::SMALL_BYTES;
+use balsa_budget::SMALL_BYTES;
 use futures_util::task::AtomicWaker;
 use h2::FlowControl;
 use h2::server::Connection;

@@ -19,8 +19,7 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::SystemTime;
 
 use axum::body::Body;
-use balsa_budget::Permit;
-use balsa_kv_service::server::SMALL_BYTES;
+use balsa_budget::{Permit, SMALL_BYTES};
 use balsa_panics::{CatchDrop, Scope, contain};
 use bytes::Bytes;
 use futures_util::stream;
@@ -30,16 +29,13 @@ use http::{HeaderValue, Request, Response, header};
 use http_body::Body as _;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{sleep, timeout};
-use tonic::Status;
 
-use super::authority::AuthorityFilter;
-use super::socket::{ReadCredit, STREAM_CREDIT};
-use super::window::{MAX_WINDOW, Registration, StreamRegistry, WindowController};
-use super::{ConnectionHandler, ConnectionService, rejection};
-use crate::call::{CALL_BYTES, Call, Chunk, StallDetector};
+use crate::call::{CALL_BYTES, Call, CallError, Chunk, StallDetector};
 use crate::clients::{ClientConnection, lock};
-use crate::options::Options;
-use crate::{go_grpc, status};
+use crate::frames::STREAM_CREDIT;
+use crate::server::{ConnectionHandler, Endpoint, HttpService, Settings, is_grpc};
+use crate::socket::ReadCredit;
+use crate::window::{MAX_WINDOW, Registration, StreamRegistry, WindowController};
 
 /// How many streams a connection accepts in one turn, or how many bytes it reads instead.
 const TURN_STREAMS: usize = 32;
@@ -56,18 +52,18 @@ const FRAME_BUDGET_BYTES: usize = 32 << 20;
 const HEADER_BYTES: u32 = 16 << 10;
 
 /// Serves a connection until it ends.
-pub(crate) async fn serve(
-    handler: &ConnectionHandler,
+pub(crate) async fn serve<S: HttpService>(
+    handler: &ConnectionHandler<S>,
     stream: impl AsyncRead + AsyncWrite + Unpin,
     credit: ReadCredit,
-    endpoint: ConnectionService,
+    endpoint: Endpoint<S>,
 ) -> Result<(), h2::Error> {
     // One connection can get half of the pool. The client should queue the calls that can never
     // fit in that, since they would be rejected.
     let pool = handler.port.pools.calls.usage().capacity;
     let streams =
         u32::try_from(pool / 2 / (CALL_BYTES + 2 * STREAM_SLOT_BYTES)).unwrap_or(u32::MAX);
-    let streams = match handler.options.concurrent_streams {
+    let streams = match handler.settings.concurrent_streams {
         0 => streams,
         limit => streams.min(limit),
     };
@@ -81,7 +77,7 @@ pub(crate) async fn serve(
             // A client may cancel every call that one turn reads.
             .max_pending_accept_reset_streams(TURN_BYTES / 16)
             .max_header_list_size(HEADER_BYTES)
-            .handshake(AuthorityFilter::new(stream)),
+            .handshake(stream),
     );
 
     let mut connection = tokio::select! {
@@ -90,10 +86,10 @@ pub(crate) async fn serve(
     };
 
     let mut window =
-        WindowController::new(&endpoint.connection.clients, pool, handler.options.message_bytes());
+        WindowController::new(&endpoint.connection.clients, pool, handler.settings.message_bytes);
     let mut slots = endpoint.connection.accounts.calls.empty_permit();
     let pings = connection.ping_pong().expect("the pings of a new connection are not taken");
-    let mut silent = pin!(until_silent(pings, &endpoint.connection, &handler.options));
+    let mut silent = pin!(until_silent(pings, &endpoint.connection, &handler.settings));
 
     let mut stop = pin!(handler.stop.cancelled());
     let endpoint = Arc::new(endpoint.clone());
@@ -142,7 +138,7 @@ fn take_turn(
     credit: &ReadCredit,
     slots: &mut Permit,
     receiving: &Arc<StreamRegistry>,
-    endpoint: &Arc<ConnectionService>,
+    endpoint: &Arc<Endpoint<impl HttpService>>,
     context: &mut Context<'_>,
 ) -> Poll<Result<(), h2::Error>> {
     credit.store(TURN_BYTES, Ordering::Relaxed);
@@ -163,7 +159,7 @@ fn take_turn(
             }
             None => {
                 // The client may have reset the stream.
-                let _ = respond.send_response(rejection(&request).map(drop), true);
+                let _ = respond.send_response(endpoint.reject(&request).map(drop), true);
             }
         }
     }
@@ -178,20 +174,20 @@ fn take_turn(
 }
 
 /// Pings a client that has sent nothing for the keepalive interval. Returns if it does not respond.
-async fn until_silent(mut pings: PingPong, connection: &ClientConnection, options: &Options) {
+async fn until_silent(mut pings: PingPong, connection: &ClientConnection, settings: &Settings) {
     /// How often per interval the traffic is checked.
     const CHECKS: u32 = 4;
 
     let mut received = connection.received.get();
     let mut silent_checks = 0;
 
-    while !options.keepalive_interval.is_zero() && !options.keepalive_timeout.is_zero() {
-        sleep(options.keepalive_interval / CHECKS).await;
+    while !settings.keepalive_interval.is_zero() && !settings.keepalive_timeout.is_zero() {
+        sleep(settings.keepalive_interval / CHECKS).await;
         let before = std::mem::replace(&mut received, connection.received.get());
         silent_checks = if received == before { silent_checks + 1 } else { 0 };
 
         if silent_checks >= CHECKS {
-            match timeout(options.keepalive_timeout, pings.ping(Ping::opaque())).await {
+            match timeout(settings.keepalive_timeout, pings.ping(Ping::opaque())).await {
                 Ok(Ok(_)) => {
                     received = connection.received.get();
                     silent_checks = 0;
@@ -206,13 +202,13 @@ async fn until_silent(mut pings: PingPong, connection: &ClientConnection, option
 }
 
 async fn serve_stream(
-    endpoint: Arc<ConnectionService>,
+    endpoint: Arc<Endpoint<impl HttpService>>,
     receiving: Arc<StreamRegistry>,
     call: Arc<Call>,
     request: Request<CatchDrop<RecvStream>>,
     mut respond: SendResponse<Chunk>,
 ) {
-    let is_grpc = go_grpc::is_call(&request);
+    let is_grpc = is_grpc(&request);
     let (head, frames) = request.into_parts();
     let (body, mut receiver) =
         poll_once(|context| BodyReceiver::start(frames, &receiving, &call, context)).await;
@@ -230,8 +226,7 @@ async fn serve_stream(
         let is_empty = body.is_end_stream();
         let mut stream = respond.send_response(Response::from_parts(head, ()), is_empty).ok()?;
         if !is_empty && send_body(body, &mut stream, &call).await.is_none() {
-            // gRPC clients report this as `Internal`, after which etcd's client resumes its
-            // watches.
+            // gRPC clients report this as `Internal`, after which they resume their streams.
             stream.send_reset(Reason::INTERNAL_ERROR);
         }
         Some(())
@@ -327,7 +322,7 @@ struct BodyQueue {
     /// How many bytes have arrived in total.
     received: u64,
     /// How the request has ended.
-    end: Option<Result<(), Status>>,
+    end: Option<Result<(), CallError>>,
     reader: Option<Waker>,
 }
 
@@ -435,7 +430,7 @@ impl BodyQueue {
         let end = match frame {
             _ if self.end.is_some() => return,
             None => Ok(()),
-            Some(Err(_)) => Err(Status::cancelled("the client has reset the stream")),
+            Some(Err(_)) => Err(CallError::Reset),
             Some(Ok(data)) => {
                 self.received += data.len() as u64;
 
@@ -451,7 +446,7 @@ impl BodyQueue {
                 }
 
                 if self.data.len() > call.max_buffered.load(Ordering::Relaxed) {
-                    Err(status::too_large_without_user())
+                    Err(CallError::TooMuchBuffered)
                 } else if bytes > SMALL_BYTES && !self.memory.try_resize(bytes) {
                     Err(call.reject())
                 } else {

@@ -1,12 +1,12 @@
 //! Moves expensive work on requests off the threads that serve connections.
 //!
-//! Lease renewals pass through those threads, so each of their turns must be short. Work that grows
+//! Urgent requests pass through those threads, so each of their turns must be short. Work that grows
 //! faster than the bytes received, or that is large for any other reason, runs on a blocking thread
 //! instead. Connections take turns for these threads (the pool `conversions`).
 //!
 //! - [`run`] moves one function, such as decompressing or parsing a message.
-//! - [`drive`] moves the rest of a call. A large transaction is expensive at every step: when it is
-//!   decoded, validated, authorized, encoded for the log and dropped.
+//! - [`drive`] moves the rest of a call. A large request is expensive at every step: when it is
+//!   decoded, validated, authorized, executed and dropped.
 
 use std::future::poll_fn;
 use std::ops::ControlFlow;
@@ -15,14 +15,11 @@ use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
 
 use balsa_panics::{Scope, catch};
-use balsa_raft_replica::Trace;
 use tokio::sync::Notify;
 use tokio::task::{JoinError, spawn_blocking};
 use tokio_util::task::AbortOnDropHandle;
-use tonic::Status;
 
-use crate::call::Call;
-use crate::status;
+use crate::call::{Call, CallError};
 
 /// Runs `work` on a blocking thread, when it is the connection's turn. Dropping the future cancels
 /// the work unless it has begun.
@@ -30,10 +27,10 @@ use crate::status;
 /// # Errors
 ///
 /// If the server stops, or the work panics.
-pub(crate) async fn run<T: Send + 'static>(
+pub async fn run<T: Send + 'static>(
     call: &Call,
     work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Status> {
+) -> Result<T, CallError> {
     // A separate task waits for the turn, because the caller may not be polled for a long time: a
     // stream is not while its client does not read. It would keep the thread from everybody else.
     let turn = call.connection.accounts.conversions.acquire(1);
@@ -47,8 +44,8 @@ pub(crate) async fn run<T: Send + 'static>(
     });
 
     match AbortOnDropHandle::new(task).await {
-        Ok(Ok(output)) => output.map_err(|panic| Status::internal(panic.to_string())),
-        Ok(Err(_)) | Err(_) => Err(status::stopped()),
+        Ok(Ok(output)) => output.map_err(|panic| CallError::Panicked(panic.to_string())),
+        Ok(Err(_)) | Err(_) => Err(CallError::Stopped),
     }
 }
 
@@ -76,14 +73,20 @@ async fn run_to_end<T: Send + 'static>(
 }
 
 /// Completes the future that serves a call. After [`leave_connection_thread`], each of its polls
-/// takes a turn on a blocking thread. It holds no thread while it waits.
+/// takes a turn on a blocking thread. It holds no thread while it waits. `carry_over` wraps the future
+/// before it leaves, so that it can keep its task-local values.
 ///
 /// # Errors
 ///
 /// If the server stops, or the work panics.
-pub(crate) async fn drive<F>(call: &Call, mut future: F) -> Result<F::Output, Status>
+pub async fn drive<F, G>(
+    call: &Call,
+    mut future: F,
+    carry_over: impl FnOnce(F) -> G,
+) -> Result<F::Output, CallError>
 where
-    F: Future<Output: Send> + Unpin + Send + 'static,
+    F: Future<Output: Send> + Unpin,
+    G: Future<Output = F::Output> + Send + 'static,
 {
     let while_cheap = poll_fn(|context| match Pin::new(&mut future).poll(context) {
         Poll::Pending if !call.is_expensive() => Poll::Pending,
@@ -92,17 +95,26 @@ where
     match while_cheap.await {
         Poll::Ready(output) => Ok(output),
         // Boxed, so that other calls do not pay for the size of this future.
-        Poll::Pending => Box::pin(poll_on_threads(call, Trace::continue_in(future))).await,
+        Poll::Pending => Box::pin(poll_on_threads(call, carry_over(future))).await,
     }
 }
 
 /// Within [`drive`], continues on a blocking thread.
-pub(crate) async fn leave_connection_thread(call: &Call) {
+pub async fn leave_connection_thread(call: &Call) {
     call.set_expensive();
     tokio::task::yield_now().await;
 }
 
-async fn poll_on_threads<F>(call: &Call, future: F) -> Result<F::Output, Status>
+/// Waits until the other tasks that are ready have run.
+///
+/// `yield_now` alone is ready at its second poll. A stream that finds no further request sends the
+/// responses that it has, and then polls again within the same turn.
+pub async fn let_others_run() {
+    // This fails only if the server stops.
+    let _ = tokio::spawn(tokio::task::yield_now()).await;
+}
+
+async fn poll_on_threads<F>(call: &Call, future: F) -> Result<F::Output, CallError>
 where
     F: Future<Output: Send> + Send + 'static,
 {
@@ -140,20 +152,17 @@ mod tests {
     use std::thread;
     use std::time::Duration;
 
-    use balsa_kv_service::MemoryLimit;
-    use balsa_kv_service::server::Pools;
+    use balsa_budget::Pools;
     use futures_util::FutureExt as _;
     use http::HeaderMap;
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::metrics::Metrics;
-    use crate::slow::SlowThresholds;
+    use crate::clients::ClientRegistry;
 
     fn new_call() -> (Pools, Arc<Call>) {
-        let pools = Pools::new(MemoryLimit::from_bytes(MemoryLimit::MIN_BYTES));
-        let metrics = Metrics::default();
-        let connection = metrics.clients().open(None, pools.accounts(), SlowThresholds::default());
+        let pools = crate::test_pools();
+        let connection = Arc::new(ClientRegistry::default()).open(None, pools.accounts(), None);
         (pools, Call::begin(&connection, &HeaderMap::new()).expect("there is room for a call"))
     }
 
@@ -169,7 +178,9 @@ mod tests {
             [before, after, thread::current().id()]
         };
 
-        let threads = drive(&call, future.boxed()).await.expect("the runtime is running");
+        let threads = drive(&call, future.boxed(), std::convert::identity)
+            .await
+            .expect("the runtime is running");
         assert_eq!(threads.map(|id| id == thread::current().id()), [true, false, false]);
     }
 

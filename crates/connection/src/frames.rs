@@ -1,0 +1,199 @@
+//! Follows the frames that an HTTP/2 client sends, before `h2` reads them (RFC 9113, section 4.1).
+//!
+//! This is the only place where frames are parsed outside of `h2`. It looks at their heads for the
+//! things that `h2` has no setting for: how many streams a turn opens, header blocks of several
+//! frames, the rate of pings, and an [invalid authority](crate::authority).
+
+use std::time::{Duration, Instant};
+
+use crate::authority::replace_authority;
+
+/// An HTTP/2 client starts with these bytes, and a SETTINGS frame (RFC 9113, section 3.4).
+pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// The credit that a stream takes. A few bytes can open one, and refer to large headers.
+pub(crate) const STREAM_CREDIT: usize = 1 << 10;
+
+/// The frame that closes a connection: GOAWAY, `ENHANCE_YOUR_CALM`, and the text that gRPC clients
+/// look for (RFC 9113, section 6.8).
+pub(crate) const TOO_MANY_PINGS: &[u8] =
+    b"\x00\x00\x16\x07\x00\x00\x00\x00\x00\x7f\xff\xff\xff\x00\x00\x00\x0btoo_many_pings";
+
+const HEAD_BYTES: usize = 9;
+/// A longer frame is invalid, which `h2` then reports.
+const MAX_FRAME_BYTES: usize = 16 << 10;
+
+/// Types of frames, and their flags.
+pub(crate) const HEADERS: u8 = 0x1;
+pub(crate) const END_HEADERS: u8 = 0x4;
+const PING: u8 = 0x6;
+const ACK: u8 = 0x1;
+
+/// The length of the server's response to a ping.
+const PING_ACK_BYTES: u64 = 17;
+/// How many early pings are tolerated while nothing else is sent.
+const EARLY_PINGS: u32 = 2;
+
+struct FrameHead {
+    length: usize,
+    kind: u8,
+    flags: u8,
+}
+
+impl FrameHead {
+    /// The head at the start of `bytes`, if all of it has arrived.
+    fn parse(bytes: &[u8]) -> Option<FrameHead> {
+        let &[high, middle, low, kind, flags, ..] = bytes.first_chunk::<HEAD_BYTES>()?;
+        Some(FrameHead { length: u32::from_be_bytes([0, high, middle, low]) as usize, kind, flags })
+    }
+}
+
+/// Whether a connection that begins with these bytes speaks HTTP/2; `None` until its preface and
+/// its first frame have arrived.
+pub(crate) fn is_http2(start: &[u8]) -> Option<bool> {
+    if !start.iter().zip(PREFACE).all(|(found, expected)| found == expected) {
+        return Some(false);
+    }
+
+    let frame = start.get(PREFACE.len()..)?;
+    let FrameHead { length, .. } = FrameHead::parse(frame)?;
+    (length > MAX_FRAME_BYTES || frame.len() >= HEAD_BYTES + length).then_some(true)
+}
+
+/// The position in the bytes of one connection, and what they have shown.
+#[derive(Debug)]
+pub(crate) struct FrameScanner {
+    /// How many bytes come before the next frame.
+    skip: usize,
+    authority: Authority,
+    /// Whether any header block has had several frames. Clients need that only above 16 KiB.
+    pub has_split_headers: bool,
+    pub pings: PingLimit,
+}
+
+/// A client sends the same authority with every call, so the first one decides.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Authority {
+    Unknown,
+    Valid,
+    Invalid,
+}
+
+impl FrameScanner {
+    /// A scanner for a connection's bytes, from its preface on.
+    pub(crate) fn new(min_ping_interval: Duration) -> FrameScanner {
+        FrameScanner {
+            skip: PREFACE.len(),
+            authority: Authority::Unknown,
+            has_split_headers: false,
+            pings: PingLimit { min_interval: min_ping_interval, last: None, early: 0, acked: 0 },
+        }
+    }
+
+    /// Returns how many of the bytes may be passed on. The rest must be scanned again, once there
+    /// is credit or more has arrived. `sent` is the number of bytes written to the client so far.
+    ///
+    /// Each HEADERS frame takes [`STREAM_CREDIT`], and waits if none is left.
+    pub(crate) fn scan(&mut self, bytes: &mut [u8], credit: &mut usize, sent: u64) -> usize {
+        let mut position = 0;
+        loop {
+            let skipped = self.skip.min(bytes.len() - position);
+            self.skip -= skipped;
+            position += skipped;
+
+            let Some(head) = FrameHead::parse(&bytes[position..]) else { return position };
+            if head.kind == HEADERS {
+                if *credit == 0 || !self.check_authority(&head, &mut bytes[position + HEAD_BYTES..])
+                {
+                    return position;
+                }
+                *credit = credit.saturating_sub(STREAM_CREDIT);
+                self.has_split_headers |= head.flags & END_HEADERS == 0;
+            } else if head.kind == PING && head.flags & ACK == 0 {
+                self.pings.count(sent);
+            }
+            self.skip = HEAD_BYTES + head.length;
+        }
+    }
+
+    /// Mends the authority of a HEADERS frame. Returns `false` if that needs more of its payload.
+    fn check_authority(&mut self, head: &FrameHead, payload: &mut [u8]) -> bool {
+        if self.authority == Authority::Valid || head.length > MAX_FRAME_BYTES {
+            return true;
+        }
+
+        let Some(payload) = payload.get_mut(..head.length) else { return false };
+        if replace_authority(payload, head.flags).is_some() {
+            self.authority = Authority::Invalid;
+        } else if self.authority == Authority::Unknown {
+            self.authority = Authority::Valid;
+        }
+        true
+    }
+}
+
+/// Limits how often a client may ping while the server sends it nothing else. As with gRPC's server
+/// in Go, a client that pings more often is disconnected, and then halves its rate. Clients may ping
+/// while they receive data, to measure the connection.
+#[derive(Debug)]
+pub(crate) struct PingLimit {
+    min_interval: Duration,
+    last: Option<Instant>,
+    early: u32,
+    /// How many bytes the server has sent once it has responded to all pings, and to nothing else.
+    acked: u64,
+}
+
+impl PingLimit {
+    pub(crate) fn is_exceeded(&self) -> bool {
+        self.early > EARLY_PINGS
+    }
+
+    fn count(&mut self, sent: u64) {
+        if sent > self.acked {
+            *self = PingLimit { last: None, early: 0, acked: sent, ..*self };
+        }
+        self.acked += PING_ACK_BYTES;
+
+        let now = Instant::now();
+        if self.last.replace(now).is_some_and(|last| now - last < self.min_interval) {
+            self.early += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    /// Whether the limit is exceeded after each ping, if this many bytes were sent before it.
+    fn exceeded_after_each<const N: usize>(min_interval: Duration, sent: [u64; N]) -> [bool; N] {
+        let mut scanner = FrameScanner::new(min_interval);
+        scanner.scan(&mut PREFACE.to_vec(), &mut 1, 0);
+        sent.map(|sent| {
+            let mut ping = [0, 0, 8, PING, 0, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8];
+            assert_eq!(scanner.scan(&mut ping, &mut 1, sent), ping.len());
+            scanner.pings.is_exceeded()
+        })
+    }
+
+    #[test]
+    fn the_third_early_ping_exceeds_the_limit() {
+        assert_eq!(exceeded_after_each(HOUR, [100, 117, 134, 151]), [false, false, false, true]);
+        assert_eq!(exceeded_after_each(HOUR, [100; 4]), [false, false, false, true], "at once");
+        assert_eq!(exceeded_after_each(Duration::ZERO, [100; 4]), [false; 4], "none is early");
+    }
+
+    #[test]
+    fn a_client_may_ping_while_it_receives_data() {
+        assert_eq!(exceeded_after_each(HOUR, [100, 117, 134, 160, 177, 194]), [false; 6]);
+    }
+
+    #[test]
+    fn the_goaway_frame_is_valid() {
+        let head = FrameHead::parse(TOO_MANY_PINGS).expect("a whole head");
+        assert_eq!((head.kind, HEAD_BYTES + head.length), (7, TOO_MANY_PINGS.len()));
+        assert_eq!(TOO_MANY_PINGS[13..17], [0, 0, 0, 0xb], "ENHANCE_YOUR_CALM");
+    }
+}
