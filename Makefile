@@ -204,7 +204,8 @@ sim-nodes: ## Catch the bugs planted in whole nodes, and simulate NODE_SEEDS (20
 instructions: announce ## Count the instructions of a put and of a get; fail if they have grown by over 10 %
 	@scripts/deps instructions
 	cargo build $(FULL) --example instructions
-	scripts/instructions $(TARGET_DIR)/release/examples/instructions
+	cargo build $(FULL)
+	$(WITH_ROCKSDB) scripts/instructions $(TARGET_DIR)/release
 
 fuzz: ## Fuzz each target for FUZZ_SECONDS (60), with cargo-fuzz and a nightly toolchain
 	@for target in $(FUZZ_TARGETS); do \

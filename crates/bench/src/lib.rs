@@ -6,7 +6,7 @@
 //!
 //! The `kvbench` binary runs loads and comparisons. The directory `kubebench` holds the Kubernetes
 //! load and single operations such as lists: a Go program that also runs on its own against any
-//! endpoint.
+//! endpoint. The `bare-server` binary answers with constants, and shows what gRPC alone costs.
 
 pub mod compare;
 pub mod engine;

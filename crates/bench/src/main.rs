@@ -93,6 +93,9 @@ struct CompareArgs {
     /// The path of the etcd binary
     #[arg(long, value_name = "PATH")]
     etcd: PathBuf,
+    /// The path of the bare-server binary, with which small requests are also compared
+    #[arg(long, value_name = "PATH", default_value_os_t = beside_this_program("bare-server"))]
+    bare_server: PathBuf,
     /// The directory with the clients: kubebench, benchmark, etcdctl and etcdutl
     #[arg(long, value_name = "DIR")]
     clients: PathBuf,
@@ -224,6 +227,7 @@ impl CompareArgs {
         let comparison = Comparison {
             balsa: self.balsa,
             etcd: self.etcd,
+            bare_server: self.bare_server,
             clients: self.clients,
             loads: self.loads,
             rounds: self.rounds,
@@ -248,6 +252,10 @@ impl CompareArgs {
 /// take CPU time from them.
 fn runtime() -> io::Result<Runtime> {
     Builder::new_current_thread().enable_all().build()
+}
+
+fn beside_this_program(name: &str) -> PathBuf {
+    std::env::current_exe().unwrap_or_default().with_file_name(name)
 }
 
 fn parse_seconds(text: &str) -> Result<Duration, String> {

@@ -55,6 +55,8 @@ pub struct Comparison {
     pub balsa: PathBuf,
     /// The path of the baseline.
     pub etcd: PathBuf,
+    /// The path of `bare-server`, which shows what gRPC alone costs.
+    pub bare_server: PathBuf,
     /// The directory with `kubebench`, `benchmark`, `etcdctl` and `etcdutl`.
     pub clients: PathBuf,
     /// The loads to run.
@@ -169,9 +171,14 @@ pub async fn run(
     check_is_on_disk(&comparison.directory)?;
     let disk_gb = loads.iter().map(|load| load.disk_gb()).fold(0.0, f64::max);
     check_free_space(&comparison.directory, disk_gb * comparison.scale)?;
-    check_clients(&comparison.clients)?;
+    for name in CLIENT_PROGRAMS {
+        check_program(&comparison.clients.join(name))?;
+    }
     if loads.iter().any(|load| matches!(load, Load::Sick(case) if case.slows_disk())) {
         sick::check_strace()?;
+    }
+    if loads.contains(&Load::Small) {
+        check_program(&comparison.bare_server)?;
     }
     let setup = comparison.setup()?;
     let mut report = comparison.report.as_deref().map(Report::open).transpose()?;
@@ -293,12 +300,9 @@ fn check_free_space(directory: &Path, needed_gb: f64) -> Result<(), CompareError
     Ok(())
 }
 
-fn check_clients(directory: &Path) -> Result<(), CompareError> {
-    for name in CLIENT_PROGRAMS {
-        let path = directory.join(name);
-        if !path.is_file() {
-            return Err(CompareError::file(&path, &"it is missing; `make bench` builds it"));
-        }
+fn check_program(path: &Path) -> Result<(), CompareError> {
+    if !path.is_file() {
+        return Err(CompareError::file(path, &"it is missing; `make bench` builds it"));
     }
     Ok(())
 }

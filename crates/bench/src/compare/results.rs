@@ -86,6 +86,8 @@ pub(crate) enum Metric {
     /// Successful requests per second. Kubernetes loads count only their writes as requests.
     Rate,
     CpuPerRequest,
+    /// The CPU time per request, divided by that of the bare server for the same command.
+    CpuOverBareServer,
     P99,
     WatchLag,
     CancelledWatchers,
@@ -243,6 +245,7 @@ impl Metric {
         match self {
             Self::Rate => "Requests/s",
             Self::CpuPerRequest => "CPU per request (µs)",
+            Self::CpuOverBareServer => "CPU relative to a bare server",
             Self::P99 => "p99 latency (ms)",
             Self::WatchLag => "p99 watch lag (ms)",
             Self::CancelledWatchers => "Cancelled watchers (total)",

@@ -6,13 +6,14 @@
 
 use std::ffi::OsString;
 use std::hint::black_box;
+use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use balsa_testkit::process::{CALL_TIMEOUT, Cluster, Options, memory};
+use balsa_testkit::process::{CALL_TIMEOUT, Cluster, Options, Process, Spec, memory};
 
-use super::generators::Target;
+use super::generators::{BenchmarkReport, Run, Target};
 use super::loads::{FIRST_BYTE_ROW, HASH_ROW, Load};
 use super::results::{ETCD, Metric, Sample};
 use super::sick::{Case, Fault, Relay, SLOW_MEMBER};
@@ -39,6 +40,9 @@ const SMALL_KEYS: u64 = 10_000;
 const SMALL_KEY_BYTES: usize = 8;
 /// The value size of small requests.
 const SMALL_VALUE_BYTES: usize = 256;
+
+/// The resolution of CPU times. At a small scale, the bare server may need less.
+const CPU_TICK: Duration = Duration::from_millis(10);
 
 /// A member has finished its background work if it uses less CPU time than this in a second.
 const QUIET_CPU: Duration = Duration::from_millis(100);
@@ -153,15 +157,19 @@ impl<'a> Runner<'a> {
         let placements = [("the leader", 0..1), ("one follower", 1..2), ("all members", 0..3)];
 
         for (request, args, total) in requests {
+            let args = format!("--conns=20 --clients={SMALL_CLIENTS} {args} --total={total}");
+            let bare = self.run_on_bare_server(&args).await?;
+            self.sample.add(&format!("{request}, at the bare server"), &[], &bare.report.problems);
+
             for (placement, members) in placements.clone() {
                 self.target.endpoints = leader_first(&mut self.cluster).await?[members].to_vec();
-                let args = format!("--conns=20 --clients={SMALL_CLIENTS} {args} --total={total}");
                 let run = self.target.benchmark(&args)?;
 
                 let name = format!("{request}, at {placement}");
                 let figures = [
                     (Metric::Rate, run.report.requests_per_second),
                     (Metric::CpuPerRequest, run.cpu.as_secs_f64() * 1e6 / total as f64),
+                    (Metric::CpuOverBareServer, run.cpu.div_duration_f64(bare.cpu.max(CPU_TICK))),
                     (Metric::P99, run.report.p99_ms),
                 ];
                 self.sample.add(&name, &figures, &run.report.problems);
@@ -169,6 +177,35 @@ impl<'a> Runner<'a> {
         }
 
         Ok(())
+    }
+
+    /// Runs etcd's `benchmark` against a new bare server.
+    async fn run_on_bare_server(
+        &mut self,
+        args: &str,
+    ) -> Result<Run<BenchmarkReport>, CompareError> {
+        let address = balsa_testkit::ports::address();
+        let mut server = Process::new(Spec {
+            name: "the bare server".to_owned(),
+            program: self.comparison.bare_server.clone(),
+            args: vec![address.to_string().into()],
+            env: vec![],
+            log: self.target.directory.join("bare-server.log"),
+        });
+        server.start()?;
+
+        let listens = async |_: &Cluster| Ok(TcpStream::connect(address).ok());
+        let started = self.cluster.until("the bare server", START_TIMEOUT, listens).await;
+        server.check()?;
+        started?;
+
+        let target = Target {
+            endpoints: vec![address.to_string()],
+            pids: server.pid().into_iter().collect(),
+            clients: self.target.clients.clone(),
+            directory: self.target.directory.clone(),
+        };
+        target.benchmark(args)
     }
 
     /// A cluster without requests, after two seconds in which it finishes starting.
