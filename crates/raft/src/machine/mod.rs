@@ -11,7 +11,7 @@
 //! applying it (Raft thesis, section 6.3).
 //!
 //! Serde can lose data without an error. So whatever is encoded is decoded again and compared, and
-//! carries a [`fingerprint`] by which each reader checks its own result.
+//! carries a [`mod@fingerprint`] by which each reader checks its own result.
 
 mod applier;
 mod codec;
