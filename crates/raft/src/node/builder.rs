@@ -194,7 +194,7 @@ impl<S: StateMachine> Builder<S> {
     ///   derive the identity from the backup, the addresses and the
     ///   [token](crate::config::ClusterConfig::token), so change the token to restore that backup once more.
     ///
-    /// The start fails with [`StartError::Backup`](crate::StartError::Backup), before it writes any
+    /// The start fails with [`StartError::Backup`], before it writes any
     /// data, if the file is damaged, incomplete, of another application, or of a
     /// [version](StateMachine#versions) that this program cannot use. After a crash during the
     /// restore, the next start repeats it; without this setting, that start fails.

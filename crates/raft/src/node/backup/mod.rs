@@ -39,8 +39,8 @@ pub enum BackupError {
 
 /// Backups.
 impl<S: StateMachine> ReplicatedNode<S> {
-    /// Writes a backup for [`Builder::restore_from`] to a stream, and flushes the stream. Returns the
-    /// index of the last log entry in it.
+    /// Writes a backup for [`Builder::restore_from`](crate::Builder::restore_from) to a stream, and
+    /// flushes the stream. Returns the index of the last log entry in it.
     ///
     /// The backup includes every write that any node has acknowledged before this call, with the
     /// [idempotency keys](ReplicatedNode::write_with_key), and ends with a checksum. The node takes a
