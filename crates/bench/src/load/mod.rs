@@ -123,7 +123,13 @@ async fn connect(plan: &Plan) -> Result<Vec<Connection>, LoadError> {
             endpoint: endpoint.clone(),
             reason: format!("{}: {}", status.code(), status.message()),
         };
-        connection.status(plan.call_timeout).await.map_err(unreachable)?;
+        match connection.status(plan.call_timeout).await {
+            // The bare server has no such call.
+            Err(status) if status.code() != tonic::Code::Unimplemented => {
+                return Err(unreachable(status));
+            }
+            _ => {}
+        }
         connections.push(connection);
     }
     Ok(connections)
