@@ -358,7 +358,7 @@ impl ReplyTable {
 
         while self.parts[part].reply_bytes > limit_bytes {
             let Some(index) = self.next_replies_to_drop(part, old) else { return };
-            let record = self.parts[part].records.get_mut(&index).expect("it was just found");
+            let record = self.parts[part].records.get_mut(&index).expect("the record exists");
             let reply_bytes = record.replies().len() as u64;
             // A copy, since a slice would keep the replies in memory.
             record.row = Bytes::copy_from_slice(&record.row[..record.id_bytes]);

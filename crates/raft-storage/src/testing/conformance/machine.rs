@@ -182,7 +182,7 @@ fn another_node_can_install_a_snapshot<F: MachineFixture>(
     let durable = machine.durable().expect("read durable index");
     assert!(durable >= covered.position.index, "{context}: the machine's own state is durable too");
 
-    // The other machine has a state of its own, which the snapshot must replace.
+    // The other machine already has a different state, which the snapshot must replace.
     let mut other = there.open(&bootstrap()).expect("open store");
     apply(&mut other, &log[..3], true);
 
