@@ -1,6 +1,8 @@
 //! Reads the body of a request within its time limits.
 
+use std::error::Error as _;
 use std::future::poll_fn;
+use std::iter::successors;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
@@ -99,8 +101,28 @@ impl BodyReader {
 
 /// The error with which this crate has ended a body, or else that of its source.
 fn body_error(error: axum::Error) -> CallError {
-    match error.into_inner().downcast::<CallError>() {
-        Ok(error) => *error,
-        Err(error) => CallError::Body(error.into()),
+    // Each body that wraps another one also wraps its error.
+    let mut causes = successors(error.source(), |cause| (*cause).source());
+    let own = causes.find_map(|cause| cause.downcast_ref::<CallError>()).cloned();
+    own.unwrap_or_else(|| CallError::Body(error.into_inner().into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::stream;
+    use http::HeaderMap;
+
+    use super::*;
+    use crate::clients::ClientRegistry;
+
+    #[tokio::test]
+    async fn a_body_fails_with_the_error_of_its_connection() {
+        let accounts = crate::test_pools().accounts();
+        let connection = Arc::new(ClientRegistry::default()).open(None, accounts, None);
+        let call = Call::begin(&connection, &HeaderMap::new()).expect("there is room for a call");
+
+        let body = Body::from_stream(stream::iter([Err::<Bytes, _>(CallError::TooMuchBuffered)]));
+        let read = BodyReader::new(body, call, Duration::from_secs(1)).next(false).await;
+        assert!(matches!(read, Err(CallError::TooMuchBuffered)), "{read:?}");
     }
 }
