@@ -26,12 +26,16 @@ mod channel;
 mod checksum_codec;
 pub mod checksummed;
 #[cfg(feature = "grpc")]
+mod codec;
+#[cfg(feature = "grpc")]
 pub mod gateway;
 
 #[cfg(feature = "grpc")]
 pub use channel::{Channel, ResponseFuture};
 #[cfg(feature = "grpc")]
 pub use checksum_codec::{ChecksumCodec, ChecksumDecoder, ChecksumEncoder, checksum_error};
+#[cfg(feature = "grpc")]
+pub use codec::{ProtobufCodec, ProtobufEncoder};
 
 // The crates whose types appear in this crate's signatures.
 #[cfg(feature = "grpc")]

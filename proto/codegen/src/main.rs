@@ -40,7 +40,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         .server_mod_attribute(".", ONLY_WITH_GRPC);
     let (checksummed, plain) =
         descriptors.file.into_iter().partition(|file| file.package() == CHECKSUMMED);
-    services.clone().compile_fds_with_config(FileDescriptorSet { file: plain }, messages())?;
+    services
+        .clone()
+        .codec_path("crate::ProtobufCodec")
+        .compile_fds_with_config(FileDescriptorSet { file: plain }, messages())?;
     services
         .codec_path("crate::ChecksumCodec")
         .compile_fds_with_config(FileDescriptorSet { file: checksummed }, messages())?;

@@ -798,7 +798,7 @@ pub mod monitor_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::ProtobufCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/balsa.monitor.v1.Monitor/Members",
             );
@@ -824,7 +824,7 @@ pub mod monitor_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::ProtobufCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/balsa.monitor.v1.Monitor/Timeline",
             );
@@ -849,7 +849,7 @@ pub mod monitor_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::ProtobufCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/balsa.monitor.v1.Monitor/Prefixes",
             );
@@ -871,7 +871,7 @@ pub mod monitor_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::ProtobufCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/balsa.monitor.v1.Monitor/List",
             );
@@ -894,7 +894,7 @@ pub mod monitor_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::ProtobufCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/balsa.monitor.v1.Monitor/Search",
             );
@@ -919,7 +919,7 @@ pub mod monitor_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::ProtobufCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/balsa.monitor.v1.Monitor/History",
             );
@@ -944,7 +944,7 @@ pub mod monitor_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::ProtobufCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/balsa.monitor.v1.Monitor/TransferLeadership",
             );
@@ -1123,7 +1123,7 @@ pub mod monitor_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = MembersSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::ProtobufCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -1166,7 +1166,7 @@ pub mod monitor_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TimelineSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::ProtobufCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -1209,7 +1209,7 @@ pub mod monitor_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PrefixesSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::ProtobufCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -1252,7 +1252,7 @@ pub mod monitor_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::ProtobufCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -1295,7 +1295,7 @@ pub mod monitor_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SearchSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::ProtobufCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -1338,7 +1338,7 @@ pub mod monitor_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = HistorySvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::ProtobufCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -1383,7 +1383,7 @@ pub mod monitor_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TransferLeadershipSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::ProtobufCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,

@@ -268,7 +268,7 @@ pub mod standby_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::ProtobufCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/balsa.standby.v1.Standby/Inspect",
             );
@@ -291,7 +291,7 @@ pub mod standby_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::ProtobufCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/balsa.standby.v1.Standby/Execute",
             );
@@ -433,7 +433,7 @@ pub mod standby_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = InspectSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::ProtobufCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -476,7 +476,7 @@ pub mod standby_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ExecuteSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::ProtobufCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
