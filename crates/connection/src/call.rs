@@ -33,7 +33,7 @@ use crate::quote::MAX_QUOTED_BYTES;
 /// The memory of a call apart from its headers, in bytes: its task, and a small request or
 /// response.
 pub(crate) const CALL_BYTES: u64 = 12 << 10;
-/// The same for a call that stays open. More than half of it is tonic's buffer for requests.
+/// The same for a call that stays open.
 const LONG_LIVED_BYTES: u64 = 14 << 10;
 
 /// Converting more than this many bytes must not block the other clients of a thread.

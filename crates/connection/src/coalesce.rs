@@ -1,76 +1,75 @@
-//! Coalesces the writes to a client.
+//! Coalesces the frames that an HTTP/2 connection sends.
+//!
+//! Many calls of a connection end together: those that one read has brought, or that one batch of
+//! writes completes. Each is a task that passes its response to `h2`, which flushes after every
+//! message. A system call and a TCP segment for each would cost more than the rest of a small call,
+//! here and at the client.
+//!
+//! So small writes stay in a buffer in spite of a flush. The connection's task sends the buffer at
+//! the end of its next turn, when the other ready tasks have run.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::oneshot;
+
+use crate::clients::lock;
 
 /// The maximum number of buffered bytes.
-const BUFFER_BYTES: usize = 16 * 1024;
+pub(crate) const BUFFER_BYTES: usize = 16 * 1024;
 /// Larger writes are not buffered, since copying them costs more than it saves.
 const LARGE_WRITE_BYTES: usize = BUFFER_BYTES / 2;
 
-/// A stream that coalesces small writes, and sends them once all ready tasks have run.
-///
-/// Applying a batch of commands completes many requests at once. Each is a task that passes its
-/// response to the connection. Without the buffer, the connection would run after each task and
-/// write the responses one by one, which would cost more CPU than the rest of the request.
-///
-/// So a flush returns success before the bytes are written. It wakes the task, and the next poll
-/// writes them. This only works for a connection task, which reads or flushes on every poll and
-/// shuts the stream down when it ends.
+/// A stream with a write buffer. `h2` owns one clone, and the connection's task keeps another to
+/// call [`CoalescingStream::end_turn`].
 #[derive(Debug)]
-pub(crate) struct ClientStream<S> {
+pub(crate) struct CoalescingStream<S>(Arc<Mutex<Buffered<S>>>);
+
+#[derive(Debug)]
+struct Buffered<S> {
     inner: S,
     buffer: BytesMut,
-    /// Whether a flush was requested since the buffer was last written.
+    /// Whether the buffer has waited for a turn already.
     is_due: bool,
-    /// Whether the connection uses HTTP/1, which has one response at a time and flushes
-    /// immediately.
-    is_http1: bool,
-    /// Dropped with the stream.
-    _alive: Option<oneshot::Sender<()>>,
 }
 
-impl<S> ClientStream<S> {
-    pub(crate) fn new(inner: S) -> ClientStream<S> {
-        ClientStream {
-            inner,
-            buffer: BytesMut::new(),
-            is_due: false,
-            is_http1: false,
-            _alive: None,
-        }
-    }
-
-    /// Drops the sender when the stream ends.
-    pub(crate) fn signal_end(self, alive: oneshot::Sender<()>) -> ClientStream<S> {
-        ClientStream { _alive: Some(alive), ..self }
+impl<S> Clone for CoalescingStream<S> {
+    fn clone(&self) -> CoalescingStream<S> {
+        CoalescingStream(Arc::clone(&self.0))
     }
 }
 
-impl<S: AsyncWrite + Unpin> ClientStream<S> {
-    /// Returns the buffer for a write of `length` bytes, or `None` if the write is too large to
-    /// buffer. First drains the buffer if it lacks room.
-    fn poll_reserve(
-        &mut self,
-        context: &mut Context<'_>,
-        length: usize,
-    ) -> Poll<io::Result<Option<&mut BytesMut>>> {
-        if self.buffer.len() + length > BUFFER_BYTES || length > LARGE_WRITE_BYTES {
-            ready!(self.poll_write_buffer(context))?;
-        }
-        Poll::Ready(Ok((length <= LARGE_WRITE_BYTES).then_some(&mut self.buffer)))
+impl<S: AsyncWrite + Unpin> CoalescingStream<S> {
+    pub(crate) fn new(inner: S) -> CoalescingStream<S> {
+        let buffered = Buffered { inner, buffer: BytesMut::new(), is_due: false };
+        CoalescingStream(Arc::new(Mutex::new(buffered)))
     }
 
-    /// Writes the buffer to the connection.
-    fn poll_write_buffer(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    /// Sends the buffer if it has waited for a turn. Whenever bytes remain, the task is woken again.
+    pub(crate) fn end_turn(&self, context: &mut Context<'_>) -> io::Result<()> {
+        let mut this = lock(&self.0);
+        if this.is_due {
+            let _sent_or_blocked = this.poll_send(context)?;
+        } else if !this.buffer.is_empty() {
+            this.is_due = true;
+            context.waker().wake_by_ref();
+        }
+        Ok(())
+    }
+
+    /// Sends the buffer now.
+    pub(crate) fn poll_send(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        lock(&self.0).poll_send(context)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> Buffered<S> {
+    fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.buffer.is_empty() {
-            let written = Pin::new(&mut self.inner).poll_write(context, &self.buffer);
-            match ready!(written)? {
+            match ready!(Pin::new(&mut self.inner).poll_write(context, &self.buffer))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => self.buffer.advance(written),
             }
@@ -86,84 +85,72 @@ impl<S: AsyncWrite + Unpin> ClientStream<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for ClientStream<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for CoalescingStream<S> {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.is_due
-            && let Poll::Ready(Err(error)) = self.poll_write_buffer(context)
-        {
-            return Poll::Ready(Err(error));
-        }
-        Pin::new(&mut self.inner).poll_read(context, buffer)
+        Pin::new(&mut lock(&self.0).inner).poll_read(context, buffer)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<S> {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.is_http1 |= bytes.starts_with(b"HTTP/1.");
-        let written = match ready!(self.poll_reserve(context, bytes.len()))? {
-            Some(buffer) => {
-                buffer.extend_from_slice(bytes);
-                bytes.len()
-            }
-            None => ready!(Pin::new(&mut self.inner).poll_write(context, bytes))?,
-        };
-        Poll::Ready(Ok(written))
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if let [bytes] = slices {
-            return self.poll_write(context, bytes);
+        let mut this = lock(&self.0);
+        let length: usize = slices.iter().map(|slice| slice.len()).sum();
+
+        let is_large = length > LARGE_WRITE_BYTES;
+        if is_large || this.buffer.len() + length > BUFFER_BYTES {
+            ready!(this.poll_send(context))?;
+        }
+        if is_large {
+            return Pin::new(&mut this.inner).poll_write_vectored(context, slices);
         }
 
-        self.is_http1 |= slices.first().is_some_and(|slice| slice.starts_with(b"HTTP/1."));
-
-        let length = slices.iter().map(|slice| slice.len()).sum();
-        if let Some(buffer) = ready!(self.poll_reserve(context, length))? {
-            slices.iter().for_each(|slice| buffer.extend_from_slice(slice));
-            return Poll::Ready(Ok(length));
+        for slice in slices {
+            this.buffer.extend_from_slice(slice);
         }
-        Pin::new(&mut self.inner).poll_write_vectored(context, slices)
+        Poll::Ready(Ok(length))
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.inner.is_write_vectored()
+        lock(&self.0).inner.is_write_vectored()
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.is_http1 && !self.buffer.is_empty() && !self.is_due {
-            self.is_due = true;
-            context.waker().wake_by_ref();
-            return Poll::Ready(Ok(()));
-        }
-        self.poll_write_buffer(context)
+    /// Leaves buffered bytes to [`CoalescingStream::end_turn`].
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut this = lock(&self.0);
+        if this.buffer.is_empty() { this.poll_send(context) } else { Poll::Ready(Ok(())) }
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_write_buffer(context))?;
-        Pin::new(&mut self.inner).poll_shutdown(context)
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut this = lock(&self.0);
+        ready!(this.poll_send(context))?;
+        Pin::new(&mut this.inner).poll_shutdown(context)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::future::poll_fn;
-    use std::sync::Arc;
+    use std::pin::pin;
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::task::{Wake, Waker};
 
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter, duplex};
 
     use super::*;
 
@@ -190,6 +177,10 @@ mod tests {
         }
     }
 
+    fn writes(stream: &CoalescingStream<Writes>) -> Vec<Vec<u8>> {
+        lock(&stream.0).inner.0.clone()
+    }
+
     /// Counts how often a task was woken.
     #[derive(Default)]
     struct WakeCounter(AtomicUsize);
@@ -200,110 +191,92 @@ mod tests {
         }
     }
 
-    fn is_done<T>(poll: Poll<io::Result<T>>) -> bool {
-        matches!(poll, Poll::Ready(Ok(_)))
-    }
-
-    #[test]
-    fn writes_before_the_next_poll_are_written_together() {
+    #[tokio::test]
+    async fn the_writes_of_two_turns_are_sent_together_in_spite_of_flushes() -> io::Result<()> {
         let wakes = Arc::new(WakeCounter::default());
         let waker = Waker::from(wakes.clone());
         let context = &mut Context::from_waker(&waker);
-        let mut stream = ClientStream::new(Writes::default());
-        let mut stream = Pin::new(&mut stream);
-        assert!(is_done(stream.as_mut().poll_write(context, b"a")));
-        assert!(is_done(stream.as_mut().poll_flush(context)));
-        assert_eq!(
-            wakes.0.load(Ordering::Relaxed),
-            1,
-            "without a wake-up the buffer would stay unwritten"
-        );
-        let parts = [IoSlice::new(b"b"), IoSlice::new(b"c")];
-        assert!(is_done(stream.as_mut().poll_write_vectored(context, &parts)));
-        assert!(stream.inner.0.is_empty());
-        assert!(is_done(stream.as_mut().poll_flush(context)));
-        assert_eq!(stream.inner.0, [b"abc"]);
-        assert!(is_done(stream.as_mut().poll_flush(context)));
-        assert_eq!(wakes.0.load(Ordering::Relaxed), 1, "there was nothing to flush");
-    }
+        let mut stream = CoalescingStream::new(Writes::default());
 
-    #[test]
-    fn a_large_write_flushes_the_buffer_first() {
-        let context = &mut Context::from_waker(Waker::noop());
-        let mut stream = ClientStream::new(Writes::default());
-        let mut stream = Pin::new(&mut stream);
-        let large = vec![7; LARGE_WRITE_BYTES + 1];
-        assert!(is_done(stream.as_mut().poll_write(context, b"small")));
-        assert!(is_done(stream.as_mut().poll_write(context, &large)));
-        assert_eq!(stream.inner.0, [b"small".to_vec(), large]);
-    }
-
-    #[test]
-    fn the_buffer_has_a_size_limit() {
-        let context = &mut Context::from_waker(Waker::noop());
-        let mut stream = ClientStream::new(Writes::default());
-        let mut stream = Pin::new(&mut stream);
-        for _ in 0..100 {
-            assert!(is_done(stream.as_mut().poll_write(context, &[1; 1000])));
-            assert!(stream.buffer.len() <= BUFFER_BYTES);
+        for turn in [b"abc", b"def"] {
+            for byte in turn {
+                stream.write_u8(*byte).await?;
+                stream.flush().await?;
+            }
+            assert!(writes(&stream).is_empty());
+            stream.end_turn(context)?;
+            assert_eq!(wakes.0.load(Ordering::Relaxed), 1, "only the first turn asks for another");
         }
-        assert_eq!(stream.inner.0.len(), 6);
-        assert!(stream.inner.0.iter().all(|write| write.len() > BUFFER_BYTES - 1000));
-    }
+        assert_eq!(writes(&stream), [b"abcdef"]);
 
-    #[test]
-    fn a_shutdown_writes_the_buffer() {
-        let context = &mut Context::from_waker(Waker::noop());
-        let mut stream = ClientStream::new(Writes::default());
-        let mut stream = Pin::new(&mut stream);
-        assert!(is_done(stream.as_mut().poll_write(context, b"bye")));
-        assert!(is_done(stream.as_mut().poll_shutdown(context)));
-        assert_eq!(stream.inner.0, [b"bye"]);
+        stream.end_turn(context)?;
+        assert_eq!(wakes.0.load(Ordering::Relaxed), 1, "there was nothing to send");
+        Ok(())
     }
 
     #[tokio::test]
-    async fn all_bytes_arrive_in_order_at_a_slow_reader() {
+    async fn a_large_write_sends_the_buffer_first() -> io::Result<()> {
+        let mut stream = CoalescingStream::new(Writes::default());
+        let large = vec![7; LARGE_WRITE_BYTES + 1];
+        stream.write_all(b"small").await?;
+        stream.write_all(&large).await?;
+        assert_eq!(writes(&stream), [b"small".to_vec(), large]);
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn the_buffer_has_a_size_limit() -> io::Result<()> {
+        let mut stream = CoalescingStream::new(Writes::default());
+        for _ in 0..100 {
+            stream.write_all(&[1; 1000]).await?;
+        }
+        assert_eq!(writes(&stream), vec![vec![1; 16_000]; 6]);
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_shutdown_sends_the_buffer() -> io::Result<()> {
+        let mut stream = CoalescingStream::new(Writes::default());
+        stream.write_all(b"bye").await?;
+        stream.shutdown().await?;
+        assert_eq!(writes(&stream), [b"bye"]);
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn all_bytes_arrive_in_order_at_a_slow_reader_without_a_shutdown() -> io::Result<()> {
         let (mut reader, writer) = duplex(700);
         let sizes =
-            [1, 300, LARGE_WRITE_BYTES, LARGE_WRITE_BYTES + 1, 5, 4000, BUFFER_BYTES + 3, 0, 9];
+            [1, 300, LARGE_WRITE_BYTES, LARGE_WRITE_BYTES + 1, 5, BUFFER_BYTES + 3, 0, 4000, 9];
         let sent: Vec<u8> = (0..20 * sizes.iter().sum::<usize>()).map(|at| at as u8).collect();
         let expected = sent.clone();
-        let writing = tokio::spawn(async move {
-            let mut writer = ClientStream::new(writer);
+
+        // Like TLS, this stream has a second buffer.
+        let stream = CoalescingStream::new(BufWriter::new(writer));
+        let mut writer = stream.clone();
+        let writing = async move {
             let mut left = &sent[..];
             for size in sizes.iter().cycle().take(20 * sizes.len()) {
                 let (chunk, rest) = left.split_at(*size);
-                writer.write_all(chunk).await.expect("the reader is open");
-                writer.flush().await.expect("the reader is open");
+                writer.write_all(chunk).await?;
+                writer.flush().await?;
                 left = rest;
             }
-            writer.shutdown().await.expect("the reader is open");
-        });
-        let mut received = Vec::new();
-        reader.read_to_end(&mut received).await.expect("read to the end");
-        writing.await.expect("join the task");
-        assert!(received == expected);
-    }
-
-    #[tokio::test]
-    async fn a_read_writes_the_buffer_first() {
-        let (mut client, server) = duplex(64);
-        let serving = tokio::spawn(async move {
-            // Like TLS, this stream has its own buffer.
-            let mut server = ClientStream::new(tokio::io::BufWriter::new(server));
-            server.write_all(b"welcome").await.expect("the client is there");
-            server.flush().await.expect("the client is there");
-            let mut bytes = [0; 8];
+            std::future::pending::<io::Result<()>>().await
+        };
+        tokio::spawn(async move {
+            let mut writing = pin!(writing);
             poll_fn(|context| {
-                let mut buffer = ReadBuf::new(&mut bytes);
-                Pin::new(&mut server).poll_read(context, &mut buffer)
+                let written = writing.as_mut().poll(context);
+                stream.end_turn(context)?;
+                written
             })
             .await
         });
-        let mut received = [0; 7];
-        client.read_exact(&mut received).await.expect("the data arrives without a request");
-        assert_eq!(&received, b"welcome");
-        drop(client);
-        serving.await.expect("join the task").expect("the end is no error");
+
+        let mut received = vec![0; expected.len()];
+        reader.read_exact(&mut received).await?;
+        assert!(received == expected);
+        Ok(())
     }
 }

@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::SystemTime;
 
+use axum::BoxError;
 use axum::body::Body;
 use balsa_budget::{Permit, SMALL_BYTES};
 use balsa_panics::{CatchDrop, Scope, contain};
@@ -32,9 +33,10 @@ use tokio::time::{sleep, timeout};
 
 use crate::call::{CALL_BYTES, Call, CallError, Chunk, StallDetector};
 use crate::clients::{ClientConnection, lock};
+use crate::coalesce::CoalescingStream;
 use crate::frames::STREAM_CREDIT;
 use crate::server::{ConnectionHandler, Endpoint, HttpService, Settings, is_grpc};
-use crate::socket::ReadCredit;
+use crate::socket::{ReadCredit, Socket};
 use crate::window::{MAX_WINDOW, Registration, StreamRegistry, WindowController};
 
 /// How many streams a connection accepts in one turn, or how many bytes it reads instead.
@@ -54,10 +56,12 @@ const HEADER_BYTES: u32 = 16 << 10;
 /// Serves a connection until it ends.
 pub(crate) async fn serve<S: HttpService>(
     handler: &ConnectionHandler<S>,
-    stream: impl AsyncRead + AsyncWrite + Unpin,
-    credit: ReadCredit,
+    socket: Box<Socket<impl AsyncRead + AsyncWrite + Unpin>>,
     endpoint: Endpoint<S>,
-) -> Result<(), h2::Error> {
+) -> Result<(), BoxError> {
+    let credit = socket.credit();
+    let output = CoalescingStream::new(socket);
+
     // One connection can get half of the pool. The client should queue the calls that can never
     // fit in that, since they would be rejected.
     let pool = handler.port.pools.calls.usage().capacity;
@@ -77,7 +81,7 @@ pub(crate) async fn serve<S: HttpService>(
             // A client may cancel every call that one turn reads.
             .max_pending_accept_reset_streams(TURN_BYTES / 16)
             .max_header_list_size(HEADER_BYTES)
-            .handshake(stream),
+            .handshake(output.clone()),
     );
 
     let mut connection = tokio::select! {
@@ -98,6 +102,7 @@ pub(crate) async fn serve<S: HttpService>(
     poll_fn(|context| {
         if evicted.as_mut().poll(context).is_ready() {
             close_now(&mut connection, &credit, context);
+            let _ = output.poll_send(context);
             return Poll::Ready(Ok(()));
         }
         if !is_stopping && stop.as_mut().poll(context).is_ready() {
@@ -109,15 +114,19 @@ pub(crate) async fn serve<S: HttpService>(
             return Poll::Ready(Ok(()));
         }
 
-        let turn =
-            take_turn(&mut connection, &credit, &mut slots, window.streams(), &endpoint, context);
+        let streams = window.streams();
+        if take_turn(&mut connection, &credit, &mut slots, streams, &endpoint, context)?.is_ready()
+        {
+            return Poll::Ready(Ok(()));
+        }
         window.adjust(&mut connection, context);
-        turn
+        output.end_turn(context)?;
+        Poll::Pending
     })
     .await
 }
 
-/// Writes what the socket takes at once: the ends of responses, and a GOAWAY frame. That tells the
+/// Writes the ends of responses and a GOAWAY frame, as far as there is room at once. That tells the
 /// client which calls were not read, so that it can retry them on a new connection.
 fn close_now(
     connection: &mut Connection<impl AsyncRead + AsyncWrite + Unpin, Chunk>,
@@ -155,7 +164,8 @@ fn take_turn(
                 let receiving = Arc::clone(receiving);
                 let request = request.map(CatchDrop::new);
                 let serving = serve_stream(Arc::clone(endpoint), receiving, call, request, respond);
-                tokio::spawn(contain(Scope::Request, serving));
+                // Boxed, since spawning would copy this large future ten times.
+                tokio::spawn(contain(Scope::Request, Box::pin(serving)));
             }
             None => {
                 // The client may have reset the stream.
@@ -213,13 +223,15 @@ async fn serve_stream(
     let (body, mut receiver) =
         poll_once(|context| BodyReceiver::start(frames, &receiving, &call, context)).await;
 
+    let mut response = pin!(endpoint.respond(Request::from_parts(head, body), &call));
+
     let mut serving = pin!(async {
-        let mut response = pin!(endpoint.respond(Request::from_parts(head, body), &call));
         let response = poll_fn(|context| match response.as_mut().poll(context) {
-            Poll::Ready(response) => Poll::Ready(Some(response)),
+            Poll::Ready(Ok(response)) => Poll::Ready(Some(response)),
             Poll::Pending => respond.poll_reset(context).map(|_| None),
         });
         let (mut head, body) = response.await?.into_parts();
+        call.end_request();
         if !is_grpc {
             add_http_headers(&mut head.headers, &body);
         }

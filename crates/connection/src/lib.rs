@@ -2,9 +2,9 @@
 //! that all clients share fairly. It knows nothing of the requests' contents.
 //!
 //! ```text
-//!   listener ─▶ table ─▶ socket ─▶ stream ─▶ h2 or hyper ─▶ Call ─▶ your service
-//!                 │         │         │                       │
-//!         room, eviction    │    coalesces writes      the memory of one request
+//!   listener ─▶ table ─▶ socket ─▶ h2 or hyper ─▶ Call ─▶ your service
+//!                 │         │                       │
+//!         room, eviction    │            the memory of one request
 //!                    buffers, turns, stalls
 //! ```
 //!
@@ -59,7 +59,7 @@
 //! | `socket` | the libraries' buffers would be uncounted, and one connection could keep its thread |
 //! | `frames` | a few bytes could open any number of streams in one turn; pings would have no limit |
 //! | `authority` | `h2` would reset the calls of clients that gRPC's server in Go accepts |
-//! | `stream` | each response would take its own system call |
+//! | `coalesce` | each response would take its own system call |
 //! | [`offload`] | one expensive request would delay all connections of its thread |
 //! | `clients` | an operator could not tell which client causes the load |
 
@@ -67,13 +67,13 @@ mod authority;
 mod body;
 mod call;
 mod clients;
+mod coalesce;
 mod frames;
 mod http2;
 pub mod offload;
 pub mod quote;
 mod server;
 mod socket;
-mod stream;
 mod table;
 mod window;
 

@@ -30,7 +30,6 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
@@ -40,7 +39,6 @@ use tower_service::Service;
 use crate::call::{Call, CallError, CallObserver};
 use crate::clients::{ClientConnection, ClientRegistry};
 use crate::socket::Socket;
-use crate::stream::ClientStream;
 use crate::table::{ConnectionTable, Slot};
 use crate::{http2, quote};
 
@@ -234,27 +232,20 @@ impl<S: HttpService> ConnectionHandler<S> {
             () = self.stop.cancelled() => return,
         };
         // The client disconnected, or the connection could not be started in time.
-        let Ok(Some((socket, endpoint, is_http2))) = started else { return };
+        let Ok(Some((mut socket, endpoint, is_http2))) = started else { return };
 
         connection.is_http1.store(!is_http2, Ordering::Relaxed);
-        let credit = socket.credit();
-        let (alive, closed) = oneshot::channel();
-        let duplicate = if is_http2 {
-            None
-        } else {
-            duplicate(socket.get_ref(), self.settings.duplicated_sockets)
-        };
-        let stream = ClientStream::new(socket).signal_end(alive);
-        let stream = Box::new(stream);
+        let dropped = socket.dropped();
 
         let ended = if is_http2 {
-            http2::serve(self, stream, credit, endpoint).await.map_err(BoxError::from)
+            http2::serve(self, socket, endpoint).await
         } else {
+            let duplicate = duplicate(socket.get_ref(), self.settings.duplicated_sockets);
             tokio::select! {
                 // No request may begin after the eviction.
                 biased;
                 () = connection.evicted.cancelled() => Ok(()),
-                ended = Box::pin(self.serve_http1(stream, endpoint)) => ended.map_err(BoxError::from),
+                ended = Box::pin(self.serve_http1(socket, endpoint)) => ended.map_err(BoxError::from),
                 () = until_hung_up(duplicate) => Ok(()),
             }
         };
@@ -266,7 +257,7 @@ impl<S: HttpService> ConnectionHandler<S> {
         }
 
         // A WebSocket outlives its HTTP request, and counts as a connection until it ends.
-        let _ = closed.await;
+        let _ = dropped.await;
     }
 
     /// Waits until the connection can be served. Also returns whether it speaks HTTP/2.
@@ -274,7 +265,7 @@ impl<S: HttpService> ConnectionHandler<S> {
         &self,
         mut stream: Connection,
         connection: &Arc<ClientConnection>,
-    ) -> Option<(Socket<Connection>, Endpoint<S>, bool)> {
+    ) -> Option<(Box<Socket<Connection>>, Endpoint<S>, bool)> {
         if !has_data(&mut stream).await || enable_keepalive(&stream).is_err() {
             return None;
         }
@@ -284,7 +275,7 @@ impl<S: HttpService> ConnectionHandler<S> {
             connection.tls.get_or_init(|| name.map(Arc::from));
         }
 
-        let mut socket = Socket::new(stream, Arc::clone(connection));
+        let mut socket = Box::new(Socket::new(stream, Arc::clone(connection)));
         let is_http2 = socket.read_preface(self.settings.keepalive_min_time).await.ok()?;
 
         // A gRPC balancer sends calls to every server that has completed the handshake. Closing the
@@ -305,7 +296,7 @@ impl<S: HttpService> ConnectionHandler<S> {
 
     async fn serve_http1(
         &self,
-        stream: Box<ClientStream<Socket<Connection>>>,
+        socket: Box<Socket<Connection>>,
         endpoint: Endpoint<S>,
     ) -> hyper::Result<()> {
         let has_served = AtomicBool::new(false);
@@ -321,7 +312,8 @@ impl<S: HttpService> ConnectionHandler<S> {
                 let Some(call) = Call::begin(&endpoint.connection, request.headers()) else {
                     return Ok::<_, Infallible>(endpoint.reject(&request));
                 };
-                let response = endpoint.respond(request.map(Body::new), &call).await;
+                let Ok(response) = endpoint.respond(request.map(Body::new), &call).await;
+                call.end_request();
                 Ok(response.map(|inner| Body::new(Http1Body { inner, call })))
             }
         });
@@ -332,7 +324,7 @@ impl<S: HttpService> ConnectionHandler<S> {
             .max_buf_size(HTTP1_BUFFER_BYTES)
             // As in Go, since some clients compare header names case-sensitively.
             .title_case_headers(true)
-            .serve_connection(TokioIo::new(stream), service)
+            .serve_connection(TokioIo::new(socket), service)
             .with_upgrades();
 
         let mut connection = pin!(connection);
@@ -347,15 +339,10 @@ impl<S: HttpService> ConnectionHandler<S> {
 }
 
 impl<S: HttpService> Endpoint<S> {
-    pub(crate) async fn respond(
-        &self,
-        mut request: Request<Body>,
-        call: &Arc<Call>,
-    ) -> Response<Body> {
+    /// Call [`Call::end_request`] when the response is ready.
+    pub(crate) fn respond(&self, mut request: Request<Body>, call: &Arc<Call>) -> S::Future {
         request.extensions_mut().insert(Arc::clone(call));
-        let Ok(response) = self.service.clone().call(request).await;
-        call.end_request();
-        response
+        self.service.clone().call(request)
     }
 
     pub(crate) fn reject<B>(&self, request: &Request<B>) -> Response<Body> {

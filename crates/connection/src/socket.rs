@@ -18,9 +18,11 @@ use std::time::Duration;
 use balsa_budget::Permit;
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tokio::sync::oneshot;
 
 use crate::call::StallDetector;
 use crate::clients::ClientConnection;
+use crate::coalesce;
 use crate::frames::{self, FrameScanner, TOO_MANY_PINGS};
 
 /// Some clients send requests without waiting for the handshake. Reading ahead stops at this size.
@@ -33,9 +35,8 @@ const WRITTEN_PER_READ_BYTE: usize = 32;
 
 /// The libraries begin with a read buffer of this size, and a quiet connection uses half of it.
 const INITIAL_READ_BUFFER_BYTES: usize = 8 << 10;
-/// The most that TLS holds while writes block, and the same for write coalescing.
+/// The most that TLS holds while writes block.
 const TLS_WRITE_BUFFER_BYTES: usize = 64 << 10;
-const WRITE_BUFFER_BYTES: usize = 16 << 10;
 
 /// What the HTTP/2 library may hold while it waits for a CONTINUATION frame: a map of hundreds of
 /// short headers, which belongs to no call yet.
@@ -67,6 +68,8 @@ pub(crate) struct Socket<S> {
     read_buffer_growth: usize,
     /// Covers what the buffers take beyond those of a quiet connection.
     memory: Permit,
+    /// Dropped with the socket.
+    alive: Option<oneshot::Sender<()>>,
 }
 
 impl<S: AsyncRead + Unpin> Socket<S> {
@@ -84,11 +87,19 @@ impl<S: AsyncRead + Unpin> Socket<S> {
             reader: None,
             frames: None,
             read_buffer_growth: 0,
+            alive: None,
         }
     }
 
     pub(crate) fn get_ref(&self) -> &S {
         &self.inner
+    }
+
+    /// Returns a future that completes when the socket is dropped.
+    pub(crate) fn dropped(&mut self) -> oneshot::Receiver<()> {
+        let (alive, dropped) = oneshot::channel();
+        self.alive = Some(alive);
+        dropped
     }
 
     /// The credit for reading, which starts out unlimited.
@@ -188,7 +199,7 @@ impl<S> Socket<S> {
             bytes += SPLIT_HEADERS_BYTES;
         }
         if self.is_blocked {
-            bytes += WRITE_BUFFER_BYTES
+            bytes += coalesce::BUFFER_BYTES
                 + if self.connection.is_tls() { TLS_WRITE_BUFFER_BYTES } else { 0 };
         }
 
@@ -430,7 +441,7 @@ mod tests {
         assert_eq!(used(), 0);
 
         write_until_blocked(&mut socket);
-        assert_eq!(used(), WRITE_BUFFER_BYTES);
+        assert_eq!(used(), coalesce::BUFFER_BYTES);
         socket.flush().await.expect("flush");
         assert_eq!(used(), 0);
 

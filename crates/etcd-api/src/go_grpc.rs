@@ -75,7 +75,7 @@ fn is_grpc(kind: &str) -> bool {
 }
 
 fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, String> {
-    let Some(text) = headers.get("grpc-timeout") else { return Ok(None) };
+    let Some(text) = headers.get(&GRPC_TIMEOUT) else { return Ok(None) };
     let limit = parse_timeout(text.to_str().unwrap_or(""));
     limit.map(Some).map_err(|error| format!("malformed grpc-timeout: {error}"))
 }
@@ -145,6 +145,7 @@ pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
 }
 
 static GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 static GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
