@@ -59,8 +59,9 @@ pub enum Event {
     /// rejected. They may exceed [`Limits::pending_bytes`](crate::Limits::pending_bytes) by as much
     /// as a follower still accepts.
     ProposeUrgent(Vec<Proposal>),
-    /// Get the index at which a linearizable read may be served.
-    Read(Ticket),
+    /// Get the index at which linearizable reads may be served. They share a heartbeat round, and
+    /// each gets a response.
+    Read(Vec<Ticket>),
     /// Change the membership.
     ChangeMembership {
         /// Identifies the request in the response.
@@ -183,7 +184,10 @@ impl fmt::Display for Event {
                     .iter()
                     .try_for_each(|p| write!(f, " {}={}", p.ticket, p.payload.escape_ascii()))
             }
-            Event::Read(ticket) => write!(f, "Read {ticket}"),
+            Event::Read(tickets) => {
+                f.write_str("Read")?;
+                tickets.iter().try_for_each(|ticket| write!(f, " {ticket}"))
+            }
             Event::ChangeMembership { ticket, change } => {
                 write!(f, "ChangeMembership {ticket} {change}")
             }

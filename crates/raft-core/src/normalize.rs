@@ -142,7 +142,7 @@ mod tests {
         let mut raft = fresh();
         let heartbeat = Body::Heartbeat { round: Round(0), commit: Index(0), keep_log_from: None };
         step(&mut raft, first, message(1, heartbeat));
-        step(&mut raft, first + gap, Event::Read(Ticket(1)));
+        step(&mut raft, first + gap, Event::Read(vec![Ticket(1)]));
         let gone = Event::PeerGone { peer: NodeId(2), incarnation: Incarnation(1) };
         step(&mut raft, first + 2 * gap, gone);
         raft

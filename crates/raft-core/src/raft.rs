@@ -119,7 +119,9 @@ impl Raft {
             Event::ProposeUrgent(proposals) => {
                 self.on_propose(proposals, self.config.limits.unapplied_bytes(), effects);
             }
-            Event::Read(ticket) => self.on_read(ticket, effects),
+            Event::Read(tickets) => {
+                tickets.into_iter().for_each(|ticket| self.on_read(ticket, effects));
+            }
             Event::ChangeMembership { ticket, change } => {
                 self.on_change_membership(ticket, &change, effects);
             }

@@ -309,7 +309,7 @@ impl RaftWorker {
     }
 
     /// Handles all requests. Local and forwarded commands are proposed as one batch, so that they
-    /// share one log write and one fsync.
+    /// share one log write and one fsync. All reads are one event too.
     fn handle_requests<R>(
         &mut self,
         now: Time,
@@ -317,6 +317,7 @@ impl RaftWorker {
         mut proposals: Vec<Proposal>,
         out: &mut Output<R>,
     ) {
+        let mut reads = Vec::new();
         while let Some(Request { call, deadline, body }) = inbox.requests.pop_front() {
             let ticket = self.requests.next_ticket();
             let client = Waiter { ticket, call };
@@ -355,11 +356,11 @@ impl RaftWorker {
                 }
                 RequestBody::Read => {
                     self.requests.add(ticket, PendingRequest::Read(client));
-                    self.step(now, Event::Read(ticket), out);
+                    reads.push(ticket);
                 }
                 RequestBody::ReadLog { after } => {
                     self.requests.add(ticket, PendingRequest::ReadLog(client, after));
-                    self.step(now, Event::Read(ticket), out);
+                    reads.push(ticket);
                 }
                 RequestBody::Commit { format, payloads } => {
                     // The core accepts a prefix of the batch, so only the last reply matters.
@@ -387,6 +388,9 @@ impl RaftWorker {
             }
         }
 
+        if !reads.is_empty() {
+            self.step(now, Event::Read(reads), out);
+        }
         self.propose(now, proposals, out);
     }
 

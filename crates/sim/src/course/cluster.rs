@@ -122,7 +122,7 @@ impl Cluster {
     }
 
     pub(crate) fn read(&mut self, node: u64) -> &mut Cluster {
-        self.event(id(node), "request", "read", Event::Read(READ))
+        self.event(id(node), "request", "read", Event::Read(vec![READ]))
     }
 
     pub(crate) fn change(&mut self, node: u64, step: Step) -> &mut Cluster {

@@ -386,7 +386,7 @@ impl Model {
                 let change = self.scenario.change();
                 core_event(id, Event::ChangeMembership { ticket: Ticket(0), change })
             }
-            Step::Read(id) => core_event(id, Event::Read(ticket_of_read(left, id))),
+            Step::Read(id) => core_event(id, Event::Read(vec![ticket_of_read(left, id)])),
             Step::Break { at, peer } => (position_of(at), NodeEvent::StreamBroke(peer)),
             Step::Gone { at, peer, incarnation } => {
                 core_event(at, Event::PeerGone { peer, incarnation })

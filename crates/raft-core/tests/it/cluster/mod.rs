@@ -77,8 +77,8 @@ impl Cluster {
         }
         let line = format!("{id}: {event}");
         self.print(line);
-        if let Event::Read(ticket) = event {
-            self.checker.read_begins(ticket);
+        if let Event::Read(tickets) = &event {
+            tickets.iter().for_each(|ticket| self.checker.read_begins(*ticket));
         }
         self.step_quietly(id, event)
     }

@@ -317,7 +317,7 @@ impl Runner {
                 }
                 Event::Propose(proposals)
             }
-            "read" => Event::Read(self.cluster.ticket()),
+            "read" => Event::Read(vec![self.cluster.ticket()]),
             "transfer" => {
                 let to = args.optional_node()?;
                 Event::TransferLeadership { ticket: self.cluster.ticket(), to }

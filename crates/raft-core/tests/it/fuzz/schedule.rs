@@ -126,7 +126,7 @@ impl FuzzRun {
 
     pub(super) fn read(&mut self, id: NodeId) -> Outcome {
         let ticket = self.ticket(id);
-        self.cluster.step(id, Event::Read(ticket))
+        self.cluster.step(id, Event::Read(vec![ticket]))
     }
 
     /// A random node that believes it leads, if there is one.
