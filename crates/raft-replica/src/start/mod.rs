@@ -45,7 +45,7 @@ use crate::replica::{
 use crate::runtime::NodeRuntime;
 use crate::settings::Settings;
 use crate::space::{self, Disk, SpaceMonitor, StateMeter};
-use crate::workers::{Threads, WorkerSet};
+use crate::workers::WorkerSet;
 use checks::stop_if_directory_is_lost;
 use decision::ForceAction;
 pub use initial_state::InitialState;
@@ -193,11 +193,9 @@ impl OpenedNode {
             Arc::new(runtime.blocking::<_, StartError>(|| Ok(SpaceMonitor::open(disk))).await?);
         let observer = Arc::new(NodeObserver::new(names, &settings, Arc::clone(&space)));
 
-        let threads = Threads::default();
         let replica_observer = Arc::clone(&observer);
         let environment = settings.runtime.environment.clone();
-        let start =
-            move || WorkerSet::start(&config, stores, &threads, &environment, replica_observer);
+        let start = move || WorkerSet::start(&config, stores, &environment, replica_observer);
         let (replica, found) = runtime.blocking(start).await?;
         let readiness =
             Readiness::new(replica.handle().status().commit, settings.runtime.cancel_start.clone());

@@ -1,9 +1,8 @@
 //! The driver's workers on threads, with a transport and a clock.
 //!
-//! A replica runs the [driver](balsa_raft_driver) for any [`RawStateMachine`]. Each worker has a dedicated
-//! or a shared thread ([`Threads`]), which sleeps while the worker's inbox is empty and drains the
-//! inbox when it wakes. The Raft worker never blocks on a disk, so other threads run it too; see
-//! `shared.rs`.
+//! A replica runs the [driver](balsa_raft_driver) for any [`RawStateMachine`]. Each worker has a
+//! thread, which sleeps while the worker's inbox is empty and drains the inbox when it wakes. The Raft
+//! worker never blocks on a disk, so other threads run it too; see `shared.rs`.
 //!
 //! ```text
 //!   WorkerHandle ── requests ─▶ ┌ Raft ┐ ─ frames ─▶ transport
@@ -30,20 +29,19 @@ use balsa_raft_driver::request::{
     Completion, IndeterminateReason, LogTail, RejectReason, RequestBody, RequestError,
     TooManyRequests,
 };
-use balsa_raft_driver::{AnyWorker, DriverConfig, OpenError, RecoveryReport, Worker, Workers};
+use balsa_raft_driver::{DriverConfig, OpenError, RecoveryReport, Worker, Workers};
 use balsa_raft_net::{EventSink, Transport, TransportEvent};
 use balsa_raft_storage::{RawStateMachine, StorageError};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
 pub use observer::{NoopObserver, Observer, TRACE_TARGET};
-pub use shared::{Leadership, Threads};
-pub use shared::{lock, panic_message};
+pub use shared::{Leadership, lock, panic_message};
 pub use traces::{Span, Trace};
 
 use crate::environment::{Environment, Thread, watch};
 use crate::error::NodeError;
-use shared::{Clock, Shared, WorkerThread, WorkerThreadHandle};
+use shared::{Clock, Shared, WorkerThread, WorkerThreadHandle, start_raft_thread};
 
 /// A value that the replica keeps until it has completed a request, even if the caller has given
 /// up. With a permit in it, a caller's limit also covers the requests that it has cancelled.
@@ -68,45 +66,35 @@ impl<R: Send + 'static> WorkerSet<R> {
     /// # Errors
     ///
     /// The errors of [`Workers::open`], or if a thread cannot be spawned.
-    ///
-    /// # Panics
-    ///
-    /// If `threads` does not have each worker exactly once.
     pub fn start<S: RawStateMachine<Reply = R>>(
         config: &DriverConfig,
         stores: Stores<S>,
-        threads: &Threads,
         environment: &Environment,
         observer: Arc<dyn Observer>,
     ) -> Result<(WorkerSet<R>, RecoveryReport), OpenError> {
-        assert!(threads.is_complete(), "each worker is served by exactly one thread");
         let clock = Clock::start(environment);
         let (workers, found) = Workers::open(config, stores, clock.now())?;
         let Workers { raft, log, apply, fetch, snapshot } = workers;
         let shared = Arc::new(Shared::new(clock, raft, &config.limits, observer));
-        let mut workers: Vec<(Worker, Box<dyn AnyWorker<R>>)> = vec![
-            (Worker::Log, Box::new(log)),
-            (Worker::Apply, Box::new(apply)),
-            (Worker::Fetch, Box::new(fetch)),
-            (Worker::Snapshot, Box::new(snapshot)),
-        ];
-        let mut started = Vec::new();
-        for names in &threads.0 {
-            let thread = WorkerThread::start(&shared, names, &mut workers).map_err(|error| {
-                // If a thread does not start, the threads that already run must be stopped.
-                shared.stop();
-                OpenError::Thread(error)
-            })?;
-            started.push((names.contains(&Worker::Log), thread));
-        }
         let (sender, ending) = watch::channel(None);
-        let supervisor = Supervisor { shared: Arc::clone(&shared), ending: sender };
-        Thread::spawn(environment, "balsa-end".to_owned(), supervisor.run(started)).map_err(
-            |error| {
-                shared.stop();
-                OpenError::Thread(error)
-            },
-        )?;
+
+        let start_threads = || {
+            let start = |name, worker| WorkerThread::start(&shared, name, worker);
+            let raft = start_raft_thread(&shared)?;
+            let log = start(Worker::Log, Box::new(log))?;
+            let others = [
+                start(Worker::Apply, Box::new(apply))?,
+                start(Worker::Fetch, Box::new(fetch))?,
+                start(Worker::Snapshot, Box::new(snapshot))?,
+            ];
+            let supervisor = Supervisor { shared: Arc::clone(&shared), ending: sender };
+            Thread::spawn(environment, "balsa-end".to_owned(), supervisor.run(raft, others, log))
+        };
+        if let Err(error) = start_threads() {
+            // Some threads may be running already.
+            shared.stop();
+            return Err(OpenError::Thread(error));
+        }
         Ok((WorkerSet { shared, ending }, found))
     }
 
@@ -435,33 +423,28 @@ struct Supervisor<R> {
 
 impl<R: Send + 'static> Supervisor<R> {
     /// Joins all threads, completes the remaining calls, and publishes why the replica ended.
-    async fn run(self, mut threads: Vec<(bool, WorkerThreadHandle<R>)>) {
+    async fn run(
+        self,
+        raft: Thread<()>,
+        others: [WorkerThreadHandle<R>; 3],
+        log: WorkerThreadHandle<R>,
+    ) {
         let shared = &self.shared;
-        let has_crashed = || matches!(shared.stop_reason.get(), Some(NodeError::Crashed));
         let mut failure = None;
-        // Join the log thread last, since its disk may hang. Calls waiting on the other workers
-        // complete before that.
-        threads.sort_by_key(|(writes_log, _)| *writes_log);
-        for (number, (writes_log, thread)) in threads.into_iter().enumerate() {
-            if writes_log && number > 0 {
-                shared.end_calls();
-            }
-            match thread.join().await {
-                Ok((workers, result)) => {
-                    let has_failed = failure.is_some() || result.is_err() || has_crashed();
-                    let ended = workers.end_workers(has_failed);
-                    if let Err(fatal) = result.and(ended) {
-                        failure.get_or_insert(NodeError::Failed(Arc::new(fatal)));
-                    }
-                }
-                Err(panic) => {
-                    failure.get_or_insert(NodeError::Panicked(panic_message(panic.as_ref())));
-                }
-            }
+        match raft.join().await {
+            Ok(()) => shared.abandon_raft(),
+            Err(panic) => failure = Some(NodeError::Panicked(panic_message(panic.as_ref()))),
         }
+        for thread in others {
+            self.join(thread, &mut failure).await;
+        }
+
+        // The log's disk may hang, so no call waits for its thread.
         shared.end_calls();
+        self.join(log, &mut failure).await;
+
         // The disk of a crashed node fails every operation.
-        failure.take_if(|failure| has_crashed() && matches!(failure, NodeError::Failed(_)));
+        failure.take_if(|failure| self.has_crashed() && matches!(failure, NodeError::Failed(_)));
         // A panic of the Raft worker is the root cause of any later failure.
         if let Some(message) = shared.panicked.get() {
             failure = Some(NodeError::Panicked(message.clone()));
@@ -470,6 +453,27 @@ impl<R: Send + 'static> Supervisor<R> {
         let error = failure.or_else(|| shared.stop_reason.get().cloned());
         shared.observer.ended(error.as_ref());
         self.ending.send_replace(Some(error.map_or(Ok(()), Err)));
+    }
+
+    /// Joins a thread and closes its worker. Records why that has failed, unless another one has
+    /// failed before.
+    async fn join(&self, thread: WorkerThreadHandle<R>, failure: &mut Option<NodeError>) {
+        match thread.join().await {
+            Ok((worker, result)) => {
+                let closed =
+                    worker.close(failure.is_some() || result.is_err() || self.has_crashed());
+                if let Err(fatal) = result.and(closed) {
+                    failure.get_or_insert(NodeError::Failed(Arc::new(fatal)));
+                }
+            }
+            Err(panic) => {
+                failure.get_or_insert(NodeError::Panicked(panic_message(panic.as_ref())));
+            }
+        }
+    }
+
+    fn has_crashed(&self) -> bool {
+        matches!(self.shared.stop_reason.get(), Some(NodeError::Crashed))
     }
 }
 

@@ -65,29 +65,6 @@ const APPLY_INTERVAL: Duration = Duration::from_millis(1);
 /// Sends the response to the caller of a request.
 type Caller<R> = (oneshot::Sender<Result<Completion<R>, RequestError>>, Option<Guard>);
 
-/// Which workers share a thread.
-///
-/// The Raft worker and the log worker should not: a hung disk blocks the log worker, and the Raft
-/// worker has to detect that (docs/rules.md, rule 12).
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Threads(pub Vec<Vec<Worker>>);
-
-impl Default for Threads {
-    /// Each worker has its own thread.
-    fn default() -> Threads {
-        Threads(Worker::ALL.into_iter().map(|worker| vec![worker]).collect())
-    }
-}
-
-impl Threads {
-    /// Whether each worker has exactly one thread.
-    pub fn is_complete(&self) -> bool {
-        let mut served: Vec<Worker> = self.0.iter().flatten().copied().collect();
-        served.sort();
-        served == Worker::ALL
-    }
-}
-
 /// This node's role, and the leader as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership {
@@ -129,7 +106,6 @@ impl Clock {
 
 /// The input that a thread has taken out of the shared inboxes, and the output of its runs.
 struct Buffers<R> {
-    /// Input of the workers that the thread runs.
     inboxes: Inboxes,
     output: Output<R>,
 }
@@ -216,10 +192,12 @@ impl<R> Shared<R> {
         assert!(self.transport.set(transport).is_ok(), "a replica has one transport");
     }
 
-    /// Sets the thread that [`Shared::wake`] wakes for this worker.
-    fn set_thread(&self, worker: Worker, parker: &Parker) {
+    /// Makes the calling thread the one that [`Shared::wake`] wakes for this worker.
+    fn register_thread(&self, worker: Worker) -> Parker {
+        let parker = Parker::new(&self.environment);
         let set = self.threads[worker as usize].set(parker.clone());
         assert!(set.is_ok(), "a worker is served by one thread");
+        parker
     }
 
     /// Wakes the worker's thread.
@@ -385,13 +363,16 @@ impl<R> Shared<R> {
     }
 
     /// Completes all calls waiting on the Raft worker, after the replica has stopped.
-    fn abandon_raft(&self, output: &mut Output<R>) {
+    pub(crate) fn abandon_raft(&self) {
+        let mut output = Output::new();
         // Waits for a run in progress.
         let mut buffers = lock(&self.raft_buffers);
         if self.panicked.get().is_none() {
             self.take_input(Worker::Raft, &mut buffers.inboxes);
-            lock(&self.raft).worker.abandon(&mut buffers.inboxes.raft, output);
+            lock(&self.raft).worker.abandon(&mut buffers.inboxes.raft, &mut output);
         }
+        drop(buffers);
+        self.respond(&mut output.outgoing);
     }
 
     fn run_raft_with<'a>(
@@ -516,14 +497,34 @@ impl<R> Shared<R> {
     }
 }
 
-/// A thread with the workers that it runs.
+/// Starts the thread that runs the Raft worker for its timers.
+///
+/// # Errors
+///
+/// If the thread cannot be spawned.
+pub(crate) fn start_raft_thread<R: Send + 'static>(
+    shared: &Arc<Shared<R>>,
+) -> io::Result<Thread<()>> {
+    let environment = &shared.environment;
+    let shared = Arc::clone(shared);
+    Thread::spawn(environment, "balsa-raft".to_owned(), async move {
+        let _stop = StopOthers(Arc::clone(&shared));
+        let parker = shared.register_thread(Worker::Raft);
+        while !shared.is_stopping() {
+            if !shared.wait_and_run_raft() {
+                parker.park(shared.clock.until(shared.raft_wakeup())).await;
+            }
+        }
+    })
+}
+
+/// The thread of a worker that blocks on a disk.
 pub(crate) struct WorkerThread<R> {
     shared: Arc<Shared<R>>,
-    /// Whether it runs the Raft worker, which is not among `workers`: other threads run it too.
-    runs_raft: bool,
-    workers: Vec<(Worker, Box<dyn AnyWorker<R>>)>,
+    name: Worker,
+    worker: Box<dyn AnyWorker<R>>,
     buffers: Buffers<R>,
-    /// When one of `workers` last had work.
+    /// When the worker last had work.
     last_work: Instant,
     apply_schedule: ApplySchedule,
 }
@@ -553,35 +554,32 @@ impl ApplySchedule {
     }
 }
 
-/// A running thread. It returns its workers when it exits, so that the calls waiting on them can be
+/// A running thread. It returns its worker when it exits, so that the calls waiting on it can be
 /// completed.
 pub(crate) type WorkerThreadHandle<R> = Thread<(WorkerThread<R>, Result<(), FatalError>)>;
 
 impl<R: Send + 'static> WorkerThread<R> {
-    /// Starts a thread for these workers, which it takes out of `workers`.
+    /// Starts a thread for a worker.
     ///
     /// # Errors
     ///
     /// If the thread cannot be spawned.
     pub(crate) fn start(
         shared: &Arc<Shared<R>>,
-        names: &[Worker],
-        workers: &mut Vec<(Worker, Box<dyn AnyWorker<R>>)>,
+        name: Worker,
+        worker: Box<dyn AnyWorker<R>>,
     ) -> io::Result<WorkerThreadHandle<R>> {
         let mut thread = WorkerThread {
             shared: Arc::clone(shared),
-            runs_raft: names.contains(&Worker::Raft),
-            workers: workers.extract_if(.., |(name, _)| names.contains(name)).collect(),
+            name,
+            worker,
             buffers: Buffers::new(),
             last_work: shared.environment.now(),
             apply_schedule: ApplySchedule::default(),
         };
-        let label: Vec<_> = names.iter().map(|name| format!("{name:?}").to_lowercase()).collect();
-        let names = names.to_vec();
-        Thread::spawn(&shared.environment, format!("balsa-{}", label.join("+")), async move {
+        Thread::spawn(&shared.environment, format!("balsa-{name:?}").to_lowercase(), async move {
             let _stop = StopOthers(Arc::clone(&thread.shared));
-            let parker = Parker::new(&thread.shared.environment);
-            names.into_iter().for_each(|name| thread.shared.set_thread(name, &parker));
+            let parker = thread.shared.register_thread(name);
             let result = thread.run(&parker).await;
             (thread, result)
         })
@@ -589,50 +587,44 @@ impl<R: Send + 'static> WorkerThread<R> {
 }
 
 impl<R> WorkerThread<R> {
-    /// Runs the workers until the replica stops or one of them fails.
+    /// Runs the worker until the replica stops or the worker fails. During a stop, only the log and
+    /// apply workers drain their inboxes.
     async fn run(&mut self, parker: &Parker) -> Result<(), FatalError> {
-        loop {
-            let is_stopping = self.shared.is_stopping();
-            if !self.run_each(is_stopping, parker).await? {
-                if is_stopping {
-                    return Ok(());
-                }
+        let drains = matches!(self.name, Worker::Log | Worker::Apply);
+        while !self.shared.is_stopping() {
+            if !self.run_once(parker).await? {
                 self.sleep(parker).await?;
             }
         }
+        while drains && self.run_once(parker).await? {}
+        Ok(())
     }
 
-    /// Runs each worker that has work once, and returns whether any had. During a stop, only the
-    /// log and apply workers drain their inboxes.
-    async fn run_each(&mut self, is_stopping: bool, parker: &Parker) -> Result<bool, FatalError> {
-        let mut had_work = self.runs_raft && !is_stopping && self.shared.wait_and_run_raft();
-        for (name, worker) in &mut self.workers {
-            if is_stopping && !matches!(name, Worker::Log | Worker::Apply) {
-                continue;
-            }
-            self.shared.take_input(*name, &mut self.buffers.inboxes);
-            let start = self.shared.environment.now();
-            if self.shared.environment.is_simulated()
-                && worker.has_work(&self.buffers.inboxes, self.shared.clock.at(start))
-            {
-                // The delay stands for the time of the run. Other tasks run meanwhile, and one of
-                // them may crash the process.
-                parker.sleep(self.shared.environment.worker_delay(*name)).await;
-            }
+    /// Runs the worker if it has work, and returns whether it had.
+    async fn run_once(&mut self, parker: &Parker) -> Result<bool, FatalError> {
+        let WorkerThread { shared, name, worker, buffers, .. } = self;
+        shared.take_input(*name, &mut buffers.inboxes);
+        let start = shared.environment.now();
+        if shared.environment.is_simulated()
+            && worker.has_work(&buffers.inboxes, shared.clock.at(start))
+        {
+            // The delay stands for the time of the run. Other tasks run meanwhile, and one of them
+            // may crash the process.
+            parker.sleep(shared.environment.worker_delay(*name)).await;
+        }
 
-            let mut tasks = 0;
-            let mut has_responded = false;
-            if self.shared.run(*name, &mut self.buffers, start, |now, inboxes, output| {
-                tasks = inboxes.apply.items.len();
-                let result = worker.run_if_ready(now, inboxes, output);
-                has_responded = !output.outgoing.responses.is_empty();
-                result
-            })? {
-                had_work = true;
-                self.last_work = self.shared.environment.now();
-                if *name == Worker::Apply {
-                    self.apply_schedule.ran(self.last_work, tasks, has_responded);
-                }
+        let tasks = buffers.inboxes.apply.items.len();
+        let mut has_responded = false;
+        let had_work = shared.run(*name, buffers, start, |now, inboxes, output| {
+            let result = worker.run_if_ready(now, inboxes, output);
+            has_responded = !output.outgoing.responses.is_empty();
+            result
+        })?;
+
+        if had_work {
+            self.last_work = self.shared.environment.now();
+            if self.name == Worker::Apply {
+                self.apply_schedule.ran(self.last_work, tasks, has_responded);
             }
         }
         Ok(had_work)
@@ -642,22 +634,18 @@ impl<R> WorkerThread<R> {
     /// due. So the state machine uses the gaps between writes, and a write waits for one step at
     /// most.
     async fn sleep(&mut self, parker: &Parker) -> Result<(), FatalError> {
-        let raft_wakeup = if self.runs_raft { self.shared.raft_wakeup() } else { Time::NEVER };
-        let wakeups = self.workers.iter().map(|(_, worker)| worker.next_wakeup());
-        let mut timeout = self.shared.clock.until(wakeups.fold(raft_wakeup, Time::min));
+        let mut timeout = self.shared.clock.until(self.worker.next_wakeup());
         let now = self.shared.environment.now();
         let inboxes = &self.buffers.inboxes;
 
         let until_quiet = IDLE_AFTER.saturating_sub(now - self.last_work);
-        for (name, worker) in &mut self.workers {
-            let is_apply = *name == Worker::Apply;
-            if worker.has_idle_work(inboxes) && (is_apply || until_quiet.is_zero()) {
-                worker.idle(inboxes)?;
-            }
-            if worker.has_idle_work(inboxes) {
-                let pause = if is_apply { until_quiet.min(IDLE_STEP_PAUSE) } else { until_quiet };
-                timeout = Some(timeout.map_or(pause, |timeout| timeout.min(pause)));
-            }
+        let is_apply = self.name == Worker::Apply;
+        if self.worker.has_idle_work(inboxes) && (is_apply || until_quiet.is_zero()) {
+            self.worker.idle(inboxes)?;
+        }
+        if self.worker.has_idle_work(inboxes) {
+            let pause = if is_apply { until_quiet.min(IDLE_STEP_PAUSE) } else { until_quiet };
+            timeout = Some(timeout.map_or(pause, |timeout| timeout.min(pause)));
         }
 
         if let Some(left) = self.apply_schedule.left(now) {
@@ -671,28 +659,23 @@ impl<R> WorkerThread<R> {
         Ok(())
     }
 
-    /// Closes the workers after their thread has exited: makes their data durable, unless
-    /// `has_failed`, and completes the calls waiting on them.
+    /// Closes the worker after its thread has exited: makes its data durable, unless `has_failed`,
+    /// and completes the calls waiting on it.
     ///
     /// # Errors
     ///
     /// If a write to a disk fails.
-    pub(crate) fn end_workers(self, has_failed: bool) -> Result<(), FatalError> {
-        let WorkerThread { shared, runs_raft, workers, mut buffers, .. } = self;
+    pub(crate) fn close(self, has_failed: bool) -> Result<(), FatalError> {
+        let WorkerThread { shared, name, mut worker, mut buffers, .. } = self;
         let inboxes = &mut buffers.inboxes;
-        let mut result = Ok(());
+        let result = if has_failed { Ok(()) } else { worker.close(inboxes) };
+
         let mut output = Output::new();
-        for (name, mut worker) in workers {
-            if result.is_ok() && !has_failed {
-                result = worker.close(inboxes);
-            }
-            shared.take_input(name, inboxes);
-            worker.abandon(inboxes, &mut output);
-        }
-        if runs_raft {
-            shared.abandon_raft(&mut output);
-        }
-        // The stores are closed by now, so a caller that gets its response may reopen them.
+        shared.take_input(name, inboxes);
+        worker.abandon(inboxes, &mut output);
+
+        // This closes the stores, so a caller that gets its response may reopen them.
+        drop(worker);
         shared.respond(&mut output.outgoing);
         result
     }

@@ -11,7 +11,7 @@ use balsa_testkit::wait::{STEP_TIMEOUT, until};
 
 use crate::support::faulty_log::WriteOutcome;
 use crate::support::faulty_machine::{FAIL, PANIC};
-use crate::support::{TestNode, UNKNOWN, in_time, thread_layouts, write, write_while_log_hangs};
+use crate::support::{TestNode, UNKNOWN, in_time, write, write_while_log_hangs};
 
 #[tokio::test]
 async fn after_a_failed_log_write_the_replica_ends_and_waiting_writes_are_unknown() {
@@ -57,42 +57,37 @@ async fn a_failed_write_of_the_state_ends_the_replica() {
 }
 
 #[tokio::test]
-async fn a_panic_of_the_state_machine_ends_the_replica_on_any_thread() {
-    for threads in thread_layouts() {
-        let mut node = TestNode::new();
-        node.threads = threads.clone();
-        let (replica, handle) = node.start_as_leader().await;
-        write(&handle, "before").await.expect("write before the fault");
-        let writes: Vec<_> = [PANIC, "after it", "last"]
-            .map(|text| {
-                let handle = handle.clone();
-                tokio::spawn(async move { write(&handle, text).await })
-            })
-            .into();
-        for write in writes {
-            let error =
-                write.await.expect("the client does not panic").expect_err("the replica has ended");
-            assert!(says_that_it_ended(error), "{threads:?}: {error}");
-        }
-        let ending = ended(&replica, &handle).await;
-        let is_expected = matches!(&ending, NodeError::Panicked(message) if message.contains("as the test wants"));
-        assert!(is_expected, "{threads:?}: {ending}");
+async fn a_panic_of_the_state_machine_ends_the_replica() {
+    let mut node = TestNode::new();
+    let (replica, handle) = node.start_as_leader().await;
+    write(&handle, "before").await.expect("write before the fault");
+    let writes: Vec<_> = [PANIC, "after it", "last"]
+        .map(|text| {
+            let handle = handle.clone();
+            tokio::spawn(async move { write(&handle, text).await })
+        })
+        .into();
+    for write in writes {
+        let error =
+            write.await.expect("the client does not panic").expect_err("the replica has ended");
+        assert!(says_that_it_ended(error), "{error}");
     }
+    let ending = ended(&replica, &handle).await;
+    let is_expected =
+        matches!(&ending, NodeError::Panicked(message) if message.contains("as the test wants"));
+    assert!(is_expected, "{ending}");
 }
 
 #[tokio::test]
-async fn a_panic_of_the_log_ends_the_replica_on_any_thread() {
-    for threads in thread_layouts() {
-        let mut node = TestNode::new();
-        node.threads = threads.clone();
-        let (replica, handle) = node.start_as_leader().await;
-        write(&handle, "before").await.expect("write before the fault");
-        node.log_faults.set_write_outcome(WriteOutcome::Panic);
-        let error = write(&handle, "lost").await.expect_err("the replica has ended");
-        assert_eq!(error, UNKNOWN, "{threads:?}");
-        let ending = ended(&replica, &handle).await;
-        assert!(matches!(ending, NodeError::Panicked(_)), "{threads:?}: {ending}");
-    }
+async fn a_panic_of_the_log_ends_the_replica() {
+    let mut node = TestNode::new();
+    let (replica, handle) = node.start_as_leader().await;
+    write(&handle, "before").await.expect("write before the fault");
+    node.log_faults.set_write_outcome(WriteOutcome::Panic);
+    let error = write(&handle, "lost").await.expect_err("the replica has ended");
+    assert_eq!(error, UNKNOWN);
+    let ending = ended(&replica, &handle).await;
+    assert!(matches!(ending, NodeError::Panicked(_)), "{ending}");
 }
 
 #[tokio::test]

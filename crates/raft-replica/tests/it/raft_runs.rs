@@ -13,7 +13,7 @@ use balsa_raft_replica::{NodeError, Observer};
 use balsa_testkit::journal::{Reply, command};
 use balsa_testkit::wait::until;
 
-use crate::support::{FORMAT, TestNode, in_time, thread_layouts, write};
+use crate::support::{FORMAT, TestNode, in_time, write};
 
 /// The longest heartbeat interval that a node accepts. No other timer runs the worker earlier.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(25);
@@ -24,42 +24,35 @@ const MAX_CALL: Duration = Duration::from_secs(20);
 /// input were lost, the call would wait for the next timer, which is far away here.
 #[tokio::test]
 async fn no_call_is_lost_when_many_threads_add_input() {
-    for threads in thread_layouts() {
-        for clients in [1, 2, 3, 8, 40] {
-            let mut node = TestNode::new();
-            node.threads = threads.clone();
-            node.config.raft.heartbeat_interval = HEARTBEAT_INTERVAL;
-            let (replica, handle) = node.start_as_leader().await;
-            let callers: Vec<_> = (0..clients)
-                .map(|client| {
-                    let handle = handle.clone();
-                    let runtime =
-                        tokio::runtime::Builder::new_current_thread().enable_all().build();
-                    let runtime = runtime.expect("build a runtime");
-                    thread::spawn(move || {
-                        for number in 0..400 / clients {
-                            runtime.block_on(async {
-                                let text = command(&format!("{client}-{number}"));
-                                handle
-                                    .write(FORMAT, text, MAX_CALL)
-                                    .await
-                                    .expect("the call completes in time");
-                                handle
-                                    .read_index(MAX_CALL)
-                                    .await
-                                    .expect("the call completes in time");
-                            });
-                        }
-                    })
+    for clients in [1, 2, 3, 8, 40] {
+        let mut node = TestNode::new();
+        node.config.raft.heartbeat_interval = HEARTBEAT_INTERVAL;
+        let (replica, handle) = node.start_as_leader().await;
+        let callers: Vec<_> = (0..clients)
+            .map(|client| {
+                let handle = handle.clone();
+                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+                let runtime = runtime.expect("build a runtime");
+                thread::spawn(move || {
+                    for number in 0..400 / clients {
+                        runtime.block_on(async {
+                            let text = command(&format!("{client}-{number}"));
+                            handle
+                                .write(FORMAT, text, MAX_CALL)
+                                .await
+                                .expect("the call completes in time");
+                            handle.read_index(MAX_CALL).await.expect("the call completes in time");
+                        });
+                    }
                 })
-                .collect();
-            for caller in callers {
-                let joined = tokio::task::spawn_blocking(move || caller.join()).await;
-                joined.expect("join the caller").expect("each call completed");
-            }
-            assert_eq!(node.texts().len(), 400 / clients * clients, "{threads:?}");
-            replica.stop().await.expect("stop the node");
+            })
+            .collect();
+        for caller in callers {
+            let joined = tokio::task::spawn_blocking(move || caller.join()).await;
+            joined.expect("join the caller").expect("each call completed");
         }
+        assert_eq!(node.texts().len(), 400 / clients * clients);
+        replica.stop().await.expect("stop the node");
     }
 }
 

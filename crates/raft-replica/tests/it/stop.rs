@@ -9,7 +9,7 @@ use balsa_raft_replica::WorkerHandle;
 use balsa_testkit::journal::Reply;
 use balsa_testkit::wait::{STEP_TIMEOUT, until};
 
-use crate::support::{TestNode, UNKNOWN, in_time, thread_layouts, write, write_while_log_hangs};
+use crate::support::{TestNode, UNKNOWN, in_time, write, write_while_log_hangs};
 
 const CLIENTS: usize = 8;
 /// How many writes are acknowledged before the stop.
@@ -23,36 +23,32 @@ struct ClientResults {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_responses_are_correct_when_a_replica_stops_under_load() {
-    for threads in thread_layouts() {
-        let mut node = TestNode::new();
-        node.threads = threads.clone();
-        for start in 0..3 {
-            let (replica, handle) = node.start_as_leader().await;
-            let count = Arc::new(AtomicUsize::new(0));
-            let clients: Vec<_> = (0..CLIENTS)
-                .map(|client| {
-                    let handle = handle.clone();
-                    let count = count.clone();
-                    let name = format!("{start}-{client}");
-                    tokio::spawn(async move { write_until_error(&name, &handle, &count).await })
-                })
-                .collect();
-            until("enough to be written", async || count.load(Ordering::SeqCst) >= ACKNOWLEDGED)
-                .await;
-            let ending = in_time("it stops", replica.stop()).await;
-            ending.expect("stop the node");
-            let mut results = Vec::new();
-            for client in clients {
-                results.push(
-                    in_time("a client has its response", client)
-                        .await
-                        .expect("the client does not panic"),
-                );
-            }
-            drop((replica, handle));
-            node.restart();
-            check(&mut node, &results).await;
+    let mut node = TestNode::new();
+    for start in 0..3 {
+        let (replica, handle) = node.start_as_leader().await;
+        let count = Arc::new(AtomicUsize::new(0));
+        let clients: Vec<_> = (0..CLIENTS)
+            .map(|client| {
+                let handle = handle.clone();
+                let count = count.clone();
+                let name = format!("{start}-{client}");
+                tokio::spawn(async move { write_until_error(&name, &handle, &count).await })
+            })
+            .collect();
+        until("enough to be written", async || count.load(Ordering::SeqCst) >= ACKNOWLEDGED).await;
+        let ending = in_time("it stops", replica.stop()).await;
+        ending.expect("stop the node");
+        let mut results = Vec::new();
+        for client in clients {
+            results.push(
+                in_time("a client has its response", client)
+                    .await
+                    .expect("the client does not panic"),
+            );
         }
+        drop((replica, handle));
+        node.restart();
+        check(&mut node, &results).await;
     }
 }
 

@@ -1,55 +1,45 @@
-//! Tests that the workers can be distributed over threads in any way.
+//! Tests of the workers' threads while nothing fails.
 
-use balsa_raft_driver::Worker;
-use balsa_raft_replica::Threads;
 use balsa_testkit::wait::{STEP_TIMEOUT, until};
 
-use crate::support::{TestNode, in_time, thread_layouts, write, write_while_log_hangs};
+use crate::support::{TestNode, in_time, write, write_while_log_hangs};
 
 #[tokio::test]
-async fn a_replica_works_with_any_distribution_of_workers_over_threads() {
-    for threads in thread_layouts() {
-        let mut node = TestNode::new();
-        node.threads = threads.clone();
-        let mut written = Vec::new();
-        for start in 0..3 {
-            let (replica, handle) = node.start_as_leader().await;
-            for number in 0..40 {
-                let text = format!("{start}-{number}");
-                let (position, reply) =
-                    write(&handle, &text).await.expect("the node is the leader");
-                assert_eq!(reply.text, text, "{threads:?}");
-                written.push(text);
-                let read = in_time("the read", handle.read_index(STEP_TIMEOUT))
-                    .await
-                    .expect("the node is the leader");
-                assert!(read >= position.index, "{threads:?}: a read shows what was written");
-                assert_eq!(node.texts(), written, "{threads:?}");
-            }
-            replica.stop().await.expect("stop the node");
-            drop((replica, handle));
-            node.restart();
-        }
-    }
-}
-
-#[tokio::test]
-async fn idle_is_called_for_the_log_with_any_distribution_of_workers() {
-    for threads in thread_layouts() {
-        let mut node = TestNode::new();
-        node.threads = threads;
+async fn a_replica_serves_writes_and_reads_across_restarts() {
+    let mut node = TestNode::new();
+    let mut written = Vec::new();
+    for start in 0..3 {
         let (replica, handle) = node.start_as_leader().await;
-        for round in 0..3 {
-            let before = node.log_faults.idle_calls();
-            write(&handle, &format!("{round}")).await.expect("the node is the leader");
-            until("the idle log to be called", async || node.log_faults.idle_calls() > before)
-                .await;
+        for number in 0..40 {
+            let text = format!("{start}-{number}");
+            let (position, reply) = write(&handle, &text).await.expect("the node is the leader");
+            assert_eq!(reply.text, text);
+            written.push(text);
+            let read = in_time("the read", handle.read_index(STEP_TIMEOUT))
+                .await
+                .expect("the node is the leader");
+            assert!(read >= position.index, "a read shows what was written");
+            assert_eq!(node.texts(), written);
         }
         replica.stop().await.expect("stop the node");
+        drop((replica, handle));
+        node.restart();
     }
 }
 
-/// By default the Raft worker and the log worker have their own threads, so that Raft continues
+#[tokio::test]
+async fn idle_is_called_for_the_log_when_writes_pause() {
+    let mut node = TestNode::new();
+    let (replica, handle) = node.start_as_leader().await;
+    for round in 0..3 {
+        let before = node.log_faults.idle_calls();
+        write(&handle, &format!("{round}")).await.expect("the node is the leader");
+        until("the idle log to be called", async || node.log_faults.idle_calls() > before).await;
+    }
+    replica.stop().await.expect("stop the node");
+}
+
+/// The Raft worker and the log worker have their own threads, so that Raft continues
 /// while the disk hangs.
 #[tokio::test]
 async fn the_only_voter_serves_reads_while_its_disk_hangs() {
@@ -64,14 +54,4 @@ async fn the_only_voter_serves_reads_while_its_disk_hangs() {
         write.await.expect("the client does not panic").expect("the write is done");
     }
     replica.stop().await.expect("stop the node");
-}
-
-#[test]
-fn each_worker_needs_exactly_one_thread() {
-    assert!(thread_layouts().iter().all(Threads::is_complete));
-    let none_for_fetch = vec![vec![Worker::Raft, Worker::Log], vec![Worker::Apply]];
-    assert!(!Threads(none_for_fetch).is_complete());
-    let mut two_for_raft = Threads::default();
-    two_for_raft.0.push(vec![Worker::Raft]);
-    assert!(!two_for_raft.is_complete());
 }

@@ -9,11 +9,10 @@ use std::time::Duration;
 
 use balsa_raft_core::{Config, Incarnation, Membership, NodeId, Position, RoleName, SnapshotMeta};
 use balsa_raft_driver::DriverConfig;
-use balsa_raft_driver::Worker::{self, Apply, Fetch, Log, Raft, Snapshot};
 use balsa_raft_driver::recovery::Stores;
 use balsa_raft_driver::request::{IndeterminateReason, RequestError};
 use balsa_raft_replica::environment::Environment;
-use balsa_raft_replica::{CallError, NoopObserver, Observer, Threads, WorkerHandle, WorkerSet};
+use balsa_raft_replica::{CallError, NoopObserver, Observer, WorkerHandle, WorkerSet};
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use balsa_raft_storage::segments::{SegmentLog, SegmentsConfig};
 use balsa_raft_storage::snapshots::FileSnapshots;
@@ -38,7 +37,6 @@ pub(crate) const UNKNOWN: CallError =
 /// Node 1: its settings, and its disks, which survive restarts.
 pub(crate) struct TestNode {
     pub config: DriverConfig,
-    pub threads: Threads,
     /// Receives all notices of the replica.
     pub observer: Arc<dyn Observer>,
     /// The faults of the disk of the log. They end with a restart.
@@ -66,7 +64,6 @@ impl TestNode {
         raft.election_timeout = Duration::from_secs(50);
         TestNode {
             config: DriverConfig::new(raft),
-            threads: Threads::default(),
             observer: Arc::new(NoopObserver),
             log_faults: Arc::default(),
             bootstrap: SnapshotMeta::bootstrap(Membership::from_voters((1..=voters).map(NodeId))),
@@ -94,14 +91,9 @@ impl TestNode {
             snapshots: Arc::new(snapshots.expect("the snapshots open")),
         };
         let observer = self.observer.clone();
-        let (replica, _) = WorkerSet::start(
-            &self.config,
-            stores,
-            &self.threads,
-            &Environment::default(),
-            observer,
-        )
-        .expect("the replica starts");
+        let (replica, _) =
+            WorkerSet::start(&self.config, stores, &Environment::default(), observer)
+                .expect("the replica starts");
         replica
     }
 
@@ -130,19 +122,6 @@ impl TestNode {
         let texts = Journal::open(state, self.bootstrap.clone()).texts();
         texts.into_iter().map(|(_, text)| text).collect()
     }
-}
-
-/// Several ways to distribute the workers over threads. In the first two, the log worker has
-/// its own thread.
-pub(crate) fn thread_layouts() -> Vec<Threads> {
-    let threads =
-        |groups: &[&[Worker]]| Threads(groups.iter().map(|group| group.to_vec()).collect());
-    vec![
-        Threads::default(),
-        threads(&[&[Raft, Apply], &[Log], &[Fetch], &[Snapshot]]),
-        threads(&[&[Raft], &[Log, Apply, Fetch, Snapshot]]),
-        threads(&[&[Raft, Log, Apply, Fetch, Snapshot]]),
-    ]
 }
 
 /// Writes a text.
