@@ -201,11 +201,11 @@ sim-nodes: ## Catch the bugs planted in whole nodes, and simulate NODE_SEEDS (20
 	cargo run --locked --release --package balsa-sim --features planted-bugs -- \
 		nodes run --first-seed $(FIRST_SEED) --seeds $(NODE_SEEDS) --keep-going
 
-instructions: announce ## Count the instructions of a put and of a get; fail if they have grown by over 10 %
+instructions: announce $(TARGET_DIR)/etcd/benchmark ## Count the instructions of a put and of a get; fail if they have grown by over 10 %
 	@scripts/deps instructions
 	cargo build $(FULL) --example instructions
 	cargo build $(FULL)
-	$(WITH_ROCKSDB) scripts/instructions $(TARGET_DIR)/release
+	$(WITH_ROCKSDB) scripts/instructions $(TARGET_DIR)/release $(TARGET_DIR)/etcd/benchmark
 
 fuzz: ## Fuzz each target for FUZZ_SECONDS (60), with cargo-fuzz and a nightly toolchain
 	@for target in $(FUZZ_TARGETS); do \

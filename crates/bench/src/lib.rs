@@ -1,13 +1,11 @@
 //! Runs servers that implement etcd's API, such as Balsa and etcd, and benchmarks them.
 //!
-//! - [`load`]: a closed-loop load generator that measures latency and throughput;
 //! - [`compare`]: a comparison of Balsa with etcd under the loads of real clients;
 //! - [`engine`]: the throughput of the Raft engine alone.
 //!
-//! The `kvbench` binary runs loads and comparisons. The directory `kubebench` holds the Kubernetes
+//! The `kvbench` binary runs both. The directory `kubebench` holds the Kubernetes
 //! load and single operations such as lists: a Go program that also runs on its own against any
 //! endpoint. The `bare-server` binary answers with constants, and shows what gRPC alone costs.
 
 pub mod compare;
 pub mod engine;
-pub mod load;

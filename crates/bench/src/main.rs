@@ -1,4 +1,4 @@
-//! `kvbench`, the load generator.
+//! `kvbench`, which runs the benchmarks.
 //!
 //! Exit codes: 0 if the load ran and no call failed; 1 if calls failed or a bound was missed; 2 if
 //! the load could not run.
@@ -10,11 +10,10 @@ use std::time::Duration;
 
 use balsa_bench::compare::{self, Comparison, Selection};
 use balsa_bench::engine::{self, Encoding, Mode};
-use balsa_bench::load::{self, Limit, LoadError, Measurement, Operation, Order, Plan};
-use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, Parser, Subcommand};
 use tokio::runtime::{Builder, Runtime};
 
-/// Benchmarks an etcd-compatible cluster, or compares Balsa with etcd
+/// Compares Balsa with etcd, or measures the Raft engine
 #[derive(Debug, Parser)]
 #[command(name = "kvbench", version)]
 struct Cli {
@@ -24,10 +23,6 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Write keys
-    Put(LoadArgs),
-    /// Read keys
-    Get(GetArgs),
     /// Run the same loads of real clients on Balsa and etcd in turn, and show the ratios
     Compare(CompareArgs),
     /// Measure the Raft engine alone: three nodes in this process, and commands of 16 bytes
@@ -36,53 +31,6 @@ enum Command {
 
 fn main() -> ExitCode {
     Cli::parse().run()
-}
-
-#[derive(Args, Debug)]
-#[command(group(ArgGroup::new("limit").required(true).args(["total", "duration"])))]
-struct LoadArgs {
-    /// The nodes, as host:port; clients are spread across them
-    #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379")]
-    endpoints: Vec<String>,
-    /// The number of concurrent clients, each with one request in flight
-    #[arg(long, default_value_t = 1)]
-    clients: usize,
-    /// The number of clients per connection
-    #[arg(long, default_value_t = 20)]
-    clients_per_connection: usize,
-    /// Stop after this many calls
-    #[arg(long)]
-    total: Option<u64>,
-    /// Stop after this many seconds
-    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
-    duration: Option<Duration>,
-    /// The number of distinct keys
-    #[arg(long, default_value_t = 10_000)]
-    key_space: u64,
-    /// The order in which keys are used
-    #[arg(long, value_enum, default_value_t = KeyOrder::Random)]
-    order: KeyOrder,
-    /// The key size in bytes
-    #[arg(long, default_value_t = 8)]
-    key_size: usize,
-    /// The value size in bytes
-    #[arg(long, default_value_t = 256)]
-    val_size: usize,
-    /// The timeout of each call, in seconds
-    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "10")]
-    timeout: Duration,
-    /// Report the CPU time per call of these processes
-    #[arg(long, value_delimiter = ',')]
-    pids: Vec<u32>,
-}
-
-#[derive(Args, Debug)]
-struct GetArgs {
-    #[command(flatten)]
-    load: LoadArgs,
-    /// Linearizable (l) or serializable (s) reads, as in etcdctl
-    #[arg(long, value_enum, default_value_t = Consistency::L)]
-    consistency: Consistency,
 }
 
 #[derive(Args, Debug)]
@@ -143,18 +91,6 @@ struct EngineArgs {
     duration: Duration,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum KeyOrder {
-    Sequential,
-    Random,
-}
-
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum Consistency {
-    L,
-    S,
-}
-
 impl Cli {
     /// Runs the command and prints the result.
     fn run(self) -> ExitCode {
@@ -164,44 +100,11 @@ impl Cli {
         };
 
         match self.command {
-            Command::Put(args) => report(runtime.block_on(load::run(&args.plan(Operation::Put)))),
-            Command::Get(args) => {
-                let serializable = matches!(args.consistency, Consistency::S);
-                let plan = args.load.plan(Operation::Get { serializable });
-                report(runtime.block_on(load::run(&plan)))
-            }
             Command::Compare(args) => runtime.block_on(args.run()),
             Command::Engine(args) => match args.run() {
                 Ok(table) => finish(&table, true),
                 Err(error) => fail(&error.to_string()),
             },
-        }
-    }
-}
-
-impl LoadArgs {
-    fn plan(&self, operation: Operation) -> Plan {
-        let limit = match (self.total, self.duration) {
-            (Some(total), _) => Limit::Calls(total),
-            (None, duration) => Limit::Time(duration.unwrap_or_default()),
-        };
-
-        let without_scheme = |endpoint: &String| endpoint.trim_start_matches("http://").to_owned();
-        Plan {
-            operation,
-            endpoints: self.endpoints.iter().map(without_scheme).collect(),
-            clients: self.clients,
-            clients_per_connection: self.clients_per_connection,
-            limit,
-            keys: self.key_space,
-            order: match self.order {
-                KeyOrder::Sequential => Order::Sequential,
-                KeyOrder::Random => Order::Random,
-            },
-            key_size: self.key_size,
-            value_size: self.val_size,
-            call_timeout: self.timeout,
-            pids: self.pids.clone(),
         }
     }
 }
@@ -248,8 +151,7 @@ impl CompareArgs {
     }
 }
 
-/// The load runs on a single thread. If the nodes are on the same machine, a second thread would
-/// take CPU time from them.
+/// A second thread would take CPU time from the nodes.
 fn runtime() -> io::Result<Runtime> {
     Builder::new_current_thread().enable_all().build()
 }
@@ -270,13 +172,6 @@ fn parse_seconds(text: &str) -> Result<Duration, String> {
 fn parse_scale(text: &str) -> Result<f64, String> {
     let scale: f64 = text.parse().map_err(|error| format!("{error}"))?;
     if (0.01..=10.0).contains(&scale) { Ok(scale) } else { Err("must be from 0.01 to 10".into()) }
-}
-
-fn report(outcome: Result<Measurement, LoadError>) -> ExitCode {
-    match outcome {
-        Ok(measurement) => finish(&measurement.to_string(), measurement.errors == 0),
-        Err(error) => fail(&error.to_string()),
-    }
 }
 
 /// Prints the result. The exit code is 0 on success and 1 otherwise.
@@ -303,29 +198,6 @@ mod tests {
     }
 
     #[test]
-    fn the_arguments_of_a_put_become_a_plan() {
-        let line = "put --endpoints http://a:1,b:2 --clients 3 --total 9 --val-size 4 --pids 7,8";
-        let Command::Put(args) = parse(line).expect("parse arguments").command else {
-            panic!("expected a put")
-        };
-        let plan = args.plan(Operation::Put);
-        assert_eq!(plan.endpoints, ["a:1", "b:2"]);
-        assert_eq!((plan.clients, plan.limit, plan.value_size), (3, Limit::Calls(9), 4));
-        assert_eq!((plan.key_size, plan.pids), (8, vec![7, 8]));
-    }
-
-    #[test]
-    fn a_get_takes_a_duration_and_a_consistency() {
-        let line = "get --duration 0.5 --consistency s";
-        let Command::Get(args) = parse(line).expect("parse arguments").command else {
-            panic!("expected a get")
-        };
-        assert!(matches!(args.consistency, Consistency::S));
-        let plan = args.load.plan(Operation::Get { serializable: true });
-        assert_eq!(plan.limit, Limit::Time(Duration::from_millis(500)));
-    }
-
-    #[test]
     fn a_comparison_runs_all_loads_unless_some_are_selected() {
         let loads = |flags: &str| {
             let line = format!("compare --balsa a --etcd b --clients c {flags}");
@@ -349,10 +221,8 @@ mod tests {
 
     #[test]
     fn wrong_arguments_are_rejected() {
-        assert!(parse("put").expect_err("no limit").contains("required"));
-        assert!(parse("put --total 1 --duration 1").is_err());
-        assert!(parse("put --duration 0").expect_err("zero duration").contains("than 0"));
-        assert!(parse("put --duration -1").is_err());
+        assert!(parse("engine --duration 0").expect_err("zero duration").contains("than 0"));
+        assert!(parse("engine --duration -1").is_err());
         assert!(parse("compare --balsa a").expect_err("no etcd").contains("--etcd"));
         assert!(parse("compare --scale NaN").expect_err("no number").contains("from 0.01 to 10"));
     }

@@ -2,6 +2,7 @@
 //!
 //! Every function blocks until its program exits.
 
+use balsa_testkit::process::{ProcessError, cpu_time};
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +13,6 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::CompareError;
-use crate::load::total_cpu;
 
 /// How long a program may run.
 const TIMEOUT: Duration = Duration::from_secs(900);
@@ -202,6 +202,11 @@ fn parse_benchmark(output: &str) -> Option<BenchmarkReport> {
             .map(|(count, error)| format!("{count} requests failed: {error}"))
             .collect(),
     })
+}
+
+/// The sum of the processes' CPU times.
+pub(crate) fn total_cpu(pids: &[u32]) -> Result<Duration, ProcessError> {
+    pids.iter().map(|pid| cpu_time(*pid)).sum()
 }
 
 #[cfg(test)]

@@ -36,8 +36,6 @@ use std::process::Command;
 use balsa_testkit::process::ProcessError;
 use thiserror::Error;
 
-use crate::load::LoadError;
-
 use loads::Load;
 pub use loads::Selection;
 use report::Report;
@@ -150,9 +148,6 @@ pub enum CompareError {
         /// The last lines of its output.
         log: String,
     },
-    /// The keys for the small requests could not be written.
-    #[error(transparent)]
-    Load(#[from] LoadError),
 }
 
 /// Runs the comparison. `progress` is called with the figures after each run of a load.

@@ -13,12 +13,12 @@ use std::time::{Duration, Instant};
 
 use balsa_testkit::process::{CALL_TIMEOUT, Cluster, Options, Process, Spec, memory};
 
+use super::generators::total_cpu;
 use super::generators::{BenchmarkReport, Run, Target};
 use super::loads::{FIRST_BYTE_ROW, HASH_ROW, Load};
 use super::results::{ETCD, Metric, Sample};
 use super::sick::{Case, Fault, Relay, SLOW_MEMBER};
 use super::{CompareError, Comparison};
-use crate::load::{self, Limit, Operation, Order, Plan, total_cpu};
 
 /// The timeout for starting a cluster and for finding its leader.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -140,15 +140,23 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    /// Gets and puts with the clients at different members. All gets read the fill's first key.
+    /// Gets and puts with the clients at different members. All gets read one key.
     async fn small_requests(&mut self) -> Result<(), CompareError> {
-        load::run(&small_fill(self.cluster.endpoints())).await?;
-
-        let key = "0".repeat(SMALL_KEY_BYTES);
         let put = format!(
             "put --key-size={SMALL_KEY_BYTES} --val-size={SMALL_VALUE_BYTES} \
              --key-space-size={SMALL_KEYS}"
         );
+
+        // This writes each key once and warms up the nodes. It is not measured.
+        let fill = format!(
+            "--conns=20 --clients={SMALL_CLIENTS} {put} --sequential-keys --total={SMALL_KEYS}"
+        );
+        self.target.benchmark(&fill)?;
+        let key = "0".repeat(SMALL_KEY_BYTES);
+        let value = "v".repeat(SMALL_VALUE_BYTES);
+        let args = vec![self.target.endpoints_flag(), "put".into(), (&key).into(), value.into()];
+        self.target.command(&self.target.clients.join("etcdctl"), args)?;
+
         let requests = [
             ("serializable get", format!("range {key} --consistency=s"), self.count(40_000)),
             ("linearizable get", format!("range {key} --consistency=l"), self.count(40_000)),
@@ -473,23 +481,6 @@ async fn move_leader(cluster: &mut Cluster, to: usize) -> Result<(), CompareErro
         Ok(None)
     });
     Ok(moved.await?)
-}
-
-/// An unmeasured load that writes each key once, so that reads hit. It also warms up the nodes.
-fn small_fill(endpoints: Vec<String>) -> Plan {
-    Plan {
-        operation: Operation::Put,
-        endpoints,
-        clients: SMALL_CLIENTS,
-        clients_per_connection: 20,
-        limit: Limit::Calls(SMALL_KEYS),
-        keys: SMALL_KEYS,
-        order: Order::Sequential,
-        key_size: SMALL_KEY_BYTES,
-        value_size: SMALL_VALUE_BYTES,
-        call_timeout: Duration::from_secs(10),
-        pids: vec![],
-    }
 }
 
 /// Does the work while one thread per core spins at the normal priority, as other programs on a
