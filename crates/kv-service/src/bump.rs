@@ -20,7 +20,7 @@
 
 use balsa_kv_statemachine::auth::Caller;
 use balsa_kv_statemachine::limits::MAX_REVISION;
-use balsa_kv_statemachine::{FORMAT_WITH_BUMP, KvReader, Operation, Reply, codec};
+use balsa_kv_statemachine::{KvReader, Operation, Reply, codec};
 use balsa_raft_replica::directory::DataDir;
 use balsa_raft_replica::{ForceError, OpenedNode, ReplicaHandle, StartError};
 
@@ -47,14 +47,9 @@ impl PendingBump {
         opened: &OpenedNode,
         amount: u64,
     ) -> Result<Option<PendingBump>, StartError> {
-        let settings = &opened.settings;
         let data_dir = opened.settings.data_dir.clone();
         let step = match read_step(&data_dir)? {
             None | Some(BumpStep::By(_)) if amount > 0 && opened.will_force_new_cluster() => {
-                if settings.cluster.max_format_version < FORMAT_WITH_BUMP {
-                    let why = Error::NeedsUpgrade { format_version: FORMAT_WITH_BUMP };
-                    return Err(failed(why));
-                }
                 data_dir.write_note(FILE, &format!("by {amount}\n"))?;
                 Some(BumpStep::By(amount))
             }

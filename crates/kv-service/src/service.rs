@@ -4,7 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use balsa_kv_statemachine::background::AutoCompaction;
-use balsa_kv_statemachine::{FinishedCompaction, KvStateMachine, MemberAttributes, Reply};
+use balsa_kv_statemachine::{
+    FIRST_FORMAT, FORMAT_VERSION, FinishedCompaction, KvStateMachine, MemberAttributes, Reply,
+};
 use balsa_raft_replica::{NodeError, OpenedNode, Replica, StartError, StartReport, StartedNode};
 use balsa_raft_storage::StateStore;
 
@@ -79,6 +81,7 @@ impl KvService {
             memory_limit,
             revision_bump,
         } = settings;
+        opened.settings.known_versions = FIRST_FORMAT..=FORMAT_VERSION;
         let bump = PendingBump::prepare(&opened, revision_bump)?;
 
         let environment = opened.settings.runtime.environment.clone();
@@ -230,7 +233,7 @@ fn log_start(
 
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
-        format_version = balsa_raft_net::FORMAT_VERSION,
+        format_version = FORMAT_VERSION,
         max_format_version = settings.allowed_format_version(),
         memory_limit_bytes = memory_limit.bytes(),
         name = settings.name,

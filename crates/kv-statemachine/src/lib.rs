@@ -124,7 +124,7 @@ pub use types::ids::{LeaseId, Revision};
 pub use types::limits;
 pub use types::request::{
     CompactRequest, Compare, CompareOperand, CompareResult, DeleteRangeRequest, FIRST_FORMAT,
-    FORMAT_WITH_BUMP, GrantLeaseRequest, KeyRange, LeaseTimeEvent, LeaseTimeRequest,
+    FORMAT_VERSION, GrantLeaseRequest, KeyRange, LeaseTimeEvent, LeaseTimeRequest,
     MemberAttributes, Operation, PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget,
     TxnRequest,
 };

@@ -93,11 +93,12 @@ pub mod cluster {
         Cause, Cluster, Diagnosis, FormatVersions, Header, InconsistencyError, LeaseCounts,
         Maintenance, NodeActivity, NodeStatus, SpaceLimit,
     };
+    pub use balsa_kv_statemachine::FORMAT_VERSION;
     pub use balsa_kv_statemachine::watch::WatchCounts;
     pub use balsa_kv_statemachine::{Activity, Alarm, AlarmKind, HashKv, StateHash};
     pub use balsa_raft_core::{Index, NodeId, RoleName, Term};
     pub use balsa_raft_net::PeerCounts;
-    pub use balsa_raft_net::{ChangeRejection, Epoch, FORMAT_VERSION, MemberChange, MemberStatus};
+    pub use balsa_raft_net::{ChangeRejection, Epoch, MemberChange, MemberStatus};
     pub use balsa_raft_replica::membership::{InitialMember, cluster_id, member_id};
     pub use balsa_raft_replica::{NodeError, NotReady};
 }

@@ -14,13 +14,10 @@ use balsa_raft_core::{Incarnation, NodeId};
 use crate::frame::Lane;
 use crate::lineage::{Application, Epoch, Lineage};
 
-/// The newest format version that this release knows. A release that adds something to the messages
-/// between nodes, to the log or to the state raises it by one (docs/upgrades.md).
-pub const FORMAT_VERSION: u32 = 7;
-
-/// The oldest format version that this release works with. Two nodes connect if their protocol
-/// versions differ by at most one, that is, if their format versions are equal or adjacent.
-pub const PROTOCOL_VERSION: u32 = FORMAT_VERSION - 1;
+/// The version of the messages between nodes. Two nodes connect if their versions are equal or
+/// adjacent. A release raises it only when it stops understanding an older one's messages. It is
+/// independent of the application's format versions.
+pub const PROTOCOL_VERSION: u32 = 1;
 
 /// The identity of a node's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,8 +61,8 @@ pub struct StorageRecords {
 pub struct Welcome {
     /// Its [`PROTOCOL_VERSION`].
     pub protocol_version: u32,
-    /// The newest format version that the cluster may use with it: its [`FORMAT_VERSION`], or an
-    /// older one that its operator has set.
+    /// The newest format version of the application that the cluster may use with it: that of its
+    /// release, or an older one that its operator has set.
     pub format_version: u32,
     /// The leader hands over to the member with the highest priority.
     pub leader_priority: u32,
@@ -81,7 +78,7 @@ pub enum HandshakeError {
     /// The protocol versions differ by more than one.
     #[error(
         "the peer has protocol version {found}, this node {expected}: \
-         upgrade all members by one format version at a time"
+         upgrade all members by one release at a time"
     )]
     ProtocolVersion {
         /// This node's version.
@@ -212,11 +209,10 @@ impl Identity {
         Hello { protocol_version: PROTOCOL_VERSION, sender: *self, receiver, lane, records }
     }
 
-    /// The response to a [`Hello`].
+    /// The response to a [`Hello`], for an application that has only its first format version.
     pub fn welcome(&self) -> Welcome {
         let protocol_version = PROTOCOL_VERSION;
-        let format_version = FORMAT_VERSION;
-        Welcome { protocol_version, format_version, leader_priority: 0, sender: *self }
+        Welcome { protocol_version, format_version: 1, leader_priority: 0, sender: *self }
     }
 
     /// Checks a node that connects. `recorded` is its storage id in the membership, if there is
@@ -322,13 +318,15 @@ mod tests {
             StorageRecords { receiver: Some(202), has_sender: true },
         );
 
-        let older = Hello { protocol_version: 1, ..hello };
-        let rejected = two.check_hello(&older, None).unwrap_err();
+        let newer = Hello { protocol_version: 99, ..hello };
+        let rejected = two.check_hello(&newer, None).unwrap_err();
         assert_eq!(
             rejected,
-            HandshakeError::ProtocolVersion { expected: PROTOCOL_VERSION, found: 1 }
+            HandshakeError::ProtocolVersion { expected: PROTOCOL_VERSION, found: 99 }
         );
-        assert!(rejected.to_string().contains(&format!("version 1, this node {PROTOCOL_VERSION}")));
+        assert!(
+            rejected.to_string().contains(&format!("version 99, this node {PROTOCOL_VERSION}"))
+        );
 
         let other = Identity { lineage: Lineage::new("test", 8), ..two };
         let rejected = other.check_hello(&hello, None).unwrap_err();
@@ -354,10 +352,10 @@ mod tests {
     fn the_responding_node_is_checked_too() {
         let one = identity(1);
         let two = identity(2);
-        let older = Welcome { protocol_version: 1, ..two.welcome() };
+        let newer = Welcome { protocol_version: 99, ..two.welcome() };
         assert_eq!(
-            one.check_welcome(&older, NodeId(2), None),
-            Err(HandshakeError::ProtocolVersion { expected: PROTOCOL_VERSION, found: 1 })
+            one.check_welcome(&newer, NodeId(2), None),
+            Err(HandshakeError::ProtocolVersion { expected: PROTOCOL_VERSION, found: 99 })
         );
         let other = Identity { lineage: Lineage::new("test", 8), ..two };
         assert_eq!(

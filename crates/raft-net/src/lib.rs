@@ -83,9 +83,7 @@ pub use frame::{
     ForwardOutcome, ForwardRejection, Frame, FrameBody, Lane, Progress, SnapshotChunk,
     SnapshotHeader, SnapshotProgress, TraceContext, TracedWrite,
 };
-pub use handshake::{
-    FORMAT_VERSION, HandshakeError, Hello, Identity, PROTOCOL_VERSION, StorageRecords, Welcome,
-};
+pub use handshake::{HandshakeError, Hello, Identity, PROTOCOL_VERSION, StorageRecords, Welcome};
 pub use health::{Health, RecentHandovers, Shortage};
 pub use lineage::{Application, Epoch, InvalidEpoch, Lineage};
 pub use members::{

@@ -6,9 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use balsa_raft_core::{Config, Incarnation, NodeId, SnapshotMeta};
-use balsa_raft_net::{
-    Application, FORMAT_VERSION, PROTOCOL_VERSION, PeerAddress, PeerClient, Transport,
-};
+use balsa_raft_net::{Application, PeerAddress, PeerClient, Transport};
 
 use crate::config::{ClusterConfig, NetworkConfig, RaftConfig, RuntimeConfig, StorageConfig};
 use crate::directory::{DataDir, Owner};
@@ -49,7 +47,7 @@ pub struct Settings {
     /// An application whose data directories this one can read, and takes over.
     pub former_application: Option<Application>,
     /// The application's format versions: from the oldest that another member may have, to this
-    /// node's own. By default they are the library's.
+    /// node's own. By default there is only version 1.
     pub known_versions: RangeInclusive<u32>,
     /// Writes the snapshot with which a new cluster begins. Without it, the log begins at index 0.
     pub initial_state: Option<Arc<dyn InitialState>>,
@@ -127,7 +125,7 @@ impl Default for Settings {
             runtime: RuntimeConfig::default(),
             application: Application::new("default"),
             former_application: None,
-            known_versions: PROTOCOL_VERSION..=FORMAT_VERSION,
+            known_versions: 1..=1,
             initial_state: None,
             listens_at_own_urls: false,
             request_timeout: Duration::from_secs(7),

@@ -43,7 +43,7 @@ pub struct DirectoryId {
 
 impl DirectoryId {
     /// The version of the directory format. Other versions are rejected.
-    pub const FORMAT: u32 = 2;
+    pub const FORMAT: u32 = 1;
 
     /// Reads a directory's identity without taking its lock. Returns `None` if the directory is
     /// new.

@@ -79,7 +79,7 @@ pub struct Welcome {
     pub incarnation: u64,
     #[prost(fixed64, tag = "5")]
     pub storage_id: u64,
-    /// The newest format version that the cluster may use with this node. 0 from a node of version 4.
+    /// The newest format version that the cluster may use with this node.
     #[prost(uint32, tag = "6")]
     pub format_version: u32,
     /// The leader hands over to the member with the highest priority.
@@ -576,7 +576,7 @@ pub struct Frame {
     /// The replicated group that the frame is for. Always 0 today.
     #[prost(uint64, tag = "1")]
     pub group: u64,
-    /// The traced writes in a forward or an append, since format version 5. Each has 32 bytes: the
+    /// The traced writes in a forward or an append. Each has 32 bytes: the
     /// index of its entry (8; 0 in a forward), the trace id (16) and the span id (8), big-endian.
     #[prost(bytes = "bytes", tag = "8")]
     pub traces: ::prost::bytes::Bytes,

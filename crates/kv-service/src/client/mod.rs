@@ -723,7 +723,7 @@ impl Client {
 
     /// Checks a write against format versions, alarms and a standby.
     fn admit(&self, operation: &Operation) -> Result<(), Error> {
-        self.check_format_version(operation)?;
+        self.check_format_version(operation.format_version())?;
         // The state machine checks the alarms too, but only after the write is in the log.
         self.inner.reader.alarms().permit(operation)?;
         if !operation.is_allowed_on_standby() && self.inner.reader.is_standby() {

@@ -1,7 +1,7 @@
 //! The store's part in the engine's [format versions](FormatVersions): the version of its data, and
 //! of each command (docs/upgrades.md).
 
-use balsa_kv_statemachine::{FIRST_FORMAT, Operation};
+use balsa_kv_statemachine::FIRST_FORMAT;
 pub use balsa_raft_replica::FormatVersions;
 
 use super::{Client, Cluster};
@@ -20,13 +20,35 @@ impl Cluster<'_> {
 }
 
 impl Client {
-    /// Rejects a command that some member could not apply.
-    pub(crate) fn check_format_version(&self, operation: &Operation) -> Result<(), Error> {
-        let needed = operation.format_version();
+    /// Rejects a command of this format version if some member could not apply it.
+    pub(crate) fn check_format_version(&self, needed: u32) -> Result<(), Error> {
         // Every release knows most commands.
         if needed > FIRST_FORMAT && needed > self.cluster().format_versions()?.cluster {
             return Err(Error::NeedsUpgrade { format_version: needed });
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use balsa_kv_statemachine::FORMAT_VERSION;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_command_that_is_newer_than_the_cluster_is_rejected() {
+        let (service, _directory) = crate::service::tests::single_node().await;
+        let backend = Backend::from(service.client());
+        let versions = backend.cluster().format_versions().expect("read the versions");
+        assert_eq!((versions.cluster, versions.data), (FORMAT_VERSION, FIRST_FORMAT));
+
+        assert_eq!(backend.check_format_version(FORMAT_VERSION), Ok(()));
+        let format_version = FORMAT_VERSION + 1;
+        assert_eq!(
+            backend.check_format_version(format_version),
+            Err(Error::NeedsUpgrade { format_version })
+        );
+        service.stop().await.expect("stop the node");
     }
 }

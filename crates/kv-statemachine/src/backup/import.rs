@@ -28,7 +28,6 @@ use crate::state::meta;
 use crate::types::error::ExecError;
 use crate::types::ids::{LeaseId, Revision};
 use crate::types::limits::MAX_REVISION;
-use crate::types::request::{FORMAT_WITH_AUTH, FORMAT_WITH_STANDBY};
 use crate::types::response::StateHash;
 use crate::types::standby::StandbyState;
 
@@ -134,7 +133,6 @@ fn import_as(
     writer.revision = revision;
     writer.compact_revision = compact_revision;
     if standby.is_some() {
-        meta::raise_format(&mut writer.overlay, FORMAT_WITH_STANDBY)?;
         meta::write_standby(&mut writer.overlay, standby.as_ref());
     }
     writer.commit()?;
@@ -321,7 +319,6 @@ impl Importer<'_> {
 
         if status != auth.status() {
             auth.set_status(overlay, status);
-            meta::raise_format(overlay, FORMAT_WITH_AUTH)?;
         }
         Ok(())
     }

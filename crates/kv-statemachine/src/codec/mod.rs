@@ -30,7 +30,7 @@ use crate::types::request::{
 };
 
 /// The format of the payloads that [`encode`] returns, for [`Entry::format`].
-pub const FORMAT: u8 = 2;
+pub const FORMAT: u8 = 1;
 
 /// How many bytes a key adds to etcd's `RangeResponse`. This does not read its value.
 pub(crate) fn listed_bytes(key: &Bytes, version: &Version) -> u64 {

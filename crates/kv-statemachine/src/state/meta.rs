@@ -27,11 +27,8 @@ use crate::state::alarms::Alarms;
 use crate::state::auth;
 use crate::state::leases::LeaseTotals;
 use crate::types::alarm::{Alarm, AlarmKind, AlarmSource};
-use crate::types::request::{FIRST_FORMAT, FORMAT_WITH_STANDBY, MemberAttributes};
+use crate::types::request::{FIRST_FORMAT, FORMAT_VERSION, MemberAttributes};
 use crate::types::standby::StandbyState;
-
-/// The newest format version of a state that this release reads.
-const LAST_FORMAT: u32 = FORMAT_WITH_STANDBY;
 
 const FORMAT_KEY: &[u8] = b"version";
 const APPLIED_KEY: &[u8] = b"applied";
@@ -163,7 +160,7 @@ pub(crate) fn format(view: &dyn StateView) -> Result<u32, StorageError> {
 /// then on.
 pub(crate) fn raise_format(overlay: &mut Overlay, version: u32) -> Result<(), StorageError> {
     if version > FIRST_FORMAT && version > format(overlay)? {
-        assert!(version <= LAST_FORMAT, "a release reads each format that it writes");
+        assert!(version <= FORMAT_VERSION, "a release reads each format that it writes");
         let row = Bytes::copy_from_slice(&version.to_be_bytes());
         overlay.put(META, Bytes::from_static(FORMAT_KEY), row);
     }
@@ -173,12 +170,12 @@ pub(crate) fn raise_format(overlay: &mut Overlay, version: u32) -> Result<(), St
 /// Checks that the store was written in a format that this release reads.
 pub(crate) fn check_format(view: &dyn StateView) -> Result<(), StorageError> {
     let found = format(view)?;
-    if !(FIRST_FORMAT..=LAST_FORMAT).contains(&found) {
+    if !(FIRST_FORMAT..=FORMAT_VERSION).contains(&found) {
         return Err(StorageError::Rejected {
             directory: "the key-value state".to_owned(),
             why: format!(
-                "it has format {found}, this version reads formats {FIRST_FORMAT} to \
-                 {LAST_FORMAT}: run the version that wrote it"
+                "it has format {found}, and the newest that this version reads is \
+                 {FORMAT_VERSION}: run the version that wrote it"
             ),
         });
     }

@@ -10,17 +10,12 @@ use crate::types::auth::AuthChange;
 use crate::types::ids::{LeaseId, Revision};
 use crate::types::standby::StandbyCommand;
 
-/// The format version of a new store, and the oldest one that this release reads.
-pub const FIRST_FORMAT: u32 = 3;
+/// The format version of the first release, and of a new store.
+pub const FIRST_FORMAT: u32 = 1;
 
-/// The format version that added users and roles. An older release would let everyone in.
-pub(crate) const FORMAT_WITH_AUTH: u32 = 4;
-
-/// The format version that added [`Operation::BumpRevision`].
-pub const FORMAT_WITH_BUMP: u32 = 7;
-
-/// The format version that added [`Operation::Standby`].
-pub(crate) const FORMAT_WITH_STANDBY: u32 = 7;
+/// The newest format version that this release knows. A release that adds a command or a kind of row
+/// raises it by one (docs/upgrades.md).
+pub const FORMAT_VERSION: u32 = 1;
 
 /// A command in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -114,10 +109,11 @@ impl Operation {
             | Operation::GrantLease(_)
             | Operation::RevokeLease { .. }
             | Operation::RenewLease { .. }
-            | Operation::LeaseTime(_) => FIRST_FORMAT,
-            Operation::Auth(_) | Operation::Login { .. } => FORMAT_WITH_AUTH,
-            Operation::BumpRevision { .. } => FORMAT_WITH_BUMP,
-            Operation::Standby(_) => FORMAT_WITH_STANDBY,
+            | Operation::LeaseTime(_)
+            | Operation::Auth(_)
+            | Operation::Login { .. }
+            | Operation::BumpRevision { .. }
+            | Operation::Standby(_) => FIRST_FORMAT,
         }
     }
 }

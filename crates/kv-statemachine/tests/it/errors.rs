@@ -227,8 +227,7 @@ fn entries_of_a_newer_version_stop_the_node() {
 
 #[test]
 fn a_state_in_another_format_is_rejected() {
-    // This version writes format 3, 4 if there are users, or 7 after a revision bump.
-    for format in [2u32, 8] {
+    for format in [0, balsa_kv_statemachine::FORMAT_VERSION + 1] {
         let node = Node::new();
         let other = Bytes::copy_from_slice(&format.to_be_bytes());
         let row = Mutation::Put(Keyspace(0), Bytes::from_static(b"version"), other);

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use balsa_kv_statemachine::{KeyRange, RangeRequest};
-use balsa_node::cluster::FORMAT_VERSION;
 use balsa_node::config::ClientLimits;
 use balsa_node::{Consistency, Error, NodeBuilder, NodeStartError};
 use balsa_testkit::wait::until;
@@ -95,48 +94,4 @@ async fn without_a_majority_only_serializable_reads_work() {
     let request = RangeRequest::new(KeyRange::single("a"));
     let read = client.range(request, Consistency::Serializable).await;
     assert!(read.expect("serializable read without a leader").revision <= 2);
-}
-
-/// Roles were introduced in format version 4. One member pretends to support only version 3.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_new_command_is_used_once_all_members_know_it() {
-    let older = |name: &str, builder: NodeBuilder| match name {
-        "n3" => builder.cluster(|cluster| cluster.max_format_version = 3),
-        _ => builder,
-    };
-    let mut cluster = Cluster::start_with(older).await;
-    let client = cluster.nodes["n1"].client();
-    let versions = || client.cluster().format_versions().expect("read format versions");
-    until("the older member to be connected", async || versions().cluster == 3).await;
-    client.put("old", "command").await.expect("put in the old format");
-    assert_eq!(
-        client.auth().add_role("first").await,
-        Err(Error::NeedsUpgrade { format_version: 4 })
-    );
-
-    cluster.stop("n3").await;
-    cluster.restart("n3").await;
-    until("all to be upgraded", async || versions().cluster == FORMAT_VERSION).await;
-    assert_eq!(versions().data, 3, "an upgrade writes nothing");
-    client.auth().add_role("first").await.expect("add role after the upgrade");
-    assert_eq!(versions().data, 4);
-
-    cluster.stop("n2").await;
-    until("a stopped member counts as older", async || versions().cluster < FORMAT_VERSION).await;
-    let limited = cluster
-        .builder("n2")
-        .cluster(|cluster| cluster.max_format_version = 3)
-        .start()
-        .await
-        .expect("start node");
-    limited.client().ready().await.expect("node becomes ready");
-    let limited_versions =
-        limited.client().cluster().format_versions().expect("read format versions");
-    assert_eq!(limited_versions.cluster, 4, "4 is in use");
-    limited
-        .client()
-        .auth()
-        .add_role("second")
-        .await
-        .expect("add role in the format already in use");
 }

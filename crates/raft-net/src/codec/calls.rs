@@ -97,11 +97,7 @@ pub(crate) fn welcome_to_wire(welcome: &Welcome) -> wire::Welcome {
 pub(crate) fn welcome_from_wire(welcome: &wire::Welcome) -> Result<Welcome, DecodeError> {
     Ok(Welcome {
         protocol_version: welcome.protocol_version,
-        format_version: match welcome.format_version {
-            // Nodes of version 4 have only this one number.
-            0 => welcome.protocol_version,
-            version => version,
-        },
+        format_version: welcome.format_version,
         leader_priority: welcome.leader_priority,
         sender: Identity {
             lineage: lineage_from_wire(welcome.lineage.as_ref()),
@@ -459,14 +455,6 @@ mod tests {
         for outcome in outcomes {
             assert_eq!(outcome_from_wire(outcome_to_wire(outcome.clone())), Ok(outcome));
         }
-    }
-
-    #[test]
-    fn a_welcome_without_a_format_version_is_of_version_4() {
-        let mut welcome = wire::Welcome { protocol_version: 4, sender: 1, ..Default::default() };
-        assert_eq!(welcome_from_wire(&welcome).map(|read| read.format_version), Ok(4));
-        welcome.format_version = 5;
-        assert_eq!(welcome_from_wire(&welcome).map(|read| read.format_version), Ok(5));
     }
 
     #[test]

@@ -45,7 +45,7 @@ pub use retention::PruneReport;
 pub(crate) use times::{history_ends, too_early};
 
 const MARKER: &str = "balsa-archive";
-const MARKER_TEXT: &[u8] = b"A continuous backup, format 2. `kvctl backup list` describes it.\n";
+const MARKER_TEXT: &[u8] = b"A continuous backup, format 1. `kvctl backup list` describes it.\n";
 
 const SEGMENTS: &str = "segments";
 const SNAPSHOTS: &str = "snapshots";

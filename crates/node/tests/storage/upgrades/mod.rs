@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-use balsa_raft_net::FORMAT_VERSION;
+use balsa_kv_statemachine::{FIRST_FORMAT, FORMAT_VERSION};
 use balsa_testkit::binaries::{balsa, previous_balsa};
 use balsa_testkit::etcd::tools as etcd_tools;
 use balsa_testkit::process::snapshots::INSTALLED;
@@ -15,6 +15,9 @@ use crate::clusters;
 
 /// This directory.
 const HERE: &str = "tests/storage/upgrades";
+/// As long as there is only one format, it stands for the previous one too.
+const PREVIOUS_FORMAT: u32 =
+    if FORMAT_VERSION > FIRST_FORMAT { FORMAT_VERSION - 1 } else { FIRST_FORMAT };
 const CLIENTS: usize = 6;
 /// The new members trace each write, so that the old ones get frames with an unknown field. There
 /// is no collector.
@@ -35,29 +38,32 @@ async fn a_data_directory_of_the_previous_version_is_read() {
         let mut cluster = clusters::unstarted(1, flags);
         let archive = here.join("previous.tar.xz");
         output_of(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(cluster.directory()));
-        link_member_dirs(&cluster);
         cluster.spawn().expect("start node");
         cluster.wait_for_log(0, &["ready to serve client requests"]).await;
         let mut read = Command::new(here.join("sample"));
         read.arg("read").env("PATH", &path).env("ETCDCTL_ENDPOINTS", &cluster.endpoints()[0]);
         read.env("ETCDCTL_DIAL_TIMEOUT", "2m").env("ETCDCTL_COMMAND_TIMEOUT", "2m");
         assert_eq!(output_of(&mut read), expected, "with {flags:?}");
-        assert_eq!(cluster.metric(0, "balsa_data_format_version").await, 4.0);
+        assert_eq!(cluster.metric(0, "balsa_data_format_version").await, f64::from(FIRST_FORMAT));
     }
 }
 
 /// The current binary with a version limit stands in for the previous one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_under_load_is_upgraded_and_rolled_back() {
-    let limit = format!("--max-format-version={}", FORMAT_VERSION - 1);
-    upgrade_and_take_back(Release { program: balsa(), flags: vec![limit.into()] }).await;
+    let limit = format!("--max-format-version={PREVIOUS_FORMAT}");
+    upgrade_and_roll_back(Release { program: balsa(), flags: vec![limit.into()] }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "builds the previous version, which takes as long as a first build; run by `make test-long`"]
+#[ignore = "builds the last release, which takes as long as a first build; run by `make test-long`"]
 async fn a_cluster_of_the_previous_binary_is_upgraded_and_rolled_back() {
-    let limit = format!("--max-format-version={}", FORMAT_VERSION - 1);
-    upgrade_and_take_back(Release { program: previous_balsa(), flags: vec![limit.into()] }).await;
+    let limit = format!("--max-format-version={PREVIOUS_FORMAT}");
+    let Some(program) = previous_balsa() else {
+        println!("There is no release yet from which to upgrade.");
+        return;
+    };
+    upgrade_and_roll_back(Release { program, flags: vec![limit.into()] }).await;
 }
 
 /// A binary and the flags specific to it.
@@ -66,7 +72,7 @@ struct Release {
     flags: Vec<OsString>,
 }
 
-async fn upgrade_and_take_back(old: Release) {
+async fn upgrade_and_roll_back(old: Release) {
     let new = Release { program: balsa(), flags: NEW_FLAGS.map(OsString::from).into() };
     let mut cluster = clusters::unstarted(3, &["--snapshot-count=100"]);
     for node in 0..3 {
@@ -86,7 +92,7 @@ async fn upgrade_and_take_back(old: Release) {
     replace(&mut cluster, &load, first, &old, &new).await;
     hand_over_to(&mut cluster, first).await;
     replace(&mut cluster, &load, second, &old, &new).await;
-    wait_for_cluster_version(&mut cluster, first, FORMAT_VERSION - 1).await;
+    wait_for_cluster_version(&mut cluster, first, PREVIOUS_FORMAT).await;
     replace(&mut cluster, &load, third, &old, &new).await;
     for node in 0..3 {
         wait_for_cluster_version(&mut cluster, node, FORMAT_VERSION).await;
@@ -94,7 +100,7 @@ async fn upgrade_and_take_back(old: Release) {
 
     // An old member gets the snapshot of a new leader, and then leads new members.
     replace(&mut cluster, &load, third, &new, &old).await;
-    wait_for_cluster_version(&mut cluster, first, FORMAT_VERSION - 1).await;
+    wait_for_cluster_version(&mut cluster, first, PREVIOUS_FORMAT).await;
     hand_over_to(&mut cluster, third).await;
     replace(&mut cluster, &load, second, &new, &old).await;
     replace(&mut cluster, &load, first, &new, &old).await;
@@ -134,18 +140,6 @@ async fn replace(cluster: &mut Cluster, load: &Load, node: usize, from: &Release
             "writes failed without a leader change: {:?}",
             load.failures()
         );
-    }
-}
-
-/// The previous version keeps its files directly in the data directory. With `member` as a link to
-/// that directory, both versions find them.
-fn link_member_dirs(cluster: &Cluster) {
-    for number in 1..=cluster.size() {
-        let data_dir = cluster.directory().join(format!("n{number}"));
-        fs::create_dir_all(&data_dir).expect("create the data directory");
-        if !data_dir.join("member").exists() {
-            std::os::unix::fs::symlink(".", data_dir.join("member")).expect("create the link");
-        }
     }
 }
 

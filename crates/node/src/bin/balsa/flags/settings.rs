@@ -386,7 +386,7 @@ pub(crate) fn revision_bump(values: &Values) -> Result<u64, FlagError> {
 fn max_format_version(values: &Values) -> Result<u32, FlagError> {
     Ok(match values.number_up_to("max-format-version", u64::from(u32::MAX))? {
         0 => FORMAT_VERSION,
-        limit => u32::clamp(limit, FORMAT_VERSION - 1, FORMAT_VERSION),
+        limit => FORMAT_VERSION.min(limit),
     })
 }
 
