@@ -100,14 +100,14 @@ impl AdmissionChecks {
         }
 
         self.gate.admit(uri.path()).await?;
-        standby::admit(&self.gate.client, &request, is_short)?;
+        standby::admit(&self.gate.backend, &request, is_short)?;
 
         let anonymous = if self.authenticator.ignores(&request) {
             None
         } else {
             Box::pin(self.authenticator.admit(&mut request)).await?
         };
-        standby::admit_command(&self.gate.client, uri.path())?;
+        standby::admit_command(&self.gate.backend, uri.path())?;
 
         let is_gzip = go_grpc::take_gzip_encoding(request.headers_mut());
         let requests = |body| RequestReader {

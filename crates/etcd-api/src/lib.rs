@@ -85,6 +85,7 @@ mod metrics;
 mod options;
 mod otlp;
 mod pages;
+mod peers;
 mod readiness;
 mod recorder;
 mod redirect;
@@ -249,18 +250,18 @@ impl Server {
         metrics: Arc<Metrics>,
         options: &Options,
     ) -> Result<Server, ServeError> {
-        let client = Backend::from(client);
+        let backend = Backend::from(client);
         let jwt = options.jwt.clone();
         let audit_log = options.audit_log.as_deref();
 
-        let authenticator = Authenticator::new(client.clone(), jwt, audit_log, &metrics);
+        let authenticator = Authenticator::new(backend.clone(), jwt, audit_log, &metrics);
         let authenticator = Arc::new(authenticator.map_err(ServeError::AuditLog)?);
 
-        client.serve_peer_pages(pages::peer_page);
-        metrics.operations().observe_compactions(&client);
+        backend.serve_peers(peers::PeerResponder(Arc::clone(&metrics)));
+        metrics.operations().observe_compactions(&backend);
 
         let stop = CancellationToken::new();
-        let routers = Routers::new(&client, authenticator, &metrics, options, &stop);
+        let routers = Routers::new(&backend, authenticator, &metrics, options, &stop);
 
         let mut server = Server {
             runtime: runtime.clone(),
@@ -273,15 +274,15 @@ impl Server {
             clients: Arc::clone(metrics.clients()),
         };
 
-        let auth = client.clone();
+        let auth = backend.clone();
         let is_auth_enabled = move || auth.auth().status().is_enabled;
-        let pools = client.pools().clone();
+        let pools = backend.pools().clone();
         let for_clients =
             server.add_port(options.max_connections(), max_backlog(), pools, is_auth_enabled);
 
         // Separate limits, so that probes and scrapes succeed whatever clients hold. Nobody there is
         // a user, so no open request protects a connection.
-        let pools = Pools { calls: Pool::new(METRICS_CALLS), ..client.pools().clone() };
+        let pools = Pools { calls: Pool::new(METRICS_CALLS), ..backend.pools().clone() };
         let for_metrics = server.add_port(METRICS_CONNECTIONS, METRICS_CONNECTIONS, pools, || true);
 
         // gRPC needs HTTP/2. A reverse proxy would otherwise lend its certificate to any request.
@@ -295,7 +296,7 @@ impl Server {
         let ready = CancellationToken::new();
         let prefer_http1 = |listener: Listener| listener.prefer_http1_until(ready.clone());
         let with_grpc = listeners.clients.into_iter().map(prefer_http1).collect();
-        server.spawn(follow_node(client.clone(), ready.clone(), server.health.clone()));
+        server.spawn(follow_node(backend.clone(), ready.clone(), server.health.clone()));
 
         let slow =
             SlowCalls { log: Arc::clone(&metrics.slow_log), thresholds: options.slow_requests };
@@ -321,14 +322,14 @@ impl Server {
             }
         }
 
-        server.spawn(recorder::start(client.clone(), Arc::clone(&metrics)));
+        server.spawn(recorder::start(backend.clone(), Arc::clone(&metrics)));
 
         if let Some((collector, interval)) = options.pushed_metrics.clone() {
-            let client = client.clone();
-            server.spawn(metrics::push_metrics(collector, interval, Arc::clone(&metrics), client));
+            let backend = backend.clone();
+            server.spawn(metrics::push_metrics(collector, interval, Arc::clone(&metrics), backend));
         }
 
-        server.spawn(run_metrics_upkeep(metrics, client));
+        server.spawn(run_metrics_upkeep(metrics, backend));
         Ok(server)
     }
 
@@ -401,21 +402,21 @@ impl Server {
 
 /// Cancels `ready` once the node is ready, and reports the node's end to gRPC's health service. Like
 /// every service, that one is silent until the node is ready.
-async fn follow_node(client: Backend, ready: CancellationToken, health: HealthReporter) {
-    if client.wait_until_ready().await.is_ok() {
+async fn follow_node(backend: Backend, ready: CancellationToken, health: HealthReporter) {
+    if backend.wait_until_ready().await.is_ok() {
         ready.cancel();
     }
 
-    client.wait_until_ended().await;
+    backend.wait_until_ended().await;
     health.set_service_status("", ServingStatus::NotServing).await;
 }
 
-async fn run_metrics_upkeep(metrics: Arc<Metrics>, client: Backend) {
+async fn run_metrics_upkeep(metrics: Arc<Metrics>, backend: Backend) {
     loop {
         tokio::time::sleep(METRICS_UPKEEP_INTERVAL).await;
         // This takes longer the more clients there are, so no connection must wait for it.
         let metrics = Arc::clone(&metrics);
-        let client = client.clone();
-        let _ = tokio::task::spawn_blocking(move || metrics.upkeep(&client)).await;
+        let backend = backend.clone();
+        let _ = tokio::task::spawn_blocking(move || metrics.upkeep(&backend)).await;
     }
 }

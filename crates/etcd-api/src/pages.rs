@@ -41,7 +41,7 @@ const MAX_OPEN_REQUESTS: u64 = 250;
 /// The state shared by the handlers.
 #[derive(Clone)]
 pub(crate) struct PageState {
-    client: Backend,
+    backend: Backend,
     metrics: Arc<Metrics>,
     /// The metrics page as it was last rendered, and when that began. Locked while it is rendered.
     rendered: Arc<Mutex<(Instant, Bytes)>>,
@@ -50,9 +50,9 @@ pub(crate) struct PageState {
 }
 
 impl PageState {
-    pub(crate) fn new(client: Backend, metrics: Arc<Metrics>) -> PageState {
+    pub(crate) fn new(backend: Backend, metrics: Arc<Metrics>) -> PageState {
         let rendered = Arc::new(Mutex::new((Instant::now(), Bytes::new())));
-        PageState { client, metrics, rendered, rendered_bytes: Arc::new((256 << 10).into()) }
+        PageState { backend, metrics, rendered, rendered_bytes: Arc::new((256 << 10).into()) }
     }
 
     /// Renders the metrics on another thread. All requests that arrive meanwhile share the next
@@ -66,7 +66,7 @@ impl PageState {
 
         let pages = self.clone();
         let render = move || {
-            *rendered = (Instant::now(), pages.metrics.render(&pages.client).into());
+            *rendered = (Instant::now(), pages.metrics.render(&pages.backend).into());
             pages.rendered_bytes.store(rendered.1.len() as u64, Ordering::Relaxed);
             rendered.1.clone()
         };
@@ -76,16 +76,16 @@ impl PageState {
 
     /// Fails with what the node waits for, unless it is ready.
     fn check_ready(&self) -> Result<(), String> {
-        self.client.check_ready().map_err(|reason| status::not_ready(reason).message().to_owned())
+        self.backend.check_ready().map_err(|reason| status::not_ready(reason).message().to_owned())
     }
 
     /// The raised alarms that this member knows of. Before it is ready, they may have been cleared
     /// long ago, and must not fail a liveness probe.
     async fn alarms(&self) -> Vec<Alarm> {
-        if self.client.check_ready().is_err() {
+        if self.backend.check_ready().is_err() {
             return Vec::new();
         }
-        self.client.maintenance().alarms(Consistency::Serializable).await.unwrap_or_default()
+        self.backend.maintenance().alarms(Consistency::Serializable).await.unwrap_or_default()
     }
 }
 
@@ -170,15 +170,15 @@ pub(crate) fn redirect_browser<B>(request: &Request<B>) -> Option<Response<Body>
 }
 
 /// The pages of the peer port. Clients such as Patroni read them to find the client URLs.
-pub(crate) fn peer_page(client: &Backend, path: &str) -> Option<Page> {
+pub(crate) fn peer_page(backend: &Backend, path: &str) -> Option<Page> {
     let json = Response::builder().header(header::CONTENT_TYPE, JSON);
 
     let page = match path {
         "/version" => json.body(version::json()),
-        "/members" => match client.cluster().known_members() {
+        "/members" => match backend.cluster().known_members() {
             Ok(members) => {
                 let members: Vec<String> = members.into_iter().map(member_json).collect();
-                json.header("x-etcd-cluster-id", format!("{:x}", client.header().cluster))
+                json.header("x-etcd-cluster-id", format!("{:x}", backend.header().cluster))
                     .body(format!("[{}]\n", members.join(",")))
             }
             Err(error) => Response::builder()
@@ -223,7 +223,7 @@ async fn variables(State(pages): State<PageState>, method: Method) -> Response<B
         return not_allowed();
     }
     let kind = HeaderValue::from_static("application/json; charset=utf-8");
-    page(StatusCode::OK, kind, debug_vars::render(&pages.client.cluster().replica().status()))
+    page(StatusCode::OK, kind, debug_vars::render(&pages.backend.cluster().replica().status()))
 }
 
 async fn metrics(
@@ -320,12 +320,12 @@ async fn check_health(
     }
 
     if !is_serializable {
-        if !pages.client.has_leader() {
+        if !pages.backend.has_leader() {
             return Err("RAFT NO LEADER".to_owned());
         }
         pages.check_ready()?;
         // Liveness probes are serializable, and must pass.
-        if pages.client.maintenance().is_standby() {
+        if pages.backend.maintenance().is_standby() {
             return Err("STANDBY".to_owned());
         }
     }
@@ -339,7 +339,7 @@ async fn check_health(
 /// Looks up one key. Unlike a scan, that needs no thread, so it does not queue behind other reads.
 pub(crate) async fn read_one_key(pages: &PageState, consistency: Consistency) -> Result<(), Error> {
     let request = RangeRequest { keys_only: true, ..RangeRequest::new(KeyRange::single("health")) };
-    pages.client.range(request, consistency).await.map(|_| ())
+    pages.backend.client().range(request, consistency).await.map(|_| ())
 }
 
 /// One check of `/livez` (whether to restart the node) or `/readyz` (whether to send clients to
@@ -511,12 +511,12 @@ impl HealthCheck {
                 .await
                 .map_err(|error| status::message(&error)),
             HealthCheck::NonLearner
-                if pages.client.cluster().replica().leadership().borrow().role
+                if pages.backend.cluster().replica().leadership().borrow().role
                     == RoleName::Learner =>
             {
                 Err("not supported for learner".to_owned())
             }
-            HealthCheck::NonLearner if pages.client.maintenance().is_standby() => {
+            HealthCheck::NonLearner if pages.backend.maintenance().is_standby() => {
                 Err(StandbyError::ReadOnly.to_string())
             }
             HealthCheck::NonLearner => Ok(()),

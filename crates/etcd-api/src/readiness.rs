@@ -22,7 +22,7 @@ use crate::status;
 /// Holds calls back until the node is ready.
 #[derive(Clone)]
 pub(crate) struct ReadinessGate {
-    pub client: Backend,
+    pub backend: Backend,
     /// How long a call may wait. It bounds the calls whose clients have left unnoticed.
     pub timeout: Duration,
     /// Cancelled when the server stops.
@@ -32,10 +32,10 @@ pub(crate) struct ReadinessGate {
 impl ReadinessGate {
     /// Returns once a call to this gRPC or gateway path may be served.
     pub(crate) async fn admit(&self, path: &str) -> Result<(), Status> {
-        if self.client.check_ready().is_err() && !path.starts_with("/balsa") {
-            let ready = timeout(self.timeout, self.client.wait_until_ready());
+        if self.backend.check_ready().is_err() && !path.starts_with("/balsa") {
+            let ready = timeout(self.timeout, self.backend.wait_until_ready());
             Box::pin(self.stop.run_until_cancelled(ready)).await;
         }
-        self.client.check_ready().map_err(status::not_ready)
+        self.backend.check_ready().map_err(status::not_ready)
     }
 }

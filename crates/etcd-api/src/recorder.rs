@@ -24,19 +24,17 @@ use crate::timeline::{SAMPLE_MS, Timeline, event};
 /// How long another member may take to reply to a report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Accepts the reports of other members from now on, and returns the task that records.
-pub(crate) fn start(client: Backend, metrics: Arc<Metrics>) -> impl Future<Output = ()> {
-    let timeline = Arc::clone(metrics.timeline());
-    timeline.set_member(client.header().member, "");
-    if let Some(lost) = client.cluster().replica().lost_tail {
+/// Returns the task that records.
+pub(crate) fn start(backend: Backend, metrics: Arc<Metrics>) -> impl Future<Output = ()> {
+    let timeline = metrics.timeline();
+    timeline.set_member(backend.header().member, "");
+    if let Some(lost) = backend.cluster().replica().lost_tail {
         timeline.record_event(event(Kind::EntriesLost, None, &lost.to_string()));
     }
-    client
-        .serve_timeline(move |report| Ok(timeline.receive(decode(report)?).encode_to_vec().into()));
 
     // Two loops, so that a member that does not reply delays no sample.
     async move {
-        tokio::join!(sample_load(&metrics), follow_cluster(&client, metrics.timeline()));
+        tokio::join!(sample_load(&metrics), follow_cluster(&backend, metrics.timeline()));
     }
 }
 
@@ -51,18 +49,18 @@ async fn sample_load(metrics: &Metrics) {
 }
 
 /// Records how the cluster changes, and sends all new records to the other members.
-async fn follow_cluster(client: &Backend, timeline: &Timeline) {
+async fn follow_cluster(backend: &Backend, timeline: &Timeline) {
     // What a member replays or catches up with did not happen now.
-    if client.wait_until_ready().await.is_err() {
+    if backend.wait_until_ready().await.is_err() {
         return;
     }
 
-    let own_id = client.header().member;
+    let own_id = backend.header().member;
     let mut previous: Option<ClusterState> = None;
     let mut peers: BTreeMap<NodeId, Peer> = BTreeMap::new();
 
     loop {
-        let connections = client.peer_connections();
+        let connections = backend.peer_connections();
         peers.retain(|id, _| connections.contains_key(id));
         for (id, is_connected) in connections {
             if let Some(kind) = peers.entry(id).or_default().set_connected(is_connected) {
@@ -70,7 +68,7 @@ async fn follow_cluster(client: &Backend, timeline: &Timeline) {
             }
         }
 
-        match ClusterState::read(client).await {
+        match ClusterState::read(backend).await {
             Ok(current) => {
                 if let Some(own) = current.members.get(&own_id) {
                     timeline.set_member(own_id, &own.name);
@@ -83,7 +81,7 @@ async fn follow_cluster(client: &Backend, timeline: &Timeline) {
             Err(error) => tracing::debug!(%error, "cannot read the members for the timeline"),
         }
 
-        join_all(peers.iter_mut().map(|(id, peer)| peer.report(*id, client, timeline))).await;
+        join_all(peers.iter_mut().map(|(id, peer)| peer.report(*id, backend, timeline))).await;
         timeline.report_due().await;
     }
 }
@@ -167,9 +165,9 @@ struct ClusterState {
 }
 
 impl ClusterState {
-    async fn read(client: &Backend) -> Result<ClusterState, Error> {
-        let members = client.cluster().known_members()?;
-        let alarms = client.maintenance().alarms(Consistency::Serializable).await?;
+    async fn read(backend: &Backend) -> Result<ClusterState, Error> {
+        let members = backend.cluster().known_members()?;
+        let alarms = backend.maintenance().alarms(Consistency::Serializable).await?;
         Ok(ClusterState {
             members: members.into_iter().map(|member| (member.id, member)).collect(),
             alarms: alarms.into_iter().collect(),
@@ -232,7 +230,7 @@ impl Peer {
     }
 
     /// Sends the records that it lacks. After a failure, the next report includes them.
-    async fn report(&mut self, id: NodeId, client: &Backend, timeline: &Timeline) {
+    async fn report(&mut self, id: NodeId, backend: &Backend, timeline: &Timeline) {
         // A record that is added after this line is sent twice, which is harmless.
         let latest_ms = timeline.latest_ms();
         if self.is_connected != Some(true) || self.confirmed_ms == latest_ms {
@@ -241,7 +239,8 @@ impl Peer {
 
         let wants_all = !self.has_sent_all;
         let report = TimelineReport { wants_all, ..timeline.report(self.confirmed_ms) };
-        let reply = client.report_timeline(id, report.encode_to_vec().into(), REPORT_TIMEOUT).await;
+        let reply =
+            backend.report_timeline(id, report.encode_to_vec().into(), REPORT_TIMEOUT).await;
 
         match reply.and_then(decode) {
             Ok(reply) => {
@@ -256,7 +255,7 @@ impl Peer {
     }
 }
 
-fn decode(report: Bytes) -> Result<TimelineReport, PeerError> {
+pub(crate) fn decode(report: Bytes) -> Result<TimelineReport, PeerError> {
     TimelineReport::decode(report)
         .map_err(|error| PeerError::Failed(format!("invalid timeline: {error}")))
 }

@@ -65,18 +65,18 @@ pub(crate) struct Routers {
 impl Routers {
     /// The services end their long-lived streams when `stop` is cancelled.
     pub(crate) fn new(
-        client: &Backend,
+        backend: &Backend,
         authenticator: Arc<Authenticator>,
         metrics: &Arc<Metrics>,
         options: &Options,
         stop: &CancellationToken,
     ) -> Routers {
         let (health, health_service) = health_reporter();
-        let context = Context::new(client.clone(), options, Arc::clone(metrics), stop.clone());
+        let context = Context::new(backend.clone(), options, Arc::clone(metrics), stop.clone());
         let context = Arc::new(context);
 
         let gate = ReadinessGate {
-            client: client.clone(),
+            backend: backend.clone(),
             timeout: options.head_timeout,
             stop: stop.clone(),
         };
@@ -135,7 +135,7 @@ impl Routers {
         let nothing = Router::new().fallback_service(fallback.clone());
         let grpc = ApiRouter { services: Arc::clone(&services), others: nothing.clone() };
 
-        let pages = PageState::new(client.clone(), Arc::clone(metrics));
+        let pages = PageState::new(backend.clone(), Arc::clone(metrics));
         let mut http = pages::router(pages.clone());
         if let Some(mode) = options.console {
             http = http.merge(pages::console_router(mode, options.has_gateway));

@@ -90,7 +90,7 @@ pub use {
 pub mod server {
     pub use crate::client::{
         Auditor, Backend, BrowsePage, Identity, ListReader, LockKey, MeteredResponse,
-        NodeWatchStream, RenewalBatch, StreamItem, keys_below, network,
+        NodeWatchStream, PeerHandler, RenewalBatch, StreamItem, keys_below, network,
     };
     pub use balsa_budget::{Accounts, Pools, Resources, SMALL_BYTES};
 }

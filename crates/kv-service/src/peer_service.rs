@@ -9,15 +9,15 @@ use bytes::Bytes;
 
 use crate::background::corruption;
 use crate::calls::{PeerRequest, PeerResponse};
-use crate::client::{Backend, Client, Inner};
+use crate::client::{Backend, Inner};
 
 /// Serves application calls. The reference is weak, so that a connection does not keep the store
 /// open.
 pub(crate) struct PeerService(Weak<Inner>);
 
 impl PeerService {
-    pub(crate) fn new(client: &Client) -> PeerService {
-        PeerService(Arc::downgrade(&client.inner))
+    pub(crate) fn new(backend: &Backend) -> PeerService {
+        PeerService(Arc::downgrade(&backend.inner))
     }
 }
 
@@ -25,40 +25,36 @@ impl PeerService {
 impl ApplicationService for PeerService {
     async fn call(&self, _: NodeId, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
         let request = PeerRequest::decode(method, request)?;
-        let client = self.0.upgrade().map(Client::for_node);
-        let client = client.ok_or_else(|| unavailable("it has stopped"))?;
-        Ok(handle(&client, request).await?.encode())
+        let backend = self.0.upgrade().map(Backend::for_node);
+        let backend = backend.ok_or_else(|| unavailable("it has stopped"))?;
+        Ok(handle(&backend, request).await?.encode())
     }
 
     fn page(&self, path: &str) -> Option<Page> {
-        let client = Client::for_node(self.0.upgrade()?);
-        let backend = Backend::from(client);
-        backend.inner.peer_pages.get()?(&backend, path)
+        let backend = Backend::for_node(self.0.upgrade()?);
+        backend.inner.peer_handler.get()?.page(&backend, path)
     }
 }
 
-async fn handle(client: &Client, request: PeerRequest) -> Result<PeerResponse, PeerError> {
+async fn handle(backend: &Backend, request: PeerRequest) -> Result<PeerResponse, PeerError> {
+    let server =
+        || backend.inner.peer_handler.get().ok_or_else(|| unavailable("it does not serve clients"));
+
     Ok(match request {
         PeerRequest::Leases(requests) => {
-            PeerResponse::Leases(client.inner.handle_lease_requests(&requests).await)
+            PeerResponse::Leases(backend.inner.handle_lease_requests(&requests).await)
         }
         PeerRequest::Hash(request) => {
-            let hash = corruption::hash(&client.inner, request).await.map_err(unavailable)?;
-            PeerResponse::Hash { sender: client.inner.replica.member, hash }
+            let hash = corruption::hash(&backend.inner, request).await.map_err(unavailable)?;
+            PeerResponse::Hash { sender: backend.inner.replica.member, hash }
         }
         PeerRequest::Transfer { to } => {
-            client.cluster().move_leader(to).await.map_err(unavailable)?;
+            backend.cluster().move_leader(to).await.map_err(unavailable)?;
             PeerResponse::Transferred
         }
-        PeerRequest::Status => {
-            let encode = client.inner.encode_status.get();
-            let encode = encode.ok_or_else(|| unavailable("it does not serve clients"))?;
-            PeerResponse::Status(encode(&Backend::from(client.clone())))
-        }
+        PeerRequest::Status => PeerResponse::Status(server()?.status(backend)),
         PeerRequest::Timeline(report) => {
-            let receive = client.inner.receive_timeline.get();
-            let receive = receive.ok_or_else(|| unavailable("it does not serve clients"))?;
-            PeerResponse::Timeline(receive(report)?)
+            PeerResponse::Timeline(server()?.receive_timeline(report)?)
         }
     })
 }

@@ -45,13 +45,13 @@ pub struct KvSettings {
 /// A running key-value store with its background jobs. Dropping it ends it immediately, as in a
 /// crash.
 pub struct KvService {
-    client: Client,
+    backend: Backend,
     node: Replica<Reply>,
 }
 
 impl fmt::Debug for KvService {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("KvService").field("client", &self.client).finish_non_exhaustive()
+        f.debug_struct("KvService").field("backend", &self.backend).finish_non_exhaustive()
     }
 }
 
@@ -127,31 +127,31 @@ impl KvService {
         }
 
         let settings = ClientSettings { limits, quota, auth, election_timeout, memory_limit };
-        let (client, lease_queue) = Client::new(&started.node, reader.clone(), store, settings);
-        let node = started.listen(Some(Arc::new(PeerService::new(&client)))).await?;
+        let (backend, lease_queue) = Backend::new(&started.node, reader.clone(), store, settings);
+        let node = started.listen(Some(Arc::new(PeerService::new(&backend)))).await?;
 
         if let Some(Err(error)) = bump.map(PendingBump::finish) {
-            drop(client);
+            drop(backend);
             return Err(abandon(node, error).await);
         }
 
-        client.start_tasks(&node, lease_queue);
-        corruption_checks.run(&client.inner);
+        backend.start_tasks(&node, lease_queue);
+        corruption_checks.run(&backend.inner);
 
         let runtime = node.runtime.handle();
-        runtime.spawn(publish(client.clone(), MemberAttributes { name, client_urls }));
+        runtime.spawn(publish(backend.clone(), MemberAttributes { name, client_urls }));
         if let Some(setting) = auto_compaction {
-            runtime.spawn(compact_automatically(client.clone(), reader, setting));
+            runtime.spawn(compact_automatically(backend.clone(), reader, setting));
         }
-        runtime.spawn(keep_limits(client.clone()));
-        runtime.spawn(defragment_when_short(client.clone()));
+        runtime.spawn(keep_limits(backend.clone()));
+        runtime.spawn(defragment_when_short(backend.clone()));
         if !runtime.environment().is_simulated() {
-            runtime.spawn(Backend::from(client.clone()).sample_metrics_regularly());
+            runtime.spawn(backend.clone().sample_metrics_regularly());
         }
 
         // The embedding program's requests must not delay the background jobs.
-        let client = client.with_accounts(Arc::new(client.pools().accounts()), 1);
-        Ok(KvService { client, node })
+        let backend = backend.with_accounts(Arc::new(backend.pools().accounts()), 1);
+        Ok(KvService { backend, node })
     }
 
     /// Waits until the node has replayed its log, and has checked the space that the state now
@@ -170,7 +170,7 @@ impl KvService {
 
     /// A client that may do everything, even while authentication is enabled.
     pub fn client(&self) -> Client {
-        self.client.clone()
+        self.backend.client()
     }
 
     /// Waits until the node has ended, for any reason.
@@ -188,7 +188,7 @@ impl KvService {
     ///
     /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
     pub async fn stop(self) -> Result<(), NodeError> {
-        self.client.inner.stopping.cancel();
+        self.backend.inner.stopping.cancel();
         let ending = self.node.stop().await;
         self.close().await;
         ending
@@ -200,15 +200,15 @@ impl KvService {
     ///
     /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
     pub async fn stop_without_transfer(self) -> Result<(), NodeError> {
-        self.client.inner.stopping.cancel();
+        self.backend.inner.stopping.cancel();
         let ending = self.node.stop_without_transfer().await;
         self.close().await;
         ending
     }
 
     async fn close(self) {
-        let KvService { client, node } = self;
-        drop(client);
+        let KvService { backend, node } = self;
+        drop(backend);
         node.close().await;
     }
 }

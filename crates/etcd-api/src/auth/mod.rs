@@ -168,7 +168,7 @@ struct AuthOutcome(Option<Arc<AnonymousCall>>);
 
 /// Issues and verifies tokens, and checks which methods a caller may use.
 pub(crate) struct Authenticator {
-    client: Backend,
+    backend: Backend,
     /// `None` for simple tokens.
     jwt: Option<Jwt>,
     audit: Option<Arc<AuditLog>>,
@@ -181,7 +181,7 @@ impl Authenticator {
     ///
     /// If the audit log cannot be opened.
     pub(crate) fn new(
-        client: Backend,
+        backend: Backend,
         jwt: Option<Jwt>,
         audit_log: Option<&Path>,
         metrics: &Arc<Metrics>,
@@ -189,7 +189,7 @@ impl Authenticator {
         let audit = audit_log.map(|path| AuditLog::open(path, metrics));
         let audit = audit.transpose()?.map(Arc::new);
         let metrics = Arc::clone(metrics);
-        Ok(Authenticator { client, jwt, audit, metrics, anonymous: Arc::default() })
+        Ok(Authenticator { backend, jwt, audit, metrics, anonymous: Arc::default() })
     }
 
     /// Whether the call needs no authentication, check or audit record. Such a call is anonymous.
@@ -197,7 +197,7 @@ impl Authenticator {
         self.audit.is_none()
             && token_in(request).is_none()
             && RemoteInfo::from_extensions(request.extensions()).user.is_none()
-            && !self.client.auth().status().is_enabled
+            && !self.backend.auth().status().is_enabled
     }
 
     /// Checks a call, and puts a [`Backend`] that acts as its caller into the extensions. The
@@ -211,7 +211,7 @@ impl Authenticator {
         }
 
         let mut anonymous = None;
-        if !self.check(request).await? && self.client.auth().status().is_enabled {
+        if !self.check(request).await? && self.backend.auth().status().is_enabled {
             let remote = RemoteInfo::from_extensions(request.extensions());
             anonymous = Some(Arc::new(AnonymousCall::begin(&self.anonymous, &remote)?));
             Call::from_extensions(request.extensions())
@@ -250,14 +250,14 @@ impl Authenticator {
 
         let auditor = self.audit.as_ref().map(|log| log.begin(method, user, remote.address));
         identity.auditor.clone_from(&auditor);
-        let client = self.client.with_identity(identity);
+        let backend = self.backend.with_identity(identity);
 
         let checked = match (rule, error) {
             (EachMessage(_), Some(error)) if error.auth().is_some() => Ok(()),
             (_, Some(error)) => Err(error),
             (Open | Anybody | EachMessage(_), None) => Ok(()),
-            (User | UserWith(_), None) => client.check(&[]).await,
-            (Root, None) => client.check(&[RequiredPermission::Root]).await,
+            (User | UserWith(_), None) => backend.check(&[]).await,
+            (Root, None) => backend.check(&[RequiredPermission::Root]).await,
         };
         let is_lock = method.starts_with("v3lockpb.") || method.starts_with("v3electionpb.");
         let status = if is_lock { status::from_lock_error } else { status::from_error };
@@ -271,8 +271,8 @@ impl Authenticator {
         checked.map_err(status)?;
 
         // Some rules admit a JWT whose login has ended. It must not get a user's limits.
-        let has_user = has_name && (!is_outdated || client.check(&[]).await.is_ok());
-        request.extensions_mut().insert(client);
+        let has_user = has_name && (!is_outdated || backend.check(&[]).await.is_ok());
+        request.extensions_mut().insert(backend);
         Ok(has_user)
     }
 
@@ -287,7 +287,7 @@ impl Authenticator {
         if let Some(token) = token {
             let token = token.to_str().unwrap_or_default();
             let verified = self.verify(call, token.strip_prefix("Bearer ").unwrap_or(token)).await;
-            if verified.is_ok() || self.client.auth().status().is_enabled {
+            if verified.is_ok() || self.backend.auth().status().is_enabled {
                 return verified;
             }
         }
@@ -297,7 +297,7 @@ impl Authenticator {
 
     async fn verify(&self, call: &Call, token: &str) -> Result<Identity, Error> {
         let Some(jwt) = &self.jwt else {
-            return self.client.verify_simple_token(token).await.map(Identity::from);
+            return self.backend.verify_simple_token(token).await.map(Identity::from);
         };
         let claims = if jwt.is_cached(token) {
             jwt.verify(token)
@@ -310,11 +310,11 @@ impl Authenticator {
 
         let (name, revision) = claims.ok_or(AuthError::InvalidToken)?;
 
-        if revision > self.client.auth().status().revision {
-            self.client.catch_up().await?;
+        if revision > self.backend.auth().status().revision {
+            self.backend.catch_up().await?;
         }
 
-        let current = self.client.auth().status().revision;
+        let current = self.backend.auth().status().revision;
         // A token with a future revision would survive password changes.
         if revision > current {
             return Err(AuthError::InvalidToken.into());
@@ -334,7 +334,7 @@ impl Authenticator {
         remote: &RemoteInfo,
     ) -> Result<String, Status> {
         if self.jwt.as_ref().is_some_and(|jwt| !jwt.can_sign())
-            && self.client.auth().status().is_enabled
+            && self.backend.auth().status().is_enabled
         {
             return Err(Status::unknown("auth: token signing attempted with verify-only key"));
         }
@@ -366,14 +366,14 @@ impl Authenticator {
         password: &str,
         remote: &RemoteInfo,
     ) -> Result<String, Error> {
-        let caller = self.client.check_password(user, password, remote.address).await?;
+        let caller = self.backend.check_password(user, password, remote.address).await?;
         match (caller, self.jwt.clone()) {
             (Caller::User { name, auth_revision: Some(revision) }, Some(jwt)) => {
                 // RSA signing takes milliseconds.
                 let signed = tokio::task::spawn_blocking(move || jwt.sign(&name, revision)).await;
                 signed.map_err(|_| Error::Stopped)?.map_err(Error::internal)
             }
-            (caller, _) => self.client.issue_simple_token(caller).await,
+            (caller, _) => self.backend.issue_simple_token(caller).await,
         }
     }
 }

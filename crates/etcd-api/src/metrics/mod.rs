@@ -193,16 +193,16 @@ impl Metrics {
     }
 
     /// Renders all metrics in the Prometheus text format, with the node's current status.
-    pub fn render(&self, client: &Backend) -> String {
-        self.gather(client).iter().map(Family::to_string).collect()
+    pub fn render(&self, backend: &Backend) -> String {
+        self.gather(backend).iter().map(Family::to_string).collect()
     }
 
     /// The current values of all metrics, sorted by name as in etcd. This may wait for the disk.
-    fn gather(&self, client: &Backend) -> Vec<Family> {
-        let replica = client.cluster().replica();
+    fn gather(&self, backend: &Backend) -> Vec<Family> {
+        let replica = backend.cluster().replica();
         replica.sample_metrics();
-        client.sample_metrics();
-        self.sample(client);
+        backend.sample_metrics();
+        self.sample(backend);
         gauges::set_process(&self.process);
 
         let mut families: Vec<Family> = [replica.metrics(), &self.registry, &self.process]
@@ -215,7 +215,7 @@ impl Metrics {
     }
 
     /// Updates the server's metrics that are not recorded when something happens.
-    fn sample(&self, client: &Backend) {
+    fn sample(&self, backend: &Backend) {
         for (port, tls) in &self.tls {
             gauges::set_tls(&self.registry, port, tls.status());
         }
@@ -232,15 +232,18 @@ impl Metrics {
             self.registry.counter("balsa_log_lines_lost_total", help, &[]).absolute(count());
         }
 
-        gauges::set_standby(&self.registry, client.maintenance().standby_status().standby.as_ref());
+        gauges::set_standby(
+            &self.registry,
+            backend.maintenance().standby_status().standby.as_ref(),
+        );
         gauges::set_clients(&self.registry, &self.clients, &self.slow_log);
         gauges::set_client_bytes(&self.registry, &self.client_bytes);
     }
 
     /// Samples the activity of the clients, and updates the recorder. Call it every few seconds.
-    pub(crate) fn upkeep(&self, client: &Backend) {
+    pub(crate) fn upkeep(&self, backend: &Backend) {
         self.clients.sample();
-        self.sample(client);
+        self.sample(backend);
     }
 
     /// The counters of the gRPC methods.

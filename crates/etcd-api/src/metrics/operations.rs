@@ -74,10 +74,10 @@ impl OperationMetrics {
     }
 
     /// Records the compactions of this client's node from now on.
-    pub(crate) fn observe_compactions(&self, client: &Backend) {
+    pub(crate) fn observe_compactions(&self, backend: &Backend) {
         let durations = self.compactions.clone();
         let last = self.last_compaction.clone();
-        client.observe_compactions(move |compaction| {
+        backend.observe_compactions(move |compaction| {
             durations.record(compaction.took.as_secs_f64() * 1000.0);
             last.set(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() as f64);
         });

@@ -29,7 +29,7 @@ pub async fn push_metrics(
     collector: Collector,
     interval: Duration,
     metrics: Arc<Metrics>,
-    client: Backend,
+    backend: Backend,
 ) {
     let exporter = Exporter::new("metrics", &collector);
 
@@ -44,7 +44,7 @@ pub async fn push_metrics(
 
     loop {
         timer.tick().await;
-        let Some(families) = gather(Arc::clone(&metrics), client.clone()).await else { continue };
+        let Some(families) = gather(Arc::clone(&metrics), backend.clone()).await else { continue };
         let period = Period { start, end: nanos(SystemTime::now()) };
         let metrics = families.iter().map(|family| convert(family, period)).collect();
 
@@ -72,8 +72,8 @@ async fn export(
 }
 
 /// Reads the metrics off the threads of connections, since it may wait for the disk.
-async fn gather(metrics: Arc<Metrics>, client: Backend) -> Option<Vec<Family>> {
-    tokio::task::spawn_blocking(move || metrics.gather(&client)).await.ok()
+async fn gather(metrics: Arc<Metrics>, backend: Backend) -> Option<Vec<Family>> {
+    tokio::task::spawn_blocking(move || metrics.gather(&backend)).await.ok()
 }
 
 /// When counting began, and when the values were read, in nanoseconds since the Unix epoch.

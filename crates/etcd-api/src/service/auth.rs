@@ -30,12 +30,12 @@ impl AuthHandler {
     }
 
     fn header(&self) -> Header {
-        Some(self.context.header(self.context.client.revision()))
+        Some(self.context.header(self.context.backend.revision()))
     }
 
     async fn change<T>(&self, request: &Request<T>, change: AuthChange) -> Result<Header, Status> {
         let context = self.context.admit(request, LearnerPolicy::Reject)?;
-        context.client.auth().change(change).await.map_err(|error| context.write_error(error))?;
+        context.backend.auth().change(change).await.map_err(|error| context.write_error(error))?;
         Ok(self.header())
     }
 
@@ -44,7 +44,7 @@ impl AuthHandler {
     async fn hash(&self, password: &str, hash: &str) -> Result<Bytes, Error> {
         match password {
             "" => Ok(BASE64_STANDARD.decode(hash).map_err(|_| AuthError::NoPassword)?.into()),
-            _ => self.context.client.hash_password(password).await,
+            _ => self.context.backend.hash_password(password).await,
         }
     }
 }
@@ -67,9 +67,9 @@ impl Auth for AuthHandler {
         request: Request<wire::AuthStatusRequest>,
     ) -> Reply<wire::AuthStatusResponse> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
-        context.client.ready().await.map_err(status::from_error)?;
+        context.backend.read_barrier().await.map_err(status::from_error)?;
         let AuthStatus { is_enabled: enabled, revision: auth_revision, .. } =
-            context.client.auth().status();
+            context.backend.auth().status();
         Ok(Response::new(wire::AuthStatusResponse {
             header: self.header(),
             enabled,
@@ -103,7 +103,7 @@ impl Auth for AuthHandler {
             Some(options) if options.no_password => None,
             // As in etcd, a new user may have an empty password.
             _ if hashed_password.is_empty() => Some(
-                self.context.client.hash_password(&password).await.map_err(status::from_error)?,
+                self.context.backend.hash_password(&password).await.map_err(status::from_error)?,
             ),
             _ => Some(self.hash(&password, &hashed_password).await.map_err(status::from_error)?),
         };
@@ -198,7 +198,7 @@ impl Auth for AuthHandler {
         request: Request<wire::AuthUserListRequest>,
     ) -> Reply<wire::AuthUserListResponse> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
-        let users = context.client.auth().users().await.map_err(status::from_error)?;
+        let users = context.backend.auth().users().await.map_err(status::from_error)?;
         Ok(Response::new(wire::AuthUserListResponse { header: self.header(), users }))
     }
 
@@ -207,7 +207,7 @@ impl Auth for AuthHandler {
         request: Request<wire::AuthRoleListRequest>,
     ) -> Reply<wire::AuthRoleListResponse> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
-        let roles = context.client.auth().roles().await.map_err(status::from_error)?;
+        let roles = context.backend.auth().roles().await.map_err(status::from_error)?;
         Ok(Response::new(wire::AuthRoleListResponse { header: self.header(), roles }))
     }
 
@@ -217,7 +217,7 @@ impl Auth for AuthHandler {
     ) -> Reply<wire::AuthUserGetResponse> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let roles = context
-            .client
+            .backend
             .auth()
             .roles_of(&request.get_ref().name)
             .await
@@ -231,7 +231,7 @@ impl Auth for AuthHandler {
     ) -> Reply<wire::AuthRoleGetResponse> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let perm = context
-            .client
+            .backend
             .auth()
             .permissions_of(&request.get_ref().role)
             .await

@@ -23,7 +23,7 @@ pub(crate) async fn list(
     context.describe(&KeyRange::prefix(prefix.clone()));
 
     let cursor = Cursor { start, limit: page_size(limit), revision };
-    let served = context.client.serve_level(prefix, cursor, consistency(serializable)).await;
+    let served = context.backend.serve_level(prefix, cursor, consistency(serializable)).await;
     let BrowsePage { page, revision, oldest_revision } =
         context.hold(served.map_err(status::from_error)?);
 
@@ -56,7 +56,7 @@ pub(crate) async fn search(
     let cursor = Cursor { start, limit: page_size(request.limit), revision };
 
     let served =
-        context.client.serve_search(prefix, query, cursor, consistency(request.serializable));
+        context.backend.serve_search(prefix, query, cursor, consistency(request.serializable));
     let BrowsePage { page, revision, .. } = context.hold(served.await.map_err(status::from_error)?);
 
     let matches = page.matches.into_iter().map(|Match { key, version: info, excerpt }| {
@@ -79,7 +79,7 @@ pub(crate) async fn history(
     context.describe(&KeyRange::single(key.clone()));
 
     let served =
-        context.client.serve_history(key, revision, page_size(limit), consistency(serializable));
+        context.backend.serve_history(key, revision, page_size(limit), consistency(serializable));
     let BrowsePage { page, revision, oldest_revision } =
         context.hold(served.await.map_err(status::from_error)?);
 

@@ -33,14 +33,14 @@ impl Cluster for ClusterHandler {
         request: Request<wire::MemberListRequest>,
     ) -> Result<Response<wire::MemberListResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
-        context.client.authorize(&[], "").await.map_err(status::from_error)?;
+        context.backend.authorize(&[], "").await.map_err(status::from_error)?;
         let consistency = if request.get_ref().linearizable {
             Consistency::Linearizable
         } else {
             Consistency::Serializable
         };
         let (header, members) =
-            self.header_and_members(context.client.cluster().members(consistency).await)?;
+            self.header_and_members(context.backend.cluster().members(consistency).await)?;
         Ok(Response::new(wire::MemberListResponse { header, members }))
     }
 
@@ -51,7 +51,7 @@ impl Cluster for ClusterHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let wire::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
 
-        let cluster = context.client.cluster();
+        let cluster = context.backend.cluster();
         let added = if is_learner {
             cluster.member_add_as_learner(peer_ur_ls).await
         } else {
@@ -71,7 +71,7 @@ impl Cluster for ClusterHandler {
         request: Request<wire::MemberRemoveRequest>,
     ) -> Result<Response<wire::MemberRemoveResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
-        let left = context.client.cluster().member_remove(NodeId(request.get_ref().id)).await;
+        let left = context.backend.cluster().member_remove(NodeId(request.get_ref().id)).await;
         let (header, members) = self.header_and_members(left)?;
         Ok(Response::new(wire::MemberRemoveResponse { header, members }))
     }
@@ -82,7 +82,7 @@ impl Cluster for ClusterHandler {
     ) -> Result<Response<wire::MemberUpdateResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let wire::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
-        let updated = context.client.cluster().member_update(NodeId(id), peer_ur_ls).await;
+        let updated = context.backend.cluster().member_update(NodeId(id), peer_ur_ls).await;
         let (header, members) = self.header_and_members(updated)?;
         Ok(Response::new(wire::MemberUpdateResponse { header, members }))
     }
@@ -92,7 +92,7 @@ impl Cluster for ClusterHandler {
         request: Request<wire::MemberPromoteRequest>,
     ) -> Result<Response<wire::MemberPromoteResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
-        let promoted = context.client.cluster().member_promote(NodeId(request.get_ref().id)).await;
+        let promoted = context.backend.cluster().member_promote(NodeId(request.get_ref().id)).await;
         let (header, members) = self.header_and_members(promoted)?;
         Ok(Response::new(wire::MemberPromoteResponse { header, members }))
     }

@@ -45,7 +45,7 @@ impl Kv for KvHandler {
             return Box::pin(list::serve(context, range, consistency)).await;
         }
 
-        let served = context.client.serve_range(range, consistency).await;
+        let served = context.backend.serve_range(range, consistency).await;
         let result = context.executed(KvMethod::Range, served.map_err(status::from_error)?);
         context.metrics.count_range();
 
@@ -68,7 +68,7 @@ impl Kv for KvHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let put = requests::put(request.into_inner());
         context.describe(&KeyRange::single(put.key.clone()));
-        let served = context.client.serve_put(put).await;
+        let served = context.backend.serve_put(put).await;
         let served = served.map_err(|error| context.write_error(error))?;
         let result = context.executed(KvMethod::Put, served);
         let header = context.header(result.revision);
@@ -82,7 +82,7 @@ impl Kv for KvHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let delete = requests::delete_range(request.into_inner());
         context.describe(&delete.range);
-        let served = context.client.serve_delete_range(delete).await;
+        let served = context.backend.serve_delete_range(delete).await;
         let served = served.map_err(|error| context.write_error(error))?;
         let result = context.executed(KvMethod::DeleteRange, served);
         let header = context.header(result.revision);
@@ -98,7 +98,7 @@ impl Kv for KvHandler {
         let txn = requests::client_txn(request.into_inner(), context.txn_ops);
         let txn = txn.map_err(status::from_kv_error)?;
         first_keys(&txn).inspect(|keys| context.describe(keys));
-        let served = context.client.serve_txn(txn, consistency).await;
+        let served = context.backend.serve_txn(txn, consistency).await;
         let served = served.map_err(|error| context.write_error(error))?;
         let result = context.executed(KvMethod::Txn, served);
         let header = context.header(result.revision);
@@ -112,9 +112,9 @@ impl Kv for KvHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let wire::CompactionRequest { revision, physical } = request.into_inner();
         let result = if physical {
-            context.client.compact_physical(Revision(revision)).await
+            context.backend.client().compact_physical(Revision(revision)).await
         } else {
-            context.client.compact(Revision(revision)).await
+            context.backend.client().compact(Revision(revision)).await
         };
 
         let result = result.map_err(|error| context.write_error(error))?;

@@ -41,7 +41,7 @@ impl Lease for LeaseHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let request = requests::grant_lease(request.get_ref());
 
-        let granted = context.client.grant_lease_with(request).await;
+        let granted = context.backend.client().grant_lease_with(request).await;
         let granted = granted.map_err(|error| context.write_error(error))?;
         context.metrics.count_lease(granted.ttl_seconds);
 
@@ -58,7 +58,7 @@ impl Lease for LeaseHandler {
         request: Request<wire::LeaseRevokeRequest>,
     ) -> Result<Response<wire::LeaseRevokeResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
-        let revoked = context.client.revoke_lease(LeaseId(request.get_ref().id)).await;
+        let revoked = context.backend.client().revoke_lease(LeaseId(request.get_ref().id)).await;
         let revision = revoked.map_err(|error| context.write_error(error))?;
         Ok(Response::new(wire::LeaseRevokeResponse { header: Some(context.header(revision)) }))
     }
@@ -73,7 +73,7 @@ impl Lease for LeaseHandler {
         let keep_alive = KeepAlive {
             memory,
             end: context.end_of_stream(request.metadata()),
-            renewals: context.client.renewals(),
+            renewals: context.backend.renewals(),
             requests: request.into_inner(),
             outcome: None,
             context,
@@ -93,20 +93,20 @@ impl Lease for LeaseHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let wire::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
 
-        let client = &context.client;
-        let time = client.lease_time(LeaseId(id)).await.map_err(status::from_error)?;
+        let backend = &context.backend;
+        let time = backend.client().lease_time(LeaseId(id)).await.map_err(status::from_error)?;
         let mut found = time.map(|time| (time, Vec::new()));
 
         if let Some((time, _)) = found
             && keys
         {
             // The TTL comes from the leader, but the keys come from this node, which may lag.
-            client.ready().await.map_err(status::from_error)?;
-            let served = client.serve_lease_keys(LeaseId(id)).await.map_err(status::from_error)?;
+            backend.read_barrier().await.map_err(status::from_error)?;
+            let served = backend.serve_lease_keys(LeaseId(id)).await.map_err(status::from_error)?;
             found = context.hold(served).map(|keys| (time, keys));
         }
 
-        let header = Some(context.header(client.revision()));
+        let header = Some(context.header(backend.revision()));
         let response = match found {
             Some((time, keys)) => wire::LeaseTimeToLiveResponse {
                 header,
@@ -127,10 +127,10 @@ impl Lease for LeaseHandler {
         request: Request<wire::LeaseLeasesRequest>,
     ) -> Result<Response<wire::LeaseLeasesResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
-        let client = &context.client;
-        let leases = context.hold(client.serve_leases().await.map_err(status::from_error)?);
+        let backend = &context.backend;
+        let leases = context.hold(backend.serve_leases().await.map_err(status::from_error)?);
         let leases = leases.into_iter().map(|id| wire::LeaseStatus { id: id.0 }).collect();
-        let header = Some(context.header(client.revision()));
+        let header = Some(context.header(backend.revision()));
         Ok(Response::new(wire::LeaseLeasesResponse { header, leases }))
     }
 }
@@ -189,7 +189,7 @@ impl KeepAlive {
 
             // As in etcd, the header has the revision from before the renewal. At that revision,
             // the lease still exists.
-            let header = Some(context.header(context.client.revision()));
+            let header = Some(context.header(context.backend.revision()));
             let renewed = renewals.send().await.map_err(status::from_error)?.into_iter();
 
             let ttls = renewed.map(|(id, time)| (id.0, time.map_or(0, |time| seconds(time.ttl))));

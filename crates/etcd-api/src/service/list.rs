@@ -31,7 +31,7 @@ pub(crate) async fn serve(
     request: RangeRequest,
     consistency: Consistency,
 ) -> Result<Response<RangeResponse>, Status> {
-    let served = context.client.serve_list(request, consistency).await;
+    let served = context.backend.serve_list(request, consistency).await;
     let (first, rest) = served.map_err(status::from_error)?;
     let first = context.executed(KvMethod::Range, first);
     context.metrics.count_range();

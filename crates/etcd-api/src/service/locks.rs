@@ -35,12 +35,12 @@ impl LockHandler {
 }
 
 /// The client's lease, or a new one.
-async fn lease_or_new(client: &Backend, lease: LeaseId) -> Result<LeaseId, Status> {
+async fn lease_or_new(backend: &Backend, lease: LeaseId) -> Result<LeaseId, Status> {
     if lease != LeaseId::NONE {
         return Ok(lease);
     }
     let request = GrantLeaseRequest { lease: LeaseId::NONE, ttl_seconds: TTL_SECONDS };
-    let granted = client.grant_lease_with(request).await;
+    let granted = backend.client().grant_lease_with(request).await;
     Ok(granted.map_err(from_lock_error)?.lease)
 }
 
@@ -50,11 +50,11 @@ impl Lock for LockHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let end = context.end_of_stream(request.metadata());
         let LockRequest { name, lease } = request.into_inner();
-        let lease = lease_or_new(&context.client, LeaseId(lease)).await?;
+        let lease = lease_or_new(&context.backend, LeaseId(lease)).await?;
 
-        let client = &context.client;
+        let backend = &context.backend;
         let (lock_key, revision) = tokio::select! {
-            acquired = client.acquire_lock(&name, lease, Bytes::new()) => {
+            acquired = backend.acquire_lock(&name, lease, Bytes::new()) => {
                 acquired.map_err(from_lock_error)?
             }
             status = end => return Err(status),
@@ -71,7 +71,7 @@ impl Lock for LockHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let range = KeyRange::single(request.into_inner().key);
         let request = DeleteRangeRequest { range, prev_kv: false };
-        let deleted = context.client.delete_range(request).await;
+        let deleted = context.backend.client().delete_range(request).await;
         let deleted = deleted.map_err(from_lock_error)?;
         let header = Some(context.header(deleted.revision));
         Ok(Response::new(UnlockResponse { header }))
@@ -96,10 +96,10 @@ impl Election for LockHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let end = context.end_of_stream(request.metadata());
         let wire::CampaignRequest { name, lease, value } = request.into_inner();
-        let lease = lease_or_new(&context.client, LeaseId(lease)).await?;
+        let lease = lease_or_new(&context.backend, LeaseId(lease)).await?;
 
         let (lock_key, _) = tokio::select! {
-            acquired = context.client.acquire_lock(&name, lease, value) => {
+            acquired = context.backend.acquire_lock(&name, lease, value) => {
                 acquired.map_err(from_lock_error)?
             }
             status = end => return Err(status),
@@ -118,8 +118,8 @@ impl Election for LockHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let wire::ProclaimRequest { leader, value } = request.into_inner();
         let (lock_key, lease) = lock_key_of(leader)?;
-        let lease = lease_or_new(&context.client, lease).await?;
-        let revision = context.client.set_value(&lock_key, lease, value).await;
+        let lease = lease_or_new(&context.backend, lease).await?;
+        let revision = context.backend.set_value(&lock_key, lease, value).await;
         let header = Some(context.header(revision.map_err(from_lock_error)?));
         Ok(Response::new(wire::ProclaimResponse { header }))
     }
@@ -129,7 +129,7 @@ impl Election for LockHandler {
         request: Request<wire::LeaderRequest>,
     ) -> Result<Response<wire::LeaderResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
-        let elected = context.client.elected(&keys_below(&request.into_inner().name)).await;
+        let elected = context.backend.elected(&keys_below(&request.into_inner().name)).await;
         let (revision, elected) = context.hold(elected.map_err(from_lock_error)?);
         let elected = elected.ok_or_else(|| Status::unknown("election: no leader"))?;
         let header = Some(context.header(revision));
@@ -142,7 +142,7 @@ impl Election for LockHandler {
     ) -> Result<Response<Self::ObserveStream>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let end = context.end_of_stream(request.metadata());
-        let observer = context.client.observe(request.into_inner().name);
+        let observer = context.backend.client().observe(request.into_inner().name);
 
         let next =
             async |(context, mut observer, mut end): (CallContext, ElectionObserver, StreamEnd)| {
@@ -164,7 +164,7 @@ impl Election for LockHandler {
     ) -> Result<Response<wire::ResignResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let (lock_key, _) = lock_key_of(request.into_inner().leader)?;
-        let revision = context.client.resign(&lock_key).await;
+        let revision = context.backend.resign(&lock_key).await;
         let header = Some(context.header(revision.map_err(from_lock_error)?));
         Ok(Response::new(wire::ResignResponse { header }))
     }

@@ -35,7 +35,7 @@ impl MaintenanceHandler {
     /// Executes an alarm request, and returns the alarms it lists or changes.
     async fn execute_alarm(
         &self,
-        client: &Backend,
+        backend: &Backend,
         request: &wire::AlarmRequest,
     ) -> Result<Vec<Alarm>, Status> {
         let action = AlarmAction::try_from(request.action);
@@ -43,8 +43,8 @@ impl MaintenanceHandler {
         let alarm = requests::alarm_of(request);
 
         if action == AlarmAction::Get {
-            client.authorize(&[], "").await.map_err(status::from_error)?;
-            let mut alarms = client
+            backend.authorize(&[], "").await.map_err(status::from_error)?;
+            let mut alarms = backend
                 .maintenance()
                 .alarms(Consistency::Linearizable)
                 .await
@@ -55,7 +55,7 @@ impl MaintenanceHandler {
 
         // As in etcd, a request without an alarm does nothing.
         let Some(alarm) = alarm else {
-            return client
+            return backend
                 .authorize(&[RequiredPermission::Root], "")
                 .await
                 .map(|()| Vec::new())
@@ -63,8 +63,8 @@ impl MaintenanceHandler {
         };
 
         let has_effect = match action {
-            AlarmAction::Deactivate => client.maintenance().clear_alarm(alarm).await,
-            _ => client.maintenance().raise_alarm(alarm).await.map(|()| true),
+            AlarmAction::Deactivate => backend.maintenance().clear_alarm(alarm).await,
+            _ => backend.maintenance().raise_alarm(alarm).await.map(|()| true),
         };
         let has_effect = has_effect.map_err(|error| self.context.write_error(error))?;
         Ok(has_effect.then_some(alarm).into_iter().collect())
@@ -80,8 +80,8 @@ impl Maintenance for MaintenanceHandler {
         request: Request<wire::StatusRequest>,
     ) -> Result<Response<wire::StatusResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Serve)?;
-        context.client.authorize(&[], "").await.map_err(status::from_error)?;
-        let status = context.client.maintenance().status();
+        context.backend.authorize(&[], "").await.map_err(status::from_error)?;
+        let status = context.backend.maintenance().status();
         let header = context.header(status.revision);
         Ok(Response::new(status_response(&status, header)))
     }
@@ -91,8 +91,8 @@ impl Maintenance for MaintenanceHandler {
         request: Request<wire::AlarmRequest>,
     ) -> Result<Response<wire::AlarmResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
-        let alarms = self.execute_alarm(&context.client, request.get_ref()).await?;
-        let header = Some(context.header(context.client.revision()));
+        let alarms = self.execute_alarm(&context.backend, request.get_ref()).await?;
+        let header = Some(context.header(context.backend.revision()));
         let alarms = alarms.into_iter().map(convert::alarm).collect();
         Ok(Response::new(wire::AlarmResponse { header, alarms }))
     }
@@ -105,7 +105,7 @@ impl Maintenance for MaintenanceHandler {
 
         let start = Instant::now();
         let hash = context
-            .client
+            .backend
             .maintenance()
             .hash_kv(Revision(request.get_ref().revision))
             .await
@@ -127,7 +127,7 @@ impl Maintenance for MaintenanceHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let start = Instant::now();
         let (revision, hash) =
-            context.client.maintenance().hash().await.map_err(status::from_error)?;
+            context.backend.maintenance().hash().await.map_err(status::from_error)?;
         context.metrics.operations().hashes.record(start.elapsed());
         Ok(Response::new(wire::HashResponse { header: Some(context.header(revision)), hash }))
     }
@@ -138,7 +138,7 @@ impl Maintenance for MaintenanceHandler {
     ) -> Result<Response<wire::DefragmentResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let start = Instant::now();
-        context.client.maintenance().defragment().await.map_err(status::from_error)?;
+        context.backend.maintenance().defragment().await.map_err(status::from_error)?;
         context.metrics.operations().defragmentations.record(start.elapsed());
         // As in etcd, there is no header.
         Ok(Response::new(wire::DefragmentResponse { header: None }))
@@ -151,7 +151,7 @@ impl Maintenance for MaintenanceHandler {
         let backup = self
             .context
             .admit(&request, LearnerPolicy::Serve)?
-            .client
+            .backend
             .maintenance()
             .backup()
             .await
@@ -180,7 +180,7 @@ impl Maintenance for MaintenanceHandler {
     ) -> Result<Response<wire::MoveLeaderResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         context
-            .client
+            .backend
             .cluster()
             .move_leader(NodeId(request.get_ref().target_id))
             .await

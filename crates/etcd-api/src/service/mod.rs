@@ -40,7 +40,7 @@ pub(crate) use kv::KvHandler;
 pub(crate) use lease::LeaseHandler;
 pub(crate) use locks::LockHandler;
 pub(crate) use maintenance::MaintenanceHandler;
-pub(crate) use monitor::MonitorHandler;
+pub(crate) use monitor::{MonitorHandler, member_status};
 pub(crate) use standby::StandbyHandler;
 pub(crate) use watch::WatchHandler;
 
@@ -53,8 +53,8 @@ const JSON_COPIES: u64 = 5;
 
 /// What all services share.
 pub(crate) struct Context {
-    /// An anonymous client of the node. A call has its own, [`CallContext::client`].
-    pub client: Backend,
+    /// Acts for an anonymous caller. A call has its own, [`CallContext::backend`].
+    pub backend: Backend,
     /// The maximum number of operations in each branch of a transaction.
     pub txn_ops: u64,
     /// The target size of one streamed message, in bytes.
@@ -74,7 +74,7 @@ pub(crate) struct Context {
 /// The context of one call.
 pub(crate) struct CallContext {
     /// Acts as the caller, within the accounts of its connection.
-    pub client: Backend,
+    pub backend: Backend,
     pub call: Arc<Call>,
     shared: Arc<Context>,
 }
@@ -133,15 +133,15 @@ fn consistency(is_serializable: bool) -> Consistency {
 impl Context {
     /// The context for the node of this client.
     pub(crate) fn new(
-        client: Backend,
+        backend: Backend,
         options: &Options,
         metrics: Arc<Metrics>,
         stop: CancellationToken,
     ) -> Context {
         Context {
-            leadership: client.cluster().replica().leadership(),
-            identity: client.header(),
-            client: client.with_identity(Identity::default()),
+            leadership: backend.cluster().replica().leadership(),
+            identity: backend.header(),
+            backend: backend.with_identity(Identity::default()),
             txn_ops: options.txn_ops,
             chunk_bytes: options.request_bytes,
             message_bytes: options.message_bytes(),
@@ -166,10 +166,10 @@ impl Context {
             return Err(status::no_leader());
         }
         let call = Arc::clone(Call::from_extensions(request.extensions()));
-        let caller = request.extensions().get().unwrap_or(&self.client);
+        let caller = request.extensions().get().unwrap_or(&self.backend);
         let copies = if call.is_json() { JSON_COPIES } else { GRPC_COPIES };
-        let client = caller.with_accounts(Arc::clone(&call.connection.accounts), copies);
-        Ok(CallContext { client, call, shared: Arc::clone(self) })
+        let backend = caller.with_accounts(Arc::clone(&call.connection.accounts), copies);
+        Ok(CallContext { backend, call, shared: Arc::clone(self) })
     }
 
     /// Waits until a long-lived stream must end, and returns the status for its client. That
@@ -179,7 +179,7 @@ impl Context {
     pub(crate) fn end_of_stream(&self, metadata: &MetadataMap) -> StreamEnd {
         let stop = self.stop.clone();
         let leadership = self.leadership.clone();
-        let timeout = requires_leader(metadata).then_some(3 * self.client.election_timeout());
+        let timeout = requires_leader(metadata).then_some(3 * self.backend.election_timeout());
         Box::pin(async move {
             tokio::select! {
                 () = stop.cancelled() => status::stopped(),

@@ -74,13 +74,6 @@ struct SpaceUsage {
 
 impl MonitorHandler {
     pub(crate) fn new(context: Arc<Context>) -> MonitorHandler {
-        let metrics = Arc::clone(&context.metrics);
-
-        let encode = move |client: &Backend| {
-            Bytes::from(member_status(&client.maintenance().status(), &metrics).encode_to_vec())
-        };
-        context.client.report_status(encode);
-
         MonitorHandler {
             context,
             writes: Mutex::default(),
@@ -111,11 +104,11 @@ impl MonitorHandler {
 
     /// Asks a member for its status.
     async fn ask(&self, member: NodeId) -> Result<wire::MemberStatus, String> {
-        let client = &self.context.client;
-        if member == client.header().member {
-            return Ok(member_status(&client.maintenance().status(), &self.context.metrics));
+        let backend = &self.context.backend;
+        if member == backend.header().member {
+            return Ok(member_status(&backend.maintenance().status(), &self.context.metrics));
         }
-        let status = client.fetch_status(member, STATUS_TIMEOUT).await;
+        let status = backend.fetch_status(member, STATUS_TIMEOUT).await;
         let status = status.map_err(|error| error.to_string())?;
         wire::MemberStatus::decode(status).map_err(|error| format!("invalid response: {error}"))
     }
@@ -130,7 +123,7 @@ impl MonitorHandler {
         }
 
         let read = |view: &KvView| Ok(view.recent_writes()?);
-        let writes = self.context.client.read_latest(read).await?;
+        let writes = self.context.backend.read_latest(read).await?;
         let writes = Arc::new(writes);
 
         *last = Some((Instant::now(), Arc::clone(&writes)));
@@ -145,10 +138,10 @@ impl MonitorHandler {
         });
 
         if !is_recent && let Ok(counting) = Arc::clone(&self.counting).try_lock_owned() {
-            let client = self.context.client.clone();
+            let backend = self.context.backend.clone();
             let space = self.space.clone();
             tokio::spawn(async move {
-                match count_space(&client).await {
+                match count_space(&backend).await {
                     Ok(counted) => {
                         space.send_replace(Some(Arc::new(counted)));
                     }
@@ -168,7 +161,7 @@ impl MonitorHandler {
 
 /// Scans all keys in batches. After each batch it sleeps for as long as the batch took, without
 /// holding a view.
-async fn count_space(client: &Backend) -> Result<SpaceUsage, Error> {
+async fn count_space(backend: &Backend) -> Result<SpaceUsage, Error> {
     let start_time = Instant::now();
     let mut counter = PrefixCounter::default();
     let mut next = Some(Bytes::new());
@@ -179,7 +172,7 @@ async fn count_space(client: &Backend) -> Result<SpaceUsage, Error> {
             let next = view.count_space(&start, &mut counter)?;
             Ok((next, counter))
         };
-        (next, counter) = client.read_latest(read).await?;
+        (next, counter) = backend.read_latest(read).await?;
         if next.is_some() {
             sleep(batch_start.elapsed()).await;
         }
@@ -199,15 +192,15 @@ impl Monitor for MonitorHandler {
         request: Request<wire::MembersRequest>,
     ) -> Result<Response<wire::MembersResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Serve)?;
-        let client = &context.client;
-        client.authorize(&[], "").await.map_err(status::from_error)?;
+        let backend = &context.backend;
+        backend.authorize(&[], "").await.map_err(status::from_error)?;
 
-        let members = client
+        let members = backend
             .cluster()
             .members(Consistency::Serializable)
             .await
             .map_err(status::from_error)?;
-        let alarms = client
+        let alarms = backend
             .maintenance()
             .alarms(Consistency::Serializable)
             .await
@@ -221,9 +214,9 @@ impl Monitor for MonitorHandler {
         let members = members.into_iter().map(|member| self.member(member, &alarms));
         let mut members = join_all(members).await;
 
-        let mut standby = client.maintenance().standby_status().standby;
+        let mut standby = backend.maintenance().standby_status().standby;
 
-        let is_root = client.is_root();
+        let is_root = backend.is_root();
         if !is_root {
             if let Some(divergence) = standby.as_mut().and_then(|state| state.divergence.as_mut()) {
                 *divergence = "only the role root can see the reason".to_owned();
@@ -234,12 +227,12 @@ impl Monitor for MonitorHandler {
             }
         }
 
-        let header = client.header();
+        let header = backend.header();
         Ok(Response::new(wire::MembersResponse {
             members,
             cluster: header.cluster,
             responder: header.member.0,
-            user: client.user().unwrap_or_default().to_owned(),
+            user: backend.user().unwrap_or_default().to_owned(),
             is_root,
             is_fenced,
             standby: standby.as_ref().map(state_message),
@@ -252,10 +245,10 @@ impl Monitor for MonitorHandler {
         request: Request<wire::TimelineRequest>,
     ) -> Result<Response<wire::TimelineResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Serve)?;
-        context.client.authorize(&[], "").await.map_err(status::from_error)?;
+        context.backend.authorize(&[], "").await.map_err(status::from_error)?;
 
         // Slow requests name keys, users and addresses.
-        let scope = if context.client.is_root() { Scope::All } else { Scope::WithoutRequests };
+        let scope = if context.backend.is_root() { Scope::All } else { Scope::WithoutRequests };
         let summary = context.metrics.timeline().summary(request.get_ref().seconds, scope);
         Ok(Response::new(summary))
     }
@@ -266,7 +259,7 @@ impl Monitor for MonitorHandler {
     ) -> Result<Response<wire::PrefixesResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Serve)?;
         context
-            .client
+            .backend
             .authorize(&[RequiredPermission::Root], "")
             .await
             .map_err(status::from_error)?;
@@ -324,7 +317,7 @@ impl Monitor for MonitorHandler {
     ) -> Result<Response<wire::TransferLeadershipResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let transferred =
-            context.client.cluster().transfer_leadership(NodeId(request.get_ref().to)).await;
+            context.backend.cluster().transfer_leadership(NodeId(request.get_ref().to)).await;
         transferred.map_err(status::from_error)?;
         Ok(Response::new(wire::TransferLeadershipResponse {}))
     }
@@ -338,7 +331,7 @@ fn prefixes(summary: &PrefixSummary, depth: usize) -> Vec<wire::Prefix> {
         .collect()
 }
 
-fn member_status(status: &NodeStatus, metrics: &Metrics) -> wire::MemberStatus {
+pub(crate) fn member_status(status: &NodeStatus, metrics: &Metrics) -> wire::MemberStatus {
     let (received_bytes, sent_bytes) = metrics.client_bytes().read();
 
     let role = match status.role {

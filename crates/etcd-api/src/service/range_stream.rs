@@ -109,7 +109,7 @@ impl RangeChunks {
     /// The next chunk, and whether it is the last one.
     async fn next(&mut self) -> Result<(wire::RangeStreamResponse, bool), Status> {
         let response = loop {
-            match self.context.client.serve_range(self.request.clone(), self.consistency).await {
+            match self.context.backend.serve_range(self.request.clone(), self.consistency).await {
                 // Large values may follow many small ones.
                 Err(Error::ReadTooLarge { .. })
                     if self.request.limit > 1 && self.request.sort_target == SortTarget::Key =>

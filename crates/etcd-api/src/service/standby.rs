@@ -43,11 +43,11 @@ impl Standby for StandbyHandler {
         request: Request<wire::StatusRequest>,
     ) -> Result<Response<wire::StatusResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
-        let client = &context.client;
-        client.authorize(&[RequiredPermission::Root], "").await.map_err(status::from_error)?;
+        let backend = &context.backend;
+        backend.authorize(&[RequiredPermission::Root], "").await.map_err(status::from_error)?;
 
-        client.ready().await.map_err(status::from_error)?;
-        Ok(response(&client.maintenance().standby_status()))
+        backend.read_barrier().await.map_err(status::from_error)?;
+        Ok(response(&backend.maintenance().standby_status()))
     }
 
     async fn execute(
@@ -58,7 +58,7 @@ impl Standby for StandbyHandler {
         let command = read_command(request.into_inner());
         let command = command.ok_or_else(|| Status::invalid_argument("unknown standby command"))?;
 
-        let after = context.client.maintenance().execute_standby(command).await;
+        let after = context.backend.maintenance().execute_standby(command).await;
         Ok(response(&after.map_err(|error| context.write_error(error))?))
     }
 }
@@ -66,11 +66,11 @@ impl Standby for StandbyHandler {
 /// Sends a client away from a standby. This comes before authentication, since the client has no
 /// token for the standby.
 pub(crate) fn admit<B>(
-    client: &Backend,
+    backend: &Backend,
     call: &http::Request<B>,
     is_short: bool,
 ) -> Result<(), Status> {
-    if !client.maintenance().is_standby() {
+    if !backend.maintenance().is_standby() {
         return Ok(());
     }
 
@@ -88,8 +88,8 @@ pub(crate) fn admit<B>(
 }
 
 /// Rejects a standby's command in any other cluster, before its message is read. That may be large.
-pub(crate) fn admit_command(client: &Backend, path: &str) -> Result<(), Status> {
-    if path == "/balsa.standby.v1.Standby/Execute" && !client.maintenance().is_standby() {
+pub(crate) fn admit_command(backend: &Backend, path: &str) -> Result<(), Status> {
+    if path == "/balsa.standby.v1.Standby/Execute" && !backend.maintenance().is_standby() {
         return Err(status::from_error(KvError::from(StandbyError::NotStandby).into()));
     }
     Ok(())

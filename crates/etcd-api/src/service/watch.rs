@@ -55,7 +55,7 @@ impl Watch for WatchHandler {
 
         Ok(stream_response(WatchResponseStream {
             end: context.end_of_stream(request.metadata()),
-            watches: context.client.watch_stream(),
+            watches: context.backend.watch_stream(),
             fragmented: BTreeSet::new(),
             progress,
             responses: VecDeque::new(),
@@ -204,7 +204,7 @@ impl WatchResponseStream {
         let id = request.watch_id;
         let is_fragmented = request.fragment;
         let starts_now = request.start_revision == 0;
-        let latest = self.context.client.revision();
+        let latest = self.context.backend.revision();
 
         let response = match self.watches.add(id, requests::watch(request)) {
             Ok(id) => {
@@ -228,7 +228,7 @@ impl WatchResponseStream {
 
     /// A response at the latest revision.
     fn at_latest(&self, watch_id: i64) -> wire::WatchResponse {
-        self.at(watch_id, self.context.client.revision())
+        self.at(watch_id, self.context.backend.revision())
     }
 
     fn at(&self, watch_id: i64, revision: Revision) -> wire::WatchResponse {

@@ -33,7 +33,7 @@ use tokio::time::Instant;
 
 use crate::RETRY_BACKOFF;
 use crate::calls::{DataHash, HashRequest, PeerCaller};
-use crate::client::{Client, Inner};
+use crate::client::{Backend, Inner};
 use crate::error::Error;
 
 /// How long the other members may take to hash their data.
@@ -105,7 +105,7 @@ async fn compare(node: &Arc<Inner>) -> Result<(), Error> {
         tracing::error!(member = id, revision, hashes = found, "found hash mismatch");
         let alarm = Alarm { kind: AlarmKind::CORRUPT, member };
         if node.reader.alarms().source(alarm).is_none() {
-            Client::for_node(Arc::clone(node)).maintenance().raise_alarm(alarm).await?;
+            Backend::for_node(Arc::clone(node)).maintenance().raise_alarm(alarm).await?;
         }
     }
 

@@ -1,5 +1,5 @@
 //! Background jobs: publishing the member's name, automatic compaction, corruption checks and the
-//! alarm `NOSPACE`. Each one writes through the node's own [`Client`].
+//! alarm `NOSPACE`. Each one writes through the node's own [`Backend`].
 
 pub(crate) mod corruption;
 pub(crate) mod space;
@@ -11,19 +11,19 @@ use balsa_kv_statemachine::{CompactRequest, KvError, KvReader, MemberAttributes,
 use balsa_raft_core::{RoleName, Time};
 use tokio::time::Instant;
 
-use crate::client::Client;
+use crate::client::Backend;
 use crate::error::Error;
 
 /// The backoff between attempts to publish this member's name and URLs.
 const PUBLISH_BACKOFF: Duration = Duration::from_millis(200);
 
 /// Writes this member's name and client URLs to the store, with retries until it succeeds.
-pub(crate) async fn publish(client: Client, attributes: MemberAttributes) {
-    let member = client.header().member;
+pub(crate) async fn publish(backend: Backend, attributes: MemberAttributes) {
+    let member = backend.header().member;
     loop {
         let attributes = attributes.clone();
         let operation = Operation::SetMemberAttributes { member, attributes };
-        match client.write(operation).await {
+        match backend.write(operation).await {
             Ok(_) => break,
             Err(Error::Stopped) => return,
             Err(error) => {
@@ -38,11 +38,11 @@ pub(crate) async fn publish(client: Client, attributes: MemberAttributes) {
 
 /// Runs the [`Compactor`] on a timer until the node has ended. Only the leader compacts.
 pub(crate) async fn compact_automatically(
-    client: Client,
+    backend: Backend,
     reader: KvReader,
     setting: AutoCompaction,
 ) {
-    let replica = client.cluster().replica();
+    let replica = backend.cluster().replica();
     let start = Instant::now();
     let mut compactor = Compactor::new(setting);
 
@@ -52,7 +52,7 @@ pub(crate) async fn compact_automatically(
         let is_leader = replica.leadership().borrow().role == RoleName::Leader;
         let request = compactor.run(now, &reader.view(), is_leader);
         if let Some(CompactRequest { revision }) = request {
-            match client.compact(revision).await {
+            match backend.client().compact(revision).await {
                 // A client may have compacted more in the meantime.
                 Ok(_) | Err(Error::Request(KvError::Compacted)) => {
                     tracing::info!(revision = revision.0, "history compacted automatically");

@@ -10,7 +10,7 @@ use balsa_kv_statemachine::{Alarm, AlarmAction, AlarmKind, AlarmSource};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use crate::client::{Client, Inner};
+use crate::client::{Backend, Inner};
 
 /// How long to wait for the alarm to be cleared before the next attempt. The command may
 /// still succeed later.
@@ -29,8 +29,8 @@ const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(10);
 const RETRY_AFTER_SUCCESS: Duration = Duration::from_secs(600);
 
 /// Follows the engine's checks of the disk with the alarm, and the limits on writes and compactions.
-pub(crate) async fn keep_limits(client: Client) {
-    let inner = &client.inner;
+pub(crate) async fn keep_limits(backend: Backend) {
+    let inner = &backend.inner;
     let mut reports = inner.replica.space_reports();
     let own_alarm = Alarm { kind: AlarmKind::NO_SPACE, member: inner.replica.member };
     let mut proposal: Option<JoinHandle<_>> = None;
@@ -82,8 +82,8 @@ pub(crate) async fn keep_limits(client: Client) {
 
 /// Defragments the state while space is short. Usually only a history compaction leaves garbage, so
 /// an attempt follows each one.
-pub(crate) async fn defragment_when_short(client: Client) {
-    let inner = &client.inner;
+pub(crate) async fn defragment_when_short(backend: Backend) {
+    let inner = &backend.inner;
     let mut reports = inner.replica.space_reports();
     // The compact revision at the last attempt, and when to try again without another compaction.
     let mut last: Option<(i64, Instant)> = None;
@@ -115,7 +115,7 @@ pub(crate) async fn defragment_when_short(client: Client) {
 
         // A view would keep the garbage on the disk.
         drop(view);
-        let delay = match client.maintenance().defragment().await {
+        let delay = match backend.maintenance().defragment().await {
             Ok(()) => RETRY_AFTER_SUCCESS,
             Err(error) => {
                 tracing::warn!(%error, "defragmentation failed");

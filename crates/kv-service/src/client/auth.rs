@@ -146,21 +146,21 @@ pub trait Auditor: Send + Sync {
 impl Auth<'_> {
     /// A client with a user's permissions, valid until that user's password changes.
     pub async fn login(self, user: &str, password: &str) -> Result<Client, Error> {
-        let caller = self.client.check_password(user, password, None).await?;
-        Ok(self.client.with_identity(Identity::from(caller)))
+        let caller = self.backend.check_password(user, password, None).await?;
+        Ok(self.backend.with_identity(Identity::from(caller)).client())
     }
 
     /// A client with a user's permissions, without a password check. Requires the role `root`.
     pub async fn as_user(self, user: &str) -> Result<Client, Error> {
-        self.client.check(&[RequiredPermission::Root]).await?;
+        self.backend.check(&[RequiredPermission::Root]).await?;
         let caller = Caller::User { name: user.to_owned(), auth_revision: None };
-        Ok(self.client.with_identity(Identity::from(caller)))
+        Ok(self.backend.with_identity(Identity::from(caller)).client())
     }
 
     /// Adds a user. A user without a password can authenticate only with a client certificate.
     pub async fn add_user(self, user: &str, password: Option<&str>) -> Result<(), Error> {
         let password_hash = match password {
-            Some(password) => Some(self.client.hash_password(password).await?),
+            Some(password) => Some(self.backend.hash_password(password).await?),
             None => None,
         };
         self.change(AuthChange::AddUser { user: user.to_owned(), password_hash }).await
@@ -168,7 +168,7 @@ impl Auth<'_> {
 
     /// Sets a user's password, which invalidates all of that user's tokens.
     pub async fn change_password(self, user: &str, password: &str) -> Result<(), Error> {
-        let password_hash = self.client.hash_password(password).await?;
+        let password_hash = self.backend.hash_password(password).await?;
         self.change(AuthChange::ChangePassword { user: user.to_owned(), password_hash }).await
     }
 
@@ -200,43 +200,43 @@ impl Auth<'_> {
 
     /// Applies any change to users and roles, including deletions and revocations.
     pub async fn change(self, change: AuthChange) -> Result<(), Error> {
-        self.client.write(Operation::Auth(change)).await.map(drop)
+        self.backend.write(Operation::Auth(change)).await.map(drop)
     }
 
-    /// Whether authentication is enabled, as far as this node knows. See [`Client::ready`].
+    /// Whether authentication is enabled, as far as this node knows. See [`Client::read_barrier`].
     pub fn status(self) -> AuthStatus {
-        self.client.inner.reader.auth_status()
+        self.backend.inner.reader.auth_status()
     }
 
     /// The names of all users, in order.
     pub async fn users(self) -> Result<Vec<String>, Error> {
-        let view = self.client.view(Consistency::Linearizable).await?;
-        self.client.authorize_on(&view, &[RequiredPermission::Root])?;
+        let view = self.backend.view(Consistency::Linearizable).await?;
+        self.backend.authorize_on(&view, &[RequiredPermission::Root])?;
         Ok(view.auth().users().map(|(name, _)| name.clone()).collect())
     }
 
     /// The names of all roles, in order.
     pub async fn roles(self) -> Result<Vec<String>, Error> {
-        let view = self.client.view(Consistency::Linearizable).await?;
-        self.client.authorize_on(&view, &[RequiredPermission::Root])?;
+        let view = self.backend.view(Consistency::Linearizable).await?;
+        self.backend.authorize_on(&view, &[RequiredPermission::Root])?;
         Ok(view.auth().roles().map(|(name, _)| name.clone()).collect())
     }
 
     /// A user's roles, in order. Users may query their own.
     pub async fn roles_of(self, user: &str) -> Result<Vec<String>, Error> {
-        let view = self.client.view(Consistency::Linearizable).await?;
-        let is_own = self.client.identity.caller.name() == Some(user);
-        self.client
+        let view = self.backend.view(Consistency::Linearizable).await?;
+        let is_own = self.backend.identity.caller.name() == Some(user);
+        self.backend
             .authorize_on(&view, (!is_own).then_some(RequiredPermission::Root).as_slice())?;
         Ok(view.auth().user(user)?.roles.iter().cloned().collect())
     }
 
     /// A role's permissions. Users may query their own roles.
     pub async fn permissions_of(self, role: &str) -> Result<Vec<Permission>, Error> {
-        let view = self.client.view(Consistency::Linearizable).await?;
-        let user = view.auth().user_of(&self.client.identity.caller).ok().flatten();
+        let view = self.backend.view(Consistency::Linearizable).await?;
+        let user = view.auth().user_of(&self.backend.identity.caller).ok().flatten();
         let is_own = user.is_some_and(|user| user.roles.contains(role));
-        self.client
+        self.backend
             .authorize_on(&view, (!is_own).then_some(RequiredPermission::Root).as_slice())?;
         let granted = view.auth().role(role)?.permissions();
         let all = Permission { access: Access::ReadWrite, range: KeyRange::from_key("") };
@@ -257,10 +257,10 @@ impl Backend {
 }
 
 /// Permission checks. Those named `authorize…` are recorded in the audit log.
-impl Client {
-    /// See [`Backend::with_identity`].
-    pub(crate) fn with_identity(&self, identity: Identity) -> Client {
-        Client { identity: Arc::new(identity), ..self.clone() }
+impl Backend {
+    /// A client of the same node with another identity.
+    pub fn with_identity(&self, identity: Identity) -> Backend {
+        Backend { identity: Arc::new(identity), ..self.clone() }
     }
 
     /// Authorizes a read against the view that serves it.
@@ -272,19 +272,19 @@ impl Client {
         self.recorded(needs, "", self.check_on(view, needs))
     }
 
-    /// See [`Backend::authorize`].
-    pub(crate) async fn authorize(
-        &self,
-        needs: &[RequiredPermission],
-        detail: &str,
-    ) -> Result<(), Error> {
+    /// Authorizes a request that is not served from a view.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Backend::check`].
+    pub async fn authorize(&self, needs: &[RequiredPermission], detail: &str) -> Result<(), Error> {
         self.recorded(needs, detail, self.check(needs).await)
     }
 
     /// Authorizes a maintenance request that this node executes locally.
     pub(crate) async fn authorize_root(&self, detail: &str) -> Result<(), Error> {
         if self.is_restricted() && self.has_leader() {
-            self.ready().await?;
+            self.read_barrier().await?;
         }
         self.authorize(&[RequiredPermission::Root], detail).await
     }
@@ -323,8 +323,13 @@ impl Client {
         outcome
     }
 
-    /// See [`Backend::check`].
-    pub(crate) async fn check(&self, needs: &[RequiredPermission]) -> Result<(), Error> {
+    /// Checks a request against the latest state. Before rejecting it, this node catches up: the
+    /// permission may just have been granted through another member.
+    ///
+    /// # Errors
+    ///
+    /// An `AuthError` if the request is denied, or the errors of [`Backend::catch_up`].
+    pub async fn check(&self, needs: &[RequiredPermission]) -> Result<(), Error> {
         if !self.is_restricted() || self.check_on(&self.inner.reader.view(), needs).is_ok() {
             return Ok(());
         }
@@ -363,10 +368,16 @@ impl Client {
         self.identity.caller != Caller::Node && self.auth().status().is_enabled
     }
 
-    /// See [`Backend::catch_up`].
-    pub(crate) async fn catch_up(&self) -> Result<(), Error> {
+    /// Waits until this node has applied everything committed, for a request that would otherwise
+    /// be rejected. Returns immediately if there is no leader, so that operators can still inspect
+    /// a broken cluster, or if too many requests are already waiting.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Client::read_barrier`].
+    pub async fn catch_up(&self) -> Result<(), Error> {
         let Ok(_permit) = self.inner.auth.catching_up.try_acquire() else { return Ok(()) };
-        if self.has_leader() { self.ready().await } else { Ok(()) }
+        if self.has_leader() { self.read_barrier().await } else { Ok(()) }
     }
 }
 

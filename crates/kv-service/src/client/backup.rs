@@ -89,34 +89,34 @@ impl Maintenance<'_> {
     /// [`Error::TooManyRequests`] while this node is sending two other backups, [`Error::Storage`]
     /// or [`Error::Stopped`].
     pub async fn backup(self) -> Result<Backup, Error> {
-        if self.client.has_leader()
-            && let Err(error) = self.client.ready().await
+        if self.backend.has_leader()
+            && let Err(error) = self.backend.read_barrier().await
         {
             tracing::warn!(%error, "the backup may lack the latest writes");
         }
 
-        let view = self.client.inner.reader.view();
-        self.client.authorize_on(&view, &[RequiredPermission::Root])?;
+        let view = self.backend.inner.reader.view();
+        self.backend.authorize_on(&view, &[RequiredPermission::Root])?;
 
-        let permit = Arc::clone(&self.client.inner.backups).try_acquire_owned();
+        let permit = Arc::clone(&self.backend.inner.backups).try_acquire_owned();
         let permit = permit.map_err(|_| Error::TooManyRequests)?;
 
         let (measured, size) = oneshot::channel();
         // In a simulation the writer cannot wait for the reader, so the whole backup is queued.
-        let is_simulated = self.client.inner.environment().is_simulated();
+        let is_simulated = self.backend.inner.environment().is_simulated();
         let queue_length = if is_simulated { Semaphore::MAX_PERMITS } else { QUEUE_LENGTH };
         let (written, mut unsent) = mpsc::channel(queue_length);
 
-        let view = self.client.inner.yielding(view);
-        self.client.inner.read_threads.spawn_blocking(move || {
+        let view = self.backend.inner.yielding(view);
+        self.backend.inner.read_threads.spawn_blocking(move || {
             write_backup(view, measured, &written);
             drop(permit);
         });
 
         // The thread has no timers. This task ends it by dropping `unsent`.
         let (sender, chunks) = mpsc::channel(2);
-        let stopping = self.client.inner.stopping.clone();
-        self.client.inner.runtime.spawn(async move {
+        let stopping = self.backend.inner.stopping.clone();
+        self.backend.inner.runtime.spawn(async move {
             tokio::select! {
                 biased;
                 () = stopping.cancelled() => {}

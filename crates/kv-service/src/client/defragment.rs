@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use balsa_raft_core::Status;
 
-use super::{Client, Maintenance};
+use super::{Backend, Maintenance};
 use crate::error::Error;
 
 use tokio::time::Instant;
@@ -30,18 +30,18 @@ impl Maintenance<'_> {
     /// state before the old one is deleted. What was freed until then stays free.
     /// [`Error::Storage`] if the disk fails, [`Error::Stopped`] if the node stops.
     pub async fn defragment(self) -> Result<(), Error> {
-        self.client.authorize_root("").await?;
-        let lock = Arc::clone(&self.client.inner.defragmenting).lock_owned().await;
-        let client = self.client.clone();
+        self.backend.authorize_root("").await?;
+        let lock = Arc::clone(&self.backend.inner.defragmenting).lock_owned().await;
+        let backend = self.backend.clone();
         let defragment = async move {
             let _lock = lock;
-            client.defragment_state().await
+            backend.defragment_state().await
         };
-        self.client.inner.runtime.spawn(defragment).await.unwrap_or(Err(Error::Stopped))
+        self.backend.inner.runtime.spawn(defragment).await.unwrap_or(Err(Error::Stopped))
     }
 }
 
-impl Client {
+impl Backend {
     async fn defragment_state(&self) -> Result<(), Error> {
         let inner = &self.inner;
         // Deletes that were applied ahead of a slow log are not in the store yet.
@@ -53,11 +53,11 @@ impl Client {
 
         // The store asks before it writes the next part. One in memory, as in a simulation, never
         // does.
-        let client = self.clone();
+        let backend = self.clone();
         let reclaim = move || {
-            let runtime = client.inner.runtime.tokio();
-            let mut has_room = |bytes| runtime.block_on(client.has_room(bytes, &mut free_before));
-            client.inner.store.reclaim(&mut has_room)
+            let runtime = backend.inner.runtime.tokio();
+            let mut has_room = |bytes| runtime.block_on(backend.has_room(bytes, &mut free_before));
+            backend.inner.store.reclaim(&mut has_room)
         };
         let done = inner.runtime.spawn_blocking(reclaim).await.map_err(|_| Error::Stopped)??;
 

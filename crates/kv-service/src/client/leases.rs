@@ -18,7 +18,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Client, MeteredResponse};
+use super::{Backend, Client, MeteredResponse};
 use crate::RETRY_BACKOFF;
 use crate::calls::LeaseRequest;
 use crate::error::Error;
@@ -74,17 +74,17 @@ impl Client {
     ) -> Result<GrantLeaseResponse, Error> {
         let GrantLeaseRequest { mut lease, ttl_seconds } = request;
         while lease == LeaseId::NONE {
-            let random = u64::from_le_bytes(self.inner.random_bytes()?);
+            let random = u64::from_le_bytes(self.backend.inner.random_bytes()?);
             lease = LeaseId((random >> 1).cast_signed());
         }
 
         // As in etcd. A client must be able to renew its lease after an election.
-        let min_ttl_seconds = (self.election_timeout().as_secs_f64() * 1.5).ceil() as i64;
+        let min_ttl_seconds = (self.backend.election_timeout().as_secs_f64() * 1.5).ceil() as i64;
         let ttl_seconds = ttl_seconds.max(min_ttl_seconds);
         let request = GrantLeaseRequest { lease, ttl_seconds };
         check_grant(&request)?;
 
-        match self.write(Operation::GrantLease(request)).await? {
+        match self.backend.write(Operation::GrantLease(request)).await? {
             Response::GrantLease(response) => Ok(response),
             _ => unreachable!("the response to a grant is a grant response"),
         }
@@ -97,7 +97,7 @@ impl Client {
     /// [`KvError::LeaseNotFound`]. After [`Error::TimedOut`] or [`Error::Stopped`] it may still
     /// take effect; see [`Error::is_outcome_unknown`].
     pub async fn revoke_lease(&self, lease: LeaseId) -> Result<Revision, Error> {
-        match self.write(Operation::RevokeLease { lease }).await? {
+        match self.backend.write(Operation::RevokeLease { lease }).await? {
             Response::RevokeLease { revision } => Ok(revision),
             _ => unreachable!("the response to a revocation is a revoke response"),
         }
@@ -110,8 +110,12 @@ impl Client {
     /// [`Error::TimedOut`] if no leader confirms the renewal, or [`Error::Stopped`]. The lease must
     /// then count as not renewed.
     pub async fn renew_lease(&self, lease: LeaseId) -> Result<Option<Duration>, Error> {
-        self.authorize(&[RequiredPermission::LeaseKeys(Access::Write, lease)], "").await?;
-        Ok(self.lease_request(LeaseRequest { lease, renews: true }).await?.map(|time| time.ttl))
+        self.backend.authorize(&[RequiredPermission::LeaseKeys(Access::Write, lease)], "").await?;
+        Ok(self
+            .backend
+            .lease_request(LeaseRequest { lease, renews: true })
+            .await?
+            .map(|time| time.ttl))
     }
 
     /// How long a lease has left. `None` if there is no such lease.
@@ -120,8 +124,8 @@ impl Client {
     ///
     /// [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
     pub async fn lease_time(&self, lease: LeaseId) -> Result<Option<LeaseTime>, Error> {
-        self.authorize(&[], "").await?;
-        self.lease_request(LeaseRequest { lease, renews: false }).await
+        self.backend.authorize(&[], "").await?;
+        self.backend.lease_request(LeaseRequest { lease, renews: false }).await
     }
 
     /// The keys of a lease, in order. `None` if there is no such lease.
@@ -130,8 +134,8 @@ impl Client {
     ///
     /// [`Error::ReadTooLarge`], [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
     pub async fn lease_keys(&self, lease: LeaseId) -> Result<Option<Vec<Bytes>>, Error> {
-        self.inner.replica.read_index().await?;
-        Ok(self.serve_lease_keys(lease).await?.response)
+        self.backend.inner.replica.read_index().await?;
+        Ok(self.backend.serve_lease_keys(lease).await?.response)
     }
 
     /// The ids of all leases that this node knows of.
@@ -140,11 +144,17 @@ impl Client {
     ///
     /// [`Error::ReadTooLarge`] or [`Error::Stopped`].
     pub async fn leases(&self) -> Result<Vec<LeaseId>, Error> {
-        Ok(self.serve_leases().await?.response)
+        Ok(self.backend.serve_leases().await?.response)
     }
+}
 
-    /// See [`Backend::serve_leases`](super::Backend::serve_leases).
-    pub(crate) async fn serve_leases(&self) -> Result<MeteredResponse<Vec<LeaseId>>, Error> {
+impl Backend {
+    /// Like [`Client::leases`], for a server.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Client::leases`].
+    pub async fn serve_leases(&self) -> Result<MeteredResponse<Vec<LeaseId>>, Error> {
         let read = |view: &KvView, meter: &mut Meter| {
             view.leases()
                 .map(|lease| counted(lease?.id, 2 * size_of::<LeaseId>() as u64, meter))
@@ -153,8 +163,12 @@ impl Client {
         self.read_authorized(vec![RequiredPermission::AllLeaseKeys], read).await
     }
 
-    /// See [`Backend::serve_lease_keys`](super::Backend::serve_lease_keys).
-    pub(crate) async fn serve_lease_keys(
+    /// Like [`Client::lease_keys`], for a server. This reads the local state, which may be stale.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Client::lease_keys`].
+    pub async fn serve_lease_keys(
         &self,
         lease: LeaseId,
     ) -> Result<MeteredResponse<Option<Vec<Bytes>>>, Error> {
@@ -169,8 +183,8 @@ impl Client {
         self.read_authorized(vec![RequiredPermission::LeaseKeys(Access::Read, lease)], read).await
     }
 
-    /// See [`Backend::election_timeout`](super::Backend::election_timeout).
-    pub(crate) fn election_timeout(&self) -> Duration {
+    /// The election timeout of the node.
+    pub fn election_timeout(&self) -> Duration {
         self.inner.leases.election_timeout
     }
 
@@ -229,13 +243,13 @@ impl Client {
     ///
     /// Those of [`Client::grant_lease`].
     pub async fn hold_lease(&self, ttl: Duration) -> Result<LeaseGuard, Error> {
-        let granted = self.inner.environment().now();
+        let granted = self.backend.inner.environment().now();
         let GrantLeaseResponse { lease, ttl_seconds, .. } = self.grant_lease(ttl).await?;
         let ttl = Duration::from_secs(ttl_seconds.unsigned_abs());
 
         let (is_lost, lost) = watch::channel(false);
         let client = self.clone();
-        let renewing = self.inner.runtime.spawn(async move {
+        let renewing = self.backend.inner.runtime.spawn(async move {
             renew_until_lost(&client, lease, ttl, granted).await;
             is_lost.send_replace(true);
         });
@@ -284,7 +298,7 @@ impl Drop for LeaseGuard {
     /// Revokes the lease in the background. If that fails, the lease expires.
     fn drop(&mut self) {
         if let Some(client) = self.client.take() {
-            let runtime = client.inner.runtime.clone();
+            let runtime = client.backend.inner.runtime.clone();
             let id = self.id;
             runtime.spawn(async move {
                 if let Err(error) = client.revoke_lease(id).await {

@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::{Backend, Client, Consistency, MeteredResponse};
+use super::{Backend, Consistency, MeteredResponse};
 use crate::error::Error;
 
 /// The size of a part, in bytes. Each part costs a seek and two thread switches.
@@ -54,7 +54,7 @@ impl Backend {
     }
 }
 
-impl Client {
+impl Backend {
     fn with_rest<T>(
         &self,
         served: MeteredResponse<(T, Option<ListCursor>)>,
@@ -62,7 +62,7 @@ impl Client {
     ) -> (MeteredResponse<T>, Option<ListReader>) {
         let MeteredResponse { response: (response, cursor), memory, took } = served;
         let rest = cursor.map(|cursor| ListReader {
-            client: self.clone(),
+            backend: self.clone(),
             cursor,
             view: TtlCell::new(view, VIEW_TIMEOUT, &self.inner.runtime),
         });
@@ -72,7 +72,7 @@ impl Client {
 
 /// The keys of a list that have not been read yet; see [`Backend::serve_list`].
 pub struct ListReader {
-    client: Client,
+    backend: Backend,
     cursor: ListCursor,
     view: TtlCell<KvView>,
 }
@@ -94,8 +94,8 @@ impl ListReader {
     /// Whether memory is so plentiful that the next part may be read while the previous one is still
     /// being sent.
     pub fn can_read_ahead(&self) -> bool {
-        let bytes = READ_AHEAD_ROOM_PARTS * PART_BYTES * self.client.copies;
-        self.client.accounts.responses.try_acquire(bytes).is_some()
+        let bytes = READ_AHEAD_ROOM_PARTS * PART_BYTES * self.backend.copies;
+        self.backend.accounts.responses.try_acquire(bytes).is_some()
     }
 
     /// Reads the next part, and returns what remains after it. This waits for memory, so drop the
@@ -109,14 +109,14 @@ impl ListReader {
     pub async fn read_part(
         self,
     ) -> Result<(MeteredResponse<Vec<KeyValue>>, Option<ListReader>), Error> {
-        let ListReader { client, cursor, view } = self;
-        let view = view.take().await.unwrap_or_else(|| client.inner.reader.view());
+        let ListReader { backend, cursor, view } = self;
+        let view = view.take().await.unwrap_or_else(|| backend.inner.reader.view());
 
         let read = move |view: &KvView, meter: &mut Meter| {
             Ok(view.continue_list(&cursor, PART_BYTES, meter)?)
         };
-        let served = client.scan_view(Some(&view), PART_BYTES, read).await?;
-        Ok(client.with_rest(served, view))
+        let served = backend.scan_view(Some(&view), PART_BYTES, read).await?;
+        Ok(backend.with_rest(served, view))
     }
 }
 

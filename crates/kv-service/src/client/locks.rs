@@ -38,7 +38,7 @@ use crate::error::Error;
 /// The guard keeps its lease alive. Dropping it revokes the lease, and the longest waiting client
 /// acquires the lock.
 pub struct LockGuard {
-    client: Client,
+    backend: Backend,
     lock_key: LockKey,
     lease: LeaseGuard,
 }
@@ -75,7 +75,7 @@ impl LockGuard {
     ///
     /// [`Error::NotElected`] if the lock is lost, and the errors of [`Client::put`].
     pub async fn set_value(&self, value: impl Into<Bytes>) -> Result<(), Error> {
-        self.client.set_value(&self.lock_key, self.lease.id(), value.into()).await.map(drop)
+        self.backend.set_value(&self.lock_key, self.lease.id(), value.into()).await.map(drop)
     }
 
     /// Releases the lock, and waits until others can acquire it.
@@ -103,21 +103,21 @@ pub struct LockKey {
 /// Deletes a key that a call has created, so that a client that stops waiting for a lock leaves no
 /// key behind. Does nothing if `lock_key` is `None`, or if the key was written again.
 struct DeleteOnDrop {
-    client: Client,
+    backend: Backend,
     lock_key: Option<LockKey>,
 }
 
 impl Drop for DeleteOnDrop {
     fn drop(&mut self) {
         let Some(lock_key) = self.lock_key.take() else { return };
-        let client = self.client.clone();
+        let backend = self.backend.clone();
 
-        self.client.inner.runtime.spawn(async move {
+        self.backend.inner.runtime.spawn(async move {
             // If this fails, the key is deleted when its lease expires.
             let is_unchanged = CompareOperand::ModRevision(lock_key.create_revision);
             let request = only_if(equals(&lock_key.key, is_unchanged), delete(&lock_key.key));
             balsa_raft_core::planted!(FailedLockCallUnlocks, let request = TxnRequest { compare: vec![], ..request });
-            if let Err(error) = client.txn(request, Consistency::Linearizable).await {
+            if let Err(error) = backend.client().txn(request, Consistency::Linearizable).await {
                 tracing::debug!(%error, "a key that waited for a lock is not deleted");
             }
         });
@@ -164,17 +164,23 @@ impl Client {
         let (lock_key, _) = tokio::select! {
             biased;
             () = lease.lost() => return Err(Error::LockLost),
-            acquired = self.acquire_lock(&name, lease.id(), value.into()) => acquired?,
+            acquired = self.backend.acquire_lock(&name, lease.id(), value.into()) => acquired?,
         };
-        Ok(LockGuard { client: self.clone(), lock_key, lease })
+        Ok(LockGuard { backend: self.backend.clone(), lock_key, lease })
     }
 
     /// Observes an election: yields the current leader's key, then each change of the leader or of
     /// its value.
     pub fn observe(&self, name: impl Into<Bytes>) -> ElectionObserver {
-        ElectionObserver { client: self.clone(), keys: keys_below(&name.into()), watch: None }
+        ElectionObserver {
+            backend: self.backend.clone(),
+            keys: keys_below(&name.into()),
+            watch: None,
+        }
     }
+}
 
+impl Backend {
     /// Creates a key under the name, and waits until it is the oldest one and so holds the lock.
     /// Returns the key and the store's revision at that time. Dropping the future deletes the key,
     /// unless it existed before.
@@ -201,7 +207,7 @@ impl Client {
 
             // The lease may have ended in the meantime.
             let request = RangeRequest::new(KeyRange::single(lock_key.key.clone()));
-            let mut response = self.range(request, Consistency::Linearizable).await?;
+            let mut response = self.client().range(request, Consistency::Linearizable).await?;
             let found =
                 response.kvs.pop().filter(|kv| kv.create_revision == lock_key.create_revision);
             match found {
@@ -237,10 +243,10 @@ impl Client {
         let operation = Operation::Txn(request);
         let admitted = self.admit_write(&operation).await?;
 
-        let client = self.clone();
+        let backend = self.clone();
         // If the caller is gone, the result is dropped, and the key is deleted.
         let enqueued = self.inner.runtime.spawn(Trace::continue_in(async move {
-            let Response::Txn(response) = client.replicate(&operation, admitted).await?.response
+            let Response::Txn(response) = backend.replicate(&operation, admitted).await?.response
             else {
                 unreachable!("the response to a transaction is a txn response")
             };
@@ -249,7 +255,7 @@ impl Client {
             let lock_key = LockKey { key, create_revision: existing.unwrap_or(revision), revision };
             let created = existing.is_none().then(|| lock_key.clone());
             balsa_raft_core::planted!(FailedLockCallUnlocks, let created = Some(lock_key.clone()));
-            Ok((lock_key, DeleteOnDrop { client, lock_key: created }))
+            Ok((lock_key, DeleteOnDrop { backend, lock_key: created }))
         }));
         enqueued.await.unwrap_or(Err(Error::Stopped))
     }
@@ -266,10 +272,10 @@ impl Client {
                 max_create_revision: create_revision - 1,
                 ..RangeRequest::new(keys_below(name))
             };
-            let response = self.range(request, Consistency::Linearizable).await?;
+            let response = self.client().range(request, Consistency::Linearizable).await?;
             let Some(older) = response.kvs.into_iter().next() else { return Ok(()) };
 
-            let mut watch = self.watch(WatchRequest {
+            let mut watch = self.client().watch(WatchRequest {
                 start_revision: response.revision + 1,
                 no_put: true,
                 ..KeyRange::single(older.key).into()
@@ -283,8 +289,12 @@ impl Client {
         }
     }
 
-    /// See [`Backend::set_value`].
-    pub(crate) async fn set_value(
+    /// Writes a new value, if the key was not deleted since it was created. Returns the revision.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotElected`] if it was deleted, and the errors of [`Client::put_with`].
+    pub async fn set_value(
         &self,
         lock_key: &LockKey,
         lease: LeaseId,
@@ -302,11 +312,15 @@ impl Client {
         operation: RequestOp,
     ) -> Result<TxnResponse, Error> {
         let request = only_if(created_in(&lock_key.key, lock_key.create_revision), operation);
-        self.txn(request, Consistency::Linearizable).await
+        self.client().txn(request, Consistency::Linearizable).await
     }
 
-    /// See [`Backend::elected`].
-    pub(crate) async fn elected(
+    /// The store's revision, and the elected key among `keys` if there is one.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Client::range`].
+    pub async fn elected(
         &self,
         keys: &KeyRange,
     ) -> Result<MeteredResponse<(Revision, Option<KeyValue>)>, Error> {
@@ -334,7 +348,7 @@ impl Backend {
 
 /// The result of an election and its changes. [`Client::observe`] returns it.
 pub struct ElectionObserver {
-    client: Client,
+    backend: Backend,
     keys: KeyRange,
     /// The changes of the elected key.
     watch: Option<Watch>,
@@ -365,7 +379,7 @@ impl ElectionObserver {
     pub async fn next_with_revision(&mut self) -> Result<(Revision, KeyValue), Error> {
         loop {
             let Some(watch) = &mut self.watch else {
-                let (revision, elected) = self.client.elected(&self.keys).await?.response;
+                let (revision, elected) = self.backend.elected(&self.keys).await?.response;
                 let (revision, elected) = match elected {
                     Some(elected) => (revision, elected),
                     None => match self.first_created(revision + 1).await? {
@@ -374,7 +388,7 @@ impl ElectionObserver {
                     },
                 };
 
-                self.watch = Some(self.client.watch(WatchRequest {
+                self.watch = Some(self.backend.client().watch(WatchRequest {
                     start_revision: revision + 1,
                     ..KeyRange::single(elected.key.clone()).into()
                 })?);
@@ -398,7 +412,7 @@ impl ElectionObserver {
     /// compacted.
     async fn first_created(&self, start_revision: Revision) -> Result<Option<KeyValue>, Error> {
         let request = WatchRequest { start_revision, no_delete: true, ..self.keys.clone().into() };
-        match self.client.watch(request)?.next().await {
+        match self.backend.client().watch(request)?.next().await {
             Some(Ok(event)) => Ok(Some(event.kv)),
             Some(Err(Error::Request(KvError::Compacted))) | None => Ok(None),
             Some(Err(error)) => Err(error),

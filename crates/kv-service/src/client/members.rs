@@ -27,7 +27,7 @@ impl<'a> Cluster<'a> {
     ///
     /// If the read is linearizable: [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
     pub async fn members(self, consistency: Consistency) -> Result<Vec<MemberStatus>, Error> {
-        self.client.view(consistency).await?;
+        self.backend.view(consistency).await?;
         self.known_members()
     }
 
@@ -37,7 +37,7 @@ impl<'a> Cluster<'a> {
     ///
     /// If the disk cannot be read.
     pub fn known_members(self) -> Result<Vec<MemberStatus>, Error> {
-        let inner = &self.client.inner;
+        let inner = &self.backend.inner;
         Ok(members(&inner.reader.view(), &inner.replica.status().membership)?)
     }
 
@@ -113,21 +113,21 @@ impl<'a> Cluster<'a> {
     /// [`Error::NotLeader`] on any other member, [`Error::BadTransferee`] if `to` is not a voter,
     /// or [`Error::TransferTimedOut`] if it did not take over in time.
     pub async fn move_leader(self, to: NodeId) -> Result<(), Error> {
-        self.client.authorize_root(&format!("make {to:x} the leader")).await?;
+        self.backend.authorize_root(&format!("make {to:x} the leader")).await?;
 
-        let status = self.client.inner.replica.status();
+        let status = self.backend.inner.replica.status();
         if status.role != RoleName::Leader {
             return Err(Error::NotLeader);
         }
         if !status.membership.voters.contains(&to) {
             return Err(Error::BadTransferee);
         }
-        if to == self.client.inner.replica.member {
+        if to == self.backend.inner.replica.member {
             return Ok(());
         }
 
-        let limit = self.client.inner.limits.timeout;
-        match self.client.inner.replica.transfer_leadership(Some(to), limit).await {
+        let limit = self.backend.inner.limits.timeout;
+        match self.backend.inner.replica.transfer_leadership(Some(to), limit).await {
             Ok(_) => Ok(()),
             Err(CallError::TooMany(_)) => Err(Error::TooManyRequests),
             Err(CallError::Request(error)) => Err(match error {
@@ -154,23 +154,23 @@ impl<'a> Cluster<'a> {
     /// Those of [`Cluster::move_leader`].
     pub async fn transfer_leadership(self, to: NodeId) -> Result<(), Error> {
         // The leader does not check the caller again; see `change`.
-        self.client.ready().await?;
+        self.backend.read_barrier().await?;
 
-        let status = self.client.inner.replica.status();
-        let leader = status.leader.filter(|leader| *leader != self.client.inner.replica.member);
+        let status = self.backend.inner.replica.status();
+        let leader = status.leader.filter(|leader| *leader != self.backend.inner.replica.member);
         let Some(leader) = leader else {
             return self.move_leader(to).await;
         };
 
-        self.client
+        self.backend
             .authorize(&[RequiredPermission::Root], &format!("make {to:x} the leader"))
             .await?;
         if !status.membership.voters.contains(&to) {
             return Err(Error::BadTransferee);
         }
 
-        let peers = self.client.inner.peers();
-        let forwarded = peers.forward_transfer(leader, to, self.client.inner.limits.timeout);
+        let peers = self.backend.inner.peers();
+        let forwarded = peers.forward_transfer(leader, to, self.backend.inner.limits.timeout);
         forwarded.await.map_err(|error| {
             tracing::warn!(%error, "the leader did not transfer its leadership");
             Error::TransferTimedOut
@@ -179,19 +179,19 @@ impl<'a> Cluster<'a> {
 
     /// The traffic with each peer.
     pub fn peer_counts(self) -> BTreeMap<NodeId, PeerCounts> {
-        self.client.inner.replica.peers.transport().stats().peers
+        self.backend.inner.replica.peers.transport().stats().peers
     }
 
     /// The Raft replica of this node.
     pub fn replica(self) -> &'a ReplicaHandle<Reply> {
-        &self.client.inner.replica
+        &self.backend.inner.replica
     }
 
     /// This node's state, without any check of permissions.
     // For the simulation, and not part of the API.
     #[doc(hidden)]
     pub fn state(self) -> &'a KvReader {
-        &self.client.inner.reader
+        &self.backend.inner.reader
     }
 
     async fn change(self, change: MemberChange) -> Result<CommittedChange, Error> {
@@ -204,17 +204,17 @@ impl<'a> Cluster<'a> {
         };
         // The leader does not check the caller again, so this node must first apply all changes to
         // users. Otherwise, before it has a leader, authentication could appear to be disabled.
-        if self.client.identity.caller != Caller::Node {
-            self.client.ready().await?;
+        if self.backend.identity.caller != Caller::Node {
+            self.backend.read_barrier().await?;
         }
 
-        self.client.authorize(&[RequiredPermission::Root], &detail).await?;
+        self.backend.authorize(&[RequiredPermission::Root], &detail).await?;
 
-        let changed = self.client.inner.replica.change(change).await;
+        let changed = self.backend.inner.replica.change(change).await;
         changed.map_err(|failure| match failure {
             ChangeFailure::Rejected(rejection) => Error::Members(rejection),
             ChangeFailure::Unknown => Error::ChangeUnknown,
-            ChangeFailure::NotMade if self.client.inner.replica.has_ended() => Error::Stopped,
+            ChangeFailure::NotMade if self.backend.inner.replica.has_ended() => Error::Stopped,
             ChangeFailure::NotMade => Error::TimedOut,
         })
     }

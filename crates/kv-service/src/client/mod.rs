@@ -4,10 +4,10 @@
 //! |---|---|
 //! | [`Client`] | keys, watches, leases and locks |
 //! | [`Auth`], [`Cluster`], [`Maintenance`] | administration, through methods of the client |
-//! | [`Backend`] | what only a server needs |
+//! | [`Backend`] | the logic below those, which a server calls directly |
 //!
 //! ```text
-//!   put ─▶ serve_write ─────────────────────────────▶ ReplicaHandle::write ─▶ ReplicaHandle::write
+//!   put ─▶ serve_write ─────────────────────────────▶ ReplicaHandle::write ─▶ WorkerHandle::write
 //!          authorizes and measures it, waits for      retries while there
 //!          memory, checks alarms and disk space       is no leader
 //! ```
@@ -16,7 +16,6 @@
 //! its share.
 
 mod auth;
-mod backend;
 mod backup;
 mod browse;
 mod defragment;
@@ -27,6 +26,7 @@ mod members;
 mod passwords;
 mod reads;
 mod renewals;
+mod server;
 mod standby;
 mod telemetry;
 mod tokens;
@@ -52,7 +52,6 @@ use balsa_kv_statemachine::{
 };
 use balsa_raft_core::{Index, NodeId, RoleName, Term};
 use balsa_raft_driver::diagnosis::Diagnosis;
-use balsa_raft_net::{Page, PeerError};
 use balsa_raft_replica::environment::{Environment, Executor};
 use balsa_raft_replica::{NotReady, Replica, ReplicaHandle};
 use balsa_raft_storage::StateStore;
@@ -67,7 +66,6 @@ use crate::memory::MemoryLimit;
 use crate::space::{Quota, QuotaGuard, SpaceLimit, WriteLimits};
 
 pub use auth::{Auditor, AuthSettings, Identity};
-pub use backend::Backend;
 pub use backup::Backup;
 pub use browse::BrowsePage;
 pub use leases::{LeaseCounts, LeaseGuard, LeaseTime};
@@ -77,6 +75,7 @@ pub(crate) use members::PublishedMembers;
 pub use passwords::network;
 pub use reads::MeteredResponse;
 pub use renewals::RenewalBatch;
+pub use server::PeerHandler;
 pub use versions::FormatVersions;
 pub use watch::{NodeWatchStream, StreamItem, Watch};
 
@@ -220,8 +219,20 @@ impl NodeStatus {
 /// - [`Error::TooManyRequests`], which is safe to retry after a backoff;
 /// - [`Error::Storage`], if the disk fails;
 /// - [`KvError::Corrupt`], if it writes while the alarm CORRUPT is raised.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Client {
+    backend: Backend,
+}
+
+/// The store as a server uses it, on behalf of remote callers. It has the logic of all requests, and
+/// a [`Client`] wraps it.
+///
+/// A server gives each call its caller's [identity](Backend::with_identity) and its connection's
+/// [accounts](Backend::with_accounts) for memory and threads. The methods named `serve_…` also
+/// return the permit for their response, which the server keeps until the response is sent. For
+/// calls whose responses are always small, it uses [`Backend::client`].
+#[derive(Clone)]
+pub struct Backend {
     pub(crate) inner: Arc<Inner>,
     identity: Arc<Identity>,
     accounts: Arc<Accounts>,
@@ -229,61 +240,89 @@ pub struct Client {
     copies: u64,
 }
 
-impl fmt::Debug for Client {
+impl fmt::Debug for Backend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client")
+        f.debug_struct("Backend")
             .field("member", &self.inner.replica.member)
             .field("caller", &self.identity.caller)
             .finish_non_exhaustive()
     }
 }
 
+impl From<Client> for Backend {
+    fn from(client: Client) -> Backend {
+        client.backend
+    }
+}
+
 /// Manages users, roles and permissions. [`Client::auth`] returns it.
 #[derive(Clone, Copy, Debug)]
 pub struct Auth<'a> {
-    client: &'a Client,
+    backend: &'a Backend,
 }
 
 /// Lists and changes the members, and moves the leader. [`Client::cluster`] returns it.
 #[derive(Clone, Copy, Debug)]
 pub struct Cluster<'a> {
-    client: &'a Client,
+    backend: &'a Backend,
 }
 
 /// A node's status, alarms, hashes, backups and defragmentation; see [`Client::maintenance`].
 #[derive(Clone, Copy, Debug)]
 pub struct Maintenance<'a> {
-    client: &'a Client,
+    backend: &'a Backend,
 }
 
 impl Client {
     /// The calls for users, roles and permissions.
     pub fn auth(&self) -> Auth<'_> {
-        Auth { client: self }
+        self.backend.auth()
     }
 
     /// The calls for members and the leader.
     pub fn cluster(&self) -> Cluster<'_> {
-        Cluster { client: self }
+        self.backend.cluster()
     }
 
     /// The calls for status, alarms, hashes, backups and defragmentation.
     pub fn maintenance(&self) -> Maintenance<'_> {
-        Maintenance { client: self }
+        self.backend.maintenance()
+    }
+}
+
+impl Backend {
+    /// See [`Client::auth`].
+    pub fn auth(&self) -> Auth<'_> {
+        Auth { backend: self }
     }
 
-    /// Builds the client of a node that has just started. [`Client::start_tasks`] must follow.
+    /// See [`Client::cluster`].
+    pub fn cluster(&self) -> Cluster<'_> {
+        Cluster { backend: self }
+    }
+
+    /// See [`Client::maintenance`].
+    pub fn maintenance(&self) -> Maintenance<'_> {
+        Maintenance { backend: self }
+    }
+
+    /// A client that acts as the same caller, within the same accounts.
+    pub fn client(&self) -> Client {
+        Client { backend: self.clone() }
+    }
+
+    /// Builds the backend of a node that has just started. [`Backend::start_tasks`] must follow.
     pub(crate) fn new(
         node: &Replica<Reply>,
         reader: KvReader,
         store: Arc<dyn StateStore>,
         settings: ClientSettings,
-    ) -> (Client, LeaseQueue) {
+    ) -> (Backend, LeaseQueue) {
         let environment = node.handle.runtime.environment();
         let (leases, lease_queue) = LeaseTracker::new(settings.election_timeout, environment);
         let pools = settings.memory_limit.pools_for_cores(environment.cores());
 
-        let client = Client::for_node(Arc::new(Inner {
+        let backend = Backend::for_node(Arc::new(Inner {
             replica: Arc::clone(&node.handle),
             auth: NodeAuth::new(settings.auth, &reader, environment),
             reader,
@@ -297,16 +336,14 @@ impl Client {
             hashing: Arc::default(),
             defragmenting: Arc::default(),
             backups: Arc::new(Semaphore::new(backup::MAX_CONCURRENT_BACKUPS)),
-            encode_status: OnceLock::new(),
-            receive_timeline: OnceLock::new(),
-            peer_pages: OnceLock::new(),
+            peer_handler: OnceLock::new(),
             read_indexes: reads::ReadIndexCounters::default(),
             known_alarms: std::sync::Mutex::default(),
             runtime: node.runtime.handle(),
             read_threads: node.runtime.read_threads(),
             stopping: CancellationToken::new(),
         }));
-        (client, lease_queue)
+        (backend, lease_queue)
     }
 
     /// Starts the tasks that deliver events to watchers and expire leases.
@@ -319,22 +356,23 @@ impl Client {
         runtime.spawn(tokens::track_lag(self.clone()));
     }
 
-    /// The client of the node itself, which may do everything.
-    pub(crate) fn for_node(inner: Arc<Inner>) -> Client {
+    /// The backend of the node itself, which may do everything.
+    pub(crate) fn for_node(inner: Arc<Inner>) -> Backend {
         let identity = Identity::from(Caller::Node);
         let accounts = Arc::clone(&inner.own_accounts);
-        Client { inner, identity: Arc::new(identity), accounts, copies: 1 }
+        Backend { inner, identity: Arc::new(identity), accounts, copies: 1 }
     }
 
-    /// See [`Backend::with_accounts`].
-    pub(crate) fn with_accounts(&self, accounts: Arc<Accounts>, copies: u64) -> Client {
+    /// The same client with other accounts. `copies` is the number of copies of a response that
+    /// exist while the caller sends it.
+    pub fn with_accounts(&self, accounts: Arc<Accounts>, copies: u64) -> Backend {
         let inner = Arc::clone(&self.inner);
         let identity = Arc::clone(&self.identity);
-        Client { inner, identity, accounts, copies }
+        Backend { inner, identity, accounts, copies }
     }
 
-    /// See [`Backend::pools`].
-    pub(crate) fn pools(&self) -> &Pools {
+    /// The resources that the clients of this node share.
+    pub fn pools(&self) -> &Pools {
         &self.inner.pools
     }
 }
@@ -369,12 +407,8 @@ pub(crate) struct Inner {
     /// Held while the state is defragmented.
     defragmenting: Arc<Mutex<()>>,
     backups: Arc<Semaphore>,
-    /// Encodes the status of this node for other members. Set by [`Backend::report_status`].
-    pub encode_status: OnceLock<EncodeStatus>,
-    /// Set by [`Backend::serve_timeline`].
-    pub receive_timeline: OnceLock<ReceiveTimeline>,
-    /// Set by [`Backend::serve_peer_pages`].
-    pub peer_pages: OnceLock<PeerPages>,
+    /// Set by [`Backend::serve_peers`].
+    pub peer_handler: OnceLock<Box<dyn PeerHandler>>,
     read_indexes: reads::ReadIndexCounters,
     /// All alarms that the metrics have ever reported.
     known_alarms: std::sync::Mutex<BTreeSet<Alarm>>,
@@ -406,10 +440,6 @@ impl Inner {
     }
 }
 
-type EncodeStatus = Box<dyn Fn(&Backend) -> Bytes + Send + Sync>;
-type ReceiveTimeline = Box<dyn Fn(Bytes) -> Result<Bytes, PeerError> + Send + Sync>;
-type PeerPages = fn(&Backend, &str) -> Option<Page>;
-
 /// Writes.
 impl Client {
     /// Writes a key.
@@ -435,7 +465,7 @@ impl Client {
     /// Those of [`Client::put`]. Also [`KvError::LeaseNotFound`], and [`KvError::KeyNotFound`] if
     /// the value or the lease of a missing key is to be kept.
     pub async fn put_with(&self, request: PutRequest) -> Result<PutResponse, Error> {
-        Ok(self.serve_put(request).await?.response)
+        Ok(self.backend.serve_put(request).await?.response)
     }
 
     /// Deletes a key. Returns whether it existed.
@@ -458,7 +488,7 @@ impl Client {
         &self,
         request: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Error> {
-        Ok(self.serve_delete_range(request).await?.response)
+        Ok(self.backend.serve_delete_range(request).await?.response)
     }
 
     /// Executes a transaction. A transaction that only reads does not go through the log, and
@@ -474,7 +504,7 @@ impl Client {
         request: TxnRequest,
         consistency: Consistency,
     ) -> Result<TxnResponse, Error> {
-        Ok(self.serve_txn(request, consistency).await?.response)
+        Ok(self.backend.serve_txn(request, consistency).await?.response)
     }
 
     /// Deletes the history below a revision. The members then remove it from their disks in the
@@ -487,7 +517,7 @@ impl Client {
     /// [`Error::is_outcome_unknown`].
     pub async fn compact(&self, revision: Revision) -> Result<CompactResponse, Error> {
         let operation = Operation::Compact(CompactRequest { revision });
-        let Response::Compact(response) = self.write(operation).await? else {
+        let Response::Compact(response) = self.backend.write(operation).await? else {
             unreachable!("the response to a compaction is a compact response")
         };
 
@@ -503,17 +533,23 @@ impl Client {
     pub async fn compact_physical(&self, revision: Revision) -> Result<CompactResponse, Error> {
         let response = self.compact(revision).await?;
 
-        while !self.inner.reader.view().is_compaction_finished() {
-            if self.inner.replica.has_ended() {
+        while !self.backend.inner.reader.view().is_compaction_finished() {
+            if self.backend.inner.replica.has_ended() {
                 return Err(Error::Stopped);
             }
-            self.inner.replica.sleep(COMPACTION_POLL).await;
+            self.backend.inner.replica.sleep(COMPACTION_POLL).await;
         }
         Ok(response)
     }
+}
 
-    /// See [`Backend::serve_put`].
-    pub(crate) async fn serve_put(
+impl Backend {
+    /// Like [`Client::put_with`], for a server.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Client::put_with`].
+    pub async fn serve_put(
         &self,
         request: PutRequest,
     ) -> Result<MeteredResponse<PutResponse>, Error> {
@@ -524,8 +560,12 @@ impl Client {
         }))
     }
 
-    /// See [`Backend::serve_delete_range`].
-    pub(crate) async fn serve_delete_range(
+    /// Like [`Client::delete_range`], for a server.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Client::delete_range`].
+    pub async fn serve_delete_range(
         &self,
         request: DeleteRangeRequest,
     ) -> Result<MeteredResponse<DeleteRangeResponse>, Error> {
@@ -538,8 +578,12 @@ impl Client {
         ))
     }
 
-    /// See [`Backend::serve_txn`].
-    pub(crate) async fn serve_txn(
+    /// Like [`Client::txn`], for a server.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Client::txn`].
+    pub async fn serve_txn(
         &self,
         request: TxnRequest,
         consistency: Consistency,
@@ -743,14 +787,14 @@ struct AdmittedWrite {
 
 /// Readiness.
 impl Client {
-    /// Waits until this node can serve linearizable reads, which needs a leader. Unlike
-    /// [`Client::wait_until_ready`], each call asks the leader again.
+    /// Waits until this node has applied every write that was acknowledged, on any node, before this
+    /// call. Serializable reads then see those writes. Each call needs a leader with a quorum.
     ///
     /// # Errors
     ///
     /// [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
-    pub async fn ready(&self) -> Result<(), Error> {
-        self.view(Consistency::Linearizable).await.map(|_| ())
+    pub async fn read_barrier(&self) -> Result<(), Error> {
+        self.backend.read_barrier().await
     }
 
     /// Waits until this node has caught up with a leader once since its start. From then on, its
@@ -761,7 +805,7 @@ impl Client {
     ///
     /// [`Error::Stopped`].
     pub async fn wait_until_ready(&self) -> Result<(), Error> {
-        self.inner.replica.wait_until_ready().await.map_err(|_| Error::Stopped)
+        self.backend.wait_until_ready().await
     }
 
     /// Like [`Client::wait_until_ready`], without waiting. A server must serve no data until this
@@ -771,10 +815,45 @@ impl Client {
     ///
     /// What the node is waiting for.
     pub fn check_ready(&self) -> Result<(), NotReady> {
-        self.inner.replica.check_ready()
+        self.backend.check_ready()
     }
 
     /// The header for a response.
+    pub fn header(&self) -> Header {
+        self.backend.header()
+    }
+
+    /// The latest revision that this node has applied.
+    pub fn revision(&self) -> Revision {
+        self.backend.revision()
+    }
+
+    /// Whether the leader is known.
+    pub fn has_leader(&self) -> bool {
+        self.backend.has_leader()
+    }
+}
+
+impl Backend {
+    /// See [`Client::wait_until_ready`].
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Client::wait_until_ready`].
+    pub async fn wait_until_ready(&self) -> Result<(), Error> {
+        self.inner.replica.wait_until_ready().await.map_err(|_| Error::Stopped)
+    }
+
+    /// See [`Client::check_ready`].
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Client::check_ready`].
+    pub fn check_ready(&self) -> Result<(), NotReady> {
+        self.inner.replica.check_ready()
+    }
+
+    /// See [`Client::header`].
     pub fn header(&self) -> Header {
         let term = self.inner.replica.leadership().borrow().term;
         self.header_in(term)
@@ -788,12 +867,12 @@ impl Client {
         }
     }
 
-    /// The latest revision that this node has applied.
+    /// See [`Client::revision`].
     pub fn revision(&self) -> Revision {
         Revision(self.inner.reader.view().revision())
     }
 
-    /// Whether the leader is known.
+    /// See [`Client::has_leader`].
     pub fn has_leader(&self) -> bool {
         self.inner.replica.leadership().borrow().leader.is_some()
     }
@@ -803,8 +882,8 @@ impl Maintenance<'_> {
     /// The status of the node.
     pub fn status(self) -> NodeStatus {
         // This comes first, so that it holds for the view.
-        let is_ready = self.client.check_ready().is_ok();
-        let inner = &self.client.inner;
+        let is_ready = self.backend.check_ready().is_ok();
+        let inner = &self.backend.inner;
         let status = inner.replica.status();
         let view = inner.reader.view();
         let space = inner.replica.space();
@@ -815,7 +894,7 @@ impl Maintenance<'_> {
         let in_use = inner.store.bytes_in_use(&view.keyspace_bytes()).unwrap_or(db_bytes);
 
         NodeStatus {
-            header: self.client.header_in(status.hard_state.term),
+            header: self.backend.header_in(status.hard_state.term),
             role: status.role,
             leader: status.leader,
             is_ready,
@@ -833,14 +912,14 @@ impl Maintenance<'_> {
             diagnosis: inner.replica.diagnosis(),
             alarms: inner.alarms(&view),
             waiting: inner.replica.pending_calls(),
-            leases: self.client.lease_counts(),
+            leases: self.backend.lease_counts(),
             watches: inner.reader.watch_hub().counts(),
         }
     }
 
     /// What the node has done since it started.
     pub fn activity(self) -> NodeActivity {
-        let Inner { reader, read_indexes, defragmenting, .. } = &*self.client.inner;
+        let Inner { reader, read_indexes, defragmenting, .. } = &*self.backend.inner;
         NodeActivity {
             applied: reader.activity(),
             compact_revision: Revision(reader.view().compact_revision()),
@@ -856,8 +935,8 @@ impl Maintenance<'_> {
     ///
     /// If the read is linearizable: [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
     pub async fn alarms(self, consistency: Consistency) -> Result<Vec<Alarm>, Error> {
-        let view = self.client.view(consistency).await?;
-        Ok(self.client.inner.alarms(&view))
+        let view = self.backend.view(consistency).await?;
+        Ok(self.backend.inner.alarms(&view))
     }
 
     /// Raises an alarm, which stays until [`Maintenance::clear_alarm`] clears it. As in etcd, it
@@ -868,7 +947,7 @@ impl Maintenance<'_> {
     /// [`Error::TooManyRequests`] at that limit. After [`Error::TimedOut`] or [`Error::Stopped`] it
     /// may still take effect; see [`Error::is_outcome_unknown`].
     pub async fn raise_alarm(self, alarm: Alarm) -> Result<(), Error> {
-        let raised = self.client.inner.reader.alarms();
+        let raised = self.backend.inner.reader.alarms();
         if raised.iter().count() >= MAX_ALARMS && raised.source(alarm).is_none() {
             return Err(Error::TooManyRequests);
         }
@@ -889,7 +968,7 @@ impl Maintenance<'_> {
 
     async fn change_alarm(self, action: AlarmAction, alarm: Alarm) -> Result<Option<Alarm>, Error> {
         let request = AlarmRequest { action, alarm, source: AlarmSource::Operator };
-        match self.client.write(Operation::Alarm(request)).await? {
+        match self.backend.write(Operation::Alarm(request)).await? {
             Response::Alarm(alarm) => Ok(alarm),
             _ => unreachable!("the response to an alarm request is an alarm response"),
         }

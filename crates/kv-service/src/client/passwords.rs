@@ -36,7 +36,7 @@ use bytes::Bytes;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use super::{Client, Consistency};
+use super::{Backend, Consistency};
 use crate::error::Error;
 
 /// The costs that bcrypt supports.
@@ -114,9 +114,13 @@ impl PasswordChecker {
     }
 }
 
-impl Client {
-    /// See [`Backend::hash_password`](super::Backend::hash_password).
-    pub(crate) async fn hash_password(&self, password: &str) -> Result<Bytes, Error> {
+impl Backend {
+    /// Hashes a new password.
+    ///
+    /// # Errors
+    ///
+    /// `AuthError::PasswordTooLong` above 72 bytes, or [`Error::Stopped`].
+    pub async fn hash_password(&self, password: &str) -> Result<Bytes, Error> {
         if password.len() > MAX_PASSWORD_BYTES {
             return Err(AuthError::PasswordTooLong.into());
         }
@@ -132,8 +136,14 @@ impl Client {
         hash.map(Bytes::from).map_err(Error::internal)
     }
 
-    /// See [`Backend::check_password`](super::Backend::check_password).
-    pub(crate) async fn check_password(
+    /// Verifies the password of a login from an address, and returns the caller. Each check that
+    /// fails is logged.
+    ///
+    /// # Errors
+    ///
+    /// An `AuthError` if the login fails, [`Error::TooManyRequests`] if it is throttled, and the
+    /// errors of [`Client::read_barrier`].
+    pub async fn check_password(
         &self,
         name: &str,
         password: &str,
@@ -344,34 +354,34 @@ mod tests {
     }
 
     /// Enables authentication. The password of `root` is `new`.
-    async fn add_root(client: &Client) {
+    async fn add_root(backend: &Backend) {
         let password_hash = Some(cheap_hash("new"));
         let add = AuthChange::AddUser { user: "root".into(), password_hash };
-        client.auth().change(add).await.expect("add the user");
-        client.auth().grant_role("root", "root").await.expect("the user exists");
-        client.auth().enable().await.expect("root has its role");
+        backend.auth().change(add).await.expect("add the user");
+        backend.auth().grant_role("root", "root").await.expect("the user exists");
+        backend.auth().enable().await.expect("root has its role");
     }
 
-    async fn fail_login(client: &Client, password: &str) {
-        let login = client.check_password("root", password, None).await;
+    async fn fail_login(backend: &Backend, password: &str) {
+        let login = backend.check_password("root", password, None).await;
         assert_eq!(login.err(), Some(AuthError::LoginFailed.into()), "{password}");
     }
 
     #[tokio::test]
     async fn only_different_wrong_passwords_add_to_the_backoff() {
         let (service, _directory) = crate::service::tests::single_node().await;
-        let client = service.client();
-        add_root(&client).await;
-        let queue = client.inner.auth.passwords.user_queue(None, "root");
+        let backend = Backend::from(service.client());
+        add_root(&backend).await;
+        let queue = backend.inner.auth.passwords.user_queue(None, "root");
 
         for password in ["old", "older", "old", "old", "older"] {
-            fail_login(&client, password).await;
+            fail_login(&backend, password).await;
         }
         assert_eq!(queue.lock().await.count, 2);
 
-        client.check_password("root", "new", None).await.expect("log in");
+        backend.check_password("root", "new", None).await.expect("log in");
         for password in ["old", "guess"] {
-            fail_login(&client, password).await;
+            fail_login(&backend, password).await;
         }
         assert_eq!(queue.lock().await.count, 1);
         service.stop().await.expect("stop the node");
@@ -380,21 +390,21 @@ mod tests {
     #[tokio::test]
     async fn queued_retries_need_no_check_until_the_password_changes() {
         let (service, _directory) = crate::service::tests::single_node().await;
-        let client = service.client();
-        add_root(&client).await;
-        let passwords = &client.inner.auth.passwords;
+        let backend = Backend::from(service.client());
+        add_root(&backend).await;
+        let passwords = &backend.inner.auth.passwords;
         let other_login = passwords.address_queue(None).unwrap();
 
         // Each check adds a hash.
         for _ in 0..3 {
-            fail_login(&client, "old").await;
+            fail_login(&backend, "old").await;
         }
         assert_eq!(other_login.lock().await.0.len(), 1);
 
         let change =
             AuthChange::ChangePassword { user: "root".into(), password_hash: cheap_hash("old") };
-        client.auth().change(change).await.expect("change the password back");
-        client.check_password("root", "old", None).await.expect("the password is right again");
+        backend.auth().change(change).await.expect("change the password back");
+        backend.check_password("root", "old", None).await.expect("the password is right again");
 
         drop(other_login);
         let next_login = passwords.address_queue(None).unwrap();
@@ -417,11 +427,11 @@ mod tests {
     #[tokio::test]
     async fn a_cancelled_login_keeps_the_turn_of_its_address_while_it_has_a_thread() {
         let (service, _directory) = crate::service::tests::single_node().await;
-        let client = service.client();
-        client.auth().add_user("root", None).await.expect("add the user");
-        client.auth().grant_role("root", "root").await.expect("the user exists");
-        client.auth().enable().await.expect("root has its role");
-        let passwords = &client.inner.auth.passwords;
+        let backend = Backend::from(service.client());
+        backend.auth().add_user("root", None).await.expect("add the user");
+        backend.auth().grant_role("root", "root").await.expect("the user exists");
+        backend.auth().enable().await.expect("root has its role");
+        let passwords = &backend.inner.auth.passwords;
         let all_threads = passwords.threads.available_permits();
         let has_thread = || passwords.threads.available_permits() < all_threads;
         let start = async {
@@ -431,7 +441,7 @@ mod tests {
         };
         tokio::select! {
             biased;
-            _ = client.check_password("root", "guess", None) => {}
+            _ = backend.check_password("root", "guess", None) => {}
             () = start => {}
         }
         let has_turn = passwords.address_queue(None).unwrap().try_lock().is_err();

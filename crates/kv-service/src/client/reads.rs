@@ -33,7 +33,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Client, Consistency, Inner, Maintenance};
+use super::{Backend, Client, Consistency, Inner, Maintenance};
 use crate::error::Error;
 
 /// A quick read is aborted after this many bytes of rows.
@@ -86,7 +86,7 @@ impl Client {
     /// a quorum, or [`Error::Stopped`].
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, Error> {
         let request = RangeRequest::new(KeyRange::single(key));
-        Ok(self.serve_range(request, Consistency::Linearizable).await?.response.kvs.pop())
+        Ok(self.backend.serve_range(request, Consistency::Linearizable).await?.response.kvs.pop())
     }
 
     /// Reads a range of keys.
@@ -101,11 +101,17 @@ impl Client {
         request: RangeRequest,
         consistency: Consistency,
     ) -> Result<RangeResponse, Error> {
-        Ok(self.serve_range(request, consistency).await?.response)
+        Ok(self.backend.serve_range(request, consistency).await?.response)
     }
+}
 
-    /// See [`Backend::serve_range`](super::Backend::serve_range).
-    pub(crate) async fn serve_range(
+impl Backend {
+    /// Like [`Client::range`], for a server.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Client::range`].
+    pub async fn serve_range(
         &self,
         request: RangeRequest,
         consistency: Consistency,
@@ -113,7 +119,7 @@ impl Client {
         check_range(&request)?;
 
         if consistency == Consistency::Linearizable {
-            self.read_index().await?;
+            self.read_barrier().await?;
         }
         let needs = [RequiredPermission::Keys(Access::Read, request.range.clone())];
 
@@ -148,8 +154,12 @@ impl Client {
         Some(served.map_err(Error::from))
     }
 
-    /// See [`Backend::read_latest`](super::Backend::read_latest).
-    pub(crate) async fn read_latest<T: Send + 'static>(
+    /// Reads the latest state on a thread for long reads.
+    ///
+    /// # Errors
+    ///
+    /// The error of `read`, or [`Error::Stopped`].
+    pub async fn read_latest<T: Send + 'static>(
         &self,
         read: impl FnOnce(&KvView) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
@@ -165,13 +175,17 @@ impl Client {
     /// Returns the state for a read. A linearizable read waits for the read index first.
     pub(crate) async fn view(&self, consistency: Consistency) -> Result<KvView, Error> {
         if consistency == Consistency::Linearizable {
-            self.read_index().await?;
+            self.read_barrier().await?;
         }
         Ok(self.inner.reader.view())
     }
 
-    /// Waits for the read index, and counts the wait if it fails or is slow.
-    async fn read_index(&self) -> Result<(), Error> {
+    /// See [`Client::read_barrier`]. A wait that fails or is slow is counted.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
+    pub async fn read_barrier(&self) -> Result<(), Error> {
         let start = Instant::now();
         let counters = &self.inner.read_indexes;
         let result = self.inner.replica.read_index().await;
@@ -184,16 +198,16 @@ impl Client {
         Ok(result?)
     }
 
-    /// Like [`Client::scan`], but authorizes the read against the state that it reads.
+    /// Like [`Backend::scan`], but authorizes the read against the state that it reads.
     pub(super) async fn read_authorized<T: Send + 'static>(
         &self,
         needs: Vec<RequiredPermission>,
         read: impl Fn(&KvView, &mut Meter) -> Result<T, Error> + Send + 'static,
     ) -> Result<MeteredResponse<T>, Error> {
-        let client = self.clone();
+        let backend = self.clone();
         let checked = needs.clone();
         let read = move |view: &KvView, meter: &mut Meter| {
-            client.check_on(view, &checked).and_then(|()| read(view, meter))
+            backend.check_on(view, &checked).and_then(|()| read(view, meter))
         };
         let served = self.scan(read).await;
         let rejection = served.as_ref().err().filter(|error| error.auth().is_some());
@@ -210,7 +224,7 @@ impl Client {
         self.scan_view(None, 0, read).await
     }
 
-    /// Like [`Client::scan`], on a given view if there is one, for a response that is expected to
+    /// Like [`Backend::scan`], on a given view if there is one, for a response that is expected to
     /// have `expected_bytes`.
     pub(super) async fn scan_view<T: Send + 'static>(
         &self,
@@ -279,8 +293,8 @@ impl Maintenance<'_> {
     ///
     /// [`Error::Request`] if the revision is compacted or in the future, or [`Error::Stopped`].
     pub async fn hash_kv(self, revision: Revision) -> Result<HashKv, Error> {
-        self.client.authorize_root("").await?;
-        self.client.inner.hash_view(self.client.inner.reader.view(), revision.0).await
+        self.backend.authorize_root("").await?;
+        self.backend.inner.hash_view(self.backend.inner.reader.view(), revision.0).await
     }
 
     /// A hash of the whole store, with the index of the last entry that it includes.
@@ -289,8 +303,8 @@ impl Maintenance<'_> {
     ///
     /// [`Error::Storage`] or [`Error::Stopped`].
     pub async fn state_hash(self) -> Result<(Index, StateHash), Error> {
-        self.client.authorize_root("").await?;
-        self.client.read_latest(|view| Ok((view.applied().index, view.state_hash()?))).await
+        self.backend.authorize_root("").await?;
+        self.backend.read_latest(|view| Ok((view.applied().index, view.state_hash()?))).await
     }
 
     /// The latest revision, and the lowest 32 bits of [`Maintenance::state_hash`]. Members that
@@ -300,8 +314,8 @@ impl Maintenance<'_> {
     ///
     /// [`Error::Storage`] or [`Error::Stopped`].
     pub async fn hash(self) -> Result<(Revision, u32), Error> {
-        self.client.authorize_root("").await?;
-        self.client
+        self.backend.authorize_root("").await?;
+        self.backend
             .read_latest(|view| Ok((Revision(view.revision()), view.state_hash()?.0 as u32)))
             .await
     }
@@ -413,11 +427,11 @@ mod tests {
     #[tokio::test]
     async fn a_long_read_ends_when_its_caller_is_gone() {
         let (service, _directory) = crate::service::tests::single_node().await;
-        let client = service.client();
+        let backend = Backend::from(service.client());
         let (sender, mut reports) = unbounded_channel();
 
         let scanning = sender.clone();
-        let scan = client.scan(move |view, _| read_forever(view, &scanning));
+        let scan = backend.scan(move |view, _| read_forever(view, &scanning));
         let long_attempt = async {
             for expected in ["started", "aborted", "started"] {
                 assert_eq!(reports.recv().await, Some(expected));
@@ -430,7 +444,7 @@ mod tests {
         }
         assert_eq!(reports.recv().await, Some("aborted"));
 
-        let read = client.read_latest(move |view| read_forever(view, &sender));
+        let read = backend.read_latest(move |view| read_forever(view, &sender));
         tokio::select! {
             biased;
             _ = read => panic!("the read has ended by itself"),

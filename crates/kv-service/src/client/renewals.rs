@@ -30,7 +30,7 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Client, Inner, LeaseTime};
+use super::{Backend, Inner, LeaseTime};
 use crate::RETRY_BACKOFF;
 use crate::calls::{LeaseReply, LeaseRequest, MAX_LEASE_REQUESTS};
 use crate::error::Error;
@@ -99,7 +99,7 @@ impl LeaseTracker {
 /// Renews many leases of one client in batches, as a keep-alive stream does.
 /// [`Backend::renewals`](crate::server::Backend::renewals) returns it.
 pub struct RenewalBatch {
-    client: Client,
+    backend: Backend,
     /// In the order of arrival, with its time.
     pending: Vec<(LeaseRequest, Instant)>,
     /// How many of them are left over from the last batch.
@@ -112,10 +112,10 @@ impl fmt::Debug for RenewalBatch {
     }
 }
 
-impl Client {
-    /// See [`Backend::renewals`](super::Backend::renewals).
-    pub(crate) fn renewals(&self) -> RenewalBatch {
-        RenewalBatch { client: self.clone(), pending: Vec::new(), retries: 0 }
+impl Backend {
+    /// Starts a series of renewals.
+    pub fn renewals(&self) -> RenewalBatch {
+        RenewalBatch { backend: self.clone(), pending: Vec::new(), retries: 0 }
     }
 
     /// Sends one request to the leader, which may be this node, and retries until it is served.
@@ -152,7 +152,7 @@ impl RenewalBatch {
     /// Whether the next batch is full. The more clients wait for the leader, the smaller are their
     /// batches, so that no client's renewal waits long behind those of others.
     pub fn is_full(&self) -> bool {
-        let clients = 1 + self.client.inner.leases.waiting.load(Ordering::Relaxed);
+        let clients = 1 + self.backend.inner.leases.waiting.load(Ordering::Relaxed);
         let share = MAX_LEASE_REQUESTS.div_ceil(clients);
         self.pending.len() >= MAX_LEASE_REQUESTS.min(self.retries + share)
     }
@@ -163,7 +163,7 @@ impl RenewalBatch {
     ///
     /// If the client may not renew this lease.
     pub async fn add(&mut self, lease: LeaseId) -> Result<(), Error> {
-        self.client.authorize(&[RequiredPermission::LeaseKeys(Access::Write, lease)], "").await?;
+        self.backend.authorize(&[RequiredPermission::LeaseKeys(Access::Write, lease)], "").await?;
         self.pending.push((LeaseRequest { lease, renews: true }, Instant::now()));
         Ok(())
     }
@@ -177,7 +177,7 @@ impl RenewalBatch {
     /// [`Error::TimedOut`] if a renewal has been pending for the timeout of a request, or
     /// [`Error::Stopped`].
     pub async fn send(&mut self) -> Result<Vec<(LeaseId, Option<LeaseTime>)>, Error> {
-        let inner = &self.client.inner;
+        let inner = &self.backend.inner;
         let sent = Instant::now();
         if self.pending.first().is_some_and(|(_, arrived)| sent - *arrived >= inner.limits.timeout)
         {
@@ -333,10 +333,10 @@ impl Inner {
 }
 
 /// Starts the node's background tasks for leases.
-pub(crate) fn run(client: &Client, queue: LeaseQueue) {
-    let runtime = &client.inner.runtime;
-    runtime.spawn(send_to_leader(Arc::clone(&client.inner), queue));
-    runtime.spawn(expire_leases(client.clone()));
+pub(crate) fn run(backend: &Backend, queue: LeaseQueue) {
+    let runtime = &backend.inner.runtime;
+    runtime.spawn(send_to_leader(Arc::clone(&backend.inner), queue));
+    runtime.spawn(expire_leases(backend.clone()));
 }
 
 /// Sends the requests of all callers to the leader, in batches.
@@ -392,8 +392,8 @@ async fn ask_leader(inner: &Arc<Inner>, requests: &[LeaseRequest]) -> Vec<LeaseR
 }
 
 /// Runs the [`LeaseKeeper`] on a timer until the node has ended, and proposes what it returns.
-async fn expire_leases(client: Client) {
-    let inner = &client.inner;
+async fn expire_leases(backend: Backend) {
+    let inner = &backend.inner;
     let mut leadership = inner.replica.leadership();
 
     while !inner.replica.has_ended() {
@@ -419,7 +419,7 @@ async fn expire_leases(client: Client) {
         // When the leadership changes, the keeper must run again without waiting for the proposals.
         tokio::select! {
             biased;
-            () = propose(&client, due) => {}
+            () = propose(&backend, due) => {}
             _ = leadership.changed() => continue,
         }
 
@@ -453,9 +453,9 @@ async fn run_keeper(inner: &Arc<Inner>) -> Result<Vec<Operation>, Error> {
 ///
 /// This waits until they are applied. Otherwise a stalled state machine would make the keeper
 /// propose the same expiries again and again.
-async fn propose(client: &Client, mut operations: Vec<Operation>) {
-    let inner = &client.inner;
-    operations.retain(|operation| client.admit(operation).is_ok());
+async fn propose(backend: &Backend, mut operations: Vec<Operation>) {
+    let inner = &backend.inner;
+    operations.retain(|operation| backend.admit(operation).is_ok());
     inner.keep_expiries_that_fit(&mut operations);
     let Some(position) = inner.commit(&operations).await else { return };
 
@@ -488,15 +488,15 @@ mod tests {
     #[tokio::test]
     async fn leases_expire_while_all_threads_for_reads_are_busy() {
         let (service, _directory) = crate::service::tests::single_node().await;
-        let client = service.client();
-        client.ready().await.expect("a single node leads at once");
+        let backend = Backend::from(service.client());
+        backend.read_barrier().await.expect("a single node leads at once");
         let end = CancellationToken::new();
         for _ in 0..READ_THREADS {
             let end = end.clone();
             let read = move || Handle::current().block_on(end.cancelled());
-            client.inner.read_threads.spawn_blocking(read);
+            backend.inner.read_threads.spawn_blocking(read);
         }
-        let run = run_keeper(&client.inner);
+        let run = run_keeper(&backend.inner);
         let ran = tokio::time::timeout(Duration::from_secs(120), run).await;
         assert_eq!(ran.expect("the keeper runs without a read thread"), Ok(Vec::new()));
         end.cancel();

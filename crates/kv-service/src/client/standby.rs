@@ -9,13 +9,13 @@ use crate::error::Error;
 impl Maintenance<'_> {
     /// Whether the cluster is a standby. This is cheaper than [`Maintenance::standby_status`].
     pub fn is_standby(self) -> bool {
-        self.client.inner.reader.is_standby()
+        self.backend.inner.reader.is_standby()
     }
 
     /// The revision and the state as a standby, as far as this node has applied the log. After
-    /// [`Client::ready`](super::Client::ready), this is a linearizable read.
+    /// [`Client::read_barrier`](super::Client::ready), this is a linearizable read.
     pub fn standby_status(self) -> StandbyStatus {
-        let view = self.client.inner.reader.view();
+        let view = self.backend.inner.reader.view();
         StandbyStatus { revision: Revision(view.revision()), standby: view.standby().cloned() }
     }
 
@@ -26,7 +26,7 @@ impl Maintenance<'_> {
     /// A [`StandbyError`](balsa_kv_statemachine::standby::StandbyError), or those of a put. The
     /// command is safe to repeat after any error.
     pub async fn execute_standby(self, command: StandbyCommand) -> Result<StandbyStatus, Error> {
-        match self.client.write(Operation::Standby(Box::new(command))).await? {
+        match self.backend.write(Operation::Standby(Box::new(command))).await? {
             Response::Standby(status) => Ok(*status),
             _ => unreachable!("the response to a standby's command is its status"),
         }

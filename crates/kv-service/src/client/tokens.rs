@@ -20,7 +20,7 @@ use balsa_panics::recover;
 use balsa_raft_core::Index;
 use tokio::time::Instant;
 
-use super::{Backend, Client, Identity};
+use super::{Backend, Identity};
 use crate::error::Error;
 
 /// The maximum number of tokens. Each takes about 200 bytes.
@@ -140,20 +140,20 @@ impl Backend {
     }
 }
 
-impl Client {
+impl Backend {
     async fn catch_up_tokens(&self) -> Result<(), Error> {
         let start = self.inner.environment().now();
-        self.ready().await?;
+        self.read_barrier().await?;
         self.inner.auth.tokens.caught_up(start);
         Ok(())
     }
 }
 
 /// Regularly checks that the node is up to date, until it has ended.
-pub(crate) async fn track_lag(client: Client) {
-    while !client.inner.replica.has_ended() {
-        let interval = match client.catch_up_tokens().await {
-            Ok(()) => client.inner.auth.tokens.check_interval(),
+pub(crate) async fn track_lag(backend: Backend) {
+    while !backend.inner.replica.has_ended() {
+        let interval = match backend.catch_up_tokens().await {
+            Ok(()) => backend.inner.auth.tokens.check_interval(),
             Err(_) => MIN_CHECK_INTERVAL,
         };
         tokio::time::sleep(interval).await;

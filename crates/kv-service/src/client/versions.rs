@@ -4,7 +4,7 @@
 use balsa_kv_statemachine::FIRST_FORMAT;
 pub use balsa_raft_replica::FormatVersions;
 
-use super::{Client, Cluster};
+use super::{Backend, Cluster};
 use crate::error::Error;
 
 impl Cluster<'_> {
@@ -14,12 +14,12 @@ impl Cluster<'_> {
     ///
     /// If the disk cannot be read.
     pub fn format_versions(self) -> Result<FormatVersions, Error> {
-        let data = self.client.inner.reader.view().format_version()?;
-        Ok(self.client.inner.replica.format_versions(data))
+        let data = self.backend.inner.reader.view().format_version()?;
+        Ok(self.backend.inner.replica.format_versions(data))
     }
 }
 
-impl Client {
+impl Backend {
     /// Rejects a command of this format version if some member could not apply it.
     pub(crate) fn check_format_version(&self, needed: u32) -> Result<(), Error> {
         // Every release knows most commands.

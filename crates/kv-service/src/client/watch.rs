@@ -23,7 +23,7 @@ use tokio::sync::futures::OwnedNotified;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::Client;
+use super::{Backend, Client};
 use crate::error::Error;
 
 /// If the watch thread finds at least this many new revisions at once, the store is busy.
@@ -64,7 +64,7 @@ impl Client {
     /// [`WatchRequest::start_revision`] on.
     ///
     /// "Now" is this node's revision, which may be behind the cluster's, especially just after a
-    /// restart. Call [`Client::ready`] first to skip all earlier writes.
+    /// restart. Call [`Client::read_barrier`] first to skip all earlier writes.
     ///
     /// ```no_run
     /// # async fn run(client: balsa_kv_service::Client) -> Result<(), balsa_kv_service::Error> {
@@ -81,13 +81,15 @@ impl Client {
     /// If the range is empty or not permitted, the revision is negative, or there are too many
     /// watches.
     pub fn watch(&self, request: impl Into<WatchRequest>) -> Result<Watch, Error> {
-        let mut stream = self.watch_stream();
+        let mut stream = self.backend.watch_stream();
         stream.add(0, request.into())?;
         Ok(Watch { stream, events: Vec::new().into_iter(), memory: Vec::new(), has_ended: false })
     }
+}
 
-    /// See [`Backend::watch_stream`](super::Backend::watch_stream).
-    pub(crate) fn watch_stream(&self) -> NodeWatchStream {
+impl Backend {
+    /// A stream without watchers.
+    pub fn watch_stream(&self) -> NodeWatchStream {
         let watchers = self.accounts.calls.clone();
         let events = self.accounts.events.clone();
         let memory = WatchMemory { watchers, events, copies: self.copies };
@@ -99,7 +101,7 @@ impl Client {
             checked: self.auth().status(),
             denied: Vec::new(),
             stopping: Box::pin(self.inner.stopping.clone().cancelled_owned()),
-            client: self.clone(),
+            backend: self.clone(),
         }
     }
 
@@ -168,7 +170,7 @@ pub struct NodeWatchStream {
     checked: AuthStatus,
     /// The watchers that have lost their permission, until that is returned.
     denied: Vec<i64>,
-    client: Client,
+    backend: Backend,
 }
 
 impl fmt::Debug for NodeWatchStream {
@@ -197,7 +199,7 @@ impl NodeWatchStream {
     /// Those of [`Client::watch`].
     pub fn add(&mut self, id: i64, request: WatchRequest) -> Result<i64, Error> {
         let need = RequiredPermission::Keys(Access::Read, request.range.clone());
-        self.client.authorize_on(&self.client.inner.reader.view(), &[need])?;
+        self.backend.authorize_on(&self.backend.inner.reader.view(), &[need])?;
         Ok(self.watchers.add(id, request)?)
     }
 
@@ -214,7 +216,7 @@ impl NodeWatchStream {
 
             let update = self.poll_update(context)?;
             while update.is_pending() && self.auth_changed.as_mut().poll(context).is_ready() {
-                self.auth_changed = self.client.auth_changed();
+                self.auth_changed = self.backend.auth_changed();
             }
 
             // This runs after the update was taken, so it sees every revocation that precedes the
@@ -237,15 +239,17 @@ impl NodeWatchStream {
 
     /// Checks all watchers again, if users or roles have changed.
     fn end_denied_watchers(&mut self) -> Result<(), Error> {
-        if self.client.auth().status() == self.checked {
+        if self.backend.auth().status() == self.checked {
             return Ok(());
         }
 
-        let view = self.client.inner.reader.view();
+        let view = self.backend.inner.reader.view();
         for (watcher, range) in self.watchers.ranges() {
             let needs = [RequiredPermission::Keys(Access::Read, range.clone())];
-            let Err(error) = view.authorize(&self.client.identity.caller, &needs) else { continue };
-            match self.client.recorded(&needs, "", Err(error.into())) {
+            let Err(error) = view.authorize(&self.backend.identity.caller, &needs) else {
+                continue;
+            };
+            match self.backend.recorded(&needs, "", Err(error.into())) {
                 Err(error) if error.auth() == Some(AuthError::PermissionDenied) => {
                     self.denied.push(watcher)
                 }
@@ -285,8 +289,8 @@ impl NodeWatchStream {
             if self.reading.is_none()
                 && let Some(history) = self.watchers.history()
             {
-                let reading = read_history(self.client.clone(), history);
-                let reading = self.client.inner.runtime.spawn(reading);
+                let reading = read_history(self.backend.clone(), history);
+                let reading = self.backend.inner.runtime.spawn(reading);
                 self.reading = Some(AbortOnDropHandle::new(reading));
             }
 
@@ -299,15 +303,15 @@ impl NodeWatchStream {
     }
 }
 
-async fn read_history(client: Client, mut history: HistoryReader) -> Result<(), Error> {
-    let responses = &client.accounts.responses;
+async fn read_history(backend: Backend, mut history: HistoryReader) -> Result<(), Error> {
+    let responses = &backend.accounts.responses;
     let memory = responses.acquire(history.memory_needed(responses.largest())).await;
-    let thread = client.accounts.long_reads.acquire(1).await;
+    let thread = backend.accounts.long_reads.acquire(1).await;
     let read = move || {
         let _thread = thread;
         history.run(memory)
     };
-    Ok(client.on_read_thread(read).await??)
+    Ok(backend.on_read_thread(read).await??)
 }
 
 /// Fans new changes out to a store's watchers, on a dedicated thread, until the token is cancelled

@@ -69,7 +69,7 @@ impl TestServer {
         configure: impl FnOnce(NodeBuilder) -> NodeBuilder,
     ) -> TestServer {
         let served = TestServer::launch(options, STEP_TIMEOUT, configure).await;
-        served.client.ready().await.expect("node becomes ready");
+        served.client.read_barrier().await.expect("node becomes ready");
         served
     }
 

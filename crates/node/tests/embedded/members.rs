@@ -56,7 +56,7 @@ async fn a_new_member_started_as_an_initial_member_reports_the_running_cluster()
     assert_ne!(own_id(&two), added.id);
     two.stop().await.expect("stop the node");
     let one = initial_member().start().await.expect("restart node");
-    one.client().ready().await.expect("node becomes ready");
+    one.client().read_barrier().await.expect("node becomes ready");
     let two = new_member()
         .cluster(|cluster| cluster.join_existing = true)
         .start()
@@ -139,7 +139,7 @@ async fn a_new_member_gets_a_snapshot_and_replaces_the_first_one() {
     assert_eq!(members.len(), 2);
     let two = new_member().start().await.expect("join cluster");
     assert_eq!(own_id(&two), added.id);
-    two.client().ready().await.expect("new member catches up");
+    two.client().read_barrier().await.expect("new member catches up");
     until_equal(&[&one, &two]).await;
     until("the new member's name to be published", async || {
         let members = two.client().cluster().members(Consistency::Linearizable).await;

@@ -249,7 +249,7 @@ impl Standby {
         self.network.heal();
         let clients: Vec<Client> = self.running.values().map(|(_, node)| node.client()).collect();
         for client in &clients {
-            while client.ready().await.is_err() {
+            while client.read_barrier().await.is_err() {
                 sleep(Duration::from_millis(100)).await;
             }
         }

@@ -221,7 +221,7 @@ async fn an_alarm_of_an_operator_stays_until_an_operator_deactivates_it() {
     let disk = SimulatedDisk::new(ENOUGH);
     let node = builder(&directory, &disk).start().await.unwrap();
     let client = node.client();
-    client.ready().await.unwrap();
+    client.read_barrier().await.unwrap();
     client.maintenance().raise_alarm(own_alarm(&client)).await.expect("raise alarm");
     disk.set(ENOUGH + 1);
     until_noticed(&client, ENOUGH + 1).await;

@@ -119,7 +119,7 @@ impl Cluster {
     /// Waits until all running nodes serve linearizable reads.
     pub(crate) async fn wait_for_leader(&self) {
         for node in self.nodes.values() {
-            until("a leader", async || node.client().ready().await).await;
+            until("a leader", async || node.client().read_barrier().await).await;
         }
     }
 
