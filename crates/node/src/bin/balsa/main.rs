@@ -10,6 +10,13 @@
 //!
 //! Under the name `etcdutl`, the binary has [other commands](etcdutl).
 
+// Such a binary would pass for the production server. The development build has debug assertions.
+#[cfg(not(any(feature = "rocksdb", feature = "in-memory", debug_assertions)))]
+compile_error!(
+    "an optimized server needs RocksDB: run `make install`, or add `--features balsa-node/rocksdb`. \
+     For a server whose state must fit in memory, add `--features balsa-node/in-memory`"
+);
+
 mod demo;
 mod dev;
 mod discovery;
