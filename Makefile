@@ -100,13 +100,12 @@ FUZZ_SECONDS ?= 60
 help: ## List the commands
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  make %-12s %s\n", $$1, $$2 }'
 
-run: ## Build and start a single node on etcd's ports, with its data in ./default.balsa
+run: ## Build and start three nodes, the first on etcd's port, with their data in ./balsa-dev
 	@# Both mostly wait for downloads the first time. The build reports any error of the second.
 	@scripts/console & cargo tree --locked --edges no-dev >/dev/null || true; wait
 	$(BUILD_QUICK)
-	@echo "To try it, in another terminal: $(TARGET_DIR)/debug/kvctl put greeting hello"
-	@echo "The web console: http://localhost:2379/console"
-	exec $(TARGET_DIR)/debug/balsa
+	@echo "In another terminal: export PATH=$(abspath $(TARGET_DIR))/debug:\$$PATH"
+	@exec $(TARGET_DIR)/debug/balsa dev
 
 test: ## Run the tests that need no RocksDB, Go or network
 	@scripts/test
@@ -255,8 +254,8 @@ references: ## Generate docs/flags.md and docs/metrics.md again; needs Python
 test-docs: docs ## Build the site, check the generated references, and run the commands of the tutorials
 	cargo build --locked --bins --examples
 	scripts/references --check $(TARGET_DIR)/debug
-	scripts/tutorial $(TARGET_DIR)/debug README.md 'balsa & mkdir target' \
-		'ln -s $(abspath $(TARGET_DIR))/debug target' 'until kvctl endpoint health; do sleep 1; done'
+	scripts/tutorial $(TARGET_DIR)/debug README.md 'balsa dev >dev.log &' \
+		'until grep -q "is ready" dev.log; do sleep 1; done'
 	scripts/tutorial $(TARGET_DIR)/debug docs/install.md
 	scripts/tutorial $(TARGET_DIR)/debug docs/start.md
 	scripts/tutorial $(TARGET_DIR)/debug docs/tutorials/cluster.md
