@@ -1,4 +1,10 @@
-# Every command of the project; bare `make` lists them.
+# Every command of the project. Bare `make` lists the main ones.
+#
+# There are three tiers of tests (docs/testing.md):
+#
+#   make test        needs only Rust and a C compiler
+#   .ci/run          what every change must pass; it calls the targets under "The steps of .ci/run"
+#   make test-long   everything else; it calls the targets under "The parts of test-long"
 #
 # There are two builds (docs/adr/0024-quick-build.md):
 #
@@ -76,28 +82,32 @@ SECURITY ?= plain tls mtls auth
 PROGRAM_balsa = $(TARGET_DIR)/release/balsa
 PROGRAM_etcd = $(TARGET_DIR)/etcd/etcd
 
-# Where the programs of `make move-test` find what they run.
+# Where the programs of the part `move` find what they run.
 MOVE_FLAGS = --build "$(TARGET_DIR)/compat" --binaries "$(TARGET_DIR)/release" --etcd "$(TARGET_DIR)/etcd"
 
-# What `make test-long` or `make deploy-test` runs: these parts, or all.
+# What `make test-long` runs: these parts, or all.
 PARTS ?=
-LONG_PARTS := lints release libraries nodes stress timings sim instructions console kubebench platforms
+LONG_PARTS := lints release libraries nodes stress timings sim instructions console kubebench \
+	platforms fuzz compat move deploy dist
+# What its part `deploy` runs: these sections of deploy/test, or all.
+DEPLOYMENTS ?=
 
-# The process tests that recover, copy or replace a state, so that RocksDB matters to them.
-STATEFUL := a_restart_keeps auth::restarts:: basics:: compaction:: crashes:: durability:: hostile_peers:: identity:: \
-	isolation:: linearizable:: members:: monitor:: monitoring:: offline:: readiness:: \
-	revision_bump:: watches:: --skip many_watches
+# The process tests that .ci/run does not repeat on RocksDB, since the kind of store does not
+# matter to them. The part `release` of `make test-long` runs them there too.
+NOT_ON_ROCKSDB := abandoned_calls:: alarms:: auth::logins:: clocks:: discovery:: failover:: floods:: idle:: \
+	invalid_input:: logs:: many_watches:: networks:: panics:: partitions:: planted_bugs:: \
+	sick_members:: traces:: versions::
 
 # What `make fuzz` runs, and for how many seconds each.
 FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups requests tokens \
 	connections replies certificates archives
 FUZZ_SECONDS ?= 60
 
-.PHONY: help run test deps build install dist test-all test-serde test-full test-long compat move-test deploy-test check sim sim-nodes
+.PHONY: help run test deps build install dist test-serde test-full test-long compat  check sim sim-nodes
 .PHONY: console test-console screenshots simulator proto proto-check $(LONG_PARTS:%=long-%)
 .PHONY: instructions fuzz bench fmt doc docs references test-docs clean announce fmt-check clippy doc-check deny
 
-help: ## List the commands
+help:
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  make %-12s %s\n", $$1, $$2 }'
 
 run: ## Build and start three nodes, the first on etcd's port, with their data in ./balsa-dev
@@ -107,25 +117,8 @@ run: ## Build and start three nodes, the first on etcd's port, with their data i
 	@echo "In another terminal: export PATH=$(abspath $(TARGET_DIR))/debug:\$$PATH"
 	@exec $(TARGET_DIR)/debug/balsa dev
 
-test: ## Run the tests that need no RocksDB, Go or network
+test: ## Run the tests that need only Rust and a C compiler; .ci/run has all that a change must pass
 	@scripts/test
-
-console: ## Bundle the web console, if Node.js is installed; `make run` and `make build` do this too
-	@scripts/console
-
-test-console: simulator ## Check the web console's sources, and test it in Chromium against the quick build
-	@scripts/deps console
-	@scripts/console --required
-	npm --prefix console run --silent check
-	$(BUILD_QUICK)
-	BALSA_SIM="$(abspath $(SIM))" BALSA_BINARIES="$(abspath $(TARGET_DIR))/debug" npm --prefix console test
-
-screenshots: build ## Take the screenshots of the documents again
-	CONSOLE_LONG=1 CONSOLE_WARM_UP=45 BALSA_BINARIES="$(abspath $(TARGET_DIR))/release" npm --prefix console test -- looks
-	for image in docs/images/*.png; do cp "console/test-results/screenshots/$${image##*/}" "$$image"; done
-
-deps: ## Install the system packages for the full build with apt, or list them when not root
-	@scripts/deps
 
 build: deps announce ## Build balsa, kvctl and kvbench for production: optimized, with RocksDB and the web console
 	@scripts/console --required
@@ -139,82 +132,17 @@ dist: deps $(TARGET_DIR)/etcd/benchmark ## Build balsa and kvctl for a release, 
 	scripts/dist $(TARGET_DIR) $(TARGET_DIR)/etcd/benchmark
 	@echo "They are in $(TARGET_DIR)/dist"
 
-# The feature changes `bytes`, so enabling it in `make test` would compile most crates a second time.
-test-serde: ## Test the serde support of raft-core
-	cargo test --locked --package balsa-raft-core --features serde --test it serde -- --include-ignored
-
-test-all: console test test-serde test-console test-docs test-full ## Run all tests except the long ones
-
-# Runs the tests that need RocksDB or etcd on the server $(1), and the process tests that $(2) selects.
-define test-server
-PROCESS_TESTS_ON="$(abspath $(1))" cargo test --locked --no-fail-fast --test etcd --test storage --test etcdctl -- --test-threads=6
-PROCESS_TESTS_ON="$(abspath $(1))" cargo test --locked --test process -- --test-threads=6 $(2)
-endef
-
-test-full: deps $(TARGET_DIR)/etcd/etcd ## Run the tests whose outcome depends on RocksDB or etcd
-	@scripts/announce-rocksdb "$(TARGET_DIR)/debug"
-	cargo build --locked --bin balsa --features balsa-node/rocksdb
-	mkdir -p $(TARGET_DIR)/debug/rocksdb
-	install $(TARGET_DIR)/debug/balsa $(TARGET_DIR)/debug/rocksdb
-	cargo test --locked --features balsa-node/rocksdb --test embedded -- --test-threads=6
-	$(call test-server,$(TARGET_DIR)/debug/rocksdb/balsa,$(STATEFUL))
-	PROCESS_TESTS_ON="$(abspath $(TARGET_DIR))/debug/rocksdb/balsa" PROCESS_TESTS_FLAGS=--log-store=rocksdb \
-		cargo test --locked --test process -- --test-threads=6 crashes:: durability::
-	$(WITH_ROCKSDB) cargo test --locked --package balsa-raft-storage --features rocksdb rocksdb
-
-test-long: ## Run what CI leaves out, on an idle machine; PARTS=timings runs one part (see docs/testing.md)
+test-long: ## Run all that .ci/run leaves out, for hours; PARTS="compat fuzz" selects parts (docs/testing.md)
 	$(if $(filter-out $(LONG_PARTS),$(PARTS)),$(error PARTS must be among: $(LONG_PARTS)))
-	@$(MAKE) --no-print-directory --keep-going --jobs=1 $(addprefix long-,$(or $(PARTS),$(LONG_PARTS)))
-
-compat: $(if $(filter balsa,$(TARGET)),build) $(TARGET_DIR)/etcd/etcd ## Run people's clients and programs against Balsa and etcd; SUITES=go runs one of them, TARGET=etcd one side, SECURITY=mtls only mutual TLS
-	@scripts/deps compat
-	compat/run --build "$(TARGET_DIR)/compat" --etcdctl "$(TARGET_DIR)/etcd/etcdctl" \
-		$(foreach name,$(TARGET),--program "$(name)=$(PROGRAM_$(name))") \
-		$(addprefix --security=,$(SECURITY)) $(SUITES)
-
-move-test: build $(addprefix $(TARGET_DIR)/etcd/,etcd kubebench) ## Move Kubernetes from etcd to a standby and back, and measure the recorder; needs an idle machine
-	compat/move/kubernetes $(MOVE_FLAGS)
-	compat/move/recorder $(MOVE_FLAGS) --source balsa
-	compat/move/recorder $(MOVE_FLAGS) --source etcd
-
-deploy-test: build ## Follow docs/deploy.md with Docker, systemd and Kubernetes, as root; PARTS=compose runs one part
-	deploy/test "$(TARGET_DIR)/release" $(PARTS)
+	@failed=; for part in $(or $(PARTS),$(LONG_PARTS)); do \
+		began=$$SECONDS result=passed; \
+		$(MAKE) --no-print-directory --jobs=1 long-$$part || { result=failed; failed+=" $$part"; }; \
+		echo "== $$part $$result in $$((SECONDS - began)) s at $$(git rev-parse --short HEAD)"; \
+	done; [[ -z $$failed ]] || { echo "Failed:$$failed"; exit 1; }
 
 check: fmt-check clippy doc-check proto-check deny ## Check the format, lints, API documentation, generated code and licences
 
-sim: simulator ## Catch the planted bugs, simulate SEEDS (200) clusters from FIRST_SEED (1), and model-check small ones
-	cargo test $(SIMULATOR) --test planted
-	$(SIM) run --first-seed $(FIRST_SEED) --seeds $(SEEDS)
-	$(SIM) run --first-seed $(FIRST_SEED) --seeds $(SHORT_SEEDS) --short --min-limits
-	@# A seed has one history: the simulator that `make test` builds must print the same bytes.
-	cargo build --locked --bin sim
-	for args in "run --seeds 20 --first-seed" "run --min-limits --seeds 20 --first-seed" replay; do \
-		$(SIM) $$args $(FIRST_SEED) --short >$(TARGET_DIR)/sim-release.txt; \
-		$(TARGET_DIR)/debug/sim $$args $(FIRST_SEED) --short | cmp - $(TARGET_DIR)/sim-release.txt; \
-	done
-	$(SIM) explore
-	$(TARGET_DIR)/debug/sim nodes run --first-seed $(FIRST_SEED) --seeds $(QUICK_NODE_SEEDS)
-
-sim-nodes: ## Catch the bugs planted in whole nodes, and simulate NODE_SEEDS (2000) of their clusters from FIRST_SEED (1), on an optimized build
-	cargo test --locked --release --package balsa-sim --features planted-bugs --lib --test planted_nodes
-	cargo run --locked --release --package balsa-sim --features planted-bugs -- \
-		nodes run --first-seed $(FIRST_SEED) --seeds $(NODE_SEEDS) --keep-going
-
-instructions: announce $(TARGET_DIR)/etcd/benchmark ## Count the instructions of a put and of a get; fail if they have grown by over 10 %
-	@scripts/deps instructions
-	cargo build $(FULL) --example instructions
-	cargo build $(FULL)
-	$(WITH_ROCKSDB) scripts/instructions $(TARGET_DIR)/release $(TARGET_DIR)/etcd/benchmark
-
-fuzz: ## Fuzz each target for FUZZ_SECONDS (60), with cargo-fuzz and a nightly toolchain
-	@for target in $(FUZZ_TARGETS); do \
-		mkdir -p "$(TARGET_DIR)/fuzz-corpus/$$target"; \
-		cargo +nightly fuzz run --fuzz-dir fuzz "$$target" \
-			"$(TARGET_DIR)/fuzz-corpus/$$target" "fuzz/corpus/$$target" \
-			-- -max_total_time=$(FUZZ_SECONDS) -max_len=4096 -print_final_stats=1; \
-	done
-
-bench: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench) ## Compare balsa with etcd under real clients, and update docs/performance.md; needs a quiet machine, strace and 25 minutes for each of ROUNDS (3); LOADS=small runs one group
+bench: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench) ## Compare Balsa with etcd, and update docs/performance.md; LOADS=small runs one group (CONTRIBUTING.md)
 	$(WITH_ROCKSDB) $(TARGET_DIR)/release/kvbench compare --balsa $(BALSA) --build "$(BUILD_NAME)" \
 		--etcd $(TARGET_DIR)/etcd/etcd --clients $(TARGET_DIR)/etcd \
 		--loads $(LOADS) --rounds $(ROUNDS) --scale $(SCALE) --report $(REPORT)
@@ -232,26 +160,64 @@ $(TARGET_DIR)/etcd/kubebench: $(wildcard crates/bench/kubebench/*)
 	directory=$$(scripts/etcd "$(abspath $(@D))"); go=$$(scripts/go "$$directory"); \
 		cd $(<D); CGO_ENABLED=0 "$$go" build -mod=readonly -o "$$directory/kubebench" .
 
-proto: ## Generate the Rust code for the .proto files again
-	cargo run --locked --package balsa-proto-codegen -- proto proto/src/generated
-
 fmt: ## Format the source
 	cargo fmt --all
 	if [[ -d console/node_modules ]]; then npm --prefix console run --silent fmt; fi
-
-doc: ## Build the libraries' documentation
-	cargo doc --locked --no-deps
-	@echo "Open $(TARGET_DIR)/doc/balsa_raft_core/index.html"
 
 docs: simulator ## Build the documentation site and check its links; needs mdBook, Python and Node.js
 	@scripts/console --required
 	scripts/site $(SIM) $(TARGET_DIR)/site
 
-references: ## Generate docs/flags.md and docs/metrics.md again; needs Python
+clean: ## Remove what was built
+	cargo clean
+	rm -rf console/dist console/node_modules console/test-results crates/console/bundle/*
+
+# What is generated on request.
+
+# Generate the Rust code for the .proto files again.
+proto:
+	cargo run --locked --package balsa-proto-codegen -- proto proto/src/generated
+
+# Generate docs/flags.md and docs/metrics.md again; needs Python.
+references:
 	$(BUILD_QUICK)
 	scripts/references $(TARGET_DIR)/debug
 
-test-docs: docs ## Build the site, check the generated references, and run the commands of the tutorials
+# Take the screenshots of the documents again.
+screenshots: build
+	CONSOLE_LONG=1 CONSOLE_WARM_UP=45 BALSA_BINARIES="$(abspath $(TARGET_DIR))/release" npm --prefix console test -- looks
+	for image in docs/images/*.png; do cp "console/test-results/screenshots/$${image##*/}" "$$image"; done
+
+# Build the libraries' documentation.
+doc:
+	cargo doc --locked --no-deps
+	@echo "Open $(TARGET_DIR)/doc/balsa_raft_core/index.html"
+
+# The steps of .ci/run.
+
+# Install the system packages for the full build with apt, or list them when not root.
+deps:
+	@scripts/deps
+
+# Bundle the web console, if Node.js is installed; `make run` and `make build` do this too.
+console:
+	@scripts/console
+
+# Check the web console's sources, and test it in Chromium against the quick build.
+test-console: simulator
+	@scripts/deps console
+	@scripts/console --required
+	npm --prefix console run --silent check
+	$(BUILD_QUICK)
+	BALSA_SIM="$(abspath $(SIM))" BALSA_BINARIES="$(abspath $(TARGET_DIR))/debug" npm --prefix console test
+
+# Test the serde support of raft-core.
+# The feature changes `bytes`, so enabling it in `make test` would compile most crates a second time.
+test-serde:
+	cargo test --locked --package balsa-raft-core --features serde --test it serde -- --include-ignored
+
+# Build the site, check the generated references, and run the commands of the tutorials.
+test-docs: docs
 	cargo build --locked --bins --examples
 	scripts/references --check $(TARGET_DIR)/debug
 	scripts/tutorial $(TARGET_DIR)/debug README.md 'balsa dev >dev.log &' \
@@ -265,9 +231,38 @@ test-docs: docs ## Build the site, check the generated references, and run the c
 	scripts/tutorial $(TARGET_DIR)/debug docs/tutorials/embedding.md embed \
 		'$(abspath $(TARGET_DIR))/debug/examples/serve &' 'until kvctl endpoint health; do sleep 1; done'
 
-clean: ## Remove what was built
-	cargo clean
-	rm -rf console/dist console/node_modules console/test-results crates/console/bundle/*
+# Runs the tests that need RocksDB or etcd on the server $(1), and the process tests that $(2) selects.
+define test-server
+PROCESS_TESTS_ON="$(abspath $(1))" cargo test --locked --no-fail-fast --test etcd --test storage --test etcdctl -- --test-threads=6
+PROCESS_TESTS_ON="$(abspath $(1))" cargo test --locked --test process -- --test-threads=6 $(2)
+endef
+
+# Run the tests whose outcome depends on RocksDB or etcd.
+test-full: deps $(TARGET_DIR)/etcd/etcd
+	@scripts/announce-rocksdb "$(TARGET_DIR)/debug"
+	cargo build --locked --bin balsa --features balsa-node/rocksdb
+	mkdir -p $(TARGET_DIR)/debug/rocksdb
+	install $(TARGET_DIR)/debug/balsa $(TARGET_DIR)/debug/rocksdb
+	cargo test --locked --features balsa-node/rocksdb --test embedded -- --test-threads=6
+	$(call test-server,$(TARGET_DIR)/debug/rocksdb/balsa,$(addprefix --skip ,$(NOT_ON_ROCKSDB)))
+	PROCESS_TESTS_ON="$(abspath $(TARGET_DIR))/debug/rocksdb/balsa" PROCESS_TESTS_FLAGS=--log-store=rocksdb \
+		cargo test --locked --test process -- --test-threads=6 crashes:: durability::
+	$(WITH_ROCKSDB) cargo test --locked --package balsa-raft-storage --features rocksdb rocksdb
+
+# Catch the planted bugs, simulate SEEDS (200) clusters from FIRST_SEED (1), and model-check small
+# ones.
+sim: simulator
+	cargo test $(SIMULATOR) --test planted
+	$(SIM) run --first-seed $(FIRST_SEED) --seeds $(SEEDS)
+	$(SIM) run --first-seed $(FIRST_SEED) --seeds $(SHORT_SEEDS) --short --min-limits
+	@# A seed has one history: the simulator that `make test` builds must print the same bytes.
+	cargo build --locked --bin sim
+	for args in "run --seeds 20 --first-seed" "run --min-limits --seeds 20 --first-seed" replay; do \
+		$(SIM) $$args $(FIRST_SEED) --short >$(TARGET_DIR)/sim-release.txt; \
+		$(TARGET_DIR)/debug/sim $$args $(FIRST_SEED) --short | cmp - $(TARGET_DIR)/sim-release.txt; \
+	done
+	$(SIM) explore
+	$(TARGET_DIR)/debug/sim nodes run --first-seed $(FIRST_SEED) --seeds $(QUICK_NODE_SEEDS)
 
 # The parts of `check`; it only looks, `make fmt` is what changes files.
 
@@ -292,7 +287,7 @@ deny:
 		echo "cargo-deny is not installed: licences and sources go unchecked (cargo install --locked cargo-deny)"; \
 	fi
 
-# The parts of `test-long`.
+# The parts of test-long.
 
 ONE_AT_A_TIME := --no-fail-fast -- --test-threads=1 --nocapture
 
@@ -326,9 +321,50 @@ long-stress: build $(TARGET_DIR)/etcd/etcd
 long-timings: build $(TARGET_DIR)/etcd/benchmark
 	cargo test $(FULL) --bench timings $(ONE_AT_A_TIME)
 
+# Catch the bugs planted in whole nodes, and simulate NODE_SEEDS (2000) of their clusters from
+# FIRST_SEED (1), on an optimized build.
+sim-nodes:
+	cargo test --locked --release --package balsa-sim --features planted-bugs --lib --test planted_nodes
+	cargo run --locked --release --package balsa-sim --features planted-bugs -- \
+		nodes run --first-seed $(FIRST_SEED) --seeds $(NODE_SEEDS) --keep-going
+
+# Count the instructions of a put and of a get; fail if they have grown by over 10 %.
+instructions: announce $(TARGET_DIR)/etcd/benchmark
+	@scripts/deps instructions
+	cargo build $(FULL) --example instructions
+	cargo build $(FULL)
+	$(WITH_ROCKSDB) scripts/instructions $(TARGET_DIR)/release $(TARGET_DIR)/etcd/benchmark
+
+# Fuzz each target for FUZZ_SECONDS (60), with cargo-fuzz and a nightly toolchain.
+fuzz:
+	@for target in $(FUZZ_TARGETS); do \
+		mkdir -p "$(TARGET_DIR)/fuzz-corpus/$$target"; \
+		cargo +nightly fuzz run --fuzz-dir fuzz "$$target" \
+			"$(TARGET_DIR)/fuzz-corpus/$$target" "fuzz/corpus/$$target" \
+			-- -max_total_time=$(FUZZ_SECONDS) -max_len=4096 -print_final_stats=1; \
+	done
+
+# Run people's clients and programs against Balsa and etcd; SUITES=go runs one of them, TARGET=etcd
+# one side, SECURITY=mtls only mutual TLS.
+compat: $(if $(filter balsa,$(TARGET)),build) $(TARGET_DIR)/etcd/etcd
+	@scripts/deps compat
+	compat/run --build "$(TARGET_DIR)/compat" --etcdctl "$(TARGET_DIR)/etcd/etcdctl" \
+		$(foreach name,$(TARGET),--program "$(name)=$(PROGRAM_$(name))") \
+		$(addprefix --security=,$(SECURITY)) $(SUITES)
+
+# Move Kubernetes from etcd to a standby and back, and measure the recorder; needs an idle machine.
+long-move: build $(addprefix $(TARGET_DIR)/etcd/,etcd kubebench)
+	compat/move/kubernetes $(MOVE_FLAGS)
+	compat/move/recorder $(MOVE_FLAGS) --source balsa
+	compat/move/recorder $(MOVE_FLAGS) --source etcd
+
+# Follow docs/deploy.md with Docker, systemd and Kubernetes, as root.
+long-deploy: build
+	deploy/test "$(TARGET_DIR)/release" $(DEPLOYMENTS)
+
 long-sim: sim sim-nodes
 
-long-instructions: instructions
+long-instructions long-fuzz long-compat long-dist: long-%: %
 
 long-console: build simulator
 	@scripts/deps console

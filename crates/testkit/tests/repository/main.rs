@@ -8,7 +8,6 @@ mod determinism;
 mod documents;
 mod exceptions;
 mod known_failures;
-mod makefile;
 mod one_build;
 mod packages;
 mod style;
