@@ -58,7 +58,7 @@ fn invalid_flags_are_reported_in_one_line() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_keeps_its_data_across_a_restart() {
     let mut node = Balsa::node("");
-    node.read_barrier();
+    node.ready();
     node.kv().await.put(put("a", "1")).await.expect("put");
     assert_eq!(node.page("/health").await.1, r#"{"health":"true","reason":""}"#);
     node.stop();
@@ -66,7 +66,7 @@ async fn a_node_keeps_its_data_across_a_restart() {
     assert!(node.path("n1.balsa").is_dir(), "data directory is named after the node");
 
     node.start_node("-name=n1 -initial-cluster-state existing");
-    node.read_barrier();
+    node.ready();
     let found = node.kv().await.range(get("a")).await.expect("range").into_inner();
     assert_eq!((found.count, found.header.expect("response has a header").revision), (1, 2));
     node.process.signal(Signal::INT).expect("send SIGINT");
@@ -76,7 +76,7 @@ async fn a_node_keeps_its_data_across_a_restart() {
 #[test]
 fn the_log_has_the_format_of_etcd() {
     let mut node = Balsa::node("--max-wals 7");
-    node.read_barrier();
+    node.ready();
     node.stop();
     let log = node.log();
     let lines: Vec<serde_json::Value> =
@@ -113,7 +113,7 @@ fn the_log_has_the_format_of_etcd() {
 #[test]
 fn the_log_has_a_console_format_several_outputs_and_a_level() {
     let mut node = Balsa::node("--log-format console --log-outputs a.log,stderr --max-wals=7");
-    node.read_barrier();
+    node.ready();
     node.stop();
     let file = std::fs::read_to_string(node.path("a.log")).expect("read log file");
     assert_eq!(file, node.log(), "each line goes to each output");
@@ -157,12 +157,12 @@ fn a_node_does_not_start_in_a_directory_with_data_of_etcd() {
         assert!(!node.path("n1.balsa").exists(), "no new directory is created");
 
         node.start_node("--data-dir other");
-        node.read_barrier();
+        node.ready();
         node.stop();
         // A Balsa data directory is opened even if it contains other files.
         std::fs::create_dir(node.path("other/member/wal")).expect("create directory");
         node.start_node("--data-dir other");
-        node.read_barrier();
+        node.ready();
     }
 }
 
@@ -205,7 +205,7 @@ fn settings_are_read_from_the_environment_and_a_file() {
     node.start_with("", |command| {
         command.env("ETCD_CONFIG_FILE", "balsa.yaml").env("ETCD_NAME", "ignored")
     });
-    node.read_barrier();
+    node.ready();
     assert!(node.path("filed.balsa").is_dir());
     node.stop();
 }
@@ -243,7 +243,7 @@ fn the_flag_stop_with_stdin_stops_a_node_when_its_standard_input_ends() {
     let (reader, writer) = std::io::pipe().expect("create a pipe");
     let mut node = Balsa::unstarted();
     node.start_with(&node.node_flags(), |command| command.arg("--stop-with-stdin").stdin(reader));
-    node.read_barrier();
+    node.ready();
 
     drop(writer);
     assert_eq!(node.exit_code(), Some(0));
@@ -261,7 +261,7 @@ async fn a_failed_write_to_disk_ends_the_node_with_exit_code_74() {
     spec.args = vec!["-c".into(), script.into(), spec.program.clone().into()];
     spec.program = "sh".into();
     node.start_node("");
-    node.read_barrier();
+    node.ready();
 
     let process = node.process.pid().and_then(|pid| rustix::process::Pid::from_raw(pid as i32));
     let process = process.expect("the node is running");

@@ -20,7 +20,7 @@ fn flags_that_the_data_directory_overrules_are_reported() {
     // With the same flags as at the first start, nothing is reported.
     for _ in 0..2 {
         node.start_node("");
-        node.read_barrier();
+        node.ready();
         node.stop();
         assert_eq!(lines(&node.log(), message), Vec::<Value>::new());
     }
@@ -28,7 +28,7 @@ fn flags_that_the_data_directory_overrules_are_reported() {
     let moved = format!("http://{}", ports::address());
     let cluster = format!("n1={moved},n2=http://{}", ports::address());
     node.start_node(&format!("--initial-advertise-peer-urls {moved} --initial-cluster {cluster}"));
-    node.read_barrier();
+    node.ready();
     node.stop();
     let reported = lines(&node.log(), message);
     let reported: Vec<_> = reported
@@ -45,7 +45,7 @@ fn flags_that_the_data_directory_overrules_are_reported() {
     }
 
     node.start_node("--initial-cluster-token=new");
-    node.read_barrier();
+    node.ready();
     node.stop();
     let reported = lines(&node.log(), message);
     assert_eq!(reported.len(), 1, "{reported:?}");
@@ -58,12 +58,12 @@ fn flags_that_the_data_directory_overrules_are_reported() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_line_node_opened_describes_the_node_and_its_data() {
     let mut node = Balsa::node("");
-    node.read_barrier();
+    node.ready();
     node.kv().await.put(put("a", "1")).await.expect("put");
     node.stop();
     let first_log = node.log();
     node.start_node("");
-    node.read_barrier();
+    node.ready();
     node.stop();
 
     let number = |line: &Value, name: &str| line[name].as_u64().unwrap_or_else(|| panic!("{line}"));

@@ -34,7 +34,7 @@ async fn a_node_listens_at_free_ports_and_at_unix_sockets() {
          --listen-peer-urls http://{peer},{any},unix://peer.sock \
          --initial-advertise-peer-urls {any}"
     ));
-    node.read_barrier();
+    node.ready();
     until_blocking("both client addresses in the log", || serves_at(&node).len() == 2);
     let log = node.log();
     assert!(log.contains(&format!(",{peer},unix://peer.sock\"")), "{log}");
@@ -76,12 +76,12 @@ fn a_successor_with_shared_ports_waits_for_the_data_directory() {
     let home = tempfile::tempdir().expect("create temp dir");
     let flags = format!("--socket-reuse-port --data-dir {}", home.path().join("data").display());
     let mut first = Balsa::node(&flags);
-    first.read_barrier();
+    first.ready();
 
     let mut second = Balsa::node(&flags);
     until_blocking("the wait in the log", || second.log().contains("waiting for it to exit"));
     first.stop();
-    second.read_barrier();
+    second.ready();
 }
 
 /// The two flags give the same address by different names: `127.0.0.1` and `localhost`.
@@ -100,5 +100,5 @@ fn a_host_name_and_its_address_count_as_the_same_url() {
     assert!(node.log().contains("which is a different address"));
 
     node.start_node(&flags(peer.port()));
-    node.read_barrier();
+    node.ready();
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use balsa_kv_statemachine::{KeyRange, RangeRequest};
 use balsa_node::config::ClientLimits;
-use balsa_node::{Consistency, Error, NodeBuilder, NodeStartError};
+use balsa_node::{Consistency, NodeStartError};
 use balsa_testkit::wait::until;
 
 use super::support::Cluster;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use balsa_kv_service::server::Backend;
 use balsa_node::kv::{KeyRange, RangeRequest};
 use balsa_node::lease::LeaseId;
 use balsa_node::{Bytes, Client, Consistency, Error};
@@ -11,7 +12,7 @@ use tokio::time::timeout;
 use super::support::Cluster;
 
 async fn lock(client: Client, lease: LeaseId) -> Result<Bytes, Error> {
-    Ok(client.acquire_lock(&"job".into(), lease, Bytes::new()).await?.0.key)
+    Ok(Backend::from(client.clone()).acquire_lock(&"job".into(), lease, Bytes::new()).await?.0.key)
 }
 
 async fn claims(client: &Client) -> i64 {

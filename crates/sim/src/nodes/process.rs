@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, UNIX_EPOCH};
 
+use balsa_kv_service::server::Backend;
 use balsa_kv_service::{AuthSettings, Client, Error};
 use balsa_kv_statemachine::{KvReader, LeaseId};
 use balsa_node::backup::RestoreSource;
@@ -175,7 +176,7 @@ impl Node {
 
     /// The call behind the API's `Lock`.
     pub(crate) async fn acquire_lock(&self, name: &Bytes, lease: LeaseId) -> Result<(), Error> {
-        self.client.acquire_lock(name, lease, Bytes::new()).await.map(drop)
+        Backend::from(self.client.clone()).acquire_lock(name, lease, Bytes::new()).await.map(drop)
     }
 
     pub(crate) async fn backup(&self) -> Result<Backup, Error> {
