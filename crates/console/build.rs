@@ -7,7 +7,8 @@ use std::{env, fs};
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=bundle");
-    let mut names: Vec<_> = fs::read_dir("bundle")?.flatten().map(|it| it.file_name()).collect();
+    let mut names: Vec<_> =
+        fs::read_dir("bundle")?.flatten().map(|entry| entry.file_name()).collect();
     names.sort();
     let mut list = String::from("&[");
     for name in names.iter().filter_map(|name| name.to_str()).filter(|name| !name.starts_with('.'))

@@ -29,7 +29,8 @@ async fn main() -> Result<(), BoxError> {
     let [_, name, client_address, peer_address, join @ ..] = &args[..] else {
         return Err("usage: job_queue NAME CLIENT_ADDRESS PEER_ADDRESS [MEMBER_TO_JOIN]...".into());
     };
-    let max_version = std::env::var("QUEUE_MAX_VERSION").map_or(Ok(u32::MAX), |it| it.parse())?;
+    let max_version =
+        std::env::var("QUEUE_MAX_VERSION").map_or(Ok(u32::MAX), |text| text.parse())?;
     let node = replication::start(name, peer_address, join, max_version).await?;
     let handle = node.clone();
     tokio::select! {

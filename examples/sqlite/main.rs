@@ -211,7 +211,7 @@ async fn respond(node: ReplicatedNode<Database>, line: String) -> Result<String,
     let keyed = line.strip_prefix("key ").and_then(|rest| rest.split_once(' '));
     let sql = keyed.map_or(line.clone(), |(_, sql)| sql.to_owned());
     let lower = sql.to_lowercase();
-    let mut words = lower.split(|it: char| !it.is_alphanumeric() && it != '_');
+    let mut words = lower.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
     let first = words.next().unwrap_or_default();
     match (first, words.find(|word| BANNED.split_whitespace().any(|banned| banned == *word))) {
         ("select", _) => {

@@ -265,7 +265,9 @@ impl Permit {
             return true;
         }
         let Permit { account, allocation } = self;
-        account.as_ref().is_none_or(|it| it.with(|ledger, id| ledger.force(id, allocation, amount)))
+        account
+            .as_ref()
+            .is_none_or(|account| account.with(|ledger, id| ledger.force(id, allocation, amount)))
     }
 
     /// Moves up to `amount` into a new permit.

@@ -204,7 +204,8 @@ impl ClientRegistry {
             user: lock(&connection.user).clone(),
             rates: rates(difference(connection.totals(), *earlier)),
             watches: connection.watches.get(),
-            memory_bytes: connection.accounts.memory().iter().map(|(_, it)| it.held()).sum(),
+            memory_bytes:
+                connection.accounts.memory().iter().map(|(_, account)| account.held()).sum(),
         }));
 
         let measures: [fn(&ClientLoad) -> u64; 4] = [
@@ -254,7 +255,8 @@ impl Drop for ClientConnection {
     fn drop(&mut self) {
         let mut table = lock(&self.clients.table);
         let Some((_, samples)) = table.open.remove(&self.number) else { return };
-        let (user, since) = table.closed.entry(self.address.map(|it| it.ip())).or_default();
+        let (user, since) =
+            table.closed.entry(self.address.map(|address| address.ip())).or_default();
         *user = std::mem::take(&mut lock(&self.user));
         for (sums, sample) in since.iter_mut().zip(samples) {
             sums.iter_mut()
@@ -292,11 +294,15 @@ mod tests {
             clients.open(Some(address), pools.accounts(), None)
         };
         let connections: Vec<_> = (1..=20).map(open).collect();
-        connections.iter().zip(1..).for_each(|(it, number)| it.requests.add(1000 * number));
+        connections
+            .iter()
+            .zip(1..)
+            .for_each(|(connection, number)| connection.requests.add(1000 * number));
         connections[0].watches.add(1);
         (0..100).for_each(|_| open(99).requests.add(1000));
-        let listed =
-            || -> Vec<String> { clients.busiest().into_iter().map(|it| it.address).collect() };
+        let listed = || -> Vec<String> {
+            clients.busiest().into_iter().map(|client| client.address).collect()
+        };
         let ports = ["", ":20", ":19", ":18", ":17", ":1"];
         assert_eq!(listed(), ports.map(|port| format!("10.0.0.1{port}")));
         (0..2).for_each(|_| clients.sample());

@@ -281,7 +281,8 @@ mod tests {
         let mut trailers = HeaderMap::new();
         replace_status(&mut trailers, &Status::not_found(format!("symbol '{long}' not found")));
         shorten_reflection_error(&mut trailers);
-        messages.extend(Status::from_header_map(&trailers).map(|it| it.message().to_owned()));
+        messages
+            .extend(Status::from_header_map(&trailers).map(|status| status.message().to_owned()));
 
         for message in messages {
             assert!((99..=100).contains(&message.matches('!').count()), "{message}");

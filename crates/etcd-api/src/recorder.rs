@@ -199,7 +199,9 @@ impl ClusterState {
             (Kind::AlarmCleared, previous.alarms.difference(&self.alarms)),
             (Kind::AlarmRaised, self.alarms.difference(&previous.alarms)),
         ] {
-            changes.extend(alarms.map(|it| event(kind, Some(it.member), &it.kind.to_string())));
+            changes.extend(
+                alarms.map(|alarm| event(kind, Some(alarm.member), &alarm.kind.to_string())),
+            );
         }
         changes
     }
@@ -316,7 +318,8 @@ mod tests {
     #[test]
     fn the_first_connection_is_no_event() {
         let mut peer = Peer::default();
-        let events = [false, true, true, false, false, true].map(|it| peer.set_connected(it));
+        let events =
+            [false, true, true, false, false, true].map(|connected| peer.set_connected(connected));
         let expected = [None, None, None, Some(Kind::Disconnected), None, Some(Kind::Reconnected)];
         assert_eq!(events, expected);
     }

@@ -106,7 +106,8 @@ impl Model {
     ) -> impl Iterator<Item = &'a Change> {
         let (first, last) = revisions.into_inner();
         let start = self.changes.partition_point(|change| change.revision < first);
-        let changes = self.changes[start..].iter().take_while(move |it| it.revision <= last);
+        let changes =
+            self.changes[start..].iter().take_while(move |change| change.revision <= last);
         changes.filter(|change| is_inside(range, &change.key))
     }
 
@@ -365,7 +366,8 @@ impl Model {
     fn pass_time(&mut self, request: LeaseTimeRequest) -> bool {
         match request.event {
             LeaseTimeEvent::Expired { lease, renewed_at } => {
-                let is_same = self.leases.get(&lease).is_some_and(|it| it.renewed_at == renewed_at);
+                let is_same =
+                    self.leases.get(&lease).is_some_and(|held| held.renewed_at == renewed_at);
                 if is_same {
                     self.leases.remove(&lease);
                     self.delete_keys_of(lease);

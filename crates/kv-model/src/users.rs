@@ -120,7 +120,10 @@ impl Users {
             }
             C::RevokeRole { user, role } if !self.has_role(user, role) => AuthError::RoleNotGranted,
             C::RevokePermission { role, range }
-                if !self.permissions.iter().any(|(of, it)| of == role && it.range == *range) =>
+                if !self
+                    .permissions
+                    .iter()
+                    .any(|(of, granted)| of == role && granted.range == *range) =>
             {
                 AuthError::PermissionNotGranted
             }
@@ -164,11 +167,12 @@ impl Users {
                 self.permissions.retain(|(of, _)| *of != role);
             }
             AuthChange::GrantPermission { role, permission } => {
-                self.permissions.retain(|(of, it)| *of != role || it.range != permission.range);
+                self.permissions
+                    .retain(|(of, granted)| *of != role || granted.range != permission.range);
                 self.permissions.push((role, permission));
             }
             AuthChange::RevokePermission { role, range } => {
-                self.permissions.retain(|(of, it)| *of != role || it.range != range);
+                self.permissions.retain(|(of, granted)| *of != role || granted.range != range);
             }
         }
 

@@ -106,14 +106,15 @@
 //!             Effect::Apply(entries) => {
 //!                 let last = entries.last().expect("a batch is not empty").index;
 //!                 // The log also holds the core's own entries, such as a new leader's no-op.
-//!                 let commands = entries.into_iter().filter(|it| it.kind == EntryKind::COMMAND);
+//!                 let commands =
+//!                     entries.into_iter().filter(|entry| entry.kind == EntryKind::COMMAND);
 //!                 self.commands.extend(commands.map(|entry| entry.payload));
 //!                 self.inbox.push_back(Event::Applied(last));
 //!             }
 //!             Effect::ApplyAhead(_) | Effect::Synced(_) => unreachable!("off by default"),
 //!             // The core caches only recent entries. It accepts fewer than it asked for.
 //!             Effect::Fetch { id, epoch, first, .. } => {
-//!                 let entries = self.log.get(first.0 as usize - 1).map(|it| vec![it.clone()]);
+//!                 let entries = self.log.get(first.0 as usize - 1).map(|entry| vec![entry.clone()]);
 //!                 self.inbox.push_back(Event::Fetched { id, epoch, entries });
 //!             }
 //!             // A proposal has succeeded once the entry at this position is applied.
@@ -148,7 +149,7 @@
 //!             let mut in_flight = Vec::new();
 //!             for node in self.nodes.values_mut() {
 //!                 let incarnation = node.incarnation;
-//!                 in_flight.extend(node.run(self.now).into_iter().map(|it| (incarnation, it)));
+//!                 in_flight.extend(node.run(self.now).into_iter().map(|sent| (incarnation, sent)));
 //!             }
 //!             // Part 4. Nothing can happen before the next timer fires.
 //!             if in_flight.is_empty() {
@@ -177,7 +178,9 @@
 //!         let proposal = Proposal { ticket, format: 1, payload: payload.clone(), request: None };
 //!         let node = self.nodes.get_mut(&leader).expect("the leader is running");
 //!         node.inbox.push_back(Event::Propose(vec![proposal]));
-//!         self.run_until(|it| it.nodes.values().all(|node| node.commands.contains(&payload)));
+//!         self.run_until(|cluster| {
+//!             cluster.nodes.values().all(|node| node.commands.contains(&payload))
+//!         });
 //!         leader
 //!     }
 //! }

@@ -189,7 +189,8 @@ impl FetchWorker {
         out: &mut Output<R>,
     ) {
         let stall = self.limits.snapshot_stall;
-        let Some(sending) = self.sending.get_mut(&from).filter(|it| it.header.id == progress.id)
+        let Some(sending) =
+            self.sending.get_mut(&from).filter(|sending| sending.header.id == progress.id)
         else {
             return;
         };
@@ -218,7 +219,8 @@ impl FetchWorker {
         let window = self.limits.snapshot_window;
         let bytes = self.limits.snapshot_chunk_bytes;
         let mut broken = Vec::new();
-        for (to, sending) in self.sending.iter_mut().filter(|(_, it)| it.can_send(window)) {
+        for (to, sending) in self.sending.iter_mut().filter(|(_, sending)| sending.can_send(window))
+        {
             match sending.next_frame(bytes) {
                 Ok(frame) => out.outgoing.frames.extend(frame),
                 Err(error) => {

@@ -260,7 +260,8 @@ impl LeaderView<'_> {
                 shares_url(member, request)
             }
         };
-        let former: Vec<NodeId> = self.members.iter().filter(is_former).map(|it| it.id).collect();
+        let former: Vec<NodeId> =
+            self.members.iter().filter(is_former).map(|member| member.id).collect();
         former.iter().try_for_each(|id| self.check_is_gone(*id))?;
 
         let mut steps = Vec::new();
@@ -302,7 +303,7 @@ impl LeaderView<'_> {
         context: Bytes,
     ) -> Result<Vec<Step>, JoinStatus> {
         let id = known.id;
-        let recorded = self.status.membership.members.get(&id).and_then(|it| it.storage_id);
+        let recorded = self.status.membership.members.get(&id).and_then(|member| member.storage_id);
         if recorded.is_some_and(|recorded| recorded != request.storage_id) {
             return Err(JoinStatus::OtherDirectory);
         }

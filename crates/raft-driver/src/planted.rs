@@ -79,7 +79,7 @@ pub(crate) fn without_vote(hard_state: HardState) -> HardState {
 
 /// [`Bug::WipedKeepsId`].
 pub(crate) fn id_by_name(name: &str, views: &[&ClusterView]) -> Option<NodeId> {
-    views.iter().find_map(|view| Some(view.members.iter().find(|it| it.name == name)?.id))
+    views.iter().find_map(|view| Some(view.members.iter().find(|member| member.name == name)?.id))
 }
 
 impl LogWorker {

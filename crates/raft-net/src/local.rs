@@ -202,7 +202,9 @@ impl Transport for LocalTransport {
         let Process { network, host, ended, .. } = &*self.0;
         let to = match to {
             Target::Address(address) => Some(address.url()),
-            Target::Member(peer) => self.0.connection(peer).map(|it| it.remote.host.clone()),
+            Target::Member(peer) => {
+                self.0.connection(peer).map(|connection| connection.remote.host.clone())
+            }
         };
         let to = to.ok_or_else(no_route)?;
         if ended.is_cancelled() || network.is_cut(&to, host) {

@@ -92,7 +92,10 @@ impl NodeView {
             term: status.hard_state.term.0,
             vote: status.hard_state.vote.map(|vote| vote.to_string()),
             first,
-            log: (first..=last).map(|it| entry(Index(it))).map(|(term, it)| (term.0, it)).collect(),
+            log: (first..=last)
+                .map(|index| entry(Index(index)))
+                .map(|(term, text)| (term.0, text))
+                .collect(),
             base,
             synced: status.durable.0,
             commit: status.commit.0,
@@ -173,11 +176,13 @@ impl Recording {
         let text: String = line.text.chars().take(MAX_TEXT_CHARS).collect();
 
         // A loss is reported directly after its message.
-        let last_sent = self.steps.back().and_then(|step| step.sent.last()).map(|it| it.3.clone());
+        let last_sent =
+            self.steps.back().and_then(|step| step.sent.last()).map(|sent| sent.3.clone());
         self.step(Some(line.at), line.node, line.what, &text);
 
         let (address, _) = line.text.split_once(": ").unwrap_or((line.text, ""));
-        let peer = address.rsplit_once(" n").and_then(|it| u64::from_str_radix(it.1, 16).ok());
+        let peer =
+            address.rsplit_once(" n").and_then(|parts| u64::from_str_radix(parts.1, 16).ok());
         let message = line.text.get(address.len() + 2..).unwrap_or_default();
         let message: String = message.chars().take(MAX_TEXT_CHARS).collect();
 

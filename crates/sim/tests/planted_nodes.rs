@@ -48,7 +48,9 @@ fn assert_caught(bug: &'static str, property: &str, chaos_seconds: u64) {
     let correct = Options { chaos: Duration::from_secs(chaos_seconds), ..Options::default() };
     let planted = Options { bug: Some(bug), ..correct };
     let catches = |seed: &u64| {
-        run(*seed, &planted, Trace::silent()).failure.is_some_and(|it| it.name() == property)
+        run(*seed, &planted, Trace::silent())
+            .failure
+            .is_some_and(|failure| failure.name() == property)
     };
     let seed = (1..=MAX_SEEDS).find(catches).unwrap_or_else(|| panic!("no seed catches {bug}"));
     println!("caught by: {}", replay_command(seed, &planted));

@@ -172,8 +172,8 @@ impl Archive {
         snapshots.retain(|snapshot| chosen.is_none_or(|number| snapshot.segment == number));
 
         let Some(first) = snapshots.first() else {
-            let which =
-                chosen.map_or("complete snapshot".to_owned(), |it| format!("snapshot {it}"));
+            let which = chosen
+                .map_or("complete snapshot".to_owned(), |number| format!("snapshot {number}"));
             return Err(Error::Rejected(format!("the archive has no {which}")));
         };
         let mut error = too_early(first);
@@ -297,8 +297,10 @@ impl<S: Read + Write + Seek> Restore<S> {
             }
 
             let leases = &segment.attached_leases;
-            let ttl = |id| leases.binary_search_by_key(&id, |it| it.id).ok().map(|at| leases[at]);
-            let attached: Vec<_> = changes.changes.iter().filter_map(|it| ttl(it.lease)).collect();
+            let ttl =
+                |id| leases.binary_search_by_key(&id, |grant| grant.id).ok().map(|at| leases[at]);
+            let attached: Vec<_> =
+                changes.changes.iter().filter_map(|change| ttl(change.lease)).collect();
             self.replay.add_leases(&read_leases(&attached));
 
             self.time = Timestamp(changes.time_ms);

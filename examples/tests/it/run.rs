@@ -68,7 +68,7 @@ fn assert_shows(page: &str, source: &str) {
 }
 
 fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
-    page.split("```").filter_map(|it| it.strip_prefix(language)?.strip_prefix('\n')).collect()
+    page.split("```").filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).collect()
 }
 
 fn run(program: &str) -> Vec<String> {

@@ -70,7 +70,7 @@ fn change_members_of_database(blobs: u64, memory_limit_mib: Option<u64>) {
         ["update visits set count = -1", "insert into nowhere values (1)", "delete from raft_rows"]
     {
         let response = Client::new(cluster.address("a")).ask(invalid, STEP_TIMEOUT);
-        assert!(response.is_some_and(|it| it.starts_with("error")), "{invalid}");
+        assert!(response.is_some_and(|line| line.starts_with("error")), "{invalid}");
     }
     let mut visits = 0;
     let mut visit = |cluster: &Cluster, name: &str| {

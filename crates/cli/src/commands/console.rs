@@ -239,7 +239,10 @@ impl Proxy {
     fn method(&self, path: &str) -> Option<MethodDescriptor> {
         let (_, name) = GATEWAY_ROUTES.iter().find(|(route, _)| *route == path)?;
         let (service, name) = name.split_once('/')?;
-        self.descriptors.get_service_by_name(service)?.methods().find(|it| it.name() == name)
+        self.descriptors
+            .get_service_by_name(service)?
+            .methods()
+            .find(|method| method.name() == name)
     }
 }
 

@@ -98,8 +98,11 @@ async fn cut_over(
     }
 
     let missing = || super::bad_arguments("a cutover needs --stop-source");
-    let command =
-        args.stop_source.as_deref().filter(|it| !it.trim().is_empty()).ok_or_else(missing)?;
+    let command = args
+        .stop_source
+        .as_deref()
+        .filter(|command| !command.trim().is_empty())
+        .ok_or_else(missing)?;
     let stop_source = async || {
         let mut child = process::start(&["sh".into(), "-c".into(), command.into()], &[])?;
         let status = child.wait().await.map_err(|error| error.to_string())?;

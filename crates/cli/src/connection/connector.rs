@@ -34,8 +34,9 @@ impl Connector for ClusterConnector {
         // A member may advertise a URL without TLS, which must not get the password.
         let Settings { endpoints, tls, user, token, .. } = &self.settings;
         let is_insecure = |endpoint: &str| endpoint.starts_with("http://");
-        let uses_tls =
-            |it: &String| it.starts_with("https://") || (tls.is_some() && !is_insecure(it));
+        let uses_tls = |endpoint: &String| {
+            endpoint.starts_with("https://") || (tls.is_some() && !is_insecure(endpoint))
+        };
         if is_insecure(endpoint)
             && (user.is_some() || token.is_some())
             && endpoints.iter().all(uses_tls)

@@ -99,7 +99,10 @@ fn auth(content: &AuthContent) -> Vec<String> {
             {
                 lines.push(title.to_owned());
                 lines.extend(
-                    permissions.iter().filter(|it| it.perm_type() != other).map(permission),
+                    permissions
+                        .iter()
+                        .filter(|granted| granted.perm_type() != other)
+                        .map(permission),
                 );
             }
             lines

@@ -140,7 +140,7 @@ impl Jwt {
     fn decode(&self, token: &str) -> Option<Claims> {
         let claims = self.0.keys.verify(token)?;
         let number =
-            |name, default| claims.get(name).map_or(default, |it| Some(it.as_f64()? as u64));
+            |name, default| claims.get(name).map_or(default, |claim| Some(claim.as_f64()? as u64));
         let issued = number("iat", Some(0))?.saturating_sub(CLOCK_SKEW_SECONDS);
         Some(Claims {
             user: claims.get("username")?.as_str().filter(|name| !name.is_empty())?.to_owned(),

@@ -402,9 +402,13 @@ mod tests {
         ] {
             let pool = DescriptorPool::decode(files).expect("parse valid input");
             // That package is only served on the peer port.
-            for service in pool.services().filter(|it| it.package_name() != "balsa.raft.v1") {
+            for service in
+                pool.services().filter(|service| service.package_name() != "balsa.raft.v1")
+            {
                 methods.extend(
-                    service.methods().map(|it| format!("{}/{}", service.full_name(), it.name())),
+                    service
+                        .methods()
+                        .map(|method| format!("{}/{}", service.full_name(), method.name())),
                 );
             }
         }

@@ -207,7 +207,8 @@ impl Monitor for MonitorHandler {
             .map_err(status::from_error)?;
 
         let is_fence = |alarm: &Alarm| {
-            alarm.kind == AlarmKind::CORRUPT && members.iter().all(|it| it.id != alarm.member)
+            alarm.kind == AlarmKind::CORRUPT
+                && members.iter().all(|member| member.id != alarm.member)
         };
         let is_fenced = alarms.iter().any(is_fence);
 

@@ -118,7 +118,8 @@ impl Stream for WatchResponseStream {
                 return Poll::Ready(Some(Err(status)));
             }
 
-            let request = this.requests.as_mut().map(|it| Pin::new(it).poll_next(context));
+            let request =
+                this.requests.as_mut().map(|requests| Pin::new(requests).poll_next(context));
             match request {
                 Some(Poll::Ready(Some(request))) => {
                     this.handle(request?);

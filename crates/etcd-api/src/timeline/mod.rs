@@ -238,10 +238,12 @@ impl Records {
                 recording.name = received.name;
             }
 
-            recording.load.extend(received.load.into_iter().map(|it| (it.time_ms, it)));
-            recording.events.extend(received.events.into_iter().map(|it| (it.time_ms, it)));
+            recording.load.extend(received.load.into_iter().map(|load| (load.time_ms, load)));
+            recording
+                .events
+                .extend(received.events.into_iter().map(|event| (event.time_ms, event)));
             let slow_requests = received.slow_requests.into_iter();
-            recording.slow_requests.extend(slow_requests.map(|it| (it.time_ms, it)));
+            recording.slow_requests.extend(slow_requests.map(|request| (request.time_ms, request)));
         }
         self.trim(now_ms);
 
@@ -264,12 +266,12 @@ impl Records {
             }
         }
 
-        self.keep_highest(MAX_EVENTS, |it| &mut it.events, |time_ms, _| time_ms);
+        self.keep_highest(MAX_EVENTS, |recording| &mut recording.events, |time_ms, _| time_ms);
 
         // If the latest were kept, a steady flow of slightly slow requests would soon replace those
         // of an outage.
         let rank = |time_ms: i64, request: &SlowRequest| (time_ms >= oldest_ms, request.took_us);
-        self.keep_highest(MAX_SLOW_REQUESTS, |it| &mut it.slow_requests, rank);
+        self.keep_highest(MAX_SLOW_REQUESTS, |recording| &mut recording.slow_requests, rank);
 
         self.recordings.retain(|id, recording| *id == self.own_id || !recording.is_empty());
     }
@@ -282,7 +284,8 @@ impl Records {
         select: fn(&mut Recording) -> &mut BTreeMap<i64, T>,
         rank: impl Fn(i64, &T) -> R,
     ) {
-        let count: usize = self.recordings.values_mut().map(|it| select(it).len()).sum();
+        let count: usize =
+            self.recordings.values_mut().map(|recording| select(recording).len()).sum();
         if count <= limit {
             return;
         }

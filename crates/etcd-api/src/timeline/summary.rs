@@ -91,7 +91,8 @@ impl Records {
     /// The load of all members. It begins no earlier than the oldest process that is known.
     fn total_load(&self, now_ms: i64, window_ms: i64) -> Vec<Load> {
         let end_ms = round_down(now_ms - DELIVERY_MS, SAMPLE_MS);
-        let known_since_ms = self.recordings.values().map(|it| it.start_ms).min().unwrap_or(0);
+        let known_since_ms =
+            self.recordings.values().map(|recording| recording.start_ms).min().unwrap_or(0);
         let begin_ms = known_since_ms.max(end_ms - window_ms);
         if begin_ms >= end_ms {
             return Vec::new();

@@ -37,7 +37,7 @@ fn rates_are_added_and_the_highest_latency_counts() {
 
     let load = summary(&first, 6600).load;
     let load: Vec<_> =
-        load.iter().map(|it| (it.time_ms, it.writes_per_second, it.write_p99_us)).collect();
+        load.iter().map(|load| (load.time_ms, load.writes_per_second, load.write_p99_us)).collect();
     assert_eq!(load, [(2000, 10.0, 500), (4000, 21.0, 900), (6000, 0.0, 0)]);
     assert_eq!(write_rates(&first, 6100).len(), 2, "samples may still be on their way");
     assert!(write_rates(&first, 0).is_empty());
@@ -113,7 +113,7 @@ fn slow_requests_replace_faster_and_old_ones_but_no_event() {
 
     let summary = summary(&records, RETENTION_MS + 2000);
     assert_eq!((summary.events.len(), summary.slow_requests.len()), (1, MAX_SLOW_REQUESTS));
-    assert_eq!(summary.slow_requests.iter().map(|it| it.took_us).max(), Some(5000));
+    assert_eq!(summary.slow_requests.iter().map(|request| request.took_us).max(), Some(5000));
 }
 
 #[test]
@@ -132,7 +132,8 @@ fn what_several_members_see_is_one_event() {
     first.receive(30_000, second.report(30_000, 0));
 
     let events = summary(&first, 30_000).events;
-    let events: Vec<_> = events.iter().map(|it| (it.kind(), it.reporters.clone())).collect();
+    let events: Vec<_> =
+        events.iter().map(|event| (event.kind(), event.reporters.clone())).collect();
     let expected = [
         (Kind::Started, vec![1]),
         (Kind::Started, vec![2]),
@@ -158,7 +159,8 @@ fn an_election_names_the_previous_leader() {
     timeline.notice(&Notice::SteppedDown { reason: StepDownReason::QuorumLost, other: None });
 
     let events = timeline.summary(0, Scope::All).events;
-    let events: Vec<_> = events.iter().map(|it| (it.kind(), it.subject, it.term)).collect();
+    let events: Vec<_> =
+        events.iter().map(|event| (event.kind(), event.subject, event.term)).collect();
     assert_eq!(events, [(Kind::Started, 0, 0), (Kind::Elected, 1, 2), (Kind::SteppedDown, 0, 0)]);
 }
 

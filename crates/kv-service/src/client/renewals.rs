@@ -326,7 +326,8 @@ impl Inner {
     /// Commits the leader's own commands, ahead of those of clients. Returns the last position.
     async fn commit(&self, operations: &[Operation]) -> Option<Position> {
         operations.first()?;
-        let payloads = operations.iter().map(|it| codec::encode_as(&Caller::Node, it)).collect();
+        let payloads =
+            operations.iter().map(|operation| codec::encode_as(&Caller::Node, operation)).collect();
         let committed = self.replica.commit(codec::FORMAT, payloads, self.limits.timeout).await;
         committed.inspect_err(|error| tracing::debug!(%error, "lease commands not committed")).ok()
     }

@@ -236,7 +236,9 @@ impl LeaseKeeper {
         let leading = self.lead(leads)?;
         for id in renews {
             // A lease without a deadline will get one that is at least an election timeout away.
-            if let Some(deadline) = leading.deadlines.get(&id).filter(|it| !it.is_expiring) {
+            if let Some(deadline) =
+                leading.deadlines.get(&id).filter(|deadline| !deadline.is_expiring)
+            {
                 let extension = deadline.lease.ttl().max(leading.timing.election_timeout);
                 leading.extend(*deadline, now.after(extension));
             }

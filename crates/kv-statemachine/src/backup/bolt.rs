@@ -63,7 +63,9 @@ impl Meta {
     pub(crate) fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         for id in 0..2 {
             let mut page = header(id, META, 0, 1);
-            [MAGIC, FORMAT, self.page_bytes, 0].into_iter().for_each(|it| page.put_u32_le(it));
+            [MAGIC, FORMAT, self.page_bytes, 0]
+                .into_iter()
+                .for_each(|field| page.put_u32_le(field));
             for number in [self.root, 0, NO_FREE_LIST, self.pages, self.transaction + id] {
                 page.put_u64_le(number);
             }

@@ -93,16 +93,20 @@ pub(super) fn read_change(message: wire::AuthChange) -> Result<AuthChange, KvErr
         Change::ChangePassword(Password { user, hash }) => {
             AuthChange::ChangePassword { user, password_hash: copy(hash).unwrap_or_default() }
         }
-        Change::GrantRole(it) => AuthChange::GrantRole { user: it.user, role: it.role },
-        Change::RevokeRole(it) => AuthChange::RevokeRole { user: it.name, role: it.role },
+        Change::GrantRole(request) => {
+            AuthChange::GrantRole { user: request.user, role: request.role }
+        }
+        Change::RevokeRole(request) => {
+            AuthChange::RevokeRole { user: request.name, role: request.role }
+        }
         Change::AddRole(role) => AuthChange::AddRole { role },
         Change::DeleteRole(role) => AuthChange::DeleteRole { role },
         Change::GrantPermission(etcd::AuthRoleGrantPermissionRequest { name, perm }) => {
             AuthChange::GrantPermission { role: name, permission: read_permission(perm.as_ref())? }
         }
-        Change::RevokePermission(it) => {
-            let range = KeyRange::between(it.key, it.range_end);
-            AuthChange::RevokePermission { role: it.role, range }
+        Change::RevokePermission(request) => {
+            let range = KeyRange::between(request.key, request.range_end);
+            AuthChange::RevokePermission { role: request.role, range }
         }
     })
 }

@@ -177,7 +177,7 @@ pub(crate) fn read_role(row: &[u8]) -> Option<(String, Vec<Permission>)> {
     let mut permissions: Vec<Permission> = Vec::new();
     let known = key_permission.iter().filter_map(|message| read_permission(Some(message)).ok());
 
-    for new in known.filter(|it| !it.range.key.is_empty() && !it.range.is_empty()) {
+    for new in known.filter(|new| !new.range.key.is_empty() && !new.range.is_empty()) {
         match permissions.iter_mut().find(|other| other.range == new.range) {
             Some(other) if other.access != new.access => other.access = Access::ReadWrite,
             Some(_) => {}

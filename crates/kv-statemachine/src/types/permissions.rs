@@ -61,7 +61,8 @@ impl Role {
     pub(crate) fn new(mut permissions: Vec<Permission>) -> Role {
         permissions.sort_by(|one, other| one.range.key.cmp(&other.range.key));
         let keys = [Access::Read, Access::Write].map(|access| {
-            let permitted = permissions.iter().filter(|it| it.access.parts().contains(&access));
+            let permitted =
+                permissions.iter().filter(|permission| permission.access.parts().contains(&access));
             permitted.map(|permission| Interval::from(&permission.range)).collect()
         });
         Role { permissions, keys }

@@ -330,7 +330,9 @@ impl PendingEvent {
         watchers: Vec<Arc<Watcher>>,
     ) -> Result<PendingEvent, StorageError> {
         let mut previous = None;
-        if change.kind.previous().is_some() && watchers.iter().any(|it| it.request.prev_kv) {
+        if change.kind.previous().is_some()
+            && watchers.iter().any(|watcher| watcher.request.prev_kv)
+        {
             let row = plan.view.get(ENDED, &change.at.encode())?;
             previous = row.map(|row| Version::decode("ended", &row)).transpose()?;
         }
@@ -348,7 +350,8 @@ impl PendingEvent {
     fn bytes(&self) -> usize {
         let key_bytes = self.change.key.len();
         let written = key_bytes + self.written.as_ref().map_or(0, Version::value_bytes);
-        let previous = self.previous.as_ref().map_or(0, |it| key_bytes + it.value_bytes());
+        let previous =
+            self.previous.as_ref().map_or(0, |previous| key_bytes + previous.value_bytes());
         written + previous + (1 + self.watchers.len()) * size_of::<Event>()
     }
 

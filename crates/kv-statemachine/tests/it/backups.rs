@@ -73,11 +73,11 @@ fn compare_with_restored_stores(seeds: u64) {
             let [found, expected] = [&copy, &original].map(|node| {
                 let view = node.view();
                 let leases = view.leases().map(Result::unwrap);
-                let leases = leases.map(|it| {
+                let leases = leases.map(|lease| {
                     (
-                        it.id,
-                        it.ttl(),
-                        view.lease_keys(it.id).map(Result::unwrap).collect::<Vec<_>>(),
+                        lease.id,
+                        lease.ttl(),
+                        view.lease_keys(lease.id).map(Result::unwrap).collect::<Vec<_>>(),
                     )
                 });
                 let hash = view.hash_kv(request.revision.0).ok();

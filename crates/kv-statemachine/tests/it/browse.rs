@@ -169,7 +169,7 @@ fn check_searches(seeds: u64) {
         let mut examined = 0;
         loop {
             let step = view.search(&scope, &query, &cursor, &mut Meter::unlimited()).expect(at);
-            found.extend(step.matches.into_iter().map(|it| (it.key, has(&it.excerpt))));
+            found.extend(step.matches.into_iter().map(|hit| (hit.key, has(&hit.excerpt))));
             examined += step.examined;
             let Some(next) = step.next else { break };
             if cursor.revision == view.revision() {

@@ -229,7 +229,7 @@ fn constant_compactions_do_not_stop_the_removal() {
 /// Reads a range, unless that takes more than 256 rows.
 fn range_if_small(view: &KvView, request: &RangeRequest) -> Option<RangeResponse> {
     view.if_small(64 << 10, |view| view.range(request))
-        .map(|it| it.expect("access in-memory store"))
+        .map(|result| result.expect("access in-memory store"))
 }
 
 #[test]

@@ -381,8 +381,10 @@ fn fill_a_lease(room: u64) {
     let larger = PutRequest { value: vec![7; 3 * MIB].into(), ..put(0, MIB) };
     assert!(node.run(Operation::Put(larger)).outcome.is_ok(), "values do not count");
     let revision = node.view().revision() + 1;
-    let outcome =
-        node.run(Operation::RevokeLease { lease: LeaseId(1) }).outcome.map(|it| it.revision());
+    let outcome = node
+        .run(Operation::RevokeLease { lease: LeaseId(1) })
+        .outcome
+        .map(|response| response.revision());
     assert_eq!(outcome, Ok(Some(Revision(revision))));
     assert_eq!(node.view().key_count(), 0);
 }

@@ -84,7 +84,7 @@ proptest! {
         }
         let list = summary.list(depth);
         prop_assert!(list.is_sorted_by_key(|usage| Reverse(usage.amount)));
-        let found = list.into_iter().map(|it| (it.prefix.to_vec(), (it.keys, it.amount)));
+        let found = list.into_iter().map(|usage| (usage.prefix.to_vec(), (usage.keys, usage.amount)));
         prop_assert_eq!(found.collect::<BTreeMap<_, _>>(), expected);
     }
 }

@@ -250,7 +250,9 @@ fn execute(node: &mut Node, command: StandbyCommand) -> Result<StandbyStatus, Kv
 
 fn grants(view: &KvView) -> Vec<GrantLeaseRequest> {
     let leases = view.leases().map(Result::unwrap);
-    leases.map(|it| GrantLeaseRequest { lease: it.id, ttl_seconds: it.ttl_seconds }).collect()
+    leases
+        .map(|lease| GrantLeaseRequest { lease: lease.id, ttl_seconds: lease.ttl_seconds })
+        .collect()
 }
 
 /// The keys, and the leases with their keys.

@@ -230,7 +230,8 @@ fn systemd_is_notified() {
     assert!(notification().starts_with("STATUS=waiting for a leader"));
 
     other.start_node(&format!("--name n2 {flags}"));
-    let ready = std::iter::repeat_with(notification).find(|it| !it.starts_with("STATUS="));
+    let ready =
+        std::iter::repeat_with(notification).find(|message| !message.starts_with("STATUS="));
     assert_eq!(ready, Some(format!("READY=1\nSTATUS={READY}")));
     assert!(node.log().contains(READY));
 

@@ -81,7 +81,8 @@ async fn run_suite(network: Option<LocalNetwork>, log: Arc<dyn LogFactory>) {
     until("the new member to be one of three voters", async || {
         let members = first.client().cluster().members(Consistency::Linearizable).await;
         members.is_ok_and(|members| {
-            members.len() == 3 && members.iter().all(|it| !it.is_learner && it.id != lost)
+            members.len() == 3
+                && members.iter().all(|member| !member.is_learner && member.id != lost)
         })
     })
     .await;

@@ -48,7 +48,8 @@ fn a_planted_divergence_stops_every_member_for_good() {
         let mut standby = Standby::restore(random, &history.backup).await;
 
         // As if the recorder had lost an event.
-        let is_update = |it: &RevisionChanges| it.changes.iter().any(|change| change.version > 1);
+        let is_update =
+            |revision: &RevisionChanges| revision.changes.iter().any(|change| change.version > 1);
         let planted = history.revisions.iter().rposition(is_update).expect("a key was updated");
         history.revisions[planted].changes[0].version += 1;
         let last_good = history.revisions[planted].revision - 1;

@@ -362,7 +362,7 @@ async fn the_response_to_a_write_waits_for_memory_whichever_branch_runs() {
     let (responses, ()) = tokio::join!(calls, free_memory);
 
     let lists: Vec<_> =
-        responses.into_iter().map(Result::unwrap).filter(|it| it.succeeded).collect();
+        responses.into_iter().map(Result::unwrap).filter(|response| response.succeeded).collect();
     assert_eq!(lists.len() as u64, CALLS - 1);
     for list in lists {
         let ResponseOp::Range(range) = &list.responses[0] else { panic!("not a range") };

@@ -340,7 +340,11 @@ fn put(number: u64, value: Vec<u8>, lease: i64) -> Request {
 
 async fn write_keys(cluster: &Cluster, keys: u64) {
     for first in (0..keys).step_by(125) {
-        write(cluster, (first..first + 125).map(|it| put(it, it.to_string().into(), 0))).await;
+        write(
+            cluster,
+            (first..first + 125).map(|number| put(number, number.to_string().into(), 0)),
+        )
+        .await;
     }
 }
 

@@ -133,7 +133,10 @@ async fn members_with_mutual_tls_find_each_other_by_srv_records() {
     cluster.start_all().await;
     expect_one_cluster(&mut cluster, 3).await;
     let members = cluster.connection(0).members(STEP_TIMEOUT).await.expect("list members");
-    assert!(members.iter().all(|it| it.peer_ur_ls[0].starts_with("https://n")), "{members:?}");
+    assert!(
+        members.iter().all(|member| member.peer_ur_ls[0].starts_with("https://n")),
+        "{members:?}"
+    );
 }
 
 /// A Kubernetes pod has one reverse name for each service that selects it.

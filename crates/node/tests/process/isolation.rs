@@ -400,12 +400,17 @@ async fn any_member_lists_the_busiest_clients_of_all() {
         .until("the watcher and the writer are listed", STEP_TIMEOUT, async |_| {
             writer.put(put("b".to_owned(), 100_000), STEP_TIMEOUT).await?;
             let members = monitor.members(MembersRequest {}).await?.into_inner().members;
-            let clients: Vec<_> =
-                members.into_iter().filter_map(|it| it.status).flat_map(|it| it.clients).collect();
-            let writes = clients
-                .iter()
-                .any(|it| it.received_bytes_per_second > 10_000 && it.requests_per_second > 0);
-            Ok::<_, Status>((writes && clients.iter().any(|it| it.watches == 1)).then_some(()))
+            let clients: Vec<_> = members
+                .into_iter()
+                .filter_map(|member| member.status)
+                .flat_map(|status| status.clients)
+                .collect();
+            let writes = clients.iter().any(|client| {
+                client.received_bytes_per_second > 10_000 && client.requests_per_second > 0
+            });
+            Ok::<_, Status>(
+                (writes && clients.iter().any(|client| client.watches == 1)).then_some(()),
+            )
         })
         .await
         .expect("clients are listed");

@@ -48,8 +48,9 @@ async fn any_member_describes_all_also_while_one_is_down() {
         // A member that responds late is listed without its status.
         let response = until("all members to report the writes", async || {
             let response = members(endpoint).await;
-            let statuses = response.members.iter().filter_map(|it| it.status.as_ref());
-            let current = statuses.filter(|it| it.revision == 21 && it.keys == 12).count();
+            let statuses = response.members.iter().filter_map(|member| member.status.as_ref());
+            let current =
+                statuses.filter(|status| status.revision == 21 && status.keys == 12).count();
             (current == 3).then_some(response)
         })
         .await;
@@ -57,7 +58,8 @@ async fn any_member_describes_all_also_while_one_is_down() {
         let role = |member: &balsa_proto::balsa::monitor::v1::Member| {
             member.status.as_ref().map(|status| status.role())
         };
-        let leaders: Vec<_> = response.members.iter().filter(|it| leads(role(it))).collect();
+        let leaders: Vec<_> =
+            response.members.iter().filter(|member| leads(role(member))).collect();
         let [found] = leaders[..] else { panic!("expected one leader: {response:?}") };
         assert_eq!(found.id, cluster.id(leader).await);
         let status = found.status.as_ref().expect("member has a status");
@@ -68,18 +70,21 @@ async fn any_member_describes_all_also_while_one_is_down() {
         assert_eq!(count(&status.writes), 20, "writes counted by the member");
         assert!(count(&status.log_syncs) > 0 && status.received_bytes > 0);
 
-        let scanned = async || Some(prefixes(endpoint).await).filter(|it| it.space.is_some());
+        let scanned =
+            async || Some(prefixes(endpoint).await).filter(|response| response.space.is_some());
         let response = until("the scan of the keys", scanned).await;
         let list = |prefixes: Vec<balsa_proto::balsa::monitor::v1::Prefix>| -> Vec<_> {
-            let usage =
-                |it: balsa_proto::balsa::monitor::v1::Prefix| (it.prefix, it.keys, it.amount);
+            let usage = |prefix: balsa_proto::balsa::monitor::v1::Prefix| {
+                (prefix.prefix, prefix.keys, prefix.amount)
+            };
             prefixes.into_iter().map(usage).collect()
         };
         let writes = response.writes.expect("field is always set");
         assert_eq!((writes.changes, writes.first_revision, writes.last_revision), (20, 2, 21));
         assert_eq!(list(writes.prefixes), [("/a/b/".into(), 10, 10), ("/a/c/".into(), 2, 10)]);
         let space = response.space.expect("space usage is available");
-        let names: Vec<_> = space.prefixes.iter().map(|it| (&it.prefix[..], it.keys)).collect();
+        let names: Vec<_> =
+            space.prefixes.iter().map(|prefix| (&prefix.prefix[..], prefix.keys)).collect();
         assert_eq!(names, [(&b"/a/b/"[..], 10), (b"/a/c/", 2)]);
     }
 
@@ -90,7 +95,8 @@ async fn any_member_describes_all_also_while_one_is_down() {
     for node in [leader, other] {
         let response = until("both running members to respond", async || {
             let response = members(&endpoints[node]).await;
-            let responded = response.members.iter().filter(|it| it.status.is_some()).count();
+            let responded =
+                response.members.iter().filter(|member| member.status.is_some()).count();
             (responded >= 2).then_some(response)
         })
         .await;
@@ -111,10 +117,11 @@ async fn the_timeline_of_a_killed_member_is_kept_and_returned_to_it() {
     let victim_id = cluster.id(victim).await;
 
     let has_writes =
-        |timeline: &TimelineResponse| timeline.load.iter().any(|it| it.writes_per_second > 0.0);
+        |timeline: &TimelineResponse| timeline.load.iter().any(|load| load.writes_per_second > 0.0);
     let reporters = |timeline: &TimelineResponse, kind: Kind, subject: u64| -> usize {
-        let events = timeline.events.iter().filter(|it| it.kind() == kind && it.subject == subject);
-        events.map(|it| it.reporters.len()).sum()
+        let events =
+            timeline.events.iter().filter(|event| event.kind() == kind && event.subject == subject);
+        events.map(|event| event.reporters.len()).sum()
     };
 
     put(&endpoints[victim], "key".to_owned()).await;

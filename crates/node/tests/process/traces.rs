@@ -70,7 +70,8 @@ async fn a_write_is_one_trace_over_three_members() {
     client.put(invalid).await.expect("an invalid header is ignored");
     let get = RangeRequest { key: "key".into(), ..RangeRequest::default() };
     client.range(traced(get, 4, true)).await.expect("range read");
-    let names: BTreeSet<_> = collector.trace(4, 4).await.into_iter().map(|it| it.name).collect();
+    let names: BTreeSet<_> =
+        collector.trace(4, 4).await.into_iter().map(|span| span.name).collect();
     assert!(names.iter().eq(["admission", "etcdserverpb.KV/Range", "read index", "respond"]));
     let traces = collector.received.borrow().spans.iter().map(|span| span.trace).collect();
     assert_eq!(BTreeSet::from([1, 2, 4]), traces);

@@ -266,13 +266,15 @@ mod tests {
             change(&mut membership);
             assert!(!membership.is_valid(), "{what}: {membership}");
         };
-        rejects("a voter is not a member", |it| _ = it.voters.insert(NodeId(5)));
-        rejects("an outgoing voter is not a member", |it| _ = it.outgoing.insert(NodeId(5)));
-        rejects("a leaving node is not a member", |it| _ = it.leaving.insert(NodeId(5)));
-        rejects("a member was removed", |it| _ = it.removed.insert(NodeId(4)));
-        rejects("a member is leaving outside a joint phase", |it| it.outgoing.clear());
-        rejects("a voter is leaving", |it| _ = it.leaving.insert(NodeId(3)));
-        rejects("there are members and no voters", |it| it.voters.clear());
-        rejects("node 0 is a member", |it| _ = it.members.insert(NodeId(0), Member::default()));
+        rejects("a voter is not a member", |joint| _ = joint.voters.insert(NodeId(5)));
+        rejects("an outgoing voter is not a member", |joint| _ = joint.outgoing.insert(NodeId(5)));
+        rejects("a leaving node is not a member", |joint| _ = joint.leaving.insert(NodeId(5)));
+        rejects("a member was removed", |joint| _ = joint.removed.insert(NodeId(4)));
+        rejects("a member is leaving outside a joint phase", |joint| joint.outgoing.clear());
+        rejects("a voter is leaving", |joint| _ = joint.leaving.insert(NodeId(3)));
+        rejects("there are members and no voters", |joint| joint.voters.clear());
+        rejects("node 0 is a member", |joint| {
+            _ = joint.members.insert(NodeId(0), Member::default())
+        });
     }
 }

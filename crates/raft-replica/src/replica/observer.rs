@@ -109,8 +109,10 @@ impl NodeObserver {
             peer.name.clone_from(name);
 
             let relocated = self.relocated.iter().filter(|member| member.name == peer.name);
-            let mut addresses: Vec<PeerAddress> =
-                relocated.flat_map(|it| &it.peer_urls).filter_map(|url| url.parse().ok()).collect();
+            let mut addresses: Vec<PeerAddress> = relocated
+                .flat_map(|member| &member.peer_urls)
+                .filter_map(|url| url.parse().ok())
+                .collect();
             // The setting may be left over from before another move, so keep the recorded ones.
             peer.addresses.retain(|recorded| !addresses.contains(recorded));
             addresses.append(&mut peer.addresses);
@@ -125,8 +127,9 @@ impl NodeObserver {
     /// name may be in an entry that is not applied yet, and that cannot be committed before the
     /// members have found each other. The handshake shows which of the addresses is the member's.
     fn add_unassigned_addresses(&self, peers: &mut [Peer]) {
-        let is_unknown = |it: &&InitialMember| peers.iter().all(|peer| peer.name != it.name);
-        let urls = self.relocated.iter().filter(is_unknown).flat_map(|it| &it.peer_urls);
+        let is_unknown =
+            |member: &&InitialMember| peers.iter().all(|peer| peer.name != member.name);
+        let urls = self.relocated.iter().filter(is_unknown).flat_map(|member| &member.peer_urls);
         let unassigned: Vec<PeerAddress> = urls.filter_map(|url| url.parse().ok()).collect();
 
         for peer in peers {

@@ -158,7 +158,8 @@ fn the_index_of_a_file_is_limited_even_if_its_keys_compress_well() {
     assert!(store.reclaim(&mut |_| true).unwrap());
 
     let paths = files_of(directory.path());
-    let files = paths.filter(|path| path.extension().is_some_and(|it| it == "sst")).count();
+    let files =
+        paths.filter(|path| path.extension().is_some_and(|extension| extension == "sst")).count();
     let index_bytes = KEYS as usize * HEAD_BYTES;
     assert!(index_bytes / files < 2 * FILE_BYTES, "{files} files");
 }

@@ -54,7 +54,7 @@ impl<S: StateMachine> Applier<S> {
     ) -> Result<Applier<S>, StorageError> {
         let rows = if S::IN_MEMORY { Vec::new() } else { state.rows().map_err(failed("read"))? };
         let stored = (!rows.is_empty()).then(|| ReplyTable::from_rows(rows).map_err(invalid_rows));
-        let stored = stored.transpose()?.filter(|it| it.applied.position.index > Index::ZERO);
+        let stored = stored.transpose()?.filter(|table| table.applied.position.index > Index::ZERO);
         let table = stored.unwrap_or_else(|| ReplyTable::new(bootstrap));
 
         if let Some(data) = table.data_version() {

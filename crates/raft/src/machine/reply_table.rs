@@ -199,7 +199,9 @@ impl ReplyTable {
         let mut rows: Vec<_> =
             records.map(|(index, record)| (*index, record.row.clone())).collect();
         rows.push((SUMMARY_KEY, self.summary().into()));
-        rows.extend(self.data_version.iter().map(|it| (DATA_VERSION_KEY, version_row(it).into())));
+        rows.extend(
+            self.data_version.iter().map(|version| (DATA_VERSION_KEY, version_row(version).into())),
+        );
         rows.sort_by_key(|(key, _)| *key);
         rows
     }

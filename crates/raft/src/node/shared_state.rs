@@ -149,8 +149,8 @@ impl<S: StateMachine> RawStateMachine for Machine<S> {
     ) -> Result<(), StorageError> {
         let first = entries.first();
         let last = entries.last();
-        let first = first.map(|it| it.index.0);
-        let last = last.map(|it| it.index.0);
+        let first = first.map(|entry| entry.index.0);
+        let last = last.map(|entry| entry.index.0);
         let _span = tracing::debug_span!("apply", first, last).entered();
 
         // A comparison needs the state right after its mark.

@@ -281,7 +281,8 @@ impl<S: StateMachine> TestCluster<S> {
 
             let (last, index, expected) = replicas.pop().expect("a node is running");
             if replicas.iter().all(|replica| replica.1 == index) {
-                let Some((other, _, found)) = replicas.iter().find(|it| it.2 != expected) else {
+                let Some((other, _, found)) = replicas.iter().find(|replica| replica.2 != expected)
+                else {
                     return Ok(expected);
                 };
                 let values = [found, &expected].map(|value| format!("{value:?}"));
@@ -307,7 +308,9 @@ impl<S: StateMachine> TestCluster<S> {
             .network(|config| config.transport = Some(self.network.transport(&url(number))));
 
         if number < self.initial_members {
-            builder.initial_members((0..self.initial_members).map(|it| (format!("n{it}"), url(it))))
+            builder.initial_members(
+                (0..self.initial_members).map(|number| (format!("n{number}"), url(number))),
+            )
         } else {
             builder.address(url(number)).join((0..number).map(url))
         }
@@ -390,7 +393,8 @@ async fn read<S: StateMachine, V>(
 ) -> (usize, Index, V) {
     node.read(|_| ()).await.unwrap_or_else(|error| panic!("node {number}: {error}"));
     node.0.state.snapshot_health.check().unwrap_or_else(|error| panic!("node {number}: {error}"));
-    let read = node.0.state.read(|it| (number, it.applied_index(), value(it.state())));
+    let read =
+        node.0.state.read(|applier| (number, applier.applied_index(), value(applier.state())));
     read.await.unwrap_or_else(|| panic!("node {number} has stopped"))
 }
 

@@ -278,7 +278,8 @@ impl<S: StateMachine> Inner<S> {
         }
         // A runtime with a single thread runs tasks only while its owner blocks on it.
         let current = Handle::try_current().ok();
-        let current = current.filter(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
+        let current =
+            current.filter(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
         let current = current.map(Executor::from);
         let executor = current.as_ref().unwrap_or(&self.running.handle.runtime);
         let runtime = executor.tokio().id();

@@ -131,7 +131,7 @@ async fn every_restore_of_a_single_node_has_a_new_identity() {
     let first = single::<Counter>().restore_from(&path).start().await.expect("restore");
     let second = single::<Counter>().restore_from(&path).start().await.expect("restore");
 
-    let [original, first, second] = [original, first, second].map(|it| it.replica().lineage);
+    let [original, first, second] = [original, first, second].map(|node| node.replica().lineage);
     assert!(original != first && first != second && second != original);
 }
 

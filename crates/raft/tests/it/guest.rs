@@ -80,7 +80,9 @@ async fn many_waiters_all_see_the_last_change_and_the_end_of_the_node() {
     let mut waiters = JoinSet::new();
     for wanted in [20, 21].repeat(500) {
         let node = node.clone();
-        waiters.spawn(async move { node.wait_for(|it| (it.total >= wanted).then_some(())).await });
+        waiters.spawn(
+            async move { node.wait_for(|state| (state.total >= wanted).then_some(())).await },
+        );
     }
     for _ in 0..20 {
         node.write(1).await.expect("write");
@@ -106,7 +108,7 @@ async fn a_panic_in_apply_ends_the_node_with_the_index_of_its_entry() {
     // The node may have published its name in any entry before this one, or after it.
     let NodeError::Panicked(message) = &error else { panic!("{error}") };
     let index = message.strip_prefix("the counter overflows (while applying log entry ");
-    let index: u64 = index.and_then(|it| it.strip_suffix(')')?.parse().ok()).expect(message);
+    let index: u64 = index.and_then(|text| text.strip_suffix(')')?.parse().ok()).expect(message);
     assert!((node.applied_index().0 + 1..=node.status().last.index.0).contains(&index));
 
     assert_eq!(node.read_local(|_| ()).await, Err(ReplicationError::Stopped));

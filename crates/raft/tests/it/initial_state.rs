@@ -78,7 +78,8 @@ async fn initial_members_that_meet_only_after_their_start_end_if_their_states_di
     a.write(1).await.expect("write");
     for node in [&a, &b] {
         let members = || node.status().membership.members.into_values();
-        until("the cluster to form", async || members().any(|it| it.storage_id.is_some())).await;
+        until("the cluster to form", async || members().any(|member| member.storage_id.is_some()))
+            .await;
     }
 
     network.heal();

@@ -69,8 +69,9 @@ async fn two_versions_run_side_by_side_and_are_compared() {
     cluster.node(0).write(5).await.expect("write");
 
     cluster.crash(0).await;
-    let failed =
-        cluster.restart_as::<PickyCounter>(0, |it: Builder<_>| it.start_with(|_| Err("no".into())));
+    let failed = cluster.restart_as::<PickyCounter>(0, |builder: Builder<_>| {
+        builder.start_with(|_| Err("no".into()))
+    });
     assert!(matches!(failed.await, Err(StartError::StateMachine(_))));
     cluster.restart_as::<PickyCounter>(0, Builder::start).await.expect("upgrade");
     cluster.node_as::<PickyCounter>(0).write(1).await.expect("write");

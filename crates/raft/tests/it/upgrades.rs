@@ -74,7 +74,10 @@ async fn a_new_variant_is_rejected_until_all_members_know_it() {
     assert_eq!((first.err(), refund, second.err()), (None, Err(NEEDS_UPGRADE), None));
     let batch = [SecondCommand::Deposit(1), SecondCommand::Refund(5)];
     assert_eq!(node.write_batch(batch).await, Err(NEEDS_UPGRADE));
-    assert_eq!(cluster.check_versions(|it| it.balance, |it: &Second| it.balance).await, Ok(72));
+    assert_eq!(
+        cluster.check_versions(|state| state.balance, |state: &Second| state.balance).await,
+        Ok(72)
+    );
 
     // A member that is down may come back as either version.
     cluster.crash(2).await;
@@ -102,11 +105,14 @@ async fn a_new_field_passes_through_snapshots_in_both_directions() {
     cluster.node_as::<Second>(0).write(SecondCommand::Deposit(1)).await.expect("write");
     purge_logs::<Second>(&cluster, &[0, 1]).await;
     cluster.restart(2).await;
-    assert_eq!(cluster.node(2).read(|it| it.balance).await, Ok(71));
+    assert_eq!(cluster.node(2).read(|state| state.balance).await, Ok(71));
 
     cluster.crash(0).await;
     cluster.restart(0).await;
-    assert_eq!(cluster.check_versions(|it| it.balance, |it: &Second| it.balance).await, Ok(71));
+    assert_eq!(
+        cluster.check_versions(|state| state.balance, |state: &Second| state.balance).await,
+        Ok(71)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -135,7 +141,7 @@ async fn a_limit_on_one_member_keeps_a_rollback_possible() {
         cluster.crash(number).await;
         cluster.restart(number).await;
     }
-    assert_eq!(cluster.check_replicas(|it| it.balance).await, Ok(70));
+    assert_eq!(cluster.check_replicas(|state| state.balance).await, Ok(70));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -155,7 +161,7 @@ async fn a_program_that_is_too_old_ends_before_it_applies_anything_newer() {
     node.write(SecondCommand::Refund(5)).await.expect("write");
     purge_logs::<Second>(&cluster, &[0, 1]).await;
     cluster.restart_as::<Second>(2, Builder::start).await.expect("upgrade again");
-    assert_eq!(cluster.node_as::<Second>(2).read(|it| it.balance).await, Ok(75));
+    assert_eq!(cluster.node_as::<Second>(2).read(|state| state.balance).await, Ok(75));
 
     // It meets the version in its own snapshot.
     cluster.crash(2).await;
@@ -234,7 +240,7 @@ async fn a_new_cluster_with_a_limit_admits_an_older_program() {
     first.write(SecondCommand::Deposit(70)).await.expect("write");
 
     let older = host::<First>(&network, "b").join([url("a")]).start().await.expect("join");
-    assert_eq!(older.read(|it| it.balance).await, Ok(70));
+    assert_eq!(older.read(|state| state.balance).await, Ok(70));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -295,7 +301,7 @@ async fn json_values_work_in_the_state_and_with_a_codec_of_the_user() {
     cluster.crash(0).await;
     cluster.restart(0).await;
     assert_eq!(cluster.node(0).write_with_key("key", json!(3)).await, Ok(first.clone()));
-    assert_eq!(cluster.node(0).read(|it| it.0.clone()).await, Ok(first));
+    assert_eq!(cluster.node(0).read(|document| document.0.clone()).await, Ok(first));
 }
 
 #[tokio::test]
@@ -327,7 +333,7 @@ async fn cluster_with_balance_of_70() -> TestCluster<First> {
     let cluster = TestCluster::start_with(3, |_| Ok(First::default()), keep_no_log).await;
     let commands = [FirstCommand::Deposit(100), FirstCommand::Withdraw(30)];
     cluster.node(0).write_batch(commands).await.expect("write");
-    assert_eq!(cluster.check_replicas(|it| it.balance).await, Ok(70));
+    assert_eq!(cluster.check_replicas(|state| state.balance).await, Ok(70));
     cluster
 }
 

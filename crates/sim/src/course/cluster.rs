@@ -233,7 +233,7 @@ impl Cluster {
     fn set_partition(&mut self, nodes: &[u64], what: &'static str, text: &str) -> &mut Cluster {
         if self.step(None, what, text) {
             self.apart = nodes.iter().copied().map(NodeId).collect();
-            self.nodes.keys().copied().collect::<Vec<_>>().into_iter().for_each(|it| self.show(it));
+            self.nodes.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| self.show(id));
         }
         self
     }
@@ -282,8 +282,8 @@ impl Cluster {
 
     fn react(&mut self, at: NodeId, event: &NodeEvent) {
         let (setup, node) = self.nodes.get_mut(&at).expect("the node exists");
-        let checked =
-            node.react(setup, event, false).map_err(|it| it.to_string()).and_then(|reaction| {
+        let checked = node.react(setup, event, false).map_err(|error| error.to_string()).and_then(
+            |reaction| {
                 self.nodes.get_mut(&at).expect("the node exists").1 = Rc::clone(&reaction.node);
                 self.show(at);
                 for packet in &reaction.packets {
@@ -291,7 +291,8 @@ impl Cluster {
                     self.packets.push_back(packet.clone());
                 }
                 self.check(at, &reaction)
-            });
+            },
+        );
 
         if let Err(violation) = checked {
             self.step(Some(at), "violation", &violation);

@@ -201,7 +201,9 @@ fn figure_8(c: &mut Cluster) {
     c.say(
         "(c) n1 copies x to n3. Then x, from term 1, is on three of five nodes. Is it committed?",
     );
-    c.settle_until(|c| c.status(1).peers.iter().any(|it| it.id == id(3) && it.matched.0 == 2));
+    c.settle_until(|c| {
+        c.status(1).peers.iter().any(|peer| peer.id == id(3) && peer.matched.0 == 2)
+    });
 
     c.say("(d) n1 crashes before its entry of term 3 reaches n3. n5 restarts, and asks for votes.");
     c.crash(1).partition(&[3, 4, 5]).restart(5).time_out(5).settle();

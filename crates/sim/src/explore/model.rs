@@ -303,7 +303,9 @@ impl Model {
         recording.set_node(id, node.view());
 
         let Some(reached) = reached else {
-            return packets.iter().for_each(|it| recording.send(id, it.to(), &it.to_string()));
+            return packets
+                .iter()
+                .for_each(|packet| recording.send(id, packet.to(), &packet.to_string()));
         };
 
         // The model merges equal packets, drops useless ones, and may keep a delivered one.
@@ -313,11 +315,11 @@ impl Model {
         }
 
         let packet = |number: &u32| self.packets.get(*number);
-        for dropped in before.iter().filter(|it| !reached.packets.contains(it)).map(packet) {
+        for dropped in before.iter().filter(|old| !reached.packets.contains(old)).map(packet) {
             recording.end(dropped.from(), dropped.to(), &dropped.to_string());
         }
 
-        for sent in reached.packets.iter().filter(|it| !before.contains(it)).map(packet) {
+        for sent in reached.packets.iter().filter(|new| !before.contains(new)).map(packet) {
             recording.send(sent.from(), sent.to(), &sent.to_string());
         }
     }

@@ -171,7 +171,7 @@ impl Search {
             recording.set_node(id_of(position), node.view());
         }
 
-        for packet in (0..first.packet_count()).map(|it| self.model.packet(first, it)) {
+        for packet in (0..first.packet_count()).map(|number| self.model.packet(first, number)) {
             recording.send(packet.from(), packet.to(), &packet.to_string());
         }
 

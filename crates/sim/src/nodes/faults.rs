@@ -130,7 +130,8 @@ pub(super) fn end_all(world: &World) {
 
 /// Crashes a running node. A dismissed one is started again, as Kubernetes would do.
 pub(super) fn crash(world: &World, machine: &Machine) {
-    let is_dismissed = machine.complaint().is_some_and(|it| it.kind == ComplaintKind::Dismissed);
+    let is_dismissed =
+        machine.complaint().is_some_and(|complaint| complaint.kind == ComplaintKind::Dismissed);
     if machine.process().is_none() && !is_dismissed {
         return;
     }

@@ -137,7 +137,9 @@ impl Operator<'_> {
         self.cluster.iter().all(|machine| {
             let Some(node) = machine.ready_node() else { return false };
             let status = node.status();
-            let listed = |it: MemberStatus| (it.id, it.name, it.peer_urls, it.is_learner);
+            let listed = |member: MemberStatus| {
+                (member.id, member.name, member.peer_urls, member.is_learner)
+            };
             Some(node.history) == self.world.current.get()
                 && machine.process().is_some_and(|process| !process.stopping.is_cancelled())
                 && machine.process().is_some_and(|process| !process.simulated.is_paused())
@@ -274,7 +276,7 @@ impl Operator<'_> {
 
         for member in &members {
             let is_at = |machine: &Machine| member.peer_urls == [machine.url()];
-            let owner = self.cluster.iter().find(|it| it.member.get() == Some(member.id));
+            let owner = self.cluster.iter().find(|machine| machine.member.get() == Some(member.id));
             let Some(machine) = owner else {
                 // A node that is running at the member's address is this member, or replaces it.
                 if self.cluster.iter().any(|machine| is_at(machine) && !machine.is_off()) {

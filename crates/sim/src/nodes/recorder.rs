@@ -111,7 +111,8 @@ impl Recorder {
 
     fn record_frame(&mut self, world: &World, at: Time, from: &str, to: &str, frame: &Frame) {
         let at_url = |url: &str| {
-            let listens = |machine: &&Machine| machine.process().is_some_and(|it| it.url == url);
+            let listens =
+                |machine: &&Machine| machine.process().is_some_and(|process| process.url == url);
             world.machines.iter().find(listens)
         };
         // One of them may have crashed since.
@@ -146,7 +147,10 @@ impl Recorder {
             self.note_term_start(machine.id, node.history, &status);
             // The viewer names machines, not members.
             let vote = status.hard_state.vote;
-            let chosen = world.machines.iter().find(|it| vote.is_some() && it.member.get() == vote);
+            let chosen = world
+                .machines
+                .iter()
+                .find(|machine| vote.is_some() && machine.member.get() == vote);
             status.hard_state.vote = chosen.map(|machine| machine.id);
             let entry = |index| (self.term_at(node.history, status.last, index), String::new());
             views.insert(machine.id, NodeView::new(&status, entry));

@@ -174,7 +174,7 @@ impl World {
         let Some(leader) = self.healed_leader() else { return };
         let members = self.healed_members_reaching(leader.id, &leader.membership);
         let client = &mut self.watches.clients[number];
-        if client.connection.as_ref().is_none_or(|it| !members.contains(&it.node)) {
+        if client.connection.as_ref().is_none_or(|open| !members.contains(&open.node)) {
             let members: Vec<NodeId> = members.into_iter().collect();
             if let Some(node) = client.rng.pick(&members).copied() {
                 self.connect_watches(number, node);
@@ -333,7 +333,7 @@ impl World {
     fn schedule_woken(&mut self, node: NodeId) {
         for number in 0..CLIENTS {
             let connection = self.watches.clients[number].connection.as_ref();
-            if connection.is_some_and(|it| it.node == node && it.woken.take()) {
+            if connection.is_some_and(|open| open.node == node && open.woken.take()) {
                 self.schedule_updates(number, 0);
             }
         }
@@ -362,7 +362,8 @@ impl World {
     pub(super) fn send_updates(&mut self, number: usize, connection: u64) -> Result<(), Failure> {
         loop {
             let client = &mut self.watches.clients[number];
-            let Some(open) = client.connection.as_mut().filter(|it| it.number == connection) else {
+            let Some(open) = client.connection.as_mut().filter(|open| open.number == connection)
+            else {
                 return Ok(());
             };
             let Some(node) = self.nodes.get(&open.node) else { return Ok(()) };
@@ -512,7 +513,7 @@ impl World {
     pub(super) fn notify_watches(&mut self, id: NodeId) {
         for number in 0..CLIENTS {
             let connection = self.watches.clients[number].connection.as_mut();
-            if let Some(connection) = connection.filter(|it| it.node == id)
+            if let Some(connection) = connection.filter(|open| open.node == id)
                 && self.watches.delays.one_in(4)
             {
                 connection.stream.notify_progress();
@@ -523,8 +524,10 @@ impl World {
 
     /// Records that a snapshot replaced a node's state, so its watchers may be missing changes.
     pub(super) fn record_installation(&mut self, id: NodeId) {
-        let connections = self.watches.clients.iter_mut().flat_map(|it| &mut it.connection);
-        connections.filter(|it| it.node == id).for_each(|it| it.is_up_to_date = false);
+        let connections = self.watches.clients.iter_mut().flat_map(|client| &mut client.connection);
+        connections
+            .filter(|connection| connection.node == id)
+            .for_each(|connection| connection.is_up_to_date = false);
     }
 
     /// Closes the watch connections of a process that has exited.
@@ -551,7 +554,7 @@ impl World {
 
             // As in etcd, there is no notification before the requested revision exists.
             let starts_later = watches.values().any(|watch| watch.requested > latest);
-            let awaits_progress = connection.as_ref().is_some_and(|it| it.awaits_progress);
+            let awaits_progress = connection.as_ref().is_some_and(|open| open.awaits_progress);
             if awaits_progress && !watches.is_empty() && !starts_later {
                 missing.push(format!("client {number} is waiting for a progress notification"));
             }
@@ -568,8 +571,9 @@ impl World {
         let mut leaked = Vec::new();
         for (id, node) in &self.nodes {
             let Some(process) = &node.process else { continue };
-            let connections = self.watches.clients.iter().filter_map(|it| it.connection.as_ref());
-            let here = connections.filter(|it| it.node == *id);
+            let connections =
+                self.watches.clients.iter().filter_map(|client| client.connection.as_ref());
+            let here = connections.filter(|connection| connection.node == *id);
             let expected: usize = here.map(|connection| connection.watchers.len()).sum();
             let found = process.watches.counts().watchers;
             if found != expected as u64 {

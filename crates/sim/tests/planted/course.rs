@@ -18,7 +18,10 @@ fn only_the_runs_without_a_rule_have_a_violation() {
         let found = runs.get(1).map(|run| run.violation().unwrap_or("no violation"));
         match expected.iter().find(|(name, _)| *name == lesson.name) {
             Some((name, start)) => {
-                assert!(found.is_some_and(|it| it.starts_with(start)), "{name}: {found:?}")
+                assert!(
+                    found.is_some_and(|message| message.starts_with(start)),
+                    "{name}: {found:?}"
+                )
             }
             None => assert_eq!(found, None, "{}", lesson.name),
         }

@@ -259,7 +259,8 @@ impl Archive {
         let mut used: Vec<String> = complete.iter().map(part_prefix).collect();
         used.extend(damaged.iter().map(|(number, _)| padded(*number)));
         let end = padded(newest.segment + 1);
-        let is_unused = |file: &String| *file < end && !used.iter().any(|it| file.starts_with(it));
+        let is_unused =
+            |file: &String| *file < end && !used.iter().any(|prefix| file.starts_with(prefix));
 
         let files = self.storage.list(PARTS, "").await.map_err(failed("list", PARTS))?;
         self.delete(files.into_iter().filter(is_unused).map(|file| format!("{PARTS}/{file}"))).await

@@ -463,7 +463,8 @@ impl<'a> Session<'a> {
         self.closed_at = Instant::now();
 
         // Only a list removes a lease from a standby, so the next one is needed even if it is equal.
-        let is_listed = |list: &[LeaseGrant], id| list.binary_search_by_key(id, |it| it.id).is_ok();
+        let is_listed =
+            |list: &[LeaseGrant], id| list.binary_search_by_key(id, |grant| grant.id).is_ok();
         self.listed.take_if(|list| !attached.iter().all(|id| is_listed(list, id)));
 
         advance(self.head.fingerprint.get_or_insert_default(), &open.revisions);

@@ -42,7 +42,8 @@ impl Recorder<'_> {
         let has_ended = |head: &Head| head.generation != generation;
 
         let snapshots = self.archive.snapshots().await?.complete;
-        let newest = snapshots.last().filter(|it| it.generation.as_ref() == Some(&generation));
+        let newest =
+            snapshots.last().filter(|snapshot| snapshot.generation.as_ref() == Some(&generation));
         if let Some(newest) = newest {
             self.status_mut().snapshot_at = Timestamp(newest.time_ms);
         }

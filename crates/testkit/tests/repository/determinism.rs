@@ -60,9 +60,10 @@ const EXCEPTIONS: &[(&str, &str, &str)] = &[
 #[test]
 fn simulated_code_uses_only_its_environment() {
     let is_in =
-        |source: &Source, paths: &[&str]| paths.iter().any(|it| source.path.starts_with(it));
+        |source: &Source, paths: &[&str]| paths.iter().any(|path| source.path.starts_with(path));
     let sources = repository::rust();
-    let simulated = sources.iter().filter(|it| is_in(it, SIMULATED) && !is_in(it, EXEMPT));
+    let simulated =
+        sources.iter().filter(|source| is_in(source, SIMULATED) && !is_in(source, EXEMPT));
     let found: Vec<String> = simulated.flat_map(violations).collect();
     assert!(found.is_empty(), "\n  {}", found.join("\n  "));
 
@@ -127,7 +128,8 @@ fn violations(source: &Source) -> Vec<String> {
 
 /// Turns `use a::{b, c};` into `use a::b use a::c};`.
 fn expand_import(line: &str) -> String {
-    let Some((prefix, names)) = line.split_once('{').filter(|(it, _)| it.ends_with("::")) else {
+    let Some((prefix, names)) = line.split_once('{').filter(|(prefix, _)| prefix.ends_with("::"))
+    else {
         return line.to_owned();
     };
     names.split(", ").map(|name| format!("{prefix}{name} ")).collect()

@@ -45,8 +45,11 @@ fn every_exception_has_a_reason() {
 #[test]
 fn only_long_tests_are_ignored() {
     let exceptions: Vec<Exception> = repository::rust().iter().flat_map(exceptions).collect();
-    let wrong: Vec<&String> =
-        exceptions.iter().filter(|found| is_wrongly_ignored(found)).map(|it| &it.place).collect();
+    let wrong: Vec<&String> = exceptions
+        .iter()
+        .filter(|found| is_wrongly_ignored(found))
+        .map(|found| &found.place)
+        .collect();
     assert!(wrong.is_empty(), "the reason must end with \"{LONG_TEST}\": {wrong:#?}");
 }
 

@@ -104,6 +104,12 @@ const BANS: &[Ban] = &[
         words: &["dbg!(", "todo!(", "unimplemented!(", "unsafe {"],
         why: "unfinished or unsafe code is not allowed",
     },
+    Ban {
+        directories: &["crates/", "examples/", "proto/"],
+        but: &["crates/testkit/tests/repository/style.rs"],
+        words: &["|it|", "|&it|", "|it:", "|it,", "|(it,", " it|", " it)|"],
+        why: "a closure parameter is named for what it is",
+    },
 ];
 
 #[test]

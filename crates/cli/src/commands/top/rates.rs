@@ -302,7 +302,8 @@ mod tests {
         ];
         let response = MembersResponse { members, ..MembersResponse::default() };
         let cluster = Rates::default().update(response);
-        let lags: Vec<_> = cluster.responding().map(|(member, it)| (member.id, it.lag)).collect();
+        let lags: Vec<_> =
+            cluster.responding().map(|(member, status)| (member.id, status.lag)).collect();
         assert_eq!(lags, [(1, Some(40)), (2, Some(1)), (3, Some(10))]);
         assert_eq!(cluster.leader().expect("cluster has a leader").0.id, 2);
         assert_eq!(cluster.members[3].status, Err("gone".to_owned()));

@@ -107,15 +107,43 @@ struct Column {
 const COLUMNS: [Column; 12] = [
     Column { title: "ROLE", width: 9, cell: |status| role(status.role).to_owned() },
     Column { title: "LAG", width: 6, cell: |status| or_dash(status.lag, |lag| number(lag as f64)) },
-    Column { title: "WRITES/s", width: 8, cell: |status| recent(status, |it| number(it.writes)) },
-    Column { title: "READS/s", width: 7, cell: |status| recent(status, |it| number(it.reads)) },
-    Column { title: "WRITE p50/p99", width: 13, cell: |it| recent(it, |it| times(it.write_time)) },
-    Column { title: "READ p50/p99", width: 13, cell: |it| recent(it, |it| times(it.read_time)) },
-    Column { title: "SYNC p50/p99", width: 13, cell: |it| recent(it, |it| times(it.sync_time)) },
+    Column {
+        title: "WRITES/s",
+        width: 8,
+        cell: |status| recent(status, |activity| number(activity.writes)),
+    },
+    Column {
+        title: "READS/s",
+        width: 7,
+        cell: |status| recent(status, |activity| number(activity.reads)),
+    },
+    Column {
+        title: "WRITE p50/p99",
+        width: 13,
+        cell: |status| recent(status, |activity| times(activity.write_time)),
+    },
+    Column {
+        title: "READ p50/p99",
+        width: 13,
+        cell: |status| recent(status, |activity| times(activity.read_time)),
+    },
+    Column {
+        title: "SYNC p50/p99",
+        width: 13,
+        cell: |status| recent(status, |activity| times(activity.sync_time)),
+    },
     Column { title: "STATE", width: 7, cell: |status| format_size(status.state_bytes) },
     Column { title: "KEYS", width: 6, cell: |status| number(status.keys as f64) },
-    Column { title: "IN/s", width: 7, cell: |it| recent(it, |it| size(it.received_bytes)) },
-    Column { title: "OUT/s", width: 7, cell: |it| recent(it, |it| size(it.sent_bytes)) },
+    Column {
+        title: "IN/s",
+        width: 7,
+        cell: |status| recent(status, |activity| size(activity.received_bytes)),
+    },
+    Column {
+        title: "OUT/s",
+        width: 7,
+        cell: |status| recent(status, |activity| size(activity.sent_bytes)),
+    },
     Column { title: "TERM", width: 5, cell: |status| status.term.to_string() },
 ];
 
@@ -436,7 +464,7 @@ fn size(bytes: f64) -> String {
 }
 
 fn times(quantiles: Option<Quantiles>) -> String {
-    or_dash(quantiles, |it| format!("{}/{}", time(it.p50), time(it.p99)))
+    or_dash(quantiles, |quantiles| format!("{}/{}", time(quantiles.p50), time(quantiles.p99)))
 }
 
 /// A duration such as `850µs`, `1.2ms` or `15s`.

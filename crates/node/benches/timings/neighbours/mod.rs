@@ -172,7 +172,7 @@ impl Test {
         assert!(all.memory <= MEMORY_LIMIT, "a member exceeded its memory limit");
 
         let mut latencies: Vec<_> =
-            self.periods.iter().flat_map(|(_, it)| it.latencies.clone()).collect();
+            self.periods.iter().flat_map(|(_, period)| period.latencies.clone()).collect();
         latencies.sort_unstable();
         let p99 = latencies[latencies.len() * 99 / 100];
         assert!(p99 < MAX_P99 && all.livez < MAX_LIVEZ, "p99 {p99:?}, /livez {:?}", all.livez);

@@ -171,7 +171,7 @@ async fn use_store(
                     .expect("put");
                 let response = events.message().await.expect("event").expect("watch stays open");
                 let values: Vec<_> =
-                    response.events.into_iter().filter_map(|it| Some(it.kv?.value)).collect();
+                    response.events.into_iter().filter_map(|event| Some(event.kv?.value)).collect();
                 assert_eq!(values, [value]);
             };
             timeout(CALL_TIMEOUT, request).await.expect("request is served in time");

@@ -94,14 +94,16 @@ impl<'a> Generator<'a> {
         }
 
         // Requests are rejected early without their first string, which is usually a key.
-        let first_string = fields.iter().find(|it| matches!(it.kind, Kind::Bytes | Kind::String));
+        let first_string =
+            fields.iter().find(|field| matches!(field.kind, Kind::Bytes | Kind::String));
         let variant = if bulk.is_some_and(|field| field.is_in_oneof) {
             None
         } else {
             self.choose_variant(fields)
         };
         for field in fields {
-            let is = |other: Option<&Field>| other.is_some_and(|it| it.number == field.number);
+            let is =
+                |other: Option<&Field>| other.is_some_and(|other| other.number == field.number);
             let is_set = if field.is_in_oneof {
                 is(variant)
             } else {
@@ -135,7 +137,7 @@ impl<'a> Generator<'a> {
 
     fn choose_variant(&mut self, fields: &'a [Field]) -> Option<&'a Field> {
         let variants: Vec<_> =
-            fields.iter().filter(|it| it.is_in_oneof && !it.is_recursive).collect();
+            fields.iter().filter(|field| field.is_in_oneof && !field.is_recursive).collect();
         let index = self.shape.variant.unwrap_or_else(|| self.rng.bits() as usize);
         Some(variants[index.checked_rem(variants.len())?])
     }

@@ -62,11 +62,11 @@ impl Schema {
 
         let types: Vec<_> = pool.all_messages().collect();
         let fields =
-            |of: &MessageDescriptor| of.fields().map(|it| Field::new(&it, &types)).collect();
+            |of: &MessageDescriptor| of.fields().map(|field| Field::new(&field, &types)).collect();
 
         let mut methods = Vec::new();
         // That package is only served on the peer port.
-        for service in pool.services().filter(|it| it.package_name() != "balsa.raft.v1") {
+        for service in pool.services().filter(|service| service.package_name() != "balsa.raft.v1") {
             methods.extend(service.methods().map(|method| Method::new(&method, &types)));
         }
         Schema { methods, types: types.iter().map(fields).collect() }

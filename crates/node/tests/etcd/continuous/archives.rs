@@ -22,7 +22,9 @@ async fn a_deleted_prefix_is_restored_from_both_servers() {
         restore_deleted_prefix(&source, &Archive::beside(&source, "archive")).await;
 
         for entry in fs::read_dir(source.directory().join("archive/segments")).expect("list") {
-            let mode = entry.and_then(|it| it.metadata()).map(|it| it.permissions().mode());
+            let mode = entry
+                .and_then(|entry| entry.metadata())
+                .map(|metadata| metadata.permissions().mode());
             // A temporary file may be gone by now.
             assert_eq!(mode.unwrap_or(0) & 0o077, 0);
         }
@@ -199,7 +201,8 @@ pub async fn interrupt_recording(
     }
 
     let second = archive.record(source, "");
-    let has_lost = |it: &cli::Running| it.errors().contains("another recorder has written");
+    let has_lost =
+        |recorder: &cli::Running| recorder.errors().contains("another recorder has written");
     until_blocking("a recorder to give up", || has_lost(&recorder) || has_lost(&second));
     let (loser, winner) = if has_lost(&second) { (second, recorder) } else { (recorder, second) };
     assert_fails(outcome(loser), "run only one recorder");
@@ -308,7 +311,9 @@ async fn retention_keeps_a_restorable_archive_and_metrics_show_its_age() {
         name[..12].parse::<u64>().expect("a number") > first
     };
     until_blocking("the first snapshot to expire", || {
-        ["snapshots", "segments", "parts"].iter().all(|it| files(&archive, it).iter().all(is_later))
+        ["snapshots", "segments", "parts"]
+            .iter()
+            .all(|directory| files(&archive, directory).iter().all(is_later))
     });
 
     let page =

@@ -54,7 +54,7 @@ async fn no_request_reaches_beyond_the_granted_keys() {
     let after = root.call("Status {}").await.expect("call succeeds")["raftIndex"].take();
     // The clock for long leases may have ticked once.
     let index = |index: Value| {
-        index.as_str().and_then(|it| it.parse::<u64>().ok()).expect("index is a number")
+        index.as_str().and_then(|text| text.parse::<u64>().ok()).expect("index is a number")
     };
     assert!(index(after) <= index(before) + 1, "rejected writes reached the log");
 }

@@ -99,7 +99,8 @@ impl MemberService for TestMembers {
 
     fn record(&self, member: NodeId) -> MemberRecord {
         let peers = self.peers.lock().unwrap();
-        let storage_id = peers.iter().find(|peer| peer.id == member).and_then(|it| it.storage_id);
+        let storage_id =
+            peers.iter().find(|peer| peer.id == member).and_then(|peer| peer.storage_id);
         MemberRecord { storage_id, is_removed: self.removed.lock().unwrap().contains(&member) }
     }
 

@@ -32,39 +32,39 @@ const FORCED_ELSEWHERE: &str = "a new cluster was forced from another member";
 
 #[test]
 fn a_cluster_grows_from_one_to_five_under_load() {
-    scenario(joining(1, 5), async |it| {
-        tokio::task::spawn_local(clients::use_keys(Rc::clone(it.world)));
+    scenario(joining(1, 5), async |scene| {
+        tokio::task::spawn_local(clients::use_keys(Rc::clone(scene.world)));
         for (machines, voters) in [(&[1][..], 1), (&[2], 2), (&[3, 4], 4), (&[5], 5)] {
-            it.start(machines);
-            it.wait_for_voters(voters).await;
-            it.put(1).await;
+            scene.start(machines);
+            scene.wait_for_voters(voters).await;
+            scene.put(1).await;
         }
-        it.get(5).await;
+        scene.get(5).await;
     });
 }
 
 #[test]
 fn a_node_that_loses_power_at_any_step_of_joining_leaves_no_orphan() {
-    scenario(joining(3, 4), async |it| {
-        it.start(&[1, 2, 3]);
-        it.wait_for_voters(3).await;
+    scenario(joining(3, 4), async |scene| {
+        scene.start(&[1, 2, 3]);
+        scene.wait_for_voters(3).await;
 
         // Each attempt begins with an empty directory, and gets a little further.
-        let machine = it.machine(4);
+        let machine = scene.machine(4);
         for operations in (1..).step_by(3) {
-            machine.wipe(it.world);
+            machine.wipe(scene.world);
             machine.disk.borrow().crash_at(Some(operations));
-            let losses = it.count("power losses in a disk operation");
-            it.start(&[4]);
-            let has_crashed = || it.count("power losses in a disk operation") > losses;
-            it.until("a crash or a vote", || has_crashed() || it.are_voters(4)).await;
+            let losses = scene.count("power losses in a disk operation");
+            scene.start(&[4]);
+            let has_crashed = || scene.count("power losses in a disk operation") > losses;
+            scene.until("a crash or a vote", || has_crashed() || scene.are_voters(4)).await;
             if !has_crashed() {
                 assert!(operations > 20, "joining took only {operations} disk operations");
                 break;
             }
             // The node must get over the crash by itself, unless it loses its directory too.
             if operations % 2 == 0 {
-                it.wait_for_voters(4).await;
+                scene.wait_for_voters(4).await;
             }
         }
     });
@@ -72,327 +72,332 @@ fn a_node_that_loses_power_at_any_step_of_joining_leaves_no_orphan() {
 
 #[test]
 fn all_nodes_of_a_bootstrap_vote_even_after_a_crash() {
-    scenario(joining(3, 3), async |it| {
+    scenario(joining(3, 3), async |scene| {
         // The second and third node announce their ids, but look for the cluster at a dead address.
         for number in [2, 3] {
-            it.settings(number).join = vec![url(number), url(9)];
+            scene.settings(number).join = vec![url(number), url(9)];
         }
-        it.start(&[1, 2, 3]);
-        it.until("the bootstrap", || it.machine(1).node().is_some()).await;
-        assert_eq!(it.machine(1).node().unwrap().status().membership.voters.len(), 3);
+        scene.start(&[1, 2, 3]);
+        scene.until("the bootstrap", || scene.machine(1).node().is_some()).await;
+        assert_eq!(scene.machine(1).node().unwrap().status().membership.voters.len(), 3);
 
-        it.crash(&[2, 3]);
+        scene.crash(&[2, 3]);
         for number in [2, 3] {
-            it.settings(number).join = vec![url(1), url(2), url(3)];
+            scene.settings(number).join = vec![url(1), url(2), url(3)];
         }
-        it.start(&[2]);
-        it.put(1).await;
+        scene.start(&[2]);
+        scene.put(1).await;
 
         // Now there is no leader without the vote of a node that has never had an entry.
-        it.crash(&[2]);
-        it.machine(1).wipe(it.world);
-        it.start(&[1, 2, 3]);
-        it.wait_for_voters(3).await;
-        it.get(1).await;
+        scene.crash(&[2]);
+        scene.machine(1).wipe(scene.world);
+        scene.start(&[1, 2, 3]);
+        scene.wait_for_voters(3).await;
+        scene.get(1).await;
     });
 }
 
 #[test]
 fn an_initial_member_that_is_told_to_join_helps_to_bootstrap() {
-    scenario(listed(2), async |it| {
-        it.start(&[1]);
-        it.until("the first start", || it.machine(1).node().is_some()).await;
-        it.settings(2).join_existing = true;
-        it.start(&[2]);
-        it.wait_for_voters(2).await;
+    scenario(listed(2), async |scene| {
+        scene.start(&[1]);
+        scene.until("the first start", || scene.machine(1).node().is_some()).await;
+        scene.settings(2).join_existing = true;
+        scene.start(&[2]);
+        scene.wait_for_voters(2).await;
     });
 }
 
 #[test]
 fn a_rebuilt_machine_with_a_new_name_replaces_the_member_at_its_address() {
-    scenario(joining(3, 3), async |it| {
-        it.start(&[1, 2, 3]);
-        it.wait_for_voters(3).await;
+    scenario(joining(3, 3), async |scene| {
+        scene.start(&[1, 2, 3]);
+        scene.wait_for_voters(3).await;
 
-        it.machine(3).wipe(it.world);
-        it.settings(3).name = "rebuilt".to_owned();
-        it.start(&[3]);
-        it.wait_for_voters(3).await;
+        scene.machine(3).wipe(scene.world);
+        scene.settings(3).name = "rebuilt".to_owned();
+        scene.start(&[3]);
+        scene.wait_for_voters(3).await;
     });
 }
 
 /// The new names are only in the store, whose state a restarted node has yet to rebuild.
 #[test]
 fn members_relocate_under_names_that_their_membership_lacks() {
-    scenario(listed(3), async |it| {
-        it.start(&[1, 2, 3]);
-        it.wait_for_voters(3).await;
-        it.crash(&[1, 2, 3]);
+    scenario(listed(3), async |scene| {
+        scene.start(&[1, 2, 3]);
+        scene.wait_for_voters(3).await;
+        scene.crash(&[1, 2, 3]);
         for number in [1, 2, 3] {
-            it.settings(number).name = format!("renamed{number}");
+            scene.settings(number).name = format!("renamed{number}");
         }
-        it.start(&[1, 2, 3]);
-        it.wait_for_voters(3).await;
+        scene.start(&[1, 2, 3]);
+        scene.wait_for_voters(3).await;
 
-        it.crash(&[1, 2, 3]);
+        scene.crash(&[1, 2, 3]);
         for number in [1, 2, 3] {
-            it.settings(number).url = url(10 + number);
+            scene.settings(number).url = url(10 + number);
         }
-        let members = it.operator(3).members();
+        let members = scene.operator(3).members();
         for number in [1, 2, 3] {
-            it.settings(number).relocated.clone_from(&members);
+            scene.settings(number).relocated.clone_from(&members);
         }
-        it.start(&[1, 2, 3]);
-        it.wait_for_voters(3).await;
+        scene.start(&[1, 2, 3]);
+        scene.wait_for_voters(3).await;
     });
 }
 
 #[test]
 fn a_namesake_and_a_copy_of_a_running_member_are_rejected() {
-    scenario(joining(3, 4), async |it| {
-        it.start(&[1, 2, 3]);
-        it.wait_for_voters(3).await;
+    scenario(joining(3, 4), async |scene| {
+        scene.start(&[1, 2, 3]);
+        scene.wait_for_voters(3).await;
 
-        it.settings(4).name = "n2".to_owned();
-        it.assert_reports(4, &["is running", "empty directory"]).await;
-        it.machine(4).replace_disk(it.world, it.machine(2).copy_disk(), None);
-        it.assert_reports(4, &["is running", "empty directory"]).await;
-        assert!(it.are_voters(3));
+        scene.settings(4).name = "n2".to_owned();
+        scene.assert_reports(4, &["is running", "empty directory"]).await;
+        scene.machine(4).replace_disk(scene.world, scene.machine(2).copy_disk(), None);
+        scene.assert_reports(4, &["is running", "empty directory"]).await;
+        assert!(scene.are_voters(3));
     });
 }
 
 #[test]
 fn a_clone_never_takes_the_place_of_its_original() {
-    scenario(joining(3, 4), async |it| {
-        it.start(&[1, 2, 3]);
-        it.wait_for_voters(3).await;
-        it.machine(4).replace_disk(it.world, it.machine(3).copy_disk(), None);
-        *it.settings(4) = Settings { name: "n3".to_owned(), url: url(4), ..single() };
-        it.assert_reports(4, &["is a copy", "restore a backup"]).await;
+    scenario(joining(3, 4), async |scene| {
+        scene.start(&[1, 2, 3]);
+        scene.wait_for_voters(3).await;
+        scene.machine(4).replace_disk(scene.world, scene.machine(3).copy_disk(), None);
+        *scene.settings(4) = Settings { name: "n3".to_owned(), url: url(4), ..single() };
+        scene.assert_reports(4, &["is a copy", "restore a backup"]).await;
 
         // While the original reboots, the clone looks only at its own installation.
-        it.crash(&[3]);
-        it.settings(4).join = vec![url(9)];
-        it.start(&[4]);
+        scene.crash(&[3]);
+        scene.settings(4).join = vec![url(9)];
+        scene.start(&[4]);
         sleep(A_WHILE).await;
-        assert_eq!(it.machine(4).describe(), "is starting");
+        assert_eq!(scene.machine(4).describe(), "is starting");
 
-        it.crash(&[4]);
-        it.start(&[3]);
-        it.wait_for_voters(3).await;
+        scene.crash(&[4]);
+        scene.start(&[3]);
+        scene.wait_for_voters(3).await;
     });
 }
 
 #[test]
 fn a_wiped_member_that_reaches_none_of_its_initial_members_reports_the_loss() {
-    scenario(listed(3), async |it| {
-        it.start(&[1, 2, 3]);
-        it.wait_for_voters(3).await;
+    scenario(listed(3), async |scene| {
+        scene.start(&[1, 2, 3]);
+        scene.wait_for_voters(3).await;
 
-        it.machine(1).wipe(it.world);
+        scene.machine(1).wipe(scene.world);
         for number in [2, 3] {
-            it.world.network.cut(&url(1), &url(number));
+            scene.world.network.cut(&url(1), &url(number));
         }
-        it.assert_reports(1, &[LOST_DIRECTORY, "remove the member and add it again"]).await;
-        it.put(2).await;
+        scene.assert_reports(1, &[LOST_DIRECTORY, "remove the member and add it again"]).await;
+        scene.put(2).await;
     });
 }
 
 #[test]
 fn one_member_cannot_be_restored_into_an_earlier_restore_of_its_backup() {
-    scenario(listed(3), async |it| {
-        let backup = it.restore_new_cluster().await;
-        it.machine(1).wipe(it.world);
-        restore(it.world, it.machine(1), &it.operator(3).members(), &backup);
+    scenario(listed(3), async |scene| {
+        let backup = scene.restore_new_cluster().await;
+        scene.machine(1).wipe(scene.world);
+        restore(scene.world, scene.machine(1), &scene.operator(3).members(), &backup);
 
-        it.assert_reports(1, &[LOST_DIRECTORY, "stop all members of the old one"]).await;
-        it.put(2).await;
+        scene.assert_reports(1, &[LOST_DIRECTORY, "stop all members of the old one"]).await;
+        scene.put(2).await;
     });
 }
 
 /// The new leader and the member that is left over have no record of each other.
 #[test]
 fn a_member_of_an_earlier_restore_rejects_a_leader_that_the_later_one_has_added() {
-    scenario(joining(3, 4), async |it| {
-        let backup = it.restore_new_cluster().await;
-        it.crash(&[3]);
-        it.operator(3).restore(&backup, Some(it.machine(3).id));
-        it.put(1).await;
+    scenario(joining(3, 4), async |scene| {
+        let backup = scene.restore_new_cluster().await;
+        scene.crash(&[3]);
+        scene.operator(3).restore(&backup, Some(scene.machine(3).id));
+        scene.put(1).await;
 
-        it.settings(4).priority = 1;
-        it.start(&[4]);
-        let leader = it.ready(4).await;
-        it.until("the new member to lead", || leader.leader() == Some(leader.member)).await;
+        scene.settings(4).priority = 1;
+        scene.start(&[4]);
+        let leader = scene.ready(4).await;
+        scene.until("the new member to lead", || leader.leader() == Some(leader.member)).await;
 
-        it.start(&[3]);
+        scene.start(&[3]);
         sleep(A_WHILE).await;
-        assert!(it.machine(3).ready_node().is_none());
-        it.put(1).await;
+        assert!(scene.machine(3).ready_node().is_none());
+        scene.put(1).await;
     });
 }
 
 #[test]
 fn a_member_of_an_earlier_restore_dismisses_no_member_of_the_later_one() {
-    scenario(joining(3, 3), async |it| {
+    scenario(joining(3, 3), async |scene| {
         // The first restore removes the id that the second one gives to n1 again.
-        let backup = it.restore_new_cluster().await;
-        it.operator(3).replace(it.machine(1));
-        it.wait_for_voters(3).await;
+        let backup = scene.restore_new_cluster().await;
+        scene.operator(3).replace(scene.machine(1));
+        scene.wait_for_voters(3).await;
         // After its restart, n3 must know that this membership is committed.
         sleep(A_WHILE).await;
 
-        it.crash(&[3]);
-        it.operator(3).restore(&backup, Some(it.machine(3).id));
+        scene.crash(&[3]);
+        scene.operator(3).restore(&backup, Some(scene.machine(3).id));
         let is_recorded =
             |node: Rc<Node>| node.status().membership.members[&node.member].storage_id.is_some();
         for number in [1, 2] {
-            it.until("a storage id", || it.machine(number).node().is_some_and(is_recorded)).await;
+            scene
+                .until("a storage id", || scene.machine(number).node().is_some_and(is_recorded))
+                .await;
         }
 
-        it.start(&[3]);
+        scene.start(&[3]);
         sleep(A_WHILE).await;
-        it.put(1).await;
+        scene.put(1).await;
     });
 }
 
 /// The forced member has never heard of the one that returns, so it has not removed it either.
 #[test]
 fn a_cluster_that_is_forced_from_an_old_copy_rejects_later_members() {
-    scenario(joining(1, 2), async |it| {
-        it.start(&[1]);
-        let cluster = it.ready(1).await.history.cluster;
-        let copy = it.machine(1).copy_disk();
-        it.start(&[2]);
-        it.wait_for_voters(2).await;
-        it.put(2).await;
+    scenario(joining(1, 2), async |scene| {
+        scene.start(&[1]);
+        let cluster = scene.ready(1).await.history.cluster;
+        let copy = scene.machine(1).copy_disk();
+        scene.start(&[2]);
+        scene.wait_for_voters(2).await;
+        scene.put(2).await;
 
-        it.crash(&[2]);
-        it.machine(1).replace_disk(it.world, copy, None);
-        it.force(1).await;
-        it.put(1).await;
-        it.assert_reports(2, &[FORCED_ELSEWHERE, "empty data directory"]).await;
+        scene.crash(&[2]);
+        scene.machine(1).replace_disk(scene.world, copy, None);
+        scene.force(1).await;
+        scene.put(1).await;
+        scene.assert_reports(2, &[FORCED_ELSEWHERE, "empty data directory"]).await;
 
-        it.machine(2).wipe(it.world);
-        it.start(&[2]);
-        it.wait_for_voters(2).await;
-        it.crash(&[1, 2]);
-        it.start(&[1, 2]);
-        it.get(2).await;
-        assert_eq!(it.ready(2).await.history.cluster, cluster);
+        scene.machine(2).wipe(scene.world);
+        scene.start(&[2]);
+        scene.wait_for_voters(2).await;
+        scene.crash(&[1, 2]);
+        scene.start(&[1, 2]);
+        scene.get(2).await;
+        assert_eq!(scene.ready(2).await.history.cluster, cluster);
     });
 }
 
 #[test]
 fn members_that_were_forced_in_turn_do_not_run_together() {
-    scenario(listed(2), async |it| {
-        it.start(&[1, 2]);
-        it.wait_for_voters(2).await;
+    scenario(listed(2), async |scene| {
+        scene.start(&[1, 2]);
+        scene.wait_for_voters(2).await;
         for number in [1, 2] {
-            it.crash(&[1, 2]);
-            it.force(number).await;
+            scene.crash(&[1, 2]);
+            scene.force(number).await;
         }
 
-        it.assert_reports(1, &[FORCED_ELSEWHERE, "Keep the data of one"]).await;
-        it.put(2).await;
+        scene.assert_reports(1, &[FORCED_ELSEWHERE, "Keep the data of one"]).await;
+        scene.put(2).await;
     });
 }
 
 #[test]
 fn a_needless_force_does_not_stop_the_majority() {
-    scenario(listed(3), async |it| {
-        it.start(&[1, 2, 3]);
-        it.wait_for_voters(3).await;
-        it.crash(&[1]);
-        it.put(2).await;
+    scenario(listed(3), async |scene| {
+        scene.start(&[1, 2, 3]);
+        scene.wait_for_voters(3).await;
+        scene.crash(&[1]);
+        scene.put(2).await;
 
-        faults::isolate(it.world, it.machine(1));
-        it.force(1).await;
-        faults::heal(it.world);
+        faults::isolate(scene.world, scene.machine(1));
+        scene.force(1).await;
+        faults::heal(scene.world);
         sleep(A_WHILE).await;
 
         // After a restart it has no quorum at first, and must remember that it has had one.
-        it.crash(&[2]);
-        it.start(&[2]);
-        it.put(2).await;
-        assert_ne!(it.ready(2).await.history, it.ready(1).await.history);
+        scene.crash(&[2]);
+        scene.start(&[2]);
+        scene.put(2).await;
+        assert_ne!(scene.ready(2).await.history, scene.ready(1).await.history);
     });
 }
 
 #[test]
 fn a_sole_voter_stops_when_the_cluster_that_it_should_join_returns() {
-    scenario(joining(3, 4), async |it| {
-        it.start(&[1, 2, 3]);
-        it.wait_for_voters(3).await;
-        it.crash(&[1, 2, 3]);
+    scenario(joining(3, 4), async |scene| {
+        scene.start(&[1, 2, 3]);
+        scene.wait_for_voters(3).await;
+        scene.crash(&[1, 2, 3]);
 
         let own = vec![("n4".to_owned(), url(4))];
-        *it.settings(4) = Settings {
+        *scene.settings(4) = Settings {
             name: "n4".to_owned(),
             url: url(4),
             initial_members: own,
             is_second_cluster: true,
             ..single()
         };
-        it.start(&[4]);
-        it.ready(4).await;
-        it.crash(&[4]);
-        it.settings(4).join = vec![url(1)];
-        it.start(&[4]);
-        it.ready(4).await;
+        scene.start(&[4]);
+        scene.ready(4).await;
+        scene.crash(&[4]);
+        scene.settings(4).join = vec![url(1)];
+        scene.start(&[4]);
+        scene.ready(4).await;
 
-        it.start(&[1, 2, 3]);
-        it.assert_reports(4, &["leads to another cluster"]).await;
-        it.wait_for_voters(3).await;
+        scene.start(&[1, 2, 3]);
+        scene.assert_reports(4, &["leads to another cluster"]).await;
+        scene.wait_for_voters(3).await;
     });
 }
 
 #[test]
 fn the_leadership_moves_to_the_highest_priority_that_is_up() {
-    scenario(listed(3), async |it| {
+    scenario(listed(3), async |scene| {
         let leads = async |number| {
             let is_leader = |node: Rc<Node>| node.leader() == Some(node.member);
-            it.until("the preferred leader", || it.machine(number).node().is_some_and(is_leader))
+            scene
+                .until("the preferred leader", || {
+                    scene.machine(number).node().is_some_and(is_leader)
+                })
                 .await;
             sleep(A_WHILE).await;
-            assert!(is_leader(it.ready(number).await), "n{number} has lost the leadership");
+            assert!(is_leader(scene.ready(number).await), "n{number} has lost the leadership");
         };
         for number in [1, 2, 3] {
-            it.settings(number).priority = number as u32;
+            scene.settings(number).priority = number as u32;
         }
 
-        it.start(&[1, 2]);
+        scene.start(&[1, 2]);
         leads(2).await;
-        it.start(&[3]);
+        scene.start(&[3]);
         leads(3).await;
-        it.crash(&[3]);
+        scene.crash(&[3]);
         leads(2).await;
     });
 }
 
 #[test]
 fn a_lease_that_a_follower_renews_survives_a_killed_leader_and_then_expires() {
-    scenario(listed(3), async |it| {
-        it.start(&[1, 2, 3]);
-        it.wait_for_voters(3).await;
-        let leader = it.operator(3).leader().expect("a healthy cluster has a leader").id.0;
-        let follower = it.ready(leader % 3 + 1).await;
+    scenario(listed(3), async |scene| {
+        scene.start(&[1, 2, 3]);
+        scene.wait_for_voters(3).await;
+        let leader = scene.operator(3).leader().expect("a healthy cluster has a leader").id.0;
+        let follower = scene.ready(leader % 3 + 1).await;
         let client = &follower.client;
         let ttl = Duration::from_secs(5);
         let lease = client.grant_lease(ttl).await.unwrap().lease;
         client.put_with(PutRequest { lease, ..PutRequest::new("leased", "") }).await.unwrap();
 
-        let mut renewed = it.world.now();
+        let mut renewed = scene.world.now();
         for round in 0..15 {
             if round == 7 {
-                it.crash(&[leader]);
+                scene.crash(&[leader]);
             }
             sleep(Duration::from_secs(1)).await;
-            renewed = it.world.now();
+            renewed = scene.world.now();
             assert_eq!(client.renew_lease(lease).await, Ok(Some(ttl)));
         }
 
-        it.until("the expiry", || follower.reader.view().lease_count() == 0).await;
-        assert!(it.world.now() >= renewed + ttl, "the lease has expired early");
+        scene.until("the expiry", || follower.reader.view().lease_count() == 0).await;
+        assert!(scene.world.now() >= renewed + ttl, "the lease has expired early");
         assert_eq!(client.get("leased").await, Ok(None));
     });
 }

@@ -30,7 +30,8 @@ pub(crate) struct JoinSettings {
 impl JoinSettings {
     pub(crate) fn read(values: &Values) -> Result<JoinSettings, FlagError> {
         let urls: Vec<String> = values.urls("join")?.iter().map(Url::to_string).collect();
-        let bootstrap_member = Some(values.text("bootstrap-member")).filter(|it| !it.is_empty());
+        let bootstrap_member =
+            Some(values.text("bootstrap-member")).filter(|name| !name.is_empty());
         let relocated = parse_members(values, "relocate")?;
 
         let fail = |text: &str| Err(FlagError::Invalid(text.to_owned()));
@@ -40,7 +41,9 @@ impl JoinSettings {
         if urls.is_empty() && bootstrap_member.is_some() {
             return fail("--bootstrap-member needs --join, with the peer URLs of all nodes");
         }
-        if !relocated.is_empty() && !relocated.iter().any(|it| it.name == values.text("name")) {
+        if !relocated.is_empty()
+            && !relocated.iter().any(|member| member.name == values.text("name"))
+        {
             return fail("--relocate must have the member given by --name");
         }
 
