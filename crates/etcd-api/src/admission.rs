@@ -69,13 +69,13 @@ impl Admission {
                 Err(rejection) => return Ok(reject(rejection.status, rejection.http)),
             };
 
-            let served = tokio::select! {
+            let result = tokio::select! {
                 biased;
-                served = self.checks.serve(&self.handler, request) => served,
+                result = self.checks.serve(&self.handler, request) => result,
                 Some(()) = OptionFuture::from(deadline.as_mut()) => Err(status::deadline_exceeded()),
             };
 
-            Ok(match served {
+            Ok(match result {
                 Ok(response) => response.map(|body| ResponseBody { deadline, ..body }),
                 Err(status) => reject(status, StatusCode::OK),
             })

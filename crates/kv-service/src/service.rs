@@ -189,9 +189,9 @@ impl KvService {
     /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
     pub async fn stop(self) -> Result<(), NodeError> {
         self.backend.inner.stopping.cancel();
-        let ending = self.node.stop().await;
+        let outcome = self.node.stop().await;
         self.close().await;
-        ending
+        outcome
     }
 
     /// Like [`KvService::stop`], but without a leader transfer.
@@ -201,9 +201,9 @@ impl KvService {
     /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
     pub async fn stop_without_transfer(self) -> Result<(), NodeError> {
         self.backend.inner.stopping.cancel();
-        let ending = self.node.stop_without_transfer().await;
+        let outcome = self.node.stop_without_transfer().await;
         self.close().await;
-        ending
+        outcome
     }
 
     async fn close(self) {

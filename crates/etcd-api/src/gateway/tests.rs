@@ -82,14 +82,14 @@ impl Watch for Echo {
 }
 
 /// A server with the gateway and the service.
-struct Served {
+struct TestServer {
     address: SocketAddr,
     ended: mpsc::UnboundedReceiver<()>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
 
-fn serve() -> Served {
+fn serve() -> TestServer {
     let (sender, ended) = mpsc::unbounded_channel();
     let service = WatchServer::new(Echo { ended: sender });
     let services = Router::new().route_service("/etcdserverpb.Watch/{*method}", service);
@@ -110,10 +110,10 @@ fn serve() -> Served {
     handler
         .listen(Listener::from(listener), &Handle::current(), &tasks)
         .expect("the socket can be used");
-    Served { address, ended, tasks, stop }
+    TestServer { address, ended, tasks, stop }
 }
 
-impl Served {
+impl TestServer {
     /// Sends a request with the first part of its body.
     async fn post(&self, body: &str) -> TcpStream {
         let mut stream = TcpStream::connect(self.address).await.expect("connect to the server");
@@ -175,8 +175,8 @@ fn cancel(watch: i64) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_arrive_while_requests_are_sent() {
-    let mut served = serve();
-    let mut stream = served.post(&format!("{}\n{}", cancel(1), &cancel(2)[..9])).await;
+    let mut server = serve();
+    let mut stream = server.post(&format!("{}\n{}", cancel(1), &cancel(2)[..9])).await;
     let response = read_until(&mut stream, "{\"result\":{\"watch_id\":\"1\"}}\n").await;
     assert!(
         response.starts_with("HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n"),
@@ -187,40 +187,40 @@ async fn responses_arrive_while_requests_are_sent() {
     send_chunk(&mut stream, &cancel(FAIL)).await;
     let error = "{\"error\":{\"code\":5,\"message\":\"no such watch\"}}\n";
     read_until(&mut stream, error).await;
-    served.call_ended().await;
-    served.end().await;
+    server.call_ended().await;
+    server.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_call_ends_when_its_client_is_gone() {
-    let mut served = serve();
-    let mut stream = served.post(&cancel(1)).await;
+    let mut server = serve();
+    let mut stream = server.post(&cancel(1)).await;
     // The last chunk: the service keeps the call open after it.
     stream.write_all(b"0\r\n\r\n").await.expect("the connection is open");
     read_until(&mut stream, "\"1\"}}\n").await;
-    served.ended.try_recv().expect_err("the call goes on");
+    server.ended.try_recv().expect_err("the call goes on");
     drop(stream);
-    served.call_ended().await;
-    served.end().await;
+    server.call_ended().await;
+    server.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_that_fails_at_once_has_the_status_of_its_error() {
-    let served = serve();
-    let mut stream = served.post(&cancel(FAIL)).await;
+    let server = serve();
+    let mut stream = server.post(&cancel(FAIL)).await;
     let response = read_until(&mut stream, "no such watch").await;
     assert!(response.starts_with("HTTP/1.1 404 Not Found\r\n"), "{response}");
-    let mut stream = served.post("{\"create_request\":7}").await;
+    let mut stream = server.post("{\"create_request\":7}").await;
     let response = read_until(&mut stream, "{\"error\":{\"code\":3,").await;
     assert!(response.starts_with("HTTP/1.1 400 Bad Request\r\n"), "{response}");
     drop(stream);
-    served.end().await;
+    server.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_websocket_sends_and_receives() {
-    let mut served = serve();
-    let mut socket = served.websocket(Some("Bearer, secret")).await;
+    let mut server = serve();
+    let mut socket = server.websocket(Some("Bearer, secret")).await;
     for watch in 1..20 {
         socket.send(cancel(watch).into()).await.expect("the connection is open");
         let response = timeout(LIMIT, socket.next()).await.expect("receive a response in time");
@@ -232,14 +232,14 @@ async fn a_websocket_sends_and_receives() {
         );
     }
     drop(socket);
-    served.call_ended().await;
-    served.end().await;
+    server.call_ended().await;
+    server.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_websocket_ends_with_its_call() {
-    let mut served = serve();
-    let mut socket = served.websocket(None).await;
+    let mut server = serve();
+    let mut socket = server.websocket(None).await;
     socket.send(cancel(1).into()).await.expect("the connection is open");
     socket.send(cancel(END).into()).await.expect("the connection is open");
     let mut messages = pin!(socket.by_ref().take_while(|message| {
@@ -254,14 +254,14 @@ async fn a_websocket_ends_with_its_call() {
     assert_eq!(received, [r#"{"result":{"watch_id":"1"}}"#]);
     let closed = timeout(LIMIT, socket.next()).await.expect("the connection is closed");
     assert!(matches!(closed, None | Some(Err(SocketError::ConnectionClosed))), "{closed:?}");
-    served.call_ended().await;
-    served.end().await;
+    server.call_ended().await;
+    server.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_websocket_is_a_connection_until_it_ends() {
-    let served = serve();
-    let mut socket = served.websocket(None).await;
+    let server = serve();
+    let mut socket = server.websocket(None).await;
     socket.send(cancel(1).into()).await.expect("the connection is open");
     timeout(LIMIT, socket.next())
         .await
@@ -269,9 +269,9 @@ async fn a_websocket_is_a_connection_until_it_ends() {
         .expect("the connection is open")
         .expect("valid");
     // The accept task and the connection task.
-    assert_eq!(served.tasks.len(), 2);
+    assert_eq!(server.tasks.len(), 2);
     drop(socket);
-    served.end().await;
+    server.end().await;
 }
 
 /// Client and server share one thread, so the server has read all it will when the client's
@@ -281,8 +281,8 @@ async fn a_websocket_is_not_read_while_its_pongs_are_unread() {
     /// More than the kernel buffers in both directions.
     const MAX_BYTES: usize = 64 << 20;
 
-    let served = serve();
-    let mut socket = served.websocket(None).await;
+    let server = serve();
+    let mut socket = server.websocket(None).await;
     let ping = [&[0x89, 0x80 | 125, 0, 0, 0, 0][..], &[7; 125]].concat();
     let pings = ping.repeat(500);
     let mut sent = 0;

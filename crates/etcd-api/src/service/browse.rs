@@ -23,9 +23,9 @@ pub(crate) async fn list(
     context.describe(&KeyRange::prefix(prefix.clone()));
 
     let cursor = Cursor { start, limit: page_size(limit), revision };
-    let served = context.backend.serve_level(prefix, cursor, consistency(serializable)).await;
+    let result = context.backend.serve_level(prefix, cursor, consistency(serializable)).await;
     let BrowsePage { page, revision, oldest_revision } =
-        context.hold(served.map_err(status::from_error)?);
+        context.hold(result.map_err(status::from_error)?);
 
     let children = page.children.into_iter().map(|(key, child)| match child {
         Child::Key(info) => wire::Child { key, keys: 0, version: Some(version(info)) },
@@ -55,9 +55,9 @@ pub(crate) async fn search(
     let query = Query { text, in_values, ignore_case };
     let cursor = Cursor { start, limit: page_size(request.limit), revision };
 
-    let served =
+    let read =
         context.backend.serve_search(prefix, query, cursor, consistency(request.serializable));
-    let BrowsePage { page, revision, .. } = context.hold(served.await.map_err(status::from_error)?);
+    let BrowsePage { page, revision, .. } = context.hold(read.await.map_err(status::from_error)?);
 
     let matches = page.matches.into_iter().map(|Match { key, version: info, excerpt }| {
         wire::Match { key, version: Some(version(info)), excerpt }
@@ -78,10 +78,10 @@ pub(crate) async fn history(
     let wire::HistoryRequest { key, limit, revision, serializable } = request;
     context.describe(&KeyRange::single(key.clone()));
 
-    let served =
+    let read =
         context.backend.serve_history(key, revision, page_size(limit), consistency(serializable));
     let BrowsePage { page, revision, oldest_revision } =
-        context.hold(served.await.map_err(status::from_error)?);
+        context.hold(read.await.map_err(status::from_error)?);
 
     Ok(wire::HistoryResponse {
         revision,

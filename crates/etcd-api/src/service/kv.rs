@@ -45,8 +45,8 @@ impl Kv for KvHandler {
             return Box::pin(list::serve(context, range, consistency)).await;
         }
 
-        let served = context.backend.serve_range(range, consistency).await;
-        let result = context.executed(KvMethod::Range, served.map_err(status::from_error)?);
+        let metered = context.backend.serve_range(range, consistency).await;
+        let result = context.executed(KvMethod::Range, metered.map_err(status::from_error)?);
         context.metrics.count_range();
 
         let header = context.header(result.revision);
@@ -68,9 +68,9 @@ impl Kv for KvHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let put = requests::put(request.into_inner());
         context.describe(&KeyRange::single(put.key.clone()));
-        let served = context.backend.serve_put(put).await;
-        let served = served.map_err(|error| context.write_error(error))?;
-        let result = context.executed(KvMethod::Put, served);
+        let metered = context.backend.serve_put(put).await;
+        let metered = metered.map_err(|error| context.write_error(error))?;
+        let result = context.executed(KvMethod::Put, metered);
         let header = context.header(result.revision);
         Ok(Response::new(convert::put_response(result, header)))
     }
@@ -82,9 +82,9 @@ impl Kv for KvHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let delete = requests::delete_range(request.into_inner());
         context.describe(&delete.range);
-        let served = context.backend.serve_delete_range(delete).await;
-        let served = served.map_err(|error| context.write_error(error))?;
-        let result = context.executed(KvMethod::DeleteRange, served);
+        let metered = context.backend.serve_delete_range(delete).await;
+        let metered = metered.map_err(|error| context.write_error(error))?;
+        let result = context.executed(KvMethod::DeleteRange, metered);
         let header = context.header(result.revision);
         Ok(Response::new(convert::delete_range_response(result, header)))
     }
@@ -98,9 +98,9 @@ impl Kv for KvHandler {
         let txn = requests::client_txn(request.into_inner(), context.txn_ops);
         let txn = txn.map_err(status::from_kv_error)?;
         first_keys(&txn).inspect(|keys| context.describe(keys));
-        let served = context.backend.serve_txn(txn, consistency).await;
-        let served = served.map_err(|error| context.write_error(error))?;
-        let result = context.executed(KvMethod::Txn, served);
+        let metered = context.backend.serve_txn(txn, consistency).await;
+        let metered = metered.map_err(|error| context.write_error(error))?;
+        let result = context.executed(KvMethod::Txn, metered);
         let header = context.header(result.revision);
         Ok(Response::new(convert::txn_response(result, header)))
     }

@@ -102,8 +102,9 @@ impl Lease for LeaseHandler {
         {
             // The TTL comes from the leader, but the keys come from this node, which may lag.
             backend.read_barrier().await.map_err(status::from_error)?;
-            let served = backend.serve_lease_keys(LeaseId(id)).await.map_err(status::from_error)?;
-            found = context.hold(served).map(|keys| (time, keys));
+            let metered =
+                backend.serve_lease_keys(LeaseId(id)).await.map_err(status::from_error)?;
+            found = context.hold(metered).map(|keys| (time, keys));
         }
 
         let header = Some(context.header(backend.revision()));

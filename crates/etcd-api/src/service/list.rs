@@ -31,8 +31,8 @@ pub(crate) async fn serve(
     request: RangeRequest,
     consistency: Consistency,
 ) -> Result<Response<RangeResponse>, Status> {
-    let served = context.backend.serve_list(request, consistency).await;
-    let (first, rest) = served.map_err(status::from_error)?;
+    let result = context.backend.serve_list(request, consistency).await;
+    let (first, rest) = result.map_err(status::from_error)?;
     let first = context.executed(KvMethod::Range, first);
     context.metrics.count_range();
 

@@ -94,16 +94,16 @@ impl CallContext {
     }
 
     /// Returns a response, whose permit is kept until the response is sent.
-    pub(crate) fn hold<T>(&self, served: MeteredResponse<T>) -> T {
-        self.call.hold(served.memory);
-        self.call.describe(|summary| summary.work = served.took);
-        served.response
+    pub(crate) fn hold<T>(&self, metered: MeteredResponse<T>) -> T {
+        self.call.hold(metered.memory);
+        self.call.describe(|summary| summary.work = metered.took);
+        metered.response
     }
 
     /// Like [`CallContext::hold`], and records how long the request took in the state machine.
-    pub(crate) fn executed<T>(&self, execution: KvMethod, served: MeteredResponse<T>) -> T {
-        self.metrics.operations().record(execution, served.took);
-        self.hold(served)
+    pub(crate) fn executed<T>(&self, execution: KvMethod, metered: MeteredResponse<T>) -> T {
+        self.metrics.operations().record(execution, metered.took);
+        self.hold(metered)
     }
 }
 

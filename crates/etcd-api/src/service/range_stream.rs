@@ -116,7 +116,7 @@ impl RangeChunks {
                 {
                     self.request.limit = (self.request.limit / 16).max(1);
                 }
-                served => break self.context.hold(served.map_err(status::from_error)?),
+                result => break self.context.hold(result.map_err(status::from_error)?),
             }
         };
 

@@ -49,18 +49,18 @@ impl Backend {
         let read = move |view: &KvView, meter: &mut Meter| {
             Ok(view.begin_list(&request, PART_BYTES, meter)?)
         };
-        let served = self.scan_view(Some(&view), 0, read).await?;
-        Ok(self.with_rest(served, view))
+        let metered = self.scan_view(Some(&view), 0, read).await?;
+        Ok(self.with_rest(metered, view))
     }
 }
 
 impl Backend {
     fn with_rest<T>(
         &self,
-        served: MeteredResponse<(T, Option<ListCursor>)>,
+        metered: MeteredResponse<(T, Option<ListCursor>)>,
         view: KvView,
     ) -> (MeteredResponse<T>, Option<ListReader>) {
-        let MeteredResponse { response: (response, cursor), memory, took } = served;
+        let MeteredResponse { response: (response, cursor), memory, took } = metered;
         let rest = cursor.map(|cursor| ListReader {
             backend: self.clone(),
             cursor,
@@ -115,8 +115,8 @@ impl ListReader {
         let read = move |view: &KvView, meter: &mut Meter| {
             Ok(view.continue_list(&cursor, PART_BYTES, meter)?)
         };
-        let served = backend.scan_view(Some(&view), PART_BYTES, read).await?;
-        Ok(backend.with_rest(served, view))
+        let metered = backend.scan_view(Some(&view), PART_BYTES, read).await?;
+        Ok(backend.with_rest(metered, view))
     }
 }
 

@@ -330,8 +330,8 @@ impl Backend {
             sort_target: SortTarget::Create,
             ..RangeRequest::new(keys.clone())
         };
-        let served = self.serve_range(request, Consistency::Linearizable).await?;
-        Ok(served.map(|response| (response.revision, response.kvs.into_iter().next())))
+        let metered = self.serve_range(request, Consistency::Linearizable).await?;
+        Ok(metered.map(|response| (response.revision, response.kvs.into_iter().next())))
     }
 }
 

@@ -611,8 +611,8 @@ impl Backend {
             let read = |meter: &mut Meter| {
                 view.if_small(QUICK_READ_BYTES, |view| view.txn_within(&request, meter))
             };
-            if let Some(served) = self.read_inline(read) {
-                return served;
+            if let Some(result) = self.read_inline(read) {
+                return result;
             }
         }
         drop(view);
@@ -691,8 +691,8 @@ impl Backend {
         match outcome.inspect_err(|error| self.record_rejection(operation, error))? {
             Response::Deferred(outline) => {
                 let view = view.expect("a deferred response comes with a view");
-                let served = Box::pin(self.read_deferred(&view, operation, *outline)).await?;
-                Ok(MeteredResponse { took: took + served.took, ..served })
+                let deferred = Box::pin(self.read_deferred(&view, operation, *outline)).await?;
+                Ok(MeteredResponse { took: took + deferred.took, ..deferred })
             }
             response => {
                 // Apply has read little for it, but each step of a transaction adds some.
@@ -720,13 +720,13 @@ impl Backend {
             Ok(view.read_deferred(&operation, &outline, meter)?)
         };
 
-        let served = tokio::select! {
+        let result = tokio::select! {
             biased;
-            served = self.scan_view(Some(view), 0, read) => served,
+            result = self.scan_view(Some(view), 0, read) => result,
             () = self.inner.replica.sleep(DEFERRED_READ_TIMEOUT) => Err(Error::TimedOut),
         };
 
-        served.map_err(|error| match error {
+        result.map_err(|error| match error {
             Error::ReadTooLarge { .. } | Error::Request(KvError::TooLarge) => {
                 Error::ResponseTooLarge { revision }
             }

@@ -128,9 +128,9 @@ impl Backend {
         if request.range.is_single() {
             let view = self.inner.reader.view();
             self.authorize_on(&view, &needs)?;
-            if let Some(served) = self.read_inline(|meter| Some(view.range_within(&request, meter)))
+            if let Some(result) = self.read_inline(|meter| Some(view.range_within(&request, meter)))
             {
-                return served;
+                return result;
             }
         }
 
@@ -150,8 +150,8 @@ impl Backend {
         let took = start.elapsed();
 
         let memory = meter.finish();
-        let served = result.map(|response| MeteredResponse { response, memory, took });
-        Some(served.map_err(Error::from))
+        let metered = result.map(|response| MeteredResponse { response, memory, took });
+        Some(metered.map_err(Error::from))
     }
 
     /// Reads the latest state on a thread for long reads.
@@ -209,10 +209,10 @@ impl Backend {
         let read = move |view: &KvView, meter: &mut Meter| {
             backend.check_on(view, &checked).and_then(|()| read(view, meter))
         };
-        let served = self.scan(read).await;
-        let rejection = served.as_ref().err().filter(|error| error.auth().is_some());
+        let result = self.scan(read).await;
+        let rejection = result.as_ref().err().filter(|error| error.auth().is_some());
         self.recorded(&needs, "", rejection.cloned().map_or(Ok(()), Err))?;
-        served
+        result
     }
 
     /// Reads the latest state on a thread, in as many attempts as it takes. `read` must count what

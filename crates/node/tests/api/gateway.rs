@@ -12,24 +12,24 @@ use tokio::net::TcpStream;
 use super::support::{TestServer, assert_line, put, send_http};
 
 /// Posts JSON with extra headers. Returns the HTTP status and the JSON response.
-async fn post(served: &TestServer, path: &str, headers: &str, body: &str) -> (u16, Value) {
+async fn post(server: &TestServer, path: &str, headers: &str, body: &str) -> (u16, Value) {
     let length = body.len();
     let request = format!(
         "POST {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{headers}\
          Content-Length: {length}\r\n\r\n{body}"
     );
-    let (head, body) = send_http(served.address, &request).await;
+    let (head, body) = send_http(server.address, &request).await;
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
     (status.expect("parse HTTP status"), serde_json::from_str(&body).expect("parse JSON"))
 }
 
 #[tokio::test]
 async fn keys_are_written_and_read_as_json() {
-    let served = TestServer::start().await;
+    let server = TestServer::start().await;
     let (status, response) =
-        post(&served, "/v3/kv/put", "", r#"{"key":"YQ==","value":"Yg=="}"#).await;
+        post(&server, "/v3/kv/put", "", r#"{"key":"YQ==","value":"Yg=="}"#).await;
     assert_eq!((status, &response["header"]["revision"]), (200, &json!("2")));
-    let (_, response) = post(&served, "/v3/kv/range", "", r#"{"key":"YQ=="}"#).await;
+    let (_, response) = post(&server, "/v3/kv/range", "", r#"{"key":"YQ=="}"#).await;
     let expected = json!({
         "key": "YQ==", "create_revision": "2", "mod_revision": "2", "version": "1", "value": "Yg==",
     });
@@ -38,27 +38,27 @@ async fn keys_are_written_and_read_as_json() {
     let line = format!(
         "grpc_server_handled_total{{grpc_code=\"OK\",grpc_method=\"Put\",{service},grpc_type=\"unary\"}} 1"
     );
-    assert_line(&served.metrics_text().await, &line);
+    assert_line(&server.metrics_text().await, &line);
 }
 
 /// A browser-based monitor uses these paths.
 #[tokio::test]
 async fn members_and_prefixes_are_described_as_json() {
-    let served = TestServer::start().await;
-    served.kv().await.put(put("a/b", "1")).await.expect("put");
-    let (status, response) = post(&served, "/balsa/v1/monitor/members", "", "{}").await;
+    let server = TestServer::start().await;
+    server.kv().await.put(put("a/b", "1")).await.expect("put");
+    let (status, response) = post(&server, "/balsa/v1/monitor/members", "", "{}").await;
     let member = &response["members"][0];
     assert_eq!((status, &member["status"]["role"]), (200, &json!("ROLE_LEADER")), "{response}");
     assert_eq!(member["status"]["writes"]["buckets"][0]["count"], json!("1"), "{response}");
-    let (status, response) = post(&served, "/balsa/v1/monitor/prefixes", "", "{}").await;
+    let (status, response) = post(&server, "/balsa/v1/monitor/prefixes", "", "{}").await;
     let expected = json!([{ "prefix": "YS8=", "keys": "1", "amount": "1" }]);
     assert_eq!((status, &response["writes"]["prefixes"]), (200, &expected), "{response}");
 }
 
 #[tokio::test]
 async fn a_method_that_is_not_served_is_unimplemented() {
-    let served = TestServer::start().await;
-    let (status, response) = post(&served, "/v3/maintenance/downgrade", "", "{}").await;
+    let server = TestServer::start().await;
+    let (status, response) = post(&server, "/v3/maintenance/downgrade", "", "{}").await;
     assert_eq!((status, &response["code"]), (501, &json!(12)));
 }
 
@@ -68,12 +68,12 @@ const LARGE_BYTES: usize = 8 << 20;
 #[tokio::test]
 async fn a_large_response_is_complete_and_counts_as_unread_until_the_client_reads_it() {
     let request_bytes = 2 * LARGE_BYTES;
-    let served = TestServer::with(Options { request_bytes, ..Options::default() }).await;
+    let server = TestServer::with(Options { request_bytes, ..Options::default() }).await;
     let mut large = put("a", "");
     large.value = vec![7; LARGE_BYTES].into();
-    served.kv().await.put(large).await.expect("put below the size limit");
+    server.kv().await.put(large).await.expect("put below the size limit");
 
-    let mut stream = TcpStream::connect(served.address).await.expect("connect to node");
+    let mut stream = TcpStream::connect(server.address).await.expect("connect to node");
     let body = r#"{"key":"YQ=="}"#;
     let length = body.len();
     let request = format!(
@@ -82,7 +82,7 @@ async fn a_large_response_is_complete_and_counts_as_unread_until_the_client_read
     );
     stream.write_all(request.as_bytes()).await.expect("write to socket");
     let unread = async || {
-        let text = served.metrics_text().await;
+        let text = server.metrics_text().await;
         let value = text.lines().find_map(|line| line.strip_prefix("balsa_unread_answer_bytes "));
         value.and_then(|value| value.parse::<f64>().ok()).expect("parse metric")
     };
@@ -104,18 +104,18 @@ async fn a_large_response_is_complete_and_counts_as_unread_until_the_client_read
 
 #[tokio::test]
 async fn large_requests_are_rejected_by_size() {
-    let served = TestServer::with(Options { request_bytes: 1000, ..Options::default() }).await;
+    let server = TestServer::with(Options { request_bytes: 1000, ..Options::default() }).await;
     let of_size =
         |bytes: usize| format!(r#"{{"key":"YQ==","value":"{}"}}"#, "AAAA".repeat(bytes / 3));
-    let (status, _) = post(&served, "/v3/kv/put", "", &of_size(900)).await;
+    let (status, _) = post(&server, "/v3/kv/put", "", &of_size(900)).await;
     assert_eq!(status, 200);
-    let (status, response) = post(&served, "/v3/kv/put", "", &of_size(1200)).await;
+    let (status, response) = post(&server, "/v3/kv/put", "", &of_size(1200)).await;
     let expected = json!({ "code": 3, "message": "etcdserver: request is too large" });
     assert_eq!((status, response), (400, expected));
     // The limit is about 525,000 bytes for a message and twice that for its JSON. The first request
     // exceeds the message limit; the second also exceeds the JSON limit.
     for bytes in [600_000, 6_000_000] {
-        let (status, response) = post(&served, "/v3/kv/put", "", &of_size(bytes)).await;
+        let (status, response) = post(&server, "/v3/kv/put", "", &of_size(bytes)).await;
         assert_eq!((status, &response["code"]), (429, &json!(8)), "{response}");
     }
 }
@@ -123,22 +123,22 @@ async fn large_requests_are_rejected_by_size() {
 #[tokio::test]
 async fn slow_requests_end() {
     let sending_timeout = Duration::from_millis(50);
-    let served = TestServer::with(Options { sending_timeout, ..Options::default() }).await;
+    let server = TestServer::with(Options { sending_timeout, ..Options::default() }).await;
     let request = "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\
                    Content-Length: 9\r\n\r\n{";
-    let (head, _) = send_http(served.address, request).await;
+    let (head, _) = send_http(server.address, request).await;
     assert!(head.starts_with("HTTP/1.1 504 Gateway Timeout"), "{head}");
-    let served = TestServer::without_leader().await;
+    let server = TestServer::without_leader().await;
     let body = r#"{"key":"YQ=="}"#;
-    let (status, response) = post(&served, "/v3/kv/put", "Grpc-Timeout: 50m\r\n", body).await;
+    let (status, response) = post(&server, "/v3/kv/put", "Grpc-Timeout: 50m\r\n", body).await;
     let expected = json!({ "code": 4, "message": "context deadline exceeded" });
     assert_eq!((status, response), (504, expected));
 }
 
 #[tokio::test]
 async fn the_call_of_a_client_that_disconnects_is_canceled() {
-    let served = TestServer::without_leader().await;
-    let mut stream = TcpStream::connect(served.address).await.expect("connect to node");
+    let server = TestServer::without_leader().await;
+    let mut stream = TcpStream::connect(server.address).await.expect("connect to node");
     let request = "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 14\r\n\r\n\
                    {\"key\":\"YQ==\"}";
     stream.write_all(request.as_bytes()).await.expect("write to socket");
@@ -150,15 +150,15 @@ async fn the_call_of_a_client_that_disconnects_is_canceled() {
     };
     let started = line("started", "");
     let canceled = line("handled", "grpc_code=\"Canceled\",");
-    until("the call to begin", async || served.metrics_text().await.contains(&started)).await;
+    until("the call to begin", async || server.metrics_text().await.contains(&started)).await;
     drop(stream);
-    until("the call to be canceled", async || served.metrics_text().await.contains(&canceled))
+    until("the call to be canceled", async || server.metrics_text().await.contains(&canceled))
         .await;
 }
 
 #[tokio::test]
 async fn only_allowed_hosts_and_origins_are_served() {
-    let served = TestServer::with(Options {
+    let server = TestServer::with(Options {
         allowed_hosts: vec!["node".to_owned()],
         allowed_origins: vec!["http://page:80".to_owned()],
         ..Options::default()
@@ -166,7 +166,7 @@ async fn only_allowed_hosts_and_origins_are_served() {
     .await;
     let send = async |request: &str, headers: &str| {
         let request = format!("{request} HTTP/1.1\r\nConnection: close\r\n{headers}\r\n\r\n");
-        send_http(served.address, &request).await.0
+        send_http(server.address, &request).await.0
     };
     for request in ["GET /health", "POST /v3/maintenance/status", "OPTIONS /v3/kv/put"] {
         let head = send(request, "Host: node:2379").await;
@@ -184,13 +184,13 @@ async fn only_allowed_hosts_and_origins_are_served() {
                   Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==";
     let head = send("GET /v3/watch", &format!("{socket}\r\nOrigin: http://other")).await;
     assert!(head.starts_with("HTTP/1.1 403 Forbidden"), "{head}");
-    served.kv().await.put(put("a", "1")).await.expect("put over gRPC skips the check");
+    server.kv().await.put(put("a", "1")).await.expect("put over gRPC skips the check");
 }
 
 #[tokio::test]
 async fn a_write_from_an_excluded_origin_is_not_executed() {
     let allowed_origins = vec!["http://page:80".to_owned()];
-    let served = TestServer::with(Options { allowed_origins, ..Options::default() }).await;
+    let server = TestServer::with(Options { allowed_origins, ..Options::default() }).await;
     for (headers, status, writes) in [
         ("Origin: http://other", 403, 0),
         ("Origin: null", 403, 0),
@@ -201,23 +201,23 @@ async fn a_write_from_an_excluded_origin_is_not_executed() {
         ("Origin: http://proxy\r\nX-Requested-With: balsa-console", 200, 1),
         ("User-Agent: curl", 200, 1),
     ] {
-        let revision = served.client.revision();
+        let revision = server.client.revision();
         let request = format!(
             "POST /v3/kv/put HTTP/1.1\r\nHost: node:2379\r\nConnection: close\r\n{headers}\r\n\
              Content-Type: text/plain\r\nContent-Length: 14\r\n\r\n{{\"key\":\"YQ==\"}}"
         );
-        let (head, _) = send_http(served.address, &request).await;
+        let (head, _) = send_http(server.address, &request).await;
         assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{headers}: {head}");
-        assert_eq!(served.client.revision(), revision + writes, "{headers}");
+        assert_eq!(server.client.revision(), revision + writes, "{headers}");
     }
 }
 
 #[tokio::test]
 async fn the_gateway_can_be_switched_off() {
-    let served = TestServer::with(Options { has_gateway: false, ..Options::default() }).await;
+    let server = TestServer::with(Options { has_gateway: false, ..Options::default() }).await;
     let request = "POST /v3/kv/range HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\
                    Content-Length: 2\r\n\r\n{}";
-    let (head, body) = send_http(served.address, request).await;
+    let (head, body) = send_http(server.address, request).await;
     assert!(head.starts_with("HTTP/1.1 404 Not Found"), "{head}");
     assert_eq!(body, "404 page not found\n");
 }

@@ -16,8 +16,8 @@ use super::support::{SHORT_TIMEOUT, TestServer, assert_line, get, op, put};
 
 #[tokio::test]
 async fn keys_are_written_read_and_deleted() {
-    let served = TestServer::start().await;
-    let mut kv = served.kv().await;
+    let server = TestServer::start().await;
+    let mut kv = server.kv().await;
     let response = kv.put(put("a", "1")).await.expect("put").into_inner();
     let header = response.header.expect("response has a header");
     // etcd has the same ids when started without flags.
@@ -60,8 +60,8 @@ async fn keys_are_written_read_and_deleted() {
 
 #[tokio::test]
 async fn a_transaction_has_one_response_per_operation() {
-    let served = TestServer::start().await;
-    let mut kv = served.kv().await;
+    let server = TestServer::start().await;
+    let mut kv = server.kv().await;
     let is_new = wire::Compare {
         key: "a".into(),
         target: wire::compare::CompareTarget::Create as i32,
@@ -95,8 +95,8 @@ async fn a_transaction_has_one_response_per_operation() {
 
 #[tokio::test]
 async fn old_revisions_are_compacted() {
-    let served = TestServer::start().await;
-    let mut kv = served.kv().await;
+    let server = TestServer::start().await;
+    let mut kv = server.kv().await;
     for value in ["1", "2", "3"] {
         kv.put(put("a", value)).await.expect("put");
     }
@@ -116,8 +116,8 @@ async fn old_revisions_are_compacted() {
 
 #[tokio::test]
 async fn invalid_requests_get_the_errors_of_etcd() {
-    let served = TestServer::start().await;
-    let mut kv = served.kv().await;
+    let server = TestServer::start().await;
+    let mut kv = server.kv().await;
     let mut rejected = Vec::new();
     rejected.push((kv.range(get("")).await.expect_err("empty key"), "key is not provided"));
     rejected.push((kv.put(put("", "")).await.expect_err("empty key"), "key is not provided"));
@@ -152,9 +152,9 @@ async fn invalid_requests_get_the_errors_of_etcd() {
 
 #[tokio::test]
 async fn the_maintenance_service_reports_status_hash_and_alarms() {
-    let served = TestServer::start().await;
-    served.client.put("a", "1").await.expect("put");
-    let mut maintenance = MaintenanceClient::new(served.channel().await);
+    let server = TestServer::start().await;
+    server.client.put("a", "1").await.expect("put");
+    let mut maintenance = MaintenanceClient::new(server.channel().await);
     let status = maintenance.status(wire::StatusRequest {}).await.expect("status").into_inner();
     assert_eq!((status.version.as_str(), status.storage_version.as_str()), ("3.7.0", "3.7.0"));
     assert_eq!(status.leader, 0x8e9e_05c5_2164_694d);
@@ -172,9 +172,9 @@ async fn the_maintenance_service_reports_status_hash_and_alarms() {
 
 #[tokio::test]
 async fn alarms_are_activated_listed_and_deactivated() {
-    let served = TestServer::start().await;
-    let mut kv = served.kv().await;
-    let mut maintenance = MaintenanceClient::new(served.channel().await);
+    let server = TestServer::start().await;
+    let mut kv = server.kv().await;
+    let mut maintenance = MaintenanceClient::new(server.channel().await);
     let mut ask = async |action: i32, alarm: i32, member_id: u64| {
         let request = wire::AlarmRequest { action, alarm, member_id };
         let response = maintenance.alarm(request).await?.into_inner();
@@ -199,18 +199,18 @@ async fn alarms_are_activated_listed_and_deactivated() {
         .await
         .expect("delete under an alarm");
 
-    let (head, body) = served.page("/health").await;
+    let (head, body) = server.page("/health").await;
     assert!(head.starts_with("HTTP/1.1 503"), "{head}");
     assert_eq!(body, "{\"health\":\"false\",\"reason\":\"ALARM NOSPACE\"}\n");
-    let (_, body) = served.page("/health?exclude=NOSPACE").await;
+    let (_, body) = server.page("/health?exclude=NOSPACE").await;
     assert_eq!(body, "{\"health\":\"false\",\"reason\":\"ALARM UNKNOWN\"}\n");
-    let (head, _) = served.page("/readyz").await;
+    let (head, _) = server.page("/readyz").await;
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
     assert_eq!(ask(DEACTIVATE, 9, 8).await.expect("deactivate alarm"), [(8, 9)]);
     assert_eq!(ask(DEACTIVATE, 9, 8).await.expect("deactivate an inactive alarm"), []);
-    let (head, _) = served.page("/health?exclude=NOSPACE").await;
+    let (head, _) = server.page("/health?exclude=NOSPACE").await;
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
-    let (_, page) = served.page("/metrics").await;
+    let (_, page) = server.page("/metrics").await;
     let active = r#"etcd_debugging_server_alarms{alarm_type="NOSPACE",server_id="7"} 1"#;
     assert_line(&page, active);
 
@@ -220,7 +220,7 @@ async fn alarms_are_activated_listed_and_deactivated() {
     let rejected = kv.put(put("a", "1")).await.expect_err("CORRUPT alarm is active");
     let message = "etcdserver: corrupt cluster";
     assert_eq!((rejected.code(), rejected.message()), (Code::DataLoss, message));
-    let (head, body) = served.page("/readyz/data_corruption").await;
+    let (head, body) = server.page("/readyz/data_corruption").await;
     assert!(head.starts_with("HTTP/1.1 503"), "{head}");
     assert_eq!(body, "[-]data_corruption failed: alarm activated: CORRUPT\n\n");
     let rejected = ask(5, 1, 7).await.expect_err("there is no such action");
@@ -229,8 +229,8 @@ async fn alarms_are_activated_listed_and_deactivated() {
 
 #[tokio::test]
 async fn members_are_listed_with_a_header_without_revision() {
-    let served = TestServer::start().await;
-    let mut cluster = ClusterClient::new(served.channel().await);
+    let server = TestServer::start().await;
+    let mut cluster = ClusterClient::new(server.channel().await);
     for linearizable in [false, true] {
         let request = wire::MemberListRequest { linearizable };
         let response = cluster.member_list(request).await.expect("list members").into_inner();
@@ -244,16 +244,16 @@ async fn members_are_listed_with_a_header_without_revision() {
 
 #[tokio::test]
 async fn the_defragment_response_has_no_header() {
-    let served = TestServer::start().await;
-    let mut maintenance = MaintenanceClient::new(served.channel().await);
+    let server = TestServer::start().await;
+    let mut maintenance = MaintenanceClient::new(server.channel().await);
     let done = maintenance.defragment(wire::DefragmentRequest {}).await.expect("defragment");
     assert_eq!(done.into_inner().header, None);
 }
 
 #[tokio::test]
 async fn the_hash_covers_keys_and_leases() {
-    let served = TestServer::start().await;
-    let channel = served.channel().await;
+    let server = TestServer::start().await;
+    let channel = server.channel().await;
     let hash = async || {
         let response = MaintenanceClient::new(channel.clone()).hash(wire::HashRequest {}).await;
         let response = response.expect("hash the state").into_inner();
@@ -273,8 +273,8 @@ async fn the_hash_covers_keys_and_leases() {
 
 #[tokio::test]
 async fn services_that_do_not_exist_yet_return_unimplemented() {
-    let served = TestServer::start().await;
-    let mut maintenance = MaintenanceClient::new(served.channel().await);
+    let server = TestServer::start().await;
+    let mut maintenance = MaintenanceClient::new(server.channel().await);
     let rejected =
         maintenance.downgrade(wire::DowngradeRequest::default()).await.expect_err("unimplemented");
     assert_eq!(rejected.code(), Code::Unimplemented);
@@ -283,8 +283,8 @@ async fn services_that_do_not_exist_yet_return_unimplemented() {
 
 #[tokio::test]
 async fn without_a_leader_only_serializable_reads_and_status_are_served() {
-    let served = TestServer::without_leader_and(Options::default(), SHORT_TIMEOUT).await;
-    let mut kv = served.kv().await;
+    let server = TestServer::without_leader_and(Options::default(), SHORT_TIMEOUT).await;
+    let mut kv = server.kv().await;
     let mut with_leader_required =
         Request::new(wire::RangeRequest { serializable: true, ..get("a") });
     with_leader_required
@@ -302,15 +302,15 @@ async fn without_a_leader_only_serializable_reads_and_status_are_served() {
     assert_eq!((rejected.code(), rejected.message()), timed_out);
     let rejected = kv.put(put("a", "1")).await.expect_err("there is no leader");
     assert_eq!((rejected.code(), rejected.message()), timed_out);
-    let mut maintenance = MaintenanceClient::new(served.channel().await);
+    let mut maintenance = MaintenanceClient::new(server.channel().await);
     let status = maintenance.status(wire::StatusRequest {}).await.expect("status").into_inner();
     assert_eq!((status.leader, status.errors), (0, vec!["etcdserver: no leader".to_owned()]));
 }
 
 #[tokio::test]
 async fn the_grpc_health_service_reports_the_state() {
-    let served = TestServer::start().await;
-    let mut health = HealthClient::new(served.channel().await);
+    let server = TestServer::start().await;
+    let mut health = HealthClient::new(server.channel().await);
     let all = tonic_health::pb::HealthCheckRequest { service: String::new() };
     let response = health.check(all).await.expect("health check").into_inner();
     assert_eq!(response.status(), ServingStatus::Serving);
@@ -323,9 +323,9 @@ async fn the_grpc_health_service_reports_the_state() {
 async fn reflection_lists_what_is_served() {
     use reflection::server_reflection_request::MessageRequest;
     use reflection::server_reflection_response::MessageResponse;
-    let served = TestServer::start().await;
+    let server = TestServer::start().await;
     let mut client =
-        reflection::server_reflection_client::ServerReflectionClient::new(served.channel().await);
+        reflection::server_reflection_client::ServerReflectionClient::new(server.channel().await);
     let request = reflection::ServerReflectionRequest {
         message_request: Some(MessageRequest::ListServices(String::new())),
         ..Default::default()
@@ -359,7 +359,7 @@ async fn calls_with_an_invalid_authority_are_served() {
     const HEADERS: u8 = 1;
     const SETTINGS: u8 = 4;
     const END_STREAM_AND_HEADERS: u8 = 5;
-    let served = TestServer::start().await;
+    let server = TestServer::start().await;
     for authority in [
         "localhost",
         "[::1]:2379",
@@ -385,7 +385,7 @@ async fn calls_with_an_invalid_authority_are_served() {
         let head = [0, 0, block.len() as u8, HEADERS, END_STREAM_AND_HEADERS, 0, 0, 0, 1];
         let request = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &settings, &head, &block].concat();
         let first_frame_of_the_stream = async {
-            let mut socket = tokio::net::TcpStream::connect(served.address).await?;
+            let mut socket = tokio::net::TcpStream::connect(server.address).await?;
             socket.write_all(&request).await?;
             loop {
                 let [_, high, low, kind] = socket.read_u32().await?.to_be_bytes();

@@ -31,8 +31,8 @@ async fn grant(channel: Channel, id: i64, ttl: i64) -> wire::LeaseGrantResponse 
 
 #[tokio::test]
 async fn keep_alive_responses_arrive_in_request_order() {
-    let served = TestServer::start().await;
-    let channel = served.channel().await;
+    let server = TestServer::start().await;
+    let channel = server.channel().await;
     grant(channel.clone(), 1, 50).await;
     grant(channel.clone(), 2, 3600).await;
     let (sender, mut responses) = open(channel).await;
@@ -51,7 +51,7 @@ async fn keep_alive_responses_arrive_in_request_order() {
         responses.message().await.expect("receive message").is_none(),
         "the server ends the stream after the client"
     );
-    let text = served.metrics_text().await;
+    let text = server.metrics_text().await;
     assert_line(&text, "etcd_debugging_lease_granted_total 2");
     assert_line(&text, "etcd_debugging_lease_renewed_total 3");
     assert_line(&text, "etcd_debugging_lease_ttl_total_bucket{le=\"64\"} 1");
@@ -60,11 +60,11 @@ async fn keep_alive_responses_arrive_in_request_order() {
 #[tokio::test]
 async fn the_server_chooses_an_id_and_a_ttl_that_is_long_enough() {
     let timeout = Duration::from_secs(31);
-    let served = TestServer::with_node(Options::default(), |node| {
+    let server = TestServer::with_node(Options::default(), |node| {
         node.raft(|raft| raft.election_timeout = timeout)
     })
     .await;
-    let granted = grant(served.channel().await, 0, 0).await;
+    let granted = grant(server.channel().await, 0, 0).await;
     assert!(granted.id > 0);
     assert_eq!(granted.ttl, 47, "one and a half election timeouts, rounded up");
 }
@@ -72,10 +72,10 @@ async fn the_server_chooses_an_id_and_a_ttl_that_is_long_enough() {
 /// Some clients do not reconnect if a stream ends without an error.
 #[tokio::test]
 async fn open_streams_end_with_an_error_when_the_server_stops() {
-    let served =
+    let server =
         TestServer::with(Options { drain_timeout: STEP_TIMEOUT, ..Options::default() }).await;
-    let (_sender, mut responses) = open(served.channel().await).await;
-    served.server.shutdown().await;
+    let (_sender, mut responses) = open(server.channel().await).await;
+    server.server.shutdown().await;
     let status = responses.message().await.expect_err("the server stops");
     let expected = (Code::Unavailable, "etcdserver: server stopped");
     assert_eq!((status.code(), status.message()), expected);
@@ -92,8 +92,8 @@ async fn one_connection_cannot_take_all_streams() {
         Ok((sender, LeaseClient::new(channel.clone()).lease_keep_alive(request).await?))
     }
 
-    let served = TestServer::start().await;
-    let channel = served.channel().await;
+    let server = TestServer::start().await;
+    let channel = server.channel().await;
     let mut streams = Vec::new();
     let rejected = loop {
         match open_large(&channel).await {
@@ -103,19 +103,19 @@ async fn one_connection_cannot_take_all_streams() {
     };
     assert_eq!(rejected.message(), "etcdserver: too many requests");
     assert!(streams.len() > 1000, "some clients open a stream for each lease");
-    open(served.channel().await).await;
+    open(server.channel().await).await;
     drop(streams);
     until("the streams to have ended", async || open_large(&channel).await.is_ok()).await;
 }
 
 #[tokio::test]
 async fn a_stream_that_requires_a_leader_ends_without_one() {
-    let served = TestServer::without_leader().await;
+    let server = TestServer::without_leader().await;
     let (_sender, requests) = mpsc::channel(1);
     let mut request = Request::new(ReceiverStream::new(requests));
     let required = "true".parse().expect("parse metadata value");
     request.metadata_mut().insert("hasleader", required);
-    let mut client = LeaseClient::new(served.channel().await);
+    let mut client = LeaseClient::new(server.channel().await);
     let rejected = client.lease_keep_alive(request).await.expect_err("there is no leader");
     assert_eq!((rejected.code(), rejected.message()), (Code::Unavailable, "etcdserver: no leader"));
 }

@@ -28,8 +28,8 @@ fn small_limits() -> Options {
 #[tokio::test]
 async fn only_expensive_requests_wait_for_a_conversion_thread() {
     let jwt = Jwt::new("HS256", Some(&[7; 32]), None, STEP_TIMEOUT).expect("the key is valid");
-    let served = TestServer::with(Options { jwt: Some(jwt), ..Options::default() }).await;
-    let backend = Backend::from(served.client.clone());
+    let server = TestServer::with(Options { jwt: Some(jwt), ..Options::default() }).await;
+    let backend = Backend::from(server.client.clone());
     let threads = &backend.pools().conversions;
     let taken: Vec<_> = std::iter::from_fn(|| threads.account().try_acquire(1)).collect();
 
@@ -37,22 +37,22 @@ async fn only_expensive_requests_wait_for_a_conversion_thread() {
     let nested = op(Op::RequestTxn(wire::TxnRequest { success: reads, ..Default::default() }));
     let mut success = vec![nested; 40];
     success.push(op(Op::RequestPut(put("b", "1"))));
-    let mut kv = served.kv().await;
+    let mut kv = server.kv().await;
     let many_steps = kv.txn(wire::TxnRequest { success, ..Default::default() });
 
     let mut with_token = tonic::Request::new(get("a"));
     with_token.metadata_mut().insert("token", "a.b.c".parse().expect("a metadata value"));
-    let mut kv = served.kv().await;
+    let mut kv = server.kv().await;
     let unknown_token = kv.range(with_token);
 
     let json = format!(r#"{{"key":"YQ==","unknown":[{}0]}}"#, "0,".repeat(2000));
     let head = format!("POST /v3/kv/range HTTP/1.0\r\ncontent-length: {}", json.len());
     let request = format!("{head}\r\n\r\n{json}");
-    let many_fields = send_http(served.address, &request);
+    let many_fields = send_http(server.address, &request);
 
     let small_put = async {
         until("three calls to wait", async || threads.usage().waiting == 3).await;
-        served.kv().await.put(put("a", "1")).await.expect("a small put needs no thread");
+        server.kv().await.put(put("a", "1")).await.expect("a small put needs no thread");
         drop(taken);
     };
 
@@ -65,18 +65,18 @@ async fn only_expensive_requests_wait_for_a_conversion_thread() {
 
 #[tokio::test]
 async fn the_health_service_has_the_same_size_limit_as_the_others() {
-    let served = TestServer::with(small_limits()).await;
+    let server = TestServer::with(small_limits()).await;
     let service = "\0".repeat(small_limits().message_bytes());
 
     let checked =
-        HealthClient::new(served.channel().await).check(HealthCheckRequest { service }).await;
+        HealthClient::new(server.channel().await).check(HealthCheckRequest { service }).await;
     assert_eq!(checked.expect_err("the message is too large").code(), Code::ResourceExhausted);
 }
 
 #[tokio::test]
 async fn large_requests_are_rejected_by_size() {
-    let served = TestServer::with(small_limits()).await;
-    let mut kv = served.kv().await;
+    let server = TestServer::with(small_limits()).await;
+    let mut kv = server.kv().await;
     let of_size = |bytes| wire::PutRequest {
         key: "a".into(),
         value: vec![0; bytes].into(),
@@ -97,8 +97,8 @@ async fn large_requests_are_rejected_by_size() {
 
 #[tokio::test]
 async fn large_transactions_are_rejected_by_steps_and_depth() {
-    let served = TestServer::with(small_limits()).await;
-    let mut kv = served.kv().await;
+    let server = TestServer::with(small_limits()).await;
+    let mut kv = server.kv().await;
     let of_steps = |steps| wire::TxnRequest {
         success: vec![op(Op::RequestRange(get("a"))); steps],
         ..Default::default()
@@ -107,8 +107,8 @@ async fn large_transactions_are_rejected_by_steps_and_depth() {
     let too_many = "etcdserver: too many operations in txn request";
     let rejected = kv.txn(of_steps(4)).await.expect_err("txn has too many operations");
     assert_eq!((rejected.code(), rejected.message()), (Code::InvalidArgument, too_many));
-    let served = TestServer::start().await;
-    let mut kv = served.kv().await;
+    let server = TestServer::start().await;
+    let mut kv = server.kv().await;
     let nested = |depth| {
         let mut txn = wire::TxnRequest::default();
         for _ in 1..depth {
@@ -123,28 +123,28 @@ async fn large_transactions_are_rejected_by_steps_and_depth() {
 }
 
 /// A new connection with an open watch of the key `a`.
-async fn watch_on_new_connection(served: &TestServer) -> Watches {
+async fn watch_on_new_connection(server: &TestServer) -> Watches {
     let watch = wire::WatchCreateRequest { key: "a".into(), ..Default::default() };
-    let mut watches = Watches::open(served.channel().await, watch).await.expect("open stream");
+    let mut watches = Watches::open(server.channel().await, watch).await.expect("open stream");
     assert!(watches.next().await.expect("create watch").created);
     watches
 }
 
 #[tokio::test]
 async fn connections_beyond_the_limit_wait_while_all_others_are_in_use() {
-    let served = TestServer::with(Options { connections: Some(2), ..Options::default() }).await;
-    let mut first = watch_on_new_connection(&served).await;
-    let second = watch_on_new_connection(&served).await;
-    let address = served.address;
+    let server = TestServer::with(Options { connections: Some(2), ..Options::default() }).await;
+    let mut first = watch_on_new_connection(&server).await;
+    let second = watch_on_new_connection(&server).await;
+    let address = server.address;
     let page = "GET /version HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
     let third = tokio::spawn(async move { send_http(address, page).await });
     for _ in 0..50 {
-        served.client.put("a", "1").await.expect("put");
+        server.client.put("a", "1").await.expect("put");
         first.next().await.expect("event on an open connection");
     }
     assert!(!third.is_finished(), "the limit was reached");
     assert!(
-        served.metrics_text().await.contains("etcd_server_has_leader"),
+        server.metrics_text().await.contains("etcd_server_has_leader"),
         "the metrics socket has its own limit"
     );
     drop(second);
@@ -154,15 +154,15 @@ async fn connections_beyond_the_limit_wait_while_all_others_are_in_use() {
 
 #[tokio::test]
 async fn idle_connections_make_way_for_new_ones() {
-    let served = TestServer::with(Options { connections: Some(4), ..Options::default() }).await;
-    let mut watches = vec![watch_on_new_connection(&served).await];
+    let server = TestServer::with(Options { connections: Some(4), ..Options::default() }).await;
+    let mut watches = vec![watch_on_new_connection(&server).await];
     let mut idle = Vec::new();
     for sent in [
         "",
         "GET /version HTTP/1.1\r\nhost: a\r\n\r\nGET /hea",
         "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0",
     ] {
-        let mut stream = TcpStream::connect(served.address).await.expect("connect to node");
+        let mut stream = TcpStream::connect(server.address).await.expect("connect to node");
         stream.write_all(sent.as_bytes()).await.expect("write to socket");
         if !sent.is_empty() {
             stream.read_u8().await.expect("the connection is served");
@@ -171,7 +171,7 @@ async fn idle_connections_make_way_for_new_ones() {
     }
 
     for _ in &idle {
-        let watch = timeout(STEP_TIMEOUT, watch_on_new_connection(&served)).await;
+        let watch = timeout(STEP_TIMEOUT, watch_on_new_connection(&server)).await;
         watches.push(watch.expect("an idle connection is evicted"));
     }
     let mut received = Vec::new();
@@ -181,29 +181,29 @@ async fn idle_connections_make_way_for_new_ones() {
     let go_away = [&[0, 0, 8, 7][..], &[0; 13]].concat();
     assert!(received.ends_with(&go_away), "{received:?}");
 
-    served.client.put("a", "1").await.expect("put");
+    server.client.put("a", "1").await.expect("put");
     for watch in &mut watches {
         assert_eq!(watch.next().await.expect("the watch is still open").events.len(), 1);
     }
-    assert_line(&served.metrics_text().await, "balsa_evicted_connections_total 3");
+    assert_line(&server.metrics_text().await, "balsa_evicted_connections_total 3");
 }
 
 #[tokio::test]
 async fn the_open_call_of_an_anonymous_client_does_not_keep_its_connection() {
-    let served = TestServer::with(Options { connections: Some(2), ..Options::default() }).await;
-    let anonymous = Caller { channel: served.channel().await, token: None };
+    let server = TestServer::with(Options { connections: Some(2), ..Options::default() }).await;
+    let anonymous = Caller { channel: server.channel().await, token: None };
     anonymous.run(USERS).await;
     let root = anonymous.login("root").await;
     let mut watch = root.open("Watch {create_request: {key: a}}").await.expect("open stream");
     next(&mut watch).await.expect("create watch");
 
     // A login needs no token, and this one waits for its request.
-    let stream = TcpStream::connect(served.address).await.expect("connect to node");
+    let stream = TcpStream::connect(server.address).await.expect("connect to node");
     let url = "ws://a/v3/auth/authenticate";
     let (_socket, _) = tokio_tungstenite::client_async(url, stream).await.expect("open WebSocket");
-    let (head, _) = served.page("/livez").await;
+    let (head, _) = server.page("/livez").await;
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
-    assert_line(&served.metrics_text().await, "balsa_evicted_connections_total 1");
+    assert_line(&server.metrics_text().await, "balsa_evicted_connections_total 1");
 
     root.run("Put {key: a}").await;
     next(&mut watch).await.expect("the user's watch is still open");
@@ -212,36 +212,36 @@ async fn the_open_call_of_an_anonymous_client_does_not_keep_its_connection() {
 /// A watch never ends, so the server never reads the second request, or the end of the connection.
 #[tokio::test]
 async fn a_closed_connection_ends_although_a_pipelined_request_waits() {
-    let served = TestServer::with(Options { connections: Some(1), ..Options::default() }).await;
+    let server = TestServer::with(Options { connections: Some(1), ..Options::default() }).await;
     let body = r#"{"create_request":{"key":"YQ=="}}"#;
     let length = body.len();
     let watch =
         format!("POST /v3/watch HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n{body}");
-    let mut stream = TcpStream::connect(served.address).await.expect("connect to node");
+    let mut stream = TcpStream::connect(server.address).await.expect("connect to node");
     stream.write_all(watch.repeat(2).as_bytes()).await.expect("write to socket");
     let mut status = [0; 12];
     stream.read_exact(&mut status).await.expect("read response");
     assert_eq!(&status, b"HTTP/1.1 200");
     drop(stream);
     let page = "GET /version HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
-    let (head, _) = send_http(served.address, page).await;
+    let (head, _) = send_http(server.address, page).await;
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
 }
 
 #[tokio::test]
 async fn the_call_of_a_client_that_disconnects_is_canceled() {
-    let served = TestServer::without_leader().await;
+    let server = TestServer::without_leader().await;
     let line = "grpc_server_handled_total{grpc_code=\"Canceled\",grpc_method=\"Put\",\
                 grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}";
-    assert_line(&served.metrics_text().await, &format!("{line} 0"));
-    let mut kv = served.kv().await;
+    assert_line(&server.metrics_text().await, &format!("{line} 0"));
+    let mut kv = server.kv().await;
     let call = tokio::spawn(async move { kv.put(put("a", "1")).await });
     let started = "grpc_server_started_total{grpc_method=\"Put\",\
                    grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 1";
-    until("the call to begin", async || served.metrics_text().await.contains(started)).await;
+    until("the call to begin", async || server.metrics_text().await.contains(started)).await;
     call.abort();
     let canceled = format!("{line} 1");
-    until("the call to be canceled", async || served.metrics_text().await.contains(&canceled))
+    until("the call to be canceled", async || server.metrics_text().await.contains(&canceled))
         .await;
 }
 
@@ -249,17 +249,17 @@ const PUT: &str = "http://a/etcdserverpb.KV/Put";
 
 #[tokio::test]
 async fn a_call_ends_at_the_deadline_of_its_client() {
-    let served = TestServer::without_leader().await;
+    let server = TestServer::without_leader().await;
     // The message {key: "a"}, after gRPC's five-byte prefix.
     let message = b"\0\0\0\0\x03\x0a\x01a";
     let request = http::Request::post(PUT).header("grpc-timeout", "50m");
-    let status = raw_call(served.address, request, message, true).await;
+    let status = raw_call(server.address, request, message, true).await;
     assert_eq!(
         (status.code(), status.message()),
         (Code::DeadlineExceeded, "context deadline exceeded")
     );
     until("the request to be no longer open", async || {
-        served.metrics_text().await.contains("\nbalsa_open_requests 0\n")
+        server.metrics_text().await.contains("\nbalsa_open_requests 0\n")
     })
     .await;
 }
@@ -267,28 +267,28 @@ async fn a_call_ends_at_the_deadline_of_its_client() {
 #[tokio::test]
 async fn a_call_whose_body_does_not_arrive_in_time_is_ended() {
     let sending_timeout = Duration::from_millis(50);
-    let served = TestServer::with(Options { sending_timeout, ..Options::default() }).await;
-    let status = raw_call(served.address, http::Request::post(PUT), &[0; 3], false).await;
+    let server = TestServer::with(Options { sending_timeout, ..Options::default() }).await;
+    let status = raw_call(server.address, http::Request::post(PUT), &[0; 3], false).await;
     assert_eq!(status.code(), Code::DeadlineExceeded);
-    let text = served.metrics_text().await;
+    let text = server.metrics_text().await;
     assert_line(&text, "balsa_open_requests 0");
     assert_line(&text, "balsa_memory_used_bytes{pool=\"requests\"} 0");
 }
 
 #[tokio::test]
 async fn a_silent_connection_is_closed() {
-    let served = TestServer::start().await;
+    let server = TestServer::start().await;
     let preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0";
     let beginnings =
         ["", "GET /health HTTP/1.1\r\nhost: ", &preface[..10], &preface[..24], preface];
-    join_all(beginnings.map(|sent| served.send_with_short_head_timeout(sent))).await;
+    join_all(beginnings.map(|sent| server.send_with_short_head_timeout(sent))).await;
 }
 
 #[tokio::test]
 async fn requests_beyond_the_limit_of_a_connection_wait() {
     let options = Options { concurrent_streams: 1, ..Options::default() };
-    let served = TestServer::without_leader_and(options, STEP_TIMEOUT).await;
-    let mut kv = served.kv().await;
+    let server = TestServer::without_leader_and(options, STEP_TIMEOUT).await;
+    let mut kv = server.kv().await;
     // The client learns the limit with the first response.
     let stale = wire::RangeRequest { serializable: true, ..get("a") };
     kv.range(stale.clone()).await.expect("serializable read without a leader");
@@ -298,11 +298,11 @@ async fn requests_beyond_the_limit_of_a_connection_wait() {
     let write = tokio::spawn(async move { writer.put(put("a", "1")).await });
     let started = "grpc_server_started_total{grpc_method=\"Put\",\
                    grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 1";
-    until("the call to begin", async || served.metrics_text().await.contains(started)).await;
+    until("the call to begin", async || server.metrics_text().await.contains(started)).await;
 
     let request = stale.clone();
     let read = tokio::spawn(async move { kv.range(request).await });
-    let mut other = served.kv().await;
+    let mut other = server.kv().await;
     for _ in 0..20 {
         other.range(stale.clone()).await.expect("read on another connection");
     }
@@ -315,8 +315,8 @@ async fn requests_beyond_the_limit_of_a_connection_wait() {
 #[tokio::test]
 async fn a_client_that_only_sends_pings_is_disconnected() {
     let options = Options { keepalive_min_time: STEP_TIMEOUT, ..Options::default() };
-    let served = TestServer::with(options).await;
-    let mut stream = TcpStream::connect(served.address).await.expect("connect to node");
+    let server = TestServer::with(options).await;
+    let mut stream = TcpStream::connect(server.address).await.expect("connect to node");
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     let ping = [0, 0, 8, 6, 0, 0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8];

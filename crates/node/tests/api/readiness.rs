@@ -91,8 +91,8 @@ async fn the_replayed_state_counts_against_the_quota_from_the_first_put() {
 
 #[tokio::test]
 async fn a_client_that_gives_up_on_the_handshake_frees_its_connection() {
-    let served = TestServer::not_ready().await;
-    let mut socket = TcpStream::connect(served.address).await.expect("connect to node");
+    let server = TestServer::not_ready().await;
+    let mut socket = TcpStream::connect(server.address).await.expect("connect to node");
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     socket.write_all(preface).await.expect("send the preface");
     socket.shutdown().await.expect("close the sending side");
@@ -104,18 +104,18 @@ async fn a_client_that_gives_up_on_the_handshake_frees_its_connection() {
 
 #[tokio::test]
 async fn calls_over_http_1_fail_if_the_node_is_not_ready_in_time() {
-    let served = TestServer::not_ready().await;
+    let server = TestServer::not_ready().await;
 
     let status = "POST /v3/maintenance/status HTTP/1.0\r\n\r\n";
-    let body = served.send_with_short_head_timeout(status).await;
+    let body = server.send_with_short_head_timeout(status).await;
     assert!(body.contains("not ready: waiting for a leader"), "{body}");
 }
 
 #[tokio::test]
 async fn the_grpc_health_service_reports_a_node_that_has_ended() {
-    let served = TestServer::start().await;
-    let mut health = HealthClient::new(served.channel().await);
-    served.node.stop().await.expect("stop the node");
+    let server = TestServer::start().await;
+    let mut health = HealthClient::new(server.channel().await);
+    server.node.stop().await.expect("stop the node");
 
     until("the service not to be serving", async || {
         let response = health.check(HealthCheckRequest::default()).await.expect("health check");

@@ -21,10 +21,10 @@ fn all() -> wire::RangeRequest {
 /// Serializable reads need no leader. They must not queue behind reads that wait for one.
 #[tokio::test]
 async fn reads_that_wait_for_a_leader_do_not_block_serializable_reads() {
-    let served = TestServer::without_leader().await;
+    let server = TestServer::without_leader().await;
     let mut waiting = Vec::new();
     for number in 0..WAITING_READS {
-        let mut kv = served.kv().await;
+        let mut kv = server.kv().await;
         waiting.push(tokio::spawn(async move {
             if number % 2 == 0 {
                 let success = vec![op(Op::RequestRange(all()))];
@@ -38,10 +38,10 @@ async fn reads_that_wait_for_a_leader_do_not_block_serializable_reads() {
     }
     // Streams do not count.
     let all_open = format!("\nbalsa_open_requests {}\n", WAITING_READS / 2);
-    until("all reads to be waiting", async || served.metrics_text().await.contains(&all_open))
+    until("all reads to be waiting", async || server.metrics_text().await.contains(&all_open))
         .await;
     let stale = wire::RangeRequest { serializable: true, ..all() };
-    served.kv().await.range(stale).await.expect("serializable read without a leader");
+    server.kv().await.range(stale).await.expect("serializable read without a leader");
     assert!(
         waiting.iter().all(|read| !read.is_finished()),
         "the serializable read waited for the others"
@@ -57,31 +57,31 @@ fn nested_read(range: wire::RangeRequest) -> wire::TxnRequest {
 /// Otherwise a user who may only read could keep the apply thread of every member busy.
 #[tokio::test]
 async fn a_nested_transaction_without_a_write_does_not_go_through_the_log() {
-    let served = TestServer::start().await;
-    served.client.put("k", "v").await.expect("put");
-    let mut kv = served.kv().await;
-    let before = served.client.maintenance().status().commit;
+    let server = TestServer::start().await;
+    server.client.put("k", "v").await.expect("put");
+    let mut kv = server.kv().await;
+    let before = server.client.maintenance().status().commit;
 
     for _ in 0..20 {
         let response = kv.txn(nested_read(get("k"))).await.expect("read");
         assert!(format!("{response:?}").contains(r#"value: b"v""#), "{response:?}");
     }
     // A node that has just started may propose an entry itself.
-    let entries = served.client.maintenance().status().commit.0 - before.0;
+    let entries = server.client.maintenance().status().commit.0 - before.0;
     assert!(entries < 20, "{entries} new entries");
 }
 
 /// etcd replicates such a transaction.
 #[tokio::test]
 async fn a_nested_transaction_without_a_write_fails_where_it_does_in_etcd() {
-    let served = TestServer::start().await;
-    let mut kv = served.kv().await;
+    let server = TestServer::start().await;
+    let mut kv = server.kv().await;
     let key = vec![b'k'; Options::default().request_bytes].into();
     let error = kv.txn(nested_read(wire::RangeRequest { key, ..get("") })).await.unwrap_err();
     assert_eq!(error.message(), "etcdserver: request is too large");
 
-    let alarm = |kind| Alarm { kind, member: served.client.header().member };
-    served
+    let alarm = |kind| Alarm { kind, member: server.client.header().member };
+    server
         .client
         .maintenance()
         .raise_alarm(alarm(AlarmKind::NO_SPACE))
@@ -89,7 +89,7 @@ async fn a_nested_transaction_without_a_write_fails_where_it_does_in_etcd() {
         .expect("raise the alarm");
     kv.txn(nested_read(get("k"))).await.expect("a read needs no space");
 
-    served
+    server
         .client
         .maintenance()
         .raise_alarm(alarm(AlarmKind::CORRUPT))
@@ -112,50 +112,50 @@ async fn with_least_memory() -> TestServer {
 }
 
 /// Writes a value of 1 MiB and reads it `times` times in the same transaction.
-async fn write_and_read(served: &TestServer, times: usize) -> Result<(), Status> {
+async fn write_and_read(server: &TestServer, times: usize) -> Result<(), Status> {
     let value = vec![7; 1 << 20];
     let mut success =
         vec![op(Op::RequestPut(wire::PutRequest { value: value.into(), ..put("large", "") }))];
     success.extend(vec![op(Op::RequestRange(get("large"))); times]);
-    served.kv().await.txn(wire::TxnRequest { success, ..Default::default() }).await.map(drop)
+    server.kv().await.txn(wire::TxnRequest { success, ..Default::default() }).await.map(drop)
 }
 
 /// A transaction whose response is too large is rejected if the size is known in advance. Otherwise
 /// the error states that the transaction was applied.
 #[tokio::test]
 async fn the_error_for_an_oversized_response_reports_whether_the_write_was_applied() {
-    let served = with_least_memory().await;
-    let error = write_and_read(&served, 100).await.expect_err("response is too large");
+    let server = with_least_memory().await;
+    let error = write_and_read(&server, 100).await.expect_err("response is too large");
     assert_eq!(error.code(), Code::ResourceExhausted);
     assert!(error.message().contains("is done, in revision 2,"), "{error}");
-    assert!(served.client.get("large").await.expect("get").is_some());
+    assert!(server.client.get("large").await.expect("get").is_some());
     let rejected =
-        write_and_read(&served, 100).await.expect_err("response size is known to be too large");
+        write_and_read(&server, 100).await.expect_err("response size is known to be too large");
     assert_eq!(rejected.code(), Code::InvalidArgument);
     assert_eq!(rejected.message(), "etcdserver: request is too large");
-    assert_eq!(served.client.revision(), 2, "nothing was written");
-    write_and_read(&served, 2).await.expect("response within the size limit");
+    assert_eq!(server.client.revision(), 2, "nothing was written");
+    write_and_read(&server, 2).await.expect("response within the size limit");
 }
 
 /// The previous values that a delete returns count as reads. If they do not fit in one response,
 /// the delete is rejected before it runs.
 #[tokio::test]
 async fn a_deletion_with_too_large_previous_values_is_rejected() {
-    let served = with_least_memory().await;
+    let server = with_least_memory().await;
     for number in 0..65 {
-        served.client.put(format!("k{number:02}"), vec![7; 1 << 20]).await.expect("put");
+        server.client.put(format!("k{number:02}"), vec![7; 1 << 20]).await.expect("put");
     }
-    let revision = served.client.revision();
+    let revision = server.client.revision();
     let deletion =
         |prev_kv| wire::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv };
     let rejected =
-        served.kv().await.delete_range(deletion(true)).await.expect_err("response is too large");
+        server.kv().await.delete_range(deletion(true)).await.expect_err("response is too large");
     assert_eq!(rejected.code(), Code::InvalidArgument);
     assert!(
         rejected.message().ends_with("delete smaller ranges, one after the other"),
         "{rejected}"
     );
-    assert_eq!(served.client.revision(), revision, "nothing was written");
-    let done = served.kv().await.delete_range(deletion(false)).await.expect("delete range");
+    assert_eq!(server.client.revision(), revision, "nothing was written");
+    let done = server.kv().await.delete_range(deletion(false)).await.expect("delete range");
     assert_eq!(done.into_inner().deleted, 65);
 }

@@ -15,9 +15,9 @@ fn long_drain() -> Options {
 
 #[tokio::test]
 async fn a_shutdown_lets_open_requests_end_and_frees_the_socket() {
-    let served = TestServer::with(long_drain()).await;
-    served.kv().await.put(put("a", "1")).await.expect("put");
-    let TestServer { address, server, node, client, .. } = served;
+    let server = TestServer::with(long_drain()).await;
+    server.kv().await.put(put("a", "1")).await.expect("put");
+    let TestServer { address, server, node, client, .. } = server;
 
     // Only an idle connection is open. The shutdown must not wait for it.
     let idle = TcpStream::connect(address).await.expect("connect to node");
@@ -34,17 +34,17 @@ async fn a_shutdown_lets_open_requests_end_and_frees_the_socket() {
 #[tokio::test]
 async fn a_request_that_never_ends_is_aborted() {
     let options = Options { drain_timeout: Duration::from_millis(100), ..Options::default() };
-    let served = TestServer::with(options).await;
-    let kv = served.kv().await;
+    let server = TestServer::with(options).await;
+    let kv = server.kv().await;
     // The client reads the first chunks of a large range, then stalls.
     for number in 0..100 {
         let key = format!("k{number}");
-        served.client.put(key, vec![7; 100_000]).await.expect("put");
+        server.client.put(key, vec![7; 100_000]).await.expect("put");
     }
     let all = balsa_proto::etcdserverpb::RangeRequest { range_end: "l".into(), ..get("k") };
     let mut stream = kv.clone().range_stream(all).await.expect("open range stream").into_inner();
     stream.message().await.expect("receive message").expect("stream has a chunk");
-    let shutdown = tokio::time::timeout(STEP_TIMEOUT, served.server.shutdown()).await;
+    let shutdown = tokio::time::timeout(STEP_TIMEOUT, server.server.shutdown()).await;
     shutdown.expect("shutdown completes in time");
     let mut rest = Ok(None);
     for _ in 0..200 {
@@ -58,14 +58,14 @@ async fn a_request_that_never_ends_is_aborted() {
 
 #[tokio::test]
 async fn an_in_flight_request_completes_before_shutdown() {
-    let served = TestServer::without_leader_and(long_drain(), SHORT_TIMEOUT).await;
-    let mut kv = served.kv().await;
+    let server = TestServer::without_leader_and(long_drain(), SHORT_TIMEOUT).await;
+    let mut kv = server.kv().await;
     // There is no leader, so the call times out.
     let call = tokio::spawn(async move { kv.put(put("a", "1")).await });
     let started = "grpc_server_started_total{grpc_method=\"Put\",\
                    grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 1";
-    until("the call to begin", async || served.metrics_text().await.contains(started)).await;
-    served.server.shutdown().await;
+    until("the call to begin", async || server.metrics_text().await.contains(started)).await;
+    server.server.shutdown().await;
     let response = call.await.expect("join task").expect_err("there is no leader");
     assert_eq!(response.message(), "etcdserver: request timed out");
 }

@@ -68,9 +68,9 @@ impl TestServer {
         options: Options,
         configure: impl FnOnce(NodeBuilder) -> NodeBuilder,
     ) -> TestServer {
-        let served = TestServer::launch(options, STEP_TIMEOUT, configure).await;
-        served.client.read_barrier().await.expect("node becomes ready");
-        served
+        let server = TestServer::launch(options, STEP_TIMEOUT, configure).await;
+        server.client.read_barrier().await.expect("node becomes ready");
+        server
     }
 
     /// A node that was ready, but whose only peer has stopped. Its calls wait for a leader.
@@ -81,19 +81,19 @@ impl TestServer {
     /// Like [`TestServer::without_leader`], with custom options and a timeout for requests.
     pub(crate) async fn without_leader_and(options: Options, timeout: Duration) -> TestServer {
         let addresses = [ports::address(), ports::address()];
-        let served =
+        let server =
             TestServer::launch(options, timeout, |node| one_of_two(node, addresses, 0)).await;
 
         let directory = tempfile::tempdir().expect("create temp dir");
         let peer = one_of_two(builder(&directory), addresses, 1).start().await.expect("start peer");
-        until("the node to be ready", async || served.client.check_ready()).await;
+        until("the node to be ready", async || server.client.check_ready()).await;
         peer.stop_without_transfer().await.expect("stop the node");
 
         // Once it campaigns, no message of the peer is still on its way.
-        let replica = served.client.cluster().replica();
+        let replica = server.client.cluster().replica();
         until("a campaign", async || replica.status().role == RoleName::PreCandidate).await;
-        until("the loss of the leader", async || !served.client.has_leader()).await;
-        served
+        until("the loss of the leader", async || !server.client.has_leader()).await;
+        server
     }
 
     /// A node whose only peer has never run.

@@ -10,10 +10,10 @@ use super::support::TestServer;
 #[tokio::test]
 async fn all_watches_end_with_an_error_that_makes_their_clients_fail_over() {
     let options = Options { drain_timeout: STEP_TIMEOUT, ..Options::default() };
-    let served = TestServer::with(options).await;
-    let streams = Watches::open_many(&served.address.to_string(), 100, 20).await;
+    let server = TestServer::with(options).await;
+    let streams = Watches::open_many(&server.address.to_string(), 100, 20).await;
 
-    served.server.shutdown().await;
+    server.server.shutdown().await;
     for mut stream in streams {
         let status = stream.next().await.expect_err("the server has stopped");
         assert_eq!(status.code(), Code::Unavailable);

@@ -156,8 +156,8 @@ async fn a_new_member_gets_a_snapshot_and_replaces_the_first_one() {
     let remaining =
         client.cluster().member_remove(own_id(&one)).await.expect("leader removes itself");
     assert_eq!(remaining.iter().map(|member| member.id).collect::<Vec<_>>(), [added.id]);
-    let ending = one.wait().await.expect_err("the node was removed");
-    assert!(matches!(ending, NodeError::Dismissed(StopReason::Removed)), "{ending}");
+    let error = one.wait().await.expect_err("the node was removed");
+    assert!(matches!(error, NodeError::Dismissed(StopReason::Removed)), "{error}");
     two.client().put("alone", "value").await.expect("write on the remaining member");
     let rejected = two.client().cluster().member_remove(added.id).await;
     assert_eq!(rejected, Err(Error::Members(ChangeRejection::LastVoter)));

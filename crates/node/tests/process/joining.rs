@@ -284,10 +284,10 @@ async fn an_added_member_waits_for_slow_peers_and_never_serves_its_empty_store()
     cluster.kill_node(node);
     set(&mut cluster, node, "--listen-peer-urls", &url);
     start(&mut cluster, &[node]);
-    let served = cluster.until("a response", STEP_TIMEOUT, async |cluster| {
+    let response = cluster.until("a response", STEP_TIMEOUT, async |cluster| {
         cluster.connection(node).range(all.clone(), CALL_TIMEOUT).await.map(Some)
     });
-    assert_eq!(served.await.expect("the member serves").count as usize, record.acknowledged());
+    assert_eq!(response.await.expect("the member serves").count as usize, record.acknowledged());
 }
 
 /// Some installers replace a cluster by restarting its members one by one, each with an empty

@@ -83,12 +83,12 @@ impl<R: Send + 'static> Replica<R> {
     ///
     /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
     pub async fn stop_without_transfer(&self) -> Result<(), NodeError> {
-        let ending = self.workers.stop().await;
+        let outcome = self.workers.stop().await;
         let transport = Arc::clone(self.handle.peers.transport());
         let closed = self.runtime.handle().spawn(async move { transport.close().await });
         // The transport has its own timeouts. An error means that the runtime is gone.
         let _ = closed.await;
-        ending
+        outcome
     }
 
     /// Waits until a stopped node's threads have exited and released their resources.

@@ -116,9 +116,9 @@ impl<R: Send + 'static> Replica<R> {
 
         // The guard also fires if the runtime is dropped first.
         let guard = ended.drop_guard();
-        let ending = self.workers.wait();
+        let outcome = self.workers.wait();
         self.handle.runtime.spawn(async move {
-            let _ = ending.await;
+            let _ = outcome.await;
             drop(guard);
         });
     }

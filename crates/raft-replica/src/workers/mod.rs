@@ -50,12 +50,14 @@ pub type Guard = Arc<dyn Send + Sync>;
 /// The running workers of a replica. Dropping this stops them; [`WorkerSet::stop`] also waits.
 pub struct WorkerSet<R> {
     shared: Arc<Shared<R>>,
-    ending: watch::Receiver<Option<Result<(), NodeError>>>,
+    outcome: watch::Receiver<Option<Result<(), NodeError>>>,
 }
 
 impl<R> fmt::Debug for WorkerSet<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WorkerSet").field("ending", &*self.ending.borrow()).finish_non_exhaustive()
+        f.debug_struct("WorkerSet")
+            .field("outcome", &*self.outcome.borrow())
+            .finish_non_exhaustive()
     }
 }
 
@@ -76,7 +78,7 @@ impl<R: Send + 'static> WorkerSet<R> {
         let (workers, found) = Workers::open(config, stores, clock.now())?;
         let Workers { raft, log, apply, fetch, snapshot } = workers;
         let shared = Arc::new(Shared::new(clock, raft, &config.limits, observer));
-        let (sender, ending) = watch::channel(None);
+        let (sender, outcome) = watch::channel(None);
 
         let start_threads = || {
             let start = |name, worker| WorkerThread::start(&shared, name, worker);
@@ -87,7 +89,7 @@ impl<R: Send + 'static> WorkerSet<R> {
                 start(Worker::Fetch, Box::new(fetch))?,
                 start(Worker::Snapshot, Box::new(snapshot))?,
             ];
-            let supervisor = Supervisor { shared: Arc::clone(&shared), ending: sender };
+            let supervisor = Supervisor { shared: Arc::clone(&shared), outcome: sender };
             Thread::spawn(environment, "balsa-end".to_owned(), supervisor.run(raft, others, log))
         };
         if let Err(error) = start_threads() {
@@ -95,7 +97,7 @@ impl<R: Send + 'static> WorkerSet<R> {
             shared.stop();
             return Err(OpenError::Thread(error));
         }
-        Ok((WorkerSet { shared, ending }, found))
+        Ok((WorkerSet { shared, outcome }, found))
     }
 
     /// Sets the transport that sends the replica's frames. The transport's events go to
@@ -126,7 +128,7 @@ impl<R: Send + 'static> WorkerSet<R> {
 
     /// Whether the replica has ended, for any reason.
     pub fn has_ended(&self) -> bool {
-        self.ending.borrow().is_some()
+        self.outcome.borrow().is_some()
     }
 
     /// Waits until the replica has ended.
@@ -135,9 +137,9 @@ impl<R: Send + 'static> WorkerSet<R> {
     ///
     /// Why it ended, unless it was stopped.
     pub fn wait(&self) -> impl Future<Output = Result<(), NodeError>> + Send + use<R> {
-        let mut ending = self.ending.clone();
+        let mut outcome = self.outcome.clone();
         async move {
-            match ending.wait_for(Option::is_some).await {
+            match outcome.wait_for(Option::is_some).await {
                 Ok(ended) => ended.clone().unwrap_or(Ok(())),
                 Err(_) => Err(NodeError::Panicked("the supervisor thread is gone".to_owned())),
             }
@@ -418,7 +420,7 @@ pub async fn yield_now() {
 /// Waits for the end of a replica.
 struct Supervisor<R> {
     shared: Arc<Shared<R>>,
-    ending: watch::Sender<Option<Result<(), NodeError>>>,
+    outcome: watch::Sender<Option<Result<(), NodeError>>>,
 }
 
 impl<R: Send + 'static> Supervisor<R> {
@@ -452,7 +454,7 @@ impl<R: Send + 'static> Supervisor<R> {
 
         let error = failure.or_else(|| shared.stop_reason.get().cloned());
         shared.observer.ended(error.as_ref());
-        self.ending.send_replace(Some(error.map_or(Ok(()), Err)));
+        self.outcome.send_replace(Some(error.map_or(Ok(()), Err)));
     }
 
     /// Joins a thread and closes its worker. Records why that has failed, unless another one has
@@ -482,8 +484,8 @@ impl<R> Drop for Supervisor<R> {
     fn drop(&mut self) {
         if self.shared.environment.has_crashed() {
             self.shared.end_calls();
-            self.ending.send_modify(|ending| {
-                ending.get_or_insert(Err(NodeError::Crashed));
+            self.outcome.send_modify(|outcome| {
+                outcome.get_or_insert(Err(NodeError::Crashed));
             });
         }
     }

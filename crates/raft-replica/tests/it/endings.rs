@@ -29,9 +29,9 @@ async fn after_a_failed_log_write_the_replica_ends_and_waiting_writes_are_unknow
     for write in writes {
         assert_eq!(write.await.expect("the client does not panic"), Err(UNKNOWN));
     }
-    let ending = ended(&replica, &handle).await;
-    assert!(matches!(&ending, NodeError::Failed(fatal) if matches!(**fatal, FatalError::Log(_))));
-    assert!(ending.to_string().contains("repair the disk"), "{ending}");
+    let error = ended(&replica, &handle).await;
+    assert!(matches!(&error, NodeError::Failed(fatal) if matches!(**fatal, FatalError::Log(_))));
+    assert!(error.to_string().contains("repair the disk"), "{error}");
     drop((replica, handle));
 
     node.restart();
@@ -52,8 +52,8 @@ async fn a_failed_write_of_the_state_ends_the_replica() {
     for write in writes {
         assert_eq!(write.await.expect("the client does not panic"), Err(UNKNOWN));
     }
-    let ending = ended(&replica, &handle).await;
-    assert!(matches!(ending, NodeError::Failed(fatal) if matches!(*fatal, FatalError::State(_))));
+    let error = ended(&replica, &handle).await;
+    assert!(matches!(error, NodeError::Failed(fatal) if matches!(*fatal, FatalError::State(_))));
 }
 
 #[tokio::test]
@@ -72,10 +72,10 @@ async fn a_panic_of_the_state_machine_ends_the_replica() {
             write.await.expect("the client does not panic").expect_err("the replica has ended");
         assert!(says_that_it_ended(error), "{error}");
     }
-    let ending = ended(&replica, &handle).await;
+    let error = ended(&replica, &handle).await;
     let is_expected =
-        matches!(&ending, NodeError::Panicked(message) if message.contains("as the test wants"));
-    assert!(is_expected, "{ending}");
+        matches!(&error, NodeError::Panicked(message) if message.contains("as the test wants"));
+    assert!(is_expected, "{error}");
 }
 
 #[tokio::test]
@@ -86,8 +86,8 @@ async fn a_panic_of_the_log_ends_the_replica() {
     node.log_faults.set_write_outcome(WriteOutcome::Panic);
     let error = write(&handle, "lost").await.expect_err("the replica has ended");
     assert_eq!(error, UNKNOWN);
-    let ending = ended(&replica, &handle).await;
-    assert!(matches!(ending, NodeError::Panicked(_)), "{ending}");
+    let error = ended(&replica, &handle).await;
+    assert!(matches!(error, NodeError::Panicked(_)), "{error}");
 }
 
 #[tokio::test]
@@ -105,7 +105,7 @@ async fn the_write_of_a_client_that_stops_waiting_is_done() {
 
 /// Waits until the replica has ended, and checks that it rejects all later calls.
 async fn ended(replica: &WorkerSet<Reply>, handle: &WorkerHandle<Reply>) -> NodeError {
-    let ending = in_time("it ends", replica.wait()).await.expect_err("it has failed");
+    let error = in_time("it ends", replica.wait()).await.expect_err("it has failed");
     let late = CallError::Request(RequestError::NotDone(RejectReason::Stopping));
     assert_eq!(write(handle, "late").await, Err(late));
     assert_eq!(in_time("a late read", handle.read_index(STEP_TIMEOUT)).await, Err(late));
@@ -116,7 +116,7 @@ async fn ended(replica: &WorkerSet<Reply>, handle: &WorkerHandle<Reply>) -> Node
     );
     let transferred = handle.transfer_leadership(None, STEP_TIMEOUT);
     assert_eq!(in_time("a late transfer", transferred).await, Err(late));
-    ending
+    error
 }
 
 /// Whether this is one of the errors of a replica that has ended.

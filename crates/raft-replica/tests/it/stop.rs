@@ -36,8 +36,8 @@ async fn all_responses_are_correct_when_a_replica_stops_under_load() {
             })
             .collect();
         until("enough to be written", async || count.load(Ordering::SeqCst) >= ACKNOWLEDGED).await;
-        let ending = in_time("it stops", replica.stop()).await;
-        ending.expect("stop the node");
+        let outcome = in_time("it stops", replica.stop()).await;
+        outcome.expect("stop the node");
         let mut results = Vec::new();
         for client in clients {
             results.push(
@@ -123,8 +123,8 @@ async fn a_stop_waits_for_a_hung_disk_and_responds_to_all_clients() {
         let result = write.await.expect("the client does not panic");
         assert!(result.is_ok() || result == Err(UNKNOWN), "{result:?}");
     }
-    let ending = in_time("it stops", stopped).await.expect("nothing panics");
-    ending.expect("stop the node");
+    let outcome = in_time("it stops", stopped).await.expect("nothing panics");
+    outcome.expect("stop the node");
 }
 
 #[tokio::test]

@@ -136,8 +136,8 @@ async fn members_are_added_restarted_and_removed() {
         two.members().len() == 1 || two.remove_member(one.id()).await.is_ok()
     })
     .await;
-    let ending = one.wait().await.expect_err("the node was removed");
-    assert!(matches!(ending, NodeError::Dismissed(StopReason::Removed)), "{ending}");
+    let error = one.wait().await.expect_err("the node was removed");
+    assert!(matches!(error, NodeError::Dismissed(StopReason::Removed)), "{error}");
     two.write(Change::Add(1)).await.expect("write on the remaining member");
     let rejected = two.remove_member(two.id()).await;
     assert!(matches!(rejected, Err(ReplicationError::ChangeRejected(_))), "{rejected:?}");

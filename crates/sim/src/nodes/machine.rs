@@ -291,7 +291,7 @@ async fn serve(world: &World, machine: &Machine, process: &Process) -> Exit {
     };
     tokio::select! {
         biased;
-        ending = running.wait() => return ending.into(),
+        outcome = running.wait() => return outcome.into(),
         () = process.stopping.cancelled() => {}
         () = become_ready => {}
     }
@@ -358,7 +358,7 @@ impl From<NodeStartError> for Exit {
         let NodeStartError::Replica(error) = error else { return Exit::Failure(message) };
         let kind = match error {
             StartError::Cancelled => return Exit::Stopped,
-            StartError::Ended(ending) => return Exit::from(Err(ending)),
+            StartError::Ended(error) => return Exit::from(Err(error)),
             StartError::Dismissed { .. } => ComplaintKind::Dismissed,
             StartError::NotForced(_) => ComplaintKind::NotForced,
             StartError::Storage(StorageError::Corrupt { .. })

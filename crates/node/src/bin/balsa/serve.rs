@@ -329,9 +329,12 @@ async fn stop_after_start(
 }
 
 /// Waits for shutdown to finish, unless it times out or a second signal arrives.
-async fn stop_in_time(ending: impl Future<Output = ExitCode>, stop: &mut StopRequests) -> ExitCode {
+async fn stop_in_time(
+    shutdown: impl Future<Output = ExitCode>,
+    stop: &mut StopRequests,
+) -> ExitCode {
     tokio::select! {
-        code = ending => code,
+        code = shutdown => code,
         () = tokio::time::sleep(STOP_TIMEOUT) => {
             tracing::error!("shutdown timed out, perhaps because a disk hangs; exiting");
             ExitCode::from(EXIT_FAILURE)

@@ -46,7 +46,8 @@ fn client_url(cluster: &Cluster) -> String {
 }
 
 fn client_tls(directory: &Path, cert: &str) -> Tls {
-    let [cert, key] = ["pem", "key"].map(|ending| directory.join(cert).with_extension(ending));
+    let [cert, key] =
+        ["pem", "key"].map(|extension| directory.join(cert).with_extension(extension));
     Tls::load(TlsConfig::mutual(cert, key, directory.join("ca.pem"))).expect("load TLS files")
 }
 

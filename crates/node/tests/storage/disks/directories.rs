@@ -120,7 +120,7 @@ async fn a_damaged_state_is_rejected() {
             tables.extend(files.map(|file| file.expect("read directory entry").path()));
         }
     }
-    tables.retain(|file| file.extension().is_some_and(|ending| ending == "sst"));
+    tables.retain(|file| file.extension().is_some_and(|extension| extension == "sst"));
     assert!(!tables.is_empty(), "the state has no table files");
     for table in &tables {
         let middle = fs::metadata(table).expect("stat table file").len() as usize / 2;

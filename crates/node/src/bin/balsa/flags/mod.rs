@@ -124,7 +124,7 @@ mod tests {
         read(line.split_whitespace().map(str::to_owned), environment)
     }
 
-    fn served(line: &str, environment: &[(&str, &str)]) -> (Settings, Vec<String>) {
+    fn serve_settings(line: &str, environment: &[(&str, &str)]) -> (Settings, Vec<String>) {
         match task(line, environment).expect("the flags are valid") {
             Invocation::Serve(settings, warnings) => (*settings, warnings),
             other => panic!("it should serve: {other:?}"),
@@ -134,14 +134,14 @@ mod tests {
     #[test]
     fn the_command_line_has_priority_over_the_environment() {
         let environment = [("ETCD_NAME", "e"), ("ETCD_MAX_TXN_OPS", "7"), ("HOME", "/")];
-        let (settings, warnings) = served("--name l", &environment);
+        let (settings, warnings) = serve_settings("--name l", &environment);
         assert_eq!((settings.name.as_str(), settings.txn_ops), ("l", 7));
         assert_eq!(warnings, Vec::<String>::new());
     }
 
     #[test]
     fn a_bump_needs_a_forced_start_and_a_compaction() {
-        let (_, warnings) = served("--bump-revision 5 --mark-compacted", &[]);
+        let (_, warnings) = serve_settings("--bump-revision 5 --mark-compacted", &[]);
         assert_eq!(
             warnings,
             ["--bump-revision has no effect without --force-new-cluster or --restore-from"]
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn unknown_variables_cause_warnings() {
         let environment = [("ETCD_NOME", "e"), ("ETCD_VERSION", "1"), ("ETCD_CERT_FILE", "")];
-        let (_, warnings) = served("", &environment);
+        let (_, warnings) = serve_settings("", &environment);
         let expected =
             ["the variable ETCD_NOME is not known", "the variable ETCD_VERSION cannot be set"];
         assert_eq!(warnings, expected);
@@ -165,7 +165,7 @@ mod tests {
         let path = directory.path().join("balsa.yaml");
         std::fs::write(&path, "max-txn-ops: 9").expect("write the file");
         let line = format!("--config-file {} --name l", path.display());
-        let (settings, warnings) = served(&line, &[("ETCD_NAME", "e")]);
+        let (settings, warnings) = serve_settings(&line, &[("ETCD_NAME", "e")]);
         assert_eq!((settings.name.as_str(), settings.txn_ops), ("default", 9));
         assert_eq!(warnings.len(), 1);
         let missing = task("--config-file /nowhere/balsa.yaml", &[]);
@@ -177,7 +177,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("create temp dir");
         let path = directory.path().join("etcd.yaml");
         std::fs::write(&path, "socket-options: {reuse-port: true}").expect("write the file");
-        let (settings, _) = served(&format!("--config-file {}", path.display()), &[]);
+        let (settings, _) = serve_settings(&format!("--config-file {}", path.display()), &[]);
         assert_eq!(settings.port_sharing, balsa_node::config::PortSharing::Shared);
     }
 
@@ -187,7 +187,8 @@ mod tests {
         let directory = tempfile::tempdir().expect("create temp dir");
         let path = directory.path().join("etcd.yaml");
         std::fs::write(&path, SAMPLE).expect("write the file");
-        let (settings, warnings) = served(&format!("--config-file {}", path.display()), &[]);
+        let (settings, warnings) =
+            serve_settings(&format!("--config-file {}", path.display()), &[]);
         assert_eq!((settings.name.as_str(), settings.snapshot_count), ("default", Some(10_000)));
         assert_eq!(settings.data_dir, Path::new("default.balsa"));
         assert_eq!(settings.client_urls, ["http://localhost:2379"]);
@@ -258,18 +259,19 @@ tls-max-version: 'TLS1.3'
 
     #[test]
     fn harmless_flags_cause_warnings_and_missing_protection_is_rejected() {
-        let (_, warnings) = served("--max-wals 9 --max-snapshots 5 --wal-dir w --cors=", &[]);
+        let (_, warnings) =
+            serve_settings("--max-wals 9 --max-snapshots 5 --wal-dir w --cors=", &[]);
         let expected = [
             "--wal-dir has no effect: the log is always in --data-dir",
             "--max-wals has no effect",
         ];
         assert_eq!(warnings, expected);
-        let (_, warnings) = served("--client-cert-auth", &[]);
+        let (_, warnings) = serve_settings("--client-cert-auth", &[]);
         assert!(warnings[0].contains("anyone can connect"), "{warnings:?}");
         let line = "--client-cert-auth --auto-tls --listen-client-urls=https://localhost:1";
         let rejected = task(line, &[]).expect_err("it protects nothing");
         assert!(rejected.to_string().contains("it needs --trusted-ca-file"), "{rejected}");
-        let (_, warnings) = served("--client-cert-auth=false", &[]);
+        let (_, warnings) = serve_settings("--client-cert-auth=false", &[]);
         assert_eq!(warnings, Vec::<String>::new());
     }
 
@@ -283,15 +285,15 @@ tls-max-version: 'TLS1.3'
     #[test]
     fn renamed_experimental_variables_still_work() {
         let environment = [("ETCD_EXPERIMENTAL_MAX_LEARNERS", "2")];
-        let (settings, warnings) = served("", &environment);
+        let (settings, warnings) = serve_settings("", &environment);
         assert_eq!((settings.change_policy.max_learners, warnings), (2, vec![]));
     }
 
     #[test]
     fn empty_values_select_the_defaults() {
-        let defaults = served("", &[]);
+        let defaults = serve_settings("", &[]);
         for flag in table::FLAGS.iter().filter(|flag| flag.kind == table::Kind::Text) {
-            let found = served(&format!("--{}=", flag.name), &[]);
+            let found = serve_settings(&format!("--{}=", flag.name), &[]);
             assert_eq!(found == defaults, flag.name != "initial-cluster-token", "{}", flag.name);
         }
         assert!(task("--client-cert-auth=", &[]).is_err(), "it may have been meant as true");
@@ -315,7 +317,7 @@ tls-max-version: 'TLS1.3'
                 "--feature-gates=AllAlpha=true,SetMemberLocalAddr=false",
             ),
         ] {
-            assert_eq!(served(line, &[]), served(same_as, &[]), "{line}");
+            assert_eq!(serve_settings(line, &[]), serve_settings(same_as, &[]), "{line}");
         }
     }
 
@@ -348,8 +350,8 @@ tls-max-version: 'TLS1.3'
                 "anyone can connect to the peer port",
             ),
         ] {
-            let (settings, warnings) = served(line, &[]);
-            assert_eq!(settings, served(same_as, &[]).0, "{line}");
+            let (settings, warnings) = serve_settings(line, &[]);
+            assert_eq!(settings, serve_settings(same_as, &[]).0, "{line}");
             assert!(
                 matches!(&warnings[..], [one] if one.contains(warning)),
                 "{line}: {warnings:?}"
@@ -362,9 +364,9 @@ tls-max-version: 'TLS1.3'
         let urls =
             "http://0.0.0.0:1,http://127.0.0.1:1,http://a:1,https://10.0.0.1:1,https://[fd00::1]:1";
         let line = format!("--name=a --initial-advertise-peer-urls={urls}");
-        assert_eq!(served(&line, &[]).0.peer_local_address, None);
+        assert_eq!(serve_settings(&line, &[]).0.peer_local_address, None);
         let (settings, warnings) =
-            served(&format!("{line} --feature-gates=SetMemberLocalAddr=true"), &[]);
+            serve_settings(&format!("{line} --feature-gates=SetMemberLocalAddr=true"), &[]);
         assert_eq!((settings.peer_local_address, warnings), (Some([10, 0, 0, 1].into()), vec![]));
     }
 }
