@@ -234,15 +234,15 @@ impl From<CallError> for Error {
         };
 
         match error {
-            RequestError::NotDone(RejectReason::Rejected(_)) => Error::TooManyRequests,
-            RequestError::NotDone(RejectReason::TooLarge) => Error::TooLarge,
-            RequestError::NotDone(
+            RequestError::Rejected(RejectReason::Rejected(_)) => Error::TooManyRequests,
+            RequestError::Rejected(RejectReason::TooLarge) => Error::TooLarge,
+            RequestError::Rejected(
                 RejectReason::NoLeader | RejectReason::Replaced | RejectReason::TimedOut,
             )
             | RequestError::Unknown(
                 IndeterminateReason::TimedOut | IndeterminateReason::SnapshotInstalled,
             ) => Error::TimedOut,
-            RequestError::NotDone(RejectReason::Stopping)
+            RequestError::Rejected(RejectReason::Stopping)
             | RequestError::Unknown(IndeterminateReason::Stopping) => Error::Stopped,
         }
     }
@@ -293,6 +293,6 @@ mod tests {
         for reason in [TimedOut, SnapshotInstalled, Stopping] {
             assert!(convert(RequestError::Unknown(reason)).is_outcome_unknown());
         }
-        assert!(!convert(RequestError::NotDone(RejectReason::TooLarge)).is_outcome_unknown());
+        assert!(!convert(RequestError::Rejected(RejectReason::TooLarge)).is_outcome_unknown());
     }
 }

@@ -178,7 +178,7 @@ impl<S: RawStateMachine> ApplyWorker<S> {
 
         for (waiter, awaited) in self.waiters.take_all() {
             let error = match awaited {
-                WaitTarget::Read(_) => RequestError::NotDone(RejectReason::Stopping),
+                WaitTarget::Read(_) => RequestError::Rejected(RejectReason::Stopping),
                 WaitTarget::Position(_) | WaitTarget::Forwarded(_) => {
                     RequestError::Unknown(IndeterminateReason::Stopping)
                 }
@@ -215,7 +215,7 @@ impl<S: RawStateMachine> ApplyWorker<S> {
                 ApplyItem::ForwardRejected { ticket, reason } => {
                     self.apply(out)?;
                     if let Some(waiter) = self.waiters.take_forwarded(ticket) {
-                        respond(waiter, not_done(RejectReason::Rejected(reason)), out);
+                        respond(waiter, rejected(RejectReason::Rejected(reason)), out);
                     }
                 }
                 ApplyItem::Expired(ticket) => {
@@ -352,14 +352,14 @@ impl<S: RawStateMachine> ApplyWorker<S> {
             replaced.extend(self.waiters.take_forwarded_before(at.term));
         }
         for waiter in replaced {
-            respond(waiter, not_done(RejectReason::Replaced), out);
+            respond(waiter, rejected(RejectReason::Replaced), out);
         }
     }
 
     fn expire(&mut self, ticket: Ticket, out: &mut Output<S::Reply>) {
         if let Some((waiter, awaited)) = self.waiters.take(ticket) {
             let result = match awaited {
-                WaitTarget::Read(_) => not_done(RejectReason::TimedOut),
+                WaitTarget::Read(_) => rejected(RejectReason::TimedOut),
                 WaitTarget::Position(_) | WaitTarget::Forwarded(_) => {
                     unknown(IndeterminateReason::TimedOut)
                 }
@@ -488,8 +488,8 @@ fn respond<R>(waiter: Waiter, result: Result<Completion<R>, RequestError>, out: 
     out.outgoing.responses.push(waiter.respond(result));
 }
 
-fn not_done<R>(why: RejectReason) -> Result<Completion<R>, RequestError> {
-    Err(RequestError::NotDone(why))
+fn rejected<R>(why: RejectReason) -> Result<Completion<R>, RequestError> {
+    Err(RequestError::Rejected(why))
 }
 
 fn unknown<R>(why: IndeterminateReason) -> Result<Completion<R>, RequestError> {

@@ -180,7 +180,7 @@ impl RaftWorker {
     /// Fails all clients waiting here, because the node is stopping. The apply worker fails its
     /// own.
     pub fn abandon<R>(&mut self, inbox: &mut RaftInbox, out: &mut Output<R>) {
-        let stopping = RequestError::NotDone(RejectReason::Stopping);
+        let stopping = RequestError::Rejected(RejectReason::Stopping);
         for Request { call, .. } in inbox.requests.drain(..) {
             out.outgoing.responses.push(Response { call, result: Err(stopping) });
         }
@@ -340,7 +340,7 @@ impl RaftWorker {
                 _ => None,
             };
             if let Some(why) = rejection {
-                out.outgoing.responses.push(client.respond(Err(RequestError::NotDone(why))));
+                out.outgoing.responses.push(client.respond(Err(RequestError::Rejected(why))));
                 continue;
             }
 
@@ -404,7 +404,7 @@ impl RaftWorker {
     /// before the frame is sent, and thus before the entry is applied.
     fn forward<R>(&mut self, client: Waiter, format: u8, payload: Bytes, out: &mut Output<R>) {
         let Some(leader) = self.leader else {
-            let error = RequestError::NotDone(RejectReason::NoLeader);
+            let error = RequestError::Rejected(RejectReason::NoLeader);
             self.requests.remove_deadline(client.ticket);
             out.outgoing.responses.push(client.respond(Err(error)));
             return;
@@ -442,7 +442,7 @@ impl RaftWorker {
                     continue;
                 }
                 Some(PendingRequest::Read(client) | PendingRequest::ReadLog(client, _)) => {
-                    (client, RequestError::NotDone(RejectReason::TimedOut))
+                    (client, RequestError::Rejected(RejectReason::TimedOut))
                 }
                 Some(
                     PendingRequest::Entry(client)
@@ -607,9 +607,9 @@ impl RaftWorker {
                 // The other node may still win the election that the transfer started.
                 Rejection::TransferTimedOut => RequestError::Unknown(IndeterminateReason::TimedOut),
                 Rejection::NotLeader if leader.is_none() => {
-                    RequestError::NotDone(RejectReason::NoLeader)
+                    RequestError::Rejected(RejectReason::NoLeader)
                 }
-                reason => RequestError::NotDone(RejectReason::Rejected(reason)),
+                reason => RequestError::Rejected(RejectReason::Rejected(reason)),
             }),
         };
 

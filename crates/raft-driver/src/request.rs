@@ -128,8 +128,8 @@ pub struct LogTail {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// The request was not performed and never will be. The client may safely retry.
-    #[error("not done: {0}")]
-    NotDone(RejectReason),
+    #[error("rejected: {0}")]
+    Rejected(RejectReason),
     /// The request may have been performed, or may still be. A read cannot tell, since the request
     /// can still commit after it. Retry only a request that is safe to repeat, such as a write that
     /// the state machine deduplicates, or one that is conditional on the state that it changes.

@@ -131,18 +131,18 @@ impl<'a> Cluster<'a> {
             Ok(_) => Ok(()),
             Err(CallError::TooMany(_)) => Err(Error::TooManyRequests),
             Err(CallError::Request(error)) => Err(match error {
-                RequestError::NotDone(RejectReason::Rejected(Rejection::BadTransferTarget)) => {
+                RequestError::Rejected(RejectReason::Rejected(Rejection::BadTransferTarget)) => {
                     Error::BadTransferee
                 }
-                RequestError::NotDone(
+                RequestError::Rejected(
                     RejectReason::Rejected(Rejection::NotLeader) | RejectReason::NoLeader,
                 ) => Error::NotLeader,
-                RequestError::NotDone(RejectReason::Rejected(Rejection::LeadershipLost)) => {
+                RequestError::Rejected(RejectReason::Rejected(Rejection::LeadershipLost)) => {
                     Error::LeaderChanged
                 }
-                RequestError::NotDone(RejectReason::Stopping)
+                RequestError::Rejected(RejectReason::Stopping)
                 | RequestError::Unknown(IndeterminateReason::Stopping) => Error::Stopped,
-                RequestError::NotDone(_) | RequestError::Unknown(_) => Error::TransferTimedOut,
+                RequestError::Rejected(_) | RequestError::Unknown(_) => Error::TransferTimedOut,
             }),
         }
     }

@@ -83,7 +83,7 @@ fn written(term: u64, index: u64, text: &str) -> Result<Completion<Reply>, Reque
 
 /// The response when another entry has replaced the write's entry.
 const REPLACED: Result<Completion<Reply>, RequestError> =
-    Err(RequestError::NotDone(RejectReason::Replaced));
+    Err(RequestError::Rejected(RejectReason::Replaced));
 
 #[test]
 fn a_write_completes_when_its_entry_is_applied() {
@@ -94,7 +94,7 @@ fn a_write_completes_when_its_entry_is_applied() {
 }
 
 #[test]
-fn a_write_is_not_done_if_a_newer_term_is_applied() {
+fn a_write_is_rejected_if_a_newer_term_is_applied() {
     let mut fixture = Fixture::new();
     let waits = vec![
         await_position(1, 2, 1),
@@ -109,7 +109,7 @@ fn a_write_is_not_done_if_a_newer_term_is_applied() {
 }
 
 #[test]
-fn a_write_is_not_done_if_its_index_has_an_entry_of_an_older_term() {
+fn a_write_is_rejected_if_its_index_has_an_entry_of_an_older_term() {
     // This node was the leader of term 4. A later leader has committed an entry of term 3 at
     // the same index.
     let mut fixture = Fixture::new();
@@ -151,7 +151,7 @@ fn a_forwarded_write_is_recognized_by_the_id_in_its_entry() {
 }
 
 #[test]
-fn a_forwarded_write_is_not_done_once_an_entry_of_a_later_term_is_applied() {
+fn a_forwarded_write_is_rejected_once_an_entry_of_a_later_term_is_applied() {
     let mut fixture = Fixture::new();
     let items = vec![
         ApplyItem::AwaitForwarded(waiter(1), Term(1)),
@@ -163,13 +163,13 @@ fn a_forwarded_write_is_not_done_once_an_entry_of_a_later_term_is_applied() {
 }
 
 #[test]
-fn a_rejected_forwarded_write_is_not_done() {
+fn a_forwarded_write_fails_with_the_rejection_of_the_leader() {
     let mut fixture = Fixture::new();
     let forwarded = ApplyItem::AwaitForwarded(waiter(1), Term(1));
     let reason = Rejection::NotLeader;
     let responses =
         fixture.run(vec![forwarded, ApplyItem::ForwardRejected { ticket: Ticket(1), reason }]);
-    assert_eq!(responses, [(1, Err(RequestError::NotDone(RejectReason::Rejected(reason))))]);
+    assert_eq!(responses, [(1, Err(RequestError::Rejected(RejectReason::Rejected(reason))))]);
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn reads_wait_until_their_index_is_applied() {
 }
 
 #[test]
-fn after_a_timeout_a_write_is_unknown_and_a_read_is_not_done() {
+fn after_a_timeout_a_write_is_unknown_and_a_read_is_rejected() {
     let mut fixture = Fixture::new();
     let items = vec![
         await_position(1, 1, 1),
@@ -196,8 +196,8 @@ fn after_a_timeout_a_write_is_unknown_and_a_read_is_not_done() {
         ApplyItem::Expired(Ticket(4)),
     ];
     let unknown = Err(RequestError::Unknown(IndeterminateReason::TimedOut));
-    let not_done = Err(RequestError::NotDone(RejectReason::TimedOut));
-    assert_eq!(fixture.run(items), [(1, unknown.clone()), (2, not_done), (3, unknown)]);
+    let rejected = Err(RequestError::Rejected(RejectReason::TimedOut));
+    assert_eq!(fixture.run(items), [(1, unknown.clone()), (2, rejected), (3, unknown)]);
 }
 
 #[test]
@@ -212,7 +212,7 @@ fn a_stop_fails_all_waiting_clients() {
     let results: Vec<_> =
         out.outgoing.responses.into_iter().map(|response| response.result).collect();
     let unknown = Err(RequestError::Unknown(IndeterminateReason::Stopping));
-    assert_eq!(results, [unknown, Err(RequestError::NotDone(RejectReason::Stopping))]);
+    assert_eq!(results, [unknown, Err(RequestError::Rejected(RejectReason::Stopping))]);
 }
 
 /// A flush makes the applied state durable. Here the flush request arrives before two entries. The

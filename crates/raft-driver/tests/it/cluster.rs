@@ -153,13 +153,13 @@ fn an_isolated_leader_responds_to_a_write_only_when_its_outcome_is_known() {
     assert!(!cluster.responses.contains_key(&(old, lost)), "the write has no outcome yet");
     cluster.cut_links.clear();
     let rejected = cluster.response(old, lost);
-    assert_eq!(rejected, Err(RequestError::NotDone(RejectReason::Replaced)));
+    assert_eq!(rejected, Err(RequestError::Rejected(RejectReason::Replaced)));
     converge(&mut cluster);
     assert!(cluster.texts(old).iter().all(|(_, text)| text != "lost"));
 }
 
 #[test]
-fn a_forwarded_write_that_is_lost_with_its_leader_is_reported_as_not_done() {
+fn a_forwarded_write_that_is_lost_with_its_leader_is_reported_as_rejected() {
     let mut cluster = Cluster::new(3, 6, Limits::default());
     let leader = cluster.leader();
     cluster.run_for(Duration::from_secs(3));
@@ -169,14 +169,14 @@ fn a_forwarded_write_that_is_lost_with_its_leader_is_reported_as_not_done() {
     let sent_at = cluster.now;
     cluster.crash(leader);
     let result = cluster.response(follower, call);
-    assert_eq!(result, Err(RequestError::NotDone(RejectReason::Replaced)));
+    assert_eq!(result, Err(RequestError::Rejected(RejectReason::Replaced)));
     assert!(cluster.now.since(sent_at) < Duration::from_secs(1), "not after the deadline");
 }
 
 #[test]
-fn without_a_leader_reads_and_writes_are_not_done() {
+fn without_a_leader_reads_and_writes_are_rejected() {
     let mut cluster = Cluster::new(3, 7, Limits::default());
-    let no_leader = Err(RequestError::NotDone(RejectReason::NoLeader));
+    let no_leader = Err(RequestError::Rejected(RejectReason::NoLeader));
     let write = cluster.write(NodeId(1), "x");
     let read = cluster.ask(NodeId(1), RequestBody::Read);
     assert_eq!(cluster.response(NodeId(1), write), no_leader);
@@ -184,7 +184,7 @@ fn without_a_leader_reads_and_writes_are_not_done() {
 }
 
 #[test]
-fn at_its_deadline_a_write_is_unknown_and_a_read_is_not_done() {
+fn at_its_deadline_a_write_is_unknown_and_a_read_is_rejected() {
     let mut cluster = Cluster::new(3, 8, Limits::default());
     let leader = cluster.leader();
     cluster.run_for(Duration::from_secs(3));
@@ -200,7 +200,7 @@ fn at_its_deadline_a_write_is_unknown_and_a_read_is_not_done() {
     let write = cluster.response(leader, CallId(901));
     let read = cluster.response(leader, CallId(902));
     assert_eq!(write, Err(RequestError::Unknown(IndeterminateReason::TimedOut)));
-    assert_eq!(read, Err(RequestError::NotDone(RejectReason::TimedOut)));
+    assert_eq!(read, Err(RequestError::Rejected(RejectReason::TimedOut)));
     assert_eq!(cluster.now, soon);
 }
 
@@ -233,7 +233,7 @@ fn a_membership_change_completes_when_it_is_committed() {
     let again = cluster.ask(leader, RequestBody::ChangeMembership(change));
     assert!(matches!(
         cluster.response(leader, again),
-        Err(RequestError::NotDone(RejectReason::Rejected(_)))
+        Err(RequestError::Rejected(RejectReason::Rejected(_)))
     ));
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A forwarded write takes a number of steps: worker runs and frame deliveries. The test repeats
 //! the same write and crashes the leader before the first step, then before the second, and so on.
-//! The write must be applied exactly once. The client retries if the error is "not done"; there
+//! The write must be applied exactly once. The client retries if the error is "rejected"; there
 //! must be no other error.
 
 use std::collections::BTreeSet;
@@ -41,7 +41,7 @@ const CRASHES: [Crash; 4] = [
 /// When a client retries its write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Retry {
-    /// Only after "not done" errors.
+    /// Only after "rejected" errors.
     WhereSafe,
     /// Also when the leader crashes, although the write may have been applied.
     AtCrash,
@@ -128,13 +128,13 @@ fn crash_after(seed: u64, steps: usize, crash: Crash, retry: Retry) -> Option<(u
     Some((calls, times[0]))
 }
 
-/// Waits for the response, retrying while the write is not done. Returns the number of calls.
+/// Waits for the response, retrying while the write is rejected. Returns the number of calls.
 fn write_until_response(cluster: &mut Cluster, node: NodeId, mut call: CallId) -> usize {
     for calls in 1..=MAX_CALLS {
         match cluster.response(node, call) {
             Ok(_) => return calls,
             Err(RequestError::Unknown(why)) => panic!("the outcome is unknown: {why}"),
-            Err(RequestError::NotDone(_)) => {
+            Err(RequestError::Rejected(_)) => {
                 cluster.run_for(Duration::from_millis(500));
                 call = cluster.write(node, TEXT);
             }

@@ -200,7 +200,7 @@ fn check(disks: &Disks, acknowledged: Acknowledged, context: &str) -> Found {
 
 /// Terms never decrease along the log, so no entry of an older term can follow the snapshot.
 #[test]
-fn a_write_of_an_older_term_after_the_snapshot_fails_as_not_done() {
+fn a_write_of_an_older_term_after_the_snapshot_fails_as_rejected() {
     let mut workers = Workers::new(&disks_behind(1));
     let waiter = Waiter { ticket: Ticket(1), call: CallId(1) };
     let position = Position::new(1, COVERED + 5);
@@ -209,7 +209,7 @@ fn a_write_of_an_older_term_after_the_snapshot_fails_as_not_done() {
     while workers.run_worker(&mut random).expect("run worker") {}
     let results: Vec<_> =
         workers.out.outgoing.responses.into_iter().map(|response| response.result).collect();
-    assert_eq!(results, [Err(RequestError::NotDone(RejectReason::Replaced))]);
+    assert_eq!(results, [Err(RequestError::Rejected(RejectReason::Replaced))]);
 }
 
 #[test]

@@ -141,7 +141,7 @@ fn a_leader_appends_no_command_that_it_cannot_apply() {
         submit(&mut worker, now, Time::NEVER, RequestBody::Write { format, payload: "x".into() });
     assert_eq!(
         results(out),
-        [Err(RequestError::NotDone(RejectReason::Rejected(Rejection::UnknownFormat)))]
+        [Err(RequestError::Rejected(RejectReason::Rejected(Rejection::UnknownFormat)))]
     );
 
     for (counter, format, payload) in [(1, UNKNOWN_FORMAT, "x"), (2, 0, "")] {
@@ -222,7 +222,7 @@ fn a_stop_fails_all_waiting_and_new_requests() {
     assert!(out.outgoing.responses.is_empty());
     inbox.requests.push_back(read(2));
     worker.abandon(&mut inbox, &mut out);
-    let stopping = Err(RequestError::NotDone(RejectReason::Stopping));
+    let stopping = Err(RequestError::Rejected(RejectReason::Stopping));
     let responses: Vec<_> = out
         .outgoing
         .responses
@@ -237,7 +237,7 @@ fn a_command_larger_than_a_frame_is_rejected() {
     let (mut worker, now) = leader();
     let write = |bytes| RequestBody::Write { format: 1, payload: vec![0; bytes].into() };
     let responses = results(submit(&mut worker, now, Time::NEVER, write(MAX_COMMAND_BYTES + 1)));
-    assert_eq!(responses, [Err(RequestError::NotDone(RejectReason::TooLarge))]);
+    assert_eq!(responses, [Err(RequestError::Rejected(RejectReason::TooLarge))]);
     assert!(results(submit(&mut worker, now, Time::NEVER, write(MAX_COMMAND_BYTES))).is_empty());
 }
 
@@ -278,14 +278,14 @@ fn the_error_of_a_follower_says_whether_there_is_a_leader() {
     let mut worker = worker();
     let transfer = RequestBody::TransferLeadership(None);
     let responses = results(submit(&mut worker, Time(0), Time::NEVER, transfer.clone()));
-    assert_eq!(responses, [Err(RequestError::NotDone(RejectReason::NoLeader))]);
+    assert_eq!(responses, [Err(RequestError::Rejected(RejectReason::NoLeader))]);
     receive(
         &mut worker,
         message(PEER, Body::Heartbeat { round: Round(0), commit: Index(0), keep_log_from: None }),
     );
     let responses = results(submit(&mut worker, Time(0), Time::NEVER, transfer));
     let rejected = RejectReason::Rejected(Rejection::NotLeader);
-    assert_eq!(responses, [Err(RequestError::NotDone(rejected))]);
+    assert_eq!(responses, [Err(RequestError::Rejected(rejected))]);
 }
 
 #[test]
@@ -332,15 +332,15 @@ fn a_leader_puts_the_id_of_a_forwarded_write_into_its_entry() {
 }
 
 #[test]
-fn a_request_after_its_deadline_or_the_stop_is_not_done() {
+fn a_request_after_its_deadline_or_the_stop_is_rejected() {
     let write = RequestBody::Write { format: 1, payload: command("a") };
     let (mut worker, now) = leader();
     let responses = results(submit(&mut worker, now, now, write.clone()));
-    assert_eq!(responses, [Err(RequestError::NotDone(RejectReason::TimedOut))]);
+    assert_eq!(responses, [Err(RequestError::Rejected(RejectReason::TimedOut))]);
     let error = HandshakeError::Removed { member: NODE.0 };
     receive_at(&mut worker, now, TransportEvent::Rejected { peer: PEER, by_peer: true, error });
     let responses = results(submit(&mut worker, now, Time::NEVER, write));
-    assert_eq!(responses, [Err(RequestError::NotDone(RejectReason::Stopping))]);
+    assert_eq!(responses, [Err(RequestError::Rejected(RejectReason::Stopping))]);
 }
 
 /// The `TimeoutNow` message may still reach the target.

@@ -303,8 +303,8 @@ fn convert_change_error(error: CallError) -> Result<(), ChangeFailure> {
     let CallError::Request(error) = error else { return Err(ChangeFailure::NotMade) };
     let rejection = match error {
         RequestError::Unknown(_) => return Err(ChangeFailure::Unknown),
-        RequestError::NotDone(RejectReason::Rejected(Rejection::InvalidChange(why))) => why,
-        RequestError::NotDone(_) => return Err(ChangeFailure::NotMade),
+        RequestError::Rejected(RejectReason::Rejected(Rejection::InvalidChange(why))) => why,
+        RequestError::Rejected(_) => return Err(ChangeFailure::NotMade),
     };
 
     Err(match rejection {

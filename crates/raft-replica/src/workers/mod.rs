@@ -196,7 +196,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
     ///
     /// # Errors
     ///
-    /// [`CallError::TooMany`] or [`RequestError::NotDone`], after which the command may be sent
+    /// [`CallError::TooMany`] or [`RequestError::Rejected`], after which the command may be sent
     /// again; [`RequestError::Unknown`] if it may have been applied.
     pub async fn write(
         &self,
@@ -375,7 +375,7 @@ pub enum CallError {
 impl CallError {
     /// Whether the request was certainly not executed because there was no leader.
     pub fn lacks_leader(self) -> bool {
-        let CallError::Request(RequestError::NotDone(why)) = self else { return false };
+        let CallError::Request(RequestError::Rejected(why)) = self else { return false };
         matches!(
             why,
             RejectReason::NoLeader
@@ -389,7 +389,7 @@ impl CallError {
     /// Whether the request was certainly not executed because a queue was full, here or on the
     /// leader.
     pub fn is_overload(self) -> bool {
-        let overloaded = RequestError::NotDone(RejectReason::Rejected(Rejection::Overloaded));
+        let overloaded = RequestError::Rejected(RejectReason::Rejected(Rejection::Overloaded));
         matches!(self, CallError::TooMany(_)) || self == CallError::Request(overloaded)
     }
 }

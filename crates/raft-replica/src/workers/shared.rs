@@ -260,7 +260,7 @@ impl<R> Shared<R> {
                 calls.admit(call, &body, caller)?;
                 calls.count() == 1
             }
-            None => return Err(CallError::Request(RequestError::NotDone(RejectReason::Stopping))),
+            None => return Err(CallError::Request(RequestError::Rejected(RejectReason::Stopping))),
         };
         let deadline = self.clock.now().after(timeout.min(MAX_TIMEOUT));
         observer::trace_request();

@@ -85,7 +85,7 @@ async fn without_a_leader_every_call_completes_by_its_deadline() {
     for error in [write.map(drop).unwrap_err(), read.map(drop).unwrap_err()] {
         let expected = matches!(
             error,
-            CallError::Request(RequestError::NotDone(
+            CallError::Request(RequestError::Rejected(
                 RejectReason::NoLeader | RejectReason::TimedOut
             ))
         );

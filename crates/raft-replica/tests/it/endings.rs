@@ -106,7 +106,7 @@ async fn the_write_of_a_client_that_stops_waiting_is_done() {
 /// Waits until the replica has ended, and checks that it rejects all later calls.
 async fn ended(replica: &WorkerSet<Reply>, handle: &WorkerHandle<Reply>) -> NodeError {
     let error = in_time("it ends", replica.wait()).await.expect_err("it has failed");
-    let late = CallError::Request(RequestError::NotDone(RejectReason::Stopping));
+    let late = CallError::Request(RequestError::Rejected(RejectReason::Stopping));
     assert_eq!(write(handle, "late").await, Err(late));
     assert_eq!(in_time("a late read", handle.read_index(STEP_TIMEOUT)).await, Err(late));
     let change = Change::LeaveJoint;
@@ -121,5 +121,5 @@ async fn ended(replica: &WorkerSet<Reply>, handle: &WorkerHandle<Reply>) -> Node
 
 /// Whether this is one of the errors of a replica that has ended.
 fn says_that_it_ended(error: CallError) -> bool {
-    error == UNKNOWN || error == CallError::Request(RequestError::NotDone(RejectReason::Stopping))
+    error == UNKNOWN || error == CallError::Request(RequestError::Rejected(RejectReason::Stopping))
 }

@@ -83,7 +83,7 @@ async fn check(node: &mut TestNode, results: &[ClientResults]) {
             assert_eq!(times(text), 1, "{text} was acknowledged");
         }
         match error {
-            CallError::Request(RequestError::NotDone(_)) => {
+            CallError::Request(RequestError::Rejected(_)) => {
                 assert_eq!(times(text), 0, "{text}: {error}");
             }
             CallError::Request(RequestError::Unknown(_)) => assert!(times(text) <= 1, "{text}"),

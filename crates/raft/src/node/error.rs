@@ -24,21 +24,21 @@ use balsa_raft_replica::CallError;
 #[non_exhaustive]
 pub enum ReplicationError {
     /// There was no leader until the [request timeout](crate::Builder::request_timeout).
-    #[error("not done: there is no leader; try again later")]
+    #[error("rejected: there is no leader; try again later")]
     NoLeader,
     /// The queues of this node or of the leader were full until the request timeout.
-    #[error("not done: too many requests are pending; try again later")]
+    #[error("rejected: too many requests are pending; try again later")]
     Overloaded,
     /// The request timeout has passed, and the call has changed nothing.
-    #[error("not done: request timed out; try again later")]
+    #[error("rejected: request timed out; try again later")]
     TimedOut,
     /// This node has ended. [`wait`](super::ReplicatedNode::wait) tells why.
-    #[error("not done: the node has stopped; try another node")]
+    #[error("rejected: the node has stopped; try another node")]
     Stopped,
     /// No majority of the voters has [room](crate::config::StorageConfig::disk_reserve) on its disk. Reads, and commands that
     /// [free space](crate::StateMachine::frees_space), still work.
     #[error(
-        "not done: the disk of member {member:x} is nearly full; free space on it, or delete data"
+        "rejected: the disk of member {member:x} is nearly full; free space on it, or delete data"
     )]
     DiskFull {
         /// One of the voters whose disk is nearly full, which may be this one.
@@ -47,13 +47,13 @@ pub enum ReplicationError {
     /// The reply table is full of idempotency keys whose [window](crate::Builder::key_window) has
     /// not passed. Writes without a key, and with a known key, still work.
     #[error(
-        "not done: there is no room for another idempotency key; try again later, raise \
+        "rejected: there is no room for another idempotency key; try again later, raise \
          `Builder::reply_table_bytes` or shorten `Builder::key_window`"
     )]
     TooManyKeys,
     /// A command is newer than the [cluster's version](super::ReplicatedNode::format_versions).
     #[error(
-        "not done: the command needs version {needed}, but the cluster has version {cluster}; all \
+        "rejected: the command needs version {needed}, but the cluster has version {cluster}; all \
          members must be upgraded and connected, without a lower `ClusterConfig::max_format_version`"
     )]
     NeedsUpgrade {
@@ -66,7 +66,7 @@ pub enum ReplicationError {
     /// A member with an older program would stop at the command, although the command claims a
     /// version that the member has.
     #[error(
-        "not done: member {member:x}, which runs version {version}, {why}; return a later version \
+        "rejected: member {member:x}, which runs version {version}, {why}; return a later version \
          for this command from `command_version`, or add a `Migration::commands`"
     )]
     Incompatible {
@@ -81,11 +81,11 @@ pub enum ReplicationError {
     /// the program, and restart the nodes. Reads and commands that
     /// [free space](crate::StateMachine::frees_space) still work, and a successful
     /// [snapshot](super::ReplicatedNode::take_snapshot) ends the condition.
-    #[error("not done: {0}")]
+    #[error("rejected: {0}")]
     InvalidState(#[source] ErrorSource),
     /// The encoded commands are too large.
     #[error(
-        "not done: write of {bytes} bytes exceeds the limit of {limit}; write less at once, or \
+        "rejected: write of {bytes} bytes exceeds the limit of {limit}; write less at once, or \
          raise `Builder::max_command_bytes`"
     )]
     TooLarge {
@@ -95,28 +95,28 @@ pub enum ReplicationError {
         limit: usize,
     },
     /// An idempotency key is empty or too long.
-    #[error("not done: a key must have 1 to {MAX_KEY_BYTES} bytes, not {bytes}")]
+    #[error("rejected: a key must have 1 to {MAX_KEY_BYTES} bytes, not {bytes}")]
     InvalidKey {
         /// Its size.
         bytes: usize,
     },
     /// A command does not survive a round trip through its encoding.
-    #[error("not done: the command does not survive its encoding: {0}")]
+    #[error("rejected: the command does not survive its encoding: {0}")]
     Encoding(#[source] ErrorSource),
     /// The write to [resolve](super::ReplicatedNode::resolve) was sent to another cluster.
-    #[error("not done: the write was sent to another cluster; resolve it there")]
+    #[error("rejected: the write was sent to another cluster; resolve it there")]
     OtherCluster,
     /// The leader has rejected the request.
-    #[error("not done: {0}")]
+    #[error("rejected: {0}")]
     Rejected(RejectReason),
     /// The leader has rejected a membership change.
-    #[error("not done: {0}")]
+    #[error("rejected: {0}")]
     ChangeRejected(#[source] ChangeRejection),
     /// A member cannot be added, because it could not reach this node.
-    #[error("not done: this node does not listen for peers; start it with `Builder::address`")]
+    #[error("rejected: this node does not listen for peers; start it with `Builder::address`")]
     NoPeerAddress,
     /// The other members could not reach a member at this address, for the given reason.
-    #[error("not done: {0}")]
+    #[error("rejected: {0}")]
     InvalidAddress(String),
     /// [`take_snapshot`](super::ReplicatedNode::take_snapshot) has failed. The node keeps running.
     #[error("cannot take a snapshot: {0}")]
@@ -182,7 +182,7 @@ impl From<CallError> for ReplicationError {
             CallError::Request(RequestError::Unknown(_)) => {
                 return ReplicationError::OutcomeUnknown(None);
             }
-            CallError::Request(RequestError::NotDone(reason)) => reason,
+            CallError::Request(RequestError::Rejected(reason)) => reason,
         };
 
         match reason {

@@ -239,7 +239,7 @@ impl<S: StateMachine> Inner<S> {
                     return Err(ReplicationError::Expired);
                 }
                 // This node was far behind when it sent the write. Now it has caught up.
-                Ok(Outcome::Expired) => RequestError::NotDone(RejectReason::TimedOut).into(),
+                Ok(Outcome::Expired) => RequestError::Rejected(RejectReason::TimedOut).into(),
                 Err(error) => error,
             };
 
@@ -249,7 +249,7 @@ impl<S: StateMachine> Inner<S> {
                     patience = patience.saturating_mul(2);
                     why != IndeterminateReason::Stopping
                 }
-                CallError::Request(RequestError::NotDone(RejectReason::TimedOut)) => true,
+                CallError::Request(RequestError::Rejected(RejectReason::TimedOut)) => true,
                 _ if error.lacks_leader() || error.is_overload() => {
                     node.wait_for_leader_change().await;
                     true

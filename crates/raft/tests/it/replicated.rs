@@ -159,7 +159,7 @@ async fn a_stopped_leader_is_replaced_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn errors_say_whether_a_command_was_rejected_or_not_done() {
+async fn errors_say_why_a_command_was_rejected() {
     // A single in-memory node.
     let node = SumsNode::builder().in_memory().max_command_bytes(100).request_timeout(STEP_TIMEOUT);
     let node = node.start().await.expect("start node");
@@ -182,5 +182,5 @@ async fn errors_say_whether_a_command_was_rejected_or_not_done() {
     let node = member(&directory, "a", &members).request_timeout(Duration::from_millis(300));
     let node = node.start().await.expect("start node");
     let error = node.write(Change::Add(1)).await.expect_err("there is no leader");
-    assert_eq!(error.to_string(), "not done: there is no leader; try again later");
+    assert_eq!(error.to_string(), "rejected: there is no leader; try again later");
 }

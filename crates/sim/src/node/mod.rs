@@ -349,7 +349,7 @@ fn write_outcome(result: Result<Completion<Reply>, RequestError>) -> Outcome {
     match result {
         Ok(Completion::Written { position, reply }) => Outcome::Written(position, reply.outcome),
         Ok(_) => Outcome::Unknown,
-        Err(RequestError::NotDone(_)) => Outcome::NotWritten,
+        Err(RequestError::Rejected(_)) => Outcome::NotWritten,
         Err(RequestError::Unknown(_)) => Outcome::Unknown,
     }
 }

@@ -8,7 +8,7 @@
 //! - any replica applies a command twice;
 //! - two replicas differ at the same index, in their state or in their reply tables;
 //! - a client's reply is not the one that the command produced;
-//! - a write that was reported or resolved as not done is applied;
+//! - a write that was reported or resolved as rejected is applied;
 //! - a node takes no write once the faults have ended.
 
 use std::cell::RefCell;
@@ -96,7 +96,7 @@ fn run(seed: u64) -> Report {
             members: RefCell::default(),
             replicas: Arc::default(),
             replies: RefCell::default(),
-            not_done: RefCell::default(),
+            rejected: RefCell::default(),
         });
         for number in 1..=NODES {
             cluster.start(number, SimFiles::new(world.bits()), Arc::default()).await;
@@ -124,7 +124,7 @@ struct Cluster {
     replicas: Arc<Mutex<Replicas>>,
     /// The reply to each command whose client has got one.
     replies: RefCell<BTreeMap<u64, usize>>,
-    not_done: RefCell<BTreeSet<u64>>,
+    rejected: RefCell<BTreeSet<u64>>,
 }
 
 #[derive(Clone)]
@@ -219,14 +219,14 @@ impl Cluster {
                     world.count("applied");
                     self.replies.borrow_mut().insert(command, rank);
                 }
-                Ok(None) => drop(self.not_done.borrow_mut().insert(command)),
+                Ok(None) => drop(self.rejected.borrow_mut().insert(command)),
                 Err(ReplicationError::Expired) => world.count("expired"),
                 Err(_) => world.count("unknown"),
             }
         }
     }
 
-    /// Returns the reply, `None` if the write is not done, or why that is unknown.
+    /// Returns the reply, `None` if the write is rejected, or why that is unknown.
     async fn write(&self, command: u64) -> Result<Option<usize>, ReplicationError> {
         let Member { process, node, .. } = self.any_member();
         let result = process.run(node.write(command)).await;
@@ -277,9 +277,9 @@ impl Cluster {
         }
 
         assert_eq!(lock(&self.replicas).differs_at, None, "the replicas differ");
-        let not_done = self.not_done.borrow();
-        let applied = commands.iter().find(|command| not_done.contains(command));
-        assert_eq!(applied, None, "a command was reported as not done, but is applied");
+        let rejected = self.rejected.borrow();
+        let applied = commands.iter().find(|command| rejected.contains(command));
+        assert_eq!(applied, None, "a command was reported as rejected, but is applied");
         for (command, rank) in &*self.replies.borrow() {
             assert_eq!(commands.get(*rank), Some(command), "a client has got a wrong reply");
         }
