@@ -69,14 +69,14 @@ const DRAW_INTERVAL: Duration = Duration::from_millis(500);
 const BAR_WIDTH: usize = 40;
 
 /// A progress bar on stderr. It is shown only on a terminal, and erased on drop.
-pub(crate) struct Progress {
+pub(crate) struct ProgressBar {
     drawn: Option<Instant>,
 }
 
-impl Progress {
+impl ProgressBar {
     /// Creates a bar, without drawing it yet.
-    pub(crate) fn new() -> Progress {
-        Progress { drawn: None }
+    pub(crate) fn new() -> ProgressBar {
+        ProgressBar { drawn: None }
     }
 
     /// Draws the completed fraction, from 0 to 1.
@@ -92,7 +92,7 @@ impl Progress {
     }
 }
 
-impl Drop for Progress {
+impl Drop for ProgressBar {
     fn drop(&mut self) {
         if self.drawn.is_some() {
             // The brackets, the space and the percentage take 7 columns.

@@ -146,15 +146,15 @@ impl DiscoveryService {
         has_sent_own: &mut bool,
     ) -> Result<Vec<Vec<String>>, AttemptError> {
         let channel = connect_as_client(endpoint, options).await.map_err(transient)?;
-        let mut session = Session { channel, token: None, limit: self.request_timeout };
+        let mut client = DiscoveryClient { channel, token: None, limit: self.request_timeout };
 
         if let Some((user, password)) = &self.user {
-            session.log_in(user, password).await?;
+            client.log_in(user, password).await?;
         }
 
         let prefix = format!("/_etcd/registry/{}", self.token.trim_matches('/'));
         let size_key = format!("{prefix}/_config/size");
-        let size = parse_size(&session.range(&size_key, "").await?, size_key)?;
+        let size = parse_size(&client.range(&size_key, "").await?, size_key)?;
 
         // `0` is the character after `/`.
         let members = format!("{prefix}/members/");
@@ -163,7 +163,7 @@ impl DiscoveryService {
         let mut logged = None;
 
         loop {
-            let registered = session.range(&members, &members_end).await?;
+            let registered = client.range(&members, &members_end).await?;
 
             check_name(&registered, name, &own_key)?;
             let (has_own, others) = initial_members(registered, size, &own_key)?;
@@ -175,7 +175,7 @@ impl DiscoveryService {
             if !has_own {
                 *has_sent_own = true;
                 let urls: Vec<_> = peer_urls.iter().map(|url| format!("{name}={url}")).collect();
-                session.put(&own_key, urls.join(",")).await?;
+                client.put(&own_key, urls.join(",")).await?;
             }
 
             let found = others.len() + 1;
@@ -216,7 +216,7 @@ fn transient(error: impl ToString) -> AttemptError {
 }
 
 /// A connection to the service.
-struct Session {
+struct DiscoveryClient {
     channel: Channel,
     /// The auth token.
     token: Option<AsciiMetadataValue>,
@@ -224,7 +224,7 @@ struct Session {
     limit: Duration,
 }
 
-impl Session {
+impl DiscoveryClient {
     async fn log_in(&mut self, name: &str, password: &str) -> Result<(), AttemptError> {
         let request = AuthenticateRequest { name: name.to_owned(), password: password.to_owned() };
         match self.call(AuthClient::new(self.channel.clone()).authenticate(request)).await {

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use balsa_raft_core::{Delivery, Event, NodeId, SnapshotMeta, Term, Time, TransferId};
 use balsa_raft_net::{
-    Backoff, Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader, SnapshotProgress,
+    Backoff, Frame, FrameBody, SnapshotChunk, SnapshotHeader, SnapshotProgress, TransferStatus,
 };
 use balsa_raft_storage::{
     ChunkSink, LogReader, SnapshotSource, SnapshotStore, StorageError, Validator,
@@ -379,9 +379,9 @@ impl OutgoingSnapshot {
         stall: Duration,
     ) -> TransferState {
         match progress.progress {
-            Progress::Complete => return TransferState::Ended(Delivery::Complete),
-            Progress::Failed => return FAILED,
-            Progress::Receiving => {}
+            TransferStatus::Complete => return TransferState::Ended(Delivery::Complete),
+            TransferStatus::Failed => return FAILED,
+            TransferStatus::Receiving => {}
         }
 
         let acknowledged = self.next - self.kept.len() as u64;
@@ -472,11 +472,11 @@ impl ReceivedSnapshots {
         let id = header.id;
         match self.complete.get(&from) {
             Some((complete, chunks)) if *complete == id => {
-                report(from, id, *chunks, Progress::Complete, out);
+                report(from, id, *chunks, TransferStatus::Complete, out);
                 return;
             }
             Some(_) => {
-                report(from, id, 0, Progress::Failed, out);
+                report(from, id, 0, TransferStatus::Failed, out);
                 return;
             }
             None => {}
@@ -485,13 +485,13 @@ impl ReceivedSnapshots {
         if let Some(current) = &mut self.current {
             if current.from == from && current.id == id {
                 current.term = current.term.max(header.term);
-                report(from, id, current.next, Progress::Receiving, out);
+                report(from, id, current.next, TransferStatus::Receiving, out);
                 return;
             }
             // A snapshot from another sender replaces the current one only if that sender is a
             // later leader.
             if current.from != from && current.term >= header.term {
-                report(from, id, 0, Progress::Failed, out);
+                report(from, id, 0, TransferStatus::Failed, out);
                 return;
             }
         }
@@ -505,11 +505,11 @@ impl ReceivedSnapshots {
             Ok(sink) => {
                 let SnapshotHeader { term, meta, .. } = header;
                 self.current = Some(IncomingSnapshot { from, id, term, meta, sink, next: 0 });
-                report(from, id, 0, Progress::Receiving, out);
+                report(from, id, 0, TransferStatus::Receiving, out);
             }
             Err(error) => {
                 out.outgoing.notices.push(Notice::Failed { what: "receive a snapshot", error });
-                report(from, id, 0, Progress::Failed, out);
+                report(from, id, 0, TransferStatus::Failed, out);
             }
         }
     }
@@ -530,20 +530,20 @@ impl ReceivedSnapshots {
             return false;
         }
         if chunk.number < current.next {
-            report(from, id, current.next, Progress::Receiving, out);
+            report(from, id, current.next, TransferStatus::Receiving, out);
             return false;
         }
 
         if let Err(error) = current.sink.write(&chunk.chunk) {
             out.outgoing.notices.push(Notice::Failed { what: "receive a snapshot", error });
             self.drop_current(store, out);
-            report(from, id, 0, Progress::Failed, out);
+            report(from, id, 0, TransferStatus::Failed, out);
             return false;
         }
 
         current.next += 1;
         if !chunk.chunk.ends_snapshot {
-            report(from, id, current.next, Progress::Receiving, out);
+            report(from, id, current.next, TransferStatus::Receiving, out);
         }
         chunk.chunk.ends_snapshot
     }
@@ -573,7 +573,7 @@ impl ReceivedSnapshots {
             Ok(Ok(())) => {
                 self.complete.insert(from, (id, next));
                 out.completions.push(Event::SnapshotReceived { from, term, id, meta });
-                report(from, id, next, Progress::Complete, out);
+                report(from, id, next, TransferStatus::Complete, out);
             }
             Ok(Err(error @ StorageError::Rejected { .. })) => {
                 return Err(FatalError::Outdated(error));
@@ -581,7 +581,7 @@ impl ReceivedSnapshots {
             Ok(Err(error)) | Err(error) => {
                 out.outgoing.notices.push(Notice::Failed { what: "complete a snapshot", error });
                 discard_part(from, id, store, out);
-                report(from, id, 0, Progress::Failed, out);
+                report(from, id, 0, TransferStatus::Failed, out);
             }
         }
         Ok(())
@@ -601,7 +601,13 @@ fn discard_part<R>(from: NodeId, id: TransferId, store: &dyn SnapshotStore, out:
     }
 }
 
-fn report<R>(to: NodeId, id: TransferId, chunks: u64, progress: Progress, out: &mut Output<R>) {
+fn report<R>(
+    to: NodeId,
+    id: TransferId,
+    chunks: u64,
+    progress: TransferStatus,
+    out: &mut Output<R>,
+) {
     let body = FrameBody::SnapshotProgress(SnapshotProgress { id, chunks, progress });
     out.outgoing.frames.push((to, Frame::new(body)));
 }

@@ -6,8 +6,8 @@
 //! [`SnapshotHeader`]. The receiver responds with a [`SnapshotProgress`] that counts the chunks it
 //! already has, which is nonzero if an earlier stream of the same transfer broke. The sender
 //! resumes from there. The receiver reports its progress after each chunk, so the sender can limit
-//! the chunks in flight. After the last chunk it reports [`Progress::Complete`], or
-//! [`Progress::Failed`] if it cannot store the snapshot.
+//! the chunks in flight. After the last chunk it reports [`TransferStatus::Complete`], or
+//! [`TransferStatus::Failed`] if it cannot store the snapshot.
 
 use std::fmt;
 
@@ -157,12 +157,12 @@ pub struct SnapshotProgress {
     /// How many chunks the receiver has. This is also the number of the next one.
     pub chunks: u64,
     /// The state of the transfer.
-    pub progress: Progress,
+    pub progress: TransferStatus,
 }
 
 /// The state of a transfer at its receiver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Progress {
+pub enum TransferStatus {
     /// The receiver needs more chunks.
     Receiving,
     /// The receiver has all chunks, verified and synced.

@@ -27,12 +27,12 @@ const LENGTH: usize = 20;
 pub(crate) struct ProgressFile {
     file: Option<Arc<dyn File>>,
     storage_id: u64,
-    current: Progress,
+    current: LogProgress,
 }
 
 /// Lower bounds on how far the log is synced and committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Progress {
+pub(crate) struct LogProgress {
     /// All frames or groups up to this number are synced.
     pub(crate) synced: u64,
     /// All entries up to this index are committed and synced.
@@ -66,15 +66,19 @@ impl ProgressFile {
     }
 
     /// The recorded progress.
-    pub(crate) fn current(&self) -> Progress {
+    pub(crate) fn current(&self) -> LogProgress {
         self.current
     }
 
     /// Records progress. Neither value ever decreases.
-    pub(crate) fn raise(&mut self, files: &dyn Files, later: Progress) -> Result<(), StorageError> {
+    pub(crate) fn raise(
+        &mut self,
+        files: &dyn Files,
+        later: LogProgress,
+    ) -> Result<(), StorageError> {
         let synced = self.current.synced.max(later.synced);
         let committed = self.current.committed.max(later.committed);
-        let progress = Progress { synced, committed };
+        let progress = LogProgress { synced, committed };
         if progress == self.current {
             return Ok(());
         }
@@ -91,7 +95,7 @@ impl ProgressFile {
     }
 }
 
-fn read(file: &dyn File, storage_id: u64) -> io::Result<Option<Progress>> {
+fn read(file: &dyn File, storage_id: u64) -> io::Result<Option<LogProgress>> {
     if file.length()? != LENGTH as u64 {
         return Ok(None);
     }
@@ -100,14 +104,14 @@ fn read(file: &dyn File, storage_id: u64) -> io::Result<Option<Progress>> {
     file.read_at(0, &mut found)?;
     let (synced, rest) = found.split_first_chunk::<8>().expect("the file has 20 bytes");
     let (committed, _) = rest.split_first_chunk::<8>().expect("the file has 20 bytes");
-    let progress = Progress {
+    let progress = LogProgress {
         synced: u64::from_le_bytes(*synced),
         committed: Index(u64::from_le_bytes(*committed)),
     };
     Ok((encode(storage_id, progress) == found).then_some(progress))
 }
 
-fn encode(storage_id: u64, progress: Progress) -> [u8; LENGTH] {
+fn encode(storage_id: u64, progress: LogProgress) -> [u8; LENGTH] {
     let mut bytes = [0; LENGTH];
     bytes[..8].copy_from_slice(&progress.synced.to_le_bytes());
     bytes[8..16].copy_from_slice(&progress.committed.0.to_le_bytes());
@@ -121,8 +125,8 @@ mod tests {
     use super::*;
     use crate::testing::{Outage, SimFiles};
 
-    fn progress(synced: u64, committed: u64) -> Progress {
-        Progress { synced, committed: Index(committed) }
+    fn progress(synced: u64, committed: u64) -> LogProgress {
+        LogProgress { synced, committed: Index(committed) }
     }
 
     #[test]

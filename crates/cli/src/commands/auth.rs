@@ -32,32 +32,34 @@ pub(crate) async fn run_auth(
         Some(AuthCommand::Other(words)) => print_help(&["auth"], &words),
         Some(AuthCommand::Enable { words }) => {
             let [] = names(&words, "auth enable command does not accept any arguments")?;
-            enable(&mut Session::new(globals)?).await?;
+            enable(&mut AuthCalls::new(globals)?).await?;
             terminal::print(b"Authentication Enabled\n")
         }
         Some(AuthCommand::Disable { words }) => {
             let [] = names(&words, "auth disable command does not accept any arguments")?;
-            Session::new(globals)?.call(AuthApi::auth_disable, wire::AuthDisableRequest {}).await?;
+            AuthCalls::new(globals)?
+                .call(AuthApi::auth_disable, wire::AuthDisableRequest {})
+                .await?;
             terminal::print(b"Authentication Disabled\n")
         }
         Some(AuthCommand::Status { words }) => {
             let [] = names(&words, "auth status command does not accept any arguments")?;
-            let mut session = Session::new(globals)?;
-            let response = session.call(AuthApi::auth_status, wire::AuthStatusRequest {}).await?;
-            session.print(&response, AuthContent::Status(response.enabled, response.auth_revision))
+            let mut calls = AuthCalls::new(globals)?;
+            let response = calls.call(AuthApi::auth_status, wire::AuthStatusRequest {}).await?;
+            calls.print(&response, AuthContent::Status(response.enabled, response.auth_revision))
         }
     }
 }
 
 /// As in etcdctl, grants the role `root` to the user `root` if it is missing.
-async fn enable(session: &mut Session) -> Result<(), Failure> {
-    match session.call(AuthApi::auth_enable, wire::AuthEnableRequest {}).await {
+async fn enable(calls: &mut AuthCalls) -> Result<(), Failure> {
+    match calls.call(AuthApi::auth_enable, wire::AuthEnableRequest {}).await {
         Err(failure) if failure.message() == "etcdserver: root user does not have root role" => {}
         outcome => return outcome.map(drop),
     }
 
     let root = || "root".to_owned();
-    match session.call(AuthApi::role_add, wire::AuthRoleAddRequest { name: root() }).await {
+    match calls.call(AuthApi::role_add, wire::AuthRoleAddRequest { name: root() }).await {
         Err(failure) if failure.message() != "etcdserver: role name already exists" => {
             return Err(failure);
         }
@@ -65,8 +67,8 @@ async fn enable(session: &mut Session) -> Result<(), Failure> {
     }
 
     let grant = wire::AuthUserGrantRoleRequest { user: root(), role: root() };
-    session.call(AuthApi::user_grant_role, grant).await?;
-    session.call(AuthApi::auth_enable, wire::AuthEnableRequest {}).await.map(drop)
+    calls.call(AuthApi::user_grant_role, grant).await?;
+    calls.call(AuthApi::auth_enable, wire::AuthEnableRequest {}).await.map(drop)
 }
 
 /// Runs a subcommand of `user`.
@@ -104,13 +106,13 @@ pub(crate) async fn run_user(
         }
         Some(UserCommand::Get { words, detail }) => {
             let [name] = names(&words, &needs("get command", "user name"))?;
-            Session::new(globals)?.show_user(name, detail).await
+            AuthCalls::new(globals)?.show_user(name, detail).await
         }
         Some(UserCommand::List { words }) => {
             let [] = names(&words, "user list command requires no arguments")?;
-            let mut session = Session::new(globals)?;
-            let response = session.call(AuthApi::user_list, wire::AuthUserListRequest {}).await?;
-            session.print(&response, AuthContent::Users(response.users.clone()))
+            let mut calls = AuthCalls::new(globals)?;
+            let response = calls.call(AuthApi::user_list, wire::AuthUserListRequest {}).await?;
+            calls.print(&response, AuthContent::Users(response.users.clone()))
         }
         Some(UserCommand::Passwd { words, interactive }) => {
             let [name] = names(&words, &needs("passwd command", "user name"))?;
@@ -175,13 +177,13 @@ pub(crate) async fn run_role(
         }
         Some(RoleCommand::Get { words }) => {
             let [role] = names(&words, &needs("get", "role name"))?;
-            Session::new(globals)?.show_role(role).await
+            AuthCalls::new(globals)?.show_role(role).await
         }
         Some(RoleCommand::List { words }) => {
             let [] = names(&words, "role list command requires no arguments")?;
-            let mut session = Session::new(globals)?;
-            let response = session.call(AuthApi::role_list, wire::AuthRoleListRequest {}).await?;
-            session.print(&response, AuthContent::Roles(response.roles.clone()))
+            let mut calls = AuthCalls::new(globals)?;
+            let response = calls.call(AuthApi::role_list, wire::AuthRoleListRequest {}).await?;
+            calls.print(&response, AuthContent::Roles(response.roles.clone()))
         }
         Some(RoleCommand::GrantPermission { words, prefix, from_key }) => {
             let [name, kind, key, rest @ ..] = &words[..] else {
@@ -262,24 +264,24 @@ async fn change<Q: Clone, R: Message>(
     request: Q,
     done: String,
 ) -> Result<(), Failure> {
-    let mut session = Session { kind: RequestKind::Write, ..Session::new(globals)? };
-    session.output.reject_table()?;
-    let response = session.call(method, request).await?;
-    session.print(&response, AuthContent::Done(done))
+    let mut calls = AuthCalls { kind: RequestKind::Write, ..AuthCalls::new(globals)? };
+    calls.output.reject_table()?;
+    let response = calls.call(method, request).await?;
+    calls.print(&response, AuthContent::Done(done))
 }
 
 /// The connection and the output of one command.
-struct Session {
+struct AuthCalls {
     servers: Servers,
     output: Output,
     kind: RequestKind,
 }
 
-impl Session {
-    fn new(globals: &GlobalFlags) -> Result<Session, Failure> {
+impl AuthCalls {
+    fn new(globals: &GlobalFlags) -> Result<AuthCalls, Failure> {
         let settings = Settings::resolve(globals)?;
         let servers = Servers::new(&settings, &settings.endpoints)?;
-        Ok(Session { servers, output: settings.output, kind: RequestKind::Idempotent })
+        Ok(AuthCalls { servers, output: settings.output, kind: RequestKind::Idempotent })
     }
 
     async fn call<Q: Clone, R>(

@@ -20,7 +20,7 @@ use crate::connection::{Connection, RequestKind, Servers};
 use crate::failure::{Failure, RetryPolicy};
 use crate::print::{Format, format_size, unsupported};
 use crate::settings::Settings;
-use crate::terminal::{self, Progress};
+use crate::terminal::{self, ProgressBar};
 
 /// The number of results that one request asks for.
 const PAGE_SIZE: usize = 1000;
@@ -81,7 +81,7 @@ pub(crate) async fn run_find(globals: &GlobalFlags, args: &FindArgs) -> Result<(
         ..SearchRequest::default()
     };
 
-    let mut progress = Progress::new();
+    let mut progress = ProgressBar::new();
     let mut examined = 0;
     loop {
         request.limit = pages.size();
@@ -90,7 +90,7 @@ pub(crate) async fn run_find(globals: &GlobalFlags, args: &FindArgs) -> Result<(
 
         for found in step.matches {
             // This erases the bar.
-            progress = Progress::new();
+            progress = ProgressBar::new();
             let mut fields = version_fields(found.version.unwrap_or_default());
             fields["key"] = base64(&found.key);
             let mut line = pages.display(&found.key);

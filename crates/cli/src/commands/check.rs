@@ -22,7 +22,7 @@ use crate::connection::{RequestKind, Servers, fetch_page, run_request};
 use crate::failure::{ExitKind, Failure};
 use crate::request::get_prefix;
 use crate::settings::Settings;
-use crate::terminal::{self, Progress};
+use crate::terminal::{self, ProgressBar};
 
 /// A workload.
 struct Load {
@@ -319,7 +319,7 @@ impl Writers {
 
     /// Writes keys for `time`, at a rate of up to `per_second`.
     async fn write_for(&mut self, time: Duration, per_second: u32) {
-        let mut progress = Progress::new();
+        let mut progress = ProgressBar::new();
         let end = Instant::now() + time;
         let mut due = Instant::now();
         while due < end {
@@ -334,7 +334,7 @@ impl Writers {
 
     /// Writes a number of keys as fast as possible.
     async fn write(&mut self, keys: u64) {
-        let mut progress = Progress::new();
+        let mut progress = ProgressBar::new();
         while self.sent < keys {
             self.write_one().await;
             progress.show(self.sent as f64 / keys as f64);

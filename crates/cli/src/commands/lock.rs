@@ -9,7 +9,7 @@ use tokio::signal::unix::SignalKind;
 use tokio::time::{Duration, sleep};
 
 use super::process::{self, ShutdownSignals};
-use super::queue::{Contender, Session, interrupted, lost};
+use super::queue::{Contender, ContenderLease, interrupted, lost};
 use super::{bad_arguments, bytes, print_response};
 use crate::args::{GlobalFlags, LockArgs};
 use crate::failure::{ExitKind, Failure};
@@ -70,7 +70,7 @@ pub(crate) async fn run(globals: &GlobalFlags, args: &LockArgs) -> Result<(), Fa
 async fn run_command(
     command: &[OsString],
     own: &RangeResponse,
-    session: &mut Session,
+    session: &mut ContenderLease,
     signals: &mut ShutdownSignals,
 ) -> Result<(), Failure> {
     let revision = own.header.as_ref().map_or(0, |header| header.revision);

@@ -45,9 +45,9 @@ pub(crate) struct Contender {
 }
 
 /// The lease of a contender. It must be renewed as long as the contender waits or holds the lock.
-pub(crate) struct Session(KeepAlive);
+pub(crate) struct ContenderLease(KeepAlive);
 
-impl Session {
+impl ContenderLease {
     /// Keeps the lease alive. Returns when the lease is lost.
     pub(crate) async fn until_lost(&mut self) {
         loop {
@@ -73,7 +73,7 @@ impl Contender {
         name: &[u8],
         value: &[u8],
         ttl: i64,
-    ) -> Result<(Contender, Session), Failure> {
+    ) -> Result<(Contender, ContenderLease), Failure> {
         let mut servers = Servers::new(settings, &settings.endpoints)?;
         // If the response is lost, the orphaned lease simply expires.
         let granted = servers.request(RequestKind::Idempotent, async |connection| {
@@ -91,7 +91,7 @@ impl Contender {
             Contender { settings, servers, lease: granted.id, prefix, key, create_revision: 0 };
 
         contender.put(value).await?;
-        Ok((contender, Session(session)))
+        Ok((contender, ContenderLease(session)))
     }
 
     /// Creates the key. If the response is lost, the retry finds the existing key.

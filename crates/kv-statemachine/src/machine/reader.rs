@@ -16,7 +16,7 @@ use crate::watch::WatchHub;
 
 /// Gives other threads views of the store's latest state. Clones read the same store.
 #[derive(Clone)]
-pub struct KvReader(Arc<Shared>);
+pub struct KvReader(Arc<ReaderState>);
 
 impl fmt::Debug for KvReader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -24,7 +24,7 @@ impl fmt::Debug for KvReader {
     }
 }
 
-struct Shared {
+struct ReaderState {
     latest: LatestView,
     watch_hub: Arc<WatchHub>,
     auth_observer: OnceLock<AuthObserver>,
@@ -39,7 +39,7 @@ impl KvReader {
     pub(crate) fn new(first: KvView) -> KvReader {
         let latest = LatestView::new(first);
         let watch_hub = Arc::new(WatchHub::new(latest.clone()));
-        KvReader(Arc::new(Shared {
+        KvReader(Arc::new(ReaderState {
             latest,
             watch_hub,
             auth_observer: OnceLock::new(),

@@ -19,8 +19,8 @@ use bytes::{Buf, BufMut, Bytes};
 use prost::Message as _;
 
 use crate::frame::{
-    ForwardOutcome, ForwardRejection, Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader,
-    SnapshotProgress, TraceContext, TracedWrite,
+    ForwardOutcome, ForwardRejection, Frame, FrameBody, SnapshotChunk, SnapshotHeader,
+    SnapshotProgress, TraceContext, TracedWrite, TransferStatus,
 };
 
 pub use balsa_proto::append::MAX_ENTRIES;
@@ -333,9 +333,9 @@ fn snapshot_chunk_to_wire(chunk: &SnapshotChunk) -> wire::SnapshotChunk {
 fn snapshot_progress_to_wire(progress: &SnapshotProgress) -> wire::SnapshotProgress {
     use wire::snapshot_progress::State;
     let state = match progress.progress {
-        Progress::Receiving => State::Receiving,
-        Progress::Complete => State::Complete,
-        Progress::Failed => State::Failed,
+        TransferStatus::Receiving => State::Receiving,
+        TransferStatus::Complete => State::Complete,
+        TransferStatus::Failed => State::Failed,
     };
     wire::SnapshotProgress {
         id: Some(transfer_to_wire(progress.id)),
@@ -558,9 +558,9 @@ fn snapshot_progress_from_wire(
     use wire::snapshot_progress::State;
     let state = match progress.state() {
         State::Unspecified => return Err(DecodeError::Missing("the state of a snapshot")),
-        State::Receiving => Progress::Receiving,
-        State::Complete => Progress::Complete,
-        State::Failed => Progress::Failed,
+        State::Receiving => TransferStatus::Receiving,
+        State::Complete => TransferStatus::Complete,
+        State::Failed => TransferStatus::Failed,
     };
     let chunks = number(progress.chunks, "a number of chunks")?;
     Ok(SnapshotProgress { id: transfer_from_wire(progress.id)?, chunks, progress: state })

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::counters::PeerCounters;
 use super::dial::LaneSession;
-use super::shared::Shared;
+use super::shared::TransportState;
 use crate::Backoff;
 use crate::address::PeerAddress;
 use crate::frame::Lane;
@@ -37,7 +37,7 @@ pub(crate) type OpenChannel = Arc<Mutex<Option<(Channel, Welcome)>>>;
 /// The task of a lane.
 pub(crate) struct LaneTask {
     /// What all tasks of the transport share.
-    pub shared: Arc<Shared>,
+    pub shared: Arc<TransportState>,
     /// The peer.
     pub peer: NodeId,
     /// The peer's name in log messages.

@@ -13,7 +13,7 @@ use tokio_util::task::TaskTracker;
 
 use super::counters::PeerCounters;
 use super::lane::{LaneQueue, LaneTask, OpenChannel, PushOutcome};
-use super::shared::Shared;
+use super::shared::TransportState;
 use crate::address::PeerAddress;
 use crate::codec;
 use crate::frame::{Frame, Lane};
@@ -54,7 +54,7 @@ struct LaneHandle {
 impl Link {
     /// Starts to connect to the peer.
     pub(crate) fn open(
-        shared: &Arc<Shared>,
+        shared: &Arc<TransportState>,
         peer: &Peer,
         stop: CancellationToken,
         tasks: &TaskTracker,
@@ -103,7 +103,7 @@ impl Link {
     }
 
     /// Queues a frame, or drops it and reports that.
-    pub(crate) fn send(&self, shared: &Shared, frame: &Frame) {
+    pub(crate) fn send(&self, shared: &TransportState, frame: &Frame) {
         self.frames_sent.fetch_add(1, Ordering::Relaxed);
         let wire = codec::frame_to_wire(frame);
         let bytes = prost::Message::encoded_len(&wire);
@@ -128,7 +128,7 @@ impl Link {
     }
 
     /// Checks whether the peer's process still exists. One check runs at a time.
-    pub(crate) async fn probe(&self, shared: &Shared) {
+    pub(crate) async fn probe(&self, shared: &TransportState) {
         if self.probing.swap(true, Ordering::AcqRel) {
             return;
         }

@@ -70,7 +70,7 @@ pub use dial::connect_as_client;
 use counters::Counters;
 use link::Link;
 use server::PeerPort;
-use shared::Shared;
+use shared::TransportState;
 
 /// The listen backlog of the peer port.
 const BACKLOG: u32 = 128;
@@ -177,7 +177,7 @@ struct Port {
 
 /// The links to all peers.
 struct Links {
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
     runtime: Handle,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -340,7 +340,7 @@ impl Transport for GrpcTransport {
     async fn connect(&self, identity: Identity, events: EventSink) {
         let counters = Arc::clone(&self.counters);
         let links = Links {
-            shared: Arc::new(Shared::new(identity, self.options.clone(), events, counters)),
+            shared: Arc::new(TransportState::new(identity, self.options.clone(), events, counters)),
             runtime: Handle::current(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),

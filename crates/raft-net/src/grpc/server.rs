@@ -34,7 +34,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use super::calls::{Method, to_status};
 use super::counters::{Counters, PeerCounters};
 use super::headers::CheckedHeaders;
-use super::shared::{OpenStream, Shared};
+use super::shared::{OpenStream, TransportState};
 use super::{ContainedExecutor, Options, message_limit};
 use crate::codec::{self, DecodeError};
 use crate::frame::{Frame, FrameBody, Lane};
@@ -54,7 +54,7 @@ type ReplyStream = ReceiverStream<Result<wire::LaneReply, Status>>;
 /// Accepts the lanes of peers.
 #[derive(Clone)]
 struct LaneAcceptor {
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
     service: Arc<PeerService>,
     /// Closes all streams.
     stop: CancellationToken,
@@ -131,7 +131,7 @@ impl LaneAcceptor {
 
 /// A lane from a peer.
 struct InboundLane {
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
     counters: Arc<PeerCounters>,
     stream: OpenStream,
     peer: Identity,
@@ -235,7 +235,7 @@ impl PeerPort {
     pub(crate) fn new(
         options: &Options,
         service: Arc<PeerService>,
-        shared: Option<Arc<Shared>>,
+        shared: Option<Arc<TransportState>>,
         counters: Arc<Counters>,
         tasks: &TaskTracker,
         stop: &CancellationToken,

@@ -24,8 +24,8 @@ const MAX_ADDRESSES: usize = 16;
 /// use any id. Further nodes can be reached only at their addresses in the membership.
 const MAX_NODES: usize = 64;
 
-/// The shared state.
-pub(crate) struct Shared {
+/// The state that the transport, its links and its server share.
+pub(crate) struct TransportState {
     /// This node.
     pub identity: Identity,
     /// The settings.
@@ -45,14 +45,14 @@ pub(crate) struct Shared {
     rejections: Mutex<BTreeMap<(NodeId, bool), HandshakeError>>,
 }
 
-impl Shared {
+impl TransportState {
     pub(crate) fn new(
         identity: Identity,
         options: Options,
         events: EventSink,
         counters: Arc<Counters>,
-    ) -> Shared {
-        Shared {
+    ) -> TransportState {
+        TransportState {
             identity,
             options,
             processes: PeerProcesses::default(),
@@ -135,7 +135,7 @@ impl Shared {
 
     /// Records an open stream from or to a peer, until the guard is dropped. All events from the
     /// stream must be passed to the node before that.
-    pub(crate) fn opened(self: &Arc<Shared>, peer: &Identity) -> OpenStream {
+    pub(crate) fn opened(self: &Arc<TransportState>, peer: &Identity) -> OpenStream {
         let opened = self.processes.opened(peer.node, peer.incarnation, peer.storage_id);
         if opened.first {
             self.emit(TransportEvent::PeerConnected {
@@ -158,7 +158,7 @@ impl Shared {
 
 /// A stream that is open.
 pub(crate) struct OpenStream {
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
     peer: NodeId,
     incarnation: Incarnation,
     cut: CancellationToken,

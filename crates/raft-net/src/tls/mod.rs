@@ -73,9 +73,9 @@ type CountedSocket = InspectReader<Socket, Box<dyn FnMut(&[u8]) + Send>>;
 /// Accepts and opens TLS connections with the current contents of some files. Clones share
 /// everything, and are equal.
 #[derive(Clone)]
-pub struct Tls(Arc<Shared>);
+pub struct Tls(Arc<TlsState>);
 
-struct Shared {
+struct TlsState {
     config: TlsConfig,
     loaded: watch::Receiver<Arc<HandshakeConfig>>,
     /// Why the files are not in use, if they are not.
@@ -133,7 +133,7 @@ impl Tls {
         let rejected = AtomicU64::new(0);
         let turns = Arc::default();
         let runtime = Some(runtime);
-        Ok(Tls(Arc::new(Shared { config, loaded, reload_error, rejected, turns, runtime })))
+        Ok(Tls(Arc::new(TlsState { config, loaded, reload_error, rejected, turns, runtime })))
     }
 
     /// The current state.
@@ -247,7 +247,7 @@ impl fmt::Debug for Tls {
     }
 }
 
-impl Drop for Shared {
+impl Drop for TlsState {
     fn drop(&mut self) {
         // A plain drop would block, which panics in a task.
         if let Some(runtime) = self.runtime.take() {

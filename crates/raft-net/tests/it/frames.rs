@@ -6,8 +6,8 @@ use balsa_raft_core::{
 };
 use balsa_raft_net::codec::MAX_NUMBER;
 use balsa_raft_net::{
-    ForwardOutcome, ForwardRejection, Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader,
-    SnapshotProgress,
+    ForwardOutcome, ForwardRejection, Frame, FrameBody, SnapshotChunk, SnapshotHeader,
+    SnapshotProgress, TransferStatus,
 };
 use balsa_raft_storage::Chunk;
 use bytes::Bytes;
@@ -104,8 +104,12 @@ fn forward_outcome() -> impl Strategy<Value = ForwardOutcome> {
     ]
 }
 
-fn progress() -> impl Strategy<Value = Progress> {
-    prop::sample::select(vec![Progress::Receiving, Progress::Complete, Progress::Failed])
+fn progress() -> impl Strategy<Value = TransferStatus> {
+    prop::sample::select(vec![
+        TransferStatus::Receiving,
+        TransferStatus::Complete,
+        TransferStatus::Failed,
+    ])
 }
 
 fn chunk() -> impl Strategy<Value = Chunk> {

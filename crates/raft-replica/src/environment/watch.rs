@@ -19,13 +19,13 @@ pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
 
 /// Changes the value. Dropping it closes the channel.
 #[derive(Debug)]
-pub struct Sender<T>(Arc<Shared<T>>);
+pub struct Sender<T>(Arc<Channel<T>>);
 
 impl<T> Sender<T> {
     /// Creates a channel without receivers.
     pub fn new(value: T) -> Sender<T> {
         let state = RwLock::new(State { value, version: 0, is_closed: false });
-        Sender(Arc::new(Shared { state, changed: Notify::new() }))
+        Sender(Arc::new(Channel { state, changed: Notify::new() }))
     }
 
     /// A receiver that has seen the current value.
@@ -72,7 +72,7 @@ impl<T> Drop for Sender<T> {
 /// Reads the value, and waits for changes. Its methods are cancel safe.
 #[derive(Debug)]
 pub struct Receiver<T> {
-    shared: Arc<Shared<T>>,
+    shared: Arc<Channel<T>>,
     /// The version that this receiver has seen.
     seen: u64,
 }
@@ -163,7 +163,7 @@ impl<T> Deref for Ref<'_, T> {
 pub struct Closed;
 
 #[derive(Debug)]
-struct Shared<T> {
+struct Channel<T> {
     state: RwLock<State<T>>,
     changed: Notify,
 }
@@ -176,7 +176,7 @@ struct State<T> {
     is_closed: bool,
 }
 
-impl<T> Shared<T> {
+impl<T> Channel<T> {
     fn read(&self) -> RwLockReadGuard<'_, State<T>> {
         self.state.read().unwrap_or_else(recover)
     }

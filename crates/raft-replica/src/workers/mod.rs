@@ -41,7 +41,7 @@ pub use traces::{Span, Trace};
 
 use crate::environment::{Environment, Thread, watch};
 use crate::error::NodeError;
-use shared::{Clock, Shared, WorkerThread, WorkerThreadHandle, start_raft_thread};
+use shared::{Clock, WorkerContext, WorkerThread, WorkerThreadHandle, start_raft_thread};
 
 /// A value that the replica keeps until it has completed a request, even if the caller has given
 /// up. With a permit in it, a caller's limit also covers the requests that it has cancelled.
@@ -49,7 +49,7 @@ pub type Guard = Arc<dyn Send + Sync>;
 
 /// The running workers of a replica. Dropping this stops them; [`WorkerSet::stop`] also waits.
 pub struct WorkerSet<R> {
-    shared: Arc<Shared<R>>,
+    shared: Arc<WorkerContext<R>>,
     outcome: watch::Receiver<Option<Result<(), NodeError>>>,
 }
 
@@ -77,7 +77,7 @@ impl<R: Send + 'static> WorkerSet<R> {
         let clock = Clock::start(environment);
         let (workers, found) = Workers::open(config, stores, clock.now())?;
         let Workers { raft, log, apply, fetch, snapshot } = workers;
-        let shared = Arc::new(Shared::new(clock, raft, &config.limits, observer));
+        let shared = Arc::new(WorkerContext::new(clock, raft, &config.limits, observer));
         let (sender, outcome) = watch::channel(None);
 
         let start_threads = || {
@@ -172,7 +172,7 @@ impl<R> Drop for WorkerSet<R> {
 /// cancel it: its write may still be applied. The replica may do some of its work on the caller's
 /// thread while the call is polled.
 pub struct WorkerHandle<R> {
-    shared: Arc<Shared<R>>,
+    shared: Arc<WorkerContext<R>>,
 }
 
 impl<R> fmt::Debug for WorkerHandle<R> {
@@ -396,7 +396,7 @@ impl CallError {
 
 /// Wakes the Raft worker's own thread if a call is dropped before it has run the worker. The
 /// dropping thread may hold locks, so it must not run the worker itself.
-struct WakeRaft<'a, R>(&'a Shared<R>);
+struct WakeRaft<'a, R>(&'a WorkerContext<R>);
 
 impl<R> Drop for WakeRaft<'_, R> {
     fn drop(&mut self) {
@@ -419,7 +419,7 @@ pub async fn yield_now() {
 
 /// Waits for the end of a replica.
 struct Supervisor<R> {
-    shared: Arc<Shared<R>>,
+    shared: Arc<WorkerContext<R>>,
     outcome: watch::Sender<Option<Result<(), NodeError>>>,
 }
 

@@ -124,7 +124,7 @@ struct Raft {
 }
 
 /// The data that the threads of a replica share.
-pub(crate) struct Shared<R> {
+pub(crate) struct WorkerContext<R> {
     pub environment: Environment,
     /// The clock of all workers.
     clock: Clock,
@@ -156,17 +156,17 @@ pub(crate) struct Shared<R> {
     tracer: Option<Mutex<Tracer>>,
 }
 
-impl<R> Shared<R> {
+impl<R> WorkerContext<R> {
     /// The state at startup: no callers, and no transport yet.
     pub(crate) fn new(
         clock: Clock,
         raft_worker: RaftWorker,
         limits: &DriverLimits,
         observer: Arc<dyn Observer>,
-    ) -> Shared<R> {
+    ) -> WorkerContext<R> {
         let Status { role, hard_state, leader, .. } = raft_worker.status();
         let inboxes = Inboxes { raft: RaftInbox::at_start(), ..Inboxes::default() };
-        Shared {
+        WorkerContext {
             environment: clock.environment.clone(),
             clock,
             inboxes: Mutex::new(inboxes),
@@ -192,7 +192,7 @@ impl<R> Shared<R> {
         assert!(self.transport.set(transport).is_ok(), "a replica has one transport");
     }
 
-    /// Makes the calling thread the one that [`Shared::wake`] wakes for this worker.
+    /// Makes the calling thread the one that [`WorkerContext::wake`] wakes for this worker.
     fn register_thread(&self, worker: Worker) -> Parker {
         let parker = Parker::new(&self.environment);
         let set = self.threads[worker as usize].set(parker.clone());
@@ -348,8 +348,8 @@ impl<R> Shared<R> {
         });
     }
 
-    /// Like [`Shared::run_raft`], but waits if another thread is running the worker, since that
-    /// thread may have read the clock before a timer was due. Returns whether there was work.
+    /// Like [`WorkerContext::run_raft`], but waits if another thread is running the worker, since
+    /// that thread may have read the clock before a timer was due. Returns whether there was work.
     fn wait_and_run_raft(&self) -> bool {
         self.run_raft_with(|| Some(lock(&self.raft_buffers)))
     }
@@ -503,7 +503,7 @@ impl<R> Shared<R> {
 ///
 /// If the thread cannot be spawned.
 pub(crate) fn start_raft_thread<R: Send + 'static>(
-    shared: &Arc<Shared<R>>,
+    shared: &Arc<WorkerContext<R>>,
 ) -> io::Result<Thread<()>> {
     let environment = &shared.environment;
     let shared = Arc::clone(shared);
@@ -520,7 +520,7 @@ pub(crate) fn start_raft_thread<R: Send + 'static>(
 
 /// The thread of a worker that blocks on a disk.
 pub(crate) struct WorkerThread<R> {
-    shared: Arc<Shared<R>>,
+    shared: Arc<WorkerContext<R>>,
     name: Worker,
     worker: Box<dyn AnyWorker<R>>,
     buffers: Buffers<R>,
@@ -565,7 +565,7 @@ impl<R: Send + 'static> WorkerThread<R> {
     ///
     /// If the thread cannot be spawned.
     pub(crate) fn start(
-        shared: &Arc<Shared<R>>,
+        shared: &Arc<WorkerContext<R>>,
         name: Worker,
         worker: Box<dyn AnyWorker<R>>,
     ) -> io::Result<WorkerThreadHandle<R>> {
@@ -682,7 +682,7 @@ impl<R> WorkerThread<R> {
 }
 
 /// Stops the other threads when this one exits or panics.
-struct StopOthers<R>(Arc<Shared<R>>);
+struct StopOthers<R>(Arc<WorkerContext<R>>);
 
 impl<R> Drop for StopOthers<R> {
     fn drop(&mut self) {

@@ -62,7 +62,7 @@ use crate::error::StorageError;
 use crate::files::{Files, scaled};
 use crate::log_factory::{LogDirectory, LogFactory, LogLoss, ReadOnlyLog, SalvagedLog};
 use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
-use crate::progress::{Progress, ProgressFile};
+use crate::progress::{LogProgress, ProgressFile};
 
 pub use self::frame::SECTOR;
 
@@ -119,7 +119,7 @@ impl LogFactory for SegmentLogFactory {
     fn open_read_only(&self, directory: &LogDirectory) -> Result<ReadOnlyLog, StorageError> {
         let files = &*directory.files;
         let storage_id = directory.id.storage_id;
-        let Progress { synced, committed } = ProgressFile::open(files, storage_id)?.current();
+        let LogProgress { synced, committed } = ProgressFile::open(files, storage_id)?.current();
         let (Recovery { hard_state, log, index, cut_off_bytes, .. }, _) =
             recovery::scan(files, storage_id, synced)?;
         Ok(read_only(RecoveredLog { hard_state, log, committed, cut_off_bytes }, index))
@@ -155,7 +155,7 @@ impl LogFactory for SegmentLogFactory {
     ) -> Result<Option<SalvagedLog>, StorageError> {
         let files = &*directory.files;
         let storage_id = directory.id.storage_id;
-        let Progress { synced, committed } = ProgressFile::open(files, storage_id)?.current();
+        let LogProgress { synced, committed } = ProgressFile::open(files, storage_id)?.current();
         let salvage = Salvage::read(files, storage_id, start)?;
 
         let is_complete = salvage.is_complete(synced);
@@ -252,13 +252,13 @@ impl SegmentLog {
         let files = &*directory.files;
         let storage_id = directory.id.storage_id;
         let mut progress = ProgressFile::open(files, storage_id)?;
-        let Progress { synced, committed } = progress.current();
+        let LogProgress { synced, committed } = progress.current();
         let Recovery { hard_state, log, index, segments, end, chain, has_marker, cut_off_bytes } =
             recovery::recover(files, storage_id, synced)?;
         let last_frame = chain.next_seq - 1;
         planted!(MarksEndOnlyAfterWrite, let last_frame = synced);
 
-        progress.raise(files, Progress { synced: last_frame, committed })?;
+        progress.raise(files, LogProgress { synced: last_frame, committed })?;
 
         let committed = committed.clamp(log.base().index, log.last().index);
         let mut store = SegmentLog {
@@ -355,7 +355,7 @@ impl SegmentLog {
         let synced = self.chain.next_seq - 1;
         let committed = self.log.last().index;
         let committed = committed.min(self.committed);
-        self.progress.raise(&*self.directory.files, Progress { synced, committed })
+        self.progress.raise(&*self.directory.files, LogProgress { synced, committed })
     }
 
     /// Syncs the group that was just written, so that it can be reported as durable.

@@ -216,18 +216,18 @@ struct Digest {
 
 /// How far a member has come with a mark.
 #[derive(Clone, Copy)]
-enum Progress {
+enum DigestProgress {
     Expected,
     Hashing,
     Done(Digest),
 }
 
-impl Progress {
+impl DigestProgress {
     fn encode(self) -> Bytes {
         match self {
-            Progress::Expected => Bytes::new(),
-            Progress::Hashing => Bytes::from_static(&[0]),
-            Progress::Done(Digest { index, version, hash }) => {
+            DigestProgress::Expected => Bytes::new(),
+            DigestProgress::Hashing => Bytes::from_static(&[0]),
+            DigestProgress::Done(Digest { index, version, hash }) => {
                 [&index.0.to_be_bytes()[..], &version.to_be_bytes(), &hash.to_be_bytes()]
                     .concat()
                     .into()
@@ -235,11 +235,11 @@ impl Progress {
         }
     }
 
-    fn decode(mut bytes: Bytes) -> Result<Progress, PeerError> {
+    fn decode(mut bytes: Bytes) -> Result<DigestProgress, PeerError> {
         match bytes.len() {
-            0 => Ok(Progress::Expected),
-            1 => Ok(Progress::Hashing),
-            28 => Ok(Progress::Done(Digest {
+            0 => Ok(DigestProgress::Expected),
+            1 => Ok(DigestProgress::Hashing),
+            28 => Ok(DigestProgress::Done(Digest {
                 index: Index(bytes.get_u64()),
                 version: bytes.get_u32(),
                 hash: bytes.get_u128(),
@@ -264,26 +264,28 @@ impl<R: Send + 'static> Participant<R> {
         let mut interval = MIN_POLL_INTERVAL;
         loop {
             match self.call(GET_DIGEST).await? {
-                Progress::Done(digest) => return Ok(digest),
-                Progress::Expected if start.elapsed() > self.timeout() => {
+                DigestProgress::Done(digest) => return Ok(digest),
+                DigestProgress::Expected if start.elapsed() > self.timeout() => {
                     return Err(PeerError::Failed("it is too far behind the leader".to_owned()));
                 }
-                Progress::Expected | Progress::Hashing => self.node.sleep(interval).await,
+                DigestProgress::Expected | DigestProgress::Hashing => {
+                    self.node.sleep(interval).await
+                }
             }
             interval = MAX_POLL_INTERVAL.min(interval * 2);
         }
     }
 
-    async fn call(&self, method: &'static str) -> Result<Progress, PeerError> {
+    async fn call(&self, method: &'static str) -> Result<DigestProgress, PeerError> {
         let request = Bytes::copy_from_slice(&self.mark.encode());
         if self.peer.id == self.node.member {
-            return Progress::decode(self.own_digests.call(method, &request)?);
+            return DigestProgress::decode(self.own_digests.call(method, &request)?);
         }
 
         let lineage = self.node.lineage;
         let sender = self.node.member;
         let call = ApplicationCall { lineage, sender, method, request, timeout: self.timeout() };
-        Progress::decode(self.node.peers.call_at(&self.peer.addresses, call).await?)
+        DigestProgress::decode(self.node.peers.call_at(&self.peer.addresses, call).await?)
     }
 
     fn timeout(&self) -> Duration {
@@ -303,7 +305,7 @@ pub(crate) struct Digests {
 
 struct Request {
     mark: Mark,
-    progress: Result<Progress, String>,
+    progress: Result<DigestProgress, String>,
 }
 
 impl Digests {
@@ -327,22 +329,23 @@ impl Digests {
             Some(known) if known.mark == mark => known.progress.clone(),
             _ if method == GET_DIGEST => Err("it has restarted".to_owned()),
             // A caller that gives up and repeats must not pile up work.
-            Some(Request { progress: Ok(Progress::Hashing), .. }) => {
+            Some(Request { progress: Ok(DigestProgress::Hashing), .. }) => {
                 Err("it is still busy with an earlier comparison".to_owned())
             }
             _ => {
-                requests.insert(mark.sender, Request { mark, progress: Ok(Progress::Expected) });
-                Ok(Progress::Expected)
+                requests
+                    .insert(mark.sender, Request { mark, progress: Ok(DigestProgress::Expected) });
+                Ok(DigestProgress::Expected)
             }
         };
-        progress.map(Progress::encode).map_err(PeerError::Failed)
+        progress.map(DigestProgress::encode).map_err(PeerError::Failed)
     }
 
     /// Begins to hash the state, if `entry` is a mark that is expected. The state must have applied
     /// exactly the entries up to that one.
     pub(crate) fn reach_mark<S: StateMachine>(self: &Arc<Self>, entry: &Entry, state: &S) {
         let Some(mark) = Mark::decode(&entry.payload) else { return };
-        if !self.update(mark, Ok(Progress::Hashing)) {
+        if !self.update(mark, Ok(DigestProgress::Hashing)) {
             return;
         }
 
@@ -357,13 +360,13 @@ impl Digests {
         self.tasks.spawn(async move {
             let hash = hashing.await.unwrap_or_else(|panic| Err(panic.into()));
             let progress =
-                hash.map(|hash| Progress::Done(Digest { index, version: S::VERSION, hash }));
+                hash.map(|hash| DigestProgress::Done(Digest { index, version: S::VERSION, hash }));
             digests.update(mark, progress.map_err(|error| error.to_string()));
         });
     }
 
     /// Records the progress with a mark. Returns whether the mark is expected.
-    fn update(&self, mark: Mark, progress: Result<Progress, String>) -> bool {
+    fn update(&self, mark: Mark, progress: Result<DigestProgress, String>) -> bool {
         let mut requests = lock(&self.requests);
         let request = requests.get_mut(&mark.sender).filter(|request| request.mark == mark);
         request.map(|request| request.progress = progress).is_some()

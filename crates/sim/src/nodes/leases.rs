@@ -59,12 +59,12 @@ async fn lock_in_process(world: &World, node: &Node, ttl: Duration) -> Result<()
     let id = str::from_utf8(&lock.key()[LOCK.len() + 1..]).expect("a lock's key is text");
     let lease = i64::from_str_radix(id, 16).map(LeaseId).expect("a lock's key ends with its lease");
 
-    let session = Session { world, history: node.history, lease };
+    let held = HeldLease { world, history: node.history, lease };
     world.history(node.history).extend_lease(lease, Duration::MAX);
-    session.acquired(node);
+    held.acquired(node);
     let _ = timeout(world.duration(0, 2000), lock.lost()).await;
 
-    drop(session);
+    drop(held);
     lock.release().await
 }
 
@@ -72,17 +72,17 @@ async fn lock_in_process(world: &World, node: &Node, ttl: Duration) -> Result<()
 async fn lock_remotely(world: &World, node: &Node, ttl: Duration) -> Result<(), Error> {
     let sent = world.now();
     let lease = node.call(node.client.grant_lease(ttl)).await?.lease;
-    let session = Session { world, history: node.history, lease };
+    let held = HeldLease { world, history: node.history, lease };
     world.history(node.history).extend_lease(lease, sent + promised(world, ttl));
 
     let work = async {
         let put = PutRequest { lease, ..PutRequest::new(format!("{LEASE_KEYS}{lease:x}"), "") };
         node.call(node.client.put_with(put)).await?;
-        session.hold_lock().await
+        held.hold_lock().await
     };
     tokio::select! {
         biased;
-        () = session.renew(ttl) => return Ok(()),
+        () = held.renew(ttl) => return Ok(()),
         result = work => result?,
     }
 
@@ -92,22 +92,22 @@ async fn lock_remotely(world: &World, node: &Node, ttl: Duration) -> Result<(), 
         tokio::time::sleep(ttl).await;
         return Ok(());
     }
-    let node = session.any_member()?;
-    drop(session);
+    let node = held.any_member()?;
+    drop(held);
     node.call(node.client.revoke_lease(lease)).await.map(drop)
 }
 
 /// A client relies on a lease until this is dropped.
-struct Session<'a> {
+struct HeldLease<'a> {
     world: &'a World,
     history: HistoryId,
     lease: LeaseId,
 }
 
-impl Session<'_> {
+impl HeldLease<'_> {
     /// Renews the lease until it has ended.
     async fn renew(&self, ttl: Duration) {
-        let Session { world, lease, .. } = *self;
+        let HeldLease { world, lease, .. } = *self;
         loop {
             tokio::time::sleep(ttl / 4).await;
             let Ok(node) = self.any_member() else { continue };
@@ -158,7 +158,7 @@ impl Session<'_> {
     }
 
     fn acquired(&self, node: &Node) {
-        let Session { world, lease, .. } = *self;
+        let HeldLease { world, lease, .. } = *self;
         world.count("locks acquired");
         world.trace(node.machine, "response", format!("lease {lease:x} holds the lock"));
         world.check(node, |history| history.acquire(lease, world.now()));
@@ -169,7 +169,7 @@ impl Session<'_> {
     }
 }
 
-impl Drop for Session<'_> {
+impl Drop for HeldLease<'_> {
     fn drop(&mut self) {
         self.world.history(self.history).give_up_lease(self.lease);
     }

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   watch of all keys ─────────────────┐
-//!   polls: revision, leases, compaction ┴─▶ Session ─▶ queue of segments ─▶ archive
-//!   snapshots, on another connection ─────────────────────────────────────▶ archive
+//!   polls: revision, leases, compaction ┴─▶ Segmenter ─▶ queue of segments ─▶ archive
+//!   snapshots, on another connection ───────────────────────────────────────▶ archive
 //! ```
 //!
 //! A *session* lasts as long as its connection. Each begins by reading the last stored segment, so a

@@ -139,11 +139,11 @@ impl Recorder<'_> {
         let (queue, queued) = mpsc::unbounded_channel();
         let polls = Polls::new(self, &connection, is_balsa);
         let (observe, observations) = mpsc::unbounded_channel();
-        let session = Session::new(self, &polls, head, queue);
+        let segmenter = Segmenter::new(self, &polls, head, queue);
         let polling = polls.run(observe, source.compact_revision);
 
         // However the session ends, the segments in its queue are still stored.
-        let read = async { Ok(session.run(watch, polling, observations, is_due).await) };
+        let read = async { Ok(segmenter.run(watch, polling, observations, is_due).await) };
         let (ended, ()) = tokio::try_join!(read, self.store_segments(queued))?;
         ended.map(Some)
     }
@@ -272,7 +272,7 @@ async fn open_watch(
 }
 
 /// Turns events and observations into segments.
-struct Session<'a> {
+struct Segmenter<'a> {
     recorder: &'a Recorder<'a>,
     polls: &'a Polls<'a>,
     /// The last closed segment's number, with all that was received since.
@@ -293,14 +293,14 @@ struct Session<'a> {
     queue_space: Arc<Semaphore>,
 }
 
-impl<'a> Session<'a> {
+impl<'a> Segmenter<'a> {
     fn new(
         recorder: &'a Recorder<'a>,
         polls: &'a Polls<'a>,
         head: Head,
         queue: mpsc::UnboundedSender<QueuedSegment>,
-    ) -> Session<'a> {
-        Session {
+    ) -> Segmenter<'a> {
+        Segmenter {
             recorder,
             polls,
             head,

@@ -27,11 +27,11 @@ const PACE: Duration = Duration::from_millis(200);
 /// key and value. A failed write is not retried; the client moves on to the next node.
 pub struct Load {
     clients: JoinSet<Record>,
-    shared: Arc<Shared>,
+    shared: Arc<LoadState>,
 }
 
 #[derive(Default)]
-struct Shared {
+struct LoadState {
     must_stop: AtomicBool,
     /// Whether the clients pause between their writes now.
     is_paced: watch::Sender<bool>,
@@ -54,7 +54,7 @@ struct NodeListVersions {
     used: Vec<usize>,
 }
 
-impl Shared {
+impl LoadState {
     fn add_acknowledged(&self) {
         self.acknowledged.fetch_add(1, Ordering::Relaxed);
         lock(&self.times).push(Instant::now());
@@ -92,10 +92,10 @@ impl Load {
         clients: usize,
         timeout: Duration,
     ) -> Self {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(LoadState {
             nodes: Mutex::new(connections(endpoints)),
             versions: Mutex::new(NodeListVersions { current: 0, used: vec![0; clients] }),
-            ..Shared::default()
+            ..LoadState::default()
         });
         let mut running = JoinSet::new();
         for client in 0..clients {
@@ -188,7 +188,7 @@ async fn write_until_stopped(
     name: String,
     client: usize,
     timeout: Duration,
-    shared: Arc<Shared>,
+    shared: Arc<LoadState>,
 ) -> Record {
     let mut record = Record::default();
     let mut node = client;

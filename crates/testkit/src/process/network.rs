@@ -38,10 +38,10 @@ pub struct Network {
     /// For each node, the address that its peers dial and the address on which it listens.
     addresses: Vec<(SocketAddr, SocketAddr)>,
     relays: Vec<Option<JoinHandle<()>>>,
-    shared: Arc<Shared>,
+    shared: Arc<NetworkState>,
 }
 
-struct Shared {
+struct NetworkState {
     peer_urls: Vec<String>,
     links: watch::Sender<Links>,
     random: Mutex<Random>,
@@ -69,7 +69,7 @@ impl Network {
         let addresses: Vec<_> = (0..cluster.size())
             .map(|node| move_peer_port(&mut cluster.process(node).spec_mut().args))
             .collect();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(NetworkState {
             peer_urls: (0..cluster.size()).map(|node| cluster.peer_url(node)).collect(),
             links: watch::Sender::new(Links::new()),
             random: Mutex::new(Random::new(SEED)),
@@ -162,7 +162,7 @@ impl Drop for Network {
     }
 }
 
-impl Shared {
+impl NetworkState {
     /// Starts relaying a connection to node `to`, which listens at `listens_at`.
     async fn relay(self: Arc<Self>, mut incoming: TcpStream, to: usize, listens_at: SocketAddr) {
         let mut received = Vec::new();

@@ -14,7 +14,7 @@ use crate::connection::ClusterConnector;
 use crate::failure::{ExitKind, Failure};
 use crate::print::{Format, format_size, table};
 use crate::settings::Settings;
-use crate::terminal::{self, Progress};
+use crate::terminal::{self, ProgressBar};
 
 /// Runs a subcommand.
 ///
@@ -44,7 +44,7 @@ pub(crate) async fn run(globals: &GlobalFlags, command: BackupCommand) -> Result
         BackupCommand::Restore(args) => restore(&args).await,
         BackupCommand::Download { archive, file } => {
             let archive = Archive::at(&archive.location)?;
-            let mut bar = Progress::new();
+            let mut bar = ProgressBar::new();
             let snapshot = archive.download(&file, &mut |fraction| bar.show(fraction)).await?;
             drop(bar);
             terminal::print(format!("Snapshot {snapshot} saved at {}\n", file.display()).as_bytes())
@@ -148,7 +148,7 @@ async fn restore(args: &RestoreArgs) -> Result<(), Failure> {
         revision_bump: args.bump_revision,
     };
 
-    let mut bar = Progress::new();
+    let mut bar = ProgressBar::new();
     let restored = archive.restore(&request, &args.file, &mut |fraction| bar.show(fraction)).await;
     drop(bar);
 

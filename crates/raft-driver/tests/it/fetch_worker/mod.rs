@@ -11,7 +11,9 @@ use balsa_raft_core::{
 use balsa_raft_driver::DriverLimits;
 use balsa_raft_driver::fetch_worker::FetchWorker;
 use balsa_raft_driver::queues::{FetchInbox, FetchItem, Output};
-use balsa_raft_net::{Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader, SnapshotProgress};
+use balsa_raft_net::{
+    Frame, FrameBody, SnapshotChunk, SnapshotHeader, SnapshotProgress, TransferStatus,
+};
 use balsa_raft_storage::{AcceptAll, Chunk, LogWrite, RawStateMachine, SnapshotStore};
 use balsa_testkit::Random;
 use balsa_testkit::journal::Journal;
@@ -253,10 +255,10 @@ fn a_snapshot_of_a_later_term_replaces_one_that_is_being_received() {
             other => panic!("no report: {other:?}"),
         }
     };
-    assert_eq!(response(3, 5), Progress::Receiving);
-    assert_eq!(response(4, 5), Progress::Failed);
-    assert_eq!(response(4, 6), Progress::Receiving);
-    assert_eq!(response(3, 5), Progress::Failed);
+    assert_eq!(response(3, 5), TransferStatus::Receiving);
+    assert_eq!(response(4, 5), TransferStatus::Failed);
+    assert_eq!(response(4, 6), TransferStatus::Receiving);
+    assert_eq!(response(3, 5), TransferStatus::Failed);
 }
 
 #[test]
@@ -275,10 +277,10 @@ fn after_an_invalid_chunk_the_snapshot_starts_at_its_first_chunk() {
         let chunk = Chunk::new("first", offset, Bytes::from_static(b"x"), false, false);
         FetchItem::Chunk(SENDER, SnapshotChunk { id: id(1), number, chunk })
     };
-    assert_eq!(report(FetchItem::Header(SENDER, header.clone())), (0, Progress::Receiving));
-    assert_eq!(report(chunk_item(0, 0)), (1, Progress::Receiving));
-    assert_eq!(report(chunk_item(1, 7)), (0, Progress::Failed), "the chunk leaves a gap");
-    assert_eq!(report(FetchItem::Header(SENDER, header)), (0, Progress::Receiving));
+    assert_eq!(report(FetchItem::Header(SENDER, header.clone())), (0, TransferStatus::Receiving));
+    assert_eq!(report(chunk_item(0, 0)), (1, TransferStatus::Receiving));
+    assert_eq!(report(chunk_item(1, 7)), (0, TransferStatus::Failed), "the chunk leaves a gap");
+    assert_eq!(report(FetchItem::Header(SENDER, header)), (0, TransferStatus::Receiving));
 }
 
 #[test]
@@ -296,7 +298,7 @@ fn a_chunk_that_arrives_twice_is_written_once() {
         );
         match receiver.frames(RECEIVER).pop() {
             Some(FetchItem::Progress(_, report)) => {
-                assert_eq!((report.chunks, report.progress), (1, Progress::Receiving));
+                assert_eq!((report.chunks, report.progress), (1, TransferStatus::Receiving));
             }
             other => panic!("no report: {other:?}"),
         }
@@ -334,7 +336,7 @@ fn a_peer_that_rejects_snapshots_is_offered_them_less_and_less_often() {
         let is_offered = !sender.frames(SENDER).is_empty();
         if is_offered {
             let id = id(number);
-            let progress = Progress::Failed;
+            let progress = TransferStatus::Failed;
             let rejection = SnapshotProgress { id, chunks: 0, progress };
             sender.run_with(now, FetchItem::Progress(RECEIVER, rejection));
         }
@@ -386,17 +388,17 @@ fn a_received_snapshot_is_kept_until_it_is_discarded() {
             other => panic!("no report: {other:?}"),
         }
     };
-    assert_eq!(response(&mut receiver, 2), Progress::Failed);
-    assert_eq!(response(&mut receiver, 1), Progress::Complete);
+    assert_eq!(response(&mut receiver, 2), TransferStatus::Failed);
+    assert_eq!(response(&mut receiver, 1), TransferStatus::Complete);
     assert!(receiver.store.open_received(SENDER, id(1)).is_ok(), "the first one is still there");
 
     receiver.run_with(Time(0), FetchItem::Discard { from: SENDER, id: id(2) });
     assert_eq!(
         response(&mut receiver, 2),
-        Progress::Failed,
+        TransferStatus::Failed,
         "the discarded snapshot was another one"
     );
     receiver.run_with(Time(0), FetchItem::Discard { from: SENDER, id: id(1) });
     assert!(receiver.store.open_received(SENDER, id(1)).is_err());
-    assert_eq!(response(&mut receiver, 2), Progress::Receiving);
+    assert_eq!(response(&mut receiver, 2), TransferStatus::Receiving);
 }

@@ -122,7 +122,7 @@ fn chunks_in_flight_on_a_slow_connection_are_not_repeated() {
             matches!(sender.frames(SENDER)[..], [FetchItem::Header(..)]),
             "the sender asks for a report"
         );
-        let progress = Progress::Receiving;
+        let progress = TransferStatus::Receiving;
         let report = SnapshotProgress { id: id(1), chunks: chunks + 1, progress };
         sender.inbox.items.push_back(FetchItem::Progress(RECEIVER, report));
     }

@@ -4,7 +4,7 @@ use balsa_proto::balsa::raft::v1 as wire;
 use balsa_proto::balsa::raft::v1::lane_request::Message;
 use balsa_raft_core::{Incarnation, Membership, NodeId, Position, SnapshotMeta, Term, TransferId};
 use balsa_raft_net::{
-    Frame, FrameBody, Progress, SnapshotChunk, SnapshotHeader, SnapshotProgress, Transport,
+    Frame, FrameBody, SnapshotChunk, SnapshotHeader, SnapshotProgress, TransferStatus, Transport,
     TransportEvent,
 };
 use balsa_raft_storage::Chunk;
@@ -54,7 +54,7 @@ fn a_snapshot_arrives_complete_and_in_order_on_its_own_lane() {
         "the snapshot lane was opened"
     );
 
-    let progress = SnapshotProgress { id: ID, chunks: 50, progress: Progress::Complete };
+    let progress = SnapshotProgress { id: ID, chunks: 50, progress: TransferStatus::Complete };
     let progress = FrameBody::SnapshotProgress(progress);
     two.transport.send(one.id(), Frame::new(progress.clone()));
     assert_eq!(frame(&one), progress);

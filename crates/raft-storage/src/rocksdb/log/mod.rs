@@ -57,7 +57,7 @@ use crate::error::StorageError;
 use crate::files::{OsFiles, scaled};
 use crate::log_factory::{LogDirectory, LogFactory, LogLoss, ReadOnlyLog};
 use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
-use crate::progress::{Progress, ProgressFile};
+use crate::progress::{LogProgress, ProgressFile};
 use crate::rocksdb::database::{RocksHandle, corrupt, failed, invalid_input};
 use crate::rocksdb::directory;
 
@@ -88,7 +88,7 @@ impl RocksLogFactory {
     fn read(
         &self,
         directory: &LogDirectory,
-        progress: Progress,
+        progress: LogProgress,
     ) -> Result<ReadOnlyLog, StorageError> {
         let path = directory.path()?.join(DATABASE);
         let rocks = recovery::open(&path, self.write_buffer_bytes, AccessMode::ReadOnly)?;
@@ -139,7 +139,7 @@ impl LogFactory for RocksLogFactory {
             opened => return Ok((opened?, None)),
         };
         let progress = ProgressFile::open(&*directory.files, directory.id.storage_id)?;
-        let log = self.read(directory, Progress { synced: 0, ..progress.current() })?;
+        let log = self.read(directory, LogProgress { synced: 0, ..progress.current() })?;
         Ok((log, Some(LogLoss::Damage(damage))))
     }
 }
@@ -288,7 +288,7 @@ impl RocksLog {
     fn note_progress(&mut self) -> Result<(), StorageError> {
         let synced = self.head.group.number;
         let committed = self.committed.min(self.log.last().index);
-        self.progress.raise(&*self.directory.files, Progress { synced, committed })
+        self.progress.raise(&*self.directory.files, LogProgress { synced, committed })
     }
 
     /// Applies a write to the log summary and the batch, or rejects it as invalid.

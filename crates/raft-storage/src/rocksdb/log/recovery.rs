@@ -10,7 +10,7 @@ use super::reader::scan;
 use super::rows::{self, ENTRIES_END, GROUPS_END, Group, HEAD, Head};
 use crate::error::StorageError;
 use crate::log_store::RecoveredLog;
-use crate::progress::Progress;
+use crate::progress::LogProgress;
 use crate::rocksdb::database::{RocksHandle, corrupt, failed, failed_to_open};
 use crate::rocksdb::options;
 
@@ -56,7 +56,7 @@ pub(super) fn open(
 pub(super) fn recover(
     rocks: &RocksHandle,
     directory: &Path,
-    progress: Progress,
+    progress: LogProgress,
 ) -> Result<Recovery, StorageError> {
     let head = rocks.get(HEAD).map_err(|error| failed("read", directory, &error))?;
     let head = head.ok_or_else(|| corrupt(directory, "it has no head"))?;
