@@ -46,7 +46,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
-use balsa_panics::recover;
+use balsa_panics::lock;
 use group::Group;
 use ledger::{Allocation, Ledger, Ticket};
 
@@ -131,7 +131,7 @@ impl Pool {
     }
 
     fn lock(&self) -> MutexGuard<'_, Group> {
-        self.group.lock().unwrap_or_else(recover)
+        lock(&self.group)
     }
 }
 

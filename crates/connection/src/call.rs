@@ -21,13 +21,14 @@ use std::task::Context;
 use std::time::{Duration, Instant};
 
 use balsa_budget::{Permit, SMALL_BYTES};
+use balsa_panics::lock;
 use bytes::{Buf, Bytes};
 use futures_util::task::AtomicWaker;
 use http::{Extensions, HeaderMap, Uri};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::{Sleep, sleep};
 
-use crate::clients::{AtomicCount, ClientConnection, lock};
+use crate::clients::{AtomicCount, ClientConnection};
 use crate::quote::MAX_QUOTED_BYTES;
 
 /// The memory of a call apart from its headers, in bytes: its task, and a small request or

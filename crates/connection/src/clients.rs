@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Instant;
 
 use balsa_budget::Accounts;
-use balsa_panics::recover;
+use balsa_panics::lock;
 use tokio_util::sync::CancellationToken;
 
 use crate::call::CallObserver;
@@ -273,11 +273,6 @@ fn difference(now: Totals, earlier: Totals) -> Totals {
 /// An address as text. Unix sockets have none.
 pub fn describe(address: Option<impl ToString>) -> String {
     address.map_or_else(|| "unix".to_owned(), |address| address.to_string())
-}
-
-/// Locks a mutex, ignoring poisoning.
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(recover)
 }
 
 #[cfg(test)]

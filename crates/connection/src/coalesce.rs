@@ -13,10 +13,9 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
+use balsa_panics::lock;
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-
-use crate::clients::lock;
 
 /// The maximum number of buffered bytes.
 pub(crate) const BUFFER_BYTES: usize = 16 * 1024;

@@ -21,7 +21,7 @@ use std::time::SystemTime;
 use axum::BoxError;
 use axum::body::Body;
 use balsa_budget::{Permit, SMALL_BYTES};
-use balsa_panics::{CatchDrop, Scope, contain};
+use balsa_panics::{CatchDrop, Scope, contain, lock};
 use bytes::Bytes;
 use futures_util::stream;
 use h2::server::{Builder, Connection, SendResponse};
@@ -32,7 +32,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{sleep, timeout};
 
 use crate::call::{CALL_BYTES, Call, CallError, Chunk, StallDetector};
-use crate::clients::{ClientConnection, lock};
+use crate::clients::ClientConnection;
 use crate::coalesce::CoalescingStream;
 use crate::frames::STREAM_CREDIT;
 use crate::server::{ConnectionHandler, Endpoint, HttpService, Settings, is_grpc};

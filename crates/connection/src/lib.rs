@@ -81,7 +81,7 @@ pub use body::BodyReader;
 pub use call::{
     BLOCKING_BYTES, Call, CallError, CallObserver, CallSummary, Chunk, convert, encode_protobuf,
 };
-pub use clients::{AtomicCount, ClientConnection, ClientLoad, ClientRegistry, describe, lock};
+pub use clients::{AtomicCount, ClientConnection, ClientLoad, ClientRegistry, describe};
 pub use server::{ConnectionHandler, HttpService, Port, Settings, is_grpc};
 pub use table::ConnectionTable;
 

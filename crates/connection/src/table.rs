@@ -25,12 +25,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use balsa_budget::Permit;
+use balsa_panics::lock;
 use balsa_raft_net::listener::LogLimit;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::clients::{ClientConnection, lock};
+use crate::clients::ClientConnection;
 
 /// The resident memory of a quiet connection with jemalloc, in bytes. The libraries allocate 16 KiB
 /// more, which stay untouched until there is traffic. The socket is charged for that.

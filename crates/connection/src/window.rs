@@ -18,6 +18,7 @@ use std::task::Context;
 use std::time::Duration;
 
 use balsa_budget::SMALL_BYTES;
+use balsa_panics::lock;
 use futures_util::task::AtomicWaker;
 use h2::FlowControl;
 use h2::server::Connection;
@@ -25,7 +26,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Sleep, sleep};
 
 use crate::call::{Call, Chunk};
-use crate::clients::{AtomicCount, ClientRegistry, lock};
+use crate::clients::{AtomicCount, ClientRegistry};
 
 /// The largest window that HTTP/2 allows, its default, and the smallest that is used.
 pub(crate) const MAX_WINDOW: u32 = (1 << 31) - 1;

@@ -12,8 +12,9 @@ use std::task::{Context, Poll, ready};
 
 use axum::body::Body;
 use balsa_connection::offload::{self, let_others_run};
-use balsa_connection::{BLOCKING_BYTES, BodyReader, encode_protobuf, lock};
+use balsa_connection::{BLOCKING_BYTES, BodyReader, encode_protobuf};
 use balsa_kv_service::server::SMALL_BYTES;
+use balsa_panics::lock;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use flate2::bufread::MultiGzDecoder;
 use futures_util::{Stream, StreamExt as _, stream};

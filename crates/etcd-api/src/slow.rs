@@ -4,9 +4,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use balsa_connection::{
-    AtomicCount, CallObserver, CallSummary, ClientConnection, lock, quote::escaped,
-};
+use balsa_connection::{AtomicCount, CallObserver, CallSummary, ClientConnection, quote::escaped};
+use balsa_panics::lock;
 use balsa_proto::balsa::monitor::v1::SlowRequest;
 
 use crate::timeline::Timeline;

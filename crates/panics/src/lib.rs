@@ -29,8 +29,8 @@ use std::marker::PhantomData;
 use std::ops::{Deref, DerefMut};
 use std::panic::{self, AssertUnwindSafe, PanicHookInfo};
 use std::pin::Pin;
-use std::sync::PoisonError;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::{fmt, process, thread};
 
@@ -177,7 +177,13 @@ impl Drop for ScopeGuard {
     }
 }
 
-/// Handles a lock under which another task has panicked: `mutex.lock().unwrap_or_else(recover)`.
+/// Locks a mutex. See [`recover`] for one that is poisoned.
+#[inline]
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(recover)
+}
+
+/// Handles a lock under which another task has panicked: `rw_lock.read().unwrap_or_else(recover)`.
 ///
 /// The data may be half changed, so this ends the process after [`abort_unless_contained`].
 /// Otherwise it returns the guard: a node that is embedded must still be able to shut down.
@@ -229,7 +235,6 @@ impl<T> Drop for CatchDrop<T> {
 mod tests {
     use std::os::unix::process::ExitStatusExt as _;
     use std::pin::pin;
-    use std::sync::Mutex;
     use std::task::Waker;
 
     use super::*;
@@ -308,7 +313,7 @@ mod tests {
                 let _guard = shared.lock();
                 panic!("under the lock");
             });
-            let _ = catch(Scope::Request, || drop(shared.lock().unwrap_or_else(recover)));
+            let _ = catch(Scope::Request, || drop(lock(&shared)));
         }));
     }
 }

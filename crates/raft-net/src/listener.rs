@@ -17,7 +17,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use balsa_panics::{Scope, contain, recover};
+use balsa_panics::{Scope, contain, lock};
 use rustix::net::{RecvFlags, recv};
 use tokio::io::Interest;
 use tokio::net::{TcpListener, UnixListener};
@@ -361,7 +361,7 @@ impl BacklogEntry {
 
 impl Drop for BacklogEntry {
     fn drop(&mut self) {
-        self.backlog.entries.lock().unwrap_or_else(recover).remove(self.address, self.number);
+        lock(&self.backlog.entries).remove(self.address, self.number);
     }
 }
 
@@ -412,7 +412,7 @@ impl Backlog {
 
         let address = address.map(|address| address.ip());
         let displaced = stop.child_token();
-        let mut entries = self.entries.lock().unwrap_or_else(recover);
+        let mut entries = lock(&self.entries);
         if entries.count == self.max_waiting {
             entries.displace().inspect(CancellationToken::cancel);
         }
@@ -467,7 +467,7 @@ impl LogLimit {
     /// Counts an event. If it should be logged, returns the number of events since the last log
     /// message.
     pub fn count(&self, now: Instant) -> Option<u64> {
-        let mut state = self.state.lock().unwrap_or_else(recover);
+        let mut state = lock(&self.state);
         let (logged_at, events) = &mut *state;
         *events += 1;
         if logged_at.is_some_and(|logged_at| now < logged_at + self.interval) {

@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use balsa_panics::recover;
+use balsa_panics::{lock, recover};
 use balsa_raft_core::{Incarnation, NodeId};
 use bytes::Bytes;
 use tokio::runtime::Handle;
@@ -618,8 +618,4 @@ fn canonical(url: &str) -> String {
 
 fn no_route() -> PeerError {
     PeerError::Unreachable("there is no connection to it".to_owned())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(recover)
 }

@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, Weak};
 use std::task::Poll;
 
-use balsa_panics::recover;
+use balsa_panics::lock;
 
 type Queue = tokio::sync::Mutex<()>;
 
@@ -39,7 +39,7 @@ impl Turns {
     }
 
     fn queue(&self, address: Option<IpAddr>) -> Arc<Queue> {
-        let mut queues = self.0.lock().unwrap_or_else(recover);
+        let mut queues = lock(&self.0);
         queues.get(&address).and_then(Weak::upgrade).unwrap_or_else(|| {
             queues.retain(|_, queue| queue.strong_count() > 0);
             let queue = Arc::default();

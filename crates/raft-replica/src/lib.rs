@@ -58,7 +58,7 @@ pub use settings::{SettingNames, Settings};
 pub use start::{InitialState, LostTail, OpenedNode, StartReport, StartedNode};
 pub use workers::{
     CallError, Guard, Leadership, NoopObserver, Observer, Span, TRACE_TARGET, Trace, WorkerHandle,
-    WorkerSet, lock, panic_message, yield_now,
+    WorkerSet, panic_message, yield_now,
 };
 
 // The crates whose types appear in this crate's signatures.

@@ -4,7 +4,7 @@
 use std::sync::{Mutex, Once};
 use std::{panic, thread};
 
-use balsa_panics::{Scope, recover};
+use balsa_panics::{Scope, lock};
 
 /// All panics of this process. The test harness shows only those of tests that fail.
 static MESSAGES: Mutex<Vec<String>> = Mutex::new(Vec::new());
@@ -22,7 +22,7 @@ impl Default for NoContainedPanics {
             let previous = panic::take_hook();
             panic::set_hook(Box::new(move |info| {
                 let message = format!("thread {:?} {info}", thread::current().name());
-                MESSAGES.lock().unwrap_or_else(recover).push(message);
+                lock(&MESSAGES).push(message);
                 previous(info);
             }));
         });
@@ -34,7 +34,7 @@ impl Drop for NoContainedPanics {
     fn drop(&mut self) {
         let contained = Scope::ALL.into_iter().find(|scope| scope.panics() > 0);
         if let Some(scope) = contained.filter(|_| !thread::panicking()) {
-            let first = MESSAGES.lock().unwrap_or_else(recover).first().cloned();
+            let first = lock(&MESSAGES).first().cloned();
             panic!("a panic was contained in a {}. The first panic: {first:?}", scope.name());
         }
     }

@@ -11,7 +11,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
@@ -19,7 +19,7 @@ use balsa_connection::quote;
 use balsa_kv_service::Error;
 use balsa_kv_service::server::Auditor;
 use balsa_kv_statemachine::auth::RequiredPermission;
-use balsa_panics::recover;
+use balsa_panics::lock;
 use serde_json::{Value, json};
 
 use crate::metrics::Metrics;
@@ -246,8 +246,4 @@ fn shorten(name: &[u8]) -> String {
 
 fn now() -> humantime::Rfc3339Timestamp {
     humantime::format_rfc3339_micros(SystemTime::now().max(SystemTime::UNIX_EPOCH))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(recover)
 }

@@ -11,7 +11,7 @@ use aws_lc_rs::signature::{
     ECDSA_P521_SHA512_FIXED_SIGNING, EcdsaKeyPair, EcdsaSigningAlgorithm, KeyPair as _,
     ParsedPublicKey,
 };
-use balsa_panics::recover;
+use balsa_panics::lock;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD as BASE64, Engine as _};
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{
@@ -115,17 +115,16 @@ impl Jwt {
 
     /// Whether [`Jwt::verify`] can do without checking the token's signature.
     pub(super) fn is_cached(&self, token: &str) -> bool {
-        self.0.verified.lock().unwrap_or_else(recover).contains_key(token)
+        lock(&self.0.verified).contains_key(token)
     }
 
     /// The user and the auth revision in a token, if it is valid now.
     pub fn verify(&self, token: &str) -> Option<(String, u64)> {
-        let lock = || self.0.verified.lock().unwrap_or_else(recover);
-        let known = lock().get(token).cloned();
+        let known = lock(&self.0.verified).get(token).cloned();
 
         let claims = known.or_else(|| {
             let claims = self.decode(token)?;
-            let mut verified = lock();
+            let mut verified = lock(&self.0.verified);
             if verified.len() == MAX_VERIFIED {
                 verified.clear();
             }

@@ -25,7 +25,7 @@ use balsa_connection::{Call, offload};
 use balsa_kv_service::Error;
 use balsa_kv_service::server::{Backend, Identity, network};
 use balsa_kv_statemachine::auth::{AuthError, Caller, RequiredPermission};
-use balsa_panics::recover;
+use balsa_panics::lock;
 use http::{Extensions, HeaderValue, Request, header};
 use tonic::Status;
 
@@ -145,7 +145,7 @@ pub(crate) struct AnonymousCall {
 impl AnonymousCall {
     fn begin(counts: &AnonymousCounts, remote: &RemoteInfo) -> Result<AnonymousCall, Status> {
         let address = remote.address.map(|address| network(address.ip()));
-        match counts.lock().unwrap_or_else(recover).entry(address).or_default() {
+        match lock(counts).entry(address).or_default() {
             &mut MAX_ANONYMOUS_CALLS => return Err(status::too_many_requests()),
             count => *count += 1,
         }
@@ -155,7 +155,7 @@ impl AnonymousCall {
 
 impl Drop for AnonymousCall {
     fn drop(&mut self) {
-        let mut counts = self.counts.lock().unwrap_or_else(recover);
+        let mut counts = lock(&self.counts);
         if let Some(count @ 2..) = counts.remove(&self.address) {
             counts.insert(self.address, count - 1);
         }

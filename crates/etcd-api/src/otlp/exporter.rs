@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use balsa_panics::{Scope, contain, recover};
+use balsa_panics::{Scope, contain, lock};
 use balsa_proto::Channel;
 use balsa_raft_net::Backoff;
 use tokio::time::{sleep, timeout};
@@ -72,9 +72,9 @@ impl Exporter {
         message: M,
         call: &impl Fn(Channel, Request<M>) -> F,
     ) -> Result<(), Status> {
-        let open = self.channel.lock().unwrap_or_else(recover).clone();
+        let open = lock(&self.channel).clone();
         let channel = open.unwrap_or_else(|| self.collector.connect(self.connector.clone()));
-        *self.channel.lock().unwrap_or_else(recover) = Some(channel.clone());
+        *lock(&self.channel) = Some(channel.clone());
 
         let attempt = contain(Scope::Export, async {
             tracing::trace!(signal = self.signal, "exporting");
@@ -85,7 +85,7 @@ impl Exporter {
         let result = attempt.await.unwrap_or_else(|panic| Err(Status::unknown(panic.to_string())));
 
         if result.as_ref().is_err_and(is_local) {
-            *self.channel.lock().unwrap_or_else(recover) = None;
+            *lock(&self.channel) = None;
         }
         result
     }

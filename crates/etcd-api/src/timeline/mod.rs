@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use balsa_panics::recover;
+use balsa_panics::lock;
 use balsa_proto::balsa::monitor::v1::{self as wire, Event, Load, SlowRequest, event::Kind};
 use balsa_raft_core::{NodeId, RoleName};
 use balsa_raft_driver::queues::Notice;
@@ -142,7 +142,7 @@ impl Timeline {
     }
 
     fn records(&self) -> MutexGuard<'_, Records> {
-        self.records.lock().unwrap_or_else(recover)
+        lock(&self.records)
     }
 }
 

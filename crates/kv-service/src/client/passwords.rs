@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use balsa_kv_statemachine::auth::{AuthError, Caller};
-use balsa_panics::recover;
+use balsa_panics::lock;
 use bcrypt::HashParts;
 use bytes::Bytes;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
@@ -83,7 +83,7 @@ impl PasswordChecker {
 
     /// The queue of an address, which exists until its last login has ended.
     fn address_queue(&self, address: Option<IpAddr>) -> Result<Arc<AddressQueue>, Error> {
-        let mut queues = self.by_address.lock().unwrap_or_else(recover);
+        let mut queues = lock(&self.by_address);
         queues.prune(|queue| queue.strong_count() > 0);
 
         let entry = queues.by_key.entry(address).or_default();
@@ -97,7 +97,7 @@ impl PasswordChecker {
 
     /// The queue of a user at an address, which exists while it has logins or recent failures.
     fn user_queue(&self, address: Option<IpAddr>, name: &str) -> Arc<UserQueue> {
-        let mut queues = self.by_user.lock().unwrap_or_else(recover);
+        let mut queues = lock(&self.by_user);
         queues
             .prune(|queue| Arc::get_mut(queue).is_none_or(|unused| unused.get_mut().are_recent()));
         Arc::clone(queues.by_key.entry(self.hasher.hash_one((address, name))).or_default())

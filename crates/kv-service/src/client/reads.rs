@@ -26,7 +26,7 @@ use balsa_kv_statemachine::{
     HashKv, HashPart, KeyRange, KeyValue, KvView, RangeRequest, RangeResponse, ReadError,
     RequestOp, Revision, StateHash, TxnRequest, check_range,
 };
-use balsa_panics::{Scope, catch, recover};
+use balsa_panics::{Scope, catch, lock};
 use balsa_raft_core::Index;
 use balsa_raft_replica::environment::Executor;
 use bytes::Bytes;
@@ -331,7 +331,7 @@ impl Inner {
         let next_yield = Mutex::new(environment.now() + YIELD_INTERVAL);
 
         view.with_hook(move || {
-            let mut next_yield = next_yield.lock().unwrap_or_else(recover);
+            let mut next_yield = lock(&next_yield);
             if environment.now() < *next_yield {
                 return;
             }

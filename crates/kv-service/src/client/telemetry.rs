@@ -7,7 +7,7 @@ use std::time::Duration;
 use balsa_budget::Pools;
 use balsa_kv_statemachine::Alarm;
 use balsa_kv_statemachine::watch::WatchCounts;
-use balsa_panics::recover;
+use balsa_panics::lock;
 use balsa_raft_replica::telemetry::Registry;
 
 use super::{Backend, FormatVersions, LeaseCounts, NodeActivity, NodeStatus};
@@ -22,7 +22,7 @@ impl Backend {
     pub fn sample_metrics(&self) {
         let registry = self.inner.replica.metrics();
         // Locked throughout, so that older values never replace newer ones.
-        let mut known_alarms = self.inner.known_alarms.lock().unwrap_or_else(recover);
+        let mut known_alarms = lock(&self.inner.known_alarms);
 
         let status = self.maintenance().status();
         set_status(registry, &status);

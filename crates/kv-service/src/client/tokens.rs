@@ -16,7 +16,7 @@ use std::time::Duration;
 use aws_lc_rs::digest::{SHA256, digest};
 use balsa_kv_statemachine::auth::{AuthError, Caller};
 use balsa_kv_statemachine::{Operation, Response};
-use balsa_panics::recover;
+use balsa_panics::lock;
 use balsa_raft_core::Index;
 use tokio::time::Instant;
 
@@ -101,7 +101,7 @@ impl SimpleTokens {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<TokenTable>> {
-        self.known.lock().unwrap_or_else(recover)
+        lock(&self.known)
     }
 }
 

@@ -1,9 +1,9 @@
 //! The handle through which other threads read and watch the store.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
-use balsa_panics::recover;
+use balsa_panics::lock;
 
 use crate::exec::measure::may_be_expensive;
 use crate::machine::activity::{Activity, FinishedCompaction};
@@ -132,8 +132,4 @@ impl From<KvReader> for Arc<WatchHub> {
     fn from(reader: KvReader) -> Arc<WatchHub> {
         Arc::clone(&reader.0.watch_hub)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(recover)
 }

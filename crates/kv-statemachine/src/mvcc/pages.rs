@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
-use balsa_panics::recover;
+use balsa_panics::lock;
 use bytes::Bytes;
 
 use crate::types::request::KeyRange;
@@ -41,7 +41,7 @@ impl PageCount {
 impl PageCounts {
     /// The start and the count of the nearest page that begins at or before `range`.
     pub(crate) fn find(&self, range: &KeyRange, revision: i64) -> Option<(Bytes, u64)> {
-        let pages = self.0.lock().unwrap_or_else(recover);
+        let pages = lock(&self.0);
         let earlier = pages.iter().filter(|page| page.precedes(range, revision));
         earlier.map(|page| (page.range.key.clone(), page.count)).max()
     }
@@ -52,7 +52,7 @@ impl PageCounts {
             return;
         }
 
-        let mut pages = self.0.lock().unwrap_or_else(recover);
+        let mut pages = lock(&self.0);
         pages.retain(|page| !page.precedes(range, revision));
         if pages.len() == LISTS {
             pages.pop_front();

@@ -6,12 +6,13 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use balsa_budget::Permit;
+use balsa_panics::lock;
 use balsa_raft_storage::StorageError;
 
 use super::WatchUpdate;
 use super::batch::{BatchPlan, EventBatch, WatcherIndex};
 use super::hub::WatchHub;
-use super::queue::{UpdateQueue, Watcher, lock, wake};
+use super::queue::{UpdateQueue, Watcher, wake};
 use crate::mvcc::rows::{Change, changes};
 
 /// A [`HistoryReader`] gives its thread back after this many batches, so that others get their turn.

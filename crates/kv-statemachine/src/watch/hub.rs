@@ -14,13 +14,14 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
+use balsa_panics::lock;
 use balsa_raft_core::planted;
 use balsa_raft_storage::{Mutation, StateView, StorageError};
 use bytes::Bytes;
 
 use super::WatchConfig;
 use super::batch::{BatchPlan, EventBatch, WatcherIndex};
-use super::queue::{UpdateQueue, WatchCounters, WatchCounts, Watcher, lock, wake};
+use super::queue::{UpdateQueue, WatchCounters, WatchCounts, Watcher, wake};
 use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::rows::{CHANGES, Change, ChangeRow, ENDED, LATEST, VALUES, Version, changes};
 use crate::read::view::{KvView, LatestView};

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Waker;
 
 use balsa_budget::Permit;
-use balsa_panics::recover;
+use balsa_panics::lock;
 
 use super::{Event, WatchMemory, WatchRequest, WatchUpdate};
 
@@ -269,8 +269,4 @@ pub struct WatchCounts {
     /// The size of all queued updates, in bytes. A value shared by several updates is counted for
     /// each of them.
     pub queued_bytes: u64,
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(recover)
 }

@@ -8,12 +8,13 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use balsa_budget::Permit;
+use balsa_panics::lock;
 use balsa_raft_core::planted;
 use bytes::Bytes;
 
 use super::history::{Backlog, HistoryReader};
 use super::hub::WatchHub;
-use super::queue::{UpdateQueue, Watcher, lock};
+use super::queue::{UpdateQueue, Watcher};
 use super::{WatchMemory, WatchRequest, WatchUpdate};
 use crate::types::error::KvError;
 use crate::types::request::KeyRange;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use balsa_panics::recover;
+use balsa_panics::lock;
 use balsa_raft_core::NodeId;
 
 use crate::transport::PeerCounts;
@@ -24,7 +24,7 @@ pub(crate) struct Counters {
 impl Counters {
     /// The counters of one peer.
     pub(crate) fn peer(&self, peer: NodeId) -> Arc<PeerCounters> {
-        let mut peers = self.peers.lock().unwrap_or_else(recover);
+        let mut peers = lock(&self.peers);
         let known = peers.contains_key(&peer) || peers.len() < MAX_PEERS;
         let peer = if known { peer } else { NodeId(0) };
         Arc::clone(peers.entry(peer).or_default())
@@ -32,7 +32,7 @@ impl Counters {
 
     /// The current counts.
     pub(crate) fn read(&self) -> BTreeMap<NodeId, PeerCounts> {
-        let peers = self.peers.lock().unwrap_or_else(recover);
+        let peers = lock(&self.peers);
         peers.iter().map(|(peer, counters)| (*peer, counters.read())).collect()
     }
 }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use balsa_panics::{Scope, contain, recover};
+use balsa_panics::{Scope, contain, lock};
 use balsa_proto::Channel;
 use balsa_proto::balsa::raft::v1 as wire;
 use balsa_proto::balsa::raft::v1::peer_client::PeerClient;
@@ -254,7 +254,7 @@ impl LaneTask {
 
     fn set_channel(&self, channel: Option<(Channel, Welcome)>) {
         if self.lane == Lane::Urgent {
-            *self.channel.lock().unwrap_or_else(recover) = channel;
+            *lock(&self.channel) = channel;
         }
     }
 
@@ -506,7 +506,7 @@ impl LaneQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock().unwrap_or_else(recover)
+        lock(&self.state)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use balsa_panics::{Scope, contain, recover};
+use balsa_panics::{Scope, contain, lock};
 use balsa_proto::Channel;
 use balsa_raft_core::NodeId;
 use tokio::runtime::Handle;
@@ -155,13 +155,13 @@ impl Link {
 
     /// An open connection to the peer, for unary calls; `None` if there is none.
     pub(crate) fn channel(&self) -> Option<Channel> {
-        let open = self.channel.lock().unwrap_or_else(recover);
+        let open = lock(&self.channel);
         open.as_ref().map(|(channel, _)| channel.clone())
     }
 
     /// The peer's response to the handshake. `None` if there is no open connection.
     pub(crate) fn welcome(&self) -> Option<Welcome> {
-        let open = self.channel.lock().unwrap_or_else(recover);
+        let open = lock(&self.channel);
         open.as_ref().map(|(_, welcome)| *welcome)
     }
 
@@ -206,12 +206,12 @@ impl Link {
 
     /// The id of the peer's data directory, as recorded in the membership.
     pub(crate) fn recorded_storage_id(&self) -> Option<u64> {
-        *self.recorded_storage_id.lock().unwrap_or_else(recover)
+        *lock(&self.recorded_storage_id)
     }
 
     /// Sets the recorded id of the peer's data directory.
     pub(crate) fn record_storage_id(&self, storage_id: Option<u64>) {
-        *self.recorded_storage_id.lock().unwrap_or_else(recover) = storage_id;
+        *lock(&self.recorded_storage_id) = storage_id;
     }
 
     /// Sets whether the peer is no longer a member. Returns whether that changed.

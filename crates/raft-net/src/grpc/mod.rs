@@ -45,7 +45,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use async_trait::async_trait;
-use balsa_panics::{Scope, contain, recover};
+use balsa_panics::{Scope, contain, lock};
 use balsa_raft_core::NodeId;
 use bytes::Bytes;
 use tokio::net::lookup_host;
@@ -228,7 +228,7 @@ impl GrpcTransport {
     }
 
     fn port(&self) -> MutexGuard<'_, Port> {
-        self.port.lock().unwrap_or_else(recover)
+        lock(&self.port)
     }
 
     fn link(&self, peer: NodeId) -> Option<Arc<Link>> {

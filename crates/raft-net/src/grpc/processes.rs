@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
-use balsa_panics::recover;
+use balsa_panics::lock;
 use balsa_raft_core::{Incarnation, NodeId};
 use tokio_util::sync::CancellationToken;
 
@@ -168,7 +168,7 @@ impl PeerProcesses {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(recover)
+        lock(&self.state)
     }
 }
 

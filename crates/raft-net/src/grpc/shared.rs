@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use balsa_panics::recover;
+use balsa_panics::lock;
 use balsa_raft_core::{Incarnation, NodeId};
 use tokio_util::sync::CancellationToken;
 
@@ -67,7 +67,7 @@ impl TransportState {
 
     /// The links to all peers.
     pub(crate) fn links(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<Link>>> {
-        self.links.lock().unwrap_or_else(recover)
+        lock(&self.links)
     }
 
     /// The link to one peer.
@@ -130,7 +130,7 @@ impl TransportState {
     }
 
     fn rejections(&self) -> MutexGuard<'_, BTreeMap<(NodeId, bool), HandshakeError>> {
-        self.rejections.lock().unwrap_or_else(recover)
+        lock(&self.rejections)
     }
 
     /// Records an open stream from or to a peer, until the guard is dropped. All events from the
@@ -201,13 +201,13 @@ pub(crate) struct ReportedAddresses {
 impl ReportedAddresses {
     /// This node's addresses, from its membership.
     pub(crate) fn own(&self) -> Vec<String> {
-        self.own.lock().unwrap_or_else(recover).clone()
+        lock(&self.own).clone()
     }
 
     /// Sets this node's addresses.
     pub(crate) fn set_own(&self, addresses: &[PeerAddress]) {
         let urls = addresses.iter().map(PeerAddress::url).collect();
-        *self.own.lock().unwrap_or_else(recover) = urls;
+        *lock(&self.own) = urls;
     }
 
     /// Records the addresses from a node's handshake. Invalid ones are ignored.
@@ -243,7 +243,7 @@ impl ReportedAddresses {
     }
 
     fn reported(&self) -> MutexGuard<'_, BTreeMap<NodeId, Vec<PeerAddress>>> {
-        self.reported.lock().unwrap_or_else(recover)
+        lock(&self.reported)
     }
 }
 

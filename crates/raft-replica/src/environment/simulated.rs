@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::task::ready;
 use std::time::{Duration, SystemTime};
 
+use balsa_panics::lock;
 use balsa_raft_core::Random;
 use balsa_raft_driver::Worker;
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -14,7 +15,7 @@ use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, sleep_until};
 
 use super::Environment;
-use crate::workers::{lock, yield_now};
+use crate::workers::yield_now;
 
 /// One run of a program in a deterministic simulation, from its start to its crash. Clones are
 /// handles to the same process.

@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use balsa_panics::lock;
 use balsa_raft_core::{NodeId, Random, Status};
 use balsa_raft_driver::diagnosis::{Diagnosis, Measurements, diagnose};
 use balsa_raft_driver::handover::{CHECK_INTERVAL, Handover, Member};
@@ -33,7 +34,6 @@ use tokio::time::{Instant, sleep_until};
 
 use super::ReplicaHandle;
 use crate::environment::watch;
-use crate::workers::lock;
 
 /// The range of the time between two reports, in milliseconds. It varies, so that the reports do
 /// not fall into step with the period of a CPU quota.

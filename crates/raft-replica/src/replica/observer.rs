@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use balsa_panics::lock;
 use balsa_raft_core::{Membership, NodeId};
 use balsa_raft_driver::Worker;
 use balsa_raft_driver::queues::Notice;
@@ -19,7 +20,7 @@ use crate::membership::{InitialMember, peers};
 use crate::settings::{SettingNames, Settings};
 use crate::space::SpaceMonitor;
 use crate::telemetry::{EventMetrics, Registry, StatusMetrics};
-use crate::workers::{Observer, Span, lock};
+use crate::workers::{Observer, Span};
 
 /// Logs and counts the replica's notices, updates the transport's peers, and forwards each notice to
 /// the user's observer.

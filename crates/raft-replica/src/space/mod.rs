@@ -31,12 +31,12 @@ mod snapshots;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use balsa_panics::lock;
 use balsa_raft_core::{Position, Raft};
 use tokio::time::{Instant, sleep};
 
 use crate::environment::watch;
 use crate::replica::ReplicaHandle;
-use crate::workers::lock;
 
 pub(crate) use disk::{Disk, StateMeter, fit_log_to_disk, free_space_for_start};
 use snapshots::SnapshotSchedule;

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use balsa_panics::lock;
 use balsa_raft_core::{Membership, NodeId, RoleName, StepDownReason};
 use balsa_raft_driver::Worker;
 use balsa_raft_driver::queues::Notice;
 use metrics::{Counter, Histogram};
 
 use super::Registry;
-use crate::workers::lock;
 
 /// Counts the notices of a replica, and measures the runs of its workers.
 pub(crate) struct EventMetrics {

@@ -5,9 +5,8 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use balsa_panics::lock;
 use metrics::{Counter, CounterFn, Gauge, GaugeFn, Histogram, HistogramFn, Label};
-
-use crate::workers::lock;
 
 /// The names and values of the labels of a series, in any order.
 type Labels = [(&'static str, String)];

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use balsa_panics::lock;
 use balsa_raft_core::{NodeId, RoleName};
 use balsa_raft_driver::diagnosis::{Cause, Diagnosis};
 use balsa_raft_net::PeerCounts;
 
 use super::Registry;
 use crate::replica::ReplicaHandle;
-use crate::workers::lock;
 
 /// How often the status is sampled while the leadership does not change.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

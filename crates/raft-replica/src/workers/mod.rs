@@ -36,7 +36,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 pub use observer::{NoopObserver, Observer, TRACE_TARGET};
-pub use shared::{Leadership, lock, panic_message};
+pub use shared::{Leadership, panic_message};
 pub use traces::{Span, Trace};
 
 use crate::environment::{Environment, Thread, watch};

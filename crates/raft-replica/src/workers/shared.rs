@@ -25,7 +25,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, TryLockError};
 use std::time::Duration;
 
-use balsa_panics::{recover, uncontained};
+use balsa_panics::{lock, recover, uncontained};
 use balsa_raft_core::{Event, Index, NodeId, RoleName, Status, Term, Time};
 use balsa_raft_driver::queues::{Inboxes, Notice, Outgoing, Output, RaftInbox};
 use balsa_raft_driver::raft_worker::RaftWorker;
@@ -688,11 +688,6 @@ impl<R> Drop for StopOthers<R> {
     fn drop(&mut self) {
         self.0.stop();
     }
-}
-
-/// Locks a mutex. See [`recover`] for one that is poisoned.
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(recover)
 }
 
 /// The message of a panic.

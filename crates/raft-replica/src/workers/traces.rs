@@ -26,12 +26,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
+use balsa_panics::lock;
 use balsa_raft_core::{Body, Event, Index, Position, RequestId, Ticket, WriteOp, WriteSeq};
 use balsa_raft_driver::queues::{ApplyItem, Output};
 use balsa_raft_driver::request::{CallId, Completion, RequestError};
 use balsa_raft_net::{Frame, FrameBody, TraceContext, TracedWrite};
 
-use super::lock;
 use crate::environment::Environment;
 
 /// The maximum number of traced entries, and of traced forwarded writes. Beyond that the oldest are

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
 
-use balsa_panics::recover;
+use balsa_panics::lock;
 
 use super::{File, Files, Lock};
 
@@ -388,7 +388,7 @@ fn freed_bytes(metadata: &fs::Metadata) -> u64 {
 }
 
 fn removed_files() -> MutexGuard<'static, RemovedFiles> {
-    REMOVED_FILES.lock().unwrap_or_else(recover)
+    lock(&REMOVED_FILES)
 }
 
 #[cfg(test)]

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
-use balsa_panics::recover;
+use balsa_panics::lock;
 
 use crate::files::{File, Files, Lock};
 
@@ -59,7 +59,7 @@ impl Files for MemoryFiles {
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
         let (parent, name) = self.split(name)?;
-        let mut entries = locked(&parent.entries);
+        let mut entries = lock(&parent.entries);
         if entries.contains_key(name) {
             return Err(ErrorKind::AlreadyExists.into());
         }
@@ -77,7 +77,7 @@ impl Files for MemoryFiles {
             return Ok(());
         }
         let (parent, name) = self.split(name)?;
-        let mut entries = locked(&parent.entries);
+        let mut entries = lock(&parent.entries);
         let entry = entries.entry(name.to_owned()).or_insert(Entry::Directory(Arc::default()));
         entry.clone().into_directory().map(drop)
     }
@@ -94,7 +94,7 @@ impl Files for MemoryFiles {
             return Err(io::Error::other("cannot rename across directories"));
         }
 
-        let mut entries = locked(&parent.entries);
+        let mut entries = lock(&parent.entries);
         if let Some(Entry::Directory(target)) = entries.get(to) {
             target.check_empty()?;
         }
@@ -107,14 +107,14 @@ impl Files for MemoryFiles {
     fn remove(&self, name: &str) -> io::Result<()> {
         let (parent, name) = self.split(name)?;
         parent.get(name)?.into_file()?;
-        locked(&parent.entries).remove(name);
+        lock(&parent.entries).remove(name);
         Ok(())
     }
 
     fn remove_dir(&self, name: &str) -> io::Result<()> {
         let (parent, name) = self.split(name)?;
         parent.get(name)?.into_directory()?.check_empty()?;
-        locked(&parent.entries).remove(name);
+        lock(&parent.entries).remove(name);
         Ok(())
     }
 
@@ -128,12 +128,12 @@ impl Files for MemoryFiles {
 
     fn list(&self, name: &str) -> io::Result<Vec<String>> {
         let directory = self.find_dir(name)?;
-        Ok(locked(&directory.entries).keys().cloned().collect())
+        Ok(lock(&directory.entries).keys().cloned().collect())
     }
 
     fn lock(&self, name: &str) -> io::Result<Box<dyn Lock>> {
         let (parent, name) = self.split(name)?;
-        if !locked(&parent.locks).insert(name.to_owned()) {
+        if !lock(&parent.locks).insert(name.to_owned()) {
             return Err(ErrorKind::WouldBlock.into());
         }
         Ok(Box::new(MemoryLock { parent, name: name.to_owned() }))
@@ -152,11 +152,11 @@ struct Directory {
 
 impl Directory {
     fn get(&self, name: &str) -> io::Result<Entry> {
-        Ok(locked(&self.entries).get(name).cloned().ok_or(ErrorKind::NotFound)?)
+        Ok(lock(&self.entries).get(name).cloned().ok_or(ErrorKind::NotFound)?)
     }
 
     fn check_empty(&self) -> io::Result<()> {
-        let is_empty = locked(&self.entries).is_empty();
+        let is_empty = lock(&self.entries).is_empty();
         if is_empty { Ok(()) } else { Err(ErrorKind::DirectoryNotEmpty.into()) }
     }
 }
@@ -190,7 +190,7 @@ struct MemoryFile {
 
 impl File for MemoryFile {
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        let bytes = locked(&self.bytes);
+        let bytes = lock(&self.bytes);
         let rest = bytes.get(offset as usize..).unwrap_or_default();
         into.copy_from_slice(rest.get(..into.len()).ok_or(ErrorKind::UnexpectedEof)?);
         Ok(())
@@ -198,12 +198,12 @@ impl File for MemoryFile {
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.preallocate(offset + bytes.len() as u64)?;
-        locked(&self.bytes)[offset as usize..][..bytes.len()].copy_from_slice(bytes);
+        lock(&self.bytes)[offset as usize..][..bytes.len()].copy_from_slice(bytes);
         Ok(())
     }
 
     fn preallocate(&self, length: u64) -> io::Result<()> {
-        let mut bytes = locked(&self.bytes);
+        let mut bytes = lock(&self.bytes);
         let length = bytes.len().max(length as usize);
         bytes.resize(length, 0);
         Ok(())
@@ -214,7 +214,7 @@ impl File for MemoryFile {
     }
 
     fn length(&self) -> io::Result<u64> {
-        Ok(locked(&self.bytes).len() as u64)
+        Ok(lock(&self.bytes).len() as u64)
     }
 }
 
@@ -227,10 +227,6 @@ impl Lock for MemoryLock {}
 
 impl Drop for MemoryLock {
     fn drop(&mut self) {
-        locked(&self.parent.locks).remove(&self.name);
+        lock(&self.parent.locks).remove(&self.name);
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(recover)
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use balsa_panics::recover;
+use balsa_panics::lock;
 use balsa_raft_core::{Entry, HardState, Index, LogSummary, SnapshotMeta};
 
 use crate::error::StorageError;
@@ -161,7 +161,7 @@ impl MemoryLogDisk {
     }
 
     fn lock(&self) -> MutexGuard<'_, Contents> {
-        self.contents.lock().unwrap_or_else(recover)
+        lock(&self.contents)
     }
 }
 

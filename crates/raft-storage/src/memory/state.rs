@@ -5,7 +5,7 @@ use std::io;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use balsa_panics::recover;
+use balsa_panics::lock;
 use balsa_raft_core::Random;
 use balsa_raft_core::planted;
 use bytes::Bytes;
@@ -67,7 +67,7 @@ impl MemoryState {
     }
 
     fn current(&self) -> MutexGuard<'_, LiveState> {
-        self.current.lock().unwrap_or_else(recover)
+        lock(&self.current)
     }
 }
 
@@ -339,7 +339,7 @@ impl MemoryDisk {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, DurableState> {
-        self.durable.lock().unwrap_or_else(recover)
+        lock(&self.durable)
     }
 }
 

@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use balsa_panics::recover;
+use balsa_panics::lock;
 use rocksdb::checkpoint::Checkpoint as RocksDbCheckpoint;
 
 use super::database::{self, Database, RocksView, invalid_input};
@@ -115,7 +115,7 @@ impl PinnedState {
 
     /// Captures the state if necessary, and returns the result.
     fn captured(&self) -> MutexGuard<'_, Capture> {
-        let mut capture_state = self.capture_state.lock().unwrap_or_else(recover);
+        let mut capture_state = lock(&self.capture_state);
         if matches!(*capture_state, Capture::Pending) {
             *capture_state = self.capture_files().unwrap_or_else(Capture::Failed);
         }

@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use balsa_panics::recover;
+use balsa_panics::lock;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile};
 
 use super::database::{Database, TAILS_FAMILY, failed, invalid_input};
@@ -121,7 +121,7 @@ impl Database {
 
     /// Enables automatic compactions only if their whole headroom is free.
     pub(super) fn keep_compactions_within(&self, free_bytes: u64) -> Result<(), StorageError> {
-        let mut allowed = self.compactions_allowed.lock().unwrap_or_else(recover);
+        let mut allowed = lock(&self.compactions_allowed);
         // Hysteresis: each option change writes a file, so re-enabling needs some extra space.
         let margin = if *allowed { 0 } else { self.setup.memtable_size() };
         let fits = self.compaction_headroom()? + margin <= free_bytes;

@@ -53,7 +53,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
-use balsa_panics::recover;
+use balsa_panics::lock;
 use balsa_raft_core::{NodeId, Random};
 use bytes::Bytes;
 
@@ -63,7 +63,7 @@ use self::database::{Database, RocksView, TAILS_FAMILY, corrupt};
 use self::directory::failed;
 use self::options::{MAX_TOMBSTONES, StoreOptions};
 use self::pointer::{POINTER, POINTER_TEMPORARY, Pointer};
-use crate::directory::{DirectoryId, lock};
+use crate::directory::DirectoryId;
 use crate::error::StorageError;
 use crate::files::{Files, Lock, OsFiles};
 use crate::snapshot_store::SnapshotSource;
@@ -160,7 +160,7 @@ impl RocksState {
         assert!(!keyspaces.contains(&TAILS_FAMILY), "the keyspace {TAILS_FAMILY:?} is reserved");
 
         let files = OsFiles::new(directory).map_err(|error| failed("create", directory, error))?;
-        let lock = lock(&files)?;
+        let lock = crate::directory::lock(&files)?;
         let names = Arc::new(keyspaces.iter().map(|name| (*name).to_owned()).collect());
         let setup = StoreOptions::new(config.options.clone());
 
@@ -222,12 +222,12 @@ impl RocksState {
     }
 
     fn database(&self) -> Arc<Database> {
-        self.current.lock().unwrap_or_else(recover).clone()
+        lock(&self.current).clone()
     }
 
     /// Locks the writer. Fails if an earlier write failed.
     fn writer(&self) -> Result<MutexGuard<'_, Writer>, StorageError> {
-        let writer = self.writer.lock().unwrap_or_else(recover);
+        let writer = lock(&self.writer);
         if writer.failed {
             return Err(StorageError::rejected_after_error(self.files.describe("")));
         }
@@ -375,14 +375,14 @@ impl StateStore for RocksState {
             pointer.write(&self.files)?;
             writer.pointer = pointer;
 
-            let mut current = self.current.lock().unwrap_or_else(recover);
+            let mut current = lock(&self.current);
             std::mem::replace(&mut *current, Arc::new(database)).remove_on_drop();
             Ok(())
         })
     }
 
     fn install_unfinished(&self) -> bool {
-        self.writer.lock().unwrap_or_else(recover).pointer.installing
+        lock(&self.writer).pointer.installing
     }
 
     fn finish_install(&self) -> Result<(), StorageError> {
@@ -395,7 +395,7 @@ impl StateStore for RocksState {
     }
 
     fn reclaim(&self, has_room: &mut dyn FnMut(u64) -> bool) -> Result<bool, StorageError> {
-        let _lock = self.compaction_lock.lock().unwrap_or_else(recover);
+        let _lock = lock(&self.compaction_lock);
         let (database, _guard) = {
             let mut writer = self.writer()?;
             writer.capture_pin();
@@ -447,7 +447,7 @@ struct CompactionGuard<'a>(&'a Mutex<Writer>);
 
 impl Drop for CompactionGuard<'_> {
     fn drop(&mut self) {
-        self.0.lock().unwrap_or_else(recover).is_compacting = false;
+        lock(self.0).is_compacting = false;
     }
 }
 

@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use balsa_panics::recover;
+use balsa_panics::lock;
 use balsa_raft_core::{Entry, Index};
 
 use super::buffered::BufferedFile;
@@ -38,7 +38,7 @@ impl SharedIndex {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, LogIndex> {
-        self.index.lock().unwrap_or_else(recover)
+        lock(&self.index)
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use balsa_panics::recover;
+use balsa_panics::lock;
 use balsa_raft_core::{NodeId, TransferId};
 
 use super::manifest::Manifest;
@@ -24,11 +24,11 @@ pub(super) struct StoredSnapshot {
 
 impl StoredSnapshot {
     pub(super) fn directory(&self) -> String {
-        self.directory.lock().unwrap_or_else(recover).clone()
+        lock(&self.directory).clone()
     }
 
     fn set_dir(&self, name: String) {
-        *self.directory.lock().unwrap_or_else(recover) = name;
+        *lock(&self.directory) = name;
     }
 }
 
@@ -275,7 +275,7 @@ impl Registry {
     }
 
     fn contents(&self) -> MutexGuard<'_, Contents> {
-        self.contents.lock().unwrap_or_else(recover)
+        lock(&self.contents)
     }
 }
 

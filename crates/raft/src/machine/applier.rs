@@ -7,8 +7,8 @@ use std::marker::PhantomData;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, TryLockError};
 
+use balsa_panics::lock;
 use balsa_raft_core::{Entry, EntryKind, Index, Position, SnapshotMeta, planted};
-use balsa_raft_replica::lock;
 use balsa_raft_storage::{
     RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource, StorageError, Validator,
 };

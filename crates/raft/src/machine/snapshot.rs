@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::{fmt, iter};
 
-use balsa_raft_replica::lock;
+use balsa_panics::lock;
 use serde::de::value::MapDeserializer;
 
 use super::migration::Migrations;

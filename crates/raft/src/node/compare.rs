@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::machine::{BoxError, MARK_FORMAT, SnapshotWriter, StateMachine};
+use balsa_panics::lock;
 use balsa_raft_core::{Entry, Index, NodeId};
 use balsa_raft_net::{ApplicationCall, Peer, PeerError};
 use bytes::{Buf, Bytes};
@@ -29,7 +30,6 @@ use super::{ReplicatedNode, ReplicationError};
 use balsa_raft_replica::NodeRuntime;
 use balsa_raft_replica::ReplicaHandle;
 use balsa_raft_replica::environment::Executor;
-use balsa_raft_replica::lock;
 use balsa_raft_replica::membership;
 
 const EXPECT_MARK: &str = "ExpectMark";

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use crate::machine::{
     Applier, BoxError, Codec, DataVersion, Postcard, Program, SnapshotCheck, StateMachine,
 };
+use balsa_panics::lock;
 use balsa_raft_core::{Index, Membership, Position, SnapshotMeta};
 use balsa_raft_net::Application;
 use balsa_raft_storage::{RawStateMachine, SnapshotSink, SnapshotStore};
@@ -16,7 +17,6 @@ use super::compare::digest;
 use balsa_raft_replica::InitialState;
 use balsa_raft_replica::Settings;
 use balsa_raft_replica::directory::{self, DataDir, Origin};
-use balsa_raft_replica::lock;
 use balsa_raft_replica::{ConfigError, StartError};
 
 type Open<S> = Box<dyn FnOnce(&Path) -> Result<S, BoxError> + Send>;

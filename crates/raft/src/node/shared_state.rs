@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::machine::snapshot::SnapshotHealth;
 use crate::machine::{Applier, MARK_FORMAT, Outcome, StateMachine};
+use balsa_panics::lock;
 use balsa_raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta};
 use balsa_raft_net::MemberStatus;
 use balsa_raft_storage::{RawStateMachine, SnapshotJob, SnapshotSource, StorageError, Validator};
@@ -18,7 +19,7 @@ use super::telemetry::Metrics;
 use balsa_raft_replica::MemberRecords;
 use balsa_raft_replica::environment::{Environment, watch};
 use balsa_raft_replica::membership;
-use balsa_raft_replica::{lock, panic_message};
+use balsa_raft_replica::panic_message;
 
 const NOT_CLOSED: &str = "a machine that has failed is not used again";
 

@@ -11,10 +11,8 @@
 use std::sync::{Condvar, Mutex, RwLock, TryLockError};
 use std::time::Duration;
 
-use balsa_panics::recover;
+use balsa_panics::{lock, recover};
 use tokio::sync::Notify;
-
-use balsa_raft_replica::lock;
 
 /// How long the writer waits for the readers that it has woken.
 const READERS_TURN: Duration = Duration::from_millis(10);

@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use balsa_panics::lock;
 use balsa_raft_core::{Incarnation, NodeId};
 use balsa_raft_net::{ApplicationCall, Peer, PeerError, Welcome};
-use balsa_raft_replica::{FormatVersions, lock, membership};
+use balsa_raft_replica::{FormatVersions, membership};
 use bytes::{Buf, Bytes};
 use tokio::task::JoinSet;
 

@@ -21,6 +21,7 @@ use crate::machine::{
     BoxError, Commands, FORMAT, Outcome, PendingWrite, Resolution, Session, StateMachine,
     UnresolvedWrite,
 };
+use balsa_panics::lock;
 use balsa_raft_driver::request::{IndeterminateReason, RejectReason, RequestError};
 use tokio::runtime::{Handle, Id, RuntimeFlavor};
 use tokio::sync::oneshot;
@@ -29,7 +30,7 @@ use tokio::time::Instant;
 use super::{Inner, ReplicationError};
 use balsa_raft_replica::RETRY_BACKOFF;
 use balsa_raft_replica::environment::Executor;
-use balsa_raft_replica::{CallError, Trace, lock, yield_now};
+use balsa_raft_replica::{CallError, Trace, yield_now};
 
 /// A group takes no command that would make it larger than this.
 const GROUP_BYTES: usize = 64 * 1024;

@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use balsa_panics::recover;
+use balsa_panics::lock;
 use serde_json::Value;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
@@ -335,7 +335,7 @@ impl Outputs {
         for output in &self.0 {
             match output {
                 Output::RegularFile(file) => {
-                    let mut file = file.lock().unwrap_or_else(recover);
+                    let mut file = lock(file);
                     let _ = file.write_all(line.as_bytes());
                 }
                 Output::Queued(queue) => queue.push(level, line),

@@ -12,7 +12,7 @@ use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Instant;
 
-use balsa_panics::recover;
+use balsa_panics::{lock, recover};
 use tracing::Level;
 
 /// How many bytes of lines may wait, besides those that are being written. Errors may use as much
@@ -115,7 +115,7 @@ impl LineQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock().unwrap_or_else(recover)
+        lock(&self.state)
     }
 }
 

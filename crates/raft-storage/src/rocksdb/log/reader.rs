@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use balsa_panics::recover;
+use balsa_panics::lock;
 use balsa_raft_core::{Entry, Index};
 use rocksdb::{IteratorMode, ReadOptions};
 
@@ -68,7 +68,7 @@ impl SharedLog {
     }
 
     fn readable(&self) -> MutexGuard<'_, VersionedRange> {
-        self.readable.lock().unwrap_or_else(recover)
+        lock(&self.readable)
     }
 
     fn read_rows(
