@@ -72,7 +72,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
+    /// Those of [`Node::wait`].
     pub async fn stop(self) -> Result<(), NodeError> {
         self.0.stop().await
     }
@@ -82,7 +82,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
+    /// Those of [`Node::wait`].
     pub async fn stop_without_transfer(self) -> Result<(), NodeError> {
         self.0.stop_without_transfer().await
     }

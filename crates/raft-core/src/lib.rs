@@ -26,7 +26,7 @@
 //! command through its successor. Vectors stand in for the disks, queues for the network, and a
 //! counter for the clock. Any event loop around the core has the same four parts:
 //!
-//! 1. [`Raft::restore`] starts a node from what it has [`PersistentState`].
+//! 1. [`Raft::restore`] starts a node from its [`PersistentState`].
 //! 2. [`Raft::step`] takes one event and returns effects.
 //! 3. The caller performs each effect. Work on the disk or the state machine ends with an event
 //!    that reports its completion; [`Event`] states the contract.

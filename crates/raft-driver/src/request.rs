@@ -196,8 +196,8 @@ impl Waiter {
 
 /// The requests without a response yet, each with its caller.
 ///
-/// This is the only admission control: it limits the number of requests and the size of their
-/// commands. No later stage blocks, or rejects a request because there are too many.
+/// It limits the number of this node's requests and the size of their commands. The core has limits
+/// of its own, so an admitted request may still fail with [`Rejection::Overloaded`].
 #[derive(Debug)]
 pub struct PendingCalls<C> {
     max_requests: u64,
