@@ -26,7 +26,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     steps:
-      # The upgrade tests build the previous format version from the git history.
+      # The upgrade tests build the previous release from the git history.
       - uses: actions/checkout@v5
         with: {persist-credentials: false, fetch-depth: 0}
       - uses: ./.github/actions/setup
@@ -43,6 +43,7 @@ jobs:
         with: {persist-credentials: false}
       - uses: ./.github/actions/setup
       - run: make sim FIRST_SEED=$((GITHUB_RUN_NUMBER * 2000)) SEEDS=2000 SHORT_SEEDS=1000
+      - run: make sim-nodes FIRST_SEED=$((GITHUB_RUN_NUMBER * 2000))
 
   compat:
     runs-on: ubuntu-24.04

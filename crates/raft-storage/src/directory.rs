@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!    0  magic     8 bytes  "BALSADIR"
-//!    8  format    u32      the version of everything in the directory; 2
+//!    8  format    u32      the version of everything in the directory; 1
 //!   12  storage   u64      a random id, chosen when the directory was created
 //!   20  node      u64      the node that the directory belongs to
 //!   28  cluster   u64      the cluster of that node

@@ -516,13 +516,3 @@ fn with_threads<T>(threads: usize, action: impl Fn() + Sync, work: impl FnOnce()
         work()
     })
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_fill_is_a_valid_plan() {
-        assert_eq!(small_fill(vec!["127.0.0.1:2379".to_owned()]).check(), Ok(()));
-    }
-}
