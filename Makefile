@@ -6,12 +6,12 @@
 #   .ci/run          what every change must pass; it calls the targets under "The steps of .ci/run"
 #   make test-long   everything else; it calls the targets under "The parts of test-long"
 #
-# There are two builds (docs/adr/0024-quick-build.md):
+# There are two builds (docs/adr/0024-builds.md):
 #
 #   quick   profile dev, without RocksDB    make run, make test    needs Rust, make and a C compiler
 #   full    profile release, with RocksDB   make build             needs what scripts/deps lists
 #
-# docs/adr/0036-tests-assert-causes.md says which tests run on which build.
+# docs/adr/0025-tests.md says which tests run on which build.
 #
 # Set ROCKSDB_LIB_DIR to link a prebuilt RocksDB instead of compiling it.
 

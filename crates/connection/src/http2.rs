@@ -1,6 +1,6 @@
 //! HTTP/2 connections, directly on the `h2` library.
 //!
-//! hyper hides three things that isolating clients needs (docs/adr/0026-one-memory-budget.md):
+//! hyper hides three things that isolating clients needs (docs/adr/0018-memory.md):
 //!
 //! - **Receiving is separate from flow control.** A stream's frames are always taken from `h2` at
 //!   once, which would otherwise close the connection over many small ones. The client gets its

@@ -1,4 +1,4 @@
-//! Keeps clients away from a node that is not ready (docs/adr/0032-recovered-and-ready.md).
+//! Keeps clients away from a node that is not ready (docs/adr/0007-readiness.md).
 //!
 //! Such a node may have an older state than it has shown before, including older users. Failing
 //! its calls is not enough, since most clients choose another endpoint only if this one is silent.

@@ -1,4 +1,4 @@
-//! The memory budget of a node (docs/adr/0026-one-memory-budget.md).
+//! The memory budget of a node (docs/adr/0018-memory.md).
 //!
 //! One number, the [`MemoryLimit`], sizes a [`Pool`] for each stage that a request passes. Every
 //! client connection has an account with each pool.
@@ -13,7 +13,7 @@
 //! wait for any of them.
 //!
 //! The pools that reject work when they are full own only a little, and borrow the rest from a part
-//! that they share (docs/adr/0037-limits-follow-use.md).
+//! that they share.
 
 use std::fs;
 use std::path::Path;

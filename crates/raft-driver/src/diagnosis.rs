@@ -1,4 +1,4 @@
-//! Tells whether a member is sick, and why (docs/adr/0013-sick-members.md).
+//! Tells whether a member is sick, and why (docs/adr/0008-sick-members.md).
 //!
 //! A member compares its own delays with those that the other voters report. There is no absolute
 //! limit, so if all members are equally slow, none is sick.

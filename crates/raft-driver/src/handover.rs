@@ -1,4 +1,4 @@
-//! Decides when a leader hands over by itself (docs/adr/0013-sick-members.md).
+//! Decides when a leader hands over by itself (docs/adr/0008-sick-members.md).
 //!
 //! Elections ignore priorities and health, so they are as fast and as safe as without them.
 //! Afterwards the leader hands over to a voter that is caught up, has room and has no slow disk, once

@@ -1,5 +1,5 @@
 //! The decisions with which a node joins a cluster, replaces its former self after losing its disk,
-//! or moves to a new address (docs/adr/0029-joining.md). The caller does the I/O.
+//! or moves to a new address (docs/adr/0009-joining.md). The caller does the I/O.
 //!
 //! ```text
 //!   empty directory ── find_cluster ──▶ a directory with a new, random member id

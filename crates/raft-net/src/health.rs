@@ -1,5 +1,5 @@
 //! What members tell each other about their health, several times a second
-//! (docs/adr/0013-sick-members.md).
+//! (docs/adr/0008-sick-members.md).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Which history a log belongs to (docs/adr/0033-identity.md).
+//! Which history a log belongs to (docs/adr/0010-identity.md).
 //!
 //! Raft takes two entries with the same index and term to be the same entry (Log Matching, Raft
 //! paper, section 5.3). That holds only within one history. Two clusters both have an entry 7 of

@@ -1,4 +1,4 @@
-//! What a data directory records besides its log and its snapshots (docs/adr/0033-identity.md).
+//! What a data directory records besides its log and its snapshots (docs/adr/0010-identity.md).
 //!
 //! The text file `record` is replaced atomically. It holds how far the directory has come, and the
 //! [`ClusterRecord`] of its member:

@@ -11,7 +11,7 @@
 //! [`Archive`] holds both. It is the backup, and also the buffer that protects the source from a
 //! slow standby.
 //!
-//! The design and its limits are in docs/adr/0049-continuous-backup.md.
+//! The design and its limits are in docs/adr/0022-backups.md.
 //!
 //! # Example
 //!

@@ -1,5 +1,5 @@
 //! What the cluster has done recently: an hour of load, the latest events, and the slowest
-//! requests (docs/adr/0048-timeline.md).
+//! requests (docs/adr/0023-observability.md).
 //!
 //! The member that failed is the one whose past matters most. So each member sends its records to
 //! the others, and a member that starts asks them for all that they have. The `recorder` does both.

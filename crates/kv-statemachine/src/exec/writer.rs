@@ -6,7 +6,7 @@
 //! A command of a few bytes can change a million keys. Its rows must not all be in memory at once:
 //! a member that runs out of memory would do so again each time it replays the command. So the
 //! writer commits whenever it is full, even between two changes of one command
-//! (docs/adr/0038-apply-in-bounded-memory.md):
+//! (docs/adr/0018-memory.md):
 //!
 //! ```text
 //!   commit             1            2            3

@@ -42,7 +42,7 @@
 //! store than inserting in the middle of a keyspace.
 //!
 //! A large value is written once, and stays in place until its version is compacted. Updates,
-//! deletes, counts, lists of keys and restarts do not read it (docs/adr/0027-separate-values.md).
+//! deletes, counts, lists of keys and restarts do not read it (docs/adr/0016-mvcc-layout.md).
 //!
 //! Reading the latest state touches only `latest` and `values`, so its cost is independent of the
 //! length of the history. For older revisions, a key's changes form a linked list from newest to

@@ -1,5 +1,5 @@
 //! Operators' mistakes that could fork a cluster. Each must end in an error that names it, and harm
-//! no running member (docs/adr/0033-identity.md).
+//! no running member (docs/adr/0010-identity.md).
 //!
 //! These tests check flags, exit codes and real files. More cases of the same logic are in
 //! crates/sim/src/nodes/scenarios/mod.rs.

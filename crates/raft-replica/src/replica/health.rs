@@ -1,4 +1,4 @@
-//! Members report their health to each other (docs/adr/0013-sick-members.md).
+//! Members report their health to each other (docs/adr/0008-sick-members.md).
 //!
 //! ```text
 //!   own disk, own delays ──▶ Health ──▶ every other member     its next report echoes the time

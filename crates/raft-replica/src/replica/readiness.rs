@@ -1,4 +1,4 @@
-//! When a node that has started may show its state (docs/adr/0032-recovered-and-ready.md).
+//! When a node that has started may show its state (docs/adr/0007-readiness.md).
 //!
 //! ```text
 //!   started ── replays its log ──▶ recovered ── applies one ReadIndex ──▶ ready

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! An upgrade writes nothing. The data's version rises only when a newer command is first used, so
-//! until then each member can be rolled back (ADR 22 and 43). The versions are the application's,
+//! until then each member can be rolled back (ADR 14). The versions are the application's,
 //! and its state machine keeps that of the data.
 
 use super::ReplicaHandle;

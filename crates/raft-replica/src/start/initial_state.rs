@@ -1,4 +1,4 @@
-//! Begins the log of a new cluster with a snapshot of its initial state (docs/adr/0044-backup.md).
+//! Begins the log of a new cluster with a snapshot of its initial state (docs/adr/0015-initial-snapshot.md).
 //!
 //! Raft assumes that all members start from the same state, and never compares them. If the log began
 //! at index 0, a node that joins would replay it onto whatever state it has. After a snapshot, that

@@ -60,7 +60,7 @@ const FILTER_BITS: f64 = 10.0;
 /// compacted if it has that many among twice as many adjacent rows.
 pub(super) const MAX_TOMBSTONES: usize = 10_000;
 
-/// The options of [`RocksOptions::appended_keyspaces`] (docs/adr/0027-separate-values.md).
+/// The options of [`RocksOptions::appended_keyspaces`] (docs/adr/0016-mvcc-layout.md).
 ///
 /// Appended files move to the last level unchanged. RocksDB would then rewrite them only to clear
 /// their sequence numbers; the first option delays that by a day. The second lets more tombstones

@@ -1,4 +1,4 @@
-//! Hashes of a user's values, which show whether two programs see the same data (ADR 43).
+//! Hashes of a user's values, which show whether two programs see the same data (ADR 14).
 //!
 //! A writer stores the *fingerprint* of a command or a state beside its encoding. The reader computes
 //! that of the value which it has decoded. If they differ, the reader has dropped a field or has

@@ -1,4 +1,4 @@
-//! Which data a program may apply, and how it encodes its commands (ADR 43).
+//! Which data a program may apply, and how it encodes its commands (ADR 14).
 //!
 //! Each command in the log has this form, with little-endian numbers:
 //!

@@ -1,4 +1,4 @@
-//! The snapshots of a [`Replicated`] state, and the checks that they restore it (ADR 43).
+//! The snapshots of a [`Replicated`] state, and the checks that they restore it (ADR 14).
 //!
 //! ```text
 //!   the version of the state's type (4)   its fingerprint (4)   its encoding

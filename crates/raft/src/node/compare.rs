@@ -1,4 +1,4 @@
-//! Compares the replicas of a running cluster (docs/adr/0044-backup.md).
+//! Compares the replicas of a running cluster (docs/adr/0015-initial-snapshot.md).
 //!
 //! Replicas are equal only at the same log index, so a *mark* in the log tells them where to look:
 //!

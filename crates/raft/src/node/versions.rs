@@ -1,4 +1,4 @@
-//! Rolling upgrades of the application: which commands a node may write (ADR 43).
+//! Rolling upgrades of the application: which commands a node may write (ADR 14).
 //!
 //! While the data has an older version than this program, other members may run an older program.
 //! A command of a new version waits until none does. Any other command is first sent to those

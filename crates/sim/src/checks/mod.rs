@@ -87,7 +87,7 @@ pub(crate) mod property {
     pub(crate) const NON_VOTER_STEPS_DOWN: &str =
         "leaders are voters of the membership that they committed (Raft paper, section 6)";
     pub(crate) const READY_STATE: &str =
-        "a ready node has no older state than before its start (ADR 32)";
+        "a ready node has no older state than before its start (ADR 7)";
     pub(crate) const ONE_VOTE: &str = "one vote per term (Raft paper, section 5.2)";
 }
 

@@ -1,6 +1,6 @@
 //! What an operator does to a cluster, rightly or wrongly.
 //!
-//! The operator stays within what nodes can detect (docs/adr/0033-identity.md), and destroys a quorum
+//! The operator stays within what nodes can detect (docs/adr/0010-identity.md), and destroys a quorum
 //! only to force or restore afterwards. So it makes a new mistake only when the last one is
 //! repaired. Faults continue meanwhile, except around a copy, a rollback, a clone and a repeated
 //! restore, which only a healthy cluster is sure to notice.

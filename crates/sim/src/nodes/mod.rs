@@ -1,5 +1,5 @@
 //! A simulation of whole nodes: the real start, replica, store and [`Client`](balsa_kv_service::Client),
-//! on one thread with tokio's paused clock (docs/adr/0041-whole-nodes.md).
+//! on one thread with tokio's paused clock (docs/adr/0025-tests.md).
 //!
 //! ```text
 //!   clients ── Client ──▶ nodes ◀── LocalNetwork ──▶ nodes        faults: crashes, partitions

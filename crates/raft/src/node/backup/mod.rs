@@ -1,4 +1,4 @@
-//! Backups of a [`ReplicatedNode`] (docs/adr/0044-backup.md).
+//! Backups of a [`ReplicatedNode`] (docs/adr/0015-initial-snapshot.md).
 //!
 //! A backup is a copy of a snapshot that was taken after a linearizable read. So a slow destination
 //! keeps only the snapshot's files alive, and no transaction of the state machine. If the disk has no
