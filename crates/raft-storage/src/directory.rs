@@ -218,7 +218,7 @@ mod tests {
     #[test]
     fn an_unknown_format_is_not_reported_as_corruption() {
         // The identity of a later format may be longer.
-        for (format, additional) in [(1, ""), (3, "another field")] {
+        for (format, additional) in [(0, ""), (2, "another field")] {
             let mut bytes = encode(&ID);
             bytes.truncate(LENGTH - 4);
             bytes[8] = format;
