@@ -38,6 +38,9 @@ const PROMETHEUS: HeaderValue =
 /// server.
 const MAX_OPEN_REQUESTS: u64 = 250;
 
+/// An address may request as many pages in a turn as an HTTP/2 connection may start calls.
+const PAGES_PER_TURN: usize = 32;
+
 /// The state shared by the handlers.
 #[derive(Clone)]
 pub(crate) struct PageState {
@@ -140,7 +143,7 @@ pub(crate) fn console_router(mode: balsa_console::Mode, has_gateway: bool) -> Ro
 /// Makes the requests for these pages take turns by address. They need no user, and the checks of a
 /// flood would otherwise all become runnable at once, ahead of everybody's calls.
 pub(crate) fn in_turns(pages: Router) -> Router {
-    pages.route_layer(from_fn_with_state(Arc::default(), take_turns))
+    pages.route_layer(from_fn_with_state(Arc::new(Turns::new(PAGES_PER_TURN)), take_turns))
 }
 
 async fn take_turns(

@@ -2,7 +2,7 @@
 //!
 //! A runtime is fair to tasks, so an address with 10,000 tasks would get 10,000 turns for each one
 //! of another address. Here the tasks of an address queue up behind each other instead, and only the
-//! first of them competes for the thread.
+//! first ones compete for the thread.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -12,21 +12,29 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::Poll;
 
 use balsa_panics::lock;
-
-type Queue = tokio::sync::Mutex<()>;
+use tokio::sync::Semaphore;
 
 /// The queue of each address that has work. `None` stands for Unix sockets.
-#[derive(Debug, Default)]
-pub struct Turns(Mutex<BTreeMap<Option<IpAddr>, Weak<Queue>>>);
+#[derive(Debug)]
+pub struct Turns {
+    queues: Mutex<BTreeMap<Option<IpAddr>, Weak<Semaphore>>>,
+    tasks: usize,
+}
 
 impl Turns {
+    /// Lets this many tasks of an address compete for the thread. Each of the others waits until
+    /// all ready tasks have run, so cheap work needs more than one to get through on a busy thread.
+    pub fn new(tasks: usize) -> Turns {
+        Turns { queues: Mutex::default(), tasks }
+    }
+
     /// Completes `work`, which takes a turn of its address for each poll. It holds none while it
     /// waits.
     pub async fn run<F: Future>(&self, address: Option<IpAddr>, work: F) -> F::Output {
         let queue = self.queue(address);
         let mut work = pin!(work);
         loop {
-            let turn = queue.lock().await;
+            let turn = queue.acquire().await.expect("a queue is never closed");
             tokio::task::yield_now().await;
             let polled = poll_fn(|context| Poll::Ready(work.as_mut().poll(context))).await;
             drop(turn);
@@ -38,11 +46,11 @@ impl Turns {
         }
     }
 
-    fn queue(&self, address: Option<IpAddr>) -> Arc<Queue> {
-        let mut queues = lock(&self.0);
+    fn queue(&self, address: Option<IpAddr>) -> Arc<Semaphore> {
+        let mut queues = lock(&self.queues);
         queues.get(&address).and_then(Weak::upgrade).unwrap_or_else(|| {
             queues.retain(|_, queue| queue.strong_count() > 0);
-            let queue = Arc::default();
+            let queue = Arc::new(Semaphore::new(self.tasks));
             queues.insert(address, Arc::downgrade(&queue));
             queue
         })
@@ -60,13 +68,15 @@ async fn until_woken() {
 
 #[cfg(test)]
 mod tests {
+    use std::task::{Context, Waker};
+
     use tokio::sync::mpsc;
 
     use super::*;
 
     #[tokio::test]
     async fn another_address_overtakes_a_flood_and_work_that_waits() {
-        let turns = Arc::new(Turns::default());
+        let turns = Arc::new(Turns::new(1));
         let (done, mut order) = mpsc::unbounded_channel();
         let spawn = |host: u8, waits: bool| {
             let turns = Arc::clone(&turns);
@@ -89,5 +99,17 @@ mod tests {
             overtaken_by += 1;
         }
         assert!(overtaken_by < 100, "{overtaken_by}");
+    }
+
+    #[tokio::test]
+    async fn the_tasks_that_may_compete_do_not_wait_for_each_other() {
+        let turns = Turns::new(3);
+        let context = &mut Context::from_waker(Waker::noop());
+        let mut tasks: Vec<_> = (0..4).map(|_| Box::pin(turns.run(None, async {}))).collect();
+        let mut poll_all = || {
+            tasks.retain_mut(|task| task.as_mut().poll(context).is_pending());
+            tasks.len()
+        };
+        assert_eq!([poll_all(), poll_all(), poll_all()], [4, 1, 0]);
     }
 }

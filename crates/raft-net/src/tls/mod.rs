@@ -131,7 +131,7 @@ impl Tls {
         runtime.spawn(follow_files(config.clone(), contents, reloads, errors));
 
         let rejected = AtomicU64::new(0);
-        let turns = Arc::default();
+        let turns = Arc::new(Turns::new(1));
         let runtime = Some(runtime);
         Ok(Tls(Arc::new(TlsState { config, loaded, reload_error, rejected, turns, runtime })))
     }
