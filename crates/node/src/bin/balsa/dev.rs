@@ -203,11 +203,11 @@ impl LocalCluster {
                 let Ok(Some(status)) = node.ended() else { continue };
                 running -= 1;
                 println!(
-                    "\n{} ended ({status}). To start it again:\n\n  {}\n\nIts log {} ends with:\n{}",
-                    node.name,
-                    node.command,
+                    "\nThe log {} ends with:\n{}\n\n{} ended ({status}). To start it again:\n\n  {}",
                     node.log.display(),
-                    node.last_lines()
+                    node.last_lines(),
+                    node.name,
+                    node.command
                 );
             }
         }
