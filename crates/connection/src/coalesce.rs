@@ -66,7 +66,18 @@ impl<S: AsyncWrite + Unpin> CoalescingStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Buffered<S> {
+    /// Writes the buffer, and flushes.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_drain(context))?;
+
+        // TLS buffers whatever the socket did not accept until it is flushed.
+        let flushed = Pin::new(&mut self.inner).poll_flush(context);
+        self.is_due = flushed.is_pending();
+        flushed
+    }
+
+    /// Writes the buffer.
+    fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.buffer.is_empty() {
             match ready!(Pin::new(&mut self.inner).poll_write(context, &self.buffer))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
@@ -76,9 +87,6 @@ impl<S: AsyncWrite + Unpin> Buffered<S> {
 
         // Free the memory, so that idle connections hold none.
         self.buffer = BytesMut::new();
-        // TLS buffers whatever the socket did not accept until it is flushed.
-        ready!(Pin::new(&mut self.inner).poll_flush(context))?;
-
         self.is_due = false;
         Poll::Ready(Ok(()))
     }
@@ -113,7 +121,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<S> {
 
         let is_large = length > LARGE_WRITE_BYTES;
         if is_large || this.buffer.len() + length > BUFFER_BYTES {
-            ready!(this.poll_send(context))?;
+            // No flush: its success would tell the socket that writes are no longer blocked.
+            ready!(this.poll_drain(context))?;
         }
         if is_large {
             return Pin::new(&mut this.inner).poll_write_vectored(context, slices);
@@ -152,6 +161,8 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter, duplex};
 
     use super::*;
+    use crate::clients::ClientRegistry;
+    use crate::socket::Socket;
 
     /// A stream that records each write.
     #[derive(Default)]
@@ -221,6 +232,27 @@ mod tests {
         stream.write_all(&large).await?;
         assert_eq!(writes(&stream), [b"small".to_vec(), large]);
         Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_blocked_write_does_not_wake_its_own_task() {
+        let accounts = crate::test_pools().accounts();
+        let connection = Arc::new(ClientRegistry::default()).open(None, accounts, None);
+        let (mut client, server) = duplex(100);
+        client.write_all(&[0; 100]).await.expect("there is room");
+        let mut stream = CoalescingStream::new(Socket::new(server, connection));
+        stream.write_all(&[0; 100]).await.expect("the bytes are buffered");
+
+        let wakes = Arc::new(WakeCounter::default());
+        let waker = Waker::from(wakes.clone());
+        let context = &mut Context::from_waker(&waker);
+        for _turn in 0..10 {
+            let _ = Pin::new(&mut stream).poll_read(context, &mut ReadBuf::new(&mut [0; 10]));
+            let large = [0; LARGE_WRITE_BYTES + 1];
+            assert!(Pin::new(&mut stream).poll_write(context, &large).is_pending());
+            stream.end_turn(context).expect("the client is there");
+        }
+        assert_eq!(wakes.0.load(Ordering::Relaxed), 0);
     }
 
     #[tokio::test]
