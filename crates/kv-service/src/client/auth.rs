@@ -258,7 +258,7 @@ impl Backend {
 
 /// Permission checks. Those named `authorize…` are recorded in the audit log.
 impl Backend {
-    /// A client of the same node with another identity.
+    /// A backend of the same node with another identity.
     pub fn with_identity(&self, identity: Identity) -> Backend {
         Backend { identity: Arc::new(identity), ..self.clone() }
     }

@@ -36,7 +36,8 @@ impl Backend {
     ///
     /// # Errors
     ///
-    /// Those of [`Client::range`]. [`Error::ReadTooLarge`] does not depend on the length of a list.
+    /// Those of [`Backend::serve_range`]. [`Error::ReadTooLarge`] does not depend on the length of
+    /// a list.
     pub async fn serve_list(
         &self,
         request: RangeRequest,

@@ -363,7 +363,7 @@ impl Backend {
         Backend { inner, identity: Arc::new(identity), accounts, copies: 1 }
     }
 
-    /// The same client with other accounts. `copies` is the number of copies of a response that
+    /// The same backend with other accounts. `copies` is the number of copies of a response that
     /// exist while the caller sends it.
     pub fn with_accounts(&self, accounts: Arc<Accounts>, copies: u64) -> Backend {
         let inner = Arc::clone(&self.inner);

@@ -142,7 +142,7 @@ impl Backend {
     /// # Errors
     ///
     /// An `AuthError` if the login fails, [`Error::TooManyRequests`] if it is throttled, and the
-    /// errors of [`Client::read_barrier`].
+    /// errors of [`Backend::read_barrier`].
     pub async fn check_password(
         &self,
         name: &str,

@@ -13,7 +13,7 @@ impl Maintenance<'_> {
     }
 
     /// The revision and the state as a standby, as far as this node has applied the log. After
-    /// [`Client::read_barrier`](super::Client::ready), this is a linearizable read.
+    /// [`Client::read_barrier`](super::Client::read_barrier), this is a linearizable read.
     pub fn standby_status(self) -> StandbyStatus {
         let view = self.backend.inner.reader.view();
         StandbyStatus { revision: Revision(view.revision()), standby: view.standby().cloned() }
