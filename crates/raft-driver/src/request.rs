@@ -196,8 +196,8 @@ impl Waiter {
 
 /// The requests without a response yet, each with its caller.
 ///
-/// It limits the number of this node's requests and the size of their commands. The core has limits
-/// of its own, so an admitted request may still fail with [`Rejection::Overloaded`].
+/// It limits the number of this node's requests and the size of their commands. The core has
+/// separate limits, so an admitted request may still fail with [`Rejection::Overloaded`].
 #[derive(Debug)]
 pub struct PendingCalls<C> {
     max_requests: u64,
