@@ -234,7 +234,7 @@ impl From<CallError> for Error {
         };
 
         match error {
-            RequestError::Rejected(RejectReason::Rejected(_)) => Error::TooManyRequests,
+            RequestError::Rejected(RejectReason::Core(_)) => Error::TooManyRequests,
             RequestError::Rejected(RejectReason::TooLarge) => Error::TooLarge,
             RequestError::Rejected(
                 RejectReason::NoLeader | RejectReason::Replaced | RejectReason::TimedOut,

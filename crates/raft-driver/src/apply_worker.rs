@@ -215,7 +215,7 @@ impl<S: RawStateMachine> ApplyWorker<S> {
                 ApplyItem::ForwardRejected { ticket, reason } => {
                     self.apply(out)?;
                     if let Some(waiter) = self.waiters.take_forwarded(ticket) {
-                        respond(waiter, rejected(RejectReason::Rejected(reason)), out);
+                        respond(waiter, rejected(RejectReason::Core(reason)), out);
                     }
                 }
                 ApplyItem::Expired(ticket) => {

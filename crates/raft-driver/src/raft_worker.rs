@@ -327,7 +327,7 @@ impl RaftWorker {
                 RequestBody::Write { format, .. } | RequestBody::Commit { format, .. }
                     if !self.validator.knows_format(*format) =>
                 {
-                    Some(RejectReason::Rejected(Rejection::UnknownFormat))
+                    Some(RejectReason::Core(Rejection::UnknownFormat))
                 }
                 RequestBody::Write { payload, .. } if payload.len() > MAX_COMMAND_BYTES => {
                     Some(RejectReason::TooLarge)
@@ -609,7 +609,7 @@ impl RaftWorker {
                 Rejection::NotLeader if leader.is_none() => {
                     RequestError::Rejected(RejectReason::NoLeader)
                 }
-                reason => RequestError::Rejected(RejectReason::Rejected(reason)),
+                reason => RequestError::Rejected(RejectReason::Core(reason)),
             }),
         };
 

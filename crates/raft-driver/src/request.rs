@@ -149,7 +149,7 @@ pub enum RejectReason {
     NoLeader,
     /// The core rejected it, on this node or on the leader.
     #[error("{0}")]
-    Rejected(Rejection),
+    Core(Rejection),
     /// A later leader has committed an entry, and the log before it does not contain this request.
     #[error("its log entry was replaced by a later leader; try again")]
     Replaced,

@@ -131,13 +131,13 @@ impl<'a> Cluster<'a> {
             Ok(_) => Ok(()),
             Err(CallError::TooMany(_)) => Err(Error::TooManyRequests),
             Err(CallError::Request(error)) => Err(match error {
-                RequestError::Rejected(RejectReason::Rejected(Rejection::BadTransferTarget)) => {
+                RequestError::Rejected(RejectReason::Core(Rejection::BadTransferTarget)) => {
                     Error::BadTransferee
                 }
                 RequestError::Rejected(
-                    RejectReason::Rejected(Rejection::NotLeader) | RejectReason::NoLeader,
+                    RejectReason::Core(Rejection::NotLeader) | RejectReason::NoLeader,
                 ) => Error::NotLeader,
-                RequestError::Rejected(RejectReason::Rejected(Rejection::LeadershipLost)) => {
+                RequestError::Rejected(RejectReason::Core(Rejection::LeadershipLost)) => {
                     Error::LeaderChanged
                 }
                 RequestError::Rejected(RejectReason::Stopping)

@@ -169,7 +169,7 @@ fn a_forwarded_write_fails_with_the_rejection_of_the_leader() {
     let reason = Rejection::NotLeader;
     let responses =
         fixture.run(vec![forwarded, ApplyItem::ForwardRejected { ticket: Ticket(1), reason }]);
-    assert_eq!(responses, [(1, Err(RequestError::Rejected(RejectReason::Rejected(reason))))]);
+    assert_eq!(responses, [(1, Err(RequestError::Rejected(RejectReason::Core(reason))))]);
 }
 
 #[test]

@@ -233,7 +233,7 @@ fn a_membership_change_completes_when_it_is_committed() {
     let again = cluster.ask(leader, RequestBody::ChangeMembership(change));
     assert!(matches!(
         cluster.response(leader, again),
-        Err(RequestError::Rejected(RejectReason::Rejected(_)))
+        Err(RequestError::Rejected(RejectReason::Core(_)))
     ));
 }
 

@@ -141,7 +141,7 @@ fn a_leader_appends_no_command_that_it_cannot_apply() {
         submit(&mut worker, now, Time::NEVER, RequestBody::Write { format, payload: "x".into() });
     assert_eq!(
         results(out),
-        [Err(RequestError::Rejected(RejectReason::Rejected(Rejection::UnknownFormat)))]
+        [Err(RequestError::Rejected(RejectReason::Core(Rejection::UnknownFormat)))]
     );
 
     for (counter, format, payload) in [(1, UNKNOWN_FORMAT, "x"), (2, 0, "")] {
@@ -284,7 +284,7 @@ fn the_error_of_a_follower_says_whether_there_is_a_leader() {
         message(PEER, Body::Heartbeat { round: Round(0), commit: Index(0), keep_log_from: None }),
     );
     let responses = results(submit(&mut worker, Time(0), Time::NEVER, transfer));
-    let rejected = RejectReason::Rejected(Rejection::NotLeader);
+    let rejected = RejectReason::Core(Rejection::NotLeader);
     assert_eq!(responses, [Err(RequestError::Rejected(rejected))]);
 }
 

@@ -303,7 +303,7 @@ fn convert_change_error(error: CallError) -> Result<(), ChangeFailure> {
     let CallError::Request(error) = error else { return Err(ChangeFailure::NotMade) };
     let rejection = match error {
         RequestError::Unknown(_) => return Err(ChangeFailure::Unknown),
-        RequestError::Rejected(RejectReason::Rejected(Rejection::InvalidChange(why))) => why,
+        RequestError::Rejected(RejectReason::Core(Rejection::InvalidChange(why))) => why,
         RequestError::Rejected(_) => return Err(ChangeFailure::NotMade),
     };
 

@@ -380,7 +380,7 @@ impl CallError {
             why,
             RejectReason::NoLeader
                 | RejectReason::Replaced
-                | RejectReason::Rejected(
+                | RejectReason::Core(
                     Rejection::NotLeader | Rejection::LeadershipLost | Rejection::Transferring
                 )
         )
@@ -389,7 +389,7 @@ impl CallError {
     /// Whether the request was certainly not executed because a queue was full, here or on the
     /// leader.
     pub fn is_overload(self) -> bool {
-        let overloaded = RequestError::Rejected(RejectReason::Rejected(Rejection::Overloaded));
+        let overloaded = RequestError::Rejected(RejectReason::Core(Rejection::Overloaded));
         matches!(self, CallError::TooMany(_)) || self == CallError::Request(overloaded)
     }
 }

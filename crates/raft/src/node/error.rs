@@ -187,7 +187,7 @@ impl From<CallError> for ReplicationError {
 
         match reason {
             _ if error.lacks_leader() => ReplicationError::NoLeader,
-            RejectReason::Rejected(Rejection::Overloaded) => ReplicationError::Overloaded,
+            RejectReason::Core(Rejection::Overloaded) => ReplicationError::Overloaded,
             RejectReason::TimedOut => ReplicationError::TimedOut,
             RejectReason::Stopping => ReplicationError::Stopped,
             reason => ReplicationError::Rejected(reason),
