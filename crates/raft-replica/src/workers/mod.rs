@@ -2,7 +2,7 @@
 //!
 //! A replica runs the [driver](balsa_raft_driver) for any [`RawStateMachine`]. Each worker has a
 //! thread, which sleeps while the worker's inbox is empty and drains the inbox when it wakes. The Raft
-//! worker never blocks on a disk, so other threads run it too; see `shared.rs`.
+//! worker never blocks on a disk, so other threads run it too; see `context.rs`.
 //!
 //! ```text
 //!   WorkerHandle ── requests ─▶ ┌ Raft ┐ ─ frames ─▶ transport
@@ -13,8 +13,8 @@
 //! A [`WorkerSet`] ends when it is stopped, when the protocol requires it, or when a worker fails.
 //! [`WorkerSet::wait`] returns the reason. In every case, all pending calls get a response.
 
+mod context;
 mod observer;
-mod shared;
 mod traces;
 
 use std::fmt;
@@ -35,13 +35,13 @@ use balsa_raft_storage::{RawStateMachine, StorageError};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+pub use context::{Leadership, panic_message};
 pub use observer::{NoopObserver, Observer, TRACE_TARGET};
-pub use shared::{Leadership, panic_message};
 pub use traces::{Span, Trace};
 
 use crate::environment::{Environment, Thread, watch};
 use crate::error::NodeError;
-use shared::{Clock, WorkerContext, WorkerThread, WorkerThreadHandle, start_raft_thread};
+use context::{Clock, WorkerContext, WorkerThread, WorkerThreadHandle, start_raft_thread};
 
 /// A value that the replica keeps until it has completed a request, even if the caller has given
 /// up. With a permit in it, a caller's limit also covers the requests that it has cancelled.
@@ -49,7 +49,7 @@ pub type Guard = Arc<dyn Send + Sync>;
 
 /// The running workers of a replica. Dropping this stops them; [`WorkerSet::stop`] also waits.
 pub struct WorkerSet<R> {
-    shared: Arc<WorkerContext<R>>,
+    context: Arc<WorkerContext<R>>,
     outcome: watch::Receiver<Option<Result<(), NodeError>>>,
 }
 
@@ -77,27 +77,27 @@ impl<R: Send + 'static> WorkerSet<R> {
         let clock = Clock::start(environment);
         let (workers, found) = Workers::open(config, stores, clock.now())?;
         let Workers { raft, log, apply, fetch, snapshot } = workers;
-        let shared = Arc::new(WorkerContext::new(clock, raft, &config.limits, observer));
+        let context = Arc::new(WorkerContext::new(clock, raft, &config.limits, observer));
         let (sender, outcome) = watch::channel(None);
 
         let start_threads = || {
-            let start = |name, worker| WorkerThread::start(&shared, name, worker);
-            let raft = start_raft_thread(&shared)?;
+            let start = |name, worker| WorkerThread::start(&context, name, worker);
+            let raft = start_raft_thread(&context)?;
             let log = start(Worker::Log, Box::new(log))?;
             let others = [
                 start(Worker::Apply, Box::new(apply))?,
                 start(Worker::Fetch, Box::new(fetch))?,
                 start(Worker::Snapshot, Box::new(snapshot))?,
             ];
-            let supervisor = Supervisor { shared: Arc::clone(&shared), outcome: sender };
+            let supervisor = Supervisor { context: Arc::clone(&context), outcome: sender };
             Thread::spawn(environment, "balsa-end".to_owned(), supervisor.run(raft, others, log))
         };
         if let Err(error) = start_threads() {
             // Some threads may be running already.
-            shared.stop();
+            context.stop();
             return Err(OpenError::Thread(error));
         }
-        Ok((WorkerSet { shared, outcome }, found))
+        Ok((WorkerSet { context, outcome }, found))
     }
 
     /// Sets the transport that sends the replica's frames. The transport's events go to
@@ -107,23 +107,23 @@ impl<R: Send + 'static> WorkerSet<R> {
     ///
     /// If a transport is already set.
     pub fn connect(&self, transport: Arc<dyn Transport>) {
-        self.shared.connect(transport);
+        self.context.connect(transport);
     }
 
     /// Returns the sink for the transport's events. It holds only a weak reference to the replica,
     /// since the replica owns the transport, which owns the sink.
     pub fn events(&self) -> EventSink {
-        let shared = Arc::downgrade(&self.shared);
+        let context = Arc::downgrade(&self.context);
         Box::new(move |event| {
-            if let Some(shared) = shared.upgrade() {
-                shared.deliver(event);
+            if let Some(context) = context.upgrade() {
+                context.deliver(event);
             }
         })
     }
 
     /// Returns a handle, which sends requests to the replica.
     pub fn handle(&self) -> WorkerHandle<R> {
-        WorkerHandle { shared: Arc::clone(&self.shared) }
+        WorkerHandle { context: Arc::clone(&self.context) }
     }
 
     /// Whether the replica has ended, for any reason.
@@ -153,14 +153,14 @@ impl<R: Send + 'static> WorkerSet<R> {
     ///
     /// Why the replica had already ended, or could not make its state durable.
     pub async fn stop(&self) -> Result<(), NodeError> {
-        self.shared.stop();
+        self.context.stop();
         self.wait().await
     }
 }
 
 impl<R> Drop for WorkerSet<R> {
     fn drop(&mut self) {
-        self.shared.stop();
+        self.context.stop();
     }
 }
 
@@ -172,20 +172,20 @@ impl<R> Drop for WorkerSet<R> {
 /// cancel it: its write may still be applied. The replica may do some of its work on the caller's
 /// thread while the call is polled.
 pub struct WorkerHandle<R> {
-    shared: Arc<WorkerContext<R>>,
+    context: Arc<WorkerContext<R>>,
 }
 
 impl<R> fmt::Debug for WorkerHandle<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("WorkerHandle")
-            .field("leadership", &*self.shared.leadership.borrow())
+            .field("leadership", &*self.context.leadership.borrow())
             .finish_non_exhaustive()
     }
 }
 
 impl<R> Clone for WorkerHandle<R> {
     fn clone(&self) -> WorkerHandle<R> {
-        WorkerHandle { shared: Arc::clone(&self.shared) }
+        WorkerHandle { context: Arc::clone(&self.context) }
     }
 }
 
@@ -284,50 +284,50 @@ impl<R: Send + 'static> WorkerHandle<R> {
 
     /// A watch channel with this node's role and the current leader.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
-        self.shared.leadership.subscribe()
+        self.context.leadership.subscribe()
     }
 
     /// A watch channel with the index of each new snapshot, or why taking it failed.
     pub fn snapshots(&self) -> watch::Receiver<Result<Index, Arc<StorageError>>> {
-        self.shared.last_snapshot.subscribe()
+        self.context.last_snapshot.subscribe()
     }
 
     /// A copy of the protocol's state. It includes the membership, so it is too slow for every
     /// request.
     pub fn status(&self) -> Status {
-        self.shared.status()
+        self.context.status()
     }
 
     /// Reads a part of the protocol's state. The Raft worker waits meanwhile.
     pub(crate) fn with_core<T>(&self, read: impl FnOnce(&Raft) -> T) -> T {
-        self.shared.with_core(read)
+        self.context.with_core(read)
     }
 
     /// The number of calls in flight.
     pub fn pending_calls(&self) -> u64 {
-        self.shared.pending_calls()
+        self.context.pending_calls()
     }
 
     /// Whether the replica is ending, or has ended.
     pub fn has_ended(&self) -> bool {
-        self.shared.is_stopping()
+        self.context.is_stopping()
     }
 
     /// Like [`WorkerSet::stop`], but does not wait, and makes the replica end with this reason.
     pub fn stop_because(&self, reason: NodeError) {
-        self.shared.stop_because(reason);
+        self.context.stop_because(reason);
     }
 
     /// Takes a snapshot even if none is due, and purges the log up to it. That frees the disk space
     /// of data that the state machine has deleted since the last snapshot. If `is_space_short`,
     /// entries that are kept for members that are catching up are purged too.
     pub fn reclaim_space(&self, is_space_short: bool) {
-        self.shared.reclaim_space(is_space_short);
+        self.context.reclaim_space(is_space_short);
     }
 
     /// Handles an event of the transport; see [`balsa_raft_net::Transport`].
     pub fn deliver(&self, event: TransportEvent) {
-        self.shared.deliver(event);
+        self.context.deliver(event);
     }
 
     fn call(
@@ -345,15 +345,15 @@ impl<R: Send + 'static> WorkerHandle<R> {
         guard: Option<Guard>,
     ) -> Result<Completion<R>, CallError> {
         let (caller, response) = oneshot::channel();
-        let is_alone = self.shared.submit(body, timeout, (caller, guard))?;
+        let is_alone = self.context.submit(body, timeout, (caller, guard))?;
         if !is_alone {
             // Batch requests that arrive together into one run of the Raft worker: one log write,
             // one frame to each peer, one ReadIndex round.
-            let if_dropped = WakeRaft(&self.shared);
+            let if_dropped = WakeRaft(&self.context);
             yield_now().await;
             std::mem::forget(if_dropped);
         }
-        self.shared.run_raft();
+        self.context.run_raft();
         // The sender is dropped without a response when the replica ends.
         let result =
             response.await.unwrap_or(Err(RequestError::Unknown(IndeterminateReason::Stopping)));
@@ -419,7 +419,7 @@ pub async fn yield_now() {
 
 /// Waits for the end of a replica.
 struct Supervisor<R> {
-    shared: Arc<WorkerContext<R>>,
+    context: Arc<WorkerContext<R>>,
     outcome: watch::Sender<Option<Result<(), NodeError>>>,
 }
 
@@ -431,10 +431,10 @@ impl<R: Send + 'static> Supervisor<R> {
         others: [WorkerThreadHandle<R>; 3],
         log: WorkerThreadHandle<R>,
     ) {
-        let shared = &self.shared;
+        let context = &self.context;
         let mut failure = None;
         match raft.join().await {
-            Ok(()) => shared.abandon_raft(),
+            Ok(()) => context.abandon_raft(),
             Err(panic) => failure = Some(NodeError::Panicked(panic_message(panic.as_ref()))),
         }
         for thread in others {
@@ -442,18 +442,18 @@ impl<R: Send + 'static> Supervisor<R> {
         }
 
         // The log's disk may hang, so no call waits for its thread.
-        shared.end_calls();
+        context.end_calls();
         self.join(log, &mut failure).await;
 
         // The disk of a crashed node fails every operation.
         failure.take_if(|failure| self.has_crashed() && matches!(failure, NodeError::Failed(_)));
         // A panic of the Raft worker is the root cause of any later failure.
-        if let Some(message) = shared.panicked.get() {
+        if let Some(message) = context.panicked.get() {
             failure = Some(NodeError::Panicked(message.clone()));
         }
 
-        let error = failure.or_else(|| shared.stop_reason.get().cloned());
-        shared.observer.ended(error.as_ref());
+        let error = failure.or_else(|| context.stop_reason.get().cloned());
+        context.observer.ended(error.as_ref());
         self.outcome.send_replace(Some(error.map_or(Ok(()), Err)));
     }
 
@@ -475,15 +475,15 @@ impl<R: Send + 'static> Supervisor<R> {
     }
 
     fn has_crashed(&self) -> bool {
-        matches!(self.shared.stop_reason.get(), Some(NodeError::Crashed))
+        matches!(self.context.stop_reason.get(), Some(NodeError::Crashed))
     }
 }
 
 impl<R> Drop for Supervisor<R> {
     /// A simulated crash drops the supervisor with the workers, while their callers live on.
     fn drop(&mut self) {
-        if self.shared.environment.has_crashed() {
-            self.shared.end_calls();
+        if self.context.environment.has_crashed() {
+            self.context.end_calls();
             self.outcome.send_modify(|outcome| {
                 outcome.get_or_insert(Err(NodeError::Crashed));
             });

@@ -1,8 +1,7 @@
 //! The threads of a replica, the data that they share, and how they run the workers.
 //!
-//! Each run of a worker has the same steps: take the worker's input out of
-//! the shared inboxes, run the worker, and route its output to the other workers, to peers and
-//! to callers.
+//! Each run of a worker has the same steps: take the worker's input out of the shared inboxes, run
+//! the worker, and route its output to the other workers, to peers and to callers.
 //!
 //! Four workers block on disks, and each runs on one thread only. The Raft worker never blocks, so
 //! a thread that adds to its inbox runs it inline, unless another thread is already running it.
@@ -503,16 +502,16 @@ impl<R> WorkerContext<R> {
 ///
 /// If the thread cannot be spawned.
 pub(crate) fn start_raft_thread<R: Send + 'static>(
-    shared: &Arc<WorkerContext<R>>,
+    context: &Arc<WorkerContext<R>>,
 ) -> io::Result<Thread<()>> {
-    let environment = &shared.environment;
-    let shared = Arc::clone(shared);
+    let environment = &context.environment;
+    let context = Arc::clone(context);
     Thread::spawn(environment, "balsa-raft".to_owned(), async move {
-        let _stop = StopOthers(Arc::clone(&shared));
-        let parker = shared.register_thread(Worker::Raft);
-        while !shared.is_stopping() {
-            if !shared.wait_and_run_raft() {
-                parker.park(shared.clock.until(shared.raft_wakeup())).await;
+        let _stop = StopOthers(Arc::clone(&context));
+        let parker = context.register_thread(Worker::Raft);
+        while !context.is_stopping() {
+            if !context.wait_and_run_raft() {
+                parker.park(context.clock.until(context.raft_wakeup())).await;
             }
         }
     })
@@ -520,7 +519,7 @@ pub(crate) fn start_raft_thread<R: Send + 'static>(
 
 /// The thread of a worker that blocks on a disk.
 pub(crate) struct WorkerThread<R> {
-    shared: Arc<WorkerContext<R>>,
+    context: Arc<WorkerContext<R>>,
     name: Worker,
     worker: Box<dyn AnyWorker<R>>,
     buffers: Buffers<R>,
@@ -565,21 +564,21 @@ impl<R: Send + 'static> WorkerThread<R> {
     ///
     /// If the thread cannot be spawned.
     pub(crate) fn start(
-        shared: &Arc<WorkerContext<R>>,
+        context: &Arc<WorkerContext<R>>,
         name: Worker,
         worker: Box<dyn AnyWorker<R>>,
     ) -> io::Result<WorkerThreadHandle<R>> {
         let mut thread = WorkerThread {
-            shared: Arc::clone(shared),
+            context: Arc::clone(context),
             name,
             worker,
             buffers: Buffers::new(),
-            last_work: shared.environment.now(),
+            last_work: context.environment.now(),
             apply_schedule: ApplySchedule::default(),
         };
-        Thread::spawn(&shared.environment, format!("balsa-{name:?}").to_lowercase(), async move {
-            let _stop = StopOthers(Arc::clone(&thread.shared));
-            let parker = thread.shared.register_thread(name);
+        Thread::spawn(&context.environment, format!("balsa-{name:?}").to_lowercase(), async move {
+            let _stop = StopOthers(Arc::clone(&thread.context));
+            let parker = thread.context.register_thread(name);
             let result = thread.run(&parker).await;
             (thread, result)
         })
@@ -591,7 +590,7 @@ impl<R> WorkerThread<R> {
     /// apply workers drain their inboxes.
     async fn run(&mut self, parker: &Parker) -> Result<(), FatalError> {
         let drains = matches!(self.name, Worker::Log | Worker::Apply);
-        while !self.shared.is_stopping() {
+        while !self.context.is_stopping() {
             if !self.run_once(parker).await? {
                 self.sleep(parker).await?;
             }
@@ -602,27 +601,27 @@ impl<R> WorkerThread<R> {
 
     /// Runs the worker if it has work, and returns whether it had.
     async fn run_once(&mut self, parker: &Parker) -> Result<bool, FatalError> {
-        let WorkerThread { shared, name, worker, buffers, .. } = self;
-        shared.take_input(*name, &mut buffers.inboxes);
-        let start = shared.environment.now();
-        if shared.environment.is_simulated()
-            && worker.has_work(&buffers.inboxes, shared.clock.at(start))
+        let WorkerThread { context, name, worker, buffers, .. } = self;
+        context.take_input(*name, &mut buffers.inboxes);
+        let start = context.environment.now();
+        if context.environment.is_simulated()
+            && worker.has_work(&buffers.inboxes, context.clock.at(start))
         {
             // The delay stands for the time of the run. Other tasks run meanwhile, and one of them
             // may crash the process.
-            parker.sleep(shared.environment.worker_delay(*name)).await;
+            parker.sleep(context.environment.worker_delay(*name)).await;
         }
 
         let tasks = buffers.inboxes.apply.items.len();
         let mut has_responded = false;
-        let had_work = shared.run(*name, buffers, start, |now, inboxes, output| {
+        let had_work = context.run(*name, buffers, start, |now, inboxes, output| {
             let result = worker.run_if_ready(now, inboxes, output);
             has_responded = !output.outgoing.responses.is_empty();
             result
         })?;
 
         if had_work {
-            self.last_work = self.shared.environment.now();
+            self.last_work = self.context.environment.now();
             if self.name == Worker::Apply {
                 self.apply_schedule.ran(self.last_work, tasks, has_responded);
             }
@@ -634,8 +633,8 @@ impl<R> WorkerThread<R> {
     /// due. So the state machine uses the gaps between writes, and a write waits for one step at
     /// most.
     async fn sleep(&mut self, parker: &Parker) -> Result<(), FatalError> {
-        let mut timeout = self.shared.clock.until(self.worker.next_wakeup());
-        let now = self.shared.environment.now();
+        let mut timeout = self.context.clock.until(self.worker.next_wakeup());
+        let now = self.context.environment.now();
         let inboxes = &self.buffers.inboxes;
 
         let until_quiet = IDLE_AFTER.saturating_sub(now - self.last_work);
@@ -649,10 +648,10 @@ impl<R> WorkerThread<R> {
         }
 
         if let Some(left) = self.apply_schedule.left(now) {
-            self.shared.is_apply_scheduled.store(true, Ordering::SeqCst);
+            self.context.is_apply_scheduled.store(true, Ordering::SeqCst);
             parker.park(Some(timeout.map_or(left, |timeout| timeout.min(left)))).await;
             // The inbox is read after this, so it has all input for which a wake-up was skipped.
-            self.shared.is_apply_scheduled.store(false, Ordering::SeqCst);
+            self.context.is_apply_scheduled.store(false, Ordering::SeqCst);
         } else {
             parker.park(timeout).await;
         }
@@ -666,17 +665,17 @@ impl<R> WorkerThread<R> {
     ///
     /// If a write to a disk fails.
     pub(crate) fn close(self, has_failed: bool) -> Result<(), FatalError> {
-        let WorkerThread { shared, name, mut worker, mut buffers, .. } = self;
+        let WorkerThread { context, name, mut worker, mut buffers, .. } = self;
         let inboxes = &mut buffers.inboxes;
         let result = if has_failed { Ok(()) } else { worker.close(inboxes) };
 
         let mut output = Output::new();
-        shared.take_input(name, inboxes);
+        context.take_input(name, inboxes);
         worker.abandon(inboxes, &mut output);
 
         // This closes the stores, so a caller that gets its response may reopen them.
         drop(worker);
-        shared.respond(&mut output.outgoing);
+        context.respond(&mut output.outgoing);
         result
     }
 }
