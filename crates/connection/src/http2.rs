@@ -40,7 +40,7 @@ use crate::socket::{ReadCredit, Socket};
 use crate::window::{MAX_WINDOW, Registration, StreamRegistry, WindowController};
 
 /// How many streams a connection accepts in one turn, or how many bytes it reads instead.
-const TURN_STREAMS: usize = 32;
+pub const TURN_STREAMS: usize = 32;
 const TURN_BYTES: usize = TURN_STREAMS * STREAM_CREDIT;
 
 /// The memory that `h2` keeps for each stream that a connection has had open at the same time.

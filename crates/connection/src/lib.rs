@@ -82,6 +82,7 @@ pub use call::{
     BLOCKING_BYTES, Call, CallError, CallObserver, CallSummary, Chunk, convert, encode_protobuf,
 };
 pub use clients::{AtomicCount, ClientConnection, ClientLoad, ClientRegistry, describe};
+pub use http2::TURN_STREAMS;
 pub use server::{ConnectionHandler, HttpService, Port, Settings, is_grpc};
 pub use table::ConnectionTable;
 

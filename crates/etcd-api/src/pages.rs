@@ -39,7 +39,7 @@ const PROMETHEUS: HeaderValue =
 const MAX_OPEN_REQUESTS: u64 = 250;
 
 /// An address may request as many pages in a turn as an HTTP/2 connection may start calls.
-const PAGES_PER_TURN: usize = 32;
+const PAGES_PER_TURN: usize = balsa_connection::TURN_STREAMS;
 
 /// The state shared by the handlers.
 #[derive(Clone)]
