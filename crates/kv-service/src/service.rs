@@ -177,7 +177,8 @@ impl KvService {
     ///
     /// # Errors
     ///
-    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
+    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state
+    /// durable.
     pub async fn wait(&self) -> Result<(), NodeError> {
         self.node.wait().await
     }
@@ -186,7 +187,7 @@ impl KvService {
     ///
     /// # Errors
     ///
-    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
+    /// Those of [`Self::wait`].
     pub async fn stop(self) -> Result<(), NodeError> {
         self.backend.inner.stopping.cancel();
         let outcome = self.node.stop().await;
@@ -198,7 +199,7 @@ impl KvService {
     ///
     /// # Errors
     ///
-    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
+    /// Those of [`Self::wait`].
     pub async fn stop_without_transfer(self) -> Result<(), NodeError> {
         self.backend.inner.stopping.cancel();
         let outcome = self.node.stop_without_transfer().await;

@@ -59,7 +59,8 @@ impl<R: Send + 'static> Replica<R> {
     ///
     /// # Errors
     ///
-    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
+    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state
+    /// durable.
     pub fn wait(&self) -> impl Future<Output = Result<(), NodeError>> + Send + use<R> {
         self.workers.wait()
     }
@@ -69,7 +70,7 @@ impl<R: Send + 'static> Replica<R> {
     ///
     /// # Errors
     ///
-    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
+    /// Those of [`Self::wait`].
     pub async fn stop(&self) -> Result<(), NodeError> {
         if !self.workers.has_ended() {
             self.transfer_leadership().await;
@@ -81,7 +82,7 @@ impl<R: Send + 'static> Replica<R> {
     ///
     /// # Errors
     ///
-    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
+    /// Those of [`Self::wait`].
     pub async fn stop_without_transfer(&self) -> Result<(), NodeError> {
         let outcome = self.workers.stop().await;
         let transport = Arc::clone(self.handle.peers.transport());
