@@ -61,7 +61,10 @@ async fn kill_leaders(nodes: usize) {
             cluster.process(leader).start().expect("start node");
         }
         load.wait_for_more_writes(300).await;
-        gaps.push(load.longest_gap(start));
+        let gap = load.longest_gap(start);
+        // Checked here, so that the logs in the report of a failure end with this election.
+        assert!(gap < MAX_AFTER_KILL, "the write gap after kill {kill} is {gap:?}");
+        gaps.push(gap);
         cluster.start_all().await;
         load.wait_for_more_writes(100).await;
     }
@@ -69,7 +72,6 @@ async fn kill_leaders(nodes: usize) {
     println!("{nodes} nodes, {KILLS} leaders killed; write gaps {gaps:?}");
     let record = load.stop().await;
     cluster.verify(&record).await;
-    assert!(gaps[KILLS - 1] < MAX_AFTER_KILL, "the longest write gap is {:?}", gaps[KILLS - 1]);
     assert!(gaps[KILLS / 2] < MEDIAN_AFTER_KILL, "the median write gap is {:?}", gaps[KILLS / 2]);
 }
 
