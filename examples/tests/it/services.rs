@@ -269,12 +269,15 @@ impl Cluster {
             script = format!("ulimit -d {} && {script}", limit_mib * 1024);
         }
 
+        // Stacks count toward the limit, and the number of threads follows that of the cores.
+        let mut env = vec![("TOKIO_WORKER_THREADS".into(), "2".into())];
+        // The examples have no rpath to a prebuilt RocksDB.
+        env.extend(std::env::vars_os().filter(|(name, _)| name == "LD_LIBRARY_PATH"));
         let mut process = Process::new(Spec {
             name: name.to_owned(),
             program: "/bin/sh".into(),
             args: vec!["-c".into(), script.into()],
-            // Stacks count toward the limit, and the number of threads follows that of the cores.
-            env: vec![("TOKIO_WORKER_THREADS".into(), "2".into())],
+            env,
             log: directory.join(format!("{name}.log")),
         });
         process.start().expect("start a node");
