@@ -9,13 +9,13 @@ use std::thread;
 use std::time::Duration;
 
 use balsa_testkit::ports;
-use balsa_testkit::process::{Process, Spec};
+use balsa_testkit::process::{Process, Spec, peak_memory};
 use balsa_testkit::wait::{STEP_TIMEOUT, until_blocking};
 use tempfile::TempDir;
 
 #[test]
 fn the_job_queue_keeps_each_job_once_while_its_members_change() {
-    let mut cluster = Cluster::start(env!("CARGO_BIN_EXE_job_queue"), None);
+    let mut cluster = Cluster::start(env!("CARGO_BIN_EXE_job_queue"));
     // A worker that never finishes its job.
     assert_eq!(cluster.ask("b", "push first abandoned"), "1 abandoned");
     assert_eq!(cluster.ask("c", "take 1"), "1 abandoned");
@@ -49,7 +49,7 @@ fn a_database_survives_while_its_members_change() {
     change_members_of_database(2, None);
 }
 
-// Only Linux counts mapped memory toward `ulimit -d`.
+// The peak memory is read from /proc.
 #[cfg(target_os = "linux")]
 #[test]
 #[ignore = "takes half a minute; run by `make test-long`"]
@@ -59,7 +59,7 @@ fn a_database_larger_than_memory_survives_while_its_members_change() {
 
 /// Each blob has 1 MiB.
 fn change_members_of_database(blobs: u64, memory_limit_mib: Option<u64>) {
-    let mut cluster = Cluster::start(env!("CARGO_BIN_EXE_sqlite"), memory_limit_mib);
+    let mut cluster = Cluster::start(env!("CARGO_BIN_EXE_sqlite"));
     cluster.ask("a", "create table blobs (id integer primary key, data blob)");
     for id in 0..blobs {
         cluster.ask("b", &format!("insert into blobs values ({id}, zeroblob(1 << 20))"));
@@ -81,6 +81,12 @@ fn change_members_of_database(blobs: u64, memory_limit_mib: Option<u64>) {
         assert_eq!(cluster.ask(name, "select count from visits"), format!("Integer({visits})"));
         let size = cluster.ask(name, "select sum(length(data)) >> 20 from blobs");
         assert_eq!(size, format!("Integer({blobs})"));
+        if let Some(limit_mib) = memory_limit_mib {
+            for pid in cluster.nodes.values().filter_map(|node| node.process.pid()) {
+                let peak_mib = peak_memory(pid) >> 20;
+                assert!(peak_mib < limit_mib, "a node has used {peak_mib} MiB");
+            }
+        }
     };
     visit(&cluster, "a");
     // Only the last 4 MiB of the log are kept, so new members need the snapshot.
@@ -109,14 +115,14 @@ fn an_existing_database_grows_to_three_nodes_and_is_restored_into_a_new_cluster(
     database.execute_batch(fill).expect("fill the database");
 
     let program = env!("CARGO_BIN_EXE_sqlite");
-    let old = Cluster::start_with(program, None, &format!("--import '{}'", existing.display()));
+    let old = Cluster::start_with(program, &format!("--import '{}'", existing.display()));
     assert_eq!(old.ask("c", TOTAL), "Integer(1000)");
     assert_eq!(old.ask("b", WITHDRAW), "2");
     old.ask("b", "compare");
     let backup = old.directory.path().join(old.ask("c", "backup"));
     old.ask("a", "delete from accounts");
 
-    let mut new = Cluster::start_with(program, None, &format!("--restore '{}'", backup.display()));
+    let mut new = Cluster::start_with(program, &format!("--restore '{}'", backup.display()));
     assert_eq!(new.ask("c", WITHDRAW), "2");
     assert_eq!(new.ask("b", TOTAL), "Integer(998)", "the key is restored too");
 
@@ -152,7 +158,7 @@ fn a_counter_is_exact_after_100_000_increments() {
 /// and retries by itself. The others use keys, and move to the next node after a timeout.
 fn count_through_faults(min_increments: u64, faults: u64, clients: u64) {
     const INCREMENT: &str = "update counter set value = value + 1";
-    let mut cluster = Cluster::start(env!("CARGO_BIN_EXE_sqlite"), None);
+    let mut cluster = Cluster::start(env!("CARGO_BIN_EXE_sqlite"));
     cluster.ask("a", "create table counter (value integer)");
     cluster.ask("a", "insert into counter values (0)");
     let addresses = ["a", "b", "c"].map(|name| cluster.address(name));
@@ -223,8 +229,6 @@ fn count_through_faults(min_increments: u64, faults: u64, clients: u64) {
 struct Cluster {
     nodes: BTreeMap<String, Node>,
     program: &'static str,
-    /// The limit of each process's heap and stacks.
-    memory_limit_mib: Option<u64>,
     directory: TempDir,
 }
 
@@ -236,14 +240,14 @@ struct Node {
 
 impl Cluster {
     /// Starts `a`, and lets `b` and `c` join it.
-    fn start(program: &'static str, memory_limit_mib: Option<u64>) -> Cluster {
-        Cluster::start_with(program, memory_limit_mib, "")
+    fn start(program: &'static str) -> Cluster {
+        Cluster::start_with(program, "")
     }
 
     /// Like [`Cluster::start`], with these options for `a`.
-    fn start_with(program: &'static str, memory_limit_mib: Option<u64>, options: &str) -> Cluster {
+    fn start_with(program: &'static str, options: &str) -> Cluster {
         let directory = TempDir::new().expect("create temp dir");
-        let mut cluster = Cluster { nodes: BTreeMap::new(), program, memory_limit_mib, directory };
+        let mut cluster = Cluster { nodes: BTreeMap::new(), program, directory };
         cluster.launch_with("a", options);
         cluster.launch("b", "a");
         cluster.launch("c", "a");
@@ -260,24 +264,19 @@ impl Cluster {
         let client = self.nodes.get(name).map_or_else(ports::address, |node| node.client);
         let peer = self.nodes.get(name).map_or_else(ports::address, |node| node.peer);
         let directory = self.directory.path();
-        let mut script = format!(
+        let script = format!(
             "cd '{}' && exec '{}' {name} {client} {peer} {last_args}",
             directory.display(),
             self.program
         );
-        if let Some(limit_mib) = self.memory_limit_mib {
-            script = format!("ulimit -d {} && {script}", limit_mib * 1024);
-        }
 
-        // Stacks count toward the limit, and the number of threads follows that of the cores.
-        let mut env = vec![("TOKIO_WORKER_THREADS".into(), "2".into())];
         // The examples have no rpath to a prebuilt RocksDB.
-        env.extend(std::env::vars_os().filter(|(name, _)| name == "LD_LIBRARY_PATH"));
+        let library_path = std::env::vars_os().filter(|(name, _)| name == "LD_LIBRARY_PATH");
         let mut process = Process::new(Spec {
             name: name.to_owned(),
             program: "/bin/sh".into(),
             args: vec!["-c".into(), script.into()],
-            env,
+            env: library_path.collect(),
             log: directory.join(format!("{name}.log")),
         });
         process.start().expect("start a node");
