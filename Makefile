@@ -103,7 +103,7 @@ FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups 
 	connections replies certificates archives
 FUZZ_SECONDS ?= 60
 
-.PHONY: help run test deps build install dist test-serde test-full test-long compat  check sim sim-nodes
+.PHONY: help run test deps build install dist test-serde test-full test-long compat check sim sim-nodes
 .PHONY: console test-console screenshots simulator proto proto-check $(LONG_PARTS:%=long-%)
 .PHONY: instructions fuzz bench fmt doc docs references test-docs clean announce fmt-check clippy doc-check deny
 
@@ -358,13 +358,18 @@ long-move: build $(addprefix $(TARGET_DIR)/etcd/,etcd kubebench)
 	compat/move/recorder $(MOVE_FLAGS) --source balsa
 	compat/move/recorder $(MOVE_FLAGS) --source etcd
 
-# Follow docs/deploy.md with Docker, systemd and Kubernetes, as root.
-long-deploy: build
+# Follow docs/deploy.md with Docker, systemd and Kubernetes, as root. Packages and releases contain
+# RocksDB, so these two parts compile it even if there is a prebuilt one.
+long-deploy:
+	env -u ROCKSDB_LIB_DIR $(MAKE) --no-print-directory build
 	deploy/test "$(TARGET_DIR)/release" $(DEPLOYMENTS)
+
+long-dist:
+	env -u ROCKSDB_LIB_DIR $(MAKE) --no-print-directory dist
 
 long-sim: sim sim-nodes
 
-long-instructions long-fuzz long-compat long-dist: long-%: %
+long-instructions long-fuzz long-compat: long-%: %
 
 long-console: build simulator
 	@scripts/deps console
