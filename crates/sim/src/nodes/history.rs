@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!   epoch 0    1 2 3 4 5 6 7 8      the abandoned majority
-//!                      └─ 6 7 8 9   epoch 1, forced from a member that had shown revision 5
+//!                      └─ 6 7 8 9   epoch 1, forced from a member that had stored revision 5
 //! ```
 
 use std::collections::BTreeMap;
@@ -62,6 +62,9 @@ pub(crate) struct History {
     states: BTreeMap<Index, (Term, i64)>,
     /// The highest revision that each member has had while it was ready.
     shown: BTreeMap<NodeId, i64>,
+    /// The last entry that each member has both applied and synced. A member with a slow disk
+    /// applies committed entries that a crash still removes from its log.
+    stored: BTreeMap<NodeId, Index>,
     /// The revision of each read, with what it has found.
     reads: Vec<(i64, Change)>,
     operations: Vec<Operation<Bytes, u64>>,
@@ -102,9 +105,10 @@ impl History {
         self.acknowledged
     }
 
-    /// The highest revision that a member has had while it was ready.
-    pub(crate) fn shown_by(&self, member: NodeId) -> i64 {
-        self.shown.get(&member).copied().unwrap_or_default()
+    /// The highest revision that a member is known to have on its disk.
+    pub(crate) fn stored_by(&self, member: NodeId) -> i64 {
+        let index = self.stored.get(&member).copied().unwrap_or_default();
+        self.states.range(..=index).next_back().map_or(0, |(_, (_, revision))| *revision)
     }
 
     /// Records the change at a position within a revision.
@@ -124,7 +128,7 @@ impl History {
         })
     }
 
-    /// Records the state of a ready member.
+    /// Records the state of a ready member, whose log is on disk up to `durable`.
     ///
     /// # Errors
     ///
@@ -134,7 +138,10 @@ impl History {
         member: NodeId,
         applied: Position,
         revision: i64,
+        durable: Index,
     ) -> Result<(), Violation> {
+        self.stored.insert(member, durable.min(applied.index));
+
         let state = (applied.term, revision);
         let known = *self.states.entry(applied.index).or_insert(state);
         require(known == state, property::SAME_HISTORY, || {
@@ -280,6 +287,19 @@ mod tests {
         assert_eq!(violated(branch.change(2, 0, put("other"))), property::SAME_HISTORY);
         let before = branch.acknowledged();
         assert_eq!(violated(branch.acknowledge(before, 1)), property::ACKNOWLEDGED_WRITES);
+    }
+
+    #[test]
+    fn a_member_has_stored_only_what_it_has_applied_and_synced() {
+        let member = NodeId(1);
+        let at = |index| Position { term: Term(1), index: Index(index) };
+        let mut history = History::default();
+        history.state(NodeId(2), at(30), 7, Index(30)).unwrap();
+        history.state(member, at(10), 5, Index(30)).unwrap();
+        assert_eq!(history.stored_by(member), 5);
+
+        history.state(member, at(40), 9, Index(35)).unwrap();
+        assert_eq!(history.stored_by(member), 7);
     }
 
     #[test]

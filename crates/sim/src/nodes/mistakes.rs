@@ -373,7 +373,7 @@ impl<'a> CarelessOperator<'a> {
         let names_epoch = survivor.was_forced.get() || world.percent(20);
         survivor.settings.borrow_mut().force = true;
         survivor.settings.borrow_mut().force_from_epoch = names_epoch.then_some(parent.epoch);
-        let revision = world.history(parent).shown_by(member);
+        let revision = world.history(parent).stored_by(member);
         world.origin.set(Some(Origin { parent, revision }));
 
         let fate = world.below(3);

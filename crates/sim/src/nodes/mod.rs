@@ -59,8 +59,8 @@ pub mod property {
     /// that differ in these exchange no frame.
     pub const SAME_HISTORY: &str = "members that accept each other have the same history";
     /// Each history is linearizable. A new one begins only with a force, a restore or copies that
-    /// are put back, and has all that the forced member had shown, that the backup holds, or that was
-    /// acknowledged before the copying began.
+    /// are put back, and has all that the forced member had stored, that the backup holds, or that
+    /// was acknowledged before the copying began.
     pub const ACKNOWLEDGED_WRITES: &str = "acknowledged writes are kept";
     /// This holds across restarts.
     pub const MONOTONIC_REVISIONS: &str = "a ready member's revision never goes back";

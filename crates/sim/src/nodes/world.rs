@@ -264,7 +264,10 @@ impl World {
             return;
         }
         let view = node.reader.view();
-        self.check(node, |history| history.state(node.member, view.applied(), view.revision()));
+        let durable = node.status().durable;
+        self.check(node, |history| {
+            history.state(node.member, view.applied(), view.revision(), durable)
+        });
     }
 
     /// Checks the history and the state of a node that has just become ready.
