@@ -135,9 +135,9 @@ dist: deps $(TARGET_DIR)/etcd/benchmark ## Build balsa and kvctl for a release, 
 test-long: ## Run all that .ci/run leaves out, for hours; PARTS="compat fuzz" selects parts (docs/testing.md)
 	$(if $(filter-out $(LONG_PARTS),$(PARTS)),$(error PARTS must be among: $(LONG_PARTS)))
 	@failed=; for part in $(or $(PARTS),$(LONG_PARTS)); do \
-		began=$$SECONDS result=passed; \
+		began=$$SECONDS commit=$$(git rev-parse --short HEAD) result=passed; \
 		$(MAKE) --no-print-directory --jobs=1 long-$$part || { result=failed; failed+=" $$part"; }; \
-		echo "== $$part $$result in $$((SECONDS - began)) s at $$(git rev-parse --short HEAD)"; \
+		echo "== $$part $$result in $$((SECONDS - began)) s at $$commit"; \
 	done; [[ -z $$failed ]] || { echo "Failed:$$failed"; exit 1; }
 
 check: fmt-check clippy doc-check proto-check deny ## Check the format, lints, API documentation, generated code and licences
