@@ -44,7 +44,7 @@ pub(crate) async fn keep_limits(backend: Backend) {
 
         limit_compactions(inner, report.spare_bytes.unwrap_or(u64::MAX)).await;
 
-        // The size of the state counts only its files, which must not fall far behind.
+        // Only the files show how well the data compresses, so they must not fall far behind.
         let buffered = needs.flush_bytes.saturating_sub(MIN_BUFFERED_BYTES);
         let quota = inner.space.quota.unwrap_or(u64::MAX);
         if buffered <= state_bytes / 4 {

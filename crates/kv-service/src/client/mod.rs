@@ -148,7 +148,8 @@ pub struct NodeStatus {
     pub applied: Index,
     /// The latest revision of the store.
     pub revision: Revision,
-    /// The size of the state on disk, in bytes.
+    /// The size of the state, in bytes: its files and its write buffers. A flush compresses the
+    /// buffers, so the size can fall although nothing was deleted.
     pub db_bytes: u64,
     /// How much of that is in use, in bytes (an estimate).
     /// [`Maintenance::defragment`] frees the rest.
@@ -888,10 +889,12 @@ impl Maintenance<'_> {
         let view = inner.reader.view();
         let space = inner.replica.space();
 
-        // A new state has no files yet, and etcdctl divides by this size.
-        let db_bytes = inner.store.size_bytes().max(1);
+        let buffered = inner.store.space_needs().flush_bytes;
+        let stored = inner.store.size_bytes();
         // A disk error is reported by the next write. Here the whole size is returned instead.
-        let in_use = inner.store.bytes_in_use(&view.keyspace_bytes()).unwrap_or(db_bytes);
+        let in_use = inner.store.bytes_in_use(&view.keyspace_bytes()).unwrap_or(stored) + buffered;
+        // A state in memory can be empty, and etcdctl divides by this size.
+        let db_bytes = (stored + buffered).max(1);
 
         NodeStatus {
             header: self.backend.header_in(status.hard_state.term),

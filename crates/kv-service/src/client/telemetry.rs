@@ -68,7 +68,7 @@ fn set_status(registry: &Registry, status: &NodeStatus) {
     set_leases(registry, &status.leases);
     set_watches(registry, &status.watches);
 
-    let help = "The size of the state on disk, in bytes.";
+    let help = "The size of the state with its write buffers, in bytes.";
     number("etcd_mvcc_db_total_size_in_bytes", help, status.db_bytes);
     let help = "The part of the state that is in use, in bytes.";
     number("etcd_mvcc_db_total_size_in_use_in_bytes", help, status.db_bytes_in_use);

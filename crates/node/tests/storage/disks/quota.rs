@@ -82,6 +82,8 @@ async fn only_the_files_count_toward_the_quota() {
         let put = connection.put(PutRequest { key, value, ..PutRequest::default() }, STEP_TIMEOUT);
         put.await.unwrap_or_else(|status| panic!("put {number}: {status}"));
     }
+    // This flushes the write buffers.
+    connection.defragment(STEP_TIMEOUT).await.expect("defragment");
     assert!(cluster.metric(0, STATE_SIZE_METRIC).await < SMALL_QUOTA as f64 / 4.0);
     assert_eq!(fill(&mut connection).await, NO_SPACE);
     let size = cluster.metric(0, STATE_SIZE_METRIC).await as usize;
@@ -111,6 +113,24 @@ async fn concurrent_puts_do_not_overshoot_the_quota() {
     assert!((4..=16).contains(&accepted), "{accepted} puts were accepted; the quota holds 8");
 }
 
+/// As in etcd, a script can write and then see the size grow.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_size_includes_the_latest_write() {
+    const BYTES: usize = 20_000;
+    let mut cluster = clusters::start_stable(1, &[]).await;
+    cluster.wait_leader().await;
+    let mut connection = cluster.connection(0);
+    let before = connection.status(STEP_TIMEOUT).await.expect("get status");
+
+    put_value(&mut connection, "key".to_owned(), BYTES, &mut Random::new(SEED)).await.expect("put");
+
+    until("the size to grow", async || {
+        let after = connection.status(STEP_TIMEOUT).await.expect("get status");
+        after.db_size_in_use >= before.db_size_in_use + BYTES as i64
+    })
+    .await;
+}
+
 /// The status shows how much space a defragmentation will free.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_status_shows_how_much_space_is_in_use() {
@@ -125,7 +145,7 @@ async fn the_status_shows_how_much_space_is_in_use() {
             .await
             .expect("put within the quota");
     }
-    // This flushes the write buffers, which the sizes do not include.
+    // This flushes the write buffers, which count as entirely in use.
     connection.defragment(STEP_TIMEOUT).await.expect("defragment");
     let full = connection.status(STEP_TIMEOUT).await.expect("get status");
     assert!(full.db_size_in_use > full.db_size / 10 * 9, "{full:?}");
