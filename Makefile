@@ -273,7 +273,8 @@ clippy: deps
 	cargo clippy $(EVERYTHING) --all-targets --test '*' --bench '*' -- -D warnings
 
 doc-check:
-	RUSTDOCFLAGS="-D warnings" cargo doc $(EVERYTHING) --no-deps --document-private-items
+	RUSTDOC="$(CURDIR)/scripts/rustdoc-check" RUSTDOCFLAGS="-D warnings" \
+		cargo doc $(EVERYTHING) --no-deps --document-private-items
 
 proto-check:
 	rm -rf $(TARGET_DIR)/generated
