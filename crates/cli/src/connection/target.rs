@@ -205,6 +205,7 @@ async fn fetch(
 ) -> io::Result<String> {
     let mut stream = stream?;
     stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").as_bytes()).await?;
+    stream.flush().await?;
     let mut page = Vec::new();
     stream.take(MAX_PAGE_BYTES).read_to_end(&mut page).await?;
     Ok(String::from_utf8_lossy(&page).into_owned())

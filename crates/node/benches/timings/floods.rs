@@ -88,6 +88,7 @@ async fn unfinished_handshakes_neither_exceed_the_memory_limit_nor_delay_a_probe
             let stream = tls.connect(Socket::Left(socket), &cluster.ip(), "http/1.1").await;
             let mut stream = stream.expect("TLS handshake");
             stream.write_all(b"GET /livez HTTP/1.0\r\n\r\n").await.expect("send the request");
+            stream.flush().await.expect("flush the request");
             let mut status = [0; 12];
             stream.read_exact(&mut status).await.expect("read the status");
             assert!(status.ends_with(b" 200"), "{}", status.escape_ascii());

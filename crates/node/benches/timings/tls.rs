@@ -78,6 +78,7 @@ async fn measure(program: &Path, has_tls: bool) -> [Duration; 3] {
         let stream = tls.connect(Socket::Left(socket), &cluster.ip(), "http/1.1").await;
         let mut stream = stream.expect("TLS handshake");
         stream.write_all(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n").await.expect("send request");
+        stream.flush().await.expect("flush request");
         while stream.read_u8().await.expect("read response") != b'}' {}
     }
     [put, get, (cpu() - before) / CONNECTIONS]

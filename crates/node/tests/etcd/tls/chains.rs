@@ -144,6 +144,8 @@ async fn is_served(client: &TlsConnector, address: &str) -> bool {
     let request = async {
         let mut stream = client.connect(host, socket).await.expect("the server is trusted");
         stream.write_all(b"GET /version HTTP/1.0\r\n\r\n").await?;
+        // A write may leave the request in the TLS session's buffer, and a read does not send it.
+        stream.flush().await?;
         stream.read_u8().await
     };
     timeout(STEP_TIMEOUT, request).await.expect("the server responds or disconnects").is_ok()

@@ -63,6 +63,7 @@ async fn connect(cluster: &Cluster, tls: &Tls) -> ClientStream {
 
 async fn request_version(stream: &mut ClientStream) {
     stream.write_all(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n").await.expect("write to socket");
+    stream.flush().await.expect("flush request");
     while stream.read_u8().await.expect("read response") != b'}' {}
 }
 
