@@ -108,7 +108,7 @@ export class Cluster extends Sandbox {
       if (standbyFrom) this.balsa("restore", standbyFrom, "--standby", ...this.identity(name));
       this.restart(name);
     }
-    if (standbyFrom) return void this.kvctl("standby", "status");
+    if (standbyFrom) return expect(() => this.kvctl("standby", "status")).toPass();
     await expect.poll(() => this.kvctl("member", "list").toString()).not.toContain("unstarted");
     if (!this.setup.hasUsers) return;
     for (const line of [
