@@ -1,6 +1,7 @@
 //! Tests of `balsa dev`, which runs a cluster on one machine.
 
 use std::fs;
+use std::io;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 
 use balsa_proto::etcdserverpb::kv_client::KvClient;
@@ -67,7 +68,7 @@ fn a_node_that_cannot_start_ends_the_command_with_its_reason() {
 
 #[test]
 fn a_node_that_exits_is_reported_with_the_tail_of_its_log() {
-    let mut cluster = dev(base_port(), "--nodes=1");
+    let mut cluster = dev(base_port(), "--nodes=1 --data-dir a&b");
     cluster.wait_for_log(STARTED);
     let process = cluster.log().lines().find_map(|line| {
         let (_, process) = line.split_once("process ")?;
@@ -77,13 +78,14 @@ fn a_node_that_exits_is_reported_with_the_tail_of_its_log() {
 
     assert_eq!(cluster.exit_code(), Some(1));
     let output = cluster.log();
-    assert!(output.contains("n1 ended (signal: 9 (SIGKILL)). To start it again:"));
+    assert!(output.contains("n1 ended (signal: 9 (SIGKILL)). To start it again, "));
+    assert!(output.contains(" --data-dir '/") && output.contains("/a&b/n1' "), "{output}");
     assert!(output.contains(READY));
     assert!(output.ends_with("balsa dev: all nodes have ended\n"));
 }
 
 #[test]
-fn a_port_in_use_is_reported() {
+fn a_port_in_use_is_reported_and_others_can_be_chosen() {
     let port = base_port();
     let peer_port = port + 1;
     let _taken = TcpListener::bind((Ipv4Addr::LOCALHOST, peer_port)).expect("bind the peer port");
@@ -93,6 +95,25 @@ fn a_port_in_use_is_reported() {
     let log = cluster.log();
     assert!(log.starts_with(&format!("balsa dev: cannot listen on 127.0.0.1:{peer_port}: ")));
     assert!(log.contains("--base-port"));
+
+    start(&mut cluster, port + 10, "--nodes=1");
+    cluster.wait_for_log(STARTED);
+    cluster.stop();
+}
+
+#[test]
+fn the_command_stops_cleanly_when_nobody_reads_its_output() {
+    let port = base_port();
+    let (reader, writer) = io::pipe().expect("create a pipe");
+    drop(reader);
+    let mut cluster = Balsa::unstarted();
+    cluster
+        .start_with(&format!("dev --base-port {port} --nodes=1"), |command| command.stdout(writer));
+
+    until_blocking("the node to be ready", || {
+        fs::read_to_string(cluster.path("balsa-dev/n1.log")).ok().filter(|log| log.contains(READY))
+    });
+    cluster.stop();
 }
 
 #[test]

@@ -91,6 +91,8 @@ async fn run_cluster(settings: &DevSettings) -> Result<(), DevError> {
 
     let run = async {
         wait_for_ports(settings, &directory).await?;
+        // Only now, so that a start that could not listen can be repeated with other addresses.
+        directory.record_addresses(settings)?;
         for index in 0..settings.nodes {
             cluster.0.push(NodeProcess::start(settings, index)?);
         }
@@ -101,7 +103,7 @@ async fn run_cluster(settings: &DevSettings) -> Result<(), DevError> {
             demo::start(&members).await.map_err(system("cannot write the sample data"))?;
         }
 
-        print!("{}", cluster.describe());
+        print_line(&cluster.describe());
         cluster.watch().await;
         Err(DevError::AllEnded)
     };
@@ -113,7 +115,7 @@ async fn run_cluster(settings: &DevSettings) -> Result<(), DevError> {
     };
 
     if !cluster.0.is_empty() {
-        println!("stopping");
+        print_line("stopping");
         cluster.stop().await;
     }
     ended
@@ -139,7 +141,9 @@ async fn wait_for_ports(
                 return Err(DevError::Taken { address, error });
             }
             if !is_reported {
-                println!("waiting for {address}: a cluster that ran here may still be stopping");
+                print_line(&format!(
+                    "waiting for {address}: a cluster that ran here may still be stopping"
+                ));
                 is_reported = true;
             }
             sleep(POLL).await;
@@ -186,7 +190,7 @@ impl LocalCluster {
         let endpoints: Vec<String> = self.0.iter().map(|node| node.client.to_string()).collect();
         text.push_str(&format!(
             "\nOpen the console at http://{}/console, or try:\n\n  \
-             kvctl --endpoints {} put colour green\n\nCtrl-C stops all nodes.\n",
+             kvctl --endpoints {} put colour green\n\nCtrl-C stops all nodes.",
             endpoints[0],
             endpoints.join(",")
         ));
@@ -202,13 +206,14 @@ impl LocalCluster {
             for node in self.0.iter_mut().filter(|node| !node.has_ended) {
                 let Ok(Some(status)) = node.ended() else { continue };
                 running -= 1;
-                println!(
-                    "\nThe log {} ends with:\n{}\n\n{} ended ({status}). To start it again:\n\n  {}",
+                print_line(&format!(
+                    "\nThe log {} ends with:\n{}\n\n{} ended ({status}). To start it again, run this in \
+                     another terminal, and stop it there when you are done:\n\n  {}",
                     node.log.display(),
                     node.last_lines(),
                     node.name,
                     node.command
-                );
+                ));
             }
         }
     }
@@ -224,7 +229,7 @@ impl LocalCluster {
         for node in &mut self.0 {
             while matches!(node.ended(), Ok(None)) {
                 if start.elapsed() > STOP_TIMEOUT {
-                    eprintln!("balsa dev: {} did not stop in time; killing it", node.name);
+                    print_line(&format!("{} did not stop in time; killing it", node.name));
                     // This fails only if the child is gone.
                     let _ = node.child.kill();
                     let _ = node.child.wait();
@@ -233,6 +238,17 @@ impl LocalCluster {
             }
         }
     }
+}
+
+/// Like `println!`, but does not panic if nobody reads: Ctrl-C also ends the reader of a pipe, and
+/// the nodes must still be stopped.
+fn print_line(text: &str) {
+    let _ = writeln!(io::stdout(), "{text}");
+}
+
+/// Quotes a word of a command that the user may paste into a shell.
+fn quote(word: &str) -> String {
+    shlex::try_quote(word).expect("paths and arguments contain no NUL").into_owned()
 }
 
 fn name(index: u16) -> String {
@@ -287,15 +303,23 @@ impl ClusterDirectory {
             compare(settings, text.trim())?;
         } else if path.join(name(0)).exists() {
             return Err(DevError::Foreign { directory: absolute(path) });
-        } else {
-            let write_failed = || system(format!("cannot write {}", record.display()));
-            // The rename ensures that the file is complete.
-            let draft = path.join(format!("{CLUSTER_FILE}.new"));
-            fs::write(&draft, settings.cluster_flags() + "\n").map_err(write_failed())?;
-            fs::rename(&draft, &record).map_err(write_failed())?;
         }
 
         Ok(ClusterDirectory { is_used, _lock: lock })
+    }
+
+    /// Ties a new directory to the addresses in `settings`, before its first node starts.
+    fn record_addresses(&self, settings: &DevSettings) -> Result<(), DevError> {
+        if self.is_used {
+            return Ok(());
+        }
+
+        let record = settings.data_dir.join(CLUSTER_FILE);
+        let write_failed = || system(format!("cannot write {}", record.display()));
+        // The rename ensures that the file is complete.
+        let draft = record.with_extension("new");
+        fs::write(&draft, settings.cluster_flags() + "\n").map_err(write_failed())?;
+        fs::rename(&draft, &record).map_err(write_failed())
     }
 }
 
@@ -324,11 +348,11 @@ fn compare(settings: &DevSettings, found: &str) -> Result<(), DevError> {
     if found == settings.cluster_flags() {
         return Ok(());
     }
-    let directory = absolute(&settings.data_dir);
+    let directory = quote(&absolute(&settings.data_dir));
     Err(DevError::Other { found: found.to_owned(), asked: settings.cluster_flags(), directory })
 }
 
-/// The absolute path, for messages.
+/// The absolute path of a directory that exists.
 fn absolute(path: &Path) -> String {
     path.canonicalize().unwrap_or_else(|_| PathBuf::from(path)).display().to_string()
 }
@@ -360,7 +384,8 @@ impl NodeProcess {
 
         let program = std::env::current_exe().map_err(system("cannot find the balsa binary"))?;
         let line = flags(settings, index);
-        let command = format!("{} {}", program.display(), line.join(" "));
+        let arguments: Vec<String> = line.iter().map(|word| quote(word)).collect();
+        let command = format!("{} {}", quote(&program.to_string_lossy()), arguments.join(" "));
 
         let mut child = Command::new(program);
         child.args(line).arg("--stop-with-stdin").stdin(Stdio::piped());
@@ -430,7 +455,8 @@ fn flags(settings: &DevSettings, index: u16) -> Vec<String> {
         .map(|index| format!("{}={}", name(index), url(settings.peer_port(index))))
         .collect();
 
-    let directory = settings.data_dir.join(name(index)).display().to_string();
+    // Absolute, so that the command to restart the node works in any directory.
+    let directory = format!("{}/{}", absolute(&settings.data_dir), name(index));
     let flags = [
         ("name", name(index)),
         ("data-dir", directory),
@@ -469,6 +495,7 @@ mod tests {
         let ours = settings(directory.path(), "--nodes 3");
         let taken = ClusterDirectory::lock(&ours).expect("lock an unused directory");
         assert!(!taken.is_used);
+        taken.record_addresses(&ours).expect("record the addresses");
         let Err(DevError::Busy { process, .. }) = ClusterDirectory::lock(&ours) else {
             panic!("it is taken");
         };
@@ -480,10 +507,11 @@ mod tests {
     #[test]
     fn other_addresses_are_rejected() {
         let directory = tempfile::tempdir().expect("create temp dir");
-        drop(
-            ClusterDirectory::lock(&settings(directory.path(), "--nodes 3"))
-                .expect("lock an unused directory"),
-        );
+        let first = settings(directory.path(), "--nodes 3");
+        let locked = ClusterDirectory::lock(&first).expect("lock an unused directory");
+        locked.record_addresses(&first).expect("record the addresses");
+        drop(locked);
+
         for line in ["--nodes 1", "--base-port 3379", "--host 127.0.0.2"] {
             let rejected = ClusterDirectory::lock(&settings(directory.path(), line)).err();
             let rejected = rejected.expect("another cluster is rejected").to_string();
