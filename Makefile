@@ -269,8 +269,10 @@ sim: simulator
 fmt-check:
 	cargo fmt --all -- --check
 
+# --all-targets leaves out the tests that run only when they are named, and overrides --test.
 clippy: deps
-	cargo clippy $(EVERYTHING) --all-targets --test '*' --bench '*' -- -D warnings
+	cargo clippy $(EVERYTHING) --all-targets -- -D warnings
+	cargo clippy $(EVERYTHING) --test '*' --bench '*' -- -D warnings
 
 doc-check:
 	RUSTDOC="$(CURDIR)/scripts/rustdoc-check" RUSTDOCFLAGS="-D warnings" \

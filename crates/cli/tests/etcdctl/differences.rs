@@ -7,7 +7,7 @@ use balsa_testkit::etcd::script::Invocation;
 
 /// The output and the exit code of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outcome {
+pub(crate) struct Outcome {
     pub stdout: String,
     pub stderr: String,
     pub code: Option<i32>,
@@ -134,7 +134,7 @@ const KNOWN_DIFFERENCES: &[KnownDifference] = &[
 ];
 
 /// The lease that an invocation has granted, in hexadecimal.
-pub fn granted_lease(invocation: &Invocation, outcome: &Outcome) -> Option<String> {
+pub(crate) fn granted_lease(invocation: &Invocation, outcome: &Outcome) -> Option<String> {
     if !invocation.text.starts_with("lease grant") {
         return None;
     }
@@ -147,7 +147,7 @@ pub fn granted_lease(invocation: &Invocation, outcome: &Outcome) -> Option<Strin
 }
 
 /// Masks the random lease ID in all its representations.
-pub fn without_lease(lease: &str, outcome: Outcome) -> Outcome {
+pub(crate) fn without_lease(lease: &str, outcome: Outcome) -> Outcome {
     let Ok(number @ 1..) = i64::from_str_radix(lease, 16) else { return outcome };
     let stdout = outcome.stdout.replace(lease, "LEASE").replace(&number.to_string(), "LEASE");
     Outcome { stdout, ..outcome }
@@ -157,7 +157,11 @@ pub fn without_lease(lease: &str, outcome: Outcome) -> Outcome {
 ///
 /// # Errors
 /// A description of the difference.
-pub fn check(invocation: &Invocation, etcdctl: &Outcome, kvctl: &Outcome) -> Result<(), String> {
+pub(crate) fn check(
+    invocation: &Invocation,
+    etcdctl: &Outcome,
+    kvctl: &Outcome,
+) -> Result<(), String> {
     if let Some(difference) =
         KNOWN_DIFFERENCES.iter().find(|difference| (difference.applies)(invocation, etcdctl))
     {

@@ -14,7 +14,7 @@ use crate::tls::gets_response;
 const DIAL_FROM_ADVERTISED: &str = "--feature-gates=SetMemberLocalAddr=true";
 
 /// The port of an endpoint or a URL.
-pub fn port_of(address: &str) -> u16 {
+pub(crate) fn port_of(address: &str) -> u16 {
     address.rsplit(':').next().and_then(|port| port.parse().ok()).expect("the address has a port")
 }
 

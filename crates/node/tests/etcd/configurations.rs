@@ -12,7 +12,7 @@ use balsa_testkit::process::{Cluster, Process, STEP_TIMEOUT, Spec};
 use crate::programs::{QUICK, etcd, servers, succeed};
 use crate::tls::gets_response;
 
-pub fn put() -> PutRequest {
+pub(crate) fn put() -> PutRequest {
     PutRequest { key: "a".into(), value: "1".into(), ..PutRequest::default() }
 }
 

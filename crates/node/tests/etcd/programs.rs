@@ -10,29 +10,29 @@ use balsa_testkit::etcd::{Release, tools as etcd_tools};
 use balsa_testkit::process::{Cluster, STEP_TIMEOUT};
 
 /// For a single member, which cannot lose its leadership. etcd waits for an election at each start.
-pub const QUICK: [&str; 2] = ["--heartbeat-interval=10", "--election-timeout=100"];
+pub(crate) const QUICK: [&str; 2] = ["--heartbeat-interval=10", "--election-timeout=100"];
 
 /// For several members of etcd. They wait for an election at each start, so they cannot use
 /// `NO_ELECTIONS`.
-pub const RARE_ELECTIONS: &str = "--election-timeout=5000";
+pub(crate) const RARE_ELECTIONS: &str = "--election-timeout=5000";
 
 /// The environment in which the timeouts of etcdctl and kvctl only catch hangs.
-pub const LONG_TIMEOUTS: [(&str, &str); 2] =
+pub(crate) const LONG_TIMEOUTS: [(&str, &str); 2] =
     [("ETCDCTL_DIAL_TIMEOUT", "2m"), ("ETCDCTL_COMMAND_TIMEOUT", "2m")];
 
 /// The path of etcd's server.
-pub fn etcd() -> PathBuf {
+pub(crate) fn etcd() -> PathBuf {
     Release::V3_7.server()
 }
 
 /// Both servers.
-pub fn servers() -> [PathBuf; 2] {
+pub(crate) fn servers() -> [PathBuf; 2] {
     [balsa(), etcd()]
 }
 
 /// Starts a single member with etcd's default name, ids and quota. Only its client URL differs from
 /// that of another such member.
-pub async fn default_member(program: &Path) -> Cluster {
+pub(crate) async fn default_member(program: &Path) -> Cluster {
     let flags = [
         "--name=default",
         "--initial-advertise-peer-urls=http://localhost:2380",
@@ -50,7 +50,7 @@ pub async fn default_member(program: &Path) -> Cluster {
 }
 
 /// A shell with the Balsa and etcd binaries on its `PATH`.
-pub fn shell(directory: &Path, script: &str) -> Command {
+pub(crate) fn shell(directory: &Path, script: &str) -> Command {
     // The two may come from different builds, whose directories both have a `balsa` and a `kvctl`.
     let links = directory.join(".bin");
     if !links.exists() {
@@ -68,26 +68,26 @@ pub fn shell(directory: &Path, script: &str) -> Command {
 }
 
 /// The output of a script, or its errors.
-pub fn run(directory: &Path, script: &str) -> Result<String, String> {
+pub(crate) fn run(directory: &Path, script: &str) -> Result<String, String> {
     let output = shell(directory, script).output().expect("run sh");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
 /// The output of a script that must succeed.
-pub fn succeed(directory: &Path, script: &str) -> String {
+pub(crate) fn succeed(directory: &Path, script: &str) -> String {
     run(directory, script).unwrap_or_else(|error| panic!("{script}: {error}"))
 }
 
 /// Stops all nodes cleanly.
-pub fn stop(cluster: &mut Cluster) {
+pub(crate) fn stop(cluster: &mut Cluster) {
     for node in cluster.running() {
         cluster.process(node).stop(STEP_TIMEOUT).expect("stop node");
     }
 }
 
 /// Sets the binary and the data directories for the next start.
-pub fn use_dirs(cluster: &mut Cluster, program: &Path, name: &str) {
+pub(crate) fn use_dirs(cluster: &mut Cluster, program: &Path, name: &str) {
     for node in 0..cluster.size() {
         let data_dir = cluster.directory().join(format!("{name}{}", node + 1));
         let spec = cluster.process(node).spec_mut();

@@ -7,7 +7,7 @@ use balsa_testkit::binaries::balsa;
 use balsa_testkit::process::{Cluster, NO_ELECTIONS};
 
 /// Creates a cluster without starting its nodes.
-pub fn unstarted(nodes: usize, args: &[&str]) -> Cluster {
+pub(crate) fn unstarted(nodes: usize, args: &[&str]) -> Cluster {
     let version = Command::new(balsa()).arg("--version").output().expect("run balsa");
     assert!(
         String::from_utf8_lossy(&version.stdout).contains("Build: full"),
@@ -19,7 +19,7 @@ pub fn unstarted(nodes: usize, args: &[&str]) -> Cluster {
 }
 
 /// Starts one node, or at least three, without unplanned elections.
-pub async fn start_stable(nodes: usize, args: &[&str]) -> Cluster {
+pub(crate) async fn start_stable(nodes: usize, args: &[&str]) -> Cluster {
     let mut cluster = unstarted(nodes, &[args, &[NO_ELECTIONS]].concat());
     if nodes == 1 {
         cluster.start_all().await;

@@ -32,7 +32,7 @@ async fn a_deleted_prefix_is_restored_from_both_servers() {
 }
 
 /// Somebody deletes a prefix under load. Both servers then start from the revision before that.
-pub async fn restore_deleted_prefix(source: &Cluster, archive: &Archive) {
+pub(super) async fn restore_deleted_prefix(source: &Cluster, archive: &Archive) {
     let caller = Caller::at(source, 0).await;
     caller
         .run(
@@ -185,7 +185,7 @@ async fn killed_and_second_recorders_and_an_outage_leave_no_gap() {
 }
 
 /// `outage` takes the archive's storage down, and brings it back.
-pub async fn interrupt_recording(
+pub(super) async fn interrupt_recording(
     source: &Cluster,
     archive: &Archive,
     mut outage: impl AsyncFnMut(bool),

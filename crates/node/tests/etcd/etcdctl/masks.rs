@@ -97,7 +97,7 @@ const MASKS: &[Mask] = &[
 ];
 
 /// Returns the output of a command with all masked parts replaced.
-pub fn apply(words: &[String], output: &[u8]) -> String {
+pub(super) fn apply(words: &[String], output: &[u8]) -> String {
     let has_word = |format: &str| words.iter().any(|word| word == format);
     if has_word("protobuf")
         && let Some(message) = wire::without_term(output)

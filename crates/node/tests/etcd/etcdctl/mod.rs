@@ -5,7 +5,7 @@
 //! Stdout, stderr and the exit code are compared byte for byte, except for the parts in [`masks`].
 
 mod masks;
-pub mod wire;
+pub(crate) mod wire;
 
 use std::io::Write;
 use std::process::{Child, Command, Output, Stdio};

@@ -7,7 +7,7 @@ const HEADER: u64 = 1;
 const TERM: u64 = 4;
 
 /// Returns the message without the term in its header; `None` if it is not a valid message.
-pub fn without_term(message: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn without_term(message: &[u8]) -> Option<Vec<u8>> {
     let mut kept = Vec::new();
     for field in fields(message)? {
         if field.number != HEADER {
@@ -25,7 +25,7 @@ pub fn without_term(message: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// The content of the first field; `None` if it is not a valid message.
-pub fn first_content(message: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn first_content(message: &[u8]) -> Option<Vec<u8>> {
     fields(message)?.first().map(|field| field.content.to_vec())
 }
 

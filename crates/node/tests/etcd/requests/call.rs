@@ -22,7 +22,7 @@ use crate::etcdctl::wire;
 
 /// A test case: one request, which may be invalid.
 #[derive(Clone, Debug)]
-pub struct Row {
+pub(super) struct Row {
     /// Its name in the output of a failed test.
     pub name: String,
     method: Method,
@@ -34,7 +34,7 @@ pub struct Row {
 
 /// A node's response.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Outcome {
+pub(super) struct Outcome {
     /// The HTTP status.
     pub http: u16,
     /// The gRPC code and message; `None` for a non-gRPC response.
@@ -45,12 +45,12 @@ pub struct Outcome {
 
 impl Row {
     /// A valid call of a method of `KV`.
-    pub fn kv(name: impl Into<String>, method: &str, message: &impl Message) -> Row {
+    pub(super) fn kv(name: impl Into<String>, method: &str, message: &impl Message) -> Row {
         Row::post(name, &format!("/etcdserverpb.KV/{method}"), framed(0, &message.encode_to_vec()))
     }
 
     /// A call with any body.
-    pub fn post(name: impl Into<String>, path: &str, body: impl Into<Bytes>) -> Row {
+    pub(super) fn post(name: impl Into<String>, path: &str, body: impl Into<Bytes>) -> Row {
         let headers = [("content-type", "application/grpc"), ("te", "trailers")];
         Row {
             name: name.into(),
@@ -62,26 +62,26 @@ impl Row {
     }
 
     /// Sets a header.
-    pub fn with(mut self, name: &'static str, value: &'static str) -> Row {
+    pub(super) fn with(mut self, name: &'static str, value: &'static str) -> Row {
         self.headers.insert(name, value);
         self
     }
 
     /// Removes a header.
-    pub fn without(mut self, name: &'static str) -> Row {
+    pub(super) fn without(mut self, name: &'static str) -> Row {
         self.headers.remove(name);
         self
     }
 
     /// Sets the HTTP method.
-    pub fn with_method(mut self, method: Method) -> Row {
+    pub(super) fn with_method(mut self, method: Method) -> Row {
         self.method = method;
         self
     }
 
     /// Sends the request to a node. The outcome records a connection that closes without a
     /// response.
-    pub async fn send(&self, channel: &mut Channel, limit: Duration) -> Outcome {
+    pub(super) async fn send(&self, channel: &mut Channel, limit: Duration) -> Outcome {
         let mut request = Request::new(Body::new(axum::body::Body::from(self.body.clone())));
         *request.method_mut() = self.method.clone();
         *request.uri_mut() = self.path.parse().expect("parse path");

@@ -12,7 +12,7 @@ use super::call::{Outcome, Row};
 const RANGE_STREAM: &str = "range stream: ";
 
 /// The expected differences between Balsa and one release of etcd.
-pub struct Differences {
+pub(super) struct Differences {
     release: Release,
     /// The test cases whose responses differ.
     responses: BTreeSet<String>,
@@ -23,7 +23,7 @@ pub struct Differences {
 impl Differences {
     /// Reads the differences that are listed for all releases, and those for this one. Panics if one
     /// is not among the test cases.
-    pub fn new(release: Release, rows: &[Row]) -> Differences {
+    pub(super) fn new(release: Release, rows: &[Row]) -> Differences {
         let listed = |prefix: &str| {
             &listed_differences(prefix) | &listed_differences(&format!("{prefix} {release}"))
         };
@@ -37,7 +37,12 @@ impl Differences {
     }
 
     /// Compares the responses to a test case.
-    pub fn compare(&self, row: &str, etcd: &Outcome, balsa: &Outcome) -> Result<(), &'static str> {
+    pub(super) fn compare(
+        &self,
+        row: &str,
+        etcd: &Outcome,
+        balsa: &Outcome,
+    ) -> Result<(), &'static str> {
         let code = |outcome: &Outcome| outcome.status.as_ref().map(|(code, _)| *code);
         if self.release == Release::V3_6 && row.starts_with(RANGE_STREAM) {
             let is_missing = code(etcd) == Some(Code::Unimplemented);

@@ -115,7 +115,7 @@ const MALFORMED_CONSTRAINTS: &[Name] = &[
 
 /// A certificate and its key.
 #[derive(Clone)]
-pub struct Cert {
+pub(super) struct Cert {
     pub der: Vec<u8>,
     /// In PKCS #8.
     pub key: Vec<u8>,
@@ -144,7 +144,7 @@ struct Draft {
     has_listed_difference: bool,
 }
 
-pub struct Generator {
+pub(super) struct Generator {
     random: Random,
     issued: u64,
     /// Whether this chain has many policy extensions. They interact only if several occur.
@@ -152,18 +152,18 @@ pub struct Generator {
 }
 
 impl Generator {
-    pub fn new(seed: u64) -> Generator {
+    pub(super) fn new(seed: u64) -> Generator {
         Generator { random: Random::new(seed), issued: 0, has_policies: false }
     }
 
     /// A self-signed certificate for the file of trusted CAs.
-    pub fn trusted(&mut self) -> Cert {
+    pub(super) fn trusted(&mut self) -> Cert {
         self.has_policies = self.random.one_in(10);
         self.draft(Role::Trusted).sign(None)
     }
 
     /// What a client presents, beginning with its own certificate.
-    pub fn chain(&mut self, trusted: &Cert) -> Vec<Cert> {
+    pub(super) fn chain(&mut self, trusted: &Cert) -> Vec<Cert> {
         self.has_policies = self.random.one_in(4);
         match self.random.below(40) {
             0 => return vec![trusted.clone()],

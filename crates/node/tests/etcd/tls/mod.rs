@@ -26,7 +26,7 @@ use tokio::time::timeout;
 use crate::programs::{QUICK, etcd, servers, succeed};
 
 /// Whether `curl` gets a response. `cert` names its client certificate, or is empty.
-pub fn gets_response(cluster: &Cluster, url: &str, cert: &str, options: &str) -> bool {
+pub(crate) fn gets_response(cluster: &Cluster, url: &str, cert: &str, options: &str) -> bool {
     let mut curl = Command::new("curl");
     curl.current_dir(cluster.directory()).args(["-sSf", "--noproxy", "*", "--max-time", "60"]);
     curl.args(["--cacert", "ca.pem", &format!("{url}/version")]).args(options.split_whitespace());

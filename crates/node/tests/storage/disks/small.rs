@@ -20,7 +20,7 @@ const DISK_BYTES: u64 = 128 << 20;
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// A small file system with the data directory of one node.
-pub struct SmallDisk {
+pub(super) struct SmallDisk {
     helper: Process,
     /// The data directory's path from outside the namespace.
     directory: PathBuf,
@@ -32,12 +32,12 @@ impl SmallDisk {
     /// # Panics
     ///
     /// If this process is not allowed to mount file systems.
-    pub fn new(cluster: &mut Cluster, node: usize) -> SmallDisk {
+    pub(super) fn new(cluster: &mut Cluster, node: usize) -> SmallDisk {
         SmallDisk::with_size(cluster, node, DISK_BYTES)
     }
 
     /// Like [`new`](SmallDisk::new), with a custom size.
-    pub fn with_size(cluster: &mut Cluster, node: usize, bytes: u64) -> SmallDisk {
+    pub(super) fn with_size(cluster: &mut Cluster, node: usize, bytes: u64) -> SmallDisk {
         let directory = cluster.directory().join(format!("n{}", node + 1));
         fs::create_dir_all(&directory).expect("create directory");
         let mount = format!(
@@ -69,12 +69,12 @@ impl SmallDisk {
     }
 
     /// The free space in bytes.
-    pub fn free(&self) -> u64 {
+    pub(super) fn free(&self) -> u64 {
         DiskSpace::at(&self.directory).expect("read free space").free_bytes
     }
 
     /// Writes the file `filler` until only `free` bytes are left.
-    pub fn fill_leaving(&self, free: u64) {
+    pub(super) fn fill_leaving(&self, free: u64) {
         let mut file = self.open_filler();
         let chunk = vec![1; CHUNK_BYTES];
         while let Some(length) = self.free().checked_sub(free).filter(|length| *length > 0) {
@@ -89,12 +89,12 @@ impl SmallDisk {
     }
 
     /// Removes the file `filler`.
-    pub fn remove_filler(&self) {
+    pub(super) fn remove_filler(&self) {
         fs::remove_file(self.path("filler")).expect("remove filler");
     }
 
     /// Whether a file exists.
-    pub fn has(&self, name: &str) -> bool {
+    pub(super) fn has(&self, name: &str) -> bool {
         self.path(name).exists()
     }
 

@@ -13,7 +13,7 @@ const MAX_MESSAGE_BYTES: usize = MAX_REQUEST_BYTES + (512 << 10);
 const MARGIN: usize = 256;
 
 /// All test cases of this file.
-pub fn rows() -> Vec<Row> {
+pub(super) fn rows() -> Vec<Row> {
     [puts(), deletions(), compactions()].concat()
 }
 

@@ -16,7 +16,7 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 
 /// All test cases of this file.
-pub fn rows() -> Vec<Row> {
+pub(super) fn rows() -> Vec<Row> {
     [messages(), compressed_messages(), headers(), logins(), paths()].concat()
 }
 

@@ -12,7 +12,7 @@ use super::Row;
 use balsa_testkit::process::methods::framed;
 
 /// All test cases of this file.
-pub fn rows() -> Vec<Row> {
+pub(super) fn rows() -> Vec<Row> {
     let row = |name: &str, method: &str, message: &dyn Encoded| {
         let path = format!("/etcdserverpb.Lease/{method}");
         Row::post(format!("lease: {name}"), &path, framed(0, &message.encoded()))

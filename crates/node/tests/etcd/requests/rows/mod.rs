@@ -19,7 +19,7 @@ use balsa_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutReques
 use super::call::Row;
 
 /// All test cases in the order in which they are sent.
-pub fn all() -> Vec<Row> {
+pub(super) fn all() -> Vec<Row> {
     [setup(), ranges::rows(), txns::rows(), changes::rows(), frames::rows(), leases::rows()]
         .concat()
 }

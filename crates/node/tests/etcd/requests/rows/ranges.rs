@@ -5,7 +5,7 @@ use balsa_proto::etcdserverpb::RangeRequest;
 use super::Row;
 
 /// All test cases of this file.
-pub fn rows() -> Vec<Row> {
+pub(super) fn rows() -> Vec<Row> {
     let mut rows = Vec::new();
     for (name, request) in requests() {
         rows.push(Row::kv(format!("range: {name}"), "Range", &request));

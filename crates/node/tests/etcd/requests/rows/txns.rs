@@ -12,7 +12,7 @@ use super::Row;
 const MAX_OPS: usize = 128;
 
 /// All test cases of this file.
-pub fn rows() -> Vec<Row> {
+pub(super) fn rows() -> Vec<Row> {
     let rows = [sizes(), steps(), comparisons(), overlaps(), nested_overlaps()].concat();
     rows.into_iter().map(|(name, txn)| Row::kv(format!("txn: {name}"), "Txn", &txn)).collect()
 }
