@@ -284,7 +284,7 @@ impl Guide {
                 .replace("--name n1", &format!("--name n{number}"))
                 .replace(&advertise(1), &advertise(number))
                 .replace("/var/lib/etcd", &format!("{etcd_dir}{number}"))
-                .replace("/var/lib/balsa", &format!("{balsa_dir}{number}"));
+                .replace("/var/lib/balsa/data", &format!("{balsa_dir}{number}"));
             println!("{}", succeed(&self.directory, &command));
         }
     }
