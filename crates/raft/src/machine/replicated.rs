@@ -47,6 +47,9 @@ use super::{
 /// and rejects writes with [`InvalidState`](crate::ReplicationError::InvalidState). A state below
 /// 1 MiB is also checked after its first few writes, so a mistake shows in your first test.
 ///
+/// An allocator with an arena for each thread, such as glibc's, may keep the memory of a freed copy
+/// while another thread makes the next. The process then holds more than three copies' worth.
+///
 /// # What cannot be checked
 ///
 /// - **Derive `PartialEq`.** It is what sees a field that serde skips, and it rules out a `Mutex` or

@@ -20,6 +20,9 @@ fn a_snapshot_of_200_mb_needs_at_most_three_and_a_half_times_as_much() {
     if env::var_os(IS_CHILD).is_none() {
         let test = std::thread::current().name().expect("a test has a name").to_owned();
         let mut child = Command::new(env::current_exe().expect("find the test binary"));
+        // glibc keeps freed memory in the arena of its thread. With several arenas, a copy would
+        // count twice whenever the second snapshot runs on another thread than the first.
+        child.env("MALLOC_ARENA_MAX", "1");
         let status = child.args(["--exact", &test, "--nocapture"]).env(IS_CHILD, "1").status();
         return assert!(status.expect("run the test").success());
     }
