@@ -3,6 +3,7 @@
 //!
 //! It also clears this member's alarm `NOSPACE` once the state is down to 90% of the quota.
 
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -87,8 +88,15 @@ pub(crate) async fn defragment_when_short(backend: Backend) {
     let mut reports = inner.replica.space_reports();
     // The compact revision at the last attempt, and when to try again without another compaction.
     let mut last: Option<(i64, Instant)> = None;
+    // While the history is compacted, RocksDB may free enough to leave the last tenth of the quota,
+    // and yet keep most of the garbage. So the size before that counts too.
+    let mut was_near_quota = false;
 
     while reports.changed().await.is_ok() && !inner.replica.has_ended() {
+        // The members' sizes differ a little, so another one may have reached the quota first.
+        let state_bytes = inner.store.size_bytes();
+        was_near_quota |= is_near_quota(inner, state_bytes + inner.store.space_needs().flush_bytes);
+
         let view = inner.reader.view();
         let compacted = view.compact_revision();
         let retry_at = last.filter(|(revision, _)| *revision == compacted).map(|(_, at)| at);
@@ -97,10 +105,8 @@ pub(crate) async fn defragment_when_short(backend: Backend) {
             continue;
         }
 
-        // The members' sizes differ a little, so another one may have reached the quota first.
-        let state_bytes = inner.store.size_bytes();
         let is_short = inner.replica.space().needs_space();
-        if !is_short && !is_near_quota(inner, state_bytes + inner.store.space_needs().flush_bytes) {
+        if !mem::take(&mut was_near_quota) && !is_short {
             continue;
         }
 

@@ -36,12 +36,12 @@ async fn after_a_deletion_and_a_compaction_a_full_state_accepts_puts() {
         until_put_error_is(&cluster, node, Some(NO_SPACE)).await;
     }
     delete_and_compact(&mut connection).await;
+    until_states_are_small(&cluster).await;
     for node in 0..3 {
         until_put_error_is(&cluster, node, None).await;
     }
     let alarms = connection.alarms(STEP_TIMEOUT).await.expect("list alarms");
     assert_eq!(alarms, [], "alarms were not disarmed automatically");
-    shrink_states(&cluster).await;
 }
 
 /// etcd operators compact, defragment and then disarm the alarm. The next put must succeed
@@ -195,7 +195,7 @@ async fn a_defragmentation_does_not_disturb_writes() {
     let mut connection = cluster.connection(leader);
     fill(&mut connection).await;
     delete_and_compact(&mut connection).await;
-    shrink_states(&cluster).await;
+    until_states_are_small(&cluster).await;
     until_alarms_are(&cluster, leader, &[]).await;
     // Each member also rejects puts locally, until its own next check of the quota.
     for node in 0..3 {
@@ -234,11 +234,9 @@ async fn deleted_values_free_space_in_the_state_the_log_and_snapshots() {
     until_put_error_is(&cluster, 0, None).await;
 }
 
-/// Defragments each node, and waits until its state is smaller than half of the quota. A node does
-/// that by itself only near its quota, and RocksDB's own compaction may free enough first.
-async fn shrink_states(cluster: &Cluster) {
+/// Waits until the state of each node is smaller than half of the quota.
+async fn until_states_are_small(cluster: &Cluster) {
     for node in 0..3 {
-        cluster.connection(node).defragment(STEP_TIMEOUT).await.expect("defragment");
         until(&format!("node {node} to free the deleted values"), async || {
             cluster.metric(node, STATE_SIZE_METRIC).await <= QUOTA as f64 / 2.0
         })
