@@ -39,6 +39,7 @@ fn invalid_flags_are_reported_in_one_line() {
         (&["--peer-cert-file", "a.pem"], 2, "--peer-cert-file and --peer-key-file must both be"),
         (&["--snapshot-count", "many"], 2, "--snapshot-count \"many\""),
         (&["--log-level", "loud"], 2, "--log-level \"loud\""),
+        (&["snapshot", "restore", "db"], 2, "restore a snapshot with `balsa restore`"),
         (&["grpc-proxy", "start"], 2, "run `etcd grpc-proxy` from an etcd release"),
         (&["gateway", "start"], 2, "run `etcd gateway` from an etcd release"),
         (&["--auth-token=jwt,pub-key=a"], 1, "a: No such file"),

@@ -69,7 +69,7 @@ pub(crate) async fn find_owner(
             Discovery::NotFound if may_bootstrap && may_share_join_url(settings) => {
                 break Err(error(settings, AddressError::NotOneUrlEach, &survey));
             }
-            Discovery::NotFound => log.waits(format!("no cluster is running: {survey}")),
+            Discovery::NotFound => log.waits(format!("found no cluster: {survey}")),
             Discovery::Ambiguous => log.waits(format!("there are several clusters: {survey}")),
         }
         settings.wait(runtime, poll_interval(settings.raft.election_timeout)).await?;

@@ -106,10 +106,11 @@ pub(crate) fn history_ends(
     time: Timestamp,
     reason: Option<&str>,
 ) -> Error {
-    let cause = reason.map(|reason| format!(", because {reason}")).unwrap_or_default();
-    Error::Rejected(format!(
-        "the history after snapshot {snapshot} ends at revision {revision}, {time}{cause}"
-    ))
+    let end = format!("the history after snapshot {snapshot} ends at revision {revision}, {time}");
+    Error::Rejected(match reason {
+        Some(reason) => format!("{end}, because {reason}"),
+        None => format!("that has not been recorded yet: so far, {end}"),
+    })
 }
 
 /// The snapshots whose segments may have the crossing. `times` has the labels of the snapshots, and

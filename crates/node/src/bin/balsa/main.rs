@@ -72,6 +72,11 @@ fn main() -> ExitCode {
         return print_output(offline::export(line));
     }
 
+    if line.next_if(|word| word == "snapshot").is_some() {
+        let message = "snapshot is not a command: restore a snapshot with `balsa restore`, and save \
+                       one with `kvctl snapshot save`";
+        return reject(message, EXIT_USAGE);
+    }
     if let Some(command) = line.next_if(|word| word == "grpc-proxy" || word == "gateway") {
         let message = format!(
             "{command} is not part of Balsa: run `etcd {command}` from an etcd release, which \
