@@ -21,7 +21,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The job `sim` covers that part, and the workflow `ci` runs on the other platforms.
+        # `sim`, `compat` and `fuzz` are jobs below. The workflow `ci` covers `platforms`, and
+        # `release` covers `dist`. `move` and `deploy` are run by hand.
         part: [lints, release, libraries, nodes, stress, timings, instructions, console, kubebench]
     runs-on: ubuntu-24.04
     timeout-minutes: 300
