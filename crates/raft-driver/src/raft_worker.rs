@@ -234,6 +234,8 @@ impl RaftWorker {
                 FrameBody::SnapshotProgress(progress) => {
                     out.fetch.push(FetchItem::Progress(from, progress));
                 }
+                // Whoever runs the workers exchanges these, and passes them to `crate::handover`.
+                FrameBody::Health(_) => {}
             },
             TransportEvent::PeerConnected { peer, storage_id, .. } => {
                 self.storage_ids.learn(peer, storage_id, &self.membership);

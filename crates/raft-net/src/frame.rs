@@ -17,6 +17,8 @@ use balsa_raft_core::{
 use balsa_raft_storage::Chunk;
 use bytes::Bytes;
 
+use crate::health::Health;
+
 /// One message between two nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
@@ -75,6 +77,8 @@ pub enum FrameBody {
     SnapshotChunk(SnapshotChunk),
     /// The receiver's progress with a snapshot.
     SnapshotProgress(SnapshotProgress),
+    /// The sender's health. The next report makes up for one that is lost.
+    Health(Health),
 }
 
 /// The outcome of a forwarded write.
@@ -175,7 +179,7 @@ pub enum TransferStatus {
 /// arrive in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
-    /// Heartbeats, elections and reads: small and latency-sensitive.
+    /// Heartbeats, elections, reads and health reports: small and latency-sensitive.
     Urgent,
     /// Appends, forwarded writes, the responses to both, and the progress of received snapshots.
     Bulk,
@@ -198,6 +202,7 @@ impl Frame {
     pub fn lane(&self) -> Lane {
         match &self.body {
             FrameBody::Raft(message) if message.body.is_urgent() => Lane::Urgent,
+            FrameBody::Health(_) => Lane::Urgent,
             FrameBody::Raft(_)
             | FrameBody::Forward { .. }
             | FrameBody::ForwardReply { .. }
@@ -269,6 +274,7 @@ impl fmt::Display for Frame {
             FrameBody::SnapshotProgress(SnapshotProgress { id, chunks, progress }) => {
                 write!(f, "SnapshotProgress {id} chunks={chunks} {progress:?}")
             }
+            FrameBody::Health(health) => write!(f, "{health:?}"),
         }
     }
 }

@@ -5,10 +5,6 @@ use std::time::Duration;
 
 use balsa_proto::balsa::raft::v1 as wire;
 use balsa_raft_core::NodeId;
-use bytes::Bytes;
-use prost::Message;
-
-use crate::transport::PeerError;
 
 /// A health report. The default stands for a member that has not reported yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -52,18 +48,13 @@ pub struct RecentHandovers {
 }
 
 impl Health {
-    /// The method of the [`ApplicationCall`](crate::ApplicationCall) that carries a report. The
-    /// response is empty.
-    pub const METHOD: &str = "Health";
-
-    /// Encodes the report as `balsa.raft.v1.Health`.
-    pub fn encode(&self) -> Bytes {
+    pub(crate) fn to_wire(&self) -> wire::Health {
         let micros = |delay: Duration| u64::try_from(delay.as_micros()).unwrap_or(u64::MAX);
         let shortage = self.shortage.as_ref().map(|shortage| wire::health::Shortage {
             voters: shortage.voters.iter().map(|voter| voter.0).collect(),
             spare_bytes: shortage.spare_bytes,
         });
-        let health = wire::Health {
+        wire::Health {
             is_short: self.is_short,
             spare_bytes: self.spare_bytes,
             shortage,
@@ -73,19 +64,12 @@ impl Health {
             handover_age_seconds: self.handovers.age_seconds,
             sent_at_us: micros(self.sent_at),
             echo_us: self.echo.map(micros),
-        };
-        health.encode_to_vec().into()
+        }
     }
 
-    /// Decodes the result of [`Health::encode`].
-    ///
-    /// # Errors
-    ///
-    /// [`PeerError::InvalidRequest`].
-    pub fn decode(bytes: Bytes) -> Result<Health, PeerError> {
-        let health: wire::Health = crate::service::decode(bytes)?;
+    pub(crate) fn from_wire(health: wire::Health) -> Health {
         let shortage = health.shortage.filter(|shortage| !shortage.voters.is_empty());
-        Ok(Health {
+        Health {
             is_short: health.is_short,
             spare_bytes: health.spare_bytes,
             shortage: shortage.map(|shortage| Shortage {
@@ -100,28 +84,6 @@ impl Health {
             },
             sent_at: Duration::from_micros(health.sent_at_us),
             echo: health.echo_us.map(Duration::from_micros),
-        })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_report_is_read_back() {
-        let sick = Health {
-            is_short: true,
-            spare_bytes: Some(0),
-            shortage: Some(Shortage { voters: vec![NodeId(1), NodeId(7)], spare_bytes: 9 }),
-            sync_delay: Some(Duration::from_millis(100)),
-            quorum_delay: Some(Duration::ZERO),
-            handovers: RecentHandovers { count: 2, age_seconds: 30 },
-            sent_at: Duration::from_secs(7),
-            echo: Some(Duration::from_secs(9)),
-        };
-        for health in [sick, Health::default()] {
-            assert_eq!(Health::decode(health.encode()), Ok(health));
         }
     }
 }

@@ -252,7 +252,7 @@ fn encode(response: &impl Message) -> Bytes {
     response.encode_to_vec().into()
 }
 
-pub(crate) fn decode<T: Message + Default>(request: Bytes) -> Result<T, PeerError> {
+fn decode<T: Message + Default>(request: Bytes) -> Result<T, PeerError> {
     T::decode(request).map_err(|error| invalid(format!("not a peer's message: {error}")))
 }
 

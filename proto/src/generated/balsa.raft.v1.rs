@@ -528,7 +528,7 @@ pub struct ApplicationRequest {
     #[prost(bytes = "bytes", tag = "4")]
     pub body: ::prost::bytes::Bytes,
 }
-/// The condition of a member. It is the body of an `ApplicationRequest` to the method `Health`.
+/// The condition of a member, which it sends to every other member several times a second.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Health {
     /// Whether its disk is too full for more data.
@@ -580,7 +580,7 @@ pub struct Frame {
     /// index of its entry (8; 0 in a forward), the trace id (16) and the span id (8), big-endian.
     #[prost(bytes = "bytes", tag = "8")]
     pub traces: ::prost::bytes::Bytes,
-    #[prost(oneof = "frame::Body", tags = "2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "frame::Body", tags = "2, 3, 4, 5, 6, 7, 9")]
     pub body: ::core::option::Option<frame::Body>,
 }
 /// Nested message and enum types in `Frame`.
@@ -599,6 +599,8 @@ pub mod frame {
         SnapshotChunk(super::SnapshotChunk),
         #[prost(message, tag = "7")]
         SnapshotProgress(super::SnapshotProgress),
+        #[prost(message, tag = "9")]
+        Health(super::Health),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

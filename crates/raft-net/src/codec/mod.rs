@@ -176,6 +176,7 @@ pub(crate) fn frame_to_wire(frame: &Frame) -> wire::Frame {
         FrameBody::SnapshotProgress(progress) => {
             Wire::SnapshotProgress(snapshot_progress_to_wire(progress))
         }
+        FrameBody::Health(health) => Wire::Health(health.to_wire()),
     };
 
     wire::Frame { group: frame.group, body: Some(body), traces: traces_to_wire(&frame.traces) }
@@ -366,6 +367,7 @@ pub(crate) fn frame_from_wire(frame: wire::Frame) -> Result<Frame, DecodeError> 
         Wire::SnapshotProgress(progress) => {
             FrameBody::SnapshotProgress(snapshot_progress_from_wire(progress)?)
         }
+        Wire::Health(health) => FrameBody::Health(crate::Health::from_wire(health)),
     };
 
     Ok(Frame { group: frame.group, body, traces: traces_from_wire(&frame.traces)? })

@@ -1,13 +1,15 @@
 //! Random valid frames of every kind.
 
+use std::time::Duration;
+
 use balsa_raft_core::{
     Body, Entry, EntryKind, Health, Incarnation, Index, LeaveMode, Member, Membership, Message,
     NodeId, Position, RequestId, Round, SnapshotMeta, Term, TransferId,
 };
 use balsa_raft_net::codec::MAX_NUMBER;
 use balsa_raft_net::{
-    ForwardOutcome, ForwardRejection, Frame, FrameBody, SnapshotChunk, SnapshotHeader,
-    SnapshotProgress, TransferStatus,
+    ForwardOutcome, ForwardRejection, Frame, FrameBody, RecentHandovers, Shortage, SnapshotChunk,
+    SnapshotHeader, SnapshotProgress, TransferStatus,
 };
 use balsa_raft_storage::Chunk;
 use bytes::Bytes;
@@ -30,6 +32,7 @@ pub(crate) fn any_frame() -> impl Strategy<Value = Frame> {
         1 => (transfer(), number(), progress()).prop_map(|(id, chunks, progress)| {
             FrameBody::SnapshotProgress(SnapshotProgress { id, chunks, progress })
         }),
+        1 => health_report().prop_map(FrameBody::Health),
     ];
     let trace = any::<(u64, u128, u64)>().prop_map(|(index, trace_id, span_id)| {
         let context = balsa_raft_net::TraceContext { trace_id, span_id };
@@ -37,6 +40,39 @@ pub(crate) fn any_frame() -> impl Strategy<Value = Frame> {
     });
     let traces = proptest::collection::vec(trace, 0..3);
     (any::<u64>(), body, traces).prop_map(|(group, body, traces)| Frame { group, body, traces })
+}
+
+fn health_report() -> impl Strategy<Value = balsa_raft_net::Health> {
+    let time = || any::<u64>().prop_map(Duration::from_micros);
+    let delay = || proptest::option::of(time());
+    let voters = proptest::collection::vec(any::<u64>().prop_map(NodeId), 1..4);
+    let shortage =
+        (voters, any::<u64>()).prop_map(|(voters, spare_bytes)| Shortage { voters, spare_bytes });
+    let handovers =
+        any::<(u32, u32)>().prop_map(|(count, age_seconds)| RecentHandovers { count, age_seconds });
+
+    let space = (any::<bool>(), any::<Option<u64>>(), proptest::option::of(shortage));
+    (space, delay(), delay(), handovers, time(), delay()).prop_map(
+        |(
+            (is_short, spare_bytes, shortage),
+            sync_delay,
+            quorum_delay,
+            handovers,
+            sent_at,
+            echo,
+        )| {
+            balsa_raft_net::Health {
+                is_short,
+                spare_bytes,
+                shortage,
+                sync_delay,
+                quorum_delay,
+                handovers,
+                sent_at,
+                echo,
+            }
+        },
+    )
 }
 
 /// Chunk number 3 of a snapshot, of a file of this name.

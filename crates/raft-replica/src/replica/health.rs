@@ -8,14 +8,14 @@
 //!                      ──▶ each member ───▶ diagnose           for its metrics and its status
 //! ```
 //!
-//! A round trip is timed with two reports, not with a call and its response, since Raft too sends
-//! each direction over its own connection.
+//! A report is a frame on the lane of the heartbeats. So a round trip, which is timed with two
+//! reports, takes the same way as Raft's messages.
 //!
 //! Nothing of this is replicated or stored. So a shortage ends by itself, whether its member has
 //! space again or has died.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use balsa_panics::lock;
@@ -23,13 +23,10 @@ use balsa_raft_core::{NodeId, Random, Status};
 use balsa_raft_driver::diagnosis::{Diagnosis, Measurements, diagnose};
 use balsa_raft_driver::handover::{CHECK_INTERVAL, Handover, Member};
 use balsa_raft_driver::shortage::find_shortage;
-use balsa_raft_net::async_trait::async_trait;
 use balsa_raft_net::{
-    ApplicationCall, ApplicationService, Health, Page, PeerError, RecentHandovers, Shortage,
+    EventSink, Frame, FrameBody, Health, RecentHandovers, Shortage, TransportEvent,
 };
-use bytes::Bytes;
 use tokio::sync::Notify;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use super::ReplicaHandle;
@@ -38,8 +35,6 @@ use crate::environment::watch;
 /// The range of the time between two reports, in milliseconds. It varies, so that the reports do
 /// not fall into step with the period of a CPU quota.
 const INTERVAL_MS: (u64, u64) = (200, 300);
-/// How long a member may take to respond to a report.
-const TIMEOUT: Duration = Duration::from_secs(2);
 /// How many of the latest measurements make up a delay.
 const SAMPLES: usize = 12;
 
@@ -157,7 +152,6 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     /// Reports to the other members at intervals and after each change, until the node has ended.
     pub(crate) async fn report_health(self: Arc<Self>, mut random: Random) {
         let mut leadership = self.workers.leadership();
-        let mut calls = JoinSet::new();
         let mut due = Instant::now();
         let mut causes = Vec::new();
         while !self.has_ended() {
@@ -168,11 +162,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                 causes = diagnosis.causes;
             }
 
-            // The next report makes up for one that has failed.
-            while calls.try_join_next().is_some() {}
-            for (member, call) in self.reports(due) {
-                let peers = self.peers.clone();
-                self.runtime.spawn_in(&mut calls, async move { peers.call(member, call).await });
+            for (member, report) in self.reports(due) {
+                self.peers.transport().send(member, Frame::new(FrameBody::Health(report)));
             }
 
             due = Instant::now()
@@ -184,6 +175,24 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                 Ok(()) = leadership.changed() => due = Instant::now(),
             }
         }
+    }
+
+    /// The sink for the transport's events. It takes the reports of other members, and passes all
+    /// other events on to `workers`. The node owns the transport, so the reference to it is weak.
+    pub(crate) fn events(self: &Arc<Self>, workers: EventSink) -> EventSink {
+        let node = Arc::downgrade(self);
+        Box::new(move |event| match event {
+            TransportEvent::Frame {
+                from,
+                frame: Frame { body: FrameBody::Health(health), .. },
+                ..
+            } => {
+                if let Some(node) = node.upgrade() {
+                    node.receive_report(from, health);
+                }
+            }
+            event => workers(event),
+        })
     }
 
     /// Transfers the leadership whenever another member should have it, until the node has ended.
@@ -207,9 +216,10 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         }
     }
 
-    /// The report for each other member. It is stamped with the time at which it was `due`, so that
-    /// a round trip includes the time for which this process did not run.
-    fn reports(&self, due: Instant) -> Vec<(NodeId, ApplicationCall)> {
+    /// The report for each other member to which there is a connection. It is stamped with the time
+    /// at which it was `due`, so that a round trip includes the time for which this process did not
+    /// run.
+    fn reports(&self, due: Instant) -> Vec<(NodeId, Health)> {
         let mut known = lock(&self.health.known);
         let now = self.health.start.elapsed();
         known.scheduling_delays.add(due.elapsed());
@@ -223,16 +233,10 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let report = |member: &NodeId| {
             let peer = known.peers.get(member);
             let echo = peer.map(|peer| peer.health.sent_at + now.saturating_sub(peer.received_at));
-            let call = ApplicationCall {
-                lineage: self.lineage,
-                sender: self.member,
-                method: Health::METHOD,
-                request: Health { echo, ..own.clone() }.encode(),
-                timeout: TIMEOUT,
-            };
-            (*member, call)
+            (*member, Health { echo, ..own.clone() })
         };
-        status.membership.members.keys().filter(|id| **id != self.member).map(report).collect()
+        let others = status.membership.members.keys().filter(|id| **id != self.member);
+        others.filter(|id| self.welcome(**id).is_some()).map(report).collect()
     }
 
     /// The round trip within which this node reaches a majority; `None` if that is unknown.
@@ -339,30 +343,5 @@ fn log_shortage(shortage: Option<&Shortage>) {
             );
         }
         None => tracing::info!("writes are no longer rejected for lack of disk space"),
-    }
-}
-
-/// Receives the reports of other members, and passes all other calls on to the application.
-pub(crate) struct HealthService<R> {
-    pub node: Weak<ReplicaHandle<R>>,
-    pub application: Option<Arc<dyn ApplicationService>>,
-}
-
-#[async_trait]
-impl<R: Send + 'static> ApplicationService for HealthService<R> {
-    async fn call(&self, sender: NodeId, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
-        if method != Health::METHOD {
-            let application = self.application.as_ref().ok_or(PeerError::UnknownMethod)?;
-            return application.call(sender, method, request).await;
-        }
-
-        if let Some(node) = self.node.upgrade() {
-            node.receive_report(sender, Health::decode(request)?);
-        }
-        Ok(Bytes::new())
-    }
-
-    fn page(&self, path: &str) -> Option<Page> {
-        self.application.as_ref()?.page(path)
     }
 }

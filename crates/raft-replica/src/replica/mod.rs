@@ -22,7 +22,7 @@ use crate::workers::WorkerSet;
 
 pub(crate) use changes::NodeMemberService;
 pub use handle::{MemberRecords, RETRY_BACKOFF, ReplicaHandle};
-pub(crate) use health::{HealthMonitor, HealthService};
+pub(crate) use health::HealthMonitor;
 pub use observer::NodeObserver;
 pub use readiness::NotReady;
 pub(crate) use readiness::Readiness;

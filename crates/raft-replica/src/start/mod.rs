@@ -39,8 +39,7 @@ use crate::error::StartError;
 use crate::identity::ClusterRecord;
 use crate::membership;
 use crate::replica::{
-    HealthService, MemberRecords, NodeMemberService, NodeObserver, Readiness, Replica,
-    ReplicaHandle,
+    MemberRecords, NodeMemberService, NodeObserver, Readiness, Replica, ReplicaHandle,
 };
 use crate::runtime::NodeRuntime;
 use crate::settings::Settings;
@@ -208,14 +207,6 @@ impl OpenedNode {
             if has_peer_port { port.addresses.join(",") } else { "nowhere".to_owned() };
         let report = StartReport { peer_urls, listens_for_peers, applied, found };
 
-        if has_peer_port && let Err(error) = port.connect(identity, replica.events()).await {
-            // The threads have the files open until they end.
-            let _ = replica.stop().await;
-            drop(replica);
-            runtime.end().await;
-            return Err(error);
-        }
-
         let handle = Arc::new(ReplicaHandle {
             workers: replica.handle(),
             runtime: runtime.handle(),
@@ -242,6 +233,13 @@ impl OpenedNode {
             lost_tail: self.lost_tail,
         });
         if has_peer_port {
+            if let Err(error) = port.connect(identity, handle.events(replica.events())).await {
+                // The threads have the files open until they end.
+                let _ = replica.stop().await;
+                drop((handle, replica));
+                runtime.end().await;
+                return Err(error);
+            }
             let transport = Arc::clone(handle.peers.transport());
             replica.connect(Arc::clone(&transport));
             observer.connect(transport, &replica.handle().status().membership);
@@ -305,9 +303,7 @@ impl<R: Send + 'static> StartedNode<R> {
             force_new_cluster::finish(&settings, &record)?;
             if node.handle.has_peer_port {
                 let members = Arc::new(NodeMemberService(Arc::downgrade(&node.handle)));
-                let calls =
-                    Arc::new(HealthService { node: Arc::downgrade(&node.handle), application });
-                port.listen(PeerService::running(node.handle.welcome, members, Some(calls)))
+                port.listen(PeerService::running(node.handle.welcome, members, application))
                     .await?;
 
                 let runtime = node.runtime.handle();

@@ -245,7 +245,7 @@ fn with_flipped_bit(bytes: &Bytes, bit: usize) -> Bytes {
 
 fn lane_of(body: &FrameBody) -> Lane {
     match body {
-        FrameBody::Raft(_) => Lane::Raft,
+        FrameBody::Raft(_) | FrameBody::Health(_) => Lane::Raft,
         FrameBody::Forward { .. } | FrameBody::ForwardReply { .. } => Lane::Forward,
         FrameBody::SnapshotHeader(_)
         | FrameBody::SnapshotChunk(_)

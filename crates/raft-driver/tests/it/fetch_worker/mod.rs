@@ -95,7 +95,10 @@ impl Fixture {
             FrameBody::SnapshotHeader(header) => FetchItem::Header(from, header),
             FrameBody::SnapshotChunk(chunk) => FetchItem::Chunk(from, chunk),
             FrameBody::SnapshotProgress(progress) => FetchItem::Progress(from, progress),
-            FrameBody::Raft(_) | FrameBody::Forward { .. } | FrameBody::ForwardReply { .. } => {
+            FrameBody::Raft(_)
+            | FrameBody::Forward { .. }
+            | FrameBody::ForwardReply { .. }
+            | FrameBody::Health(_) => {
                 panic!("the fetch worker sends snapshots only")
             }
         };
