@@ -33,6 +33,8 @@ pub struct ApplyWorker<S: RawStateMachine> {
     entries: Vec<Entry>,
     /// The entries up to here are on this node's disk.
     synced: Index,
+    /// What had been applied when the log last asked for a flush.
+    applied_at_flush_request: Index,
     /// The state machine has declined to apply the next entry before it is synced.
     awaits_sync: bool,
     /// A snapshot that waits until the entries up to this index are synced.
@@ -67,6 +69,7 @@ impl<S: RawStateMachine> ApplyWorker<S> {
             applied,
             entries: Vec::new(),
             synced: applied.index,
+            applied_at_flush_request: applied.index,
             awaits_sync: false,
             snapshot: None,
             machine,
@@ -419,10 +422,15 @@ impl<S: RawStateMachine> ApplyWorker<S> {
     }
 
     /// Flushes the state because the log has grown, so that a restart need not replay these
-    /// entries.
+    /// entries. Clients wait meanwhile, so a state that has been flushed since the last request is
+    /// left alone. RocksDB does that in the background whenever its write buffers are full.
     fn flush_for_the_log(&mut self, out: &mut Output<S::Reply>) -> Result<(), StorageError> {
-        self.machine.flush()?;
-        let durable = self.machine.durable()?;
+        let mut durable = self.machine.durable()?;
+        if durable <= self.applied_at_flush_request {
+            self.machine.flush()?;
+            durable = self.machine.durable()?;
+        }
+        self.applied_at_flush_request = self.applied.index;
         out.purge_bounds.push(PurgeBound { durable, ..PurgeBound::default() });
         Ok(())
     }

@@ -85,8 +85,8 @@ pub struct DriverLimits {
     pub snapshot_stall: Duration,
     /// The number of consecutive polls after which the transfer fails.
     pub snapshot_stalls: u32,
-    /// The state is flushed each time this many bytes of entries have been written to the log. This
-    /// bounds the replay after a restart, and a purge need not wait for the state.
+    /// Each time this many bytes of entries have been written to the log, the state is flushed, unless
+    /// that has happened since the last time. So a restart replays at most about twice as much.
     pub unflushed_bytes: u64,
 }
 

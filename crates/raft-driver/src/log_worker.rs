@@ -6,9 +6,9 @@
 //! begin after it. That is quick, since the apply worker replaces the state later. If the node
 //! crashes in between, [`recovery`](crate::recovery) completes the installation.
 //!
-//! The worker also counts the bytes of entries written since the state was last flushed. Above a
-//! limit it asks the apply worker for a flush, and gets back a new purge bound: the index up to
-//! which entries may be deleted from the log.
+//! The worker also counts the bytes of entries that it writes. Each time they exceed a limit,
+//! it asks the apply worker for a flush, and gets back a new purge bound: the index up to which
+//! entries may be deleted from the log.
 
 use std::fmt;
 use std::sync::Arc;
@@ -30,9 +30,9 @@ pub struct LogWorker {
     /// The last write that was performed.
     last: WriteSeq,
     purge_bound: PurgeBound,
-    /// Bytes of entries written since the state was last made durable.
+    /// Bytes of entries written since the last request for a flush was completed.
     unflushed_bytes: u64,
-    /// Above this many bytes, the state must be made durable.
+    /// Above this many bytes, the next flush is requested.
     unflushed_limit: u64,
     /// A flush was requested from the apply worker and has not completed.
     is_flush_requested: bool,

@@ -158,7 +158,7 @@ pub enum ApplyItem {
     SnapshotWritten(SnapshotMeta),
     /// Replace the state by the newest snapshot, which ends at this index.
     InstallSnapshot(Index),
-    /// Make the state durable, since the log has grown by
+    /// Flush the state, unless that has happened while the log has grown by
     /// [`DriverLimits::unflushed_bytes`](crate::DriverLimits::unflushed_bytes).
     Flush,
 }

@@ -231,6 +231,28 @@ fn a_flush_includes_the_entries_that_wait_with_it() {
 }
 
 #[test]
+fn the_log_flushes_only_a_state_that_was_not_flushed_since_its_last_request() {
+    let mut fixture = Fixture::new();
+    let durable_after_request = |fixture: &mut Fixture, index| {
+        let items = [ApplyItem::Entries(vec![entry(1, index, "b")]), ApplyItem::Flush];
+        let mut inbox = ApplyInbox::default();
+        inbox.items.extend(items);
+        let mut out = Output::new();
+        fixture.worker.run(&mut inbox, &mut out).expect("run worker");
+
+        let durable = fixture.worker.machine().durable().expect("read durable index");
+        assert_eq!(out.purge_bounds, [PurgeBound { durable, ..PurgeBound::default() }]);
+        durable
+    };
+
+    fixture.run(vec![ApplyItem::Entries(vec![entry(1, 1, "a")])]);
+    fixture.worker.flush().expect("flush state");
+    assert_eq!(durable_after_request(&mut fixture, 2), Index(1));
+    assert_eq!(durable_after_request(&mut fixture, 3), Index(3));
+    assert_eq!(durable_after_request(&mut fixture, 4), Index(4));
+}
+
+#[test]
 fn after_a_flush_no_entry_must_be_applied_again() {
     let mut fixture = Fixture::new();
     fixture.run(vec![ApplyItem::Entries(vec![entry(1, 1, "a"), entry(1, 2, "b")])]);

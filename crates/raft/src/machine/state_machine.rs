@@ -231,7 +231,7 @@ pub trait StateMachine: Send + Sync + Sized + 'static {
         Ok(None)
     }
 
-    /// Syncs all applied batches to disk. It is called after a snapshot, after every 256 MiB of log,
+    /// Syncs all applied batches to disk. It is called after a snapshot, after at most 512 MiB of log,
     /// and when the node stops. The default does nothing, which loses no write: if a power failure
     /// leaves the state older than the newest snapshot, the next start restores that snapshot.
     /// Implement it to avoid that delay, or if your database reuses space only after a sync.
