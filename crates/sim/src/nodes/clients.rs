@@ -131,7 +131,12 @@ impl<'a> Call<'a> {
         write: Option<Action<u64>>,
     ) -> Call<'a> {
         let acknowledged_before = world.history(node.history).acknowledged();
-        Call { world, node, key: key.clone(), began: world.tick(), acknowledged_before, write }
+        let began = world.tick();
+        if let Some(action) = write {
+            let operation = Operation { key: key.clone(), start: began, end: None, action };
+            world.history(node.history).begin_write(operation);
+        }
+        Call { world, node, key: key.clone(), began, acknowledged_before, write }
     }
 
     fn end(mut self, revision: i64, action: Action<u64>) {

@@ -68,6 +68,8 @@ pub(crate) struct History {
     /// The revision of each read, with what it has found.
     reads: Vec<(i64, Change)>,
     operations: Vec<Operation<Bytes, u64>>,
+    /// The writes whose clients are still waiting, by their start.
+    pending: BTreeMap<u64, Operation<Bytes, u64>>,
     /// Until when each lease must exist. A lease is removed before it is revoked.
     leases: BTreeMap<LeaseId, Duration>,
     /// The lease of the client that has acquired the lock last, until it begins to release it.
@@ -88,8 +90,9 @@ impl History {
     /// A history that begins with this one's changes up to `revision`.
     pub(crate) fn branch(&self, revision: i64) -> History {
         let changes = self.changes.range(..(revision + 1, 0));
-        // Any earlier write may be the one that the new history begins with.
-        let writes = self.operations.iter().filter(|operation| {
+        // Any earlier write may be the one that the new history begins with, even one that has
+        // no response yet.
+        let writes = self.operations.iter().chain(self.pending.values()).filter(|operation| {
             matches!(operation.action, linearizability::Action::Write(Some(_)))
         });
         History {
@@ -176,8 +179,14 @@ impl History {
         self.reads.push((revision, found));
     }
 
+    /// Records that a write was sent. [`History::operation`] follows, with the same start.
+    pub(crate) fn begin_write(&mut self, write: Operation<Bytes, u64>) {
+        self.pending.insert(write.start, write);
+    }
+
     /// Records a write or a linearizable read.
     pub(crate) fn operation(&mut self, operation: Operation<Bytes, u64>) {
+        self.pending.remove(&operation.start);
         self.operations.push(operation);
     }
 
@@ -287,6 +296,22 @@ mod tests {
         assert_eq!(violated(branch.change(2, 0, put("other"))), property::SAME_HISTORY);
         let before = branch.acknowledged();
         assert_eq!(violated(branch.acknowledge(before, 1)), property::ACKNOWLEDGED_WRITES);
+    }
+
+    #[test]
+    fn a_branch_may_have_a_write_whose_client_is_still_waiting() {
+        use linearizability::Action;
+
+        let operation = |start, end, action| Operation { key: "key".into(), start, end, action };
+        let mut parent = History::default();
+        parent.begin_write(operation(1, None, Action::Write(Some(7))));
+
+        let mut branch = parent.branch(1);
+        branch.operation(operation(2, Some(3), Action::Read(Some(7))));
+        branch.finish().unwrap();
+
+        branch.operation(operation(4, Some(5), Action::Read(Some(8))));
+        assert_eq!(violated(branch.finish()), property::ACKNOWLEDGED_WRITES);
     }
 
     #[test]
