@@ -234,7 +234,7 @@ impl RaftWorker {
                 FrameBody::SnapshotProgress(progress) => {
                     out.fetch.push(FetchItem::Progress(from, progress));
                 }
-                // Whoever runs the workers exchanges these, and passes them to `crate::handover`.
+                // The caller handles health reports itself; see `crate::handover`.
                 FrameBody::Health(_) => {}
             },
             TransportEvent::PeerConnected { peer, storage_id, .. } => {

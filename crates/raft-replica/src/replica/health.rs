@@ -9,7 +9,7 @@
 //! ```
 //!
 //! A report is a frame on the lane of the heartbeats. So a round trip, which is timed with two
-//! reports, takes the same way as Raft's messages.
+//! reports, takes the same path as Raft's messages.
 //!
 //! Nothing of this is replicated or stored. So a shortage ends by itself, whether its member has
 //! space again or has died.
