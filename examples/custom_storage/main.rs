@@ -40,6 +40,6 @@ async fn start(directory: &Path) -> Result<(Replica<Reply>, CountersReader), Box
     let machine = Counters::open(opened.settings.data_dir.state_files()?, opened.bootstrap())?;
     let reader = machine.reader();
     let records = Arc::new(reader.clone());
-    let started = opened.run(machine, records, || Ok(BTreeMap::new())).await?;
+    let started = opened.run(Box::new(machine), records, &mut || Ok(BTreeMap::new())).await?;
     Ok((started.listen(None).await?, reader))
 }

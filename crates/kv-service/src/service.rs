@@ -105,7 +105,7 @@ impl KvService {
 
         let mut revision = 0;
         let mut keys = 0;
-        let member_names = || {
+        let mut member_names = || {
             let view = reader.view();
             revision = view.revision();
             keys = view.key_count();
@@ -116,14 +116,14 @@ impl KvService {
                 .collect())
         };
         let records = Arc::new(PublishedMembers(reader.clone()));
-        let started = opened.run(machine, records, member_names).await?;
+        let started = opened.run(Box::new(machine), records, &mut member_names).await?;
 
         log_start(&started, &client_urls, revision, keys, memory_limit);
 
         if let Some(bump) = &bump
             && let Err(error) = bump.apply(&started.node.handle, &reader).await
         {
-            return Err(abandon(started.node, error).await);
+            return Err(started.node.abandon(error).await);
         }
 
         let settings = ClientSettings { limits, quota, auth, election_timeout, memory_limit };
@@ -132,7 +132,7 @@ impl KvService {
 
         if let Some(Err(error)) = bump.map(PendingBump::finish) {
             drop(backend);
-            return Err(abandon(node, error).await);
+            return Err(node.abandon(error).await);
         }
 
         backend.start_tasks(&node, lease_queue);
@@ -212,13 +212,6 @@ impl KvService {
         drop(backend);
         node.close().await;
     }
-}
-
-/// Shuts down a node that has failed to start. Its threads have the files open until they end.
-async fn abandon(node: Replica<Reply>, error: StartError) -> StartError {
-    let _ = node.stop_without_transfer().await;
-    node.close().await;
-    error
 }
 
 fn log_start(

@@ -15,6 +15,7 @@ use balsa_raft_replica::config::{
     ClusterConfig, InitialMember, NetworkConfig, RaftConfig, RuntimeConfig, StorageConfig,
 };
 use balsa_raft_replica::directory::{DataDir, Owner, Work};
+use balsa_raft_replica::environment::BoxFuture;
 use balsa_raft_replica::{ConfigError, Settings, StartError};
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use balsa_raft_storage::{RawStateMachine, StateStore, StorageError};
@@ -402,7 +403,11 @@ impl NodeBuilder {
     /// # Errors
     ///
     /// Those of [`NodeBuilder::start`], except that [`Node::wait`] reports a failure of the replay.
-    pub async fn launch(mut self) -> Result<Node, NodeStartError> {
+    pub fn launch(self) -> BoxFuture<Result<Node, NodeStartError>> {
+        Box::pin(self.open_and_run())
+    }
+
+    async fn open_and_run(mut self) -> Result<Node, NodeStartError> {
         self.check_no_etcd_data()?;
 
         if let Some(path) = self.backup.take() {

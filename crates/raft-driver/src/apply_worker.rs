@@ -22,8 +22,8 @@ use crate::queues::{ApplyInbox, ApplyItem, Notice, Output, PreparedSnapshot, Pur
 use crate::request::{Completion, IndeterminateReason, RejectReason, RequestError, Waiter};
 
 /// Owns the state machine and the clients that wait for it.
-pub struct ApplyWorker<S: RawStateMachine> {
-    machine: S,
+pub struct ApplyWorker<S: RawStateMachine + ?Sized> {
+    machine: Box<S>,
     snapshots: Arc<dyn SnapshotStore>,
     /// This node's id and incarnation.
     own: (NodeId, Incarnation),
@@ -57,10 +57,10 @@ enum WaitingSnapshot {
     Prepared(PreparedSnapshot),
 }
 
-impl<S: RawStateMachine> ApplyWorker<S> {
+impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
     /// A worker for a state machine that was just opened.
     pub fn new(
-        machine: S,
+        machine: Box<S>,
         snapshots: Arc<dyn SnapshotStore>,
         own: (NodeId, Incarnation),
     ) -> ApplyWorker<S> {
@@ -476,7 +476,7 @@ impl<S: RawStateMachine> ApplyWorker<S> {
     }
 }
 
-impl<S: RawStateMachine> fmt::Debug for ApplyWorker<S> {
+impl<S: RawStateMachine + ?Sized> fmt::Debug for ApplyWorker<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ApplyWorker")
             .field("applied", &self.applied)

@@ -48,7 +48,7 @@
 //!     for id in ids {
 //!         let stores = Stores {
 //!             log: Box::new(MemoryLog::open(&MemoryLogDisk::new(), bootstrap.clone())),
-//!             machine: new_machine(bootstrap.clone()),
+//!             machine: Box::new(new_machine(bootstrap.clone())),
 //!             snapshots: Arc::new(FileSnapshots::open(Arc::new(MemoryFiles::new()))?),
 //!         };
 //!         // A real node draws a random incarnation at each start.

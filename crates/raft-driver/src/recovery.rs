@@ -26,16 +26,16 @@ use crate::error::OpenError;
 use crate::queues::PurgeBound;
 
 /// The opened stores of a node.
-pub struct Stores<S> {
+pub struct Stores<S: ?Sized> {
     /// Log and hard state.
     pub log: Box<dyn LogStore>,
     /// The state.
-    pub machine: S,
+    pub machine: Box<S>,
     /// Snapshots.
     pub snapshots: Arc<dyn SnapshotStore>,
 }
 
-impl<S> fmt::Debug for Stores<S> {
+impl<S: ?Sized> fmt::Debug for Stores<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Stores").finish_non_exhaustive()
     }
@@ -62,7 +62,9 @@ pub struct RecoveredState {
 ///
 /// [`OpenError::Storage`] if a disk operation fails. [`OpenError::Restore`] or
 /// [`OpenError::StateOfAnotherLog`] if the stores contradict each other.
-pub fn recover<S: RawStateMachine>(stores: &mut Stores<S>) -> Result<RecoveredState, OpenError> {
+pub fn recover<S: RawStateMachine + ?Sized>(
+    stores: &mut Stores<S>,
+) -> Result<RecoveredState, OpenError> {
     install_newest_snapshot(stores)?;
     let RecoveredLog { hard_state, mut log, committed, cut_off_bytes } =
         stores.log.recovered().clone();
@@ -108,7 +110,7 @@ pub fn recover<S: RawStateMachine>(stores: &mut Stores<S>) -> Result<RecoveredSt
 ///
 /// [`StorageError::Corrupt`] if the snapshot is corrupt, and [`StorageError::Io`] if a disk
 /// operation fails.
-pub fn install_newest_snapshot<S: RawStateMachine>(
+pub fn install_newest_snapshot<S: RawStateMachine + ?Sized>(
     stores: &mut Stores<S>,
 ) -> Result<Option<SnapshotMeta>, StorageError> {
     let applied = stores.machine.applied().position.index;
@@ -126,7 +128,7 @@ pub fn install_newest_snapshot<S: RawStateMachine>(
 
 /// Resets the log to begin after the state. The snapshot up to there is already the newest one. If
 /// the node crashes during the reset, the next start repeats it.
-fn reset_log<S: RawStateMachine>(stores: &mut Stores<S>) -> Result<LogSummary, OpenError> {
+fn reset_log<S: RawStateMachine + ?Sized>(stores: &mut Stores<S>) -> Result<LogSummary, OpenError> {
     let covered = stores.machine.applied();
     stores.log.write(&[LogWrite::Reset(covered.clone())])?;
     stores.machine.finish_install()?;

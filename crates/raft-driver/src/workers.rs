@@ -17,7 +17,7 @@ use crate::recovery::{RecoveredState, Stores, recover};
 use crate::snapshot_worker::SnapshotWorker;
 
 /// The workers of a node.
-pub struct Workers<S: RawStateMachine> {
+pub struct Workers<S: RawStateMachine + ?Sized> {
     /// Steps the core.
     pub raft: RaftWorker,
     /// Writes the log.
@@ -46,7 +46,7 @@ pub struct RecoveryReport {
     pub term: Term,
 }
 
-impl<S: RawStateMachine> Workers<S> {
+impl<S: RawStateMachine + ?Sized> Workers<S> {
     /// Opens a node from its stores, and reports what recovery found.
     ///
     /// # Errors
@@ -111,7 +111,7 @@ impl<S: RawStateMachine> Workers<S> {
     }
 }
 
-impl<S: RawStateMachine> fmt::Debug for Workers<S> {
+impl<S: RawStateMachine + ?Sized> fmt::Debug for Workers<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Workers")
             .field("raft", &self.raft)
@@ -242,7 +242,7 @@ impl<R> AnyWorker<R> for LogWorker {
     }
 }
 
-impl<S: RawStateMachine> AnyWorker<S::Reply> for ApplyWorker<S> {
+impl<S: RawStateMachine + ?Sized> AnyWorker<S::Reply> for ApplyWorker<S> {
     fn has_work(&self, inboxes: &Inboxes, _now: Time) -> bool {
         self.has_work(&inboxes.apply)
     }

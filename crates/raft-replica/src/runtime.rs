@@ -172,10 +172,13 @@ impl NodeRuntime {
         E: Send + 'static,
         StartError: From<E>,
     {
-        let done = self.net.spawn_blocking(work).await;
+        // With the result in a channel, all callers share one type of task.
+        let (sender, mut result) = oneshot::channel();
+        let done = self.net.spawn_blocking(move || drop(sender.send(work()))).await;
         let failed =
             |error| StartError::System { what: "opening panicked", error: io::Error::other(error) };
-        Ok(done.map_err(failed)??)
+        done.map_err(failed)?;
+        Ok(result.try_recv().expect("the work has finished")?)
     }
 }
 

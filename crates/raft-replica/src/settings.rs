@@ -10,6 +10,7 @@ use balsa_raft_net::{Application, PeerAddress, PeerClient, Transport};
 
 use crate::config::{ClusterConfig, NetworkConfig, RaftConfig, RuntimeConfig, StorageConfig};
 use crate::directory::{DataDir, Owner};
+use crate::environment::BoxFuture;
 use crate::environment::Executor;
 use crate::error::{ConfigError, ForceError, StartError};
 use crate::membership::{self, InitialMember};
@@ -151,12 +152,14 @@ impl Settings {
     /// [`StartError::Config`] for invalid settings, [`StartError::Storage`] if the data directory
     /// cannot be used, and an error that [needs an operator](StartError::needs_operator) if a peer
     /// objects.
-    pub async fn open(mut self) -> Result<OpenedNode, StartError> {
+    pub fn open(mut self) -> BoxFuture<Result<OpenedNode, StartError>> {
         if self.listens_at_own_urls {
             self.complete_own_address();
         }
-        let runtime = NodeRuntime::new(&self.runtime.environment)?;
-        start::open(self, runtime).await
+        Box::pin(async {
+            let runtime = NodeRuntime::new(&self.runtime.environment)?;
+            start::open(self, runtime).await
+        })
     }
 
     /// A node's address and a list of members with only that node say the same.

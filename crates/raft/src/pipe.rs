@@ -18,26 +18,26 @@ use bytes::{Buf, Bytes};
 const CHUNKS: usize = 16;
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Runs `write` into `out`, and `read` on the same bytes. Returns the results of both.
+/// Runs `write` into `out`, and `read` on the same bytes.
 ///
 /// # Errors
 ///
 /// The error of `out`, which also ends the stream for both.
-pub(crate) fn tee<W, R: Send>(
+pub(crate) fn tee(
     out: &mut dyn Write,
-    write: impl FnOnce(&mut dyn Write) -> W,
-    read: impl FnOnce(&mut dyn Read) -> R + Send,
-) -> io::Result<(W, R)> {
+    write: &mut dyn FnMut(&mut dyn Write),
+    read: &mut (dyn FnMut(&mut dyn Read) + Send),
+) -> io::Result<()> {
     thread::scope(|scope| {
         let (sender, receiver) = sync_channel(CHUNKS);
         let read = move || read(&mut PipeReader { receiver, chunk: Bytes::new() });
         let reader = builder().spawn_scoped(scope, read)?;
 
         let mut tee = Tee { out, sender, error: None };
-        let written = write(&mut tee);
+        write(&mut tee);
         drop(tee.sender);
-        let read = reader.join().unwrap_or_else(|panic| resume_unwind(panic));
-        tee.error.map_or(Ok((written, read)), Err)
+        reader.join().unwrap_or_else(|panic| resume_unwind(panic));
+        tee.error.map_or(Ok(()), Err)
     })
 }
 

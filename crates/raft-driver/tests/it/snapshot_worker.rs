@@ -14,7 +14,7 @@ use crate::support::entry;
 fn open() -> (Journal, Arc<dyn SnapshotStore>) {
     let bootstrap = SnapshotMeta::bootstrap(Membership::from_voters([NodeId(1)]));
     let stores = Disks::new(1, bootstrap).open();
-    (stores.machine, stores.snapshots)
+    (*stores.machine, stores.snapshots)
 }
 
 fn apply(machine: &mut Journal, first: u64, last: u64) {

@@ -24,6 +24,7 @@ pub mod watch;
 
 use std::io;
 use std::num::NonZero;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -142,6 +143,10 @@ impl Environment {
     }
 }
 
+/// A boxed future. Tokio's task code is compiled again for each type that is spawned, and an
+/// `async fn` again in each crate that awaits it. Behind a box, both are compiled once.
+pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
 /// Spawns the tasks and the blocking work of a node. It is used like tokio's [`Handle`].
 ///
 /// The tasks are cancelled when the [`NodeRuntime`](crate::NodeRuntime) ends. A task that is spawned
@@ -177,11 +182,8 @@ impl Executor {
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {
-        let task = match &self.environment.0 {
-            None => self.handle.spawn(future),
-            Some(process) => self.handle.spawn(Arc::clone(process).run_task(Box::pin(future))),
-        };
-        self.track(|| task.abort_handle());
+        let task = self.handle.spawn(self.in_process(Box::pin(future)));
+        self.track(&|| task.abort_handle());
         task
     }
 
@@ -190,13 +192,8 @@ impl Executor {
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {
-        let task = match &self.environment.0 {
-            None => set.spawn_on(future, &self.handle),
-            Some(process) => {
-                set.spawn_on(Arc::clone(process).run_task(Box::pin(future)), &self.handle)
-            }
-        };
-        self.track(|| task.clone());
+        let task = set.spawn_on(self.in_process(Box::pin(future)), &self.handle);
+        self.track(&|| task.clone());
     }
 
     /// Runs work that blocks on a disk or takes much CPU time.
@@ -204,6 +201,7 @@ impl Executor {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> JoinHandle<T> {
+        let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
         if self.environment.is_simulated() {
             self.spawn(async move { work() })
         } else {
@@ -217,7 +215,7 @@ impl Executor {
         if self.environment.is_simulated() {
             self.spawn(run);
         } else {
-            self.handle.spawn_blocking(move || threads::run_on_this_thread(run));
+            self.spawn_blocking(move || threads::run_on_this_thread(run));
         }
     }
 
@@ -227,8 +225,16 @@ impl Executor {
         tokio::time::sleep(time)
     }
 
+    /// Makes a simulated task pause with its process.
+    fn in_process<T: 'static>(&self, task: BoxFuture<T>) -> BoxFuture<T> {
+        match &self.environment.0 {
+            None => task,
+            Some(process) => Arc::clone(process).run_task(task),
+        }
+    }
+
     /// Makes a simulated task end with its node, and with its process.
-    fn track(&self, task: impl Fn() -> AbortHandle) {
+    fn track(&self, task: &dyn Fn() -> AbortHandle) {
         if let Some(group) = &self.group {
             group.add(task());
         }

@@ -14,7 +14,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, sleep_until};
 
-use super::Environment;
+use super::{BoxFuture, Environment};
 use crate::workers::yield_now;
 
 /// One run of a program in a deterministic simulation, from its start to its crash. Clones are
@@ -152,12 +152,8 @@ impl Process {
         task
     }
 
-    /// The future is boxed so that programs do not compile each of their tasks a second time.
-    pub(crate) async fn run_task<T>(
-        self: Arc<Process>,
-        mut future: Pin<Box<dyn Future<Output = T> + Send>>,
-    ) -> T {
-        self.run(future.as_mut()).await
+    pub(crate) fn run_task<T: 'static>(self: Arc<Process>, mut task: BoxFuture<T>) -> BoxFuture<T> {
+        Box::pin(async move { self.run(task.as_mut()).await })
     }
 
     /// Polls a future whenever the process is not paused.

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use balsa_raft_core::{Index, Membership, NodeId, Position, Status};
 use balsa_raft_driver::request::LogTail;
-use balsa_raft_net::{Lineage, MemberStatus, PeerClient, Welcome};
+use balsa_raft_net::{Identity, Lineage, MemberStatus, PeerClient, Welcome};
 use balsa_raft_storage::StorageError;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::HealthMonitor;
-use super::Readiness;
+use super::{HealthMonitor, NodeObserver, Readiness};
 use crate::environment::{Executor, watch};
 use crate::membership::ChangePolicy;
+use crate::settings::Settings;
 use crate::space::SpaceMonitor;
 use crate::start::LostTail;
 use crate::telemetry::StatusMetrics;
@@ -88,6 +88,45 @@ pub trait MemberRecords: Send + Sync {
 }
 
 impl<R: Send + 'static> ReplicaHandle<R> {
+    /// The handle of a node without a peer port, a token or a lost tail.
+    pub(crate) fn new(
+        workers: WorkerHandle<R>,
+        runtime: Executor,
+        settings: &Settings,
+        identity: &Identity,
+        observer: &NodeObserver,
+        records: Arc<dyn MemberRecords>,
+    ) -> ReplicaHandle<R> {
+        ReplicaHandle {
+            readiness: Readiness::new(
+                workers.status().commit,
+                settings.runtime.cancel_start.clone(),
+            ),
+            workers,
+            runtime,
+            timeout: settings.request_timeout,
+            member: identity.node,
+            welcome: Welcome {
+                format_version: settings.allowed_format_version(),
+                leader_priority: settings.raft.leader_priority,
+                ..identity.welcome()
+            },
+            known_versions: settings.known_versions.clone(),
+            lineage: identity.lineage,
+            lost_tail: None,
+            token: String::new(),
+            policy: settings.cluster.change_policy,
+            change_lock: tokio::sync::Mutex::new(()),
+            peers: settings.peer_client(),
+            has_peer_port: false,
+            records,
+            election_timeout: settings.raft.election_timeout,
+            space: Arc::clone(&observer.space),
+            health: Arc::clone(&observer.health),
+            metrics: Arc::clone(&observer.status_metrics),
+        }
+    }
+
     /// Replicates a command through the leader, and returns its result.
     ///
     /// # Errors

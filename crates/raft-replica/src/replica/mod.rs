@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use balsa_raft_core::RoleName;
 
-use crate::error::NodeError;
+use crate::error::{NodeError, StartError};
 use crate::runtime::NodeRuntime;
 use crate::workers::WorkerSet;
 
@@ -97,6 +97,14 @@ impl<R: Send + 'static> Replica<R> {
         let Replica { workers, handle, observer, runtime } = self;
         drop((workers, handle, observer));
         runtime.end().await;
+    }
+
+    /// Shuts down a node that has failed to start, and returns the error. Its threads have the files
+    /// open until they end.
+    pub async fn abandon(self, error: StartError) -> StartError {
+        let _ = self.stop_without_transfer().await;
+        self.close().await;
+        error
     }
 
     async fn transfer_leadership(&self) {

@@ -28,7 +28,7 @@ pub struct NodeObserver {
     link: Mutex<Link>,
     /// Member names, from the state at startup and from memberships.
     names: Mutex<BTreeMap<NodeId, String>>,
-    space: Arc<SpaceMonitor>,
+    pub(crate) space: Arc<SpaceMonitor>,
     pub(crate) health: Arc<HealthMonitor>,
     event_metrics: EventMetrics,
     pub(crate) status_metrics: Arc<StatusMetrics>,

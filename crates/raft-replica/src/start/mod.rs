@@ -31,16 +31,14 @@ use balsa_raft_core::{Index, NodeId, Position, Random, SnapshotMeta};
 use balsa_raft_driver::handover::Handover;
 use balsa_raft_driver::recovery::{Stores, install_newest_snapshot};
 use balsa_raft_driver::{DriverConfig, RecoveryReport};
-use balsa_raft_net::{ApplicationService, Identity, Lineage, PeerService, Welcome};
+use balsa_raft_net::{ApplicationService, Identity, Lineage, PeerService};
 use balsa_raft_storage::{LogStore, RawStateMachine, SnapshotStore, SpaceNeeds, StorageError};
 
 use crate::directory::Owner;
 use crate::error::StartError;
 use crate::identity::ClusterRecord;
 use crate::membership;
-use crate::replica::{
-    MemberRecords, NodeMemberService, NodeObserver, Readiness, Replica, ReplicaHandle,
-};
+use crate::replica::{MemberRecords, NodeMemberService, NodeObserver, Replica, ReplicaHandle};
 use crate::runtime::NodeRuntime;
 use crate::settings::Settings;
 use crate::space::{self, Disk, SpaceMonitor, StateMeter};
@@ -101,6 +99,21 @@ pub struct StartReport {
     pub found: RecoveryReport,
 }
 
+impl StartReport {
+    fn new<R: Send + 'static>(
+        node: &ReplicaHandle<R>,
+        port: &PeerPort,
+        applied: Index,
+        found: RecoveryReport,
+    ) -> StartReport {
+        let members = membership::members(&node.status().membership);
+        let peer_urls = members.get(&node.member).map(|own| own.peer_urls.join(","));
+        let listens_for_peers =
+            if node.has_peer_port { port.addresses.join(",") } else { "nowhere".to_owned() };
+        StartReport { peer_urls, listens_for_peers, applied, found }
+    }
+}
+
 impl OpenedNode {
     /// The history that the node's log belongs to, before any force.
     pub fn lineage(&self) -> Lineage {
@@ -151,126 +164,54 @@ impl OpenedNode {
     ///
     /// [`StartError::Storage`] or [`StartError::Open`] if the replica cannot start from its data,
     /// and [`StartError::NotForced`] if a force has become needless.
-    pub async fn run<S: RawStateMachine>(
+    pub async fn run<R: Send + 'static>(
         self,
-        machine: S,
+        machine: Box<dyn RawStateMachine<Reply = R>>,
         records: Arc<dyn MemberRecords>,
-        member_names: impl FnOnce() -> Result<BTreeMap<NodeId, String>, StorageError>,
-    ) -> Result<StartedNode<S::Reply>, StartError> {
+        member_names: &mut (dyn FnMut() -> Result<BTreeMap<NodeId, String>, StorageError> + Send),
+    ) -> Result<StartedNode<R>, StartError> {
         let OpenedNode { settings, runtime, owner, mut identity, mut record, force, port, .. } =
             self;
-        let mut stores = Stores { log: self.log, machine, snapshots: self.snapshots };
-        let install =
-            move || install_newest_snapshot(&mut stores).map(|installed| (stores, installed));
-        let (stores, installed) = runtime.blocking(install).await?;
-        if let Some(SnapshotMeta { position, .. }) = installed {
-            tracing::info!(%position, "the state was read from the newest snapshot");
-        }
+        let stores = Stores { log: self.log, machine, snapshots: self.snapshots };
+        let stores = runtime.blocking(move || recover_state(stores)).await?;
+        let applied = stores.machine.applied().position.index;
 
         let last = force_new_cluster::last_known(stores.log.recovered(), stores.snapshots.newest());
-        force_new_cluster::begin(
-            &runtime.handle(),
-            force,
-            &settings,
-            &identity,
-            &last,
-            &mut record,
-        )
-        .await?;
+        let executor = runtime.handle();
+        force_new_cluster::begin(&executor, force, &settings, &identity, &last, &mut record)
+            .await?;
         identity.lineage = record.lineage(owner.cluster);
 
-        let mut config = driver_config(&settings, &identity);
-        config.force_new_cluster = force.takes_effect();
-        space::fit_log_to_disk(&settings.data_dir, &mut config.raft.limits);
-
-        let applied = stores.machine.applied().position.index;
         let mut names = member_names()?;
         names.insert(identity.node, settings.name.clone());
-        let disk =
-            Disk::new(settings.data_dir.clone(), settings.storage.disk_reserve, self.state_meter);
-        let space =
-            Arc::new(runtime.blocking::<_, StartError>(|| Ok(SpaceMonitor::open(disk))).await?);
-        let observer = Arc::new(NodeObserver::new(names, &settings, Arc::clone(&space)));
+        let observer = open_observer(&runtime, &settings, names, self.state_meter).await?;
 
-        let replica_observer = Arc::clone(&observer);
+        let config = driver_config(&settings, &identity, force);
         let environment = settings.runtime.environment.clone();
-        let start = move || WorkerSet::start(&config, stores, &environment, replica_observer);
-        let (replica, found) = runtime.blocking(start).await?;
-        let readiness =
-            Readiness::new(replica.handle().status().commit, settings.runtime.cancel_start.clone());
-
-        let membership = replica.handle().status().membership;
-        let members = membership::members(&membership);
-        let peer_urls = members.get(&identity.node).map(|own| own.peer_urls.join(","));
-        let has_peer_port = !port.addresses.is_empty();
-        let listens_for_peers =
-            if has_peer_port { port.addresses.join(",") } else { "nowhere".to_owned() };
-        let report = StartReport { peer_urls, listens_for_peers, applied, found };
+        let workers_observer = Arc::clone(&observer);
+        let start = move || WorkerSet::start(&config, stores, &environment, workers_observer);
+        let (workers, found) = runtime.blocking(start).await?;
 
         let handle = Arc::new(ReplicaHandle {
-            workers: replica.handle(),
-            runtime: runtime.handle(),
-            timeout: settings.request_timeout,
-            member: identity.node,
-            welcome: Welcome {
-                format_version: settings.allowed_format_version(),
-                leader_priority: settings.raft.leader_priority,
-                ..identity.welcome()
-            },
-            known_versions: settings.known_versions.clone(),
-            lineage: identity.lineage,
             token: record.token.clone(),
-            policy: settings.cluster.change_policy,
-            change_lock: tokio::sync::Mutex::new(()),
-            peers: settings.peer_client(),
-            has_peer_port,
-            records,
-            readiness,
-            space,
-            health: Arc::clone(&observer.health),
-            metrics: Arc::clone(&observer.status_metrics),
-            election_timeout: settings.raft.election_timeout,
+            has_peer_port: !port.addresses.is_empty(),
             lost_tail: self.lost_tail,
+            ..ReplicaHandle::new(
+                workers.handle(),
+                executor,
+                &settings,
+                &identity,
+                &observer,
+                records,
+            )
         });
-        if has_peer_port {
-            if let Err(error) = port.connect(identity, handle.events(replica.events())).await {
-                // The threads have the files open until they end.
-                let _ = replica.stop().await;
-                drop((handle, replica));
-                runtime.end().await;
-                return Err(error);
-            }
-            let transport = Arc::clone(handle.peers.transport());
-            replica.connect(Arc::clone(&transport));
-            observer.connect(transport, &replica.handle().status().membership);
+        let report = StartReport::new(&handle, &port, applied, found);
+        let node = Replica { workers, handle, observer, runtime };
+        if let Err(error) = dial_peers(&node, &port, identity).await {
+            return Err(node.abandon(error).await);
         }
 
-        if force == ForceAction::Ignore {
-            let warning = force_new_cluster::ignored_warning(&settings, record.epoch);
-            let node = Arc::clone(&handle);
-            handle.runtime.spawn(force_new_cluster::warn_while_waiting(node, warning));
-        }
-        handle.runtime.spawn(force_new_cluster::stop_if_left_behind(
-            Arc::clone(&handle),
-            observer.later_epoch.subscribe(),
-            record.outlived,
-            settings.data_dir.clone(),
-        ));
-        handle.runtime.spawn(stop_if_directory_is_lost(
-            Arc::clone(&handle),
-            observer.other_directory.subscribe(),
-            settings.data_dir.clone(),
-        ));
-        handle.update_shortage();
-        handle.runtime.spawn(Arc::clone(&handle).monitor_space());
-        if !settings.runtime.environment.is_simulated() {
-            // The first sample is taken here, so that a thread-local recorder gets the handles too.
-            handle.sample_metrics();
-            handle.runtime.spawn(Arc::clone(&handle).sample_metrics_regularly());
-        }
-
-        let node = Replica { workers: replica, handle, observer, runtime };
-        node.track_readiness();
+        spawn_monitors(&node, &settings, &record, force);
         Ok(StartedNode { node, report, settings, port, owner, join_task: self.join_task, record })
     }
 }
@@ -337,12 +278,7 @@ impl<R: Send + 'static> StartedNode<R> {
                 }
                 Ok(node)
             }
-            Err(error) => {
-                // The threads have the files open until they end.
-                let _ = node.stop_without_transfer().await;
-                node.close().await;
-                Err(error)
-            }
+            Err(error) => Err(node.abandon(error).await),
         }
     }
 }
@@ -356,8 +292,85 @@ impl<R> fmt::Debug for StartedNode<R> {
     }
 }
 
-fn driver_config(settings: &Settings, identity: &Identity) -> DriverConfig {
-    let raft = settings.raft_config(identity.node, identity.incarnation);
-    let limits = settings.raft.driver_limits.clone();
-    DriverConfig { storage_id: Some(identity.storage_id), limits, ..DriverConfig::new(raft) }
+/// Installs the newest snapshot, if the state is older. This blocks.
+fn recover_state<S: RawStateMachine + ?Sized>(
+    mut stores: Stores<S>,
+) -> Result<Stores<S>, StartError> {
+    if let Some(SnapshotMeta { position, .. }) = install_newest_snapshot(&mut stores)? {
+        tracing::info!(%position, "the state was read from the newest snapshot");
+    }
+    Ok(stores)
+}
+
+/// Creates the observer, with the first check of the disk.
+async fn open_observer(
+    runtime: &NodeRuntime,
+    settings: &Settings,
+    names: BTreeMap<NodeId, String>,
+    state_meter: StateMeter,
+) -> Result<Arc<NodeObserver>, StartError> {
+    let disk = Disk::new(settings.data_dir.clone(), settings.storage.disk_reserve, state_meter);
+    let space = runtime.blocking::<_, StartError>(|| Ok(SpaceMonitor::open(disk))).await?;
+    Ok(Arc::new(NodeObserver::new(names, settings, Arc::new(space))))
+}
+
+fn driver_config(settings: &Settings, identity: &Identity, force: ForceAction) -> DriverConfig {
+    let mut raft = settings.raft_config(identity.node, identity.incarnation);
+    space::fit_log_to_disk(&settings.data_dir, &mut raft.limits);
+    DriverConfig {
+        storage_id: Some(identity.storage_id),
+        limits: settings.raft.driver_limits.clone(),
+        force_new_cluster: force.takes_effect(),
+        ..DriverConfig::new(raft)
+    }
+}
+
+/// Connects the workers with the transport, if the node can have peers.
+async fn dial_peers<R: Send + 'static>(
+    Replica { workers, handle, observer, .. }: &Replica<R>,
+    port: &PeerPort,
+    identity: Identity,
+) -> Result<(), StartError> {
+    if handle.has_peer_port {
+        port.connect(identity, handle.events(workers.events())).await?;
+        let transport = Arc::clone(handle.peers.transport());
+        workers.connect(Arc::clone(&transport));
+        observer.connect(transport, &handle.status().membership);
+    }
+    Ok(())
+}
+
+/// Spawns the tasks that watch the node's identity, disk, metrics and readiness.
+fn spawn_monitors<R: Send + 'static>(
+    node: &Replica<R>,
+    settings: &Settings,
+    record: &ClusterRecord,
+    force: ForceAction,
+) {
+    let Replica { handle, observer, .. } = node;
+    if force == ForceAction::Ignore {
+        let warning = force_new_cluster::ignored_warning(settings, record.epoch);
+        let node = Arc::clone(handle);
+        handle.runtime.spawn(force_new_cluster::warn_while_waiting(node, warning));
+    }
+    handle.runtime.spawn(force_new_cluster::stop_if_left_behind(
+        Arc::clone(handle),
+        observer.later_epoch.subscribe(),
+        record.outlived,
+        settings.data_dir.clone(),
+    ));
+    handle.runtime.spawn(stop_if_directory_is_lost(
+        Arc::clone(handle),
+        observer.other_directory.subscribe(),
+        settings.data_dir.clone(),
+    ));
+
+    handle.update_shortage();
+    handle.runtime.spawn(Arc::clone(handle).monitor_space());
+    if !settings.runtime.environment.is_simulated() {
+        // The first sample is taken here, so that a thread-local recorder gets the handles too.
+        handle.sample_metrics();
+        handle.runtime.spawn(Arc::clone(handle).sample_metrics_regularly());
+    }
+    node.track_readiness();
 }

@@ -68,9 +68,9 @@ impl<R: Send + 'static> WorkerSet<R> {
     /// # Errors
     ///
     /// The errors of [`Workers::open`], or if a thread cannot be spawned.
-    pub fn start<S: RawStateMachine<Reply = R>>(
+    pub fn start(
         config: &DriverConfig,
-        stores: Stores<S>,
+        stores: Stores<dyn RawStateMachine<Reply = R>>,
         environment: &Environment,
         observer: Arc<dyn Observer>,
     ) -> Result<(WorkerSet<R>, RecoveryReport), OpenError> {

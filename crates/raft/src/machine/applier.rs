@@ -1,23 +1,22 @@
-//! Runs a [`StateMachine`] on raw log entries.
+//! Runs a state machine on raw log entries.
 //!
 //! A snapshot has two files: the machine's own stream, and the rows of the [`ReplyTable`].
 
 use std::io::{self, BufWriter, Read, Write};
-use std::marker::PhantomData;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, TryLockError};
 
 use balsa_panics::lock;
-use balsa_raft_core::{Entry, EntryKind, Index, Position, SnapshotMeta, planted};
+use balsa_raft_core::{Entry, Index, Position, SnapshotMeta, planted};
 use balsa_raft_storage::{
     RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource, StorageError, Validator,
 };
 use bytes::{Buf, Bytes};
 
 use super::reply_table::{Outcome, ReplyTable};
-use super::session::{FORMAT, Header, MARK_FORMAT, Proposal};
+use super::session::{FORMAT, Header, MARK_FORMAT};
 use super::snapshot::{InvalidSnapshot, SnapshotHealth, StateCheck};
-use super::{Batch, BoxError, DataVersion, Program, Row, SnapshotWriter, StateMachine, decode};
+use super::{AnyProgram, AnyState, BoxError, Release, Row, SnapshotWriter, decode};
 
 const STATE_FILE: &str = "replicated-state";
 /// This file comes first, so that the version is checked before the state is replaced.
@@ -25,10 +24,10 @@ const TABLE_FILE: &str = "replicated-rows";
 /// How many bytes of a snapshot are read or written at a time.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// A [`StateMachine`] with its reply table, as the [`RawStateMachine`] that a driver runs.
-pub(crate) struct Applier<S: StateMachine> {
-    state: S,
-    program: Arc<Program<S>>,
+/// A state machine with its reply table, as the [`RawStateMachine`] that a driver runs.
+pub(crate) struct Applier {
+    state: Box<dyn AnyState>,
+    program: Arc<dyn AnyProgram>,
     check: StateCheck,
     /// Held while a snapshot is written.
     snapshot_turn: Arc<Mutex<()>>,
@@ -38,7 +37,7 @@ pub(crate) struct Applier<S: StateMachine> {
     install_unfinished: bool,
 }
 
-impl<S: StateMachine> Applier<S> {
+impl Applier {
     /// Continues from the machine's rows, or from `bootstrap` if it has applied nothing.
     /// `newest_snapshot` is where the node's newest snapshot ends.
     ///
@@ -47,18 +46,20 @@ impl<S: StateMachine> Applier<S> {
     /// If the machine fails, or does not return the rows that it was given; or if this program
     /// cannot apply its data.
     pub(crate) fn open(
-        state: S,
-        program: Arc<Program<S>>,
+        state: Box<dyn AnyState>,
+        program: Arc<dyn AnyProgram>,
         bootstrap: SnapshotMeta,
         newest_snapshot: Option<Position>,
-    ) -> Result<Applier<S>, StorageError> {
-        let rows = if S::IN_MEMORY { Vec::new() } else { state.rows().map_err(failed("read"))? };
+    ) -> Result<Applier, StorageError> {
+        let release = program.release();
+        let rows =
+            if release.is_in_memory { Vec::new() } else { state.rows().map_err(failed("read"))? };
         let stored = (!rows.is_empty()).then(|| ReplyTable::from_rows(rows).map_err(invalid_rows));
         let stored = stored.transpose()?.filter(|table| table.applied.position.index > Index::ZERO);
         let table = stored.unwrap_or_else(|| ReplyTable::new(bootstrap));
 
         if let Some(data) = table.data_version() {
-            data.check_is_known::<S>().map_err(rejected("the state machine"))?;
+            release.check_knows(data).map_err(rejected("the state machine"))?;
         }
 
         // No mark is stored. A state that is exactly the newest snapshot counts as just installed,
@@ -78,8 +79,12 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// The state, for reading.
-    pub(crate) fn state(&self) -> &S {
-        &self.state
+    pub(crate) fn state(&self) -> &dyn AnyState {
+        &*self.state
+    }
+
+    pub(crate) fn release(&self) -> Release {
+        self.program.release()
     }
 
     /// The index of the last applied entry.
@@ -87,7 +92,7 @@ impl<S: StateMachine> Applier<S> {
         self.table.applied.position.index
     }
 
-    /// The highest [version](StateMachine::command_version) of the applied commands and of the
+    /// The highest [version](crate::StateMachine::command_version) of the applied commands and of the
     /// [initial state](Applier::set_initial_version); 0 if there is neither.
     pub(crate) fn data_version(&self) -> u32 {
         self.table.version()
@@ -120,7 +125,7 @@ impl<S: StateMachine> Applier<S> {
     /// Records that this program has created the state, in `version`. Call it before the first
     /// snapshot of a cluster: an initial state may hold what an older program would drop.
     pub(crate) fn set_initial_version(&mut self, version: u32) {
-        self.table.set_data_version(DataVersion::new::<S>(version));
+        self.table.set_data_version(self.release().data_version(version));
     }
 
     /// The size of the reply table, as it counts toward its limit.
@@ -128,28 +133,10 @@ impl<S: StateMachine> Applier<S> {
         self.table.bytes()
     }
 
-    /// Decodes the write in an entry. The node must not skip one that other replicas apply.
-    fn decode_write(&self, entry: &Entry) -> Result<Proposal<S::Command>, String> {
-        let unknown = |error| {
-            format!(
-                "this program cannot decode its command ({error}). The data is intact. If an \
-                 earlier release wrote it, add a `Migration::commands`; if a later one did, upgrade \
-                 this node"
-            )
-        };
-        let (header, commands) = Header::decode(entry.format, &entry.payload).map_err(unknown)?;
-        if header.version > S::VERSION {
-            DataVersion::new::<S>(header.version).check_is_known::<S>()?;
-        }
-
-        let commands = self.program.decode(commands).map_err(unknown)?;
-        Ok(Proposal { header, commands })
-    }
-
     /// Makes the machine's rows equal to the reply table, and verifies them. A machine that kept its data
     /// but not the rows would apply the log twice after a restart.
     fn store_all_rows(&mut self) -> Result<(), StorageError> {
-        if S::IN_MEMORY {
+        if self.release().is_in_memory {
             return Ok(());
         }
         self.table.track_changes(self.state.rows().map_err(failed("read"))?);
@@ -165,8 +152,8 @@ impl<S: StateMachine> Applier<S> {
     }
 }
 
-impl<S: StateMachine> RawStateMachine for Applier<S> {
-    type Reply = Outcome<S::Reply>;
+impl RawStateMachine for Applier {
+    type Reply = Outcome;
 
     fn validator(&self) -> Arc<dyn Validator> {
         Arc::new(MachineValidator(Arc::clone(&self.program)))
@@ -187,27 +174,8 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
         _is_awaited: &dyn Fn(&Entry) -> bool,
         outcomes: &mut Vec<Option<Self::Reply>>,
     ) -> Result<(), StorageError> {
-        // All commands are decoded first, so that a batch with an unknown command changes nothing.
-        let mut proposals = Vec::with_capacity(entries.len());
-        for entry in entries {
-            let is_write = entry.kind == EntryKind::COMMAND && entry.format != MARK_FORMAT;
-            let proposal = is_write.then(|| self.decode_write(entry)).transpose();
-            let place = || format!("log entry {}", entry.position());
-            proposals.push(proposal.map_err(|why| rejected(&place())(why))?);
-        }
-        let writes = proposals.iter().flatten();
-        let version = writes.clone().map(|write| write.header.version).max().unwrap_or(0);
-        if version > self.data_version() {
-            self.table.set_data_version(DataVersion::new::<S>(version));
-        }
-
-        let check = self.check.is_due(writes.count()).then_some(&mut self.check);
         let expected = outcomes.len() + entries.len();
-        let batch = Batch { table: &mut self.table, entries, proposals, outcomes, check };
-        if let Err(error) = self.state.apply_batch(batch) {
-            let what = format!("log entry {} to the state machine", self.applied_index());
-            return Err(StorageError::io("apply", what, io::Error::other(error)));
-        }
+        self.state.apply(entries, &mut self.table, &mut self.check, outcomes)?;
         if outcomes.len() < expected {
             let why = "`apply_batch` must call `Batch::apply`, and return its error";
             return Err(failed("apply a batch to")(why.into()));
@@ -222,7 +190,7 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
         is_awaited: &dyn Fn(&Entry) -> bool,
         outcomes: &mut Vec<Option<Self::Reply>>,
     ) -> Result<(), StorageError> {
-        if S::IN_MEMORY { self.apply(entries, is_awaited, outcomes) } else { Ok(()) }
+        if self.release().is_in_memory { self.apply(entries, is_awaited, outcomes) } else { Ok(()) }
     }
 
     fn flush(&mut self) -> Result<(), StorageError> {
@@ -248,7 +216,7 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
         self.check.snapshot_bytes = source.size_bytes();
         let mut stream = StateStream { source, chunk: Bytes::new(), rows: Vec::new() };
         stream.fill().map_err(|error| restore_failed(error.into()))?;
-        let mut table = read_table::<S>(&stream.rows).map_err(rejected(&place))?;
+        let mut table = read_table(&stream.rows, self.release()).map_err(rejected(&place))?;
         // The first snapshot of a cluster has rows from before the cluster existed.
         table.applied = stream.source.meta().clone();
 
@@ -272,10 +240,10 @@ impl<S: StateMachine> RawStateMachine for Applier<S> {
     }
 }
 
-/// Checks the input for an [`Applier`] of `S`.
-struct MachineValidator<S: StateMachine>(Arc<Program<S>>);
+/// Checks the input for an [`Applier`].
+struct MachineValidator(Arc<dyn AnyProgram>);
 
-impl<S: StateMachine> Validator for MachineValidator<S> {
+impl Validator for MachineValidator {
     fn knows_format(&self, format: u8) -> bool {
         (FORMAT..=MARK_FORMAT).contains(&format)
     }
@@ -283,13 +251,13 @@ impl<S: StateMachine> Validator for MachineValidator<S> {
     fn can_decode(&self, format: u8, payload: &Bytes) -> bool {
         let is_write = || {
             Header::decode(format, payload).is_ok_and(|(header, commands)| {
-                header.version <= S::VERSION && self.0.decode(commands).is_ok()
+                header.version <= self.0.release().version && self.0.check(commands).is_ok()
             })
         };
         format == MARK_FORMAT || is_write()
     }
 
-    /// Only [`StateMachine::restore_snapshot`] can read the machine's own stream, and that replaces
+    /// Only [`AnyState::restore_snapshot`] can read the machine's own stream, and that replaces
     /// the state. So this checks the files, the reply table and the version of the data.
     fn check_snapshot(&self, source: &mut dyn SnapshotSource) -> Result<(), StorageError> {
         let place = format!("the snapshot at {}", source.meta().position);
@@ -302,25 +270,25 @@ impl<S: StateMachine> Validator for MachineValidator<S> {
         let table = decode::<Vec<Row>>(&rows).and_then(ReplyTable::from_rows);
         let table = table.map_err(io::Error::other).map_err(invalid)?;
         let version = table.data_version();
-        version.map_or(Ok(()), DataVersion::check_is_known::<S>).map_err(rejected(&place))
+        version.map_or(Ok(()), |data| self.0.release().check_knows(data)).map_err(rejected(&place))
     }
 }
 
 /// Checks that a program can use a snapshot, without installing it. As a sink, it keeps only the
-/// reply table, and fails at the end if the data has a version or a codec that `S` lacks.
-pub(crate) struct SnapshotCheck<S> {
+/// reply table, and fails at the end if the data has a version or a codec that the release lacks.
+pub(crate) struct SnapshotCheck {
     is_in_table: bool,
     rows: Vec<u8>,
-    machine: PhantomData<fn() -> S>,
+    release: Release,
 }
 
-impl<S> SnapshotCheck<S> {
-    pub(crate) fn new() -> SnapshotCheck<S> {
-        SnapshotCheck { is_in_table: false, rows: Vec::new(), machine: PhantomData }
+impl SnapshotCheck {
+    pub(crate) fn new(release: Release) -> SnapshotCheck {
+        SnapshotCheck { is_in_table: false, rows: Vec::new(), release }
     }
 }
 
-impl<S: StateMachine> SnapshotSink for SnapshotCheck<S> {
+impl SnapshotSink for SnapshotCheck {
     fn begin_file(&mut self, name: &str) -> Result<(), StorageError> {
         self.is_in_table = name == TABLE_FILE;
         Ok(())
@@ -339,15 +307,15 @@ impl<S: StateMachine> SnapshotSink for SnapshotCheck<S> {
 
     fn finish(self: Box<Self>, meta: SnapshotMeta) -> Result<(), StorageError> {
         let place = format!("the snapshot at {}", meta.position);
-        read_table::<S>(&self.rows).map(drop).map_err(rejected(&place))
+        read_table(&self.rows, self.release).map(drop).map_err(rejected(&place))
     }
 }
 
 /// Decodes the reply table of a snapshot, unless the program cannot use the snapshot's data.
-fn read_table<S: StateMachine>(file: &[u8]) -> Result<ReplyTable, BoxError> {
+fn read_table(file: &[u8], release: Release) -> Result<ReplyTable, BoxError> {
     let table = ReplyTable::from_rows(decode::<Vec<Row>>(file)?)?;
     if let Some(data) = table.data_version() {
-        data.check_is_known::<S>()?;
+        release.check_knows(data)?;
     }
     Ok(table)
 }
@@ -357,7 +325,7 @@ fn failed(operation: &'static str) -> impl Fn(BoxError) -> StorageError {
 }
 
 /// An error for data that this program cannot use, although the disk is sound.
-fn rejected<E: ToString>(place: &str) -> impl Fn(E) -> StorageError {
+pub(super) fn rejected<E: ToString>(place: &str) -> impl Fn(E) -> StorageError {
     move |why| StorageError::Rejected { directory: place.to_owned(), why: why.to_string() }
 }
 

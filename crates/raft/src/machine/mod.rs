@@ -15,6 +15,7 @@
 
 mod applier;
 mod codec;
+mod erased;
 mod fingerprint;
 mod migration;
 mod program;
@@ -33,10 +34,11 @@ pub use session::{Resolution, UnresolvedWrite};
 pub use state_machine::{Batch, BoxError, Row, RowChanges, SnapshotWriter, StateMachine};
 
 pub(crate) use applier::{Applier, SnapshotCheck, SnapshotPurpose};
+pub(crate) use erased::{AnyProgram, AnyReplies, AnyState, TypedState};
 use fingerprint::{digest, fingerprint};
 #[cfg(feature = "testing")]
 pub(crate) use program::is_equal;
-pub(crate) use program::{Commands, DataVersion, FIRST_VERSION, Program};
+pub(crate) use program::{Commands, DataVersion, FIRST_VERSION, Program, Release};
 pub(crate) use reply_table::Outcome;
 pub(crate) use session::{FORMAT, MARK_FORMAT, PendingWrite, Session};
 

@@ -31,24 +31,35 @@ pub(crate) struct DataVersion {
     codec: String,
 }
 
-impl DataVersion {
-    /// This version, as written by `S`.
-    pub(crate) fn new<S: StateMachine>(version: u32) -> DataVersion {
-        DataVersion { version, codec: name_of(&S::codec()).to_owned() }
+/// What a [`StateMachine`] declares about itself.
+#[derive(Clone, Copy)]
+pub(crate) struct Release {
+    pub(crate) version: u32,
+    pub(crate) is_in_memory: bool,
+    codec: &'static str,
+}
+
+impl Release {
+    pub(crate) fn of<S: StateMachine>() -> Release {
+        Release { version: S::VERSION, is_in_memory: S::IN_MEMORY, codec: name_of(&S::codec()) }
     }
 
-    /// Checks that `S` can apply the data.
-    pub(crate) fn check_is_known<S: StateMachine>(&self) -> Result<(), String> {
-        let codec = name_of(&S::codec());
-        if S::VERSION < self.version {
+    /// This version, as written by this release.
+    pub(crate) fn data_version(self, version: u32) -> DataVersion {
+        DataVersion { version, codec: self.codec.to_owned() }
+    }
+
+    /// Checks that this release can apply the data.
+    pub(crate) fn check_knows(self, data: &DataVersion) -> Result<(), String> {
+        let Release { version, codec, .. } = self;
+        if version < data.version {
             Err(format!(
-                "the data has version {}, and this program only version {}: upgrade this node. \
-                 After the first command of a version, only a backup leads back to an older one",
-                self.version,
-                S::VERSION
+                "the data has version {}, and this program only version {version}: upgrade this \
+                 node. After the first command of a version, only a backup leads back to an older one",
+                data.version
             ))
-        } else if codec != self.codec {
-            Err(format!("the codec has changed from {} to {codec}. The data is intact", self.codec))
+        } else if codec != data.codec {
+            Err(format!("the codec has changed from {} to {codec}. The data is intact", data.codec))
         } else {
             Ok(())
         }

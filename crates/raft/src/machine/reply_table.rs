@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use super::program::check_fingerprint;
 use super::session::{Header, Proposal, WriteId};
-use super::{BoxError, Codec, DataVersion, Row, decode, fingerprint};
+use super::{AnyReplies, BoxError, Codec, DataVersion, Row, decode, fingerprint};
 
 const SUMMARY_KEY: u64 = 0;
 /// This has a separate row because the summary changes with every batch.
@@ -46,17 +46,29 @@ const NO_REPLIES: &[u8] = &[0];
 
 /// What became of an entry with a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome<R> {
+pub(crate) enum Outcome<R = AnyReplies> {
     /// The commands were applied. There is one reply for each.
-    Applied(Vec<R>),
+    Applied(R),
     /// The write was applied by an earlier entry, with these replies.
-    Duplicate(Vec<R>),
+    Duplicate(R),
     /// The write was applied by an earlier entry, but its replies were dropped or cannot be decoded.
     ReplyUnavailable,
     /// The entry was skipped, since the table has no room for its idempotency key.
     TooManyKeys,
     /// The entry was skipped, since the write is too old to tell whether it is a duplicate.
     Expired,
+}
+
+impl<R> Outcome<R> {
+    pub(crate) fn map<T>(self, convert: fn(R) -> T) -> Outcome<T> {
+        match self {
+            Outcome::Applied(replies) => Outcome::Applied(convert(replies)),
+            Outcome::Duplicate(replies) => Outcome::Duplicate(convert(replies)),
+            Outcome::ReplyUnavailable => Outcome::ReplyUnavailable,
+            Outcome::TooManyKeys => Outcome::TooManyKeys,
+            Outcome::Expired => Outcome::Expired,
+        }
+    }
 }
 
 pub(crate) struct ReplyTable {
@@ -253,7 +265,7 @@ impl ReplyTable {
         Proposal { header, commands }: Proposal<C>,
         codec: &impl Codec,
         mut apply: impl FnMut(C) -> Result<R, BoxError>,
-    ) -> Result<Outcome<R>, BoxError> {
+    ) -> Result<Outcome<Vec<R>>, BoxError> {
         if let Some(outcome) = self.find(&header.id, header.sent_at, codec) {
             return Ok(outcome);
         }
@@ -278,7 +290,7 @@ impl ReplyTable {
         id: &WriteId,
         sent_at: u64,
         codec: &impl Codec,
-    ) -> Option<Outcome<R>> {
+    ) -> Option<Outcome<Vec<R>>> {
         let (index, is_finished) = match id {
             WriteId::Key(key) => (self.by_key.get(key), false),
             WriteId::Session { session, number, .. } => match self.sessions.get(session) {

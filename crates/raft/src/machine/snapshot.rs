@@ -39,7 +39,11 @@ pub(crate) fn write<S: Replicated>(
         encode(state, data_version, &mut out)?;
         Ok::<_, BoxError>(out.flush()?)
     };
-    let (encoded, decoded) = pipe::tee(out, encode, |stream| decode::<S>(stream))?;
+    let mut encoded = Ok(());
+    let mut decoded = None;
+    let mut decode = |stream: &mut dyn Read| decoded = Some(decode::<S>(stream));
+    pipe::tee(out, &mut |out| encoded = encode(out), &mut decode)?;
+    let decoded = decoded.expect("the reader has run");
 
     let invalid = |what: &str, why| InvalidSnapshot(format!("{what} ({why})"));
     encoded.map_err(|why| invalid("the state cannot be encoded", why))?;

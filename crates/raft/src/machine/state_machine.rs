@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use super::reply_table::{Outcome, ReplyTable};
 use super::session::{MARK_FORMAT, Proposal};
 use super::snapshot::StateCheck;
-use super::{Codec, MessagePack, Migration};
+use super::{AnyReplies, Codec, MessagePack, Migration};
 
 /// Any error of a state machine.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -250,7 +250,7 @@ pub struct Batch<'a, S: StateMachine> {
     pub(crate) entries: &'a [Entry],
     /// One item for each entry.
     pub(crate) proposals: Vec<Option<Proposal<S::Command>>>,
-    pub(crate) outcomes: &'a mut Vec<Option<Outcome<S::Reply>>>,
+    pub(crate) outcomes: &'a mut Vec<Option<Outcome>>,
     /// Set if a [`Replicated`](crate::Replicated) state is to be checked around this batch.
     pub(crate) check: Option<&'a mut StateCheck>,
 }
@@ -283,8 +283,8 @@ impl<S: StateMachine> Batch<'_, S> {
             balsa_raft_storage::advance(&mut self.table.applied, entry);
             let outcome = proposal.map(|proposal| self.table.apply(proposal, &codec, &mut apply));
             let is_mark = entry.kind == EntryKind::COMMAND && entry.format == MARK_FORMAT;
-            let outcome = outcome.transpose()?;
-            self.outcomes.push(outcome.or(is_mark.then(|| Outcome::Applied(Vec::new()))));
+            let outcome = outcome.transpose()?.or(is_mark.then(|| Outcome::Applied(Vec::new())));
+            self.outcomes.push(outcome.map(|outcome| outcome.map(AnyReplies::new)));
         }
         Ok(RowChanges(self.table.take_changes().into_iter()))
     }

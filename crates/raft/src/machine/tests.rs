@@ -38,23 +38,24 @@ fn encode(amounts: impl IntoIterator<Item = u8>) -> Commands {
     commands
 }
 
-fn open() -> Applier<Total> {
-    Applier::open(Total(0), Arc::new(program()), SnapshotMeta::default(), None)
+fn open() -> Applier {
+    let state = TypedState { state: Total(0), program: Arc::new(program()) };
+    Applier::open(Box::new(state), Arc::new(program()), SnapshotMeta::default(), None)
         .expect("open the machine")
 }
 
 fn apply(
-    applier: &mut Applier<Total>,
+    applier: &mut Applier,
     format: u8,
     payload: &[u8],
-) -> Result<Outcome<u8>, StorageError> {
+) -> Result<Outcome<Vec<u8>>, StorageError> {
     let index = applier.applied_index().next();
     let payload = Bytes::copy_from_slice(payload);
     let entry =
         Entry { term: Term(1), index, kind: EntryKind::COMMAND, format, payload, request: None };
     let mut outcomes = Vec::new();
     applier.apply(&[entry], &|_| true, &mut outcomes)?;
-    Ok(outcomes.remove(0).expect("a command has an outcome"))
+    Ok(outcomes.remove(0).expect("a command has an outcome").map(AnyReplies::downcast))
 }
 
 #[test]
@@ -81,7 +82,10 @@ fn an_unknown_command_changes_nothing_and_says_to_upgrade() {
 
         let error = apply(&mut applier, format, payload).expect_err("unknown");
         assert!(error.to_string().ends_with("upgrade this node"), "{error}");
-        assert_eq!((applier.applied_index(), applier.state().0), (Index::ZERO, 0));
+        assert_eq!(
+            (applier.applied_index(), applier.state().downcast::<Total>().0),
+            (Index::ZERO, 0)
+        );
     }
 }
 
@@ -98,7 +102,7 @@ fn finished_writes_leave_the_table_and_a_late_copy_is_skipped() {
     }
     assert!(applier.table_bytes() < 300, "only the last write is in the table");
     assert_eq!(apply(&mut applier, FORMAT, &payloads[0]).expect("apply"), Outcome::Expired);
-    assert_eq!(applier.state().0, 100);
+    assert_eq!(applier.state().downcast::<Total>().0, 100);
 }
 
 #[test]
@@ -147,7 +151,7 @@ fn a_resolution_finds_the_write_or_cancels_it() {
             assert_eq!(unresolved.for_command(1).resolution(replies), expected);
 
             apply(&mut applier, FORMAT, &delayed).expect("apply");
-            assert_eq!(applier.state().0, if arrives_first { 7 } else { 0 });
+            assert_eq!(applier.state().downcast::<Total>().0, if arrives_first { 7 } else { 0 });
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use balsa_raft_core::NodeId;
@@ -13,19 +13,21 @@ use balsa_raft_net::{Application, ApplicationService, PeerError};
 use balsa_raft_replica::config::{
     ClusterConfig, DataDir, InitialMember, NetworkConfig, RaftConfig, RuntimeConfig, StorageConfig,
 };
-use balsa_raft_replica::environment::Executor;
+use balsa_raft_replica::environment::{BoxFuture, Executor};
 use balsa_raft_replica::{Settings, StartError};
 use bytes::Bytes;
 
 use super::compare::{self, Digests};
-use super::initial_state::LazyState;
+use super::initial_state::{LazyState, Open};
 use super::shared_state::Machine;
 use super::telemetry::Metrics;
 use super::versions::{CHECK_COMMANDS, ProgramVersions, Verdict};
 use super::waiters::Waiters;
-use super::writes::Writes;
+use super::writes::Groups;
 use super::{Inner, ReplicatedNode, checks};
-use crate::machine::{BoxError, FIRST_VERSION, Program, Session, StateMachine};
+use crate::machine::{
+    AnyProgram, BoxError, FIRST_VERSION, Program, Session, StateMachine, TypedState,
+};
 
 /// Configures a [`ReplicatedNode`]. By default it is a cluster of one, without a peer port.
 ///
@@ -284,91 +286,112 @@ impl<S: StateMachine> Builder<S> {
     ) -> Result<ReplicatedNode<S>, StartError> {
         let program = Arc::new(Program::<S>::new().map_err(StartError::StateMachine)?);
 
-        let Builder { mut settings, options, .. } = self;
-        settings.known_versions = FIRST_VERSION..=S::VERSION;
-        checks::check_settings(&settings, &options)?;
-        let metrics = Arc::new(Metrics::register(&settings.name));
-        let session = Session::new(settings.random()?, options.reply_table_bytes);
-        let lazy_state =
-            Arc::new(LazyState::new(&settings, &options, Arc::clone(&program), Box::new(open)));
-        settings.initial_state = Some(Arc::clone(&lazy_state) as _);
-        let opened = settings.open().await?;
-
-        let bootstrap = opened.bootstrap();
-        let snapshot = opened.newest_snapshot();
-        let snapshots = opened.snapshots();
-        let applier = opened.runtime.blocking(move || lazy_state.take(bootstrap, snapshot)).await?;
-        let digests = Arc::new(Digests::new(&opened.runtime));
-        let environment = opened.settings.runtime.environment.clone();
-        let (machine, state) = Machine::new(
-            applier,
-            options.key_window,
-            environment,
-            Arc::clone(&digests),
-            Arc::clone(&metrics),
-        );
-        let started = opened.run(machine, Arc::clone(&state) as _, || Ok(BTreeMap::new())).await?;
-        let settings = started.settings();
-        let node = &started.node.handle;
-        let report = &started.report;
-        let name = settings.name.clone();
-        let requires_tls = settings.network.requires_tls();
-        tracing::info!(
-            name,
-            member = format!("{:x}", node.member),
-            cluster = format!("{:x}", node.lineage.cluster),
-            data_dir = %settings.data_dir.display(),
-            ?report,
-            "node opened"
-        );
-        let calls = MemberCalls {
-            digests: Arc::clone(&digests),
-            program: Arc::clone(&program),
-            read_threads: started.node.runtime.read_threads(),
-        };
-        let running = started.listen(Some(Arc::new(calls))).await?;
-        if let Err(error) = running.wait_until_recovered().await {
-            // The threads have the files open until they end.
-            let _ = running.stop_without_transfer().await;
-            running.close().await;
-            return Err(error);
-        }
-
-        running.handle.runtime.spawn(Arc::clone(&running.handle).publish_name(name));
-        let writes = Writes::new(session);
-        let waiters = Waiters::spawn(&running.handle.runtime, state.applied.clone());
-        Ok(ReplicatedNode(Arc::new(Inner {
-            running,
-            state,
-            program,
-            program_versions: ProgramVersions::default(),
-            writes,
-            waiters,
-            metrics,
-            digests,
-            snapshots,
-            max_command_bytes: options.max_command_bytes,
-            requires_tls,
-        })))
+        let decoder = Arc::clone(&program);
+        let open: Open =
+            Box::new(|path| Ok(Box::new(TypedState { state: open(path)?, program: decoder })));
+        let inner = start(self.settings, self.options, Arc::clone(&program) as _, open).await?;
+        let groups = Arc::new(Groups::new(Arc::clone(&inner)));
+        Ok(ReplicatedNode { inner, program, groups })
     }
 }
 
+fn start(
+    settings: Settings,
+    options: Options,
+    program: Arc<dyn AnyProgram>,
+    open: Open,
+) -> BoxFuture<Result<Arc<Inner>, StartError>> {
+    Box::pin(open_and_run(settings, options, program, open))
+}
+
+async fn open_and_run(
+    mut settings: Settings,
+    options: Options,
+    program: Arc<dyn AnyProgram>,
+    open: Open,
+) -> Result<Arc<Inner>, StartError> {
+    let version = program.release().version;
+    settings.known_versions = FIRST_VERSION..=version;
+    checks::check_settings(&settings, &options)?;
+    let metrics = Arc::new(Metrics::register(&settings.name));
+    let session = Session::new(settings.random()?, options.reply_table_bytes);
+    let lazy_state = Arc::new(LazyState::new(&settings, &options, Arc::clone(&program), open));
+    settings.initial_state = Some(Arc::clone(&lazy_state) as _);
+    let opened = settings.open().await?;
+
+    let bootstrap = opened.bootstrap();
+    let snapshot = opened.newest_snapshot();
+    let snapshots = opened.snapshots();
+    let applier = opened.runtime.blocking(move || lazy_state.take(bootstrap, snapshot)).await?;
+    let digests = Arc::new(Digests::new(&opened.runtime));
+    let environment = opened.settings.runtime.environment.clone();
+    let (machine, state) = Machine::new(
+        applier,
+        options.key_window,
+        environment,
+        Arc::clone(&digests),
+        Arc::clone(&metrics),
+    );
+    let records = Arc::clone(&state);
+    let started = opened.run(Box::new(machine), records, &mut || Ok(BTreeMap::new())).await?;
+
+    let settings = started.settings();
+    let node = &started.node.handle;
+    let report = &started.report;
+    let name = settings.name.clone();
+    let requires_tls = settings.network.requires_tls();
+    tracing::info!(
+        name,
+        member = format!("{:x}", node.member),
+        cluster = format!("{:x}", node.lineage.cluster),
+        data_dir = %settings.data_dir.display(),
+        ?report,
+        "node opened"
+    );
+
+    let calls = MemberCalls {
+        digests: Arc::clone(&digests),
+        program,
+        read_threads: started.node.runtime.read_threads(),
+    };
+    let running = started.listen(Some(Arc::new(calls))).await?;
+    if let Err(error) = running.wait_until_recovered().await {
+        return Err(running.abandon(error).await);
+    }
+
+    running.handle.runtime.spawn(Arc::clone(&running.handle).publish_name(name));
+    let waiters = Waiters::spawn(&running.handle.runtime, state.applied.clone());
+    Ok(Arc::new(Inner {
+        running,
+        state,
+        version,
+        program_versions: ProgramVersions::default(),
+        session: Mutex::new(session),
+        waiters,
+        metrics,
+        digests,
+        snapshots,
+        max_command_bytes: options.max_command_bytes,
+        requires_tls,
+    }))
+}
+
 /// Serves the calls of other members.
-struct MemberCalls<S: StateMachine> {
+struct MemberCalls {
     digests: Arc<Digests>,
-    program: Arc<Program<S>>,
+    program: Arc<dyn AnyProgram>,
     read_threads: Executor,
 }
 
 #[async_trait]
-impl<S: StateMachine> ApplicationService for MemberCalls<S> {
+impl ApplicationService for MemberCalls {
     async fn call(&self, _: NodeId, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
         if compare::METHODS.contains(&method) {
             self.digests.call(method, &request)
         } else if method == CHECK_COMMANDS {
             // The user's code must not delay the heartbeats on this thread.
             let program = Arc::clone(&self.program);
-            let check = move || Verdict::new(&program, &request).encode();
+            let check = move || Verdict::new(&*program, &request).encode();
             let verdict = self.read_threads.spawn_blocking(check).await;
             verdict.map_err(|error| PeerError::Failed(error.to_string()))
         } else {

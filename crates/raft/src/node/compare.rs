@@ -17,7 +17,7 @@ use std::io::{self, Write};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::machine::{BoxError, MARK_FORMAT, SnapshotWriter, StateMachine};
+use crate::machine::{Applier, BoxError, MARK_FORMAT, Outcome, SnapshotWriter, StateMachine};
 use balsa_panics::lock;
 use balsa_raft_core::{Entry, Index, NodeId};
 use balsa_raft_net::{ApplicationCall, Peer, PeerError};
@@ -26,7 +26,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use twox_hash::XxHash3_128;
 
-use super::{ReplicatedNode, ReplicationError};
+use super::{Inner, ReplicatedNode, ReplicationError};
 use balsa_raft_replica::NodeRuntime;
 use balsa_raft_replica::ReplicaHandle;
 use balsa_raft_replica::environment::Executor;
@@ -86,16 +86,22 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// [`CompareError::Diverged`] if two replicas differ. After the other variants, try again later.
     pub async fn compare_replicas(&self) -> Result<Index, CompareError> {
-        // A member expects one mark from each node.
-        let _turn = self.0.digests.turn.lock().await;
-        self.read(|_| ()).await?;
+        self.inner.compare_replicas().await
+    }
+}
 
-        let node = &self.0.running.handle;
+impl Inner {
+    async fn compare_replicas(&self) -> Result<Index, CompareError> {
+        // A member expects one mark from each node.
+        let _turn = self.digests.turn.lock().await;
+        self.catch_up().await?;
+
+        let node = &self.running.handle;
         let nonce = node.runtime.environment().random().map_err(|_| ReplicationError::Stopped)?;
         let mark = Mark { sender: node.member, nonce };
         let participant = |peer| Participant {
             node: Arc::clone(node),
-            own_digests: Arc::clone(&self.0.digests),
+            own_digests: Arc::clone(&self.digests),
             peer,
             mark,
         };
@@ -115,7 +121,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
         peers.retain(|peer| !skipped.contains_key(&peer.id));
 
         let payload = Bytes::copy_from_slice(&mark.encode());
-        let written = self.0.with_timeout(node.write(MARK_FORMAT, payload, None)).await;
+        let written = self.with_timeout(node.write(MARK_FORMAT, payload, None)).await;
         written.ok_or(ReplicationError::TimedOut)?.map_err(ReplicationError::from)?;
 
         let mut polls = JoinSet::new();
@@ -126,7 +132,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
         let mut digests = BTreeMap::new();
         while let Some(joined) = polls.join_next().await {
             match joined.map_err(|_| ReplicationError::Stopped)? {
-                (member, Ok(Digest { version, .. })) if version != S::VERSION => {
+                (member, Ok(Digest { version, .. })) if version != self.version => {
                     skipped.insert(member, format!("it runs version {version} of the program"));
                 }
                 (member, Ok(digest)) => {
@@ -140,10 +146,10 @@ impl<S: StateMachine> ReplicatedNode<S> {
 
         let result = judge(&digests, skipped);
         match &result {
-            Ok(_) => self.0.metrics.replicas_diverged.set(0),
+            Ok(_) => self.metrics.replicas_diverged.set(0),
             Err(error @ CompareError::Diverged { .. }) => {
                 tracing::error!(%error, "replicas have diverged");
-                self.0.metrics.replicas_diverged.set(1);
+                self.metrics.replicas_diverged.set(1);
             }
             Err(_) => {}
         }
@@ -250,14 +256,14 @@ impl DigestProgress {
 }
 
 /// One member in one comparison, as the caller's node sees it.
-struct Participant<R> {
-    node: Arc<ReplicaHandle<R>>,
+struct Participant {
+    node: Arc<ReplicaHandle<Outcome>>,
     own_digests: Arc<Digests>,
     peer: Peer,
     mark: Mark,
 }
 
-impl<R: Send + 'static> Participant<R> {
+impl Participant {
     /// Hashing may take any time, but the member must reach the mark soon.
     async fn wait_for_digest(&self) -> Result<Digest, PeerError> {
         let start = Instant::now();
@@ -343,13 +349,13 @@ impl Digests {
 
     /// Begins to hash the state, if `entry` is a mark that is expected. The state must have applied
     /// exactly the entries up to that one.
-    pub(crate) fn reach_mark<S: StateMachine>(self: &Arc<Self>, entry: &Entry, state: &S) {
+    pub(crate) fn reach_mark(self: &Arc<Self>, entry: &Entry, applier: &Applier) {
         let Some(mark) = Mark::decode(&entry.payload) else { return };
         if !self.update(mark, Ok(DigestProgress::Hashing)) {
             return;
         }
 
-        let prepared = state.prepare_digest();
+        let prepared = applier.state().prepare_digest();
         let hashing = self.read_threads.spawn_blocking(move || {
             let missing = "its state machine does not implement `StateMachine::prepare_digest`";
             digest(prepared?.ok_or(missing)?)
@@ -357,10 +363,10 @@ impl Digests {
 
         let digests = Arc::clone(self);
         let index = entry.index;
+        let version = applier.release().version;
         self.tasks.spawn(async move {
             let hash = hashing.await.unwrap_or_else(|panic| Err(panic.into()));
-            let progress =
-                hash.map(|hash| DigestProgress::Done(Digest { index, version: S::VERSION, hash }));
+            let progress = hash.map(|hash| DigestProgress::Done(Digest { index, version, hash }));
             digests.update(mark, progress.map_err(|error| error.to_string()));
         });
     }

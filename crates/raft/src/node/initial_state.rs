@@ -3,9 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use crate::machine::{
-    Applier, BoxError, Codec, DataVersion, Postcard, Program, SnapshotCheck, StateMachine,
-};
+use crate::machine::{AnyProgram, AnyState, Applier, BoxError, Codec, Postcard, SnapshotCheck};
 use balsa_panics::lock;
 use balsa_raft_core::{Index, Membership, Position, SnapshotMeta};
 use balsa_raft_net::Application;
@@ -19,15 +17,15 @@ use balsa_raft_replica::Settings;
 use balsa_raft_replica::directory::{self, DataDir, Origin};
 use balsa_raft_replica::{ConfigError, StartError};
 
-type Open<S> = Box<dyn FnOnce(&Path) -> Result<S, BoxError> + Send>;
+pub(crate) type Open = Box<dyn FnOnce(&Path) -> Result<Box<dyn AnyState>, BoxError> + Send>;
 
 /// A state machine that is opened when it is first needed. In a new cluster, that is before the log
 /// exists. The methods block.
-pub(crate) struct LazyState<S: StateMachine> {
-    open: Mutex<Option<Open<S>>>,
-    applier: Mutex<Option<Applier<S>>>,
+pub(crate) struct LazyState {
+    open: Mutex<Option<Open>>,
+    applier: Mutex<Option<Applier>>,
     application: Application,
-    program: Arc<Program<S>>,
+    program: Arc<dyn AnyProgram>,
     /// The version of an imported state.
     version: u32,
     data_dir: DataDir,
@@ -37,13 +35,13 @@ pub(crate) struct LazyState<S: StateMachine> {
     checksum: OnceLock<u128>,
 }
 
-impl<S: StateMachine> LazyState<S> {
+impl LazyState {
     pub(crate) fn new(
         settings: &Settings,
         options: &Options,
-        program: Arc<Program<S>>,
-        open: Open<S>,
-    ) -> LazyState<S> {
+        program: Arc<dyn AnyProgram>,
+        open: Open,
+    ) -> LazyState {
         LazyState {
             open: Mutex::new(Some(open)),
             applier: Mutex::new(None),
@@ -63,7 +61,7 @@ impl<S: StateMachine> LazyState<S> {
         &self,
         bootstrap: SnapshotMeta,
         newest_snapshot: Option<Position>,
-    ) -> Result<Applier<S>, StartError> {
+    ) -> Result<Applier, StartError> {
         if let Some(applier) = lock(&self.applier).take() {
             return Ok(applier);
         }
@@ -77,7 +75,7 @@ impl<S: StateMachine> LazyState<S> {
     fn with_new<T>(
         &self,
         bootstrap: SnapshotMeta,
-        work: impl FnOnce(&mut Applier<S>) -> Result<T, StartError>,
+        work: impl FnOnce(&mut Applier) -> Result<T, StartError>,
     ) -> Result<T, StartError> {
         let mut applier = self.take(bootstrap, None)?;
         let applied = applier.applied_index();
@@ -96,7 +94,7 @@ impl<S: StateMachine> LazyState<S> {
         if let Some(directory) = &self.state_dir {
             return Ok(directory.clone());
         }
-        if S::IN_MEMORY {
+        if self.program.release().is_in_memory {
             return Ok(directory::state_dir(&self.data_dir.path().unwrap_or_default()));
         }
         Ok(self.data_dir.state_files()?.real_path("").ok_or(ConfigError::StateNeedsDisk)?)
@@ -104,12 +102,13 @@ impl<S: StateMachine> LazyState<S> {
 
     /// The digest of an imported state. It covers the version and the codec, since each initial
     /// member records its own in its first snapshot.
-    fn digest_of(&self, state: &S) -> Result<u128, BoxError> {
+    fn digest_of(&self, state: &dyn AnyState) -> Result<u128, BoxError> {
+        let release = self.program.release();
         let mut record = Vec::new();
-        Postcard.encode(&DataVersion::new::<S>(self.version), &mut record)?;
+        Postcard.encode(&release.data_version(self.version), &mut record)?;
         let write_state = match state.prepare_digest()? {
             Some(write) => write,
-            None => state.prepare_snapshot()?,
+            None => state.prepare_snapshot_in(release.version)?,
         };
 
         digest(Box::new(move |out| {
@@ -162,14 +161,14 @@ impl<S: StateMachine> LazyState<S> {
     }
 }
 
-impl<S: StateMachine> InitialState for LazyState<S> {
+impl InitialState for LazyState {
     fn origin(&self) -> Origin {
         if self.backup.is_some() { Origin::Backup } else { Origin::StateMachine }
     }
 
     fn verify(&self) -> Result<(), StartError> {
         let Some(path) = &self.backup else { return Ok(()) };
-        let mut check = Box::new(SnapshotCheck::<S>::new());
+        let mut check = Box::new(SnapshotCheck::new(self.program.release()));
         let backup = format::read(path, check.as_mut())?;
         if backup.application != self.application {
             let why = format!(

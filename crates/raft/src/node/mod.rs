@@ -29,7 +29,7 @@ use std::fmt::{self, Display};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use crate::machine::{Outcome, Program, Resolution, StateMachine, UnresolvedWrite};
+use crate::machine::{Outcome, Program, Resolution, Session, StateMachine, UnresolvedWrite};
 use balsa_raft_core::{Index, NodeId, RoleName, Status, Term};
 use balsa_raft_net::{ChangeFailure, MemberChange, MemberStatus};
 use balsa_raft_storage::SnapshotStore;
@@ -50,7 +50,7 @@ use shared_state::SharedState;
 use telemetry::Metrics;
 use versions::ProgramVersions;
 use waiters::Waiters;
-use writes::Writes;
+use writes::Groups;
 
 /// The maximum size of an idempotency key.
 const MAX_KEY_BYTES: usize = 1024;
@@ -64,14 +64,20 @@ const TIMEOUT_GRACE: Duration = Duration::from_millis(250);
 /// [crate's front page](crate) has an example.
 ///
 /// No method blocks the caller's runtime, however slow the state machine is.
-pub struct ReplicatedNode<S: StateMachine>(Arc<Inner<S>>);
-
-struct Inner<S: StateMachine> {
-    running: Replica<Outcome<S::Reply>>,
-    state: Arc<SharedState<S>>,
+pub struct ReplicatedNode<S: StateMachine> {
+    inner: Arc<Inner>,
     program: Arc<Program<S>>,
+    groups: Arc<Groups<S::Reply>>,
+}
+
+/// The part of a node that does not depend on the types of its state machine.
+struct Inner {
+    running: Replica<Outcome>,
+    state: Arc<SharedState>,
+    /// The [version](StateMachine::VERSION) of this program.
+    version: u32,
     program_versions: ProgramVersions,
-    writes: Mutex<Writes<S::Reply>>,
+    session: Mutex<Session>,
     waiters: Waiters,
     metrics: Arc<Metrics>,
     digests: Arc<Digests>,
@@ -83,7 +89,11 @@ struct Inner<S: StateMachine> {
 
 impl<S: StateMachine> Clone for ReplicatedNode<S> {
     fn clone(&self) -> ReplicatedNode<S> {
-        ReplicatedNode(Arc::clone(&self.0))
+        ReplicatedNode {
+            inner: Arc::clone(&self.inner),
+            program: Arc::clone(&self.program),
+            groups: Arc::clone(&self.groups),
+        }
     }
 }
 
@@ -97,7 +107,7 @@ impl<S: StateMachine> fmt::Debug for ReplicatedNode<S> {
     }
 }
 
-impl<S: StateMachine> Inner<S> {
+impl Inner {
     /// Gives up on a call after the request timeout. The workers have the same timeout, but the apply
     /// worker cannot act on it in the middle of a slow command.
     async fn with_timeout<T>(&self, call: impl Future<Output = T>) -> Option<T> {
@@ -119,6 +129,33 @@ impl<S: StateMachine> Inner<S> {
         result.map_err(
             |error| if node.has_ended() { ReplicationError::Stopped } else { error.into() },
         )
+    }
+
+    /// Waits until the state includes all writes that were acknowledged before this call.
+    async fn catch_up(&self) -> Result<(), ReplicationError> {
+        self.with_timeout(self.read_index()).await.unwrap_or(Err(ReplicationError::TimedOut))
+    }
+
+    /// Takes a snapshot that includes the current state. If `purges_all`, the log is purged even
+    /// where a member that is catching up needs it.
+    async fn wait_for_snapshot(&self, purges_all: bool) -> Result<Index, ReplicationError> {
+        let wanted = *self.state.applied.borrow();
+        let mut last = self.running.handle.workers.snapshots();
+        self.running.handle.reclaim_space(purges_all);
+        loop {
+            tokio::select! {
+                biased;
+                _ = self.running.wait() => return Err(ReplicationError::Stopped),
+                _ = last.changed() => {}
+            }
+            // An older snapshot may have been in progress.
+            let result = last.borrow_and_update().clone();
+            let taken =
+                result.map_err(|error| ReplicationError::Snapshot(ErrorSource::new(error)))?;
+            if taken >= wanted {
+                return Ok(taken);
+            }
+        }
     }
 }
 
@@ -142,7 +179,8 @@ impl<S: StateMachine> ReplicatedNode<S> {
     /// After [`ReplicationError::OutcomeUnknown`], call [`ReplicatedNode::resolve`] before you write
     /// the command again. [`ReplicationError::is_retryable`] tells which other errors may pass.
     pub async fn write(&self, command: S::Command) -> Result<S::Reply, ReplicationError> {
-        self.0.write_one(command).instrument(debug_span!("write")).await
+        let write = async { self.groups.write(self.prepare([command]).await?).await };
+        write.instrument(debug_span!("write")).await
     }
 
     /// Like [`ReplicatedNode::write`], but applies the command only if no write with this key was
@@ -226,7 +264,8 @@ impl<S: StateMachine> ReplicatedNode<S> {
         &self,
         write: &UnresolvedWrite,
     ) -> Result<Resolution<S::Reply>, ReplicationError> {
-        self.0.resolve(write).instrument(debug_span!("resolve")).await
+        let replies = self.inner.resolve(write).instrument(debug_span!("resolve")).await?;
+        Ok(write.resolution(replies.downcast()))
     }
 
     /// Replicates commands as a separate log entry.
@@ -235,9 +274,9 @@ impl<S: StateMachine> ReplicatedNode<S> {
         key: Option<Vec<u8>>,
         commands: impl IntoIterator<Item = S::Command>,
     ) -> Result<Vec<S::Reply>, ReplicationError> {
-        let write = self.0.prepare(commands).await?;
+        let write = self.prepare(commands).await?;
         let span = debug_span!("write", count = write.count);
-        self.0.replicate(write, key).instrument(span).await
+        Ok(self.inner.replicate(write, key).instrument(span).await?.downcast())
     }
 }
 
@@ -257,11 +296,11 @@ impl<S: StateMachine> ReplicatedNode<S> {
     pub async fn read<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, ReplicationError> {
         let start = Instant::now();
         let call = async {
-            self.0.read_index().instrument(debug_span!("read")).await?;
-            self.0.metrics.read_seconds.record(start.elapsed());
+            self.inner.read_index().instrument(debug_span!("read")).await?;
+            self.inner.metrics.read_seconds.record(start.elapsed());
             self.read_state(read).await
         };
-        self.0.with_timeout(call).await.unwrap_or(Err(ReplicationError::TimedOut))
+        self.inner.with_timeout(call).await.unwrap_or(Err(ReplicationError::TimedOut))
     }
 
     /// Reads the local state, which may be stale, without contacting other nodes. It waits while a
@@ -275,7 +314,10 @@ impl<S: StateMachine> ReplicatedNode<S> {
     /// [`ReplicationError::TimedOut`] if the state machine is busy for the whole request timeout, and
     /// [`ReplicationError::Stopped`].
     pub async fn read_local<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, ReplicationError> {
-        self.0.with_timeout(self.read_state(read)).await.unwrap_or(Err(ReplicationError::TimedOut))
+        self.inner
+            .with_timeout(self.read_state(read))
+            .await
+            .unwrap_or(Err(ReplicationError::TimedOut))
     }
 
     /// Waits until `check` returns `Some` for the local state, and returns that value. There is no
@@ -298,7 +340,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ) -> Result<T, ReplicationError> {
         self.wait_until_ready().await?;
 
-        let mut waiter = self.0.waiters.register();
+        let mut waiter = self.inner.waiters.register();
         loop {
             if let Some(found) = self.read_state(&mut check).await? {
                 return Ok(found);
@@ -308,12 +350,16 @@ impl<S: StateMachine> ReplicatedNode<S> {
     }
 
     async fn read_state<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, ReplicationError> {
-        self.0.state.read(|applier| read(applier.state())).await.ok_or(ReplicationError::Stopped)
+        self.inner
+            .state
+            .read(|applier| read(applier.state().downcast()))
+            .await
+            .ok_or(ReplicationError::Stopped)
     }
 
     /// The index of the last log entry in the local state.
     pub fn applied_index(&self) -> Index {
-        *self.0.state.applied.borrow()
+        *self.inner.state.applied.borrow()
     }
 
     /// Waits until the local state has an entry after `seen`, and returns the new
@@ -323,7 +369,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// [`ReplicationError::Stopped`] if the node ends first.
     pub async fn changed_after(&self, seen: Index) -> Result<Index, ReplicationError> {
-        let mut applied = self.0.state.applied.clone();
+        let mut applied = self.inner.state.applied.clone();
         applied
             .wait_for(|index| *index > seen)
             .await
@@ -346,7 +392,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
         &self,
         mut task: impl FnMut(Term) -> F,
     ) -> Result<F::Output, ReplicationError> {
-        let node = &self.0.running.handle;
+        let node = &self.inner.running.handle;
         let mut leadership = self.replica().leadership();
         let leads = |now: &Leadership| now.role == RoleName::Leader;
         let lead = async {
@@ -379,18 +425,18 @@ impl<S: StateMachine> ReplicatedNode<S> {
 impl<S: StateMachine> ReplicatedNode<S> {
     /// This node's id.
     pub fn id(&self) -> NodeId {
-        self.0.running.handle.member
+        self.inner.running.handle.member
     }
 
     /// The leader, if this node knows it.
     pub fn leader(&self) -> Option<NodeId> {
-        self.0.running.handle.workers.leadership().borrow().leader
+        self.inner.running.handle.workers.leadership().borrow().leader
     }
 
     /// The members of the cluster, as far as this node knows.
     pub fn members(&self) -> Vec<MemberStatus> {
-        let membership = self.0.running.handle.workers.status().membership;
-        self.0.state.members(&membership).unwrap_or_default()
+        let membership = self.inner.running.handle.workers.status().membership;
+        self.inner.state.members(&membership).unwrap_or_default()
     }
 
     /// Waits until this node has caught up with a leader once since its start. From then on, its
@@ -401,7 +447,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// [`ReplicationError::Stopped`] if the node ends first.
     pub async fn wait_until_ready(&self) -> Result<(), ReplicationError> {
-        self.0.running.handle.wait_until_ready().await.map_err(|_| ReplicationError::Stopped)
+        self.inner.running.handle.wait_until_ready().await.map_err(|_| ReplicationError::Stopped)
     }
 
     /// Like [`ReplicatedNode::wait_until_ready`], without waiting.
@@ -410,7 +456,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// What the node is waiting for.
     pub fn check_ready(&self) -> Result<(), NotReady> {
-        self.0.running.handle.check_ready()
+        self.inner.running.handle.check_ready()
     }
 
     /// Waits until this node is a voter. A node that [joins](Builder::join) starts as a learner,
@@ -458,18 +504,18 @@ impl<S: StateMachine> ReplicatedNode<S> {
     /// [`ReplicationError::ChangeRejected`] or [`ReplicationError::NoPeerAddress`]. Without a quorum,
     /// [`ReplicationError::TimedOut`] or [`ReplicationError::OutcomeUnknown`].
     pub async fn change_members(&self, change: MemberChange) -> Result<NodeId, ReplicationError> {
-        if matches!(change, MemberChange::Add { .. }) && !self.0.running.has_transport() {
+        if matches!(change, MemberChange::Add { .. }) && !self.inner.running.has_transport() {
             // The new member could not join, and without it there would be no quorum.
             return Err(ReplicationError::NoPeerAddress);
         }
         if let MemberChange::Add { peer_urls, .. } | MemberChange::Update { peer_urls, .. } =
             &change
         {
-            let check = |url: &String| checks::check_peer_url(url, self.0.requires_tls);
+            let check = |url: &String| checks::check_peer_url(url, self.inner.requires_tls);
             peer_urls.iter().try_for_each(check).map_err(ReplicationError::InvalidAddress)?;
         }
 
-        match self.0.with_timeout(self.0.running.handle.change(change)).await {
+        match self.inner.with_timeout(self.inner.running.handle.change(change)).await {
             Some(Ok(changed)) => Ok(changed.member),
             Some(Err(ChangeFailure::Rejected(why))) => Err(ReplicationError::ChangeRejected(why)),
             Some(Err(ChangeFailure::NotMade)) => Err(ReplicationError::TimedOut),
@@ -486,29 +532,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// [`ReplicationError::Snapshot`] if it cannot be written, and [`ReplicationError::Stopped`].
     pub async fn take_snapshot(&self) -> Result<Index, ReplicationError> {
-        self.wait_for_snapshot(true).await
-    }
-
-    /// Takes a snapshot that includes the current state. If `purges_all`, the log is purged even
-    /// where a member that is catching up needs it.
-    async fn wait_for_snapshot(&self, purges_all: bool) -> Result<Index, ReplicationError> {
-        let wanted = self.applied_index();
-        let mut last = self.replica().workers.snapshots();
-        self.replica().reclaim_space(purges_all);
-        loop {
-            tokio::select! {
-                biased;
-                _ = self.wait() => return Err(ReplicationError::Stopped),
-                _ = last.changed() => {}
-            }
-            // An older snapshot may have been in progress.
-            let result = last.borrow_and_update().clone();
-            let taken =
-                result.map_err(|error| ReplicationError::Snapshot(ErrorSource::new(error)))?;
-            if taken >= wanted {
-                return Ok(taken);
-            }
-        }
+        self.inner.wait_for_snapshot(true).await
     }
 
     /// A copy of the protocol's state: the role, the term, the log and the followers' progress.
@@ -532,7 +556,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
     /// The runtime under this node, for Balsa's own tests.
     #[doc(hidden)]
     pub fn replica(&self) -> &ReplicaHandle<impl Send + 'static + use<S>> {
-        &self.0.running.handle
+        &self.inner.running.handle
     }
 
     /// Waits until the node has ended.
@@ -541,7 +565,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// Why it ended, unless it was [stopped](ReplicatedNode::stop). The node has logged that too.
     pub async fn wait(&self) -> Result<(), NodeError> {
-        self.0.running.wait().await
+        self.inner.running.wait().await
     }
 
     /// Stops the node: transfers leadership if this node is the leader, completes all pending
@@ -551,6 +575,6 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// Why the node had already ended, or could not make its state durable.
     pub async fn stop(&self) -> Result<(), NodeError> {
-        self.0.running.stop().await
+        self.inner.running.stop().await
     }
 }

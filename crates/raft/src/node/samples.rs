@@ -5,7 +5,8 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use crate::machine::{
-    BoxError, Codec, Commands, DataVersion, Postcard, Program, Replicated, is_equal, snapshot,
+    BoxError, Codec, Commands, DataVersion, Postcard, Program, Release, Replicated, is_equal,
+    snapshot,
 };
 
 /// Commands as a node writes them to its log, with a snapshot after each. They find the mistakes of
@@ -84,7 +85,7 @@ impl Samples {
         let program = Program::<S>::new()?;
         let mut state: S = snapshot::read(&mut &self.first_snapshot[..])
             .map_err(|why| format!("{}, the first snapshot: {why}", describe::<S>()))?;
-        self.data.check_is_known::<S>()?;
+        Release::of::<S>().check_knows(&self.data)?;
 
         let mut samples = Samples::begin(&state, self.data.version)?;
         for (position, step) in self.steps.iter().enumerate() {
@@ -116,8 +117,8 @@ impl Samples {
     }
 
     fn begin<S: Replicated>(state: &S, data_version: u32) -> Result<Samples, BoxError> {
-        let data = DataVersion::new::<S>(data_version);
-        data.check_is_known::<S>()?;
+        let data = Release::of::<S>().data_version(data_version);
+        Release::of::<S>().check_knows(&data)?;
 
         let mut first_snapshot = Vec::new();
         snapshot::write(state, data_version, &mut first_snapshot)?;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::machine::snapshot::SnapshotHealth;
-use crate::machine::{Applier, MARK_FORMAT, Outcome, StateMachine};
+use crate::machine::{Applier, MARK_FORMAT, Outcome};
 use balsa_panics::lock;
 use balsa_raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta};
 use balsa_raft_net::MemberStatus;
@@ -24,18 +24,18 @@ use balsa_raft_replica::panic_message;
 const NOT_CLOSED: &str = "a machine that has failed is not used again";
 
 /// The apply worker's side. Dropping it closes the state machine, even if there are readers.
-pub(crate) struct Machine<S: StateMachine> {
-    shared: Arc<SharedState<S>>,
+pub(crate) struct Machine {
+    shared: Arc<SharedState>,
     applied: watch::Sender<Index>,
     digests: Arc<Digests>,
     metrics: Arc<Metrics>,
 }
 
 /// The readers' side.
-pub(crate) struct SharedState<S: StateMachine> {
+pub(crate) struct SharedState {
     /// `None` once it is closed. The lock is held while user code runs, which may take arbitrarily
     /// long.
-    applier: StateLock<Option<Applier<S>>>,
+    applier: StateLock<Option<Applier>>,
     /// Locked separately, because the transport reads it: a node whose state is locked for a long
     /// time must still talk to its peers.
     membership: Mutex<Membership>,
@@ -48,14 +48,14 @@ pub(crate) struct SharedState<S: StateMachine> {
     environment: Environment,
 }
 
-impl<S: StateMachine> Machine<S> {
+impl Machine {
     pub(crate) fn new(
-        applier: Applier<S>,
+        applier: Applier,
         key_window: Duration,
         environment: Environment,
         digests: Arc<Digests>,
         metrics: Arc<Metrics>,
-    ) -> (Machine<S>, Arc<SharedState<S>>) {
+    ) -> (Machine, Arc<SharedState>) {
         let mut key_window = KeyWindow::new(key_window);
         key_window.record(applier.applied_index(), environment.now());
 
@@ -72,7 +72,7 @@ impl<S: StateMachine> Machine<S> {
         (Machine { shared: Arc::clone(&shared), applied: sender, digests, metrics }, shared)
     }
 
-    fn read<T>(&self, read: impl FnOnce(&Applier<S>) -> T) -> T {
+    fn read<T>(&self, read: impl FnOnce(&Applier) -> T) -> T {
         self.shared.applier.read_blocking(|applier| read(applier.as_ref().expect(NOT_CLOSED)))
     }
 
@@ -80,7 +80,7 @@ impl<S: StateMachine> Machine<S> {
         &self,
         entries: &[Entry],
         is_awaited: &dyn Fn(&Entry) -> bool,
-        outcomes: &mut Vec<Option<Outcome<S::Reply>>>,
+        outcomes: &mut Vec<Option<Outcome>>,
     ) -> Result<(), StorageError> {
         let changes_membership = entries.iter().any(|entry| entry.kind == EntryKind::MEMBERSHIP);
         self.change(changes_membership, |applier| {
@@ -97,7 +97,7 @@ impl<S: StateMachine> Machine<S> {
     fn change(
         &self,
         changes_membership: bool,
-        change: impl FnOnce(&mut Applier<S>) -> Result<(), StorageError>,
+        change: impl FnOnce(&mut Applier) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         let (index, table_bytes) = self.shared.applier.write(|slot| {
             let applier = slot.as_mut().expect(NOT_CLOSED);
@@ -127,8 +127,8 @@ impl<S: StateMachine> Machine<S> {
     }
 }
 
-impl<S: StateMachine> RawStateMachine for Machine<S> {
-    type Reply = Outcome<S::Reply>;
+impl RawStateMachine for Machine {
+    type Reply = Outcome;
 
     fn validator(&self) -> Arc<dyn Validator> {
         self.read(Applier::validator)
@@ -160,7 +160,7 @@ impl<S: StateMachine> RawStateMachine for Machine<S> {
         for batch in entries.split_inclusive(is_mark) {
             self.apply_batch(batch, is_awaited, outcomes)?;
             if let Some(mark) = batch.last().filter(|last| is_mark(last)) {
-                self.read(|applier| self.digests.reach_mark(mark, applier.state()));
+                self.read(|applier| self.digests.reach_mark(mark, applier));
             }
         }
         Ok(())
@@ -172,7 +172,11 @@ impl<S: StateMachine> RawStateMachine for Machine<S> {
         is_awaited: &dyn Fn(&Entry) -> bool,
         outcomes: &mut Vec<Option<Self::Reply>>,
     ) -> Result<(), StorageError> {
-        if S::IN_MEMORY { self.apply(entries, is_awaited, outcomes) } else { Ok(()) }
+        if self.read(Applier::release).is_in_memory {
+            self.apply(entries, is_awaited, outcomes)
+        } else {
+            Ok(())
+        }
     }
 
     fn flush(&mut self) -> Result<(), StorageError> {
@@ -205,20 +209,20 @@ impl<S: StateMachine> RawStateMachine for Machine<S> {
     }
 }
 
-impl<S: StateMachine> Drop for Machine<S> {
+impl Drop for Machine {
     fn drop(&mut self) {
         self.shared.applier.write(|applier| *applier = None);
     }
 }
 
-impl<S: StateMachine> SharedState<S> {
+impl SharedState {
     /// Reads the state between two batches; `None` if it is closed.
-    pub(crate) async fn read<T>(&self, read: impl FnOnce(&Applier<S>) -> T) -> Option<T> {
+    pub(crate) async fn read<T>(&self, read: impl FnOnce(&Applier) -> T) -> Option<T> {
         self.applier.read(|applier| applier.as_ref().map(read)).await
     }
 
     /// Like [`SharedState::read`], on a thread that may block.
-    pub(crate) fn read_blocking<T>(&self, read: impl FnOnce(&Applier<S>) -> T) -> Option<T> {
+    pub(crate) fn read_blocking<T>(&self, read: impl FnOnce(&Applier) -> T) -> Option<T> {
         self.applier.read_blocking(|applier| applier.as_ref().map(read))
     }
 
@@ -233,7 +237,7 @@ impl<S: StateMachine> SharedState<S> {
     }
 }
 
-impl<S: StateMachine> MemberRecords for SharedState<S> {
+impl MemberRecords for SharedState {
     fn members(&self, membership: &Membership) -> Result<Vec<MemberStatus>, StorageError> {
         let status = |(id, member): (NodeId, membership::InitialMember)| {
             // An empty name means that a member has never started. One that has started shows its id

@@ -9,14 +9,12 @@ use std::time::Duration;
 
 use crate::machine::{BoxError, StateMachine};
 use balsa_raft_core::Index;
-use balsa_raft_net::async_trait::async_trait;
 use balsa_raft_net::local::LocalNetwork;
 use balsa_raft_storage::testing::{Outage, SimFiles};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
-use super::Builder;
-use super::ReplicatedNode;
+use super::{Builder, Inner, ReplicatedNode};
 use balsa_raft_replica::directory::DataDir;
 use balsa_raft_replica::space::DiskReserve;
 use balsa_raft_replica::{NodeError, StartError};
@@ -46,7 +44,7 @@ pub struct TestCluster<S: StateMachine> {
 struct Host {
     disk: SimFiles,
     /// `None` while the node is down.
-    node: Option<Box<dyn AnyNode>>,
+    node: Option<AnyNode>,
 }
 
 /// Two replicas differ after applying the same log entries.
@@ -103,9 +101,11 @@ impl<S: StateMachine> TestCluster<S> {
 
     /// A running node that was [restarted as](TestCluster::restart_as) a `T`.
     pub fn node_as<T: StateMachine>(&self, number: usize) -> &ReplicatedNode<T> {
-        let node = self.hosts[number].node.as_deref();
+        let node = self.hosts[number].node.as_ref();
         let node = node.unwrap_or_else(|| panic!("node {number} is down"));
-        downcast(node).unwrap_or_else(|| panic!("node {number} is not a {}", type_name::<T>()))
+        node.typed
+            .downcast_ref()
+            .unwrap_or_else(|| panic!("node {number} is not a {}", type_name::<T>()))
     }
 
     /// Waits until a node leads with the support of a majority, and returns its number.
@@ -140,7 +140,7 @@ impl<S: StateMachine> TestCluster<S> {
         let host = &mut self.hosts[number];
         let node = host.node.take().unwrap_or_else(|| panic!("node {number} is down"));
 
-        node.stop().await.unwrap_or_else(|error| panic!("node {number}: {error}"));
+        node.inner.running.stop().await.unwrap_or_else(|error| panic!("node {number}: {error}"));
         self.network.kill(&url(number));
         host.disk = host.disk.restart(Outage::Kill);
     }
@@ -172,7 +172,7 @@ impl<S: StateMachine> TestCluster<S> {
         let started = start(builder).await;
         let host = &mut self.hosts[number];
         match started {
-            Ok(node) => host.node = Some(Box::new(node)),
+            Ok(node) => host.node = Some(AnyNode::new(node)),
             Err(error) => {
                 // The process exits, which releases its port and its locks.
                 self.network.kill(&url(number));
@@ -273,7 +273,7 @@ impl<S: StateMachine> TestCluster<S> {
         loop {
             let mut replicas = Vec::new();
             for (number, node) in self.running() {
-                replicas.push(match downcast(node) {
+                replicas.push(match node.typed.downcast_ref() {
                     Some(node) => read(number, node, &value).await,
                     None => read(number, self.node_as(number), &other_value).await,
                 });
@@ -316,9 +316,9 @@ impl<S: StateMachine> TestCluster<S> {
         }
     }
 
-    fn running(&self) -> impl Iterator<Item = (usize, &dyn AnyNode)> {
+    fn running(&self) -> impl Iterator<Item = (usize, &AnyNode)> {
         let hosts = self.hosts.iter().enumerate();
-        hosts.filter_map(|(number, host)| Some((number, host.node.as_deref()?)))
+        hosts.filter_map(|(number, host)| Some((number, host.node.as_ref()?)))
     }
 }
 
@@ -335,24 +335,21 @@ impl Host {
     }
 }
 
-/// What the cluster does with a node, whichever state machine it has.
-#[async_trait]
-trait AnyNode: Any + Send + Sync {
-    /// Whether the node leads, and a majority confirms it. If not, waits briefly for a change.
-    async fn confirm_leadership(&self) -> bool;
-
-    async fn snapshot(&self) -> Result<(), BoxError>;
-
-    async fn crash(&self, disk: &SimFiles);
-
-    async fn stop(&self) -> Result<(), NodeError>;
+/// A node of any version of the program.
+struct AnyNode {
+    typed: Box<dyn Any + Send + Sync>,
+    inner: Arc<Inner>,
 }
 
-#[async_trait]
-impl<S: StateMachine> AnyNode for ReplicatedNode<S> {
+impl AnyNode {
+    fn new<S: StateMachine>(node: ReplicatedNode<S>) -> AnyNode {
+        AnyNode { inner: Arc::clone(&node.inner), typed: Box::new(node) }
+    }
+
+    /// Whether the node leads a quorum. If not, this waits briefly.
     async fn confirm_leadership(&self) -> bool {
-        let handle = self.replica();
-        let leads = || self.leader() == Some(self.id());
+        let handle = &self.inner.running.handle;
+        let leads = || handle.leadership().borrow().leader == Some(handle.member);
         if leads() && handle.workers.read_index(handle.election_timeout).await.is_ok() && leads() {
             return true;
         }
@@ -364,37 +361,34 @@ impl<S: StateMachine> AnyNode for ReplicatedNode<S> {
     async fn snapshot(&self) -> Result<(), BoxError> {
         tokio::select! {
             biased;
-            taken = self.take_snapshot() => Ok(taken.map(drop)?),
-            () = self.replica().sleep(TIMEOUT) => Err("a snapshot needs a leader".into()),
+            taken = self.inner.wait_for_snapshot(true) => Ok(taken.map(drop)?),
+            () = self.inner.running.handle.sleep(TIMEOUT) => Err("a snapshot needs a leader".into()),
         }
     }
 
     async fn crash(&self, disk: &SimFiles) {
         // The reason comes first, so that the errors of the disk do not count as a failure.
-        self.replica().workers.stop_because(NodeError::Crashed);
+        self.inner.running.handle.workers.stop_because(NodeError::Crashed);
         disk.crash();
-        let _crashed = self.wait().await;
-    }
-
-    async fn stop(&self) -> Result<(), NodeError> {
-        ReplicatedNode::stop(self).await
+        let _crashed = self.inner.running.wait().await;
     }
 }
 
-fn downcast<S: StateMachine>(node: &dyn AnyNode) -> Option<&ReplicatedNode<S>> {
-    (node as &dyn Any).downcast_ref()
-}
-
-/// Reads a node linearizably. Returns its number, its applied index, and its value at that index.
 async fn read<S: StateMachine, V>(
     number: usize,
     node: &ReplicatedNode<S>,
     value: impl Fn(&S) -> V,
 ) -> (usize, Index, V) {
-    node.read(|_| ()).await.unwrap_or_else(|error| panic!("node {number}: {error}"));
-    node.0.state.snapshot_health.check().unwrap_or_else(|error| panic!("node {number}: {error}"));
-    let read =
-        node.0.state.read(|applier| (number, applier.applied_index(), value(applier.state())));
+    node.inner.catch_up().await.unwrap_or_else(|error| panic!("node {number}: {error}"));
+    node.inner
+        .state
+        .snapshot_health
+        .check()
+        .unwrap_or_else(|error| panic!("node {number}: {error}"));
+    let read = node
+        .inner
+        .state
+        .read(|applier| (number, applier.applied_index(), value(applier.state().downcast())));
     read.await.unwrap_or_else(|| panic!("node {number} has stopped"))
 }
 

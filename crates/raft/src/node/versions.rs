@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 
 use super::writes::{Admission, Write};
 use super::{Inner, ReplicatedNode, ReplicationError};
-use crate::machine::{Commands, FIRST_VERSION, Program, StateMachine};
+use crate::machine::{AnyProgram, Commands, FIRST_VERSION, StateMachine};
 
 /// Asks a member to decode commands. The response is a [`Verdict`].
 pub(super) const CHECK_COMMANDS: &str = "CheckCommands";
@@ -31,7 +31,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
     /// command can be written if [its version](StateMachine::command_version) is at most the
     /// cluster's.
     pub fn format_versions(&self) -> FormatVersions {
-        self.0.format_versions()
+        self.inner.format_versions()
     }
 
     /// Raises the data to this program's [version](StateMachine::VERSION), as the first use of a new
@@ -43,12 +43,12 @@ impl<S: StateMachine> ReplicatedNode<S> {
     /// [`ReplicationError::NeedsUpgrade`] while a member is older, limited or not connected, and
     /// those of [`ReplicatedNode::write`].
     pub async fn finalize_upgrade(&self) -> Result<(), ReplicationError> {
-        let checked = self.0.with_timeout(self.0.check_version(S::VERSION)).await;
+        let checked = self.inner.with_timeout(self.inner.check_version(S::VERSION)).await;
         checked.ok_or(ReplicationError::TimedOut)??;
 
         let commands = Commands { bytes: Vec::new(), version: S::VERSION };
         let write = Write { commands, count: 0, admission: Admission::Always };
-        self.0.replicate(write, None).await.map(drop)
+        self.inner.replicate(write, None).await.map(drop)
     }
 }
 
@@ -66,10 +66,10 @@ pub(super) struct Verdict {
 }
 
 impl Verdict {
-    pub(super) fn new<S: StateMachine>(program: &Program<S>, commands: &[u8]) -> Verdict {
-        let error = program.decode(commands).err();
+    pub(super) fn new(program: &dyn AnyProgram, commands: &[u8]) -> Verdict {
+        let error = program.check(commands).err();
         let objection = error.map(|why| format!("cannot decode it ({why})")).unwrap_or_default();
-        Verdict { version: S::VERSION, objection }
+        Verdict { version: program.release().version, objection }
     }
 
     pub(super) fn encode(&self) -> Bytes {
@@ -82,22 +82,22 @@ impl Verdict {
     }
 }
 
-impl<S: StateMachine> Inner<S> {
+impl Inner {
     /// Encodes commands while the data may be older than this program, and checks that the other
     /// members can apply them.
     pub(super) async fn encode_during_upgrade(
         self: &Arc<Self>,
-        commands: Vec<S::Command>,
+        encode: Box<dyn FnOnce() -> Result<Write, ReplicationError> + Send + '_>,
     ) -> Result<Write, ReplicationError> {
         // A node that has just started may know neither the members nor the version of the data.
         if self.running.handle.check_ready().is_err() {
             self.read_index().await?;
         }
 
-        let write = self.encode(commands)?;
+        let write = encode()?;
         self.check_version(write.commands.version).await?;
         let mut timeout = self.running.handle.election_timeout;
-        while self.state.data_version() < S::VERSION
+        while self.state.data_version() < self.version
             && !self.ask_older_members(&write.commands, timeout).await?
         {
             if self.running.handle.has_ended() {
@@ -163,7 +163,7 @@ impl<S: StateMachine> Inner<S> {
             let process = welcome.sender.incarnation;
             let known = lock(&self.program_versions.0).get(&peer.id).copied();
             let version = known.filter(|(known, _)| *known == process).map(|(_, version)| version);
-            if version.unwrap_or(welcome.format_version) >= S::VERSION {
+            if version.unwrap_or(welcome.format_version) >= self.version {
                 checked.push(peer.id);
                 continue;
             }

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::machine::{
-    BoxError, Commands, FORMAT, Outcome, PendingWrite, Resolution, Session, StateMachine,
+    AnyReplies, BoxError, Commands, FORMAT, Outcome, PendingWrite, Session, StateMachine,
     UnresolvedWrite,
 };
 use balsa_panics::lock;
@@ -27,7 +27,7 @@ use tokio::runtime::{Handle, Id, RuntimeFlavor};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::{Inner, ReplicationError};
+use super::{Inner, ReplicatedNode, ReplicationError};
 use balsa_raft_replica::RETRY_BACKOFF;
 use balsa_raft_replica::environment::Executor;
 use balsa_raft_replica::{CallError, Trace, yield_now};
@@ -53,11 +53,11 @@ pub(crate) struct Write {
     pub admission: Admission,
 }
 
-/// The writes of a node that have not finished.
-pub(crate) struct Writes<R> {
-    session: Session,
+/// The single writes of a node, whose replies have the type `R`.
+pub(crate) struct Groups<R> {
+    node: Arc<Inner>,
     /// The groups that have not been sent, each with a task that will take one.
-    groups: VecDeque<Group<R>>,
+    waiting: Mutex<VecDeque<Group<R>>>,
     /// Held by a group's task until it has handed out the replies.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
@@ -72,36 +72,26 @@ struct Group<R> {
     callers: Vec<oneshot::Sender<Result<R, ReplicationError>>>,
 }
 
-impl<R> Writes<R> {
-    pub(crate) fn new(session: Session) -> Mutex<Writes<R>> {
-        Mutex::new(Writes { session, groups: VecDeque::new(), turn: Arc::default() })
-    }
-
-    /// Removes the oldest group of this runtime.
-    fn take_group(&mut self, runtime: Id) -> Option<Group<R>> {
-        self.groups.remove(self.groups.iter().position(|group| group.runtime == runtime)?)
-    }
-}
-
-impl<S: StateMachine> Inner<S> {
+impl<S: StateMachine> ReplicatedNode<S> {
     /// Encodes commands, and checks that every member can apply them.
     pub(crate) async fn prepare(
-        self: &Arc<Self>,
-        commands: impl IntoIterator<Item = S::Command>,
-    ) -> Result<Write, ReplicationError> {
-        if self.state.data_version() == S::VERSION {
-            return self.encode(commands);
-        }
-        let checks = self.encode_during_upgrade(commands.into_iter().collect());
-        Box::pin(self.with_timeout(checks)).await.unwrap_or(Err(ReplicationError::TimedOut))
-    }
-
-    /// Encodes commands in the types of the data's version.
-    pub(crate) fn encode(
         &self,
         commands: impl IntoIterator<Item = S::Command>,
     ) -> Result<Write, ReplicationError> {
-        let data_version = self.state.data_version();
+        if self.inner.state.data_version() == S::VERSION {
+            return self.encode(commands);
+        }
+        let commands = Vec::from_iter(commands);
+        let checks = self.inner.encode_during_upgrade(Box::new(|| self.encode(commands)));
+        Box::pin(self.inner.with_timeout(checks)).await.unwrap_or(Err(ReplicationError::TimedOut))
+    }
+
+    /// Encodes commands in the types of the data's version.
+    fn encode(
+        &self,
+        commands: impl IntoIterator<Item = S::Command>,
+    ) -> Result<Write, ReplicationError> {
+        let data_version = self.inner.state.data_version();
         let empty = Commands { bytes: Vec::with_capacity(64), version: 0 };
         let mut write = Write { commands: empty, count: 0, admission: Admission::Always };
         for command in commands {
@@ -114,47 +104,32 @@ impl<S: StateMachine> Inner<S> {
         }
 
         let bytes = write.commands.bytes.len();
-        if bytes > self.max_command_bytes {
-            return Err(ReplicationError::TooLarge { bytes, limit: self.max_command_bytes });
+        if bytes > self.inner.max_command_bytes {
+            return Err(ReplicationError::TooLarge { bytes, limit: self.inner.max_command_bytes });
         }
         Ok(write)
     }
+}
 
-    /// Replicates a single command, in a group unless it is the only write.
-    pub(crate) async fn write_one(
-        self: &Arc<Self>,
-        command: S::Command,
-    ) -> Result<S::Reply, ReplicationError> {
-        let write = self.prepare([command]).await?;
-        let reply = match self.join_group(&write.commands, write.admission) {
-            // The group's task is dropped if its runtime shuts down.
-            Some(reply) => {
-                return reply.await.unwrap_or(Err(ReplicationError::OutcomeUnknown(None)));
-            }
-            // Boxed, so that the future of a grouped write stays small.
-            None => Box::pin(self.replicate(write, None)).await?.pop(),
-        };
-        Ok(reply.expect("there is a reply for each command"))
-    }
-
+impl Inner {
     /// Replicates commands as one entry, and retries until the request timeout.
     pub(crate) async fn replicate(
         &self,
         Write { commands, count, admission }: Write,
         key: Option<Vec<u8>>,
-    ) -> Result<Vec<S::Reply>, ReplicationError> {
+    ) -> Result<AnyReplies, ReplicationError> {
         let start = Instant::now();
         let has_key = key.is_some();
-        let mut write = lock(&self.writes).session.begin(commands, key);
+        let mut write = lock(&self.session).begin(commands, key);
         if has_key {
             write.expire_keys_through(self.state.keys_expired_through());
         }
-        let mut guard = WriteGuard { writes: &self.writes, write };
+        let mut guard = WriteGuard { session: &self.session, write };
 
         let mut result = self.send_until_known(&mut guard.write, admission, start).await;
         if let Err(ReplicationError::OutcomeUnknown(unresolved)) = &mut result {
             let cluster = self.running.handle.lineage.cluster;
-            *unresolved = lock(&self.writes).session.abandon(&guard.write, count, cluster);
+            *unresolved = lock(&self.session).abandon(&guard.write, count, cluster);
         }
 
         self.metrics.write_seconds.record(start.elapsed());
@@ -165,24 +140,24 @@ impl<S: StateMachine> Inner<S> {
         result
     }
 
-    /// Decides the outcome of a write that any node has abandoned.
+    /// Decides the outcome of a write that any node has abandoned. Pass the replies to
+    /// [`UnresolvedWrite::resolution`].
     pub(crate) async fn resolve(
         &self,
         unresolved: &UnresolvedWrite,
-    ) -> Result<Resolution<S::Reply>, ReplicationError> {
+    ) -> Result<AnyReplies, ReplicationError> {
         if unresolved.cluster() != self.running.handle.lineage.cluster {
             return Err(ReplicationError::OtherCluster);
         }
 
-        let write = lock(&self.writes).session.begin_resolution(unresolved);
-        let mut guard = WriteGuard { writes: &self.writes, write };
+        let write = lock(&self.session).begin_resolution(unresolved);
+        let mut guard = WriteGuard { session: &self.session, write };
 
         match self.send_until_known(&mut guard.write, Admission::Always, Instant::now()).await {
-            Ok(replies) => Ok(unresolved.resolution(replies)),
             Err(ReplicationError::OutcomeUnknown(_)) => {
                 Err(ReplicationError::OutcomeUnknown(Some(unresolved.clone())))
             }
-            Err(error) => Err(error),
+            result => result,
         }
     }
 
@@ -191,7 +166,7 @@ impl<S: StateMachine> Inner<S> {
         write: &mut PendingWrite,
         admission: Admission,
         start: Instant,
-    ) -> Result<Vec<S::Reply>, ReplicationError> {
+    ) -> Result<AnyReplies, ReplicationError> {
         let left = self.running.handle.timeout;
         let attempts = self.send_repeatedly(write, admission, start, left);
         let result = self.with_timeout(attempts).await;
@@ -204,7 +179,7 @@ impl<S: StateMachine> Inner<S> {
         admission: Admission,
         start: Instant,
         mut left: Duration,
-    ) -> Result<Vec<S::Reply>, ReplicationError> {
+    ) -> Result<AnyReplies, ReplicationError> {
         let node = &self.running.handle;
         // A write may be lost without a leader change. The wait doubles, since it may also be slow.
         let mut patience = node.election_timeout * 2;
@@ -266,6 +241,25 @@ impl<S: StateMachine> Inner<S> {
             self.metrics.retries.increment(1);
         }
     }
+}
+
+impl<R: Send + 'static> Groups<R> {
+    pub(crate) fn new(node: Arc<Inner>) -> Groups<R> {
+        Groups { node, waiting: Mutex::default(), turn: Arc::default() }
+    }
+
+    /// Replicates a single command, in a group unless it is the only write.
+    pub(crate) async fn write(self: &Arc<Self>, write: Write) -> Result<R, ReplicationError> {
+        let reply = match self.join_group(&write.commands, write.admission) {
+            // The group's task is dropped if its runtime shuts down.
+            Some(reply) => {
+                return reply.await.unwrap_or(Err(ReplicationError::OutcomeUnknown(None)));
+            }
+            // Boxed, so that the future of a grouped write stays small.
+            None => Box::pin(self.node.replicate(write, None)).await?.downcast().pop(),
+        };
+        Ok(reply.expect("there is a reply for each command"))
+    }
 
     /// Adds a command to a group. `None` if the caller should send it by itself: there is nothing to
     /// share an entry with, or its [`Trace`] needs a separate entry.
@@ -273,7 +267,7 @@ impl<S: StateMachine> Inner<S> {
         self: &Arc<Self>,
         command: &Commands,
         admission: Admission,
-    ) -> Option<oneshot::Receiver<Result<S::Reply, ReplicationError>>> {
+    ) -> Option<oneshot::Receiver<Result<R, ReplicationError>>> {
         if command.bytes.len() > GROUP_BYTES / 2 || Trace::current().is_some() {
             return None;
         }
@@ -282,14 +276,13 @@ impl<S: StateMachine> Inner<S> {
         let current =
             current.filter(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
         let current = current.map(Executor::from);
-        let executor = current.as_ref().unwrap_or(&self.running.handle.runtime);
+        let executor = current.as_ref().unwrap_or(&self.node.running.handle.runtime);
         let runtime = executor.tokio().id();
         let (caller, reply) = oneshot::channel();
-        let mut guard = lock(&self.writes);
-        let writes = &mut *guard;
+        let mut waiting = lock(&self.waiting);
         let is_alike =
             |group: &&mut Group<_>| group.runtime == runtime && group.admission == admission;
-        let turn = match writes.groups.iter_mut().rfind(is_alike) {
+        let turn = match waiting.iter_mut().rfind(is_alike) {
             Some(group) if group.commands.bytes.len() + command.bytes.len() <= GROUP_BYTES => {
                 group.commands.append(command);
                 group.callers.push(caller);
@@ -297,56 +290,66 @@ impl<S: StateMachine> Inner<S> {
             }
             // The new task sends the full group at once.
             Some(_) => None,
-            None if writes.session.is_idle() && writes.turn.try_lock().is_ok() => return None,
-            None => Some(Arc::clone(&writes.turn)),
+            None if lock(&self.node.session).is_idle() && self.turn.try_lock().is_ok() => {
+                return None;
+            }
+            None => Some(Arc::clone(&self.turn)),
         };
-        writes.groups.push_back(Group {
+        waiting.push_back(Group {
             runtime,
             admission,
             commands: command.clone(),
             callers: vec![caller],
         });
-        drop(guard);
-        executor.spawn(GroupTask { node: Some(Arc::clone(self)), runtime }.run(turn));
+        drop(waiting);
+        executor.spawn(GroupTask { groups: Some(Arc::clone(self)), runtime }.run(turn));
         Some(reply)
     }
 }
 
 /// Finishes a write in its session, even if the caller is dropped.
-struct WriteGuard<'a, R> {
-    writes: &'a Mutex<Writes<R>>,
+struct WriteGuard<'a> {
+    session: &'a Mutex<Session>,
     write: PendingWrite,
 }
 
-impl<R> Drop for WriteGuard<'_, R> {
+impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
-        lock(self.writes).session.finish(&self.write);
+        lock(self.session).finish(&self.write);
     }
 }
 
 /// The duty to send one group. If its runtime shuts down first, the group's callers get an error.
-struct GroupTask<S: StateMachine> {
+struct GroupTask<R> {
     /// `None` once the task has taken its group.
-    node: Option<Arc<Inner<S>>>,
+    groups: Option<Arc<Groups<R>>>,
     runtime: Id,
 }
 
-impl<S: StateMachine> GroupTask<S> {
+impl<R> GroupTask<R> {
+    /// Removes the oldest group of the task's runtime, unless the task has done so before.
+    fn take_group(&mut self) -> Option<(Arc<Inner>, Group<R>)> {
+        let groups = self.groups.take()?;
+        let mut waiting = lock(&groups.waiting);
+        let oldest = waiting.iter().position(|group| group.runtime == self.runtime)?;
+        Some((Arc::clone(&groups.node), waiting.remove(oldest)?))
+    }
+}
+
+impl<R: 'static> GroupTask<R> {
     async fn run(mut self, turn: Option<Arc<tokio::sync::Mutex<()>>>) {
-        let _turn = match (turn, &self.node) {
-            (Some(turn), Some(node)) => tokio::select! {
+        let _turn = match (turn, &self.groups) {
+            (Some(turn), Some(groups)) => tokio::select! {
                 biased;
                 turn = turn.lock_owned() => Some(turn),
-                () = async { node.running.handle.sleep(MAX_GROUP_DELAY).await } => None,
+                () = async { groups.node.running.handle.sleep(MAX_GROUP_DELAY).await } => None,
             },
             _ => None,
         };
         yield_now().await;
 
-        let node = self.node.take().expect("a task runs once");
-        let group = lock(&node.writes).take_group(self.runtime);
-        let Group { admission, commands, mut callers, .. } =
-            group.expect("there is a group for each task");
+        let (node, group) = self.take_group().expect("there is a group for each task");
+        let Group { admission, commands, mut callers, .. } = group;
 
         let count = callers.len();
         let all_are_gone = async {
@@ -365,7 +368,7 @@ impl<S: StateMachine> GroupTask<S> {
         // A caller may be gone.
         match result {
             Ok(replies) => {
-                for (caller, reply) in callers.into_iter().zip(replies) {
+                for (caller, reply) in callers.into_iter().zip(replies.downcast()) {
                     let _ = caller.send(Ok(reply));
                 }
             }
@@ -378,11 +381,9 @@ impl<S: StateMachine> GroupTask<S> {
     }
 }
 
-impl<S: StateMachine> Drop for GroupTask<S> {
+impl<R> Drop for GroupTask<R> {
     fn drop(&mut self) {
-        if let Some(node) = &self.node {
-            let _group = lock(&node.writes).take_group(self.runtime);
-        }
+        self.take_group();
     }
 }
 

@@ -325,7 +325,7 @@ fn open(
     let mut driver_config = config.driver.clone();
     driver_config.storage_id = Some(storage_id);
 
-    let stores = Stores { log: Box::new(log), machine, snapshots };
+    let stores = Stores { log: Box::new(log), machine: Box::new(machine), snapshots };
     let (driver, _) = Driver::open(&driver_config, stores, now)?;
     let limits = config.watch_limits.unwrap_or_default();
     reader.watch_hub().configure(limits);

@@ -66,7 +66,7 @@ impl Fixture {
             worker,
             inbox: FetchInbox::default(),
             out: Output::new(),
-            machine: stores.machine,
+            machine: *stores.machine,
             store: stores.snapshots,
         }
     }

@@ -55,7 +55,7 @@ impl Disks {
         let log = self.open_log();
         let state = MemoryState::open(&self.state, &SPACES).expect("open state store");
         let machine = Journal::open(Arc::new(state), self.bootstrap.clone());
-        Stores { log, machine, snapshots: self.open_snapshots() }
+        Stores { log, machine: Box::new(machine), snapshots: self.open_snapshots() }
     }
 
     pub(crate) fn open_log(&self) -> Box<dyn LogStore> {

@@ -87,7 +87,7 @@ impl TestNode {
         let snapshots = FileSnapshots::open(Arc::new(self.snapshots.clone()));
         let stores = Stores {
             log: Box::new(FaultyLog { inner: log, faults: self.log_faults.clone() }),
-            machine: FaultyMachine(Journal::open(state, self.bootstrap.clone())),
+            machine: Box::new(FaultyMachine(Journal::open(state, self.bootstrap.clone()))) as _,
             snapshots: Arc::new(snapshots.expect("the snapshots open")),
         };
         let observer = self.observer.clone();

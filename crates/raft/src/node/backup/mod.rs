@@ -8,7 +8,7 @@ pub(super) mod format;
 
 use std::fs::File;
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::machine::{Applier, SnapshotPurpose, StateMachine};
@@ -18,7 +18,7 @@ use tempfile::NamedTempFile;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio_util::sync::CancellationToken;
 
-use super::{ReplicatedNode, ReplicationError};
+use super::{Inner, ReplicatedNode, ReplicationError};
 use crate::pipe::SnapshotPipe;
 use format::{Encoder, Source};
 
@@ -50,7 +50,24 @@ impl<S: StateMachine> ReplicatedNode<S> {
     /// # Errors
     ///
     /// [`BackupError::Write`] if `out` fails. After the other variants, retry on another node.
-    pub async fn backup(&self, mut out: impl AsyncWrite + Unpin) -> Result<Index, BackupError> {
+    pub async fn backup(&self, out: impl AsyncWrite + Unpin) -> Result<Index, BackupError> {
+        self.inner.backup(out).await
+    }
+
+    /// Like [`ReplicatedNode::backup`], into a file that only its owner may read. An existing file is
+    /// replaced once the new one is complete and synced.
+    ///
+    /// # Errors
+    ///
+    /// [`BackupError::Write`] if the file cannot be written. After the other variants, retry on
+    /// another node.
+    pub async fn backup_to_file(&self, path: impl AsRef<Path>) -> Result<Index, BackupError> {
+        self.inner.backup_to_file(std::path::absolute(path)?).await
+    }
+}
+
+impl Inner {
+    async fn backup(&self, mut out: impl AsyncWrite + Unpin) -> Result<Index, BackupError> {
         let mut encoder = self.begin_backup().await?;
         let index = encoder.position.index;
         let copy = async {
@@ -68,15 +85,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
         self.while_running(copy).await
     }
 
-    /// Like [`ReplicatedNode::backup`], into a file that only its owner may read. An existing file is
-    /// replaced once the new one is complete and synced.
-    ///
-    /// # Errors
-    ///
-    /// [`BackupError::Write`] if the file cannot be written. After the other variants, retry on
-    /// another node.
-    pub async fn backup_to_file(&self, path: impl AsRef<Path>) -> Result<Index, BackupError> {
-        let path = std::path::absolute(path)?;
+    async fn backup_to_file(&self, path: PathBuf) -> Result<Index, BackupError> {
         let encoder = self.begin_backup().await?;
         let index = encoder.position.index;
 
@@ -90,7 +99,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
     }
 
     async fn begin_backup(&self) -> Result<Encoder, BackupError> {
-        self.read(|_| ()).await?;
+        self.catch_up().await?;
 
         // A regular backup must not purge the entries that a slow member still needs.
         let (position, source) = match self.wait_for_snapshot(false).await {
@@ -98,18 +107,18 @@ impl<S: StateMachine> ReplicatedNode<S> {
             Err(ReplicationError::Snapshot(_)) => self.stream_snapshot().await?,
             Err(error) => return Err(error.into()),
         };
-        Ok(Encoder::new(self.replica().lineage.application, position, source))
+        Ok(Encoder::new(self.running.handle.lineage.application, position, source))
     }
 
     async fn open_snapshot(&self) -> Result<(Position, Source), BackupError> {
-        let snapshots = self.0.snapshots.upgrade().ok_or(ReplicationError::Stopped)?;
+        let snapshots = self.snapshots.upgrade().ok_or(ReplicationError::Stopped)?;
         let snapshot = self.run_blocking(move || snapshots.open_newest()).await??;
         Ok((snapshot.meta().position, Source::Stored(snapshot)))
     }
 
     async fn stream_snapshot(&self) -> Result<(Position, Source), BackupError> {
-        let state = Arc::clone(&self.0.state);
-        let capture = |applier: &Applier<S>| {
+        let state = Arc::clone(&self.state);
+        let capture = |applier: &Applier| {
             (applier.applied().position, applier.snapshot(SnapshotPurpose::Backup))
         };
         let captured = self.run_blocking(move || state.read_blocking(capture)).await?;
@@ -121,8 +130,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ReplicationError> {
-        self.0
-            .running
+        self.running
             .runtime
             .read_threads()
             .spawn_blocking(work)
@@ -138,7 +146,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
         tokio::select! {
             biased;
             copied = copy => copied,
-            _ = self.wait() => Err(ReplicationError::Stopped.into()),
+            _ = self.running.wait() => Err(ReplicationError::Stopped.into()),
         }
     }
 }
