@@ -81,24 +81,29 @@ pub(crate) struct Disk {
     data_dir: DataDir,
     reserve: DiskReserve,
     state: StateMeter,
-    /// The result of the last check.
-    is_short: bool,
+    /// The result of the last check that succeeded.
+    report: SpaceReport,
     /// The failure of the last check, so that each is logged once.
     failure: Option<String>,
 }
 
 impl Disk {
     pub(crate) fn new(data_dir: DataDir, reserve: DiskReserve, state: StateMeter) -> Disk {
-        Disk { data_dir, reserve, state, is_short: false, failure: None }
+        Disk { data_dir, reserve, state, report: SpaceReport::default(), failure: None }
     }
 
     /// Measures the free space, and deletes or creates the ballast.
     pub(super) fn check(&mut self, log_bytes_after_snapshot: u64) -> SpaceReport {
         let needs = self.state.measure(log_bytes_after_snapshot);
         let assessed = self.assess(needs, |directory| measure(self.data_dir.files(), directory));
+        self.update(assessed)
+    }
+
+    /// Acts on a measurement. After a failure, the previous report still applies.
+    fn update(&mut self, assessed: io::Result<SpaceReport>) -> SpaceReport {
         let (report, failure) = match assessed {
             Ok(report) => (report, self.keep_ballast(&report).err()),
-            Err(error) => (SpaceReport::default(), Some(error)),
+            Err(error) => (self.report, Some(error)),
         };
 
         let failure = failure.map(|error| error.to_string());
@@ -107,7 +112,7 @@ impl Disk {
         }
         self.failure = failure;
 
-        if std::mem::replace(&mut self.is_short, report.is_short) != report.is_short {
+        if std::mem::replace(&mut self.report, report).is_short != report.is_short {
             log_change(&report);
         }
         report
@@ -133,7 +138,7 @@ impl Disk {
 
             let margin = i128::from(disk.free_bytes) - i128::from(headroom) - i128::from(reserve);
             // Without this gap, the first few writes after a shortage would cause the next one.
-            report.is_short |= margin < if self.is_short { i128::from(reserve) } else { 0 };
+            report.is_short |= margin < if self.report.is_short { i128::from(reserve) } else { 0 };
             if margin < least_margin {
                 least_margin = margin;
                 report.free_bytes = Some(disk.free_bytes);
@@ -260,6 +265,16 @@ mod tests {
             assert_eq!(report.spare_bytes, Some(free.saturating_sub(500)));
             assert_eq!(report.remaining_bytes(), Some(free.saturating_sub(6000)));
         }
+    }
+
+    #[test]
+    fn a_failed_check_keeps_the_previous_report() {
+        let files = SimFiles::new(1);
+        let mut disk = open(&files, RESERVE);
+        leave_free(&files, 100);
+        let report = disk.check(0);
+        assert!(report.is_short);
+        assert_eq!(disk.update(Err(ErrorKind::TimedOut.into())), report);
     }
 
     #[test]
