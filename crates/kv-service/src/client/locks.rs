@@ -18,7 +18,6 @@
 //! out, its retry finds the key and returns the lock, and then the first call deletes the key.
 
 use std::fmt;
-use std::future::pending;
 use std::time::Duration;
 
 use balsa_kv_statemachine::watch::{EventKind, WatchRequest};
@@ -366,7 +365,8 @@ impl ElectionObserver {
     ///
     /// # Errors
     ///
-    /// [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
+    /// [`Error::TimedOut`] without a quorum, or [`Error::Stopped`]. The next call then starts again
+    /// with the current leader.
     pub async fn next(&mut self) -> Result<KeyValue, Error> {
         Ok(self.next_with_revision().await?.1)
     }
@@ -400,10 +400,9 @@ impl ElectionObserver {
                     return Ok((event.kv.mod_revision, event.kv));
                 }
                 // The key was deleted, or may have been: find out who is elected now.
-                Some(Ok(_) | Err(Error::Request(KvError::Compacted))) => self.watch = None,
+                // After an error, this fails again for as long as the cause lasts.
+                Some(Ok(_) | Err(Error::Request(KvError::Compacted))) | None => self.watch = None,
                 Some(Err(error)) => return Err(error),
-                // An earlier call returned the error that ended the watch.
-                None => return pending().await,
             }
         }
     }

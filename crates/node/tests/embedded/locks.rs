@@ -1,11 +1,11 @@
-//! A call of `Lock` or `Campaign` that is cancelled undoes only what it has created.
+//! Locks and elections whose calls are cancelled, or whose node stops.
 
 use std::time::Duration;
 
 use balsa_kv_service::server::Backend;
 use balsa_node::kv::{KeyRange, RangeRequest};
 use balsa_node::lease::LeaseId;
-use balsa_node::{Bytes, Client, Consistency, Error};
+use balsa_node::{Bytes, Client, Consistency, Error, Node};
 use balsa_testkit::wait::until;
 use tokio::time::timeout;
 
@@ -44,4 +44,21 @@ async fn a_repeated_call_that_is_cancelled_keeps_the_lock_and_the_place_in_the_q
     assert!(!waiting.is_finished());
     client.delete(key).await.expect("unlock");
     waiting.await.expect("join task").expect("the second client gets the lock");
+}
+
+#[tokio::test]
+async fn an_observer_of_a_stopped_node_fails_on_every_call() {
+    let directory = tempfile::tempdir().expect("create temp dir");
+    let node = Node::builder().data_dir(directory.path()).start().await.expect("start node");
+    node.client().put("job/1", "leader").await.expect("put");
+    let mut observer = node.client().observe("job");
+    observer.next().await.expect("there is a leader");
+
+    node.stop().await.expect("stop node");
+    for _ in 0..3 {
+        assert_eq!(
+            timeout(Duration::from_secs(60), observer.next()).await,
+            Ok(Err(Error::Stopped))
+        );
+    }
 }
