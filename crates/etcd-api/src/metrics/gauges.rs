@@ -1,13 +1,10 @@
 //! Metrics that are sampled from the server and its process.
 
-use std::fs;
-
 use balsa_connection::ClientRegistry;
 use balsa_kv_statemachine::standby::StandbyState;
 use balsa_panics::Scope;
 use balsa_raft_net::tls::TlsStatus;
-use balsa_raft_replica::telemetry::Registry;
-use rustix::process::{Resource, getrlimit};
+use balsa_raft_replica::telemetry::{Family, Kind, Registry, Series};
 
 use super::ClientBytes;
 use crate::service::standby::lag;
@@ -105,106 +102,43 @@ pub(crate) fn set_client_bytes(registry: &Registry, bytes: &ClientBytes) {
     set("etcd_network_client_grpc_sent_bytes_total", help, sent);
 }
 
-/// Sets the process gauges. A gauge keeps its last value if the system does not report one. Most
-/// come from `/proc`, which only Linux has.
-pub(crate) fn set_process(registry: &Registry) {
-    let set = |name, help, value: Option<f64>| {
-        let gauge = registry.gauge(name, help, &[]);
-        if let Some(value) = value {
-            gauge.set(value);
-        }
+/// The metrics of the process, without those that the system does not report. They are in no
+/// registry: a program reports on its process itself, and a registry's counters are integers.
+pub(crate) fn process() -> Vec<Family> {
+    let family = |kind, name: &str, help, value: Option<f64>| {
+        let series = vec![Series { labels: Vec::new(), value: value?, buckets: Vec::new() }];
+        Some(Family { name: name.to_owned(), help, kind, series })
     };
+    let gauge = |name, help, value: Option<u64>| {
+        family(Kind::Gauge, name, help, value.map(|value| value as f64))
+    };
+    // The library reports no limit as 0, and etcd as the largest number.
+    let limit = |limit: Option<u64>| limit.map(|limit| if limit == 0 { u64::MAX } else { limit });
 
-    let text = fs::read_to_string("/proc/self/stat").ok();
-    let stat = text.as_deref().and_then(parse_stat);
-    let of_stat = |value: fn(&Stat) -> u64| stat.as_ref().map(|stat| value(stat) as f64);
-
-    let ticks = rustix::param::clock_ticks_per_second() as f64;
-    let cpu = of_stat(|stat| stat.cpu_ticks).map(|cpu| cpu / ticks);
-    set("process_cpu_seconds_total", "CPU time spent, user and system.", cpu);
-
-    let page_bytes = rustix::param::page_size() as f64;
-    let resident = of_stat(|stat| stat.resident_pages).map(|pages| pages * page_bytes);
-    set("process_resident_memory_bytes", "Resident memory, in bytes.", resident);
-    let mapped = of_stat(|stat| stat.virtual_bytes);
-    set("process_virtual_memory_bytes", "Virtual memory, in bytes.", mapped);
-    set("process_threads", "Threads of the process.", of_stat(|stat| stat.threads));
-
-    let started = of_stat(|stat| stat.start_ticks).zip(boot_time());
-    let started = started.map(|(start, boot)| boot + start / ticks);
-    set("process_start_time_seconds", "The start time, as a Unix timestamp.", started);
-
-    // Do not count the descriptor used for the listing.
-    let open = fs::read_dir("/proc/self/fd").ok();
-    let open = open.map(|open| open.count().saturating_sub(1) as f64);
-    for name in ["process_open_fds", "os_fd_used"] {
-        set(name, "Open file descriptors.", open);
-    }
-
-    let limit = |resource| Some(getrlimit(resource).current.unwrap_or(u64::MAX) as f64);
-    for name in ["process_max_fds", "os_fd_limit"] {
-        set(name, "The limit on open file descriptors.", limit(Resource::Nofile));
-    }
-    let help = "The limit on virtual memory, in bytes.";
-    set("process_virtual_memory_max_bytes", help, limit(Resource::As));
-}
-
-/// The values from `/proc/self/stat`.
-#[derive(Debug, PartialEq, Eq)]
-struct Stat {
-    cpu_ticks: u64,
-    threads: u64,
-    start_ticks: u64,
-    virtual_bytes: u64,
-    resident_pages: u64,
-}
-
-fn parse_stat(text: &str) -> Option<Stat> {
-    // The name is in parentheses and may contain anything. The state follows it, as field 3.
-    let (_, rest) = text.rsplit_once(") ")?;
-    let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
-    let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
-    Some(Stat {
-        cpu_ticks: field(14)? + field(15)?,
-        threads: field(20)?,
-        start_ticks: field(22)?,
-        virtual_bytes: field(23)?,
-        resident_pages: field(24)?,
-    })
-}
-
-/// The boot time, as a Unix timestamp.
-fn boot_time() -> Option<f64> {
-    let text = fs::read_to_string("/proc/stat").ok()?;
-    let line = text.lines().find_map(|line| line.strip_prefix("btime "))?;
-    line.trim().parse().ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn fields_are_found_after_any_process_name() {
-        let text = "7 (a) b) c) S 1 7 7 0 -1 4194560 99 0 0 0 11 4 0 0 20 0 6 0 500 8192 3 \
-                    18446744073709551615";
-        let expected = Stat {
-            cpu_ticks: 15,
-            threads: 6,
-            start_ticks: 500,
-            virtual_bytes: 8192,
-            resident_pages: 3,
-        };
-        assert_eq!(parse_stat(text), Some(expected));
-        assert_eq!(parse_stat("7 (balsa) S 1"), None);
-    }
-
-    #[cfg(target_os = "linux")]
-    #[test]
-    fn the_values_of_this_process_are_read() {
-        let text = fs::read_to_string("/proc/self/stat").expect("the file can be read");
-        let stat = parse_stat(&text).expect("parse /proc/self/stat");
-        assert!(stat.threads >= 1 && stat.resident_pages > 0);
-        assert!(boot_time().is_some_and(|boot| boot > 1e9));
-    }
+    let process = metrics_process::collector::collect();
+    let cpu = process.cpu_seconds_total;
+    let resident = process.resident_memory_bytes;
+    let max_memory = limit(process.virtual_memory_max_bytes);
+    let started = process.start_time_seconds;
+    let families = [
+        family(Kind::Counter, "process_cpu_seconds_total", "CPU time spent, user and system.", cpu),
+        gauge("process_resident_memory_bytes", "Resident memory, in bytes.", resident),
+        gauge(
+            "process_virtual_memory_bytes",
+            "Virtual memory, in bytes.",
+            process.virtual_memory_bytes,
+        ),
+        gauge(
+            "process_virtual_memory_max_bytes",
+            "The limit on virtual memory, in bytes.",
+            max_memory,
+        ),
+        gauge("process_threads", "Threads of the process.", process.threads),
+        gauge("process_start_time_seconds", "The start time, as a Unix timestamp.", started),
+        gauge("process_open_fds", "Open file descriptors.", process.open_fds),
+        gauge("os_fd_used", "Open file descriptors.", process.open_fds),
+        gauge("process_max_fds", "The limit on open file descriptors.", limit(process.max_fds)),
+        gauge("os_fd_limit", "The limit on open file descriptors.", limit(process.max_fds)),
+    ];
+    families.into_iter().flatten().collect()
 }

@@ -89,8 +89,6 @@ pub enum MetricsLevel {
 /// console, and its spans to the collector.
 pub struct Metrics {
     registry: Registry,
-    /// Not for the recorder: the program reports on its process itself.
-    process: Registry,
     methods: MethodRegistry,
     operations: OperationMetrics,
     clients: Arc<ClientRegistry>,
@@ -171,7 +169,6 @@ impl Metrics {
             tls: Vec::new(),
             traces: None,
             lost_log_lines: None,
-            process: Registry::default(),
             registry,
         }
     }
@@ -203,14 +200,14 @@ impl Metrics {
         replica.sample_metrics();
         backend.sample_metrics();
         self.sample(backend);
-        gauges::set_process(&self.process);
 
-        let mut families: Vec<Family> = [replica.metrics(), &self.registry, &self.process]
-            .into_iter()
-            .flat_map(Registry::gather)
-            .filter_map(|family| raft_names::rename(family, replica.member))
-            .collect();
-        families.sort_unstable_by_key(|family| family.name);
+        let mut families = replica.metrics().gather();
+        for family in &mut families {
+            raft_names::rename(family, replica.member);
+        }
+        families.extend(self.registry.gather());
+        families.extend(gauges::process());
+        families.sort_unstable_by(|first, second| first.name.cmp(&second.name));
         families
     }
 

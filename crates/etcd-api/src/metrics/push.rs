@@ -104,7 +104,7 @@ fn convert(family: &Family, period: Period) -> Metric {
     };
 
     Metric {
-        name: family.name.to_owned(),
+        name: family.name.clone(),
         description: family.help.to_owned(),
         data: Some(data),
         ..Metric::default()

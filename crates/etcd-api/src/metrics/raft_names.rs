@@ -4,21 +4,23 @@
 use balsa_raft_core::NodeId;
 use balsa_raft_replica::telemetry::Family;
 
-/// Renames a metric of the node `own`, if it is one of Raft's. `None` if it is not served.
-pub(super) fn rename(mut family: Family, own: NodeId) -> Option<Family> {
-    let Some(name) = family.name.strip_prefix("raft_") else { return Some(family) };
+/// Renames a metric of the node `own`, if it is one of Raft's. Unless a table lists it, its prefix
+/// becomes `balsa_`.
+pub(super) fn rename(family: &mut Family, own: NodeId) {
+    let Some(name) = family.name.strip_prefix("raft_") else { return };
     if let Some((_, served)) = NAMES.iter().find(|(raft, _)| *raft == name) {
-        return Some(Family { name: served, ..family });
-    }
-
-    let (_, served, label) = PEER_NAMES.iter().find(|(raft, ..)| *raft == name)?;
-    for series in &mut family.series {
-        series.labels[0].0 = label;
-        if *label == "Remote" {
-            series.labels.insert(0, ("Local", format!("{own:x}")));
+        family.name = served.to_string();
+    } else if let Some((_, served, label)) = PEER_NAMES.iter().find(|(raft, ..)| *raft == name) {
+        family.name = served.to_string();
+        for series in &mut family.series {
+            series.labels[0].0 = label;
+            if *label == "Remote" {
+                series.labels.insert(0, ("Local", format!("{own:x}")));
+            }
         }
+    } else {
+        family.name = format!("balsa_{name}");
     }
-    Some(Family { name: served, ..family })
 }
 
 /// Raft's name without its prefix, and the server's.
@@ -26,25 +28,15 @@ const NAMES: &[(&str, &str)] = &[
     ("applied_index", "etcd_server_proposals_applied_total"),
     ("apply_duration_seconds", "etcd_disk_backend_commit_duration_seconds"),
     ("commit_index", "etcd_server_proposals_committed_total"),
-    ("disk_failures_total", "balsa_disk_failures_total"),
     ("has_leader", "etcd_server_has_leader"),
     ("inputs_ignored_total", "balsa_raft_inputs_ignored_total"),
     ("is_leader", "etcd_server_is_leader"),
     ("is_learner", "etcd_server_is_learner"),
     ("leader_changes_total", "etcd_server_leader_changes_seen_total"),
-    ("leader_step_downs_total", "balsa_leader_step_downs_total"),
     ("learner_promotions_total", "etcd_server_learner_promote_successes"),
     ("log_write_duration_seconds", "etcd_disk_wal_fsync_duration_seconds"),
-    ("member_delay_seconds", "balsa_member_delay_seconds"),
-    ("member_sick", "balsa_member_sick"),
-    ("peer_connections_broken_total", "balsa_peer_connections_broken_total"),
-    ("peers_refused_total", "balsa_peers_refused_total"),
     ("pending_requests", "etcd_server_proposals_pending"),
-    ("read_index_rounds_total", "balsa_read_index_rounds_total"),
-    ("ready", "balsa_ready"),
     ("snapshot_duration_seconds", "etcd_debugging_snap_save_total_duration_seconds"),
-    ("snapshots_installed_total", "balsa_snapshots_installed_total"),
-    ("snapshots_taken_total", "balsa_snapshots_taken_total"),
     ("term", "balsa_raft_term"),
     ("worker_run_duration_seconds", "balsa_worker_turn_duration_seconds"),
 ];

@@ -73,6 +73,8 @@ async fn a_server_that_starts_later_has_all_metrics_of_raft() {
     let id = node.client().header().member;
     for line in [
         "etcd_server_is_leader 1",
+        "balsa_snapshots_failed_total 0",
+        "# TYPE process_cpu_seconds_total counter",
         "etcd_server_leader_changes_seen_total 1",
         "etcd_debugging_mvcc_keys_total 1",
         "etcd_server_version{server_version=\"3.7.0\"} 1",

@@ -113,7 +113,7 @@ pub enum Kind {
 #[derive(Clone, Debug)]
 pub struct Family {
     /// The name.
-    pub name: &'static str,
+    pub name: String,
     /// The description, in one line.
     pub help: &'static str,
     /// The kind.
@@ -186,7 +186,7 @@ impl StoredFamily {
             let buckets = buckets.map(|(bound, count)| (*bound, count.load(Ordering::Relaxed)));
             Series { labels: labels.clone(), value, buckets: buckets.collect() }
         });
-        Family { name, help, kind, series: series.collect() }
+        Family { name: name.to_owned(), help, kind, series: series.collect() }
     }
 }
 
