@@ -35,9 +35,7 @@ use balsa_raft_core::{
     Message, NodeId, Position, Proposal, Raft, Rejection, Reply, RequestId, RoleName, Round,
     Status, Step, StopReason, Term, Ticket, Time, planted,
 };
-use balsa_raft_net::{
-    ForwardOutcome, ForwardRejection, Frame, FrameBody, HandshakeError, TransportEvent,
-};
+use balsa_raft_net::{ForwardRejection, Frame, FrameBody, HandshakeError, TransportEvent};
 use balsa_raft_storage::Validator;
 use bytes::Bytes;
 
@@ -224,8 +222,8 @@ impl RaftWorker {
                         ignore(from, IgnoreReason::Stale, out);
                     }
                 }
-                FrameBody::ForwardReply { request, outcome } => {
-                    self.on_forward_reply(from, request, outcome, out);
+                FrameBody::ForwardRejected { request, reason } => {
+                    self.on_forward_rejected(from, request, reason, out);
                 }
                 FrameBody::SnapshotHeader(header) => {
                     out.fetch.push(FetchItem::Header(from, header));
@@ -292,22 +290,20 @@ impl RaftWorker {
 
     /// Handles the leader's rejection of a forwarded write. An acceptance needs no handling: the
     /// client gets its response when the entry is applied.
-    fn on_forward_reply<R>(
+    fn on_forward_rejected<R>(
         &mut self,
         from: NodeId,
         request: RequestId,
-        outcome: ForwardOutcome,
+        reason: ForwardRejection,
         out: &mut Output<R>,
     ) {
         if (request.node, request.incarnation) != self.own {
             ignore(from, IgnoreReason::Stale, out);
             return;
         }
-        if let ForwardOutcome::Rejected { reason, .. } = outcome {
-            let ticket = Ticket(request.counter);
-            let reason = rejection_of(reason);
-            out.apply.push(ApplyItem::ForwardRejected { ticket, reason });
-        }
+        let ticket = Ticket(request.counter);
+        let reason = rejection_of(reason);
+        out.apply.push(ApplyItem::ForwardRejected { ticket, reason });
     }
 
     /// Handles all requests. Local and forwarded commands are proposed as one batch, so that they
@@ -637,11 +633,10 @@ fn ignore<R>(from: NodeId, reason: IgnoreReason, out: &mut Output<R>) {
 /// Tells a peer that its forwarded write was rejected. An accepted write needs no response, since
 /// the peer applies the entry itself.
 fn respond_to_peer<R>(peer: NodeId, request: RequestId, reply: &Reply, out: &mut Output<R>) {
-    let Reply::Rejected { reason, leader } = *reply else { return };
+    let Reply::Rejected { reason, .. } = *reply else { return };
     let reason = ForwardRejection::from_rejection(reason)
         .expect("each rejection of a proposal can be sent to a peer");
-    let outcome = ForwardOutcome::Rejected { reason, leader };
-    out.outgoing.frames.push((peer, Frame::new(FrameBody::ForwardReply { request, outcome })));
+    out.outgoing.frames.push((peer, Frame::new(FrameBody::ForwardRejected { request, reason })));
 }
 
 /// The reason for the client, when the leader rejected a forwarded write.

@@ -11,9 +11,7 @@
 
 use std::fmt;
 
-use balsa_raft_core::{
-    Index, Message, NodeId, Position, Rejection, RequestId, SnapshotMeta, Term, TransferId,
-};
+use balsa_raft_core::{Index, Message, Rejection, RequestId, SnapshotMeta, Term, TransferId};
 use balsa_raft_storage::Chunk;
 use bytes::Bytes;
 
@@ -64,12 +62,12 @@ pub enum FrameBody {
         /// The command.
         payload: Bytes,
     },
-    /// The response to a forwarded write.
-    ForwardReply {
+    /// A forwarded write was rejected, and will never be applied.
+    ForwardRejected {
         /// The write.
         request: RequestId,
-        /// The outcome so far.
-        outcome: ForwardOutcome,
+        /// Why.
+        reason: ForwardRejection,
     },
     /// Begins or resumes a snapshot.
     SnapshotHeader(SnapshotHeader),
@@ -79,20 +77,6 @@ pub enum FrameBody {
     SnapshotProgress(SnapshotProgress),
     /// The sender's health. The next report makes up for one that is lost.
     Health(Health),
-}
-
-/// The outcome of a forwarded write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ForwardOutcome {
-    /// It is in the leader's log at this position. It has succeeded when this position is applied.
-    Accepted(Position),
-    /// It was rejected, and will never be applied.
-    Rejected {
-        /// Why.
-        reason: ForwardRejection,
-        /// The leader, if known to the sender.
-        leader: Option<NodeId>,
-    },
 }
 
 /// Why a forwarded write was rejected.
@@ -205,7 +189,7 @@ impl Frame {
             FrameBody::Health(_) => Lane::Urgent,
             FrameBody::Raft(_)
             | FrameBody::Forward { .. }
-            | FrameBody::ForwardReply { .. }
+            | FrameBody::ForwardRejected { .. }
             | FrameBody::SnapshotProgress(_) => Lane::Bulk,
             FrameBody::SnapshotHeader(_) | FrameBody::SnapshotChunk(_) => Lane::Snapshot,
         }
@@ -221,18 +205,6 @@ impl fmt::Display for ForwardRejection {
             ForwardRejection::Overloaded => "overloaded",
             ForwardRejection::UnknownFormat => "unknown-format",
         })
-    }
-}
-
-impl fmt::Display for ForwardOutcome {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ForwardOutcome::Accepted(position) => write!(f, "accepted {position}"),
-            ForwardOutcome::Rejected { reason, leader: Some(leader) } => {
-                write!(f, "rejected: {reason}, leader {leader}")
-            }
-            ForwardOutcome::Rejected { reason, leader: None } => write!(f, "rejected: {reason}"),
-        }
     }
 }
 
@@ -257,8 +229,8 @@ impl fmt::Display for Frame {
             FrameBody::Forward { request, payload, .. } => {
                 write!(f, "Forward {request} {}", payload.escape_ascii())
             }
-            FrameBody::ForwardReply { request, outcome } => {
-                write!(f, "ForwardReply {request} {outcome}")
+            FrameBody::ForwardRejected { request, reason } => {
+                write!(f, "ForwardRejected {request}: {reason}")
             }
             FrameBody::SnapshotHeader(SnapshotHeader { id, term, meta, .. }) => {
                 write!(f, "SnapshotHeader {id} term={term} {meta}")

@@ -80,8 +80,8 @@ pub use backoff::Backoff;
 #[cfg(feature = "tokio")]
 pub use client::{ApplicationCall, PeerClient};
 pub use frame::{
-    ForwardOutcome, ForwardRejection, Frame, FrameBody, Lane, SnapshotChunk, SnapshotHeader,
-    SnapshotProgress, TraceContext, TracedWrite, TransferStatus,
+    ForwardRejection, Frame, FrameBody, Lane, SnapshotChunk, SnapshotHeader, SnapshotProgress,
+    TraceContext, TracedWrite, TransferStatus,
 };
 pub use handshake::{HandshakeError, Hello, Identity, PROTOCOL_VERSION, StorageRecords, Welcome};
 pub use health::{Health, RecentHandovers, Shortage};

@@ -592,7 +592,7 @@ pub mod frame {
         #[prost(message, tag = "3")]
         Forward(super::Forward),
         #[prost(message, tag = "4")]
-        ForwardReply(super::ForwardReply),
+        ForwardRejected(super::ForwardRejected),
         #[prost(message, tag = "5")]
         SnapshotHeader(super::SnapshotHeader),
         #[prost(message, tag = "6")]
@@ -831,23 +831,16 @@ pub struct Forward {
     #[prost(uint64, tag = "4")]
     pub term: u64,
 }
+/// An accepted write gets no response, since its sender applies the entry itself.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ForwardReply {
+pub struct ForwardRejected {
     #[prost(message, optional, tag = "1")]
     pub request: ::core::option::Option<RequestId>,
-    #[prost(oneof = "forward_reply::Outcome", tags = "2, 3")]
-    pub outcome: ::core::option::Option<forward_reply::Outcome>,
+    #[prost(enumeration = "forward_rejected::Rejection", tag = "2")]
+    pub reason: i32,
 }
-/// Nested message and enum types in `ForwardReply`.
-pub mod forward_reply {
-    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-    pub struct Rejected {
-        #[prost(enumeration = "Rejection", tag = "1")]
-        pub reason: i32,
-        /// The leader; 0 if it is not known.
-        #[prost(fixed64, tag = "2")]
-        pub leader: u64,
-    }
+/// Nested message and enum types in `ForwardRejected`.
+pub mod forward_rejected {
     #[derive(
         Clone,
         Copy,
@@ -895,14 +888,6 @@ pub mod forward_reply {
                 _ => None,
             }
         }
-    }
-    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Outcome {
-        /// The position of the write in the leader's log.
-        #[prost(message, tag = "2")]
-        Accepted(super::Position),
-        #[prost(message, tag = "3")]
-        Rejected(Rejected),
     }
 }
 /// Begins or resumes a snapshot.

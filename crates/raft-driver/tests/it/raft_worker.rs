@@ -13,9 +13,7 @@ use balsa_raft_driver::request::{
     CallId, Completion, IndeterminateReason, MAX_COMMAND_BYTES, RejectReason, Request, RequestBody,
     RequestError,
 };
-use balsa_raft_net::{
-    ForwardOutcome, ForwardRejection, Frame, FrameBody, HandshakeError, TransportEvent,
-};
+use balsa_raft_net::{ForwardRejection, Frame, FrameBody, HandshakeError, TransportEvent};
 use balsa_raft_storage::{SnapshotSource, StorageError, Validator};
 use balsa_testkit::journal::{Reply, command};
 use bytes::Bytes;
@@ -149,13 +147,10 @@ fn a_leader_appends_no_command_that_it_cannot_apply() {
         let forward =
             FrameBody::Forward { term: Term(1), request, format, payload: payload.into() };
         let out = receive_at(&mut worker, now, frame(forward));
-        let outcome = ForwardOutcome::Rejected {
-            reason: ForwardRejection::UnknownFormat,
-            leader: Some(NODE),
-        };
+        let reason = ForwardRejection::UnknownFormat;
         assert_eq!(
             out.outgoing.frames,
-            [(PEER, Frame::new(FrameBody::ForwardReply { request, outcome }))]
+            [(PEER, Frame::new(FrameBody::ForwardRejected { request, reason }))]
         );
     }
     assert_eq!(worker.status().last.index, Index(1));
@@ -189,9 +184,8 @@ fn a_node_stops_only_if_a_peer_says_that_it_was_removed() {
 fn rejections_for_forwarded_writes_of_an_earlier_incarnation_are_ignored() {
     let rejected = |incarnation| {
         let request = RequestId { node: NODE, incarnation, counter: 4 };
-        let outcome =
-            ForwardOutcome::Rejected { reason: ForwardRejection::Overloaded, leader: None };
-        receive(&mut worker(), frame(FrameBody::ForwardReply { request, outcome }))
+        let reason = ForwardRejection::Overloaded;
+        receive(&mut worker(), frame(FrameBody::ForwardRejected { request, reason }))
     };
     let ticket = Ticket(4);
     let reason = Rejection::Overloaded;
@@ -296,13 +290,10 @@ fn a_leader_rejects_a_write_that_was_forwarded_in_another_term() {
         let forward = FrameBody::Forward { term, request, format: 1, payload: command("a") };
         let out = receive_at(&mut worker, now, frame(forward));
         assert!(out.writes.is_empty());
-        let outcome = ForwardOutcome::Rejected {
-            reason: ForwardRejection::NotLeader,
-            leader: worker.status().leader,
-        };
+        let reason = ForwardRejection::NotLeader;
         assert_eq!(
             out.outgoing.frames,
-            [(PEER, Frame::new(FrameBody::ForwardReply { request, outcome }))]
+            [(PEER, Frame::new(FrameBody::ForwardRejected { request, reason }))]
         );
     }
 }
@@ -312,8 +303,8 @@ fn a_follower_rejects_forwarded_writes() {
     let request = RequestId { node: PEER, incarnation: Incarnation(1), counter: 1 };
     let forward = FrameBody::Forward { term: Term(1), request, format: 1, payload: command("a") };
     let out = receive(&mut worker(), frame(forward));
-    let outcome = ForwardOutcome::Rejected { reason: ForwardRejection::NotLeader, leader: None };
-    let reply = Frame::new(FrameBody::ForwardReply { request, outcome });
+    let reason = ForwardRejection::NotLeader;
+    let reply = Frame::new(FrameBody::ForwardRejected { request, reason });
     assert_eq!(out.outgoing.frames, [(PEER, reply)]);
 }
 

@@ -19,8 +19,8 @@ use bytes::{Buf, BufMut, Bytes};
 use prost::Message as _;
 
 use crate::frame::{
-    ForwardOutcome, ForwardRejection, Frame, FrameBody, SnapshotChunk, SnapshotHeader,
-    SnapshotProgress, TraceContext, TracedWrite, TransferStatus,
+    ForwardRejection, Frame, FrameBody, SnapshotChunk, SnapshotHeader, SnapshotProgress,
+    TraceContext, TracedWrite, TransferStatus,
 };
 
 pub use balsa_proto::append::MAX_ENTRIES;
@@ -167,10 +167,12 @@ pub(crate) fn frame_to_wire(frame: &Frame) -> wire::Frame {
             format: u32::from(*format),
             payload: payload.clone(),
         }),
-        FrameBody::ForwardReply { request, outcome } => Wire::ForwardReply(wire::ForwardReply {
-            request: Some(request_id_to_wire(*request)),
-            outcome: Some(forward_outcome_to_wire(*outcome)),
-        }),
+        FrameBody::ForwardRejected { request, reason } => {
+            Wire::ForwardRejected(wire::ForwardRejected {
+                request: Some(request_id_to_wire(*request)),
+                reason: forward_rejection_to_wire(*reason).into(),
+            })
+        }
         FrameBody::SnapshotHeader(header) => Wire::SnapshotHeader(snapshot_header_to_wire(header)),
         FrameBody::SnapshotChunk(chunk) => Wire::SnapshotChunk(snapshot_chunk_to_wire(chunk)),
         FrameBody::SnapshotProgress(progress) => {
@@ -289,22 +291,15 @@ fn request_id_to_wire(id: RequestId) -> wire::RequestId {
     wire::RequestId { node: id.node.0, incarnation: id.incarnation.0, counter: id.counter }
 }
 
-fn forward_outcome_to_wire(outcome: ForwardOutcome) -> wire::forward_reply::Outcome {
-    use wire::forward_reply::{Outcome, Rejected, Rejection};
-    let (reason, leader) = match outcome {
-        ForwardOutcome::Accepted(at) => return Outcome::Accepted(position_to_wire(at)),
-        ForwardOutcome::Rejected { reason, leader } => (reason, leader),
-    };
-
-    let reason = match reason {
+fn forward_rejection_to_wire(reason: ForwardRejection) -> wire::forward_rejected::Rejection {
+    use wire::forward_rejected::Rejection;
+    match reason {
         ForwardRejection::NotLeader => Rejection::NotLeader,
         ForwardRejection::LeadershipLost => Rejection::LeadershipLost,
         ForwardRejection::Transferring => Rejection::Transferring,
         ForwardRejection::Overloaded => Rejection::Overloaded,
         ForwardRejection::UnknownFormat => Rejection::UnknownFormat,
-    };
-    let leader = leader.unwrap_or(NodeId(0)).0;
-    Outcome::Rejected(Rejected { reason: reason.into(), leader })
+    }
 }
 
 fn snapshot_header_to_wire(header: &SnapshotHeader) -> wire::SnapshotHeader {
@@ -356,9 +351,9 @@ pub(crate) fn frame_from_wire(frame: wire::Frame) -> Result<Frame, DecodeError> 
             format: byte(forward.format, "a command's format")?,
             payload: forward.payload,
         },
-        Wire::ForwardReply(reply) => FrameBody::ForwardReply {
+        Wire::ForwardRejected(reply) => FrameBody::ForwardRejected {
             request: request_id_from_wire(reply.request)?,
-            outcome: forward_outcome_from_wire(reply.outcome)?,
+            reason: forward_rejection_from_wire(reply.reason())?,
         },
         Wire::SnapshotHeader(header) => {
             FrameBody::SnapshotHeader(snapshot_header_from_wire(header)?)
@@ -490,28 +485,18 @@ fn entry_from_wire(entry: wire::Entry) -> Result<Entry, DecodeError> {
     Ok(entry)
 }
 
-fn forward_outcome_from_wire(
-    outcome: Option<wire::forward_reply::Outcome>,
-) -> Result<ForwardOutcome, DecodeError> {
-    use wire::forward_reply::{Outcome, Rejection};
-    let rejected = match required(outcome, "the outcome of a forwarded write")? {
-        Outcome::Accepted(at) => {
-            return Ok(ForwardOutcome::Accepted(position_from_wire(Some(at))?));
-        }
-        Outcome::Rejected(rejected) => rejected,
-    };
-
-    let reason = match rejected.reason() {
+fn forward_rejection_from_wire(
+    reason: wire::forward_rejected::Rejection,
+) -> Result<ForwardRejection, DecodeError> {
+    use wire::forward_rejected::Rejection;
+    Ok(match reason {
         Rejection::Unspecified => return Err(DecodeError::Missing("the reason of a rejection")),
         Rejection::NotLeader => ForwardRejection::NotLeader,
         Rejection::LeadershipLost => ForwardRejection::LeadershipLost,
         Rejection::Transferring => ForwardRejection::Transferring,
         Rejection::Overloaded => ForwardRejection::Overloaded,
         Rejection::UnknownFormat => ForwardRejection::UnknownFormat,
-    };
-
-    let leader = Some(NodeId(rejected.leader)).filter(|leader| *leader != NodeId(0));
-    Ok(ForwardOutcome::Rejected { reason, leader })
+    })
 }
 
 fn snapshot_header_from_wire(header: wire::SnapshotHeader) -> Result<SnapshotHeader, DecodeError> {

@@ -8,8 +8,8 @@ use balsa_raft_core::{
 };
 use balsa_raft_net::codec::MAX_NUMBER;
 use balsa_raft_net::{
-    ForwardOutcome, ForwardRejection, Frame, FrameBody, RecentHandovers, Shortage, SnapshotChunk,
-    SnapshotHeader, SnapshotProgress, TransferStatus,
+    ForwardRejection, Frame, FrameBody, RecentHandovers, Shortage, SnapshotChunk, SnapshotHeader,
+    SnapshotProgress, TransferStatus,
 };
 use balsa_raft_storage::Chunk;
 use bytes::Bytes;
@@ -23,8 +23,8 @@ pub(crate) fn any_frame() -> impl Strategy<Value = Frame> {
             .prop_map(|(term, request, format, payload)| {
                 FrameBody::Forward { term: Term(term), request, format, payload }
             }),
-        1 => (request_id(), forward_outcome())
-            .prop_map(|(request, outcome)| FrameBody::ForwardReply { request, outcome }),
+        1 => (request_id(), forward_rejection())
+            .prop_map(|(request, reason)| FrameBody::ForwardRejected { request, reason }),
         1 => snapshot_header().prop_map(FrameBody::SnapshotHeader),
         1 => (transfer(), number(), chunk()).prop_map(|(id, number, chunk)| {
             FrameBody::SnapshotChunk(SnapshotChunk { id, number, chunk })
@@ -125,19 +125,14 @@ fn request_id() -> impl Strategy<Value = RequestId> {
     })
 }
 
-fn forward_outcome() -> impl Strategy<Value = ForwardOutcome> {
-    let reason = prop::sample::select(vec![
+fn forward_rejection() -> impl Strategy<Value = ForwardRejection> {
+    prop::sample::select(vec![
         ForwardRejection::NotLeader,
         ForwardRejection::LeadershipLost,
         ForwardRejection::Transferring,
         ForwardRejection::Overloaded,
         ForwardRejection::UnknownFormat,
-    ]);
-    prop_oneof![
-        position().prop_map(ForwardOutcome::Accepted),
-        (reason, prop::option::of(node()))
-            .prop_map(|(reason, leader)| ForwardOutcome::Rejected { reason, leader }),
-    ]
+    ])
 }
 
 fn progress() -> impl Strategy<Value = TransferStatus> {

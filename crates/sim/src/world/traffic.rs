@@ -246,7 +246,7 @@ fn with_flipped_bit(bytes: &Bytes, bit: usize) -> Bytes {
 fn lane_of(body: &FrameBody) -> Lane {
     match body {
         FrameBody::Raft(_) | FrameBody::Health(_) => Lane::Raft,
-        FrameBody::Forward { .. } | FrameBody::ForwardReply { .. } => Lane::Forward,
+        FrameBody::Forward { .. } | FrameBody::ForwardRejected { .. } => Lane::Forward,
         FrameBody::SnapshotHeader(_)
         | FrameBody::SnapshotChunk(_)
         | FrameBody::SnapshotProgress(_) => Lane::Snapshot,

@@ -97,7 +97,7 @@ impl Fixture {
             FrameBody::SnapshotProgress(progress) => FetchItem::Progress(from, progress),
             FrameBody::Raft(_)
             | FrameBody::Forward { .. }
-            | FrameBody::ForwardReply { .. }
+            | FrameBody::ForwardRejected { .. }
             | FrameBody::Health(_) => {
                 panic!("the fetch worker sends snapshots only")
             }

@@ -107,13 +107,13 @@ fn a_removed_member_is_disconnected_after_some_time_without_frames() {
 
 #[test]
 fn forwarded_writes_and_their_responses_arrive() {
-    use balsa_raft_core::{Incarnation, Position, RequestId, Term};
-    use balsa_raft_net::ForwardOutcome;
+    use balsa_raft_core::{Incarnation, RequestId, Term};
+    use balsa_raft_net::ForwardRejection;
     let (one, two) = pair(&test_options());
     let request = RequestId { node: NodeId(1), incarnation: Incarnation(101), counter: 5 };
     let bodies = [
         FrameBody::Forward { term: Term(2), request, format: 1, payload: "put a 1".into() },
-        FrameBody::ForwardReply { request, outcome: ForwardOutcome::Accepted(Position::new(2, 9)) },
+        FrameBody::ForwardRejected { request, reason: ForwardRejection::Overloaded },
     ];
     for body in bodies {
         let sent = Frame::new(body);
