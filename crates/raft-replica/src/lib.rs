@@ -57,8 +57,8 @@ pub use runtime::OwnedRuntime;
 pub use settings::{SettingNames, Settings};
 pub use start::{InitialState, LostTail, OpenedNode, StartReport, StartedNode};
 pub use workers::{
-    CallError, Guard, Leadership, NoopObserver, Observer, Span, TRACE_TARGET, Trace, WorkerHandle,
-    WorkerSet, panic_message, yield_now,
+    CallError, Guard, Leadership, NoopObserver, Observer, Span, Trace, WorkerHandle, WorkerSet,
+    panic_message, yield_now,
 };
 
 // The crates whose types appear in this crate's signatures.

@@ -22,4 +22,3 @@ mod neighbours;
 mod overload;
 mod tls;
 mod traces;
-mod worker_runs;

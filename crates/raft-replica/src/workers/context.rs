@@ -37,7 +37,7 @@ use balsa_raft_storage::StorageError;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::observer::{self, Observer};
+use super::observer::Observer;
 use super::traces::Tracer;
 use super::{CallError, Guard};
 use crate::environment::{Environment, Parker, Thread, watch};
@@ -262,7 +262,6 @@ impl<R> WorkerContext<R> {
             None => return Err(CallError::Request(RequestError::Rejected(RejectReason::Stopping))),
         };
         let deadline = self.clock.now().after(timeout.min(MAX_TIMEOUT));
-        observer::trace_request();
         if let Some(tracer) = &self.tracer {
             Tracer::submitted(tracer, call, &self.environment);
         }
@@ -320,7 +319,6 @@ impl<R> WorkerContext<R> {
         }
         let took = self.environment.now() - start;
         self.observer.worker_ran(worker, took);
-        observer::trace_run(worker, took, output);
         match &self.tracer {
             _ if result.is_err() => {}
             None => self.route(output),
@@ -478,7 +476,6 @@ impl<R> WorkerContext<R> {
                 |Response { call, result }| Some((calls.as_mut()?.complete(call)?, result));
             let completed: Vec<_> = outgoing.responses.drain(..).filter_map(complete).collect();
             drop(calls);
-            observer::trace_responses(completed.len());
             for ((caller, _guard), result) in completed {
                 // The caller may be gone.
                 let _ = caller.send(result);

@@ -36,7 +36,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 pub use context::{Leadership, panic_message};
-pub use observer::{NoopObserver, Observer, TRACE_TARGET};
+pub use observer::{NoopObserver, Observer};
 pub use traces::{Span, Trace};
 
 use crate::environment::{Environment, Thread, watch};

@@ -1,23 +1,14 @@
 //! The interface through which a replica reports events for logs and metrics.
 //!
-//! An [`Observer`] is called for each notice and after each run of a worker. For debugging there
-//! are also trace events with the target [`TRACE_TARGET`]: `run` for each run that had work,
-//! `request` for each request, and `responses` for each batch of responses. They show how a request
-//! passes through the threads of several nodes. Their field `at_us` is the Unix time in
-//! microseconds (for a run, its end), so events of several processes on one machine can be
-//! compared. Without a subscriber they cost almost nothing.
+//! An [`Observer`] is called for each notice and after each run of a worker.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use balsa_raft_driver::Worker;
-use balsa_raft_driver::queues::{Notice, Output};
-use tracing::{Level, enabled, trace};
+use balsa_raft_driver::queues::Notice;
 
 use super::Span;
 use crate::error::NodeError;
-
-/// The target of the trace events. Their level is `trace`.
-pub const TRACE_TARGET: &str = "balsa::worker_runs";
 
 /// Receives a replica's events. It is called on worker, caller and transport threads, so it must
 /// not block, and must not call the replica except for its status. The default methods do nothing.
@@ -55,43 +46,3 @@ pub trait Observer: Send + Sync {
 pub struct NoopObserver;
 
 impl Observer for NoopObserver {}
-
-/// Traces a run of a worker. Its output is not routed yet.
-pub(super) fn trace_run<R>(worker: Worker, took: Duration, out: &Output<R>) {
-    if enabled!(target: TRACE_TARGET, Level::TRACE) {
-        trace!(
-            target: TRACE_TARGET,
-            at_us = now_us(),
-            took_us = micros(took),
-            worker = ?worker,
-            writes = out.writes.len(),
-            frames = out.outgoing.frames.len(),
-            apply = out.apply.len(),
-            completions = out.completions.len(),
-            responses = out.outgoing.responses.len(),
-            "run"
-        );
-    }
-}
-
-/// Traces the arrival of a request.
-pub(super) fn trace_request() {
-    if enabled!(target: TRACE_TARGET, Level::TRACE) {
-        trace!(target: TRACE_TARGET, at_us = now_us(), "request");
-    }
-}
-
-/// Traces a batch of responses that is about to be sent.
-pub(super) fn trace_responses(requests: usize) {
-    if enabled!(target: TRACE_TARGET, Level::TRACE) {
-        trace!(target: TRACE_TARGET, at_us = now_us(), requests, "responses");
-    }
-}
-
-fn now_us() -> u64 {
-    micros(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
-}
-
-fn micros(duration: Duration) -> u64 {
-    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
-}

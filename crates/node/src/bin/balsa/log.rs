@@ -6,9 +6,7 @@
 //! ```
 //!
 //! `BALSA_LOG` enables further events by their `tracing` target, in the syntax of `RUST_LOG`. For
-//! example, `BALSA_LOG=balsa::worker_runs=trace` logs every worker run (see
-//! [`balsa_node::replica::TRACE_TARGET`]). That is thousands of lines per second on a busy node, and
-//! shows where a request spends its time.
+//! example, `BALSA_LOG=h2=debug` logs every HTTP/2 frame.
 //!
 //! The thread that logs writes to regular files itself, so that even a killed process leaves a
 //! complete log. Any other output may block for as long as its reader likes, and gets a
@@ -434,18 +432,16 @@ mod tests {
 
     #[test]
     fn a_filter_enables_more_events_of_its_targets() {
-        use balsa_node::replica::TRACE_TARGET;
-
         let log = |filter| LogLayer {
             level: LevelFilter::INFO,
             targets: parse_targets(filter).expect("parse the filter"),
             format: LogFormat::Json,
             outputs: Outputs(Vec::new()),
         };
-        assert!(!log("").logs(TRACE_TARGET, Level::TRACE));
+        assert!(!log("").logs("h2::codec", Level::TRACE));
 
-        let log = log("balsa::worker_runs=trace");
-        assert!(log.logs(TRACE_TARGET, Level::TRACE));
+        let log = log("h2=trace");
+        assert!(log.logs("h2::codec", Level::TRACE));
         assert!(log.logs("balsa_raft_replica", Level::INFO));
         assert!(!log.logs("balsa_raft_replica", Level::DEBUG));
 
