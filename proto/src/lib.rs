@@ -43,31 +43,31 @@ pub use tonic;
 pub use {bytes, prost};
 
 /// Keys with their versions, and events.
-#[allow(missing_docs, clippy::all)] // Generated.
+#[allow(missing_docs, clippy::all, clippy::restriction, reason = "generated")]
 pub mod mvccpb {
     include!("generated/mvccpb.rs");
 }
 
 /// Users, roles and permissions.
-#[allow(missing_docs, clippy::all)] // Generated.
+#[allow(missing_docs, clippy::all, clippy::restriction, reason = "generated")]
 pub mod authpb {
     include!("generated/authpb.rs");
 }
 
 /// The services of the etcd v3 API.
-#[allow(missing_docs, clippy::all)] // Generated.
+#[allow(missing_docs, clippy::all, clippy::restriction, reason = "generated")]
 pub mod etcdserverpb {
     include!("generated/etcdserverpb.rs");
 }
 
 /// etcd's lock service.
-#[allow(missing_docs, clippy::all)] // Generated.
+#[allow(missing_docs, clippy::all, clippy::restriction, reason = "generated")]
 pub mod v3lockpb {
     include!("generated/v3lockpb.rs");
 }
 
 /// etcd's election service.
-#[allow(missing_docs, clippy::all)] // Generated.
+#[allow(missing_docs, clippy::all, clippy::restriction, reason = "generated")]
 pub mod v3electionpb {
     include!("generated/v3electionpb.rs");
 }
@@ -77,7 +77,7 @@ pub mod balsa {
     /// The protocol between nodes.
     pub mod raft {
         /// Version 1.
-        #[allow(missing_docs, clippy::all)] // Generated.
+        #[allow(missing_docs, clippy::all, clippy::restriction, reason = "generated")]
         pub mod v1 {
             pub use crate::append::Append;
 
@@ -88,7 +88,7 @@ pub mod balsa {
     /// The state of the members, and browsing the keys.
     pub mod monitor {
         /// Version 1.
-        #[allow(missing_docs, clippy::all)] // Generated.
+        #[allow(missing_docs, clippy::all, clippy::restriction, reason = "generated")]
         pub mod v1 {
             include!("generated/balsa.monitor.v1.rs");
         }
@@ -97,7 +97,7 @@ pub mod balsa {
     /// A standby's commands, and the archive of a continuous backup.
     pub mod standby {
         /// Version 1.
-        #[allow(missing_docs, clippy::all)] // Generated.
+        #[allow(missing_docs, clippy::all, clippy::restriction, reason = "generated")]
         pub mod v1 {
             include!("generated/balsa.standby.v1.rs");
         }
@@ -106,7 +106,7 @@ pub mod balsa {
     /// The key-value store: its commands in the log, and the calls between its members.
     pub mod kv {
         /// Version 1.
-        #[allow(missing_docs, clippy::all)] // Generated.
+        #[allow(missing_docs, clippy::all, clippy::restriction, reason = "generated")]
         pub mod v1 {
             include!("generated/balsa.kv.v1.rs");
         }

@@ -38,6 +38,8 @@
 //! assert!(bob.try_acquire(30).is_some());
 //! ```
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 mod group;
 mod ledger;
 mod resources;

@@ -5,6 +5,8 @@
 //! [`KvStateMachine`](balsa_kv_statemachine::KvStateMachine). The simulator checks client responses
 //! against it. As a separate crate, it can use none of the store's internals.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 pub mod random;
 mod users;
 

@@ -52,6 +52,8 @@
 //! What must be the same on all replicas is in [`balsa_kv_statemachine`]. This crate adds what is local
 //! to a member: clocks, threads, retries and limits.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 mod background;
 mod bump;
 mod calls;

@@ -90,6 +90,8 @@
 //!   types/        requests, responses, errors, limits, validation
 //! ```
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 pub mod background;
 pub mod backup;
 pub mod codec;

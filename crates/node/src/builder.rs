@@ -1,5 +1,7 @@
 //! Configures a node, and wires its parts together.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 use std::fmt::{self, Display};
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};

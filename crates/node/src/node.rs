@@ -1,5 +1,7 @@
 //! A running node of the key-value store.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 use std::fmt;
 
 use balsa_kv_service::{Client, KvService};

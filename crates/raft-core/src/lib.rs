@@ -225,6 +225,8 @@
 //! Lines that start with `planted!` are deliberate bugs for the simulator to catch. They expand to
 //! nothing in a normal build, so skip them when you read.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 #[macro_use]
 mod bug_switch;
 

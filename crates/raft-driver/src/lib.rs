@@ -107,6 +107,8 @@
 //! | [`recovery`] | crash recovery at startup |
 //! | [`join`], [`handover`], [`shortage`] | the decisions with which a cluster manages its members |
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 pub mod apply_worker;
 mod config;
 pub mod diagnosis;

@@ -12,6 +12,8 @@
 //!   call ──▶ the Process that listens at the address ──▶ its PeerService
 //! ```
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io::ErrorKind;
@@ -221,6 +223,7 @@ impl Transport for LocalTransport {
         }
     }
 
+    #[expect(clippy::disallowed_methods, reason = "`LocalNetwork::kill` ends the tasks")]
     async fn connect(&self, identity: Identity, events: EventSink) {
         let node = LocalNode { identity, events, runtime: Handle::current() };
         assert!(self.0.node.set(node).is_ok(), "a transport is connected once");
@@ -419,6 +422,7 @@ impl Process {
     }
 
     /// Starts the task of a link, unless it is running.
+    #[expect(clippy::disallowed_methods, reason = "`LocalNetwork::kill` ends the tasks")]
     fn keep_connected(self: &Arc<Process>, peer: NodeId, link: &mut Link) {
         link.is_wanted = true;
         if !std::mem::replace(&mut link.has_task, true) {

@@ -22,6 +22,8 @@
 //!
 //! The feature `grpc` adds the default transport, with TLS.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 pub mod config;
 pub mod directory;
 pub mod environment;

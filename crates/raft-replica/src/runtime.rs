@@ -1,5 +1,7 @@
 //! The tokio runtimes of a node.
 
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "part of the environment")]
+
 use std::fmt;
 use std::io;
 use std::sync::Arc;

@@ -135,6 +135,8 @@
 //!   your program, which installs a provider of rustls before it loads certificates.
 //! - `testing`: `TestCluster` and `Samples`, for the tests of your state machine.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
+
 mod machine;
 mod node;
 mod pipe;

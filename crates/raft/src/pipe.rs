@@ -3,6 +3,8 @@
 //! Both sides block, so one of them needs its own thread. That thread uses no clock and no
 //! simulated disk, and the caller waits for its output, so a simulation stays deterministic.
 
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "see above")]
+
 use std::io::{self, Read, Write};
 use std::panic::resume_unwind;
 use std::path::PathBuf;

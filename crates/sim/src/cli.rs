@@ -264,6 +264,7 @@ impl RunArgs {
     }
 }
 
+#[expect(clippy::disallowed_methods, reason = "it decides only how many seeds run at a time")]
 pub(crate) fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }

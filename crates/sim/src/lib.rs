@@ -32,6 +32,7 @@
 //! `sim run` runs seeds, `sim replay SEED` prints the trace of one seed, and `sim shrink SEED`
 //! shrinks a failing run to a short one.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 #![allow(missing_debug_implementations, reason = "this crate is not published")]
 
 pub mod admin;
@@ -56,6 +57,7 @@ pub mod options;
 pub mod queue;
 pub mod recording;
 pub mod report;
+#[expect(clippy::disallowed_methods, reason = "it runs seeds side by side")]
 pub mod runner;
 pub mod shrink;
 pub mod trace;

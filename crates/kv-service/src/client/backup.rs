@@ -169,6 +169,7 @@ fn write_backup(
 }
 
 /// Sends a chunk, and blocks only if the queue is full.
+#[expect(clippy::disallowed_methods, reason = "a simulation's queue is never full")]
 fn send(chunks: &mpsc::Sender<Chunk>, chunk: Chunk) -> io::Result<()> {
     let is_sent = match chunks.try_send(chunk) {
         Err(TrySendError::Full(chunk)) => chunks.blocking_send(chunk).is_ok(),

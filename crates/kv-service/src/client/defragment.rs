@@ -54,6 +54,7 @@ impl Backend {
         // The store asks before it writes the next part. One in memory, as in a simulation, never
         // does.
         let backend = self.clone();
+        #[expect(clippy::disallowed_methods, reason = "see above")]
         let reclaim = move || {
             let runtime = backend.inner.runtime.tokio();
             let mut has_room = |bytes| runtime.block_on(backend.has_room(bytes, &mut free_before));

@@ -442,6 +442,7 @@ async fn run_keeper(inner: &Arc<Inner>) -> Result<Vec<Operation>, Error> {
     let run = move || {
         // No task holds the lock while it waits, so on the one thread of a simulation it is free.
         let keeper = &inner.leases.keeper;
+        #[expect(clippy::disallowed_methods, reason = "see above")]
         let mut keeper = keeper.try_lock().unwrap_or_else(|_| keeper.blocking_lock());
         let view = inner.reader.view();
         keeper.run(inner.leases.now(), &view, inner.leading_term())

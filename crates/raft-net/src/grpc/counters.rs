@@ -65,7 +65,7 @@ impl Counter {
 
 /// The counters of one peer; see [`PeerCounts`] for what each counts.
 #[derive(Default)]
-#[allow(missing_docs)] // Documented in `PeerCounts`, field by field.
+#[allow(missing_docs, reason = "documented in `PeerCounts`, field by field")]
 pub(crate) struct PeerCounters {
     pub frames_sent: Counter,
     pub bytes_sent: Counter,

@@ -9,7 +9,7 @@
 //! | workers and other loops | a thread each | a task each |
 //!
 //! The code of a node is the same in both. It stays deterministic by following these rules, which
-//! the repository's tests enforce:
+//! clippy and the repository's tests enforce:
 //!
 //! - Spawn through an [`Executor`], so that a crash ends the task, and a pause suspends it.
 //! - Measure time with [`tokio::time`]. An instant that passes from a caller to the node's threads
@@ -17,6 +17,8 @@
 //! - Begin every `select!` with `biased;`, and use [`watch`] instead of tokio's channel of that name.
 //!   Otherwise tokio's random numbers decide what runs first.
 //! - Blocking work may wait for a disk, but not for another task.
+
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this module wraps them")]
 
 mod simulated;
 mod threads;

@@ -8,6 +8,8 @@
 //! would always be faster than a task that must first be woken, so it lets those readers go first,
 //! for a limited time.
 
+#![allow(clippy::disallowed_types, reason = "the writer waits only for readers on other threads")]
+
 use std::sync::{Condvar, Mutex, RwLock, TryLockError};
 use std::time::Duration;
 

@@ -398,7 +398,7 @@ async fn an_address_within_a_tagged_enum_survives() {
 /// The writer has the stack of a main thread, which is larger than the default of other threads.
 #[test]
 fn a_command_with_large_levels_fits_the_stacks_of_the_node() {
-    data! { #[expect(clippy::large_enum_variant)] enum Tree { Leaf, Node { weights: [[u64; 32]; 8], next: Option<Box<Tree>> } } }
+    data! { #[expect(clippy::large_enum_variant, reason = "it must fill the stack")] enum Tree { Leaf, Node { weights: [[u64; 32]; 8], next: Option<Box<Tree>> } } }
     machine!(Trees {}, |_state, _: Tree| -> () {});
 
     let write = async {
