@@ -103,7 +103,7 @@ FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups 
 	connections replies certificates archives
 FUZZ_SECONDS ?= 60
 
-.PHONY: help run test deps build install dist test-serde test-full test-long compat check sim sim-nodes
+.PHONY: help run test deps build install dist test-extras test-serde test-full test-long compat check sim sim-nodes
 .PHONY: console test-console screenshots simulator proto proto-check $(LONG_PARTS:%=long-%)
 .PHONY: instructions fuzz bench fmt doc docs references test-docs clean announce fmt-check clippy doc-check deny
 
@@ -202,6 +202,10 @@ deps:
 # Bundle the web console, if Node.js is installed; `make run` and `make build` do this too.
 console:
 	@scripts/console
+
+# Run the doctests, the tests of the examples and benchmarks, and the checks of the repository.
+test-extras:
+	@scripts/test --extras
 
 # Check the web console's sources, and test it in Chromium against the quick build.
 test-console: simulator

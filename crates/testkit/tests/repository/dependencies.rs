@@ -107,8 +107,16 @@ fn released_binaries_have_no_test_util() {
 /// feature on tokio would make `make test` compile most of what `make run` has compiled.
 #[test]
 fn tests_change_no_features() {
-    let rebuilt = &tree("--edges build") - &tree("--edges build,dev");
-    assert!(rebuilt.is_empty(), "add the tests' features to `one-build` in testkit: {rebuilt:#?}");
+    let all = tree("--edges build,dev");
+    let without_extras = "--edges build,dev --workspace --exclude balsa-examples \
+        --exclude balsa-bench --exclude balsa-compat --exclude balsa-proto-codegen";
+    for arguments in ["--edges build", without_extras] {
+        let rebuilt = &tree(arguments) - &all;
+        assert!(
+            rebuilt.is_empty(),
+            "add the missing features to `one-build` in testkit: {rebuilt:#?}"
+        );
+    }
 }
 
 fn may_use(name: &str, dependency: &str) -> bool {
