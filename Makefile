@@ -29,6 +29,13 @@ SIMULATOR := --locked --release --package balsa-sim --no-default-features --feat
 # All code, for clippy and rustdoc.
 EVERYTHING := --locked --features balsa-node/rocksdb,balsa-cli/s3,balsa-sim/planted-bugs
 
+# A first build is faster this way. Cargo by itself builds incrementally, and so does
+# `make test CARGO_INCREMENTAL=1`, which reuses those builds.
+export CARGO_INCREMENTAL ?= 0
+ifeq ($(CARGO_INCREMENTAL),0)
+export CARGO_PROFILE_DEV_CODEGEN_UNITS ?= 4
+endif
+
 ifeq ($(CI),true)
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/balsa-target
 endif
