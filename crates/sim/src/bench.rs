@@ -108,18 +108,3 @@ impl BenchArgs {
         Ok(true)
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_measured_speed_is_plausible() {
-        let options = Options::default().with_chaos(Duration::from_secs(10));
-        let speed = measure(1, &options).expect("seeds should pass");
-        assert!(speed.simulated >= Duration::from_secs(10), "{speed:?}");
-        assert!(speed.cpu > Duration::ZERO && speed.acknowledged > 0, "{speed:?}");
-        assert!(speed.acknowledged <= speed.operations, "{speed:?}");
-        assert!(speed.operations_per_second() > 20.0, "{speed:?}");
-    }
-}

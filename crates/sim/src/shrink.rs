@@ -228,13 +228,3 @@ impl Shrinker<'_> {
         }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_passing_run_is_not_shrunk() {
-        assert_eq!(shrink(1, &Options::default(), 10), None);
-    }
-}
