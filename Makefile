@@ -338,7 +338,7 @@ long-timings: build $(TARGET_DIR)/etcd/benchmark
 # Catch the bugs planted in whole nodes, and simulate NODE_SEEDS (2000) of their clusters from
 # FIRST_SEED (1), on an optimized build.
 sim-nodes:
-	cargo test --locked --release --package balsa-sim --features planted-bugs --lib --test planted_nodes
+	cargo test --locked --release --package balsa-sim --features planted-bugs --test it --test planted_nodes
 	cargo run --locked --release --package balsa-sim --features planted-bugs -- \
 		nodes run --first-seed $(FIRST_SEED) --seeds $(NODE_SEEDS) --keep-going
 

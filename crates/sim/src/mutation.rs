@@ -203,7 +203,7 @@ pub const IN_WHOLE_NODES: &[&str] = &[
     "bootstraps-as-only-voter",
     "ignores-rollback",
     "failed-lock-call-unlocks",
-    // With a script: nodes/scenarios/safeguards.rs.
+    // With a script: tests/it/nodes/scenarios/safeguards.rs.
     "obeys-expiry-of-earlier-term",
     "obeys-expiry-of-earlier-grant",
     "renews-unconfirmed",
@@ -215,7 +215,7 @@ pub const IN_WHOLE_NODES: &[&str] = &[
     "ignores-unapplied-entries",
     "bootstraps-when-alone",
     "wiped-keeps-id",
-    // With an application's state machine: nodes/exactly_once.rs.
+    // With an application's state machine: tests/it/nodes/exactly_once.rs.
     "snapshot-omits-replies",
     "applies-expired-retry",
     "retry-looks-new",

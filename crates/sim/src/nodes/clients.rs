@@ -22,14 +22,14 @@ use super::world::World;
 use crate::linearizability::{Action, Operation};
 
 /// The number of keys that clients write and read.
-pub(super) const KEYS: u64 = 4;
+pub const KEYS: u64 = 4;
 
 /// The key that only some users may use.
-pub(super) const PRIVATE_KEY: &str = "private";
-pub(super) const PASSWORD: &str = "secret";
+pub const PRIVATE_KEY: &str = "private";
+pub const PASSWORD: &str = "secret";
 
 /// Sends one request after the other, until the clients are stopped.
-pub(super) async fn use_keys(world: Rc<World>) {
+pub async fn use_keys(world: Rc<World>) {
     while world.has_clients() {
         world.pause(0, 250).await;
         let Some(node) = world.any_node(None) else { continue };
@@ -49,12 +49,12 @@ pub(super) async fn use_keys(world: Rc<World>) {
 }
 
 /// The name of one of the [`KEYS`].
-pub(super) fn key(number: u64) -> Bytes {
+pub fn key(number: u64) -> Bytes {
     format!("key{number}").into()
 }
 
 /// Writes a value that was never written before.
-pub(super) async fn put(world: &World, node: &Node, key: Bytes) -> Result<(), Error> {
+pub async fn put(world: &World, node: &Node, key: Bytes) -> Result<(), Error> {
     let number = world.tick();
     let value = Bytes::from(number.to_string());
     let call = Call::begin(world, node, &key, Some(Action::Write(Some(number))));
@@ -82,7 +82,7 @@ async fn delete(world: &World, node: &Node, key: Bytes) -> Result<(), Error> {
 }
 
 /// Reads a key.
-pub(super) async fn get(
+pub async fn get(
     world: &World,
     node: &Node,
     key: Bytes,
@@ -165,7 +165,7 @@ impl Drop for Call<'_> {
 }
 
 /// Records all changes of a node from now on, so that each is compared with the other members'.
-pub(super) async fn watch_node(world: &World, node: &Node) {
+pub async fn watch_node(world: &World, node: &Node) {
     loop {
         let mut next = node.reader.view().revision() + 1;
         if watch(world, node, &mut next, 0).await != KvError::Compacted.into() {
@@ -176,7 +176,7 @@ pub(super) async fn watch_node(world: &World, node: &Node) {
 
 /// Watches all keys like a client with a cache: it is slow at times, moves to other members, and
 /// resumes where it was.
-pub(super) async fn watch_cluster(world: Rc<World>) {
+pub async fn watch_cluster(world: Rc<World>) {
     let mut history = None;
     let mut next = 0;
     while world.has_clients() {
@@ -238,7 +238,7 @@ async fn watch(world: &World, node: &Node, next: &mut i64, max_pause_ms: u64) ->
 }
 
 /// Adds one user after the other, uses each, and deletes it again.
-pub(super) async fn manage_users(world: Rc<World>) {
+pub async fn manage_users(world: Rc<World>) {
     while world.has_clients() {
         world.pause(500, 3000).await;
         let Some(node) = world.any_node(None) else { continue };
@@ -292,7 +292,7 @@ async fn use_new_user(world: &World, first: &Node) -> Result<(), Error> {
     Ok(())
 }
 
-pub(super) async fn enable_auth(node: &Node) -> Result<(), Error> {
+pub async fn enable_auth(node: &Node) -> Result<(), Error> {
     // An earlier attempt may have made the same change.
     let made =
         |result: Result<(), Error>| result.or_else(|error| error.auth().map(drop).ok_or(error));
@@ -305,7 +305,7 @@ pub(super) async fn enable_auth(node: &Node) -> Result<(), Error> {
 }
 
 /// A transaction that writes the private key in a nested transaction.
-pub(super) fn nested_put() -> TxnRequest {
+pub fn nested_put() -> TxnRequest {
     let txn = |step| TxnRequest { success: vec![step], ..TxnRequest::default() };
     txn(RequestOp::Txn(txn(RequestOp::Put(PutRequest::new(PRIVATE_KEY, "")))))
 }

@@ -11,7 +11,7 @@ use super::world::World;
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fault {
+pub enum Fault {
     Crash,
     CrashAll,
     /// The machine loses power within its next disk operations, which may be those of a start.
@@ -31,7 +31,7 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    pub(crate) const ALL: [Fault; 11] = [
+    pub const ALL: [Fault; 11] = [
         Fault::Crash,
         Fault::CrashAll,
         Fault::CrashInDiskOperation,
@@ -46,7 +46,7 @@ impl Fault {
     ];
 
     /// Injects the fault into a cluster, aiming at one of its machines.
-    pub(crate) fn inject(self, world: &World, cluster: &[Machine], target: &Machine) {
+    pub fn inject(self, world: &World, cluster: &[Machine], target: &Machine) {
         world.announce("fault", format!("{self:?} at {}", target.id));
         match self {
             Fault::Crash => crash(world, target),
@@ -97,7 +97,7 @@ impl Fault {
 }
 
 /// Cuts all links of a machine.
-pub(super) fn isolate(world: &World, target: &Machine) {
+pub fn isolate(world: &World, target: &Machine) {
     world.count("partitions");
     target.is_partitioned.set(true);
     for other in world.machines.iter().filter(|other| other.id != target.id) {
@@ -108,7 +108,7 @@ pub(super) fn isolate(world: &World, target: &Machine) {
 
 /// Ends the faults of the network, the workers and the disks. A pause or a sync that has begun
 /// takes its time.
-pub(super) fn heal(world: &World) {
+pub fn heal(world: &World) {
     world.heal_network();
     for machine in &world.machines {
         machine.max_delay_ms.store(0, Ordering::Relaxed);
@@ -118,7 +118,7 @@ pub(super) fn heal(world: &World) {
 }
 
 /// Ends all faults.
-pub(super) fn end_all(world: &World) {
+pub fn end_all(world: &World) {
     heal(world);
     for machine in &world.machines {
         machine.disk.borrow().crash_at(None);
@@ -129,7 +129,7 @@ pub(super) fn end_all(world: &World) {
 }
 
 /// Crashes a running node. A dismissed one is started again, as Kubernetes would do.
-pub(super) fn crash(world: &World, machine: &Machine) {
+pub fn crash(world: &World, machine: &Machine) {
     let is_dismissed =
         machine.complaint().is_some_and(|complaint| complaint.kind == ComplaintKind::Dismissed);
     if machine.process().is_none() && !is_dismissed {

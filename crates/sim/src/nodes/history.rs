@@ -23,7 +23,7 @@ use crate::linearizability::{self, Operation};
 
 /// Identifies a history. Members with different ones must not accept each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct HistoryId {
+pub struct HistoryId {
     /// The cluster id.
     pub cluster: u64,
     /// The epoch.
@@ -35,7 +35,7 @@ pub(crate) struct HistoryId {
 
 /// The change of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Change {
+pub struct Change {
     /// The key.
     pub key: Bytes,
     /// Its new value; `None` if it is deleted.
@@ -44,7 +44,7 @@ pub(crate) struct Change {
 
 /// The point at which the operator begins a new history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Origin {
+pub struct Origin {
     /// The history that it continues.
     pub parent: HistoryId,
     /// The last revision that it certainly has.
@@ -53,7 +53,7 @@ pub(crate) struct Origin {
 
 /// Everything that the members of one history have shown.
 #[derive(Debug, Default)]
-pub(crate) struct History {
+pub struct History {
     /// By revision, and by position within the revision.
     changes: BTreeMap<(i64, usize), Change>,
     /// The highest revision of an acknowledged write or a linearizable read.
@@ -88,7 +88,7 @@ impl fmt::Display for HistoryId {
 
 impl History {
     /// A history that begins with this one's changes up to `revision`.
-    pub(crate) fn branch(&self, revision: i64) -> History {
+    pub fn branch(&self, revision: i64) -> History {
         let changes = self.changes.range(..(revision + 1, 0));
         // Any earlier write may be the one that the new history begins with, even one that has
         // no response yet.
@@ -104,12 +104,12 @@ impl History {
     }
 
     /// The highest revision that a client has been promised.
-    pub(crate) fn acknowledged(&self) -> i64 {
+    pub fn acknowledged(&self) -> i64 {
         self.acknowledged
     }
 
     /// The highest revision that a member is known to have on its disk.
-    pub(crate) fn stored_by(&self, member: NodeId) -> i64 {
+    pub fn stored_by(&self, member: NodeId) -> i64 {
         let index = self.stored.get(&member).copied().unwrap_or_default();
         self.states.range(..=index).next_back().map_or(0, |(_, (_, revision))| *revision)
     }
@@ -119,12 +119,7 @@ impl History {
     /// # Errors
     ///
     /// If a member has shown another change there.
-    pub(crate) fn change(
-        &mut self,
-        revision: i64,
-        position: usize,
-        new: Change,
-    ) -> Result<(), Violation> {
+    pub fn change(&mut self, revision: i64, position: usize, new: Change) -> Result<(), Violation> {
         let known = self.changes.entry((revision, position)).or_insert_with(|| new.clone());
         require(*known == new, property::SAME_HISTORY, || {
             format!("revision {revision} is {new:?}, but it was {known:?}")
@@ -136,7 +131,7 @@ impl History {
     /// # Errors
     ///
     /// If the member has been further, or another one has had another state at this index.
-    pub(crate) fn state(
+    pub fn state(
         &mut self,
         member: NodeId,
         applied: Position,
@@ -167,7 +162,7 @@ impl History {
     /// # Errors
     ///
     /// If the response is older than that.
-    pub(crate) fn acknowledge(&mut self, before: i64, revision: i64) -> Result<(), Violation> {
+    pub fn acknowledge(&mut self, before: i64, revision: i64) -> Result<(), Violation> {
         self.acknowledged = self.acknowledged.max(revision);
         require(revision >= before, property::ACKNOWLEDGED_WRITES, || {
             format!("it responds at revision {revision}, but revision {before} was acknowledged")
@@ -175,28 +170,28 @@ impl History {
     }
 
     /// Records what a read of either kind has found at a revision.
-    pub(crate) fn read(&mut self, revision: i64, found: Change) {
+    pub fn read(&mut self, revision: i64, found: Change) {
         self.reads.push((revision, found));
     }
 
     /// Records that a write was sent. [`History::operation`] follows, with the same start.
-    pub(crate) fn begin_write(&mut self, write: Operation<Bytes, u64>) {
+    pub fn begin_write(&mut self, write: Operation<Bytes, u64>) {
         self.pending.insert(write.start, write);
     }
 
     /// Records a write or a linearizable read.
-    pub(crate) fn operation(&mut self, operation: Operation<Bytes, u64>) {
+    pub fn operation(&mut self, operation: Operation<Bytes, u64>) {
         self.pending.remove(&operation.start);
         self.operations.push(operation);
     }
 
     /// Records that a lease was granted or renewed until this time.
-    pub(crate) fn extend_lease(&mut self, lease: LeaseId, until: Duration) {
+    pub fn extend_lease(&mut self, lease: LeaseId, until: Duration) {
         self.leases.insert(lease, until);
     }
 
     /// Records that a client no longer relies on a lease.
-    pub(crate) fn give_up_lease(&mut self, lease: LeaseId) {
+    pub fn give_up_lease(&mut self, lease: LeaseId) {
         self.leases.remove(&lease);
     }
 
@@ -205,7 +200,7 @@ impl History {
     /// # Errors
     ///
     /// If the lease must still exist.
-    pub(crate) fn lease_ended(&self, lease: LeaseId, now: Duration) -> Result<(), Violation> {
+    pub fn lease_ended(&self, lease: LeaseId, now: Duration) -> Result<(), Violation> {
         require(!self.is_valid(lease, now), property::LEASES_SURVIVE, || {
             format!("lease {lease:x} has ended, but it was renewed until {:?}", self.leases[&lease])
         })
@@ -216,7 +211,7 @@ impl History {
     /// # Errors
     ///
     /// If another client may still rely on holding it.
-    pub(crate) fn acquire(&mut self, lease: LeaseId, now: Duration) -> Result<(), Violation> {
+    pub fn acquire(&mut self, lease: LeaseId, now: Duration) -> Result<(), Violation> {
         // The response may be so late that the lease has expired, and the lock has moved on.
         if !self.is_valid(lease, now) {
             return Ok(());
@@ -233,7 +228,7 @@ impl History {
     /// # Errors
     ///
     /// If a read contradicts the changes, or the operations are not linearizable.
-    pub(crate) fn finish(&self) -> Result<(), Violation> {
+    pub fn finish(&self) -> Result<(), Violation> {
         let mut values = BTreeMap::new();
         for ((revision, _), change) in &self.changes {
             values.insert((&change.key, *revision), &change.value);

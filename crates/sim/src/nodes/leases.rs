@@ -21,13 +21,13 @@ const LOCK: &str = "lock";
 const LEASE_KEYS: &str = "lease/";
 
 /// The lease that a key was written for.
-pub(super) fn lease_of_key(key: &[u8]) -> Option<LeaseId> {
+pub fn lease_of_key(key: &[u8]) -> Option<LeaseId> {
     let id = str::from_utf8(key).ok()?.strip_prefix(LEASE_KEYS)?;
     i64::from_str_radix(id, 16).map(LeaseId).ok()
 }
 
 /// Acquires the lock again and again, until the clients are stopped.
-pub(super) async fn contend(world: Rc<World>) {
+pub async fn contend(world: Rc<World>) {
     while world.has_clients() {
         world.pause(0, 500).await;
         let Some(node) = world.any_node(None) else { continue };

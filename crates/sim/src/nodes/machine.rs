@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// What the operator has configured on a machine. A change takes effect at the next start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Settings {
+pub struct Settings {
     pub name: String,
     pub url: String,
     /// Whether the node belongs to the second cluster, which has its own token.
@@ -53,7 +53,7 @@ pub(super) struct Settings {
 }
 
 /// A machine. Its id is its number in the trace, and stays when its member is replaced.
-pub(super) struct Machine {
+pub struct Machine {
     pub id: NodeId,
     pub settings: RefCell<Settings>,
     pub state: RefCell<State>,
@@ -78,7 +78,7 @@ pub(super) struct Machine {
     dismissed: Cell<Option<NodeId>>,
 }
 
-pub(super) enum State {
+pub enum State {
     /// It waits for the operator.
     Off,
     /// Its supervisor starts the node at this time.
@@ -92,13 +92,13 @@ pub(super) enum State {
 
 /// Why a node needs the operator.
 #[derive(Clone, Debug)]
-pub(super) struct Complaint {
+pub struct Complaint {
     pub message: String,
     pub kind: ComplaintKind,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ComplaintKind {
+pub enum ComplaintKind {
     /// The member must never run again.
     Dismissed,
     NotForced,
@@ -109,7 +109,7 @@ pub(super) enum ComplaintKind {
 
 /// What the operator knows about a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
+pub enum Standing {
     /// It is set up correctly, but was not seen as a voter yet.
     New,
     /// It was seen as a voter, and the operator has done nothing wrong with it since.
@@ -119,7 +119,7 @@ pub(super) enum Standing {
 }
 
 impl Machine {
-    pub(crate) fn new(id: NodeId, settings: Settings, disk_seed: u64) -> Machine {
+    pub fn new(id: NodeId, settings: Settings, disk_seed: u64) -> Machine {
         Machine {
             id,
             settings: RefCell::new(settings),
@@ -137,15 +137,15 @@ impl Machine {
         }
     }
 
-    pub(crate) fn name(&self) -> String {
+    pub fn name(&self) -> String {
         self.settings.borrow().name.clone()
     }
 
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         self.settings.borrow().url.clone()
     }
 
-    pub(crate) fn process(&self) -> Option<Rc<Process>> {
+    pub fn process(&self) -> Option<Rc<Process>> {
         match &*self.state.borrow() {
             State::Up(process) => Some(Rc::clone(process)),
             _ => None,
@@ -153,27 +153,27 @@ impl Machine {
     }
 
     /// Its node, once that has started.
-    pub(crate) fn node(&self) -> Option<Rc<Node>> {
+    pub fn node(&self) -> Option<Rc<Node>> {
         self.process()?.node.get().cloned()
     }
 
-    pub(crate) fn ready_node(&self) -> Option<Rc<Node>> {
+    pub fn ready_node(&self) -> Option<Rc<Node>> {
         self.node().filter(|node| node.is_ready.get())
     }
 
-    pub(crate) fn complaint(&self) -> Option<Complaint> {
+    pub fn complaint(&self) -> Option<Complaint> {
         match &*self.state.borrow() {
             State::Reported(complaint) => Some(complaint.clone()),
             _ => None,
         }
     }
 
-    pub(crate) fn is_off(&self) -> bool {
+    pub fn is_off(&self) -> bool {
         matches!(*self.state.borrow(), State::Off)
     }
 
     /// What the machine is doing, for a failure's message.
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         match &*self.state.borrow() {
             State::Off => "is off".to_owned(),
             State::Down { .. } => "is down".to_owned(),
@@ -185,7 +185,7 @@ impl Machine {
     }
 
     /// Kills the node if it is running, and keeps it off.
-    pub(crate) fn turn_off(&self, world: &World, outage: Outage) {
+    pub fn turn_off(&self, world: &World, outage: Outage) {
         if let State::Up(process) = self.state.replace(State::Off) {
             process.crash(world);
             let disk = self.disk.borrow().clone();
@@ -196,13 +196,13 @@ impl Machine {
     }
 
     /// Kills the node if it is running, and starts it after `delay`.
-    pub(crate) fn restart(&self, world: &World, outage: Outage, delay: Duration) {
+    pub fn restart(&self, world: &World, outage: Outage, delay: Duration) {
         self.turn_off(world, outage);
         self.state.replace(State::Down { until: world.now() + delay });
     }
 
     /// Pauses the process, unless there is none or it is paused.
-    pub(crate) fn pause(&self, world: &World, duration: Duration) {
+    pub fn pause(&self, world: &World, duration: Duration) {
         if let Some(process) = self.process().filter(|process| !process.simulated.is_paused()) {
             world.count("pauses");
             world.trace(self.id, "pause", format!("for {duration:?}"));
@@ -211,7 +211,7 @@ impl Machine {
     }
 
     /// Turns the machine off, and gives it another disk with the data of `history`.
-    pub(crate) fn replace_disk(&self, world: &World, disk: SimFiles, history: Option<HistoryId>) {
+    pub fn replace_disk(&self, world: &World, disk: SimFiles, history: Option<HistoryId>) {
         self.turn_off(world, Outage::Kill);
         self.disk.replace(disk);
         self.history.set(history);
@@ -221,26 +221,26 @@ impl Machine {
     }
 
     /// Turns the machine off, and gives it an empty disk.
-    pub(crate) fn wipe(&self, world: &World) {
+    pub fn wipe(&self, world: &World) {
         self.replace_disk(world, SimFiles::new(world.bits()), None);
         self.member.set(None);
         self.was_forced.set(false);
     }
 
     /// Lets another program take all but this many bytes of the disk.
-    pub(crate) fn leave_free(&self, bytes: u64) {
+    pub fn leave_free(&self, bytes: u64) {
         let disk = self.disk.borrow();
         disk.limit_space(Some(disk.used_bytes() + bytes));
     }
 
     /// A copy of the disk, such as a snapshot of a volume in use.
-    pub(crate) fn copy_disk(&self) -> SimFiles {
+    pub fn copy_disk(&self) -> SimFiles {
         self.disk.borrow().fork().restart(Outage::PowerLoss)
     }
 }
 
 /// Runs the node of a machine whenever it is due.
-pub(super) async fn supervise(world: Rc<World>, id: NodeId) {
+pub async fn supervise(world: Rc<World>, id: NodeId) {
     let machine = world.machine(id);
     loop {
         if !matches!(*machine.state.borrow(), State::Down { until } if until <= world.now()) {

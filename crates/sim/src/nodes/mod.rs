@@ -15,30 +15,30 @@
 //! | `faults`, `mistakes`, `copies`, `operator` | what goes wrong, and the repairs that the errors ask for |
 //! | `sickness` | the check that a majority serves while the other members are sick |
 //! | `history` | the checks of [`property`] |
-//! | `run`, `scenarios` | a random run; directed tests |
-//! | `exactly_once` | a test of retried writes to an application's state machine |
+//! | `run` | a random run |
 //! | `world`, `recorder` | what the tasks share; the trace |
+//!
+//! The directed tests are in `tests/it/nodes`.
+
+#![allow(missing_docs, reason = "the modules are public only for the directed tests")]
 
 pub mod cli;
-mod clients;
+pub mod clients;
 mod copies;
-#[cfg(test)]
-mod exactly_once;
-mod faults;
-mod history;
-mod leases;
-mod machine;
+pub mod faults;
+pub mod history;
+pub mod leases;
+pub mod machine;
 mod mistakes;
-mod operator;
-mod process;
-mod recorder;
+pub mod operator;
+pub mod process;
+pub mod recorder;
 mod run;
-#[cfg(test)]
-mod scenarios;
-mod sickness;
-mod world;
+pub mod sickness;
+pub mod world;
 
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -136,12 +136,26 @@ pub fn run(seed: u64, options: &Options, trace: Trace) -> Report {
 }
 
 /// Runs a script in a world with these machines, until it ends or a property is violated.
-fn simulate(
+pub fn simulate(
     seed: u64,
     machines: Vec<Settings>,
     options: &Options,
     trace: Trace,
     script: impl AsyncFnOnce(&Rc<World>),
+) -> Report {
+    let script: Script = Box::new(|world| Box::pin(async move { script(&world).await }));
+    run_script(seed, machines, options, trace, script)
+}
+
+/// It is boxed so that the simulation is not compiled again for each script.
+type Script<'a> = Box<dyn FnOnce(Rc<World>) -> Pin<Box<dyn Future<Output = ()> + 'a>> + 'a>;
+
+fn run_script(
+    seed: u64,
+    machines: Vec<Settings>,
+    options: &Options,
+    trace: Trace,
+    script: Script,
 ) -> Report {
     #[cfg(feature = "planted-bugs")]
     let _planted = options.bug.map(balsa_raft_core::plant);
@@ -163,7 +177,7 @@ fn simulate(
             () = world.failed.cancelled() => None,
             () = recorder.run(&world) => None,
             message = panic_of_a_task() => Some(message),
-            () = script(&world) => take_caught_panic(),
+            () = script(Rc::clone(&world)) => take_caught_panic(),
         }
     };
     let panic = catch_panic(|| LocalSet::new().block_on(&runtime, run)).unwrap_or_else(Some);

@@ -19,7 +19,7 @@ use super::world::World;
 use super::{faults, property};
 
 /// How long a cluster without faults may take to become healthy, repairs included.
-pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the operator waits for the response to a command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time between two rounds of repairs.
@@ -27,7 +27,7 @@ const REPAIR_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How the nodes of a cluster find each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Style {
+pub enum Style {
     /// Each has the list of initial members, and the operator changes the membership, as with etcd.
     InitialMembers,
     /// Each has `join` and `bootstrap_member`, and manages its own membership.
@@ -36,12 +36,7 @@ pub(super) enum Style {
 
 impl Style {
     /// The settings of `machines` machines, of which the first `voters` form the cluster.
-    pub(crate) fn settings(
-        self,
-        voters: u64,
-        machines: u64,
-        snapshot_entries: u64,
-    ) -> Vec<Settings> {
+    pub fn settings(self, voters: u64, machines: u64, snapshot_entries: u64) -> Vec<Settings> {
         let member = |number| (format!("n{number}"), url(number));
         let members: Vec<_> = (1..=voters).map(member).collect();
         let common = match self {
@@ -58,12 +53,12 @@ impl Style {
 }
 
 /// The peer URL with this number.
-pub(super) fn url(number: u64) -> String {
+pub fn url(number: u64) -> String {
     format!("http://10.0.{}.{}:2380", number / 256, number % 256)
 }
 
 /// The operator of a cluster.
-pub(super) struct Operator<'a> {
+pub struct Operator<'a> {
     pub world: &'a World,
     pub style: Style,
     /// The machines that are meant to be the voters.
@@ -72,7 +67,7 @@ pub(super) struct Operator<'a> {
 
 impl Operator<'_> {
     /// Ends all faults, and repairs the cluster until it is healthy.
-    pub(crate) async fn recover(&self) {
+    pub async fn recover(&self) {
         let world = self.world;
         faults::end_all(world);
         let deadline = world.now() + RECOVERY_TIMEOUT;
@@ -89,7 +84,7 @@ impl Operator<'_> {
     }
 
     /// Fails the run, because something has not happened although the faults have ended.
-    pub(crate) async fn give_up(&self, what: &str) {
+    pub async fn give_up(&self, what: &str) {
         let describe = |machine: &Machine| format!("{} {}", machine.id, machine.describe());
         let states: Vec<_> = self.cluster.iter().map(describe).collect();
         let unready = self.cluster.iter().find(|machine| machine.ready_node().is_none());
@@ -99,7 +94,7 @@ impl Operator<'_> {
     }
 
     /// Takes the next step for each machine that needs one.
-    pub(crate) async fn repair(&self) {
+    pub async fn repair(&self) {
         for machine in self.cluster {
             self.repair_machine(machine);
         }
@@ -116,7 +111,7 @@ impl Operator<'_> {
     }
 
     /// Whether every earlier mistake is repaired. Faults may still keep nodes from running.
-    pub(crate) fn is_in_order(&self) -> bool {
+    pub fn is_in_order(&self) -> bool {
         self.confirm_voters();
         self.world.origin.get().is_none()
             && self.cluster.iter().all(|machine| {
@@ -129,7 +124,7 @@ impl Operator<'_> {
     }
 
     /// Whether all nodes are ready, and know each other as the only members.
-    pub(crate) fn is_healthy(&self) -> bool {
+    pub fn is_healthy(&self) -> bool {
         let expected = |machine: &Machine| {
             Some((machine.member.get()?, machine.name(), vec![machine.url()], false))
         };
@@ -152,7 +147,7 @@ impl Operator<'_> {
     }
 
     /// The machine that leads the current history, as far as it knows.
-    pub(crate) fn leader(&self) -> Option<&Machine> {
+    pub fn leader(&self) -> Option<&Machine> {
         self.cluster.iter().find(|machine| {
             machine.node().is_some_and(|node| {
                 Some(node.history) == self.world.current.get() && node.leader() == Some(node.member)
@@ -161,12 +156,12 @@ impl Operator<'_> {
     }
 
     /// The names and URLs of the cluster's machines.
-    pub(crate) fn members(&self) -> Vec<(String, String)> {
+    pub fn members(&self) -> Vec<(String, String)> {
         self.cluster.iter().map(|machine| (machine.name(), machine.url())).collect()
     }
 
     /// Gives all machines the current addresses, and removes the settings that have done their job.
-    pub(crate) fn correct_settings(&self) {
+    pub fn correct_settings(&self) {
         let is_healthy = self.is_healthy();
         let join = self.join_urls();
         for machine in self.cluster {
@@ -180,7 +175,7 @@ impl Operator<'_> {
     }
 
     /// Empties a machine's directory, so that it returns as a new member.
-    pub(crate) fn replace(&self, machine: &Machine) {
+    pub fn replace(&self, machine: &Machine) {
         self.world.count("members replaced");
         self.world.trace(machine.id, "operator", "empties the directory for a new member".into());
         machine.wipe(self.world);
@@ -192,7 +187,7 @@ impl Operator<'_> {
     }
 
     /// Restores a backup on all machines but the `forgotten` one, and starts their nodes.
-    pub(crate) fn restore(&self, backup: &Backup, forgotten: Option<NodeId>) {
+    pub fn restore(&self, backup: &Backup, forgotten: Option<NodeId>) {
         let world = self.world;
         world.count("restores");
         world.origin.set(Some(backup.origin));

@@ -29,7 +29,7 @@ use super::world::{MAX_DRIFT_PER_MILLE, World};
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// One run of a node's program.
-pub(super) struct Process {
+pub struct Process {
     pub simulated: SimulatedProcess,
     pub url: String,
     pub node: OnceCell<Rc<Node>>,
@@ -39,7 +39,7 @@ pub(super) struct Process {
 }
 
 /// A node that has started.
-pub(super) struct Node {
+pub struct Node {
     pub machine: NodeId,
     pub member: NodeId,
     pub history: HistoryId,
@@ -55,7 +55,7 @@ pub(super) struct Node {
 }
 
 /// A backup, and the point in a history that it holds.
-pub(super) struct Backup {
+pub struct Backup {
     file: Bytes,
     pub origin: Origin,
     /// It may have more than its origin says, but no later revision than this.
@@ -63,7 +63,7 @@ pub(super) struct Backup {
 }
 
 impl Process {
-    pub(crate) fn new(world: &World, machine: &Machine) -> Process {
+    pub fn new(world: &World, machine: &Machine) -> Process {
         let simulated = SimulatedProcess::new(world.bits(), UNIX_EPOCH + world.now());
         let mut random = Random::new(world.bits());
         let max_delay_ms = Arc::clone(&machine.max_delay_ms);
@@ -89,7 +89,7 @@ impl Process {
     }
 
     /// Starts the node. Like the server, this does not wait until it has replayed its log.
-    pub(crate) async fn start(
+    pub async fn start(
         &self,
         world: &World,
         machine: &Machine,
@@ -127,7 +127,7 @@ impl Process {
     }
 
     /// Stops the process for a while. Its connections stay open.
-    pub(crate) fn pause(&self, world: &World, duration: Duration) {
+    pub fn pause(&self, world: &World, duration: Duration) {
         let until = self.simulated.environment().now() + duration;
         self.simulated.pause(until);
         world.network.pause(&self.url, until);
@@ -137,7 +137,7 @@ impl Process {
     }
 
     /// Ends the process at once. The caller decides what its disk keeps.
-    pub(crate) fn crash(&self, world: &World) {
+    pub fn crash(&self, world: &World) {
         self.ended.cancel();
         self.simulated.crash();
         world.network.kill(&self.url);
@@ -147,10 +147,7 @@ impl Process {
 impl Node {
     /// Makes a call that waits while the process is paused and fails when it ends, as one over a
     /// connection would.
-    pub(crate) async fn call<T>(
-        &self,
-        call: impl Future<Output = Result<T, Error>>,
-    ) -> Result<T, Error> {
+    pub async fn call<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         tokio::select! {
             biased;
             () = self.ended.cancelled() => Err(Error::Stopped),
@@ -158,28 +155,28 @@ impl Node {
         }
     }
 
-    pub(crate) fn has_ended(&self) -> bool {
+    pub fn has_ended(&self) -> bool {
         self.ended.is_cancelled()
     }
 
-    pub(crate) fn status(&self) -> Status {
+    pub fn status(&self) -> Status {
         self.client.cluster().replica().status()
     }
 
-    pub(crate) fn leader(&self) -> Option<NodeId> {
+    pub fn leader(&self) -> Option<NodeId> {
         self.client.cluster().replica().leadership().borrow().leader
     }
 
-    pub(crate) fn members(&self) -> Vec<MemberStatus> {
+    pub fn members(&self) -> Vec<MemberStatus> {
         self.client.cluster().known_members().expect("the state is in memory")
     }
 
     /// The call behind the API's `Lock`.
-    pub(crate) async fn acquire_lock(&self, name: &Bytes, lease: LeaseId) -> Result<(), Error> {
+    pub async fn acquire_lock(&self, name: &Bytes, lease: LeaseId) -> Result<(), Error> {
         Backend::from(self.client.clone()).acquire_lock(name, lease, Bytes::new()).await.map(drop)
     }
 
-    pub(crate) async fn backup(&self) -> Result<Backup, Error> {
+    pub async fn backup(&self) -> Result<Backup, Error> {
         let origin = Origin { parent: self.history, revision: self.reader.view().revision() };
         let mut chunks = self.call(self.client.maintenance().backup()).await?;
         let mut file = Vec::new();
@@ -189,7 +186,7 @@ impl Node {
         Ok(Backup { file: file.into(), origin, max_revision: self.reader.view().revision() })
     }
 
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let Status { role, membership, .. } = self.status();
         let readiness =
             self.client.check_ready().map_or_else(|why| why.to_string(), |()| "ready".into());
@@ -199,7 +196,7 @@ impl Node {
 
 /// Restores a backup into the empty directory of a machine, for a cluster with these members.
 /// Returns the id of that cluster.
-pub(super) fn restore(
+pub fn restore(
     world: &World,
     machine: &Machine,
     members: &[(String, String)],

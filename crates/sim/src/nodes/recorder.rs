@@ -23,13 +23,13 @@ use crate::trace::Trace;
 
 /// The queue of events. As a subscriber, it receives the nodes' logs.
 #[derive(Clone)]
-pub(super) struct Events {
+pub struct Events {
     pub clock: Clock,
     queue: Arc<Mutex<VecDeque<(Time, Detail)>>>,
     added: Arc<Notify>,
 }
 
-pub(super) enum Detail {
+pub enum Detail {
     Step {
         machine: Option<NodeId>,
         what: &'static str,
@@ -44,17 +44,17 @@ pub(super) enum Detail {
 }
 
 impl Events {
-    pub(crate) fn new(clock: Clock) -> Events {
+    pub fn new(clock: Clock) -> Events {
         Events { clock, queue: Arc::default(), added: Arc::default() }
     }
 
-    pub(crate) fn send(&self, detail: Detail) {
+    pub fn send(&self, detail: Detail) {
         self.push(detail);
         self.added.notify_one();
     }
 
     /// Reports all frames of a network.
-    pub(crate) fn observe(&self, network: &LocalNetwork) {
+    pub fn observe(&self, network: &LocalNetwork) {
         let events = self.clone();
         network.observe(move |from, to, frame| {
             events.send(Detail::Frame { from: from.into(), to: to.into(), frame: frame.clone() });
@@ -71,7 +71,7 @@ impl Events {
 }
 
 /// Writes the events of a run to its trace.
-pub(super) struct Recorder {
+pub struct Recorder {
     pub trace: Trace,
     events: Events,
     /// For each term, the entry before its first one. A status has only the last entry, so the
@@ -82,19 +82,19 @@ pub(super) struct Recorder {
 }
 
 impl Recorder {
-    pub(crate) fn new(trace: Trace, events: Events) -> Recorder {
+    pub fn new(trace: Trace, events: Events) -> Recorder {
         Recorder { trace, events, term_starts: BTreeMap::new(), log_ends: BTreeMap::new() }
     }
 
     /// Records events for as long as it is polled.
-    pub(crate) async fn run(&mut self, world: &World) {
+    pub async fn run(&mut self, world: &World) {
         loop {
             self.events.added.notified().await;
             self.record_queued(world);
         }
     }
 
-    pub(crate) fn record_queued(&mut self, world: &World) {
+    pub fn record_queued(&mut self, world: &World) {
         let queued = std::mem::take(&mut *self.events.queue());
         for (at, detail) in queued {
             match detail {

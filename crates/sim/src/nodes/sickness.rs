@@ -1,7 +1,7 @@
 //! A sick minority must not keep the others from serving (docs/adr/0008-sick-members.md).
 //!
 //! The faults of the chaos phase end, and up to half of the voters, often with the leader among them,
-//! get a [`Sickness`] that lasts. The others must then have a leader that stays for [`STABLE_FOR`]:
+//! get a [`Sickness`] that lasts. The others must then have a leader that stays for `STABLE_FOR`:
 //!
 //! ```text
 //!   all healthy members follow one leader ──▶ each takes puts, and a lease expires ──▶ done
@@ -41,7 +41,7 @@ const PUT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What is wrong with a member. The numbers are milliseconds.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Sickness {
+pub enum Sickness {
     Dead,
     CrashLoop,
     /// It receives nothing.
@@ -61,7 +61,7 @@ pub(super) enum Sickness {
 }
 
 /// Makes a minority sick, checks that the others serve, and heals it.
-pub(super) async fn check_sick_minority(operator: &Operator<'_>) {
+pub async fn check_sick_minority(operator: &Operator<'_>) {
     let Operator { world, cluster, .. } = *operator;
     if !operator.is_in_order() {
         operator.recover().await;
@@ -80,7 +80,7 @@ pub(super) async fn check_sick_minority(operator: &Operator<'_>) {
 }
 
 /// Checks that the other members serve while these are sick, and heals them.
-pub(super) async fn check_majority(operator: &Operator<'_>, sick: &[(&Machine, Sickness)]) {
+pub async fn check_majority(operator: &Operator<'_>, sick: &[(&Machine, Sickness)]) {
     let Operator { world, cluster, .. } = *operator;
     for (machine, sickness) in sick {
         world.trace(machine.id, "fault", format!("{sickness:?}, which lasts"));

@@ -21,14 +21,14 @@ use super::{Counts, property};
 use crate::checks::Violation;
 
 /// The maximum latency of a healthy network, in milliseconds.
-pub(super) const HEALTHY_LATENCY_MS: u64 = 3;
+pub const HEALTHY_LATENCY_MS: u64 = 3;
 /// How much faster or slower than the simulation's a clock may run, in a run with drift.
-pub(super) const MAX_DRIFT_PER_MILLE: u64 = 50;
+pub const MAX_DRIFT_PER_MILLE: u64 = 50;
 /// How often [`World::wait_for`] checks its condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The state of a run.
-pub(super) struct World {
+pub struct World {
     pub network: LocalNetwork,
     pub machines: Vec<Machine>,
     /// The history that the operator regards as the cluster's, once a node has been ready.
@@ -54,7 +54,7 @@ pub(super) struct World {
 
 /// A point in the life of a process, right after which faults are more likely.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Milestone {
+pub enum Milestone {
     Started,
     Ready,
     FirstWrite,
@@ -62,21 +62,21 @@ pub(super) enum Milestone {
 
 /// The time since the start of a run, on tokio's paused clock.
 #[derive(Clone, Copy)]
-pub(super) struct Clock(Instant);
+pub struct Clock(Instant);
 
 impl Clock {
-    pub(crate) fn start() -> Clock {
+    pub fn start() -> Clock {
         Clock(Instant::now())
     }
 
-    pub(crate) fn now(self) -> Duration {
+    pub fn now(self) -> Duration {
         self.0.elapsed()
     }
 }
 
 impl World {
     /// A world with a machine for each of the settings. All machines are off.
-    pub(crate) fn new(random: Random, settings: Vec<Settings>, events: Events) -> World {
+    pub fn new(random: Random, settings: Vec<Settings>, events: Events) -> World {
         let machine = |(settings, number)| {
             Machine::new(NodeId(number), settings, random.fork("disks").fork_number(number).bits())
         };
@@ -102,33 +102,33 @@ impl World {
         world
     }
 
-    pub(crate) fn machine(&self, id: NodeId) -> &Machine {
+    pub fn machine(&self, id: NodeId) -> &Machine {
         &self.machines[id.0 as usize - 1]
     }
 
     /// A random node that is ready, in this history if one is given.
-    pub(crate) fn any_node(&self, history: Option<HistoryId>) -> Option<Rc<Node>> {
+    pub fn any_node(&self, history: Option<HistoryId>) -> Option<Rc<Node>> {
         let ready = self.machines.iter().filter_map(Machine::ready_node);
         let matching = ready.filter(|node| history.is_none_or(|history| node.history == history));
         self.pick(&matching.collect::<Vec<_>>()).cloned()
     }
 
-    pub(crate) fn has_clients(&self) -> bool {
+    pub fn has_clients(&self) -> bool {
         self.has_clients.get()
     }
 
     /// Lets each client finish what it is doing.
-    pub(crate) fn stop_clients(&self) {
+    pub fn stop_clients(&self) {
         self.has_clients.set(false);
     }
 
     /// Delays each message by a random time up to this one.
-    pub(crate) fn set_latency(&self, max_ms: u64) {
+    pub fn set_latency(&self, max_ms: u64) {
         self.set_latency_with(max_ms, Vec::new());
     }
 
     /// Also delays the messages from and to some URLs, each by its number of milliseconds.
-    pub(crate) fn set_latency_with(&self, max_ms: u64, slow: Vec<(String, u64)>) {
+    pub fn set_latency_with(&self, max_ms: u64, slow: Vec<(String, u64)>) {
         let random = Arc::new(Mutex::new(Random::new(self.bits())));
         self.network.set_latency(move |from, to| {
             let usual_ms = random.lock().expect("no panic under this lock").between(0, max_ms);
@@ -138,7 +138,7 @@ impl World {
     }
 
     /// Restores all links, and their usual latency.
-    pub(crate) fn heal_network(&self) {
+    pub fn heal_network(&self) {
         self.network.heal();
         self.set_latency(HEALTHY_LATENCY_MS);
         self.machines.iter().for_each(|machine| machine.is_partitioned.set(false));
@@ -148,43 +148,43 @@ impl World {
 
 /// Time and random numbers.
 impl World {
-    pub(crate) fn now(&self) -> Duration {
+    pub fn now(&self) -> Duration {
         self.events.clock.now()
     }
 
     /// A new, higher number. It orders the steps within one millisecond.
-    pub(crate) fn tick(&self) -> u64 {
+    pub fn tick(&self) -> u64 {
         self.ticks.update(|ticks| ticks + 1);
         self.ticks.get()
     }
 
-    pub(crate) fn bits(&self) -> u64 {
+    pub fn bits(&self) -> u64 {
         self.random.borrow_mut().bits()
     }
 
-    pub(crate) fn below(&self, bound: u64) -> u64 {
+    pub fn below(&self, bound: u64) -> u64 {
         self.random.borrow_mut().below(bound)
     }
 
-    pub(crate) fn percent(&self, cases: u64) -> bool {
+    pub fn percent(&self, cases: u64) -> bool {
         self.random.borrow_mut().percent(cases)
     }
 
-    pub(crate) fn pick<'a, T>(&self, items: &'a [T]) -> Option<&'a T> {
+    pub fn pick<'a, T>(&self, items: &'a [T]) -> Option<&'a T> {
         self.random.borrow_mut().pick(items)
     }
 
-    pub(crate) fn duration(&self, min_ms: u64, max_ms: u64) -> Duration {
+    pub fn duration(&self, min_ms: u64, max_ms: u64) -> Duration {
         Duration::from_millis(self.random.borrow_mut().between(min_ms, max_ms))
     }
 
     /// Sleeps for a random time.
-    pub(crate) async fn pause(&self, min_ms: u64, max_ms: u64) {
+    pub async fn pause(&self, min_ms: u64, max_ms: u64) {
         sleep(self.duration(min_ms, max_ms)).await;
     }
 
     /// Waits until a condition holds. Returns whether that has happened within `limit`.
-    pub(crate) async fn wait_for(&self, limit: Duration, holds: impl Fn() -> bool) -> bool {
+    pub async fn wait_for(&self, limit: Duration, holds: impl Fn() -> bool) -> bool {
         let deadline = self.now() + limit;
         while !holds() {
             if self.now() >= deadline {
@@ -195,21 +195,21 @@ impl World {
         true
     }
 
-    pub(crate) fn reach(&self, machine: NodeId, milestone: Milestone) {
+    pub fn reach(&self, machine: NodeId, milestone: Milestone) {
         let (last, reached) = &self.milestones[milestone as usize];
         last.set(machine);
         reached.notify_waiters();
     }
 
     /// Waits until a machine reaches the milestone, and returns it.
-    pub(crate) async fn next_at(&self, milestone: Milestone) -> NodeId {
+    pub async fn next_at(&self, milestone: Milestone) -> NodeId {
         let (last, reached) = &self.milestones[milestone as usize];
         reached.notified().await;
         last.get()
     }
 
     /// Records that a node has acknowledged a write.
-    pub(crate) fn acknowledged_by(&self, node: &Node) {
+    pub fn acknowledged_by(&self, node: &Node) {
         if !node.has_written.replace(true) {
             self.reach(node.machine, Milestone::FirstWrite);
         }
@@ -219,38 +219,34 @@ impl World {
 /// The trace and the checks.
 impl World {
     /// Adds a step of a machine to the trace.
-    pub(crate) fn trace(&self, machine: NodeId, what: &'static str, text: String) {
+    pub fn trace(&self, machine: NodeId, what: &'static str, text: String) {
         self.events.send(Detail::Step { machine: Some(machine), what, text });
     }
 
     /// Adds a step that concerns the whole cluster to the trace.
-    pub(crate) fn announce(&self, what: &'static str, text: String) {
+    pub fn announce(&self, what: &'static str, text: String) {
         self.events.send(Detail::Step { machine: None, what, text });
     }
 
-    pub(crate) fn count(&self, what: &'static str) {
+    pub fn count(&self, what: &'static str) {
         *self.counts.borrow_mut().entry(what).or_default() += 1;
     }
 
     /// Ends the run with a violation, unless there has been one.
-    pub(crate) fn fail(&self, machine: NodeId, invariant: &'static str, what: String) {
+    pub fn fail(&self, machine: NodeId, invariant: &'static str, what: String) {
         self.violation.get_or_init(|| Violation { invariant, what: format!("{machine}: {what}") });
         self.failed.cancel();
     }
 
     /// The history of a node that has been ready.
-    pub(crate) fn history(&self, id: HistoryId) -> RefMut<'_, History> {
+    pub fn history(&self, id: HistoryId) -> RefMut<'_, History> {
         RefMut::map(self.histories.borrow_mut(), |histories| {
             histories.get_mut(&id).expect("a history is known once one of its nodes is ready")
         })
     }
 
     /// Checks something that a node has shown against its history.
-    pub(crate) fn check(
-        &self,
-        node: &Node,
-        check: impl FnOnce(&mut History) -> Result<(), Violation>,
-    ) {
+    pub fn check(&self, node: &Node, check: impl FnOnce(&mut History) -> Result<(), Violation>) {
         let result = check(&mut self.history(node.history));
         if let Err(Violation { invariant, what }) = result {
             self.fail(node.machine, invariant, what);
@@ -258,7 +254,7 @@ impl World {
     }
 
     /// Checks the state of a ready node.
-    pub(crate) fn check_state(&self, node: &Node) {
+    pub fn check_state(&self, node: &Node) {
         // A response may be handled after its process has ended, and the next one has gone on.
         if node.has_ended() {
             return;
@@ -271,7 +267,7 @@ impl World {
     }
 
     /// Checks the history and the state of a node that has just become ready.
-    pub(crate) fn check_ready(&self, node: &Node) {
+    pub fn check_ready(&self, node: &Node) {
         if !self.histories.borrow().contains_key(&node.history) {
             let history = self.begin_history(node);
             self.histories.borrow_mut().insert(node.history, history);
@@ -280,7 +276,7 @@ impl World {
     }
 
     /// Runs the checks that need whole histories.
-    pub(crate) fn finish(&self) -> Result<(), Violation> {
+    pub fn finish(&self) -> Result<(), Violation> {
         self.histories.borrow().values().try_for_each(History::finish)
     }
 

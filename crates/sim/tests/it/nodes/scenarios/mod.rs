@@ -13,14 +13,14 @@ use balsa_raft_core::Random;
 use balsa_raft_storage::testing::Outage;
 use tokio::time::sleep;
 
-use super::history::Origin;
-use super::machine::{Machine, Settings, Standing};
-use super::operator::{Operator, Style, url};
-use super::process::{Backup, Node, restore};
-use super::sickness::{Sickness, check_majority};
-use super::world::World;
-use super::{Options, Report, clients, faults, property, simulate};
-use crate::trace::Trace;
+use balsa_sim::nodes::history::Origin;
+use balsa_sim::nodes::machine::{Machine, Settings, Standing};
+use balsa_sim::nodes::operator::{Operator, Style, url};
+use balsa_sim::nodes::process::{Backup, Node, restore};
+use balsa_sim::nodes::sickness::{Sickness, check_majority};
+use balsa_sim::nodes::world::World;
+use balsa_sim::nodes::{Options, Report, clients, faults, property, simulate};
+use balsa_sim::trace::Trace;
 
 /// Nothing takes longer than this, in simulated time.
 const LIMIT: Duration = Duration::from_secs(60);

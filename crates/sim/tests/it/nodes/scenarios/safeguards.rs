@@ -14,10 +14,10 @@ use balsa_raft_driver::Worker;
 use tokio::time::{sleep, timeout};
 
 use super::{A_WHILE, LIMIT, Scene, joining, listed, scenario};
-use crate::nodes::clients::{self, PASSWORD, PRIVATE_KEY};
-use crate::nodes::machine::Settings;
-use crate::nodes::process::Node;
-use crate::nodes::{faults, property};
+use balsa_sim::nodes::clients::{self, PASSWORD, PRIVATE_KEY};
+use balsa_sim::nodes::machine::Settings;
+use balsa_sim::nodes::process::Node;
+use balsa_sim::nodes::{faults, property};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The shortest TTL that a node grants.
@@ -185,7 +185,7 @@ fn catches(
 ) {
     #[cfg(feature = "planted-bugs")]
     {
-        assert!(crate::mutation::IN_WHOLE_NODES.contains(&bug), "{bug} is not listed");
+        assert!(balsa_sim::mutation::IN_WHOLE_NODES.contains(&bug), "{bug} is not listed");
         let _planted = balsa_raft_core::plant(bug);
         let failure = super::play(machines.clone(), &script).failure;
         let failure = failure.unwrap_or_else(|| panic!("{bug} is not caught"));

@@ -1,5 +1,8 @@
 //! A few seeds of whole nodes, and that each has one history. `sim nodes run` runs many.
 
+mod exactly_once;
+mod scenarios;
+
 use std::process::Command;
 use std::rc::Rc;
 use std::time::Duration;

@@ -30,10 +30,10 @@ use balsa_raft_storage::testing::{Outage, SimFiles};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::operator::url;
-use super::world::World;
-use super::{Counts, Options, Report, simulate};
-use crate::trace::Trace;
+use balsa_sim::nodes::operator::url;
+use balsa_sim::nodes::world::World;
+use balsa_sim::nodes::{Counts, Options, Report, simulate};
+use balsa_sim::trace::Trace;
 
 const NODES: u64 = 3;
 const CLIENTS: usize = 9;
