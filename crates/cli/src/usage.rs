@@ -152,7 +152,7 @@ pub(crate) fn unknown_command(words: &[OsString]) -> Failure {
     let similar: Vec<&str> = COMMANDS
         .iter()
         .filter(|(name, ours)| {
-            *ours && (name.starts_with(&lower) || distance(&lower, name) <= MAX_DISTANCE)
+            *ours && (name.starts_with(&lower) || strsim::levenshtein(&lower, name) <= MAX_DISTANCE)
         })
         .map(|(name, _)| *name)
         .collect();
@@ -161,23 +161,6 @@ pub(crate) fn unknown_command(words: &[OsString]) -> Failure {
         message += &format!("\nDid you mean this?\n\t{}\n\n", similar.join("\n\t"));
     }
     Failure::new(ExitKind::Error, message + "Run 'kvctl --help' for usage.")
-}
-
-/// The Levenshtein distance of two words, computed one table row at a time.
-fn distance(from: &str, to: &str) -> usize {
-    let to: Vec<char> = to.chars().collect();
-    let mut row: Vec<usize> = (0..=to.len()).collect();
-
-    for (line, letter) in from.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = line + 1;
-        for (column, other) in to.iter().enumerate() {
-            let replaced = diagonal + usize::from(letter != *other);
-            diagonal = row[column + 1];
-            row[column + 1] = replaced.min(diagonal + 1).min(row[column] + 1);
-        }
-    }
-    row[to.len()]
 }
 
 #[cfg(test)]
@@ -233,14 +216,5 @@ mod tests {
             unknown_command(&["zzzzzz".into()]).message(),
             "unknown command \"zzzzzz\" for \"kvctl\"\nRun 'kvctl --help' for usage."
         );
-    }
-
-    #[test]
-    fn the_distance_counts_letters() {
-        for (from, to, letters) in
-            [("", "get", 3), ("geet", "get", 1), ("putt", "auth", 2), ("get", "get", 0)]
-        {
-            assert_eq!(distance(from, to), letters);
-        }
     }
 }
