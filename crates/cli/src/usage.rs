@@ -168,7 +168,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::args::Args;
+    use crate::args::{Args, Command};
 
     fn described(line: &[&str]) -> String {
         let raw: Vec<OsString> = line.iter().map(Into::into).collect();
@@ -204,6 +204,13 @@ mod tests {
         for word in ["d", "e", "m", "com", "l", "zzz", ""] {
             assert_eq!(complete_command(OsStr::new(word)), None, "{word}");
         }
+    }
+
+    #[test]
+    fn set_and_delete_are_aliases() {
+        let command = |name| Args::parse_from(["kvctl", name, "key"]).command;
+        assert!(matches!(command("set"), Some(Command::Put(_))));
+        assert!(matches!(command("delete"), Some(Command::Del(_))));
     }
 
     #[test]

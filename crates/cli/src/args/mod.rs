@@ -138,10 +138,12 @@ pub(crate) struct GlobalFlags {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Puts a key; the value is read from standard input if omitted.
+    #[command(visible_alias = "set")]
     Put(PutArgs),
     /// Gets a key or a range of keys.
     Get(GetArgs),
     /// Deletes a key or a range of keys.
+    #[command(visible_alias = "delete")]
     Del(DelArgs),
     /// Lists one level of the key tree.
     Ls(LsArgs),
