@@ -8,10 +8,10 @@ use aws_lc_rs::digest::{Context, SHA256};
 use balsa_kv_statemachine::backup::{BackupError, BackupReplay};
 use balsa_kv_statemachine::codec::standby::{read_leases, read_revision};
 use balsa_proto::balsa::standby::v1::{Generation, Halt, Segment, SnapshotManifest};
-use tempfile::NamedTempFile;
 
 use crate::archive::{Archive, Next, SegmentReader, history_ends, too_early};
 use crate::error::Error;
+use crate::partial_file::{PartialFile, directory_of};
 use crate::time::Timestamp;
 
 /// What is added to the revision when a store goes back in time, as Kubernetes recommends. Clients
@@ -79,9 +79,9 @@ impl Archive {
     /// [`Error::Rejected`] without a snapshot, [`Error::Broken`], [`Error::Storage`], [`Error::File`].
     pub async fn download(&self, path: &Path, progress: &mut dyn FnMut(f64)) -> Result<u64, Error> {
         let (snapshot, _) = self.plan(RestorePoint::Latest, None).await?;
-        let file = temporary_beside(path)?;
+        let file = PartialFile::create(path).map_err(Error::file(path))?;
         self.download_to(&snapshot, file.as_file(), path, progress).await?;
-        publish(file, path)?;
+        file.persist().map_err(Error::file(path))?;
         Ok(snapshot.segment)
     }
 
@@ -100,6 +100,7 @@ impl Archive {
         progress: &mut dyn FnMut(f64),
     ) -> Result<RestoreReport, Error> {
         let (snapshot, last) = self.plan(request.point, request.snapshot).await?;
+        let file = PartialFile::create(path).map_err(Error::file(path))?;
 
         // These files have no names, so they are gone however the process ends.
         let scratch = || tempfile::tempfile_in(directory_of(path)).map_err(Error::file(path));
@@ -136,11 +137,10 @@ impl Archive {
             earlier_history: earlier.map(|range| range.snapshot),
         };
 
-        let file = temporary_beside(path)?;
         let bump = new_revision.abs_diff(revision);
         replay.write(&mut BufWriter::new(file.as_file()), bump).map_err(replay_error(path))?;
         append_sha256(file.as_file()).map_err(Error::file(path))?;
-        publish(file, path)?;
+        file.persist().map_err(Error::file(path))?;
         Ok(report)
     }
 
@@ -350,14 +350,6 @@ fn replay_error(path: &Path) -> impl Fn(BackupError) -> Error {
     }
 }
 
-fn directory_of(path: &Path) -> &Path {
-    path.parent().filter(|directory| *directory != Path::new("")).unwrap_or(Path::new("."))
-}
-
-fn temporary_beside(path: &Path) -> Result<NamedTempFile, Error> {
-    NamedTempFile::with_suffix_in(".part", directory_of(path)).map_err(Error::file(path))
-}
-
 fn append_sha256(mut file: &File) -> io::Result<()> {
     file.rewind()?;
     let mut hash = Context::new(&SHA256);
@@ -368,13 +360,4 @@ fn append_sha256(mut file: &File) -> io::Result<()> {
             bytes => hash.update(&buffer[..bytes]),
         }
     }
-}
-
-fn publish(file: NamedTempFile, path: &Path) -> Result<(), Error> {
-    let publish = || {
-        file.as_file().sync_all()?;
-        file.persist(path)?;
-        File::open(directory_of(path))?.sync_all()
-    };
-    publish().map_err(Error::file(path))
 }

@@ -1,13 +1,11 @@
 //! `snapshot save`: saves a backup of one member to a file.
 
 use std::ffi::OsString;
-use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
 use balsa_proto::etcdserverpb::SnapshotRequest;
-use balsa_standby::SnapshotHash;
-use tempfile::NamedTempFile;
+use balsa_standby::{PartialFile, SnapshotHash};
 use tokio::time::{Instant, timeout};
 
 use super::{bad_arguments, print_help};
@@ -71,11 +69,7 @@ async fn save(settings: &Settings, path: &Path) -> Result<String, Failure> {
     let failed = |error: io::Error| {
         Failure::new(ExitKind::Error, format!("could not write {}: {error}", path.display()))
     };
-    let directory =
-        path.parent().filter(|directory| *directory != Path::new("")).unwrap_or(Path::new("."));
-    // The name is random, since another save to the same path may be running. Only the owner can
-    // read the file.
-    let mut file = NamedTempFile::with_suffix_in(".part", directory).map_err(failed)?;
+    let file = PartialFile::create(path).map_err(failed)?;
 
     let deadline = Instant::now() + settings.command_timeout;
     let connection = Servers::new(settings, &settings.endpoints)?.connect(deadline).await?;
@@ -84,7 +78,7 @@ async fn save(settings: &Settings, path: &Path) -> Result<String, Failure> {
     let mut hash = SnapshotHash::default();
     let mut version = String::new();
     while let Some(chunk) = chunks.message().await? {
-        file.write_all(&chunk.blob).map_err(failed)?;
+        file.as_file().write_all(&chunk.blob).map_err(failed)?;
         hash.update(&chunk.blob);
         version = chunk.version;
     }
@@ -93,8 +87,6 @@ async fn save(settings: &Settings, path: &Path) -> Result<String, Failure> {
         return Err(Failure::new(ExitKind::Error, "the snapshot does not match its SHA-256"));
     }
 
-    file.as_file().sync_all().map_err(failed)?;
-    file.persist(path).map_err(|error| failed(error.error))?;
-    File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
+    file.persist().map_err(failed)?;
     Ok(version)
 }

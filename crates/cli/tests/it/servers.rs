@@ -1,6 +1,6 @@
 //! Tests `kvctl` against faulty servers, with real sockets and processes.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixListener;
@@ -12,7 +12,7 @@ use std::thread;
 use balsa_testkit::binaries::kvctl;
 use balsa_testkit::ports;
 use balsa_testkit::process::Cluster;
-use balsa_testkit::process::cli::{Running, run, with_sufficient_timeout};
+use balsa_testkit::process::cli::{Running, Signal, run, with_sufficient_timeout};
 use balsa_testkit::wait::until_blocking;
 
 const TIMED_OUT: &str = "Error: context deadline exceeded\n";
@@ -100,6 +100,31 @@ fn silent_servers_are_queried_in_parallel() {
 
     let errors = fail(&endpoints, "endpoint status --command-timeout 50ms", 1);
     assert_eq!(errors.matches("Failed to get the status of endpoint ").count(), servers.len());
+}
+
+#[tokio::test]
+async fn a_save_replaces_the_file_of_an_interrupted_one() {
+    let silent = SilentServer::start();
+    let cluster = Cluster::start(1, &[]).await;
+    let endpoint = &cluster.endpoints()[0];
+    let directory = tempfile::tempdir().expect("create temp dir");
+    let save = format!("snapshot save {}/db", directory.path().display());
+    let files = || -> Vec<_> {
+        let entries = fs::read_dir(&directory).expect("list the directory");
+        entries.map(|entry| entry.expect("read an entry").file_name()).collect()
+    };
+
+    // A save creates its file before it connects.
+    let mut interrupted = Running::start(&kvctl(), &silent.endpoint, &save);
+    let _connection = silent.accept();
+    assert!(fail(endpoint, &save, 5).contains("another process is writing"));
+    interrupted.stop(Signal::TERM);
+    assert_eq!(files(), ["db.part"]);
+
+    run(endpoint, &save);
+    assert_eq!(files(), ["db"]);
+    fail(&silent.endpoint, &format!("{save} --command-timeout 50ms"), 5);
+    assert_eq!(files(), ["db"]);
 }
 
 /// The length of the HTTP/2 connection preface, in bytes.
