@@ -1,8 +1,7 @@
-//! Terminal I/O: stdout, stderr, password prompts and a progress bar.
+//! Terminal I/O: stdout, stderr and password prompts.
 
 use std::fmt::Display;
 use std::io::{IsTerminal, Write};
-use std::time::{Duration, Instant};
 
 use crate::failure::{ExitKind, Failure};
 
@@ -60,43 +59,4 @@ pub(crate) fn read_password_line() -> Result<String, Failure> {
 fn password_failure(why: impl Display) -> Failure {
     Failure::new(ExitKind::BadArguments, format!("failed to ask password: {why}"))
         .with_hint("the password can also be given as name:password")
-}
-
-/// The interval at which a progress bar is drawn.
-const DRAW_INTERVAL: Duration = Duration::from_millis(500);
-
-/// The width of a progress bar.
-const BAR_WIDTH: usize = 40;
-
-/// A progress bar on stderr. It is shown only on a terminal, and erased on drop.
-pub(crate) struct ProgressBar {
-    drawn: Option<Instant>,
-}
-
-impl ProgressBar {
-    /// Creates a bar, without drawing it yet.
-    pub(crate) fn new() -> ProgressBar {
-        ProgressBar { drawn: None }
-    }
-
-    /// Draws the completed fraction, from 0 to 1.
-    pub(crate) fn show(&mut self, fraction: f64) {
-        let is_recent = self.drawn.is_some_and(|drawn| drawn.elapsed() < DRAW_INTERVAL);
-        if is_recent || !std::io::stderr().is_terminal() {
-            return;
-        }
-        self.drawn = Some(Instant::now());
-        let done = "=".repeat((fraction * BAR_WIDTH as f64) as usize);
-        // There is nowhere to report an error.
-        let _ = write!(std::io::stderr(), "\r[{done:BAR_WIDTH$}] {:3.0}%", fraction * 100.0);
-    }
-}
-
-impl Drop for ProgressBar {
-    fn drop(&mut self) {
-        if self.drawn.is_some() {
-            // The brackets, the space and the percentage take 7 columns.
-            let _ = write!(std::io::stderr(), "\r{:width$}\r", "", width = BAR_WIDTH + 7);
-        }
-    }
 }

@@ -90,7 +90,7 @@ impl From<StorageError> for ExportError {
 /// any of its entries may have been acknowledged.
 ///
 /// A copy of the state is temporarily kept next to `file`, or without the feature `rocksdb` in
-/// memory.
+/// memory. `progress` gets the fraction of the file that has been written, from 0 to 1.
 ///
 /// # Errors
 ///
@@ -101,10 +101,11 @@ pub fn export(
     member: StoppedMember,
     file: &Path,
     last: Option<Index>,
+    progress: &mut dyn FnMut(f64),
 ) -> Result<ExportReport, ExportError> {
     let is_store = check_application(member.data_dir(), member.cluster()?)?;
     let output = Output::new(member.data_dir(), file, is_store)?;
-    member.with_history(|history| output.write(history, last))
+    member.with_history(|history| output.write(history, last, progress))
 }
 
 /// Like [`export`], for a directory that may be damaged, or a copy of a running member. Writes the
@@ -118,6 +119,7 @@ pub fn rescue(
     data_dir: impl Into<DataDir>,
     file: &Path,
     last: Option<Index>,
+    progress: &mut dyn FnMut(f64),
 ) -> Result<ExportReport, ExportError> {
     let data_dir = data_dir.into();
     let mut rescue = Rescue::open(&data_dir)?;
@@ -145,7 +147,7 @@ pub fn rescue(
     let mut best = None;
     for history in rescue.take_histories() {
         let (end, is_complete) = *best.get_or_insert((history.last().index, history.is_complete()));
-        match output.write(history, last) {
+        match output.write(history, last, progress) {
             Ok(report) => {
                 let omitted_entries = end.0.saturating_sub(report.index.0);
                 return Ok(ExportReport { omitted_entries, is_complete, damage, ..report });
@@ -185,7 +187,12 @@ impl Output<'_> {
     }
 
     /// Writes the backup of a history up to `last`. A failed attempt leaves nothing behind.
-    fn write(&self, history: History, last: Option<Index>) -> Result<ExportReport, ExportError> {
+    fn write(
+        &self,
+        history: History,
+        last: Option<Index>,
+        progress: &mut dyn FnMut(f64),
+    ) -> Result<ExportReport, ExportError> {
         let index = last.unwrap_or(history.last().index);
         let unconfirmed_entries = index.0.saturating_sub(history.committed().0);
         let omitted_entries = history.last().index.0.saturating_sub(index.0);
@@ -210,7 +217,7 @@ impl Output<'_> {
         }
 
         let unfinished = attempt.0.join("backup");
-        write_backup(view.clone(), &unfinished).map_err(|error| match error {
+        write_backup(view.clone(), &unfinished, progress).map_err(|error| match error {
             BackupError::Storage(error) => error.into(),
             error => unwritable(io::Error::other(error)),
         })?;
@@ -296,26 +303,41 @@ fn output_dir(data_dir: &DataDir, file: &Path) -> io::Result<PathBuf> {
 }
 
 /// Durably writes a database and its SHA-256 to a new file that only its owner can read.
-fn write_backup(view: KvView, path: &Path) -> Result<(), BackupError> {
+fn write_backup(
+    view: KvView,
+    path: &Path,
+    progress: &mut dyn FnMut(f64),
+) -> Result<(), BackupError> {
     let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-    let mut out = BufWriter::new(HashedFile { file, hash: digest::Context::new(&SHA256) });
-    Exporter::measure(view)?.write(&mut out)?;
+    let exporter = Exporter::measure(view)?;
+    let mut written_bytes = 0;
+    let on_write = &mut |bytes| {
+        written_bytes += bytes;
+        progress(written_bytes as f64 / exporter.size_bytes() as f64);
+    };
 
-    let HashedFile { mut file, hash } = out.into_inner().map_err(io::Error::from)?;
+    let mut out =
+        BufWriter::new(HashedFile { file, hash: digest::Context::new(&SHA256), on_write });
+    exporter.write(&mut out)?;
+
+    let HashedFile { mut file, hash, .. } = out.into_inner().map_err(io::Error::from)?;
     file.write_all(hash.finish().as_ref())?;
     Ok(file.sync_all()?)
 }
 
 /// A file, and the hash of what was written to it.
-struct HashedFile {
+struct HashedFile<'a> {
     file: File,
     hash: digest::Context,
+    /// Gets the length of each write.
+    on_write: &'a mut dyn FnMut(usize),
 }
 
-impl Write for HashedFile {
+impl Write for HashedFile<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.file.write(bytes)?;
         self.hash.update(&bytes[..written]);
+        (self.on_write)(written);
         Ok(written)
     }
 

@@ -111,6 +111,8 @@ impl NodeBuilder {
     /// If `revision_bump` is not 0, it is added to the revision, and all history is compacted. Use
     /// that if clients may have seen later revisions than the backup has.
     ///
+    /// `progress` gets the fraction of the backup that has been read, from 0 to 1.
+    ///
     /// The data directory's subdirectory `member` must be missing or empty. If the restore fails or
     /// is interrupted after it has started writing, no node starts on that directory until a restore
     /// has succeeded there.
@@ -123,9 +125,10 @@ impl NodeBuilder {
         self,
         source: &RestoreSource,
         revision_bump: u64,
+        progress: &mut dyn FnMut(f64),
     ) -> Result<RestoreReport, RestoreError> {
         let backup = source.open(self.names)?;
-        self.restore_as(backup, ClusterRole::Primary { revision_bump })
+        self.restore_as(backup, ClusterRole::Primary { revision_bump }, progress)
     }
 
     /// Like [`NodeBuilder::restore`], but the new cluster is a [standby](crate::standby).
@@ -134,22 +137,32 @@ impl NodeBuilder {
     ///
     /// Those of [`NodeBuilder::restore`]. The source must have a SHA-256, by which the standby
     /// finds its place in an archive.
-    pub fn restore_standby(self, source: &RestoreSource) -> Result<RestoreReport, RestoreError> {
+    pub fn restore_standby(
+        self,
+        source: &RestoreSource,
+        progress: &mut dyn FnMut(f64),
+    ) -> Result<RestoreReport, RestoreError> {
         let backup = source.open(self.names)?;
         let why = "a standby needs a snapshot with its SHA-256, from `kvctl backup download`";
         let checked = backup.checked.as_ref().ok_or_else(|| unusable(&backup.path, why))?;
         let (_, hash) = checked.trailer().map_err(|error| unusable(&backup.path, error))?;
-        self.restore_as(backup, ClusterRole::Standby { origin: Bytes::copy_from_slice(&hash) })
+        self.restore_as(
+            backup,
+            ClusterRole::Standby { origin: Bytes::copy_from_slice(&hash) },
+            progress,
+        )
     }
 
     fn restore_as(
         self,
         backup: OpenBackup,
         role: ClusterRole,
+        progress: &mut dyn FnMut(f64),
     ) -> Result<RestoreReport, RestoreError> {
         let settings = &self.settings;
         let owner = settings.bootstrap_owner()?;
         let OpenBackup { path, file, checked } = backup;
+        let file = ProgressReader::new(file, progress).map_err(|error| unusable(&path, error))?;
 
         let data_dir = &settings.data_dir;
         let new_root = data_dir.path().filter(|root| is_missing(root));
@@ -357,6 +370,38 @@ fn is_missing(path: &Path) -> bool {
 trait BackupReader: Read + Seek {}
 
 impl<T: Read + Seek> BackupReader for T {}
+
+/// Reports how much of a database has been read. The position would not tell, since the pages are
+/// in any order.
+struct ProgressReader<'a> {
+    file: Box<dyn BackupReader>,
+    read_bytes: u64,
+    total_bytes: u64,
+    progress: &'a mut dyn FnMut(f64),
+}
+
+impl<'a> ProgressReader<'a> {
+    fn new(mut file: Box<dyn BackupReader>, progress: &'a mut dyn FnMut(f64)) -> io::Result<Self> {
+        let total_bytes = file.seek(SeekFrom::End(0))?;
+        file.rewind()?;
+        Ok(ProgressReader { file, read_bytes: 0, total_bytes, progress })
+    }
+}
+
+impl Read for ProgressReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let bytes = self.file.read(buffer)?;
+        self.read_bytes += bytes as u64;
+        (self.progress)((self.read_bytes as f64 / self.total_bytes as f64).min(1.0));
+        Ok(bytes)
+    }
+}
+
+impl Seek for ProgressReader<'_> {
+    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
+        self.file.seek(position)
+    }
+}
 
 struct OpenBackup {
     path: PathBuf,

@@ -30,8 +30,8 @@ async fn a_custom_log_is_recorded_exported_and_restored() {
 
     let member = StoppedMember::open_with(home.path().join("old"), Arc::new(FileLogFactory));
     let file = home.path().join("backup.db");
-    backup::export(member.expect("read the directory"), &file, None).expect("export");
-    custom("new").restore(&RestoreSource::File(file), 0).expect("restore");
+    backup::export(member.expect("read the directory"), &file, None, &mut |_| {}).expect("export");
+    custom("new").restore(&RestoreSource::File(file), 0, &mut |_| {}).expect("restore");
     let node = custom("new").start().await.expect("start the restored node");
     assert!(node.client().get("colour").await.expect("get").is_some());
     node.stop().await.expect("stop the node");

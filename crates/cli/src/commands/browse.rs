@@ -6,6 +6,7 @@
 use std::ffi::OsString;
 
 use balsa_go_syntax::quote;
+use balsa_progress::ProgressBar;
 use balsa_proto::balsa::monitor::v1::{HistoryRequest, ListRequest, SearchRequest, Version};
 use balsa_proto::etcdserverpb::RangeRequest;
 use base64::Engine as _;
@@ -20,7 +21,7 @@ use crate::connection::{Connection, RequestKind, Servers};
 use crate::failure::{Failure, RetryPolicy};
 use crate::print::{Format, format_size, unsupported};
 use crate::settings::Settings;
-use crate::terminal::{self, ProgressBar};
+use crate::terminal;
 
 /// The number of results that one request asks for.
 const PAGE_SIZE: usize = 1000;

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use balsa_go_syntax::quote;
+use balsa_progress::ProgressBar;
 use balsa_proto::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };
@@ -22,7 +23,7 @@ use crate::connection::{RequestKind, Servers, fetch_page, run_request};
 use crate::failure::{ExitKind, Failure};
 use crate::request::get_prefix;
 use crate::settings::Settings;
-use crate::terminal::{self, ProgressBar};
+use crate::terminal;
 
 /// A workload.
 struct Load {

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::Path;
 
+use balsa_progress::ProgressBar;
 use balsa_proto::etcdserverpb::SnapshotRequest;
 use balsa_standby::{PartialFile, SnapshotHash};
 use tokio::time::{Instant, timeout};
@@ -77,10 +78,15 @@ async fn save(settings: &Settings, path: &Path) -> Result<String, Failure> {
 
     let mut hash = SnapshotHash::default();
     let mut version = String::new();
+    let mut bar = ProgressBar::new();
+    let mut received_bytes = 0.0;
     while let Some(chunk) = chunks.message().await? {
         file.as_file().write_all(&chunk.blob).map_err(failed)?;
         hash.update(&chunk.blob);
         version = chunk.version;
+
+        received_bytes += chunk.blob.len() as f64;
+        bar.show(received_bytes / (received_bytes + chunk.remaining_bytes as f64));
     }
 
     if hash.finish().is_none() {

@@ -5,8 +5,8 @@
 mod commands;
 mod differences;
 mod streams;
+mod terminal;
 mod tls;
-mod top;
 
 use std::path::PathBuf;
 

@@ -38,12 +38,12 @@ async fn a_restore_can_be_repeated_wherever_the_power_fails() {
     for operation in 1.. {
         let disk = SimFiles::new(operation);
         disk.crash_at(Some(operation));
-        let is_complete = builder(&disk).restore(&source, 0).is_ok();
+        let is_complete = builder(&disk).restore(&source, 0, &mut |_| {}).is_ok();
 
         let disk = disk.restart(Outage::PowerLoss);
         let identity = DataDir::new(disk.clone()).identify();
         if !is_complete && !matches!(identity, Ok(Some(_))) {
-            let repeated = builder(&disk).restore(&source, 0);
+            let repeated = builder(&disk).restore(&source, 0, &mut |_| {});
             repeated.unwrap_or_else(|error| panic!("operation {operation}: {error}"));
         }
         assert_eq!(colour(&disk).await, Some("green".into()), "operation {operation}");

@@ -189,7 +189,7 @@ impl Standby {
 
         let mut standby = Standby { random, network, disks, running: BTreeMap::new() };
         for member in 0..URLS.len() {
-            standby.builder(member).restore_standby(backup).expect("restore");
+            standby.builder(member).restore_standby(backup, &mut |_| {}).expect("restore");
             standby.restart(member).await;
         }
         standby

@@ -274,7 +274,8 @@ async fn a_backup_is_restored_with_the_state_in_memory() {
     let file = directory.path().join("backup.db");
     std::fs::write(&file, bytes).expect("write file");
 
-    let restored = builder("new").restore(&balsa_node::backup::RestoreSource::File(file), 0);
+    let restored =
+        builder("new").restore(&balsa_node::backup::RestoreSource::File(file), 0, &mut |_| {});
     assert_eq!(restored.expect("restore backup").keys, 1);
     // Only the first start finds the restore marker.
     for _ in 0..2 {
@@ -296,7 +297,10 @@ async fn errors_name_the_library_and_not_the_flags_of_the_binary() {
     assert!(error.ends_with("with `Builder::data_dir`"), "{error}");
 
     let source = balsa_node::backup::RestoreSource::File(directory.path().to_owned());
-    let error = builder().restore(&source, 0).expect_err("a directory is not a backup").to_string();
+    let error = builder()
+        .restore(&source, 0, &mut |_| {})
+        .expect_err("a directory is not a backup")
+        .to_string();
     assert!(error.ends_with("use `RestoreSource::EtcdDataDir`"), "{error}");
 }
 

@@ -212,7 +212,7 @@ pub fn restore(
     let builder =
         builder(machine, &settings).runtime(|runtime| runtime.environment = process.environment());
     let source = RestoreSource::Bytes(backup.file.clone());
-    builder.restore(&source, 0).expect("restore a backup").cluster
+    builder.restore(&source, 0, &mut |_| {}).expect("restore a backup").cluster
 }
 
 fn builder(machine: &Machine, settings: &Settings) -> NodeBuilder {

@@ -2,6 +2,7 @@
 
 mod metrics;
 
+use balsa_progress::ProgressBar;
 use balsa_standby::{
     Archive, PruneReport, Recorder, RecorderSettings, RestorableRange, RestorePoint, RestoreReport,
     RestoreRequest, Timestamp,
@@ -14,7 +15,7 @@ use crate::connection::ClusterConnector;
 use crate::failure::{ExitKind, Failure};
 use crate::print::{Format, format_size, table};
 use crate::settings::Settings;
-use crate::terminal::{self, ProgressBar};
+use crate::terminal;
 
 /// Runs a subcommand.
 ///

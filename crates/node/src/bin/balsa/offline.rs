@@ -6,6 +6,7 @@ use std::path::Path;
 use balsa_node::backup::{self, ExportError, ExportReport};
 use balsa_node::replica::membership::members;
 use balsa_node::replica::offline::{ReplayError, StoppedMember};
+use balsa_progress::ProgressBar;
 use balsa_raft_core::Index;
 use balsa_raft_storage::StorageError;
 use serde_json::{Map, Value, json};
@@ -56,7 +57,11 @@ pub(crate) fn export(line: impl IntoIterator<Item = String>) -> Result<String, F
 
     let last = values.is_given("to-index").then(|| values.number("to-index")).transpose()?;
 
-    match backup::rescue(data_dir(&values)?, Path::new(file), last.map(Index)) {
+    let mut bar = ProgressBar::new();
+    // The state is rebuilt before the first byte is written.
+    bar.show(0.0);
+    let progress = &mut |fraction| bar.show(fraction);
+    match backup::rescue(data_dir(&values)?, Path::new(file), last.map(Index), progress) {
         Ok(report) => Ok(describe_export(file, &report)),
         Err(error @ ExportError::Replay(ReplayError::Entry { index, .. })) => {
             let before = index.prev();

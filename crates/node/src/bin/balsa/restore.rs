@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use balsa_node::backup::{RestoreReport, RestoreSource};
 use balsa_node::cluster::InitialMember;
+use balsa_progress::ProgressBar;
 
 use crate::flags::table::{Flag, Kind, Role, flag, implemented};
 use crate::flags::{
@@ -139,11 +140,15 @@ impl RestoreSettings {
                 cluster.initial_members = self.initial_members;
             });
 
+        let mut bar = ProgressBar::new();
+        let progress = &mut |fraction| bar.show(fraction);
         let restored = if self.is_standby {
-            node.restore_standby(&self.source)
+            node.restore_standby(&self.source, progress)
         } else {
-            node.restore(&self.source, self.revision_bump)
+            node.restore(&self.source, self.revision_bump, progress)
         };
+        drop(bar);
+
         let RestoreReport {
             cluster,
             member,

@@ -1,11 +1,12 @@
-//! Tests `kvctl top` against etcd, and on a terminal.
+//! Tests `kvctl top` against etcd, and the commands that draw on a terminal.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
 
-use balsa_testkit::binaries::kvctl;
+use balsa_testkit::binaries::{balsa, kvctl};
 use balsa_testkit::ports;
+use balsa_testkit::process::Cluster;
 use balsa_testkit::process::cli::Running;
 
 use crate::start_etcd;
@@ -24,20 +25,13 @@ async fn top_reports_that_etcd_has_no_monitor_service() {
     assert_eq!(fields.wait().code(), Some(4), "{}", fields.errors());
 }
 
-/// `top` runs on a terminal that `script` provides.
 #[test]
 fn top_runs_without_a_server_and_restores_the_terminal() {
     let silent_server = ports::address();
     let _listener = TcpListener::bind(silent_server).expect("bind test address");
     let program = env!("CARGO_BIN_EXE_kvctl");
     let line = format!("stty cols 80 rows 24; '{program}' --endpoints {silent_server} top");
-    let mut command = Command::new("script");
-    if cfg!(target_os = "linux") {
-        command.args(["--quiet", "--return", "--command", &line, "/dev/null"]);
-    } else {
-        command.args(["-q", "/dev/null", "sh", "-c", &line]);
-    }
-    command.env("TERM", "xterm");
+    let mut command = on_terminal(&line);
     let mut script =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("spawn script");
     let mut screen = script.stdout.take().expect("piped stdout");
@@ -56,4 +50,38 @@ fn top_runs_without_a_server_and_restores_the_terminal() {
     let opened = drawn.find("\x1b[?1049h");
     let closed = drawn.find("\x1b[?1049l");
     assert!(opened.is_some() && opened < closed, "the screen is not restored: {drawn:?}");
+}
+
+#[tokio::test]
+async fn backups_show_their_progress_only_on_a_terminal() {
+    let etcd = start_etcd().await;
+    let mut cluster = Cluster::start(1, &[]).await;
+    let home = cluster.directory().to_owned();
+    let check = |line: String| {
+        let drawn = on_terminal(&line).current_dir(&home).output().expect("run script");
+        assert!(String::from_utf8_lossy(&drawn.stdout).contains("%\r"), "{line}: {drawn:?}");
+
+        let piped = Command::new("sh").args(["-c", &line]).current_dir(&home).output();
+        let piped = piped.expect("run a shell");
+        assert!(piped.status.success() && piped.stderr.is_empty(), "{line}: {piped:?}");
+    };
+
+    for endpoint in [etcd.endpoints(), cluster.endpoints()].concat() {
+        check(format!("{:?} --endpoints {endpoint} snapshot save db", kvctl()));
+    }
+    cluster.kill_node(0);
+    check(format!("{:?} export db --data-dir n1", balsa()));
+    check(format!("{:?} restore db --data-dir new && rm -r new", balsa()));
+}
+
+/// Runs a shell command on a terminal that `script` provides.
+fn on_terminal(line: &str) -> Command {
+    let mut command = Command::new("script");
+    if cfg!(target_os = "linux") {
+        command.args(["--quiet", "--return", "--command", line, "/dev/null"]);
+    } else {
+        command.args(["-q", "/dev/null", "sh", "-c", line]);
+    }
+    command.env("TERM", "xterm");
+    command
 }
