@@ -1,4 +1,7 @@
 // Is the cluster healthy, and if not, what should the operator do?
+//
+// kvctl applies the same rules in crates/cli/src/health.rs. Both are tested against the cases in
+// tests/health.json, so a new rule needs a case there.
 
 import { type Cause, type Cluster, type Member, int, lagOf, nameOf } from "../api/cluster";
 import { count, duration, latency, plural, size } from "../ui/format";

@@ -8,7 +8,7 @@ use std::fmt::Display;
 use tonic::{Code, ConnectError, Status};
 
 /// Returned by a server that did not process the request.
-const NO_LEADER: &str = "etcdserver: no leader";
+pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
 /// Returned for a put while a member is low on space.
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 /// Returned for a request over the server's size limit.
@@ -155,7 +155,7 @@ impl Failure {
             let failure = Failure::new(ExitKind::Error, status.message());
             return match status.message() {
                 NO_LEADER => failure.with_hint(
-                    "the request was not executed: check that a quorum is up with `kvctl endpoint status` on all members",
+                    "the request was not executed: check that a quorum is up with `kvctl status`",
                 ),
                 NO_SPACE => failure.with_hint(
                     "`kvctl alarm list` shows the member that is low on disk space or over its quota, and its log shows which; delete keys and compact",

@@ -14,6 +14,7 @@ mod args;
 mod commands;
 mod connection;
 mod failure;
+mod health;
 mod print;
 mod request;
 mod settings;

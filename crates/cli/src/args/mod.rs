@@ -189,6 +189,8 @@ pub(crate) enum Command {
     Fence,
     /// Lets a fenced cluster accept writes again.
     Unfence,
+    /// Shows the health of the cluster and of each member; fails if the cluster cannot serve.
+    Status,
     /// Queries each endpoint's health, status or hash.
     Endpoint(EndpointArgs),
     /// Lists and changes the members of the cluster.

@@ -205,7 +205,7 @@ async fn check_health(settings: &Settings, endpoint: &[String]) -> Health {
 
 /// Reads an arbitrary key. "Permission denied" counts as success, since that check also needs a
 /// quorum.
-async fn read(connection: &Connection) -> Result<(), Failure> {
+pub(crate) async fn read(connection: &Connection) -> Result<(), Failure> {
     let request = RangeRequest { key: "health".into(), ..Default::default() };
     match connection.kv().range(request).await.map_err(Failure::from) {
         Err(failure) if failure.message() == "etcdserver: permission denied" => Ok(()),

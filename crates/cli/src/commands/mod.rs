@@ -22,6 +22,7 @@ mod put;
 mod queue;
 mod snapshot;
 mod standby;
+mod status;
 mod top;
 mod txn;
 mod watch;
@@ -78,6 +79,7 @@ pub(crate) fn run(args: Args) -> Result<(), Failure> {
         }
         Some(Command::Fence) => Box::pin(standby::run_fence(globals)),
         Some(Command::Unfence) => Box::pin(standby::run_unfence(globals)),
+        Some(Command::Status) => Box::pin(status::run(globals)),
         Some(Command::Endpoint(args)) => Box::pin(endpoint::run(globals, args)),
         Some(Command::Member(args)) => Box::pin(member::run(globals, args)),
         Some(Command::Auth { command }) => Box::pin(auth::run_auth(globals, command)),
@@ -175,7 +177,7 @@ fn monitor_failure(status: Status) -> Failure {
     match status.code() {
         Code::Unimplemented => {
             Failure::new(ExitKind::Error, "the server is not Balsa, or is an older version")
-                .with_hint("`kvctl endpoint status` shows the state of any server")
+                .with_hint("`kvctl status` shows the state of any server")
         }
         _ => status.into(),
     }

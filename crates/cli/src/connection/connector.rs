@@ -31,21 +31,8 @@ impl Connector for ClusterConnector {
     }
 
     async fn connect(&self, endpoint: &str) -> Result<balsa_standby::Connection, String> {
-        // A member may advertise a URL without TLS, which must not get the password.
-        let Settings { endpoints, tls, user, token, .. } = &self.settings;
-        let is_insecure = |endpoint: &str| endpoint.starts_with("http://");
-        let uses_tls = |endpoint: &String| {
-            endpoint.starts_with("https://") || (tls.is_some() && !is_insecure(endpoint))
-        };
-        if is_insecure(endpoint)
-            && (user.is_some() || token.is_some())
-            && endpoints.iter().all(uses_tls)
-        {
-            return Err("it has no TLS".to_owned());
-        }
-
         let describe = |failure: Failure| failure.message().to_owned();
-        let channel = Target::new(endpoint, &self.settings).map_err(describe)?.connect().await?;
+        let channel = Connection::open(&self.settings, endpoint).await.map_err(describe)?.channel;
 
         let login = Connection::new(&self.settings, channel, false);
         let login = timeout(self.settings.command_timeout, login).await;

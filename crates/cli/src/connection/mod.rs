@@ -49,6 +49,9 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(25);
 /// The backoff before a long-running command reconnects.
 const LONG_RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
+/// The metadata with which a request fails at once on a server that knows no leader.
+const REQUIRE_LEADER: &str = "hasleader";
+
 /// The response to a login when authentication is disabled.
 const NO_AUTH: &str = "etcdserver: authentication is not enabled";
 
@@ -106,14 +109,8 @@ impl Connection {
         channel: Channel,
         require_leader: bool,
     ) -> Result<Connection, Failure> {
-        let mut connection = Connection {
-            channel,
-            metadata: HeaderMap::new(),
-            max_request_bytes: settings.max_request_bytes,
-            max_response_bytes: settings.max_recv_bytes,
-        };
-
-        let token = log_in(settings, connection.clone()).await.map_err(|failure| {
+        let mut connection = Connection::anonymous(settings, channel);
+        connection.log_in(settings).await.map_err(|failure| {
             let retry = match failure.retry {
                 RetryPolicy::Never => RetryPolicy::Never,
                 RetryPolicy::Reads | RetryPolicy::All => RetryPolicy::All,
@@ -121,17 +118,76 @@ impl Connection {
             Failure { exit: ExitKind::BadConnection, retry, ..failure }
         })?;
 
-        if let Some(token) = token {
-            let token = HeaderValue::try_from(token)
-                .map_err(|_| Failure::new(ExitKind::BadArguments, "the token is malformed"))?;
-            connection.metadata.insert("token", token);
-        }
-
         if require_leader {
-            connection.metadata.insert("hasleader", HeaderValue::from_static("true"));
+            connection.metadata.insert(REQUIRE_LEADER, HeaderValue::from_static("true"));
         }
 
         Ok(connection)
+    }
+
+    /// Connects to a given or an advertised endpoint, with one attempt and without a login.
+    ///
+    /// # Errors
+    /// The endpoint is malformed or unreachable, or it would expose the credentials.
+    pub(crate) async fn open(settings: &Settings, endpoint: &str) -> Result<Connection, Failure> {
+        // A member may advertise a URL without TLS, which must not get the password.
+        let Settings { endpoints, tls, user, token, .. } = settings;
+        let is_insecure = |endpoint: &str| endpoint.starts_with("http://");
+        let uses_tls = |endpoint: &String| {
+            endpoint.starts_with("https://") || (tls.is_some() && !is_insecure(endpoint))
+        };
+        if is_insecure(endpoint)
+            && (user.is_some() || token.is_some())
+            && endpoints.iter().all(uses_tls)
+        {
+            return Err(Failure::new(ExitKind::BadConnection, "it has no TLS"));
+        }
+
+        let failed =
+            |why| Failure { retry: RetryPolicy::All, ..Failure::new(ExitKind::Error, why) };
+        let channel = Target::new(endpoint, settings)?.connect().await.map_err(failed)?;
+        Ok(Connection::anonymous(settings, channel))
+    }
+
+    fn anonymous(settings: &Settings, channel: Channel) -> Connection {
+        Connection {
+            channel,
+            metadata: HeaderMap::new(),
+            max_request_bytes: settings.max_request_bytes,
+            max_response_bytes: settings.max_recv_bytes,
+        }
+    }
+
+    async fn log_in(&mut self, settings: &Settings) -> Result<(), Failure> {
+        if let Some(token) = obtain_token(settings, self.clone()).await? {
+            let token = HeaderValue::try_from(token)
+                .map_err(|_| Failure::new(ExitKind::BadArguments, "the token is malformed"))?;
+            self.metadata.insert("token", token);
+        }
+        Ok(())
+    }
+
+    /// Logs in without waiting for an election.
+    ///
+    /// # Errors
+    /// The server knows no leader, or rejects the login.
+    pub(crate) async fn log_in_if_leader_is_known(
+        &mut self,
+        settings: &Settings,
+    ) -> Result<(), Failure> {
+        self.metadata.insert(REQUIRE_LEADER, HeaderValue::from_static("true"));
+        let login = match timeout(settings.dial_timeout, self.log_in(settings)).await {
+            Ok(login) => login,
+            // If the leader had only just failed, the server has noticed that by now.
+            Err(_) => self.log_in(settings).await,
+        };
+        self.metadata.remove(REQUIRE_LEADER);
+        login
+    }
+
+    /// Reuses the login of a connection to another member.
+    pub(crate) fn with_token_of(self, other: &Connection) -> Connection {
+        Connection { metadata: other.metadata.clone(), ..self }
     }
 
     /// A client of the KV service, with the configured limit on response size.
@@ -196,7 +252,10 @@ fn request_stream<T>(first: T) -> (mpsc::Sender<T>, ReceiverStream<T>) {
 }
 
 /// Obtains the token for a new connection, if one is needed.
-async fn log_in(settings: &Settings, connection: Connection) -> Result<Option<String>, Failure> {
+async fn obtain_token(
+    settings: &Settings,
+    connection: Connection,
+) -> Result<Option<String>, Failure> {
     let user = settings.user.clone().filter(|(_, password)| !password.is_empty());
     let (Some((name, password)), None) = (user, &settings.token) else {
         return Ok(settings.token.clone());
@@ -268,7 +327,7 @@ fn timed_out(server: &str, kind: RequestKind) -> Failure {
     };
 
     Failure::deadline().with_hint(format_args!(
-        "{server} accepted the request but did not respond in time{outcome}. `kvctl endpoint status` \
+        "{server} accepted the request but did not respond in time{outcome}. `kvctl status` \
          shows whether there is a leader; --command-timeout allows more time"
     ))
 }

@@ -4,6 +4,8 @@
 
 mod commands;
 mod differences;
+#[path = "../it/status.rs"]
+mod status;
 mod streams;
 mod terminal;
 mod tls;
@@ -18,6 +20,10 @@ fn clients() -> [PathBuf; 2] {
     [etcd::tools().join("etcdctl"), binaries::kvctl()]
 }
 
+fn server() -> PathBuf {
+    etcd::tools().join("etcd")
+}
+
 /// A single etcd node with the default identity, so that its ids are the same in every run.
 fn unstarted_etcd() -> Cluster {
     let flags = [
@@ -28,7 +34,7 @@ fn unstarted_etcd() -> Cluster {
         "--unsafe-no-fsync",
         "--bcrypt-cost=4",
     ];
-    Cluster::unstarted_on(&etcd::tools().join("etcd"), 1, &flags, &[])
+    Cluster::unstarted_on(&server(), 1, &flags, &[])
 }
 
 async fn start_etcd() -> Cluster {

@@ -2,4 +2,7 @@
 //! with etcd's client.
 
 mod servers;
+mod status;
 mod streams;
+
+use balsa_testkit::binaries::balsa as server;

@@ -25,6 +25,7 @@ use super::process::ShutdownSignals;
 use crate::args::{GlobalFlags, TopArgs};
 use crate::connection::{RequestKind, Servers};
 use crate::failure::{ExitKind, Failure, RetryPolicy};
+use crate::health::role_name;
 use crate::print::{Format, unsupported};
 use crate::settings::Settings;
 use crate::terminal;
@@ -303,7 +304,7 @@ fn member_to_json(member: &MemberView) -> Value {
 
     let status = match &member.status {
         Ok(status) => json!({
-            "role": view::role(status.role),
+            "role": role_name(status.role),
             "term": status.term,
             "revision": status.revision,
             "lag": status.lag,

@@ -7,6 +7,8 @@ use balsa_proto::balsa::monitor::v1::{
     ClientLoad, Durations, Member, MemberStatus, MembersResponse, Prefix, PrefixesResponse,
 };
 
+use crate::health;
+
 /// Remembers the last status of each member.
 #[derive(Default)]
 pub(crate) struct Rates {
@@ -17,7 +19,8 @@ pub(crate) struct Rates {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Cluster {
     pub id: u64,
-    pub is_fenced: bool,
+    /// A sentence for each problem, worst first.
+    pub problems: Vec<String>,
     /// Sorted by member ID.
     pub members: Vec<MemberView>,
 }
@@ -74,18 +77,20 @@ pub(crate) struct Quantiles {
 impl Rates {
     /// Compares a response with the previous ones.
     pub(crate) fn update(&mut self, response: MembersResponse) -> Cluster {
-        let statuses = response.members.iter().filter_map(|member| member.status.as_ref());
-        let leader = statuses.filter(|status| status.role() == Role::Leader);
-        // A deposed leader may not know yet that it has been replaced.
-        let leader = leader.max_by_key(|status| status.term).map(|status| status.commit_index);
-        let members = response.members.into_iter().map(|member| self.member(member, leader));
+        let verdict = health::diagnose(&response, None);
+        let members = response.members.iter().map(|member| {
+            let lag = member.status.as_ref().map(|status| health::lag(status, &response));
+            self.member(member.clone(), verdict.leader.and(lag))
+        });
         let mut members: Vec<MemberView> = members.collect();
         members.sort_by_key(|member| member.id);
         self.earlier.retain(|id, _| members.iter().any(|member| member.id == *id));
-        Cluster { id: response.cluster, is_fenced: response.is_fenced, members }
+
+        let problems = verdict.problems.into_iter().map(|problem| problem.message).collect();
+        Cluster { id: response.cluster, problems, members }
     }
 
-    fn member(&mut self, member: Member, committed: Option<u64>) -> MemberView {
+    fn member(&mut self, member: Member, lag: Option<u64>) -> MemberView {
         let Member { id, name, alarms, status, failure, .. } = member;
         let Some(now) = status else {
             return MemberView { id, name, alarms, status: Err(failure) };
@@ -96,7 +101,7 @@ impl Rates {
             clients: now.clients.clone(),
             term: now.term,
             revision: now.revision,
-            lag: committed.map(|committed| committed.saturating_sub(now.applied_index)),
+            lag,
             keys: now.keys,
             state_bytes: now.state_bytes,
             quota_bytes: now.quota_bytes,

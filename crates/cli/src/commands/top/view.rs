@@ -23,6 +23,7 @@ use ratatui::widgets::{Cell, Row, Table, Widget};
 use super::rates::{
     Activity, Cluster, MemberView, PrefixView, Quantiles, StatusView, space, writes,
 };
+use crate::health::{display_name, role_name};
 use crate::print::format_size;
 
 /// Explains to the user how prefixes are chosen.
@@ -105,7 +106,7 @@ struct Column {
 }
 
 const COLUMNS: [Column; 12] = [
-    Column { title: "ROLE", width: 9, cell: |status| role(status.role).to_owned() },
+    Column { title: "ROLE", width: 9, cell: |status| role_name(status.role).to_owned() },
     Column { title: "LAG", width: 6, cell: |status| or_dash(status.lag, |lag| number(lag as f64)) },
     Column {
         title: "WRITES/s",
@@ -306,21 +307,8 @@ impl View {
 /// The maximum number of prefixes per table in text output.
 const TEXT_PREFIXES: usize = 20;
 
-/// Unresponsive members and alarms.
 fn problems(cluster: &Cluster) -> Vec<Line<'static>> {
-    let mut problems = Vec::new();
-    if cluster.is_fenced {
-        problems.push("the cluster is fenced, and rejects all writes".to_owned());
-    }
-    for member in &cluster.members {
-        if let Err(failure) = &member.status {
-            problems.push(format!("{} is not responding: {failure}", name(member)));
-        }
-        for alarm in &member.alarms {
-            problems.push(format!("{} has an active {alarm} alarm", name(member)));
-        }
-    }
-    problems.into_iter().map(|problem| Line::from(problem).red()).collect()
+    cluster.problems.iter().map(|problem| Line::from(problem.clone()).red()).collect()
 }
 
 /// The maximum number of clients shown.
@@ -423,20 +411,8 @@ fn right(text: String) -> Cell<'static> {
     Cell::from(Line::from(text).right_aligned())
 }
 
-/// The name of a member, or its id before its first start.
-pub(crate) fn name(member: &MemberView) -> String {
-    if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() }
-}
-
-/// The name of a role.
-pub(crate) fn role(role: Role) -> &'static str {
-    match role {
-        Role::Unspecified => "unknown",
-        Role::Follower => "follower",
-        Role::Candidate => "candidate",
-        Role::Leader => "leader",
-        Role::Learner => "learner",
-    }
+fn name(member: &MemberView) -> String {
+    display_name(member.id, &member.name)
 }
 
 fn recent(status: &StatusView, format: impl Fn(&Activity) -> String) -> String {
@@ -544,8 +520,11 @@ mod tests {
             alarms: Vec::new(),
             status,
         };
-        let mut full = member(2, "n2", Ok(follower));
-        full.alarms.push("NOSPACE".to_owned());
+        let full = member(2, "n2", Ok(follower));
+        let problems = vec![
+            "1f is not responding: no response within 1000 ms".to_owned(),
+            "n2 has an active NOSPACE alarm".to_owned(),
+        ];
         let gone = Err("no response within 1000 ms".to_owned());
         let members = vec![member(0x1f, "", gone), full, member(3, "n3", Ok(leader))];
         let prefix =
@@ -571,7 +550,7 @@ mod tests {
             }),
         };
         View {
-            cluster: Some(Cluster { id: 0xabc, is_fenced: false, members }),
+            cluster: Some(Cluster { id: 0xabc, problems, members }),
             prefixes: Some(prefixes),
             depth: 1,
             is_live: true,

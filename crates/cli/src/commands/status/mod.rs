@@ -1,0 +1,104 @@
+//! `status`: shows whether the cluster is [healthy](crate::health), and one row for each member.
+//!
+//! All endpoints are asked at once. A Balsa member responds for its whole cluster, while the members
+//! of [`etcd`] are asked separately. The first [`report`] of a serving cluster is printed, so an
+//! endpoint that is hung or partitioned neither delays nor changes the verdict.
+
+mod etcd;
+mod report;
+
+use std::time::Duration;
+
+use balsa_proto::balsa::monitor::v1::MembersRequest;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::time::{Instant, timeout_at};
+use tonic::Code;
+
+use crate::args::GlobalFlags;
+use crate::connection::{Connection, Servers, is_login_error};
+use crate::failure::{ExitKind, Failure, NO_LEADER, RetryPolicy};
+use crate::print::{Format, unsupported};
+use crate::settings::Settings;
+use crate::terminal;
+use report::Report;
+
+/// How long the other endpoints may take once one has reported that the cluster cannot serve. A
+/// member itself waits one second for its peers.
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
+
+/// Prints the status.
+///
+/// # Errors
+/// The cluster cannot serve, or it rejects the user.
+pub(crate) async fn run(globals: &GlobalFlags) -> Result<(), Failure> {
+    let settings = Settings::resolve(globals)?;
+    let is_json = match settings.output.format {
+        Format::Fields => return Err(unsupported("fields")),
+        Format::Protobuf => return Err(unsupported("protobuf")),
+        format => format == Format::Json,
+    };
+    // Rejects malformed endpoints.
+    Servers::new(&settings, &settings.endpoints)?;
+
+    let report = query_all(&settings).await?;
+    if is_json {
+        terminal::print(format!("{}\n", serde_json::json!(report)).as_bytes())?;
+    } else {
+        terminal::print(report.to_text().as_bytes())?;
+        report.problems.iter().for_each(terminal::print_note);
+    }
+    if report.can_serve { Ok(()) } else { Err(Failure::reported()) }
+}
+
+async fn query_all(settings: &Settings) -> Result<Report, Failure> {
+    let endpoints = &settings.endpoints;
+    let mut queries: FuturesUnordered<_> = (0..endpoints.len())
+        .map(|index| async move { (index, query(settings, &endpoints[index]).await) })
+        .collect();
+
+    let mut deadline = Instant::now() + settings.command_timeout;
+    let mut reports = Vec::new();
+    let mut failures = vec![Failure::deadline(); endpoints.len()];
+    while let Ok(Some((index, outcome))) = timeout_at(deadline, queries.next()).await {
+        match outcome {
+            Ok(report) if report.can_serve => return Ok(report),
+            Ok(report) => {
+                reports.push(report);
+                deadline = deadline.min(Instant::now() + GRACE_PERIOD);
+            }
+            Err(failure) => failures[index] = failure,
+        }
+    }
+
+    if let Some(report) = reports.into_iter().max_by_key(Report::responding) {
+        return Ok(report);
+    }
+    match failures.iter().find(|failure| failure.retry == RetryPolicy::Never) {
+        Some(rejection) => Err(rejection.clone()),
+        None => Ok(Report::without_members(endpoints, &failures)),
+    }
+}
+
+/// The cluster as one endpoint sees it.
+async fn query(settings: &Settings, endpoint: &str) -> Result<Report, Failure> {
+    let mut connection = Connection::open(settings, endpoint).await?;
+    let login = connection.log_in_if_leader_is_known(settings).await;
+    // Without a leader, go on: the server may need no login, or accept the client's certificate.
+    if let Err(failure) = &login
+        && failure.message() != NO_LEADER
+    {
+        return Err(Failure { exit: ExitKind::BadConnection, ..failure.clone() });
+    }
+
+    let report = match connection.monitor().members(MembersRequest {}).await {
+        Ok(cluster) => Ok(Report::new(cluster.get_ref(), None)),
+        Err(status) if status.code() == Code::Unimplemented => {
+            etcd::query(settings, &connection).await
+        }
+        Err(status) => Err(status.into()),
+    };
+    if report.as_ref().is_err_and(|failure| is_login_error(failure.message())) {
+        login?;
+    }
+    report
+}

@@ -1,0 +1,199 @@
+//! What `status` prints, as a table or as JSON.
+
+use balsa_proto::balsa::monitor::v1::member_status::Role;
+use balsa_proto::balsa::monitor::v1::{Member, MemberStatus, MembersResponse};
+use serde::Serialize;
+
+use crate::failure::{Failure, NO_LEADER};
+use crate::health::{self, Verdict};
+use crate::print::format_size;
+
+const MAX_WIDTH: usize = 80;
+const GAP: &str = "  ";
+const HEADINGS: [&str; 6] = ["NAME", "ROLE", "ENDPOINT", "LAG", "SIZE", "PROBLEM"];
+
+/// The steps that narrow a table until it fits: a column, and its minimum width. At 0 the column is
+/// dropped. Names and roles stay whole, since scripts read them.
+const NARROWING: [(&str, usize); 7] = [
+    ("ENDPOINT", 21),
+    ("PROBLEM", 14),
+    ("ENDPOINT", 8),
+    ("ENDPOINT", 0),
+    ("LAG", 0),
+    ("SIZE", 0),
+    ("PROBLEM", 0),
+];
+
+/// The status of a cluster. The fields are those of the JSON.
+#[derive(Serialize)]
+pub(super) struct Report {
+    verdict: &'static str,
+    summary: String,
+    pub can_serve: bool,
+    pub problems: Vec<String>,
+    members: Vec<Row>,
+}
+
+/// A member. `None` means unknown.
+#[derive(Default, Serialize)]
+struct Row {
+    id: Option<String>,
+    name: Option<String>,
+    role: Option<&'static str>,
+    endpoint: Option<String>,
+    lag: Option<u64>,
+    state_bytes: Option<u64>,
+    problems: Vec<&'static str>,
+}
+
+impl Report {
+    /// The arguments are those of [`health::diagnose`].
+    pub(super) fn new(cluster: &MembersResponse, confirmed_leader: Option<u64>) -> Report {
+        let verdict = health::diagnose(cluster, confirmed_leader);
+        let rows = cluster.members.iter().map(|member| Row::new(member, cluster, &verdict));
+        let mut members: Vec<Row> = rows.collect();
+        members.sort_by(|one, other| one.name.cmp(&other.name));
+
+        Report {
+            verdict: verdict.state,
+            can_serve: verdict.can_serve(),
+            summary: verdict.summary,
+            problems: verdict.problems.into_iter().map(|problem| problem.message).collect(),
+            members,
+        }
+    }
+
+    /// A report with a row for each endpoint, if none of them has listed the members.
+    pub(super) fn without_members(endpoints: &[String], failures: &[Failure]) -> Report {
+        let lacks_leader = |failure: &Failure| failure.message() == NO_LEADER;
+        let (verdict, summary) = if failures.iter().any(lacks_leader) {
+            ("No leader", "a login needs one, so only the given endpoints are shown")
+        } else {
+            ("Unreachable", "no endpoint responds")
+        };
+
+        let mut problems = Vec::new();
+        let mut members = Vec::new();
+        for (endpoint, failure) in endpoints.iter().zip(failures) {
+            problems.push(format!("{endpoint}: {}", failure.message()));
+            members.push(Row {
+                endpoint: Some(endpoint.clone()),
+                problems: vec![if lacks_leader(failure) { "no leader" } else { "no response" }],
+                ..Row::default()
+            });
+        }
+        Report { verdict, summary: summary.to_owned(), can_serve: false, problems, members }
+    }
+
+    /// How many members have reported their status.
+    pub(super) fn responding(&self) -> usize {
+        self.members.iter().filter(|row| row.lag.is_some()).count()
+    }
+
+    /// The verdict, and the table of members.
+    pub(super) fn to_text(&self) -> String {
+        let mut rows = vec![HEADINGS.map(str::to_owned)];
+        rows.extend(self.members.iter().map(Row::cells));
+        let widths = column_widths(&rows);
+
+        let mut text = format!("{}: {}\n\n", self.verdict, self.summary);
+        for row in &rows {
+            let cells = row.iter().zip(widths).filter(|(_, width)| *width > 0);
+            let cells: Vec<_> = cells.map(|(cell, width)| fit(cell, width)).collect();
+            text += cells.join(GAP).trim_end();
+            text.push('\n');
+        }
+        text
+    }
+}
+
+impl Row {
+    fn new(member: &Member, cluster: &MembersResponse, verdict: &Verdict) -> Row {
+        let status = member.status.as_ref();
+        let role = match status.map(MemberStatus::role) {
+            _ if verdict.leader == Some(member.id) => Some("leader"),
+            _ if member.is_learner => Some("learner"),
+            Some(Role::Leader) => Some("deposed"),
+            role => role.map(health::role_name),
+        };
+        let labels = verdict.problems.iter().filter_map(|problem| problem.member);
+
+        Row {
+            id: Some(format!("{:x}", member.id)),
+            name: Some(health::display_name(member.id, &member.name)),
+            role,
+            endpoint: member.client_urls.first().cloned(),
+            lag: status.map(|status| health::lag(status, cluster)),
+            state_bytes: status.map(|status| status.state_bytes),
+            problems: labels.filter(|(id, _)| *id == member.id).map(|(_, label)| label).collect(),
+        }
+    }
+
+    fn cells(&self) -> [String; 6] {
+        let address = |url: &str| url.replace("http://", "").replace("https://", "");
+        let cells = [
+            self.name.clone(),
+            self.role.map(str::to_owned),
+            self.endpoint.as_deref().map(address),
+            self.lag.map(|lag| lag.to_string()),
+            self.state_bytes.map(format_size),
+            Some(self.problems.join(", ")),
+        ];
+        cells.map(|cell| cell.as_deref().unwrap_or("-").replace(char::is_control, "?"))
+    }
+}
+
+fn column_widths(rows: &[[String; 6]]) -> [usize; 6] {
+    let widest = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
+    let mut widths = std::array::from_fn(|column| widest(column).unwrap_or(0));
+
+    for (heading, minimum) in NARROWING {
+        let gaps = widths.iter().filter(|width| **width > 0).count() - 1;
+        let excess = (widths.iter().sum::<usize>() + gaps * GAP.len()).saturating_sub(MAX_WIDTH);
+        if excess == 0 {
+            break;
+        }
+        let column = HEADINGS.iter().position(|known| *known == heading);
+        let width = &mut widths[column.expect("each step names a column")];
+        *width -= if minimum == 0 { *width } else { excess.min(width.saturating_sub(minimum)) };
+    }
+    widths
+}
+
+/// Pads or truncates a cell.
+fn fit(cell: &str, width: usize) -> String {
+    if cell.chars().count() <= width {
+        return format!("{cell:width$}");
+    }
+    format!("{cell:.*}...", width - 3)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_fits_and_names_exactly_one_leader() {
+        for length in 4..=63 {
+            let member = |id: u64| Member {
+                id,
+                name: format!("{id:n>length$}"),
+                client_urls: vec![format!("https://kv-{id}.kv.production.svc.cluster.local:2379")],
+                alarms: vec!["NOSPACE".to_owned(), "CORRUPT".to_owned()],
+                status: Some(MemberStatus {
+                    role: Role::Leader.into(),
+                    term: id,
+                    ..Default::default()
+                }),
+                ..Member::default()
+            };
+            let members = vec![member(2), member(1)];
+            let cluster = MembersResponse { members, ..MembersResponse::default() };
+            let text = Report::new(&cluster, None).to_text();
+
+            assert!(text.lines().all(|line| line.len() <= 80), "{text}");
+            assert!(text.contains(&format!("\n{}  leader", member(2).name)), "{text}");
+            assert_eq!(text.matches("leader").count(), 1, "{text}");
+        }
+    }
+}
