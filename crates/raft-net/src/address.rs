@@ -1,7 +1,10 @@
 //! The address of a peer.
 
 use std::fmt;
+use std::net::Ipv6Addr;
 use std::str::FromStr;
+
+use crate::endpoint::{Address, EndpointParts};
 
 /// Host and port of a peer, or the path of its socket. Written as `host:port`, `http://host:port`
 /// or `unix://path`, and with TLS as `https://host:port` or `unixs://path`. The host is a name, an
@@ -10,12 +13,6 @@ use std::str::FromStr;
 pub struct PeerAddress {
     pub(crate) address: Address,
     is_tls: bool,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Address {
-    Tcp { host: String, port: u16 },
-    Unix(String),
 }
 
 /// An invalid address, with the reason.
@@ -49,45 +46,18 @@ impl FromStr for PeerAddress {
 
     fn from_str(text: &str) -> Result<PeerAddress, InvalidAddress> {
         let invalid = |why| InvalidAddress { text: text.to_owned(), why };
-        let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
-        let is_tls = matches!(scheme, "https" | "unixs");
-        let rest = match scheme {
-            "http" | "https" => rest.strip_suffix('/').unwrap_or(rest),
-            "unix" | "unixs" if rest.is_empty() => return Err(invalid("the path is missing")),
-            "unix" | "unixs" => {
-                return Ok(PeerAddress { address: Address::Unix(rest.to_owned()), is_tls });
-            }
-            _ => return Err(invalid("the scheme must be http, https, unix or unixs")),
-        };
+        let parts = EndpointParts::split(text).map_err(invalid)?;
+        let address = parts.address(None).map_err(invalid)?;
 
-        let (host, port) = rest.rsplit_once(':').ok_or_else(|| invalid("the port is missing"))?;
-        let port = port.parse().map_err(|_| invalid("the port is not a number up to 65535"))?;
-        check_host(host).map_err(invalid)?;
-        Ok(PeerAddress { address: Address::Tcp { host: host.to_owned(), port }, is_tls })
+        // All members must be able to dial it, which also rules out the zone of an IPv6 address.
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
+        if !parts.host.chars().all(is_plain) && address.host().parse::<Ipv6Addr>().is_err() {
+            return Err(invalid(
+                "a host name has only letters, digits, dots, hyphens and underscores",
+            ));
+        }
+        Ok(PeerAddress { address, is_tls: parts.uses_tls == Some(true) })
     }
-}
-
-fn check_host(host: &str) -> Result<(), &'static str> {
-    let in_brackets = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
-    if let Some(address) = in_brackets {
-        return match address.parse::<std::net::Ipv6Addr>() {
-            Ok(_) => Ok(()),
-            Err(_) => Err("the brackets contain no IPv6 address"),
-        };
-    }
-
-    if host.is_empty() {
-        return Err("the host is missing");
-    }
-    if host.contains(':') {
-        return Err("an IPv6 address needs brackets");
-    }
-    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-    if !host.chars().all(plain) {
-        return Err("a host name has only letters, digits, dots, hyphens and underscores");
-    }
-
-    Ok(())
 }
 
 impl From<std::net::SocketAddr> for PeerAddress {
@@ -135,14 +105,15 @@ mod tests {
         for (text, why) in [
             ("ftp://a:1", "scheme"),
             ("a", "port is missing"),
-            ("a:x", "not a number"),
-            ("a:70000", "not a number"),
+            ("a:x", "must be a number"),
+            ("a:70000", "must be a number"),
             ("unix://", "path is missing"),
             (":1", "host is missing"),
             ("::1:2380", "brackets"),
             ("[x]:2380", "no IPv6"),
-            ("a/b:1", "only letters"),
-            ("http://a:1/path", "not a number"),
+            ("a*b:1", "only letters"),
+            ("http://a:1/path", "a path"),
+            ("u@a:1", "a user"),
         ] {
             let error = text.parse::<PeerAddress>().expect_err(text);
             assert!(error.to_string().contains(why), "{error}");

@@ -51,6 +51,7 @@ mod backoff;
 #[cfg(feature = "tokio")]
 mod client;
 pub mod codec;
+pub mod endpoint;
 mod frame;
 #[cfg(feature = "grpc")]
 pub mod grpc;

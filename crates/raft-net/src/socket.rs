@@ -15,15 +15,6 @@ use tokio_util::either::Either;
 /// A connected socket.
 pub type Socket = Either<TcpStream, UnixStream>;
 
-/// The host that the certificate of a server on a Unix socket must have. As in etcd, a path of the
-/// form `host:port` names it. Otherwise it is `localhost`.
-// Shared with Balsa's other crates, and not part of the API.
-#[doc(hidden)]
-pub fn host_of_unix_socket(path: &str) -> &str {
-    let file = path.rsplit('/').next().unwrap_or(path);
-    file.rsplit_once(':').map_or("localhost", |(host, _port)| host)
-}
-
 /// An address to listen on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListenAddress {

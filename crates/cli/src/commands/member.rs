@@ -8,6 +8,7 @@ use balsa_proto::etcdserverpb::{
     MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
     MemberUpdateRequest, MemberUpdateResponse,
 };
+use balsa_raft_net::endpoint::EndpointParts;
 use prost::Message;
 use tonic::{Code, Status};
 
@@ -169,21 +170,11 @@ fn parse_urls(urls: &str) -> Result<Vec<String>, Failure> {
 fn check_url(url: &str) -> Result<(), Failure> {
     let url = url.trim();
     let wrong = |why: &str| Err(Failure::new(ExitKind::Error, format!("{why}: {url}")));
-    let rest = match url.split_once("://") {
-        Some(("http" | "https", rest)) => rest,
-        Some(("unix" | "unixs", _)) => return Ok(()),
-        _ => return wrong("URL scheme must be http, https, unix, or unixs"),
-    };
-
-    let (address, path) = rest.find('/').map_or((rest, ""), |at| rest.split_at(at));
-    if !address.contains(':') {
-        return wrong("URL address does not have the form \"host:port\"");
+    match EndpointParts::split_url(url) {
+        Ok(parts) if parts.path.starts_with('/') => wrong("URL must not contain a path"),
+        Ok(_) => Ok(()),
+        Err(why) => wrong(why),
     }
-    if !path.is_empty() {
-        return wrong("URL must not contain a path");
-    }
-
-    Ok(())
 }
 
 /// The server's error, with a hint if there is one.

@@ -7,7 +7,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use balsa_proto::Channel;
-use balsa_raft_net::socket::{Socket, host_of_unix_socket};
+use balsa_raft_net::endpoint::{Address, EndpointParts, http_port};
+use balsa_raft_net::socket::Socket;
 use balsa_raft_net::tls::{Tls, explain};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
@@ -23,17 +24,6 @@ use crate::settings::{Settings, TlsFlags};
 /// Servers close an idle connection that is pinged more often than every five seconds. etcdctl has
 /// the same minimum: grpc-go raises its default of two seconds to ten.
 const MIN_PING_INTERVAL: Duration = Duration::from_secs(10);
-
-/// The default ports of an endpoint.
-const HTTP_PORT: u16 = 80;
-const HTTPS_PORT: u16 = 443;
-
-/// The address of a server.
-#[derive(Clone, Debug)]
-enum Address {
-    Tcp(String, u16),
-    Unix(String),
-}
 
 /// A parsed endpoint.
 #[derive(Clone, Debug)]
@@ -53,34 +43,30 @@ impl Target {
     /// # Errors
     /// The endpoint is malformed.
     pub(crate) fn new(name: &str, settings: &Settings) -> Result<Target, Failure> {
-        let (scheme, address) = name.split_once("://").unwrap_or(("", name));
         let malformed = |reason: &str| {
             Failure::new(ExitKind::BadArguments, format!("invalid endpoint {name}: {reason}"))
                 .with_hint("endpoints look like 127.0.0.1:2379, https://host:2379 or unix:///path")
         };
 
-        let tls = match scheme {
-            "http" => None,
-            "https" | "unixs" if settings.tls.is_none() => {
+        // As in etcdctl, a user and a path are ignored.
+        let parts = EndpointParts::split(name).map_err(malformed)?;
+        let parts = EndpointParts { user: None, path: "", ..parts };
+
+        let tls = match parts.uses_tls {
+            Some(false) if parts.socket.is_none() => None,
+            Some(true) if settings.tls.is_none() => {
                 TlsFlags { is_required: true, ..TlsFlags::default() }.load()?
             }
-            "" | "https" | "unix" | "unixs" => settings.tls.clone(),
-            _ => return Err(malformed("the scheme must be http, https, unix or unixs")),
+            _ => settings.tls.clone(),
         };
-
         let is_tls = tls.is_some();
-        let target = |endpoint: Endpoint, address| Target {
-            name: name.to_owned(),
-            endpoint: endpoint
-                .http2_keep_alive_interval(settings.keepalive_time.max(MIN_PING_INTERVAL))
-                .keep_alive_timeout(settings.keepalive_timeout),
-            address,
-            tls,
-            dial_timeout: settings.dial_timeout,
-        };
+        let address = parts.address(Some(http_port(is_tls))).map_err(malformed)?;
 
-        let is_unix = scheme.starts_with("unix");
-        let authority = if is_unix { "localhost" } else { address };
+        let authority = match &address {
+            Address::Tcp { host, port } if parts.port.is_some() => format!("{host}:{port}"),
+            Address::Tcp { host, .. } => host.clone(),
+            Address::Unix(_) => "localhost".to_owned(),
+        };
         // With `https`, tonic would run a second TLS handshake. The server sees only the origin.
         let endpoint = Endpoint::from_shared(format!("http://{authority}"));
         let mut endpoint = endpoint.map_err(|error| malformed(&root_cause(&error)))?;
@@ -88,28 +74,15 @@ impl Target {
             endpoint = endpoint.origin(origin);
         }
 
-        if is_unix {
-            return Ok(target(endpoint, Address::Unix(address.to_owned())));
-        }
-
-        let uri = endpoint.uri();
-        let host = uri.host().filter(|host| !host.is_empty());
-        let host = host.ok_or_else(|| malformed("missing host"))?;
-
-        // `port_u16` returns `None` for a malformed port too.
-        let rest = uri.authority().map_or("", |authority| authority.as_str());
-        let rest = rest.rsplit_once('@').map_or(rest, |(_, address)| address);
-        let port = match rest.strip_prefix(host).unwrap_or_default() {
-            "" if is_tls => HTTPS_PORT,
-            "" => HTTP_PORT,
-            _ => {
-                uri.port_u16().ok_or_else(|| malformed("the port must be a number up to 65535"))?
-            }
-        };
-
-        // Brackets are part of the URL, not of an IPv6 address.
-        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        Ok(target(endpoint, Address::Tcp(host, port)))
+        Ok(Target {
+            name: name.to_owned(),
+            endpoint: endpoint
+                .http2_keep_alive_interval(settings.keepalive_time.max(MIN_PING_INTERVAL))
+                .keep_alive_timeout(settings.keepalive_timeout),
+            address,
+            tls,
+            dial_timeout: settings.dial_timeout,
+        })
     }
 
     /// Connects, and verifies the protocol from the server's first bytes.
@@ -151,9 +124,10 @@ impl Target {
 
     /// Opens the socket. Also returns the host name that the server's certificate must match.
     async fn open_socket(&self) -> Result<(Socket, &str), String> {
+        let host = self.address.host();
         match &self.address {
-            Address::Tcp(host, port) => {
-                let stream = TcpStream::connect((host.as_str(), *port)).await;
+            Address::Tcp { port, .. } => {
+                let stream = TcpStream::connect((host, *port)).await;
                 let stream = stream.map_err(|error| match error.kind() {
                     io::ErrorKind::ConnectionRefused => {
                         format!("connection refused: nothing is listening on port {port}")
@@ -165,7 +139,7 @@ impl Target {
             }
             Address::Unix(path) => {
                 let stream = UnixStream::connect(path).await.map_err(|error| root_cause(&error))?;
-                Ok((Socket::Right(stream), host_of_unix_socket(path)))
+                Ok((Socket::Right(stream), host))
             }
         }
     }

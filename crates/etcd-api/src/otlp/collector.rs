@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use balsa_panics::Scope;
 use balsa_proto::Channel;
+use balsa_raft_net::endpoint::{Address, EndpointParts, http_port};
 use balsa_raft_net::grpc::ContainedExecutor;
 use balsa_raft_net::socket::Socket;
 use balsa_raft_net::tls::{ClientStream, Tls, TlsConfig};
@@ -122,21 +123,14 @@ impl FromStr for CollectorAddress {
 
     fn from_str(text: &str) -> Result<CollectorAddress, Self::Err> {
         let invalid = "it must be HOST:PORT or a URL without a path, such as https://otel:4317";
-        let (uses_tls, default_port, rest) = match text.split_once("://") {
-            None => (None, None, text),
-            Some(("http", rest)) => (Some(false), Some(80), rest),
-            Some(("https", rest)) => (Some(true), Some(443), rest),
-            Some(_) => return Err(invalid),
+        let parts = EndpointParts::split(text).map_err(|_| invalid)?;
+        let Ok(Address::Tcp { host, port }) = parts.address(parts.uses_tls.map(http_port)) else {
+            return Err(invalid);
         };
 
-        let authority = Authority::from_str(rest.trim_end_matches('/')).map_err(|_| invalid)?;
-        if authority.host().is_empty() || text.contains('@') {
-            return Err(invalid);
-        }
-
-        let has_port = authority.host() != authority.as_str();
-        let port = if has_port { authority.port_u16() } else { default_port };
-        Ok(CollectorAddress { authority, port: port.ok_or(invalid)?, uses_tls })
+        let authority = if parts.port.is_some() { format!("{host}:{port}") } else { host };
+        let authority = authority.parse().map_err(|_| invalid)?;
+        Ok(CollectorAddress { authority, port, uses_tls: parts.uses_tls })
     }
 }
 

@@ -29,12 +29,13 @@ use super::calls::from_status;
 use super::counters::PeerCounters;
 use super::lane::LaneQueue;
 use super::{ContainedExecutor, Options};
-use crate::address::{Address, PeerAddress};
+use crate::address::PeerAddress;
 use crate::client::no_address;
 use crate::codec;
+use crate::endpoint::Address;
 use crate::frame::Lane;
 use crate::handshake::{HandshakeError, Identity, PROTOCOL_VERSION, StorageRecords, Welcome};
-use crate::socket::{Socket, host_of_unix_socket};
+use crate::socket::Socket;
 use crate::tls::ClientStream;
 use crate::transport::PeerError;
 
@@ -281,8 +282,9 @@ type PeerStream = TokioIo<Either<Socket, ClientStream>>;
 impl Connector {
     async fn open(self) -> io::Result<PeerStream> {
         let Options { local_address, connect_timeout, handshake_timeout, tls, .. } = self.options;
-        let (socket, host) = match &self.address.address {
-            Address::Tcp { host, .. } => {
+        let host = self.address.address.host();
+        let socket = match &self.address.address {
+            Address::Tcp { .. } => {
                 // The connector tries all addresses of a host name within the timeout.
                 let mut tcp = HttpConnector::new();
                 tcp.set_connect_timeout(Some(connect_timeout));
@@ -290,11 +292,9 @@ impl Connector {
                 tcp.set_local_address(local_address);
                 let uri = format!("http://{}", self.address).parse().map_err(io::Error::other)?;
                 let stream = tcp.call(uri).await.map_err(io::Error::other)?;
-                (Either::Left(stream.into_inner()), host.trim_matches(['[', ']']))
+                Either::Left(stream.into_inner())
             }
-            Address::Unix(path) => {
-                (Either::Right(UnixStream::connect(path).await?), host_of_unix_socket(path))
-            }
+            Address::Unix(path) => Either::Right(UnixStream::connect(path).await?),
         };
 
         if !self.address.is_tls() {

@@ -54,7 +54,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::address::{Address, PeerAddress};
+use crate::address::PeerAddress;
+use crate::endpoint::Address;
 use crate::frame::Frame;
 use crate::handshake::{Identity, Welcome};
 use crate::listener::{Backlog, BacklogEntry, Encryption, Incoming, Listener};

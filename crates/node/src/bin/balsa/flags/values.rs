@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use balsa_go_syntax::{parse_bool, parse_flag_int, parse_flag_uint, parse_signed_duration};
 use balsa_node::config::ListenAddress;
-use balsa_raft_net::socket::host_of_unix_socket;
+use balsa_raft_net::endpoint::{Address, EndpointParts};
 
 use super::args::FlagError;
 use super::table::{FEATURES, FLAGS, Flag, Kind, Role, find};
@@ -267,47 +267,11 @@ pub(crate) struct Url {
     address: Address,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Address {
-    /// A host and a port.
-    Tcp { host: String, port: u16 },
-    /// The path of a Unix socket. As in etcd, a relative path may look like a host and a port.
-    Unix(String),
-}
-
 impl Url {
     /// Parses a URL. The error says what is wrong.
     pub(crate) fn parse(text: &str) -> Result<Url, String> {
-        let (scheme, rest) = text.split_once(':').unwrap_or_default();
-        let scheme = &*scheme.to_ascii_lowercase();
-        let is_tls = matches!(scheme, "https" | "unixs");
-        let rest = match (scheme, rest.strip_prefix("//")) {
-            ("http" | "https", Some(rest)) => rest,
-            ("unix" | "unixs", path) => match path.unwrap_or(rest) {
-                "" => return Err("the path is missing".to_owned()),
-                path => return Ok(Url { is_tls, address: Address::Unix(path.to_owned()) }),
-            },
-            _ => return Err("URL scheme must be http, https, unix, or unixs".to_owned()),
-        };
-
-        let rest = rest.strip_suffix('/').unwrap_or(rest);
-        if rest.contains(['/', '?', '#', '@']) {
-            return Err("URL must not contain a path".to_owned());
-        }
-
-        let (host, port) =
-            rest.rsplit_once(':').ok_or("URL address does not have the form \"host:port\"")?;
-        let port = port.parse().map_err(|_| "the port must be a number up to 65535")?;
-        if host.contains(':') {
-            let inner = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-            inner
-                .and_then(|host| host.parse::<Ipv6Addr>().ok())
-                .ok_or("an IPv6 address must be in brackets")?;
-        } else if host.is_empty() || host.contains(char::is_whitespace) {
-            return Err("the host is missing".to_owned());
-        }
-
-        Ok(Url { is_tls, address: Address::Tcp { host: host.to_owned(), port } })
+        let parts = EndpointParts::split_url(text)?;
+        Ok(Url { is_tls: parts.uses_tls == Some(true), address: parts.address(None)? })
     }
 
     /// Parses comma-separated URLs. Returns them sorted and deduplicated.
@@ -323,10 +287,7 @@ impl Url {
 
     /// The host name or the IP address, as in a certificate.
     pub(crate) fn host(&self) -> &str {
-        match &self.address {
-            Address::Tcp { host, .. } => host.trim_matches(['[', ']']),
-            Address::Unix(path) => host_of_unix_socket(path),
-        }
+        self.address.host()
     }
 
     /// The port, unless this is a Unix socket.
