@@ -150,12 +150,16 @@ impl NodeSettingNames {
     /// The default: the methods and types of this library.
     pub const LIBRARY: NodeSettingNames = NodeSettingNames {
         replica: balsa_raft_replica::SettingNames {
+            name: "`NodeBuilder::name`",
+            initial_members: "`NodeBuilder::initial_members`",
+            advertise_peer: "`NodeBuilder::address`",
+            join: "`NodeBuilder::join`",
             add_member: |member| {
                 format!("`Cluster::member_add` with {}", member.peer_urls.join(","))
             },
             ..balsa_raft_replica::SettingNames::BUILDER_METHODS
         },
-        data_dir: "`Builder::data_dir`",
+        data_dir: "`NodeBuilder::data_dir`",
         unchecked_file: "`RestoreSource::UncheckedFile`",
         from_etcd_data_dir: "`RestoreSource::EtcdDataDir`",
         etcd_wal_dir: "`wal_dir`",

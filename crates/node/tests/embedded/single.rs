@@ -294,7 +294,7 @@ async fn errors_name_the_library_and_not_the_flags_of_the_binary() {
 
     let error = builder().start().await.expect_err("etcd's data prevents a start").to_string();
     assert!(error.contains("`NodeBuilder::restore`"), "{error}");
-    assert!(error.ends_with("with `Builder::data_dir`"), "{error}");
+    assert!(error.ends_with("with `NodeBuilder::data_dir`"), "{error}");
 
     let source = balsa_node::backup::RestoreSource::File(directory.path().to_owned());
     let error = builder()
