@@ -31,6 +31,9 @@ const MEMORY_LIMIT: &str = "--memory-limit=256MiB";
 /// Responses own 8 MiB of this, and can borrow 37 more. A response takes twice its size.
 const LEAST_MEMORY: &str = "--memory-limit=128MiB";
 
+/// For tests that write more than a state in memory may hold by default.
+const NO_QUOTA: &str = "--quota-backend-bytes=-1";
+
 fn put(key: String, bytes: usize) -> PutRequest {
     PutRequest { key: key.into(), value: vec![7; bytes].into(), ..PutRequest::default() }
 }
@@ -90,7 +93,7 @@ impl RawClient {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn more_large_writes_than_fit_in_memory_are_delayed_and_not_rejected() {
-    let cluster = Cluster::start(1, &[LEAST_MEMORY]).await;
+    let cluster = Cluster::start(1, &[LEAST_MEMORY, NO_QUOTA]).await;
     let message = Bytes::from(framed(0, &put("a".to_owned(), 1_000_000).encode_to_vec()));
     let mut calls = Vec::new();
     for _ in 0..30 {
@@ -137,7 +140,7 @@ async fn a_large_put_takes_two_round_trips_on_a_new_connection_and_then_one() {
 /// With a window for a whole message each, the waiting puts would exhaust the pool for calls.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_large_requests_shrink_the_window_and_no_stream_gets_stuck() {
-    let cluster = Cluster::start(1, &["--memory-limit=128MiB"]).await;
+    let cluster = Cluster::start(1, &[LEAST_MEMORY, NO_QUOTA]).await;
     let client = RawClient::connect(&cluster).await;
     let range = RangeRequest { key: vec![7; 500_000].into(), ..RangeRequest::default() };
     let message = Bytes::from(framed(0, &range.encode_to_vec()));
@@ -191,7 +194,7 @@ async fn a_transaction_may_have_as_many_ranges_as_the_flag_allows() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_response_that_must_be_in_memory_is_limited_by_it() {
-    let (_cluster, mut connection) = with_large_values(30, &[LEAST_MEMORY]).await;
+    let (_cluster, mut connection) = with_large_values(30, &[LEAST_MEMORY, NO_QUOTA]).await;
     let response = connection.range(list("large"), STEP_TIMEOUT).await.expect("list in key order");
     assert_eq!(response.kvs.len(), 30);
 
@@ -259,7 +262,7 @@ async fn an_unread_list_is_charged_for_its_request() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_responses_are_counted_and_make_way_for_other_clients() {
-    let (mut cluster, mut connection) = with_large_values(19, &[LEAST_MEMORY]).await;
+    let (mut cluster, mut connection) = with_large_values(19, &[LEAST_MEMORY, NO_QUOTA]).await;
     let client = RawClient::with_window(&cluster, 1024).await;
     let (response, mut body, message) =
         client.begin("Range {key: large/, range_end: large0, sort_order: DESCEND}").await;

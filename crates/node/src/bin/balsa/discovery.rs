@@ -15,7 +15,8 @@ use balsa_raft_net::PeerAddress;
 use balsa_raft_net::srv::{self, LookupError};
 use tokio::net::lookup_host;
 
-use crate::flags::{ClusterState, Discovery, FLAGS, Settings, node_builder};
+use crate::flags::table::{INITIAL_ADVERTISE_PEER_URLS, INITIAL_CLUSTER_TOKEN};
+use crate::flags::{Discovery, FLAGS, ServerConfig};
 
 /// Why discovery failed.
 #[derive(Debug, thiserror::Error)]
@@ -42,16 +43,18 @@ pub(crate) enum Error {
     DuplicateUrl(String),
 }
 
-/// Adds the discovered members to the settings, if the node needs them.
-pub(crate) async fn find_initial_members(settings: &mut Settings) -> Result<(), Error> {
-    let Some(discovery) = settings.discovery.clone() else { return Ok(()) };
+/// Adds the discovered members to the configuration, if the node needs them.
+pub(crate) async fn find_initial_members(config: &mut ServerConfig) -> Result<(), Error> {
+    let Some(discovery) = config.discovery.clone() else { return Ok(()) };
     if let Discovery::Srv(_) = discovery {
         // The record may use another name for the advertised address. That should not trigger the
         // warning about an ignored flag.
-        settings.given.remove("initial-advertise-peer-urls");
+        config.bootstrap_flags.retain(|flag| *flag != INITIAL_ADVERTISE_PEER_URLS);
     }
 
-    if !needs_initial_members(settings)? {
+    // A node that may not start with an empty directory fails here, before it takes a slot among
+    // the initial members or waits for them.
+    if !config.node().needs_initial_members()? {
         tracing::info!("discovery is skipped: the data directory lists the members");
         return Ok(());
     }
@@ -59,11 +62,11 @@ pub(crate) async fn find_initial_members(settings: &mut Settings) -> Result<(), 
     let (own, others) = match discovery {
         Discovery::Srv(domain) => {
             let mut urls = domain.look_up(srv::PEERS).await?;
-            let own = take_own(&mut urls, &settings.name, &settings.advertised).await?;
-            if let Some(tls) = &mut settings.peer_tls {
+            let own = take_own(&mut urls, &config.name, &config.cluster.addresses).await?;
+            if let Some(tls) = &mut config.peer_tls {
                 tls.expect_domain(&domain.name);
             }
-            if urls.is_empty() && settings.cluster_state == ClusterState::New {
+            if urls.is_empty() && !config.cluster.join_existing {
                 tracing::warn!(
                     "the SRV records name only this member: bootstrapping a single-member cluster"
                 );
@@ -71,16 +74,16 @@ pub(crate) async fn find_initial_members(settings: &mut Settings) -> Result<(), 
 
             (vec![own], urls.into_iter().map(|url| vec![url]).collect())
         }
-        Discovery::Service(..) if settings.cluster_state == ClusterState::Existing => {
+        Discovery::Service(..) if config.cluster.join_existing => {
             return Err(Error::Joins);
         }
         Discovery::Service(service, tls) => {
             let has_tls = service.endpoints.iter().any(PeerAddress::is_tls);
             let tls = has_tls.then(|| Tls::load(*tls)).transpose()?;
-            let others = service.join(tls, &settings.name, &settings.advertised).await?;
-            settings.token = service.token;
-            settings.given.remove("initial-cluster-token");
-            (settings.advertised.clone(), others)
+            let others = service.join(tls, &config.name, &config.cluster.addresses).await?;
+            config.cluster.token = service.token;
+            config.bootstrap_flags.retain(|flag| *flag != INITIAL_CLUSTER_TOKEN);
+            (config.cluster.addresses.clone(), others)
         }
     };
 
@@ -93,29 +96,12 @@ pub(crate) async fn find_initial_members(settings: &mut Settings) -> Result<(), 
 
     // These names only distinguish the others from this member. They are not stored.
     let other = |peer_urls: Vec<String>| InitialMember { name: peer_urls.join(","), peer_urls };
-    settings.initial_members = others.into_iter().map(other).collect();
-    settings.initial_members.push(InitialMember { name: settings.name.clone(), peer_urls: own });
+    config.cluster.initial_members = others.into_iter().map(other).collect();
+    config
+        .cluster
+        .initial_members
+        .push(InitialMember { name: config.name.clone(), peer_urls: own });
     Ok(())
-}
-
-/// Whether the data directory is empty. A node that may not start with an empty one fails here,
-/// before it takes a slot among the initial members or waits for them.
-fn needs_initial_members(settings: &Settings) -> Result<bool, NodeStartError> {
-    let mut builder = node_builder().data_dir(&settings.data_dir);
-    if let Some(directory) = &settings.etcd_data_dir {
-        builder = builder.etcd_data_dir(directory);
-    }
-
-    if settings.cluster_state == ClusterState::Existing {
-        builder = builder.cluster(|cluster| cluster.join_existing = true);
-    }
-    if settings.force_new_cluster {
-        builder = builder.cluster(|cluster| cluster.force_new_cluster = true);
-    }
-    if let Some(backup) = &settings.restore_from {
-        builder = builder.restore_from(backup);
-    }
-    builder.needs_initial_members()
 }
 
 /// Removes this member's URL from the records' URLs, and returns it.

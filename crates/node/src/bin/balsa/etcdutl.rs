@@ -1,14 +1,13 @@
 //! What this binary does under the name `etcdutl`: the commands that backup scripts and runbooks
 //! use, with etcdutl's flags and output.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::sync::LazyLock;
 
 use balsa_kv_statemachine::backup::BackupStatus;
 use balsa_node::api::API_VERSION;
 
-use crate::flags::table::{Flag, Kind, Role, flag};
+use crate::flags::table::{DATA_DIR, Flag, Kind, NAME, Role, flag};
 use crate::flags::{FlagError, Values, parse_args};
 use crate::restore::{self, RestoreSettings};
 
@@ -23,12 +22,13 @@ Usage:
 This is Balsa under etcdutl's name. The data directories that it creates are not for etcd.
 ";
 
+const WRITE_OUT: Flag = flag("write-out", Kind::Text, "simple", Role::NoEffect);
+const W: Flag = Flag { name: "w", ..WRITE_OUT };
+const TIMEOUT: Flag = flag("timeout", Kind::Text, "", Role::NoEffect);
+
 /// The flags of all commands. As in etcdutl, they may come before the command.
-static FLAGS: LazyLock<Vec<Flag>> = LazyLock::new(|| {
-    let own = [("write-out", "simple"), ("w", ""), ("timeout", "")];
-    let own = own.map(|(name, default)| flag(name, Kind::Text, default, Role::NoEffect));
-    restore::FLAGS.iter().cloned().chain(own).collect()
-});
+static FLAGS: LazyLock<Vec<Flag>> =
+    LazyLock::new(|| [restore::FLAGS, &[WRITE_OUT, W, TIMEOUT]].concat());
 
 /// What to do.
 pub(crate) enum Command {
@@ -40,16 +40,11 @@ pub(crate) enum Command {
 pub(crate) fn read(line: impl IntoIterator<Item = String>) -> Result<Command, FlagError> {
     let line = parse_args(line, &FLAGS, 3)?;
 
-    let mut given: BTreeMap<_, _> = line.flags.into_iter().collect();
-    if let Some(format) = given.remove("w") {
-        given.insert("write-out", format);
+    let mut values = Values::verbatim(line.flags);
+    values.set(values.given(W).map(|format| (WRITE_OUT, format.text.to_owned())));
+    if values.text(DATA_DIR).is_empty() {
+        values.set([(DATA_DIR, format!("{}.etcd", values.text(NAME)))]);
     }
-    if given.get("data-dir").is_none_or(String::is_empty) {
-        let name = given.get("name").map_or("default", String::as_str);
-        given.insert("data-dir", format!("{name}.etcd"));
-    }
-
-    let values = Values::with_table(&FLAGS, given);
 
     let words: Vec<&str> = line.words.iter().map(String::as_str).collect();
     let text = match words[..] {
@@ -66,7 +61,7 @@ pub(crate) fn read(line: impl IntoIterator<Item = String>) -> Result<Command, Fl
             )?)));
         }
         ["snapshot", "status", file] => status(file, &values)?,
-        ["defrag"] => defrag(values.text("data-dir"))?,
+        ["defrag"] => defrag(&values)?,
         [command @ ("hashkv" | "migrate"), ..] => {
             return Err(FlagError::Invalid(format!(
                 "`etcdutl {command}` works on etcd's own files, and only etcd's etcdutl has it. A \
@@ -80,9 +75,9 @@ pub(crate) fn read(line: impl IntoIterator<Item = String>) -> Result<Command, Fl
 
 /// Scripts run this between stopping and starting a member, so a failure would keep the member
 /// down. Their purpose, to stay below the quota, is met without it.
-fn defrag(data_dir: &str) -> Result<String, FlagError> {
-    std::fs::read_dir(data_dir)
-        .map_err(|error| FlagError::invalid("data-dir", data_dir, error.to_string()))?;
+fn defrag(values: &Values) -> Result<String, FlagError> {
+    let data_dir = values.text(DATA_DIR);
+    std::fs::read_dir(data_dir).map_err(|error| values.get(DATA_DIR).invalid(error))?;
     Ok(format!(
         "{data_dir} is unchanged: a running member reclaims space before it reaches its quota, and \
          `etcdctl defrag` does so at once, without blocking it\n"
@@ -96,7 +91,7 @@ fn status(file: &str, values: &Values) -> Result<String, FlagError> {
     let cells =
         [format!("{hash:x}"), revision.to_string(), keys.to_string(), size(bytes), version.clone()];
 
-    Ok(match values.text("write-out") {
+    Ok(match values.text(WRITE_OUT) {
         "simple" => format!("{}\n", cells.join(", ")),
         "table" => table(&cells),
         "json" => {
@@ -109,10 +104,7 @@ fn status(file: &str, values: &Values) -> Result<String, FlagError> {
             "\"Hash\" : {hash}\n\"Revision\" : {revision}\n\"Keys\" : {keys}\n\"Size\" : {bytes}\n\
              \"Version\" : {version}\n"
         ),
-        other => {
-            let why = "it must be simple, json, table or fields";
-            return Err(FlagError::invalid("write-out", other, why));
-        }
+        _ => return Err(values.get(WRITE_OUT).invalid("it must be simple, json, table or fields")),
     })
 }
 

@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 use balsa_node::api::{API_VERSION, BALSA_VERSION, has_console};
 use balsa_node::cluster::FORMAT_VERSION;
 
-use crate::flags::DevSettings;
-use crate::flags::table::{describe, describe_all};
+use crate::flags::DEV_FLAGS;
+use crate::flags::table::{FLAGS, Flag, Role};
 
 /// Whether this build can keep the state on disk.
 pub(crate) const HAS_ROCKSDB: bool = cfg!(feature = "rocksdb");
@@ -42,7 +42,7 @@ pub(crate) fn usage() -> String {
          \n\
          Supported flags:\n\n",
     );
-    list(&mut text, describe_all());
+    list(&mut text, FLAGS);
     text
 }
 
@@ -59,7 +59,7 @@ pub(crate) fn dev_usage() -> String {
          \n\
          Flags:\n\n",
     );
-    list(&mut text, DevSettings::describe());
+    list(&mut text, DEV_FLAGS);
     text
 }
 
@@ -77,7 +77,7 @@ pub(crate) fn restore_usage() -> String {
          \n\
          Flags:\n\n",
     );
-    list(&mut text, describe(crate::restore::FLAGS));
+    list(&mut text, crate::restore::FLAGS);
     text
 }
 
@@ -93,7 +93,7 @@ pub(crate) fn inspect_usage() -> String {
          \n\
          Flags:\n\n",
     );
-    list(&mut text, describe(crate::offline::INSPECT_FLAGS));
+    list(&mut text, crate::offline::INSPECT_FLAGS);
     text
 }
 
@@ -109,15 +109,13 @@ pub(crate) fn export_usage() -> String {
          \n\
          Flags:\n\n",
     );
-    list(&mut text, describe(crate::offline::EXPORT_FLAGS));
+    list(&mut text, crate::offline::EXPORT_FLAGS);
     text
 }
 
-fn list(
-    text: &mut String,
-    flags: impl Iterator<Item = (&'static str, &'static str, &'static str)>,
-) {
-    for (name, what, default) in flags {
+fn list(text: &mut String, flags: &[Flag]) {
+    for Flag { name, default, role, .. } in flags {
+        let Role::Implemented(what) = role else { continue };
         let default = if default.is_empty() { String::new() } else { format!(" ({default})") };
         // Writing to a string never fails.
         let _ = writeln!(text, "  --{name}\n        {what}{default}");

@@ -7,21 +7,37 @@
 use std::collections::BTreeSet;
 
 use balsa_node::cluster::{MemberStatus, cluster_id, member_id};
+use balsa_node::replica::DataDir;
 use balsa_node::{Client, Consistency};
 
-use crate::flags::Settings;
+use crate::flags::table::*;
+use crate::flags::{FlagError, ServerConfig};
 
 /// A flag without effect, whose value differs from the actual one.
 #[derive(Debug, PartialEq, Eq)]
 struct IgnoredFlag {
-    flag: &'static str,
+    flag: Flag,
     given: String,
     in_force: String,
 }
 
+/// Rejects invalid initial members if the node needs them. Otherwise returns a warning about them.
+pub(crate) fn check_bootstrap(config: &mut ServerConfig) -> Result<Option<String>, FlagError> {
+    let Some(error) = config.bootstrap_error.take() else { return Ok(None) };
+
+    // If the directory cannot be read, the start fails either way.
+    let has_started = |path| DataDir::from(path).has_started().unwrap_or(false);
+    if !has_started(&config.data_dir) && !config.etcd_data_dir.as_ref().is_some_and(has_started) {
+        return Err(error);
+    }
+
+    config.bootstrap_flags.retain(|flag| *flag != INITIAL_CLUSTER);
+    Ok(Some(format!("ignored, since the data directory lists the members: {error}")))
+}
+
 /// Logs a warning for each ignored flag whose value differs from the actual one.
-pub(crate) async fn warn(settings: &Settings, client: &Client) {
-    if !settings.joining.urls.is_empty() || !settings.joining.relocated.is_empty() {
+pub(crate) async fn warn(config: &ServerConfig, client: &Client) {
+    if !config.cluster.join.is_empty() || !config.cluster.relocate.is_empty() {
         // Such a node changes its address itself, and has no use for the other flags.
         return;
     }
@@ -42,54 +58,55 @@ pub(crate) async fn warn(settings: &Settings, client: &Client) {
         return;
     }
 
-    for IgnoredFlag { flag, given, in_force } in find(settings, own, header.cluster, &members) {
+    for IgnoredFlag { flag, given, in_force } in find(config, own, header.cluster, &members) {
         tracing::warn!(
-            flag = format!("--{flag}"),
+            %flag,
             given,
             in_force,
-            data_dir = %settings.data_dir.display(),
+            data_dir = %config.data_dir.display(),
             "a flag is ignored: the data directory says otherwise"
         );
     }
 }
 
 fn find(
-    settings: &Settings,
+    config: &ServerConfig,
     own: Option<&MemberStatus>,
     cluster: u64,
     members: &[MemberStatus],
 ) -> Vec<IgnoredFlag> {
     let mut ignored = Vec::new();
 
-    let mut add = |flag: &'static str, given: String, in_force: String| {
-        if settings.given.contains(flag) {
+    let mut add = |flag: Flag, given: String, in_force: String| {
+        if config.bootstrap_flags.contains(&flag) {
             ignored.push(IgnoredFlag { flag, given, in_force });
         }
     };
     let set = |urls: &[String]| urls.iter().cloned().collect::<BTreeSet<String>>();
 
     if let Some(own) = own
-        && set(&settings.advertised) != set(&own.peer_urls)
+        && set(&config.cluster.addresses) != set(&own.peer_urls)
     {
-        let flag = "initial-advertise-peer-urls";
-        add(flag, settings.advertised.join(","), own.peer_urls.join(","));
+        let flag = INITIAL_ADVERTISE_PEER_URLS;
+        add(flag, config.cluster.addresses.join(","), own.peer_urls.join(","));
     }
 
     // Names are not compared, since a member may be renamed.
     let given: BTreeSet<_> =
-        settings.initial_members.iter().map(|member| set(&member.peer_urls)).collect();
+        config.cluster.initial_members.iter().map(|member| set(&member.peer_urls)).collect();
     let in_force: BTreeSet<_> = members.iter().map(|member| set(&member.peer_urls)).collect();
     if given != in_force {
-        let initial_members = settings.initial_members.iter();
+        let initial_members = config.cluster.initial_members.iter();
         let initial_members = list(initial_members.map(|member| (&member.name, &member.peer_urls)));
         let members = list(members.iter().map(|member| (&member.name, &member.peer_urls)));
-        add("initial-cluster", initial_members, members);
+        add(INITIAL_CLUSTER, initial_members, members);
         return ignored;
     }
 
     // If the same members have different ids, the token must have differed.
-    let token = &settings.token;
-    let ids = settings.initial_members.iter().map(|member| member_id(&member.peer_urls, token));
+    let token = &config.cluster.token;
+    let ids =
+        config.cluster.initial_members.iter().map(|member| member_id(&member.peer_urls, token));
     let ids: Vec<_> = ids.collect();
 
     let cluster_of_flags = cluster_id(ids.iter().copied());
@@ -97,7 +114,7 @@ fn find(
 
     if cluster_of_flags != cluster && !ids_match {
         let in_force = format!("the one that cluster {cluster:x} was bootstrapped with");
-        add("initial-cluster-token", token.clone(), in_force);
+        add(INITIAL_CLUSTER_TOKEN, token.clone(), in_force);
     }
     ignored
 }

@@ -30,7 +30,6 @@ use tracing_subscriber::Registry;
 use tracing_subscriber::filter::{ParseError, Targets};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
-use crate::flags::{LogFormat, Settings};
 use crate::log_queue::LineQueue;
 use crate::log_rotation::{RotatingFile, Rotation};
 
@@ -50,6 +49,30 @@ static QUEUES: OnceLock<Vec<Arc<LineQueue>>> = OnceLock::new();
 /// and errors.
 const OWN_CRATES: &str = "balsa";
 
+/// What is logged, and where.
+#[derive(Debug)]
+pub(crate) struct LogConfig {
+    pub level: LevelFilter,
+    pub format: LogFormat,
+    pub outputs: Vec<String>,
+    pub rotation: Option<Rotation>,
+}
+
+impl Default for LogConfig {
+    fn default() -> Self {
+        Self { level: LevelFilter::INFO, format: LogFormat::Json, outputs: vec![], rotation: None }
+    }
+}
+
+/// The format of the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LogFormat {
+    /// One JSON object per line.
+    Json,
+    /// Human-readable text.
+    Console,
+}
+
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LogError {
     /// An output cannot be opened.
@@ -68,11 +91,11 @@ pub(crate) enum LogError {
 /// # Panics
 ///
 /// If it was called before.
-pub(crate) fn start(settings: &Settings) -> Result<(), LogError> {
+pub(crate) fn start(config: &LogConfig) -> Result<(), LogError> {
     let targets = parse_targets(&std::env::var(FILTER_VARIABLE).unwrap_or_default())?;
-    let outputs = Outputs::open(&settings.log_outputs, settings.log_rotation, settings.log_format)?;
+    let outputs = Outputs::open(&config.outputs, config.rotation, config.format)?;
     QUEUES.get_or_init(|| outputs.queues());
-    let log = LogLayer { level: settings.log_level, targets, format: settings.log_format, outputs };
+    let log = LogLayer { level: config.level, targets, format: config.format, outputs };
     let subscriber = Registry::default().with(log);
     #[cfg(debug_assertions)]
     let subscriber = subscriber.with(crate::panic_injection::PanicInjection::from_environment());

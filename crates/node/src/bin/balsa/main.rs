@@ -96,15 +96,19 @@ fn main() -> ExitCode {
             print!("{}", help::version());
             ExitCode::SUCCESS
         }
-        Ok(Invocation::Serve(settings, warnings)) => {
-            if let Err(error) = log::start(&settings) {
+        Ok(Invocation::Serve(mut config, mut warnings)) => {
+            match ignored::check_bootstrap(&mut config) {
+                Ok(warning) => warnings.extend(warning),
+                Err(error) => return reject_flags(&error),
+            }
+            if let Err(error) = log::start(&config.log) {
                 return reject(&error.to_string(), EXIT_FAILURE);
             }
             balsa_panics::abort_unless_contained(log_panic);
             for warning in warnings {
                 tracing::warn!("{warning}");
             }
-            let code = serve::run(*settings);
+            let code = serve::run(*config);
             log::flush();
             code
         }

@@ -16,16 +16,13 @@ use crate::flags::{FlagError, Values, parse_args};
 use crate::help;
 
 const DATA_DIR: Flag = implemented("data-dir", Kind::Text, "", "the member's data directory");
+const WRITE_OUT: Flag =
+    implemented("write-out", Kind::Text, "simple", "the output format: simple or json");
+const TO_INDEX: Flag =
+    implemented("to-index", Kind::Number, "", "the last log entry to include; all if not set");
 
-pub(crate) const INSPECT_FLAGS: &[Flag] = &[
-    DATA_DIR,
-    implemented("write-out", Kind::Text, "simple", "the output format: simple or json"),
-];
-
-pub(crate) const EXPORT_FLAGS: &[Flag] = &[
-    DATA_DIR,
-    implemented("to-index", Kind::Number, "", "the last log entry to include; all if not set"),
-];
+pub(crate) const INSPECT_FLAGS: &[Flag] = &[DATA_DIR, WRITE_OUT];
+pub(crate) const EXPORT_FLAGS: &[Flag] = &[DATA_DIR, TO_INDEX];
 
 pub(crate) fn inspect(line: impl IntoIterator<Item = String>) -> Result<String, FlagError> {
     let line = parse_args(line, INSPECT_FLAGS, 0)?;
@@ -33,11 +30,11 @@ pub(crate) fn inspect(line: impl IntoIterator<Item = String>) -> Result<String, 
         return Ok(help::inspect_usage());
     }
 
-    let values = Values::with_table(INSPECT_FLAGS, line.flags.into_iter().collect());
-    let format = match values.text("write-out") {
+    let values = Values::verbatim(line.flags);
+    let format = match values.text(WRITE_OUT) {
         "simple" => as_text,
         "json" => as_json,
-        other => return Err(FlagError::invalid("write-out", other, "it must be simple or json")),
+        _ => return Err(values.get(WRITE_OUT).invalid("it must be simple or json")),
     };
 
     let member = StoppedMember::open(data_dir(&values)?).map_err(unreadable)?;
@@ -50,12 +47,12 @@ pub(crate) fn export(line: impl IntoIterator<Item = String>) -> Result<String, F
         return Ok(help::export_usage());
     }
 
-    let values = Values::with_table(EXPORT_FLAGS, line.flags.into_iter().collect());
+    let values = Values::verbatim(line.flags);
     let [file] = &line.words[..] else {
         return Err(FlagError::Usage("name the backup file to write".to_owned()));
     };
 
-    let last = values.is_given("to-index").then(|| values.number("to-index")).transpose()?;
+    let last = values.given(TO_INDEX).map(|index| index.number()).transpose()?;
 
     let mut bar = ProgressBar::new();
     // The state is rebuilt before the first byte is written.
@@ -97,7 +94,7 @@ fn describe_export(file: &str, report: &ExportReport) -> String {
 }
 
 fn data_dir(values: &Values) -> Result<&str, FlagError> {
-    match values.text("data-dir") {
+    match values.text(DATA_DIR) {
         "" => Err(FlagError::Usage("name the member's data directory with --data-dir".to_owned())),
         directory => Ok(directory),
     }

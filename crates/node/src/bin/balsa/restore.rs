@@ -3,64 +3,48 @@
 
 use std::path::PathBuf;
 
+use balsa_node::NodeBuilder;
 use balsa_node::backup::{RestoreReport, RestoreSource};
-use balsa_node::cluster::InitialMember;
 use balsa_progress::ProgressBar;
 
-use crate::flags::table::{Flag, Kind, Role, flag, implemented};
+use crate::flags::table::*;
 use crate::flags::{
     FlagError, Values, initial_members, log_store, node_builder, parse_args, revision_bump,
-    with_log_store,
 };
 
-/// Flags shared with a node have the same defaults.
+const FROM_DATA_DIR: Flag =
+    implemented("from-data-dir", Kind::Text, "", "the data directory of a stopped etcd, for FILE");
+const SKIP_HASH_CHECK: Flag =
+    implemented("skip-hash-check", Kind::Bool, "false", "accept a wrong or missing SHA-256");
+const STANDBY: Flag =
+    implemented("standby", Kind::Bool, "false", "create a standby; see `kvctl standby`");
+
 pub(crate) const FLAGS: &[Flag] = &[
-    implemented("name", Kind::Text, "default", "the name of this member"),
-    implemented("data-dir", Kind::Text, "", "the data directory to create; NAME.balsa if not set"),
-    implemented("initial-cluster", Kind::Text, "", "all members, as NAME=URL; else only this one"),
-    implemented(
-        "initial-cluster-token",
-        Kind::Text,
-        "etcd-cluster",
-        "the cluster token, the same for all members",
-    ),
-    implemented(
-        "initial-advertise-peer-urls",
-        Kind::Text,
-        "http://localhost:2380",
-        "this member's peer URLs, advertised to the cluster",
-    ),
-    implemented("from-data-dir", Kind::Text, "", "the data directory of a stopped etcd, for FILE"),
-    implemented("wal-dir", Kind::Text, "", "with --from-data-dir: etcd's WAL directory"),
-    implemented("skip-hash-check", Kind::Bool, "false", "accept a wrong or missing SHA-256"),
-    implemented("bump-revision", Kind::Number, "0", "amount to add to the revision"),
-    implemented(
-        "mark-compacted",
-        Kind::Bool,
-        "false",
-        "compact all history; requires --bump-revision",
-    ),
-    implemented("standby", Kind::Bool, "false", "create a standby; see `kvctl standby`"),
-    implemented(
-        "log-store",
-        Kind::Text,
-        "auto",
-        "the Raft log: segments or rocksdb; auto: segments",
-    ),
+    NAME.with_help("the name of this member"),
+    DATA_DIR.with_help("the data directory to create; NAME.balsa if not set"),
+    INITIAL_CLUSTER.with_help("all members, as NAME=URL; else only this one"),
+    INITIAL_CLUSTER_TOKEN.with_help("the cluster token, the same for all members"),
+    INITIAL_ADVERTISE_PEER_URLS,
+    FROM_DATA_DIR,
+    WAL_DIR.with_help("with --from-data-dir: etcd's WAL directory"),
+    SKIP_HASH_CHECK,
+    BUMP_REVISION.with_help("amount to add to the revision"),
+    MARK_COMPACTED,
+    STANDBY,
+    LOG_STORE.with_help("the Raft log: segments or rocksdb; auto: segments"),
     flag("initial-memory-map-size", Kind::Number, "0", Role::NoEffect),
 ];
 
 /// The settings of `balsa restore`.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) struct RestoreSettings {
     source: RestoreSource,
     revision_bump: u64,
     is_standby: bool,
     name: String,
     data_dir: PathBuf,
-    log_store: Option<&'static str>,
-    token: String,
-    initial_members: Vec<InitialMember>,
+    members: usize,
+    node: NodeBuilder,
 }
 
 impl RestoreSettings {
@@ -70,76 +54,66 @@ impl RestoreSettings {
         if line.help {
             return Ok(None);
         }
-        let values = Values::with_table(FLAGS, line.flags.into_iter().collect());
+        let values = Values::verbatim(line.flags);
         RestoreSettings::new(&values, &line.words).map(Some)
     }
 
     /// Validates the flags, and the arguments that are not flags.
     pub(crate) fn new(values: &Values, words: &[String]) -> Result<Self, FlagError> {
         let usage = |text: &str| Err(FlagError::Usage(text.to_owned()));
-        let source = match (words, values.text("from-data-dir")) {
-            ([file], "") if values.switch("skip-hash-check")? => {
+        let source = match (words, values.text(FROM_DATA_DIR)) {
+            ([file], "") if values.get(SKIP_HASH_CHECK).switch()? => {
                 RestoreSource::UncheckedFile(file.into())
             }
             ([file], "") => RestoreSource::File(file.into()),
             ([], directory) if !directory.is_empty() => RestoreSource::EtcdDataDir {
                 data_dir: directory.into(),
-                wal_dir: values.is_given("wal-dir").then(|| values.text("wal-dir").into()),
+                wal_dir: values.is_given(WAL_DIR).then(|| values.text(WAL_DIR).into()),
             },
             _ => return usage("name either a snapshot file or --from-data-dir"),
         };
 
         let revision_bump = revision_bump(values)?;
-        let is_standby = values.switch("standby")?;
+        let is_standby = values.get(STANDBY).switch()?;
         if is_standby && revision_bump > 0 {
             return usage("a standby keeps the revisions of its source: omit --bump-revision");
         }
 
-        let name = values.text("name").to_owned();
-        let data_dir = match values.text("data-dir") {
+        let name = values.text(NAME).to_owned();
+        let data_dir: PathBuf = match values.text(DATA_DIR) {
             "" => format!("{name}.balsa").into(),
             directory => directory.into(),
         };
 
-        let urls = "initial-advertise-peer-urls";
-        let advertised = values.urls(urls)?;
-        let initial_members = initial_members(values, &name, &advertised)?;
+        let urls = INITIAL_ADVERTISE_PEER_URLS;
+        let advertised = values.get(urls).url_texts()?;
+        let initial_members = initial_members(values)?;
 
         // With a wrong name, two members would get the same id.
-        let advertised = advertised.iter().map(ToString::to_string).collect::<Vec<_>>();
         let own = initial_members.iter().find(|initial_member| initial_member.name == name);
         if values.is_given(urls)
             && own.is_some_and(|own| !own.peer_urls.iter().all(|url| advertised.contains(url)))
         {
             let why = format!("--initial-cluster has other URLs for {name}");
-            return Err(FlagError::invalid(urls, values.text(urls), why));
+            return Err(values.get(urls).invalid(why));
         }
 
-        let token = values.text("initial-cluster-token").to_owned();
-        let log_store = log_store(values)?;
-        Ok(RestoreSettings {
-            source,
-            revision_bump,
-            is_standby,
-            name,
-            data_dir,
-            log_store,
-            token,
-            initial_members,
-        })
+        let members = initial_members.len();
+        let log_store = log_store(values.get(LOG_STORE))?;
+        let node = node_builder()
+            .name(&name)
+            .data_dir(&data_dir)
+            .storage(|storage| storage.log_store = log_store)
+            .cluster(|cluster| {
+                cluster.token = values.text(INITIAL_CLUSTER_TOKEN).to_owned();
+                cluster.initial_members = initial_members;
+            });
+        Ok(RestoreSettings { source, revision_bump, is_standby, name, data_dir, members, node })
     }
 
     /// Restores, and prints the result.
     pub(crate) fn run(self) -> Result<(), balsa_node::backup::RestoreError> {
-        let members = self.initial_members.len();
-        let node = with_log_store(node_builder(), self.log_store)
-            .name(&self.name)
-            .data_dir(&self.data_dir)
-            .cluster(|cluster| {
-                cluster.token = self.token;
-                cluster.initial_members = self.initial_members;
-            });
-
+        let RestoreSettings { members, node, .. } = self;
         let mut bar = ProgressBar::new();
         let progress = &mut |fraction| bar.show(fraction);
         let restored = if self.is_standby {
@@ -187,10 +161,11 @@ mod tests {
 
     #[test]
     fn the_file_may_stand_before_or_after_the_flags() {
-        let settings = read("--name a --skip-hash-check db").unwrap();
-        assert_eq!(settings.source, RestoreSource::UncheckedFile("db".into()));
-        assert_eq!(settings.data_dir, PathBuf::from("a.balsa"));
-        assert_eq!(read("db --skip-hash-check --name=a"), Ok(settings));
+        for line in ["--name a --skip-hash-check db", "db --skip-hash-check --name=a"] {
+            let settings = read(line).unwrap();
+            assert_eq!(settings.source, RestoreSource::UncheckedFile("db".into()));
+            assert_eq!(settings.data_dir, PathBuf::from("a.balsa"));
+        }
     }
 
     #[test]

@@ -9,13 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{env, io};
 
-use balsa_node::api::{
-    Listener, Listeners, Metrics, Options, ServeError, Server, StartupProbes, Traces,
-};
-use balsa_node::config::{
-    ClientLimits, ClusterConfig, Encryption, GrpcOptions, ListenAddress, PortSharing, RaftConfig,
-    Tls, TlsError,
-};
+use balsa_node::api::{Listener, Listeners, Metrics, ServeError, Server, StartupProbes, Traces};
+use balsa_node::config::{Encryption, ListenAddress, PortSharing, Tls, TlsError};
 use balsa_node::replica::{self, DataDir, NodeError};
 use balsa_node::{Client, Node, NodeStartError};
 use balsa_raft_core::{RestoreError, StopReason};
@@ -24,7 +19,7 @@ use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::flags::{ClusterState, FLAGS, Settings, Sockets, node_builder, with_log_store};
+use crate::flags::{FLAGS, ServerConfig, Sockets};
 use crate::{discovery, help, ignored, log};
 
 /// The log message when the node serves reads and writes.
@@ -101,11 +96,11 @@ impl RunError {
     }
 }
 
-pub(crate) fn run(settings: Settings) -> ExitCode {
+pub(crate) fn run(config: ServerConfig) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let ended = match runtime {
         Ok(runtime) => {
-            let ended = runtime.block_on(serve(settings));
+            let ended = runtime.block_on(serve(config));
             // A DNS lookup cannot be cancelled, and must not delay the exit.
             runtime.shutdown_background();
             ended
@@ -139,58 +134,65 @@ async fn wait_until_unused(path: &Path) {
     }
 }
 
-async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
+async fn serve(mut config: ServerConfig) -> Result<ExitCode, RunError> {
     raise_file_limit();
 
-    choose_data_dir(&mut settings)?;
+    choose_data_dir(&mut config)?;
     // No signal is handled yet, so one ends the process at once. The next start begins again.
-    adopt_etcd_data(&settings)?;
+    config.node().adopt_etcd_data(config.etcd_wal_dir.as_deref())?;
 
-    let mut stop = StopRequests::new(settings.stop_with_stdin).map_err(RunError::Signals)?;
+    let mut stop = StopRequests::new(config.stop_with_stdin).map_err(RunError::Signals)?;
 
     // With shared ports, a successor may start before its predecessor stops, as with etcd. It must
     // not take a share of the connections while it waits.
-    if settings.port_sharing == PortSharing::Shared {
+    if config.grpc.port_sharing == PortSharing::Shared {
         tokio::select! {
-            () = wait_until_unused(&settings.data_dir) => {}
+            () = wait_until_unused(&config.data_dir) => {}
             _ = stop.requested() => return Ok(ExitCode::SUCCESS),
         }
     }
 
     tokio::select! {
-        found = discovery::find_initial_members(&mut settings) => found?,
+        found = discovery::find_initial_members(&mut config) => found?,
         why = stop.requested() => {
             tracing::info!(why, "stopped during discovery");
             return Ok(ExitCode::SUCCESS);
         }
     }
 
-    let [client_tls, peer_tls] = [&settings.client_tls, &settings.peer_tls]
-        .map(|port| port.as_ref().map(|port| port.load(&settings.data_dir)).transpose());
+    let [client_tls, peer_tls] = [&config.client_tls, &config.peer_tls]
+        .map(|port| port.as_ref().map(|port| port.load(&config.data_dir)).transpose());
     let client_tls = client_tls?;
-    let peer_tls = peer_tls?;
+    config.grpc.tls = peer_tls?;
 
-    let sharing = settings.port_sharing;
-    let clients = bind("clients", &settings.listen_client, client_tls.as_ref(), sharing)?;
-    let http = bind("clients", &settings.listen_http, client_tls.as_ref(), sharing)?;
-    let bind_metrics = || bind("metrics", &settings.listen_metrics, client_tls.as_ref(), sharing);
+    let sharing = config.grpc.port_sharing;
+    let clients = bind("clients", &config.listen_client, client_tls.as_ref(), sharing)?;
+    let http = bind("clients", &config.listen_http, client_tls.as_ref(), sharing)?;
+    let bind_metrics = || bind("metrics", &config.listen_metrics, client_tls.as_ref(), sharing);
 
     let probes =
         StartupProbes::serve(bind_metrics()?, &Handle::current()).map_err(ServeError::Socket)?;
 
-    log_build(&settings);
+    log_build(&config);
+    if let Some(address) = config.grpc.local_address {
+        tracing::info!(%address, "setting member local address");
+    }
 
-    let traces = settings.traces.as_ref().map(|(collector, rate)| Traces::start(collector, *rate));
+    let traces = config.traces.as_ref().map(|(collector, rate)| Traces::start(collector, *rate));
 
-    let metrics = Metrics::new(&settings.name, settings.metrics_level)
+    let metrics = Metrics::new(&config.name, config.metrics_level)
         .with_traces(traces.clone())
         .with_lost_log_lines(log::lost_lines)
         .with_tls("client", client_tls.as_ref())
-        .with_tls("peer", peer_tls.as_ref());
+        .with_tls("peer", config.grpc.tls.as_ref());
     let metrics = Arc::new(metrics);
 
     let cancel = CancellationToken::new();
-    let mut starting = pin!(start(&settings, peer_tls, Arc::clone(&metrics), cancel.clone()));
+    let builder = config.node().runtime(|runtime| {
+        runtime.observer = metrics.clone();
+        runtime.cancel_start = cancel.clone();
+    });
+    let mut starting = pin!(builder.launch());
     let node = tokio::select! {
         node = &mut starting => node?,
         why = stop.requested() => {
@@ -200,12 +202,12 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
         }
     };
 
-    ignored::warn(&settings, &node.client()).await;
+    ignored::warn(&config, &node.client()).await;
 
     probes.close().await;
     let started = bind_metrics().and_then(|for_metrics| {
         let listeners = Listeners { clients, http, metrics: for_metrics };
-        Ok(Server::start(listeners, node.client(), metrics, &options(&settings))?)
+        Ok(Server::start(listeners, node.client(), metrics, &config.api)?)
     });
     let server = match started {
         Ok(server) => server,
@@ -215,8 +217,8 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
         }
     };
 
-    let traffic = if settings.listen_http.is_empty() { "grpc+http" } else { "grpc" };
-    let encryptions = settings.listen_client.iter().map(|(_, encryption)| *encryption);
+    let traffic = if config.listen_http.is_empty() { "grpc+http" } else { "grpc" };
+    let encryptions = config.listen_client.iter().map(|(_, encryption)| *encryption);
     let clients = server.addresses().iter().cloned().zip(encryptions).collect();
     let announcing = tokio::spawn(announce(node.client(), clients, traffic));
 
@@ -249,43 +251,29 @@ async fn serve(mut settings: Settings) -> Result<ExitCode, RunError> {
 
 /// Without `--data-dir`, uses etcd's default directory if only that one exists, or if it holds
 /// Balsa's data, as it does after an adoption or a restore under the name `etcdutl`.
-fn choose_data_dir(settings: &mut Settings) -> Result<(), RunError> {
+fn choose_data_dir(config: &mut ServerConfig) -> Result<(), RunError> {
     let has_data = |path: &Path| Ok::<_, NodeStartError>(DataDir::from(path).identify()?.is_some());
 
-    let Some(other) = &settings.etcd_data_dir else { return Ok(()) };
+    let Some(other) = &config.etcd_data_dir else { return Ok(()) };
     // A member that joins must not adopt what etcd has left there.
-    let joins =
-        settings.cluster_state == ClusterState::Existing || !settings.joining.urls.is_empty();
+    let joins = config.cluster.join_existing || !config.cluster.join.is_empty();
 
-    let is_only_one = !joins && other.is_dir() && !settings.data_dir.exists();
+    let is_only_one = !joins && other.is_dir() && !config.data_dir.exists();
     if !is_only_one && !has_data(other)? {
         return Ok(());
     }
 
-    if has_data(&settings.data_dir)? {
-        let [one, other] = [&settings.data_dir, other].map(|path| path.display().to_string());
+    if has_data(&config.data_dir)? {
+        let [one, other] = [&config.data_dir, other].map(|path| path.display().to_string());
         return Err(RunError::TwoDataDirs(one, other));
     }
 
-    settings.data_dir = other.clone();
+    config.data_dir = other.clone();
     Ok(())
 }
 
-/// Converts the data that etcd has left for this member, if there is any.
-fn adopt_etcd_data(settings: &Settings) -> Result<(), balsa_node::backup::RestoreError> {
-    let mut builder = with_log_store(node_builder(), settings.log_store)
-        .data_dir(&settings.data_dir)
-        .cluster(|cluster| cluster.token = settings.token.clone())
-        .memory_limit(settings.memory_limit)
-        .storage(|storage| storage.disk_reserve = settings.disk_reserve);
-    if settings.state_in_memory {
-        builder = builder.state_in_memory();
-    }
-    builder.adopt_etcd_data(settings.etcd_wal_dir.as_deref()).map(drop)
-}
-
 /// Warns about a development build. Logs the build, and whether the state is on disk or in memory.
-fn log_build(settings: &Settings) {
+fn log_build(config: &ServerConfig) {
     if cfg!(debug_assertions) {
         tracing::warn!(
             "this is a development build, not for production or benchmarks; use `make build`"
@@ -300,7 +288,7 @@ fn log_build(settings: &Settings) {
              cluster with the production server, which can take over its data directory \
              (docs/install.md). Acknowledged writes are still on disk"
         );
-    } else if settings.state_in_memory {
+    } else if config.state_in_memory {
         tracing::info!(
             build,
             "the state is kept in memory: it has to fit there, and each start rebuilds it from \
@@ -343,109 +331,6 @@ async fn stop_in_time(
             tracing::warn!(why, "second signal received; exiting immediately");
             ExitCode::from(EXIT_FAILURE)
         }
-    }
-}
-
-async fn start(
-    settings: &Settings,
-    peer_tls: Option<Tls>,
-    metrics: Arc<Metrics>,
-    cancel: CancellationToken,
-) -> Result<Node, NodeStartError> {
-    let mut builder = with_log_store(node_builder(), settings.log_store)
-        .name(&settings.name)
-        .data_dir(&settings.data_dir)
-        .cluster(|cluster| configure_cluster(cluster, settings))
-        .raft(|raft| configure_raft(raft, settings))
-        .storage(|storage| storage.disk_reserve = settings.disk_reserve)
-        .network(|network| configure_peer_port(&mut network.grpc, settings, peer_tls))
-        .runtime(|runtime| {
-            runtime.observer = metrics;
-            runtime.cancel_start = cancel;
-        })
-        .client_urls(&settings.client_urls)
-        .auth(settings.auth)
-        .quota_bytes(settings.quota)
-        .memory_limit(settings.memory_limit)
-        .auto_compaction(settings.auto_compaction)
-        .corruption_checks(settings.corruption_checks)
-        .bump_revision(settings.revision_bump)
-        .client_limits(ClientLimits {
-            timeout: settings.request_timeout(),
-            request_bytes: settings.request_bytes,
-            txn_ops: settings.txn_ops,
-        });
-
-    if let Some(directory) = &settings.etcd_data_dir {
-        builder = builder.etcd_data_dir(directory);
-    }
-    if let Some(backup) = &settings.restore_from {
-        builder = builder.restore_from(backup);
-    }
-    if settings.state_in_memory {
-        builder = builder.state_in_memory();
-    }
-
-    builder.launch().await
-}
-
-fn configure_cluster(cluster: &mut ClusterConfig, settings: &Settings) {
-    cluster.token = settings.token.clone();
-    cluster.addresses = settings.advertised.iter().map(ToString::to_string).collect();
-    cluster.initial_members = settings.initial_members.clone();
-    cluster.omit_initial_names = settings.discovery.is_some();
-    cluster.join = settings.joining.urls.clone();
-    cluster.bootstrap_member = settings.joining.bootstrap_member.clone();
-    cluster.join_existing = settings.cluster_state == ClusterState::Existing;
-    cluster.relocate = settings.joining.relocated.clone();
-    cluster.force_new_cluster = settings.force_new_cluster;
-    cluster.force_from_epoch = settings.force_from_epoch;
-    cluster.change_policy = settings.change_policy;
-    cluster.max_format_version = settings.max_format_version;
-}
-
-fn configure_raft(raft: &mut RaftConfig, settings: &Settings) {
-    raft.heartbeat_interval = settings.heartbeat_interval;
-    raft.election_timeout = settings.election_timeout;
-    raft.pre_vote = settings.pre_vote;
-    raft.leader_priority = settings.joining.leader_priority;
-    raft.transfer_slow_leader = settings.joining.transfers_slow_leader;
-    raft.limits.catch_up_bytes = settings.catch_up_log_bytes;
-    if let Some(entries) = settings.snapshot_count {
-        raft.limits.snapshot_entries = entries;
-    }
-}
-
-fn configure_peer_port(grpc: &mut GrpcOptions, settings: &Settings, tls: Option<Tls>) {
-    let addresses = settings.listen_peer.iter().cloned();
-    grpc.listen = addresses.map(|(address, encryption)| (address, Some(encryption))).collect();
-    grpc.port_sharing = settings.port_sharing;
-    grpc.tls = tls;
-    grpc.local_address = settings.peer_local_address;
-    if let Some(address) = settings.peer_local_address {
-        tracing::info!(%address, "setting member local address");
-    }
-}
-
-fn options(settings: &Settings) -> Options {
-    Options {
-        request_bytes: settings.request_bytes,
-        txn_ops: settings.txn_ops,
-        slow_requests: settings.slow_requests,
-        concurrent_streams: settings.concurrent_streams,
-        watch_progress_interval: settings.watch_progress_interval,
-        keepalive_interval: settings.keepalive_interval,
-        keepalive_timeout: settings.keepalive_timeout,
-        keepalive_min_time: settings.keepalive_min_time,
-        pushed_metrics: settings.pushed_metrics.clone(),
-        has_gateway: settings.has_gateway,
-        console: settings.console,
-        allowed_hosts: settings.allowed_hosts.clone(),
-        allowed_origins: settings.allowed_origins.clone(),
-        jwt: settings.jwt.clone(),
-        has_cert_users: settings.has_cert_users,
-        audit_log: settings.audit_log.clone(),
-        ..Options::default()
     }
 }
 

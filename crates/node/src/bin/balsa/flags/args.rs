@@ -17,13 +17,6 @@ pub(crate) enum FlagError {
     Unavailable(String),
 }
 
-impl FlagError {
-    /// The error for an invalid value.
-    pub(crate) fn invalid(name: &str, value: &str, why: impl std::fmt::Display) -> FlagError {
-        FlagError::Invalid(format!("--{name} {value:?}: {why}"))
-    }
-}
-
 /// A parsed command line.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Args {

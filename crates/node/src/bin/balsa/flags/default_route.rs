@@ -7,25 +7,23 @@ use std::net::SocketAddr;
 
 use super::args::FlagError;
 use super::join::local_ip_towards;
+use super::table::*;
 use super::values::Values;
-
-const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
-const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
 /// Addresses that are reserved for documentation, so that only a default route leads to them.
 const UNASSIGNED: [&str; 2] = ["203.0.113.1", "2001:db8::1"];
 
 /// The flags to replace, with their new values. There are none without a default route.
-pub(crate) fn advertised_urls(values: &Values) -> Result<Vec<(&'static str, String)>, FlagError> {
-    let mut ports = vec![("advertise-client-urls", DEFAULT_CLIENT_URL, "listen-client-urls")];
+pub(crate) fn advertised_urls(values: &Values) -> Result<Vec<(Flag, String)>, FlagError> {
+    let mut ports = vec![(ADVERTISE_CLIENT_URLS, LISTEN_CLIENT_URLS)];
     if !is_known_as_localhost(values) {
-        ports.push(("initial-advertise-peer-urls", DEFAULT_PEER_URL, "listen-peer-urls"));
+        ports.push((INITIAL_ADVERTISE_PEER_URLS, LISTEN_PEER_URLS));
     }
 
     let mut replaced = Vec::new();
-    for (advertise, default, listen) in ports {
-        if values.text(advertise) == default
-            && let Some(url) = values.urls(listen)?.first()
+    for (advertise, listen) in ports {
+        if values.text(advertise) == advertise.default
+            && let Some(url) = values.get(listen).urls()?.first()
             && url.host() == "0.0.0.0"
             && let Some(port) = url.port()
             && let Some(ip) = UNASSIGNED.into_iter().find_map(local_ip_towards)
@@ -41,7 +39,7 @@ pub(crate) fn advertised_urls(values: &Values) -> Result<Vec<(&'static str, Stri
 /// Whether a list of members has the default peer URL, so that replacing it would fail the start.
 /// Without a name, the default of `--initial-cluster` has it.
 fn is_known_as_localhost(values: &Values) -> bool {
-    let lists = ["initial-cluster", "join", "relocate"];
-    lists.into_iter().any(|list| values.text(list).contains(DEFAULT_PEER_URL))
-        || !(values.is_given("name") || values.is_given("initial-cluster"))
+    let lists = [INITIAL_CLUSTER, JOIN, RELOCATE];
+    lists.into_iter().any(|list| values.text(list).contains(INITIAL_ADVERTISE_PEER_URLS.default))
+        || !(values.is_given(NAME) || values.is_given(INITIAL_CLUSTER))
 }

@@ -3,23 +3,26 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use balsa_go_syntax::parse_bool;
-
 use super::args::{FlagError, parse_args};
-use super::table::{Flag, Kind, describe, implemented};
+use super::table::{Flag, Kind, implemented};
+use super::values::Values;
 
 /// The distance between the ports of two nodes.
 const PORT_DISTANCE: u16 = 10;
 /// The maximum number of nodes. More would only be slower on one machine.
 const MAX_NODES: u16 = 9;
 
-const FLAGS: &[Flag] = &[
-    implemented("nodes", Kind::Number, "3", "number of nodes: odd, at most 9"),
-    implemented("base-port", Kind::Number, "2379", "client port of the first node"),
-    implemented("host", Kind::Text, "127.0.0.1", "IP address that all nodes listen on"),
-    implemented("data-dir", Kind::Text, "balsa-dev", "directory for the nodes' data and logs"),
-    implemented("demo", Kind::Bool, "false", "add sample data and a light load, in balsa-demo"),
-];
+const NODES: Flag = implemented("nodes", Kind::Number, "3", "number of nodes: odd, at most 9");
+const BASE_PORT: Flag =
+    implemented("base-port", Kind::Number, "2379", "client port of the first node");
+const HOST: Flag =
+    implemented("host", Kind::Text, "127.0.0.1", "IP address that all nodes listen on");
+const DATA_DIR: Flag =
+    implemented("data-dir", Kind::Text, "balsa-dev", "directory for the nodes' data and logs");
+const DEMO: Flag =
+    implemented("demo", Kind::Bool, "false", "add sample data and a light load, in balsa-demo");
+
+pub(crate) const DEV_FLAGS: &[Flag] = &[NODES, BASE_PORT, HOST, DATA_DIR, DEMO];
 
 /// The settings of `balsa dev`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,50 +44,36 @@ impl DevSettings {
     pub(crate) fn read(
         line: impl IntoIterator<Item = String>,
     ) -> Result<Option<DevSettings>, FlagError> {
-        let line = parse_args(line, FLAGS, 0)?;
+        let line = parse_args(line, DEV_FLAGS, 0)?;
         if line.help {
             return Ok(None);
         }
 
-        let text = |name: &'static str| {
-            let given = line.flags.iter().rev().find(|(flag, _)| *flag == name);
-            let default = FLAGS.iter().find(|flag| flag.name == name).map(|flag| flag.default);
-            given.map_or_else(|| default.unwrap_or_default(), |(_, value)| value)
-        };
+        let values = Values::verbatim(line.flags);
 
-        let nodes = text("nodes");
-        let count = nodes.parse().ok().filter(|count: &u16| count % 2 == 1 && *count <= MAX_NODES);
-        let nodes = count.ok_or_else(|| {
-            FlagError::invalid("nodes", nodes, "it must be an odd number, at most 9")
-        })?;
+        let nodes = values.get(NODES);
+        let count =
+            nodes.text.parse().ok().filter(|count: &u16| count % 2 == 1 && *count <= MAX_NODES);
+        let nodes = count.ok_or_else(|| nodes.invalid("it must be an odd number, at most 9"))?;
 
-        let port = text("base-port");
+        let port = values.get(BASE_PORT);
         let last_port = |base: &u16| base.checked_add((nodes - 1) * PORT_DISTANCE + 1);
-        let base_port = port.parse().ok().filter(|base| *base > 0 && last_port(base).is_some());
-        let base_port = base_port.ok_or_else(|| {
-            FlagError::invalid("base-port", port, "all ports must be between 1 and 65535")
-        })?;
+        let base = port.text.parse().ok().filter(|base| *base > 0 && last_port(base).is_some());
+        let base_port =
+            base.ok_or_else(|| port.invalid("all ports must be between 1 and 65535"))?;
 
-        let host = text("host");
-        let address = host.parse();
-        let host =
-            address.map_err(|_| FlagError::invalid("host", host, "it is not an IP address"))?;
+        let host = values.get(HOST);
+        let host = host.text.parse().map_err(|_| host.invalid("it is not an IP address"))?;
 
-        let is_demo = parse_bool(text("demo"))
-            .map_err(|_| FlagError::invalid("demo", text("demo"), "it must be true or false"))?;
-        let has_directory = line.flags.iter().any(|(flag, _)| *flag == "data-dir");
-        let data_dir = if is_demo && !has_directory { "balsa-demo" } else { text("data-dir") };
+        let is_demo = values.get(DEMO).switch()?;
+        let has_directory = values.is_given(DATA_DIR);
+        let data_dir = if is_demo && !has_directory { "balsa-demo" } else { values.text(DATA_DIR) };
         Ok(Some(DevSettings { nodes, base_port, host, data_dir: data_dir.into(), is_demo }))
     }
 
     /// The flags that define the cluster, without its directory.
     pub(crate) fn cluster_flags(&self) -> String {
         format!("--nodes {} --host {} --base-port {}", self.nodes, self.host, self.base_port)
-    }
-
-    /// The name, description and default of each flag.
-    pub(crate) fn describe() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
-        describe(FLAGS)
     }
 
     /// A node's client port. The first node is 0.

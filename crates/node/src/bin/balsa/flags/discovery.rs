@@ -1,6 +1,5 @@
 //! The flags for cluster discovery.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use balsa_node::api::DiscoveryService;
@@ -9,11 +8,12 @@ use balsa_raft_net::PeerAddress;
 use balsa_raft_net::srv::Domain;
 
 use super::args::FlagError;
-use super::tls::{cert_files, path};
-use super::values::Values;
+use super::table::*;
+use super::tls::cert_files;
+use super::values::{Value, Values};
 
 /// The flags that define the initial members. At most one may be set.
-const SOURCES: [&str; 3] = ["initial-cluster", "discovery-endpoints", "discovery-srv"];
+const SOURCES: [Flag; 3] = [INITIAL_CLUSTER, DISCOVERY_ENDPOINTS, DISCOVERY_SRV];
 
 /// The error for a v2 discovery URL. Ignoring it would bootstrap a different cluster.
 const NO_V2_DISCOVERY: &str = "v2 discovery (--discovery) is removed, as in etcd 3.7; use \
@@ -31,20 +31,20 @@ pub(crate) enum Discovery {
 impl Discovery {
     /// Reads and validates the flags. `None` without discovery. The error messages are etcd's.
     pub(crate) fn read(values: &Values) -> Result<Option<Discovery>, FlagError> {
-        let is_set = |name| !values.text(name).is_empty();
-        let why = if is_set("discovery") {
+        let is_set = |flag| values.is_given(flag);
+        let why = if is_set(DISCOVERY) {
             NO_V2_DISCOVERY
-        } else if SOURCES.into_iter().filter(|name| is_set(*name)).count() > 1 {
+        } else if SOURCES.into_iter().filter(|flag| is_set(*flag)).count() > 1 {
             "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
              \"discovery-endpoints\" or \"discovery-srv\""
-        } else if is_set("discovery-token") != is_set("discovery-endpoints") {
+        } else if is_set(DISCOVERY_TOKEN) != is_set(DISCOVERY_ENDPOINTS) {
             "both --discovery-token and --discovery-endpoints must be set"
-        } else if is_set("discovery-endpoints") {
+        } else if is_set(DISCOVERY_ENDPOINTS) {
             return service(values).map(Some);
         } else {
-            let name = values.text("discovery-srv").to_owned();
-            let suffix = values.text("discovery-srv-name").to_owned();
-            return Ok(is_set("discovery-srv").then_some(Discovery::Srv(Domain { name, suffix })));
+            let name = values.text(DISCOVERY_SRV).to_owned();
+            let suffix = values.text(DISCOVERY_SRV_NAME).to_owned();
+            return Ok(is_set(DISCOVERY_SRV).then_some(Discovery::Srv(Domain { name, suffix })));
         };
         Err(FlagError::Invalid(why.to_owned()))
     }
@@ -52,18 +52,19 @@ impl Discovery {
 
 fn service(values: &Values) -> Result<Discovery, FlagError> {
     let tls = TlsConfig {
-        cert: cert_files(values, ["discovery-cert", "discovery-key"])?,
-        trusted_ca_file: path(values, "discovery-cacert"),
-        skips_server_verification: values.switch("discovery-insecure-skip-tls-verify")?,
+        cert: cert_files(values, [DISCOVERY_CERT, DISCOVERY_KEY])?,
+        trusted_ca_file: values.get(DISCOVERY_CACERT).path(),
+        skips_server_verification: values.get(DISCOVERY_INSECURE_SKIP_TLS_VERIFY).switch()?,
         ..TlsConfig::default()
     };
 
     // As in etcd, an endpoint without a scheme uses TLS if any flag asks for it.
-    let is_tls = tls != TlsConfig::default() || !values.switch("discovery-insecure-transport")?;
+    let is_tls =
+        tls != TlsConfig::default() || !values.get(DISCOVERY_INSECURE_TRANSPORT).switch()?;
     let scheme = if is_tls { "https://" } else { "http://" };
 
-    let text = values.text("discovery-endpoints");
-    let invalid = |why| FlagError::invalid("discovery-endpoints", text, why);
+    let text = values.text(DISCOVERY_ENDPOINTS);
+    let invalid = |why| values.get(DISCOVERY_ENDPOINTS).invalid(why);
     let parse = |endpoint: &str| {
         if endpoint.is_empty() {
             return Err(invalid("it must not contain empty endpoints".to_owned()));
@@ -73,24 +74,24 @@ fn service(values: &Values) -> Result<Discovery, FlagError> {
         address.map_err(|error| invalid(format!("{endpoint}: {}", error.why)))
     };
 
-    let user = match (values.text("discovery-user"), values.text("discovery-password")) {
+    let user = match (values.text(DISCOVERY_USER), values.text(DISCOVERY_PASSWORD)) {
         ("", _) => None,
         (user, "") => user.split_once(':'),
         both => Some(both),
     };
 
     // 0 selects the default.
-    let limit = |name| match values.time(name)? {
-        Duration::ZERO => Values::new(BTreeMap::new()).time(name),
+    let limit = |flag| match values.get(flag).time()? {
+        Duration::ZERO => Value::default_of(flag).time(),
         time => Ok(time),
     };
 
     let service = DiscoveryService {
         endpoints: text.split(',').map(str::trim).map(parse).collect::<Result<_, _>>()?,
-        token: values.text("discovery-token").to_owned(),
+        token: values.text(DISCOVERY_TOKEN).to_owned(),
         user: user.map(|(name, password)| (name.to_owned(), password.to_owned())),
-        dial_timeout: limit("discovery-dial-timeout")?,
-        request_timeout: limit("discovery-request-timeout")?,
+        dial_timeout: limit(DISCOVERY_DIAL_TIMEOUT)?,
+        request_timeout: limit(DISCOVERY_REQUEST_TIMEOUT)?,
     };
     Ok(Discovery::Service(service, Box::new(tls)))
 }
@@ -102,7 +103,9 @@ mod tests {
 
     fn discovery(line: &str) -> Result<Option<Discovery>, FlagError> {
         match read(line.split(' ').map(str::to_owned), [])? {
-            Invocation::Serve(settings, _) => Ok(settings.discovery),
+            Invocation::Serve(config, _) => {
+                config.bootstrap_error.map_or(Ok(config.discovery), Err)
+            }
             other => panic!("it should serve: {other:?}"),
         }
     }

@@ -15,29 +15,29 @@ use serde::de::{
 };
 
 use super::args::FlagError;
-use super::table::{FLAGS, Kind, Role, find};
+use super::table::*;
 
 /// The sections for the TLS settings of clients and of peers.
 const TLS_SECTIONS: [&str; 2] = ["client-transport-security", "peer-transport-security"];
 
 /// The keys of the TLS sections, each with its flag for clients and for peers.
 const TLS_KEYS: [(&str, [&str; 2]); 11] = [
-    ("cert-file", ["cert-file", "peer-cert-file"]),
-    ("key-file", ["key-file", "peer-key-file"]),
-    ("client-cert-file", ["client-cert-file", "peer-client-cert-file"]),
-    ("client-key-file", ["client-key-file", "peer-client-key-file"]),
-    ("client-cert-auth", ["client-cert-auth", "peer-client-cert-auth"]),
+    ("cert-file", [CERT_FILE.name, PEER_CERT_FILE.name]),
+    ("key-file", [KEY_FILE.name, PEER_KEY_FILE.name]),
+    ("client-cert-file", ["client-cert-file", PEER_CLIENT_CERT_FILE.name]),
+    ("client-key-file", ["client-key-file", PEER_CLIENT_KEY_FILE.name]),
+    ("client-cert-auth", [CLIENT_CERT_AUTH.name, PEER_CLIENT_CERT_AUTH.name]),
     ("trusted-ca-file", TRUSTED_CA),
-    ("auto-tls", ["auto-tls", "peer-auto-tls"]),
-    ("crl-file", ["client-crl-file", "peer-crl-file"]),
-    ("allowed-cn", ["client-cert-allowed-cn", "peer-cert-allowed-cn"]),
-    ("allowed-hostname", ["client-cert-allowed-hostname", "peer-cert-allowed-hostname"]),
+    ("auto-tls", [AUTO_TLS.name, PEER_AUTO_TLS.name]),
+    ("crl-file", [CLIENT_CRL_FILE.name, PEER_CRL_FILE.name]),
+    ("allowed-cn", [CLIENT_CERT_ALLOWED_CN.name, PEER_CERT_ALLOWED_CN.name]),
+    ("allowed-hostname", [CLIENT_CERT_ALLOWED_HOSTNAME.name, PEER_CERT_ALLOWED_HOSTNAME.name]),
     // The addresses of clients are never checked.
-    ("skip-client-san-verification", ["", "peer-skip-client-san-verification"]),
+    ("skip-client-san-verification", ["", PEER_SKIP_CLIENT_SAN_VERIFICATION.name]),
 ];
 
 /// The flags that make a port require certificates.
-const TRUSTED_CA: [&str; 2] = ["trusted-ca-file", "peer-trusted-ca-file"];
+const TRUSTED_CA: [&str; 2] = [TRUSTED_CA_FILE.name, PEER_TRUSTED_CA_FILE.name];
 
 /// A key with one of these words is probably meant to restrict who may connect.
 const AUTHENTICATION_WORDS: [&str; 6] = ["allowed", "auth", "ca", "cacert", "crl", "trusted"];
@@ -129,7 +129,7 @@ fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Flags, String> {
     for key in unknown_discovery {
         let unknown = format!("{DISCOVERY_SECTION}: the key {key} is not known");
         // Without discovery, the node would bootstrap a cluster of its own.
-        if !flags.contains_key("discovery-endpoints") {
+        if !flags.contains_key(DISCOVERY_ENDPOINTS.name) {
             return Err(format!("{unknown}, and the endpoints are missing"));
         }
         warnings.push(format!("{unknown} and has no effect"));
@@ -139,8 +139,8 @@ fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Flags, String> {
 
 /// Adds the flag of a key; `false` if there is no such flag.
 fn add(key: &str, value: &Yaml, flags: &mut Flags) -> Result<bool, String> {
-    let is_key = |name| !matches!(name, "config-file" | "version");
-    let Some(flag) = find(FLAGS, key).filter(|flag| is_key(flag.name)) else {
+    let is_key = |flag| !matches!(flag, CONFIG_FILE | VERSION);
+    let Some(flag) = find(FLAGS, key).filter(|flag| is_key(**flag)) else {
         return Ok(false);
     };
 

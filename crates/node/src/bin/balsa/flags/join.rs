@@ -2,59 +2,32 @@
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 
-use balsa_node::cluster::InitialMember;
 use balsa_node::config::ListenAddress;
 
 use super::args::FlagError;
-use super::settings::parse_members;
+use super::parse;
+use super::table::*;
 use super::values::{Url, Values};
 
 /// The port of etcd's default peer URL.
 const PEER_PORT: u16 = 2380;
 
-/// How a node joins its cluster, and follows changes of addresses.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct JoinSettings {
-    /// The peer URLs of members; empty if an operator manages the members.
-    pub urls: Vec<String>,
-    /// The node that bootstraps the cluster if all of `urls` have no data.
-    pub bootstrap_member: Option<String>,
-    /// The new addresses of members that have moved together.
-    pub relocated: Vec<InitialMember>,
-    /// This node's priority for the leadership.
-    pub leader_priority: u32,
-    /// Whether this node hands the leadership over if it is slow.
-    pub transfers_slow_leader: bool,
-}
+/// Rejects these flags if they are incomplete.
+pub(crate) fn check(values: &Values) -> Result<(), FlagError> {
+    let joins = !values.get(JOIN).urls()?.is_empty();
+    let relocated = parse::members(values.get(RELOCATE))?;
 
-impl JoinSettings {
-    pub(crate) fn read(values: &Values) -> Result<JoinSettings, FlagError> {
-        let urls: Vec<String> = values.urls("join")?.iter().map(Url::to_string).collect();
-        let bootstrap_member =
-            Some(values.text("bootstrap-member")).filter(|name| !name.is_empty());
-        let relocated = parse_members(values, "relocate")?;
-
-        let fail = |text: &str| Err(FlagError::Invalid(text.to_owned()));
-        if !urls.is_empty() && !values.is_given("name") {
-            return fail("--join needs --name: a node replaces the member that has its name");
-        }
-        if urls.is_empty() && bootstrap_member.is_some() {
-            return fail("--bootstrap-member needs --join, with the peer URLs of all nodes");
-        }
-        if !relocated.is_empty()
-            && !relocated.iter().any(|member| member.name == values.text("name"))
-        {
-            return fail("--relocate must have the member given by --name");
-        }
-
-        Ok(JoinSettings {
-            urls,
-            bootstrap_member: bootstrap_member.map(str::to_owned),
-            relocated,
-            leader_priority: values.number_up_to("leader-priority", u64::from(u32::MAX))?,
-            transfers_slow_leader: values.switch("transfer-slow-leader")?,
-        })
+    let fail = |text: &str| Err(FlagError::Invalid(text.to_owned()));
+    if joins && !values.is_given(NAME) {
+        return fail("--join needs --name: a node replaces the member that has its name");
     }
+    if !joins && values.is_given(BOOTSTRAP_MEMBER) {
+        return fail("--bootstrap-member needs --join, with the peer URLs of all nodes");
+    }
+    if !relocated.is_empty() && !relocated.iter().any(|member| member.name == values.text(NAME)) {
+        return fail("--relocate must have the member given by --name");
+    }
+    Ok(())
 }
 
 /// The defaults of the peer URLs with `--join` or `--relocate`, as flags and their values. etcd's
@@ -62,35 +35,35 @@ impl JoinSettings {
 ///
 /// The node advertises its entry in `--relocate`, or the address on which it listens, or else the
 /// local address from which it reaches the other members.
-pub(crate) fn default_peer_urls(values: &Values) -> Result<Vec<(&'static str, String)>, FlagError> {
-    const ADVERTISE: &str = "initial-advertise-peer-urls";
-    const LISTEN: &str = "listen-peer-urls";
+pub(crate) fn default_peer_urls(values: &Values) -> Result<Vec<(Flag, String)>, FlagError> {
+    const ADVERTISE: Flag = INITIAL_ADVERTISE_PEER_URLS;
+    const LISTEN: Flag = LISTEN_PEER_URLS;
 
-    let relocated = parse_members(values, "relocate")?;
-    let relocated = relocated.iter().find(|member| member.name == values.text("name"));
+    let relocated = parse::members(values.get(RELOCATE))?;
+    let relocated = relocated.iter().find(|member| member.name == values.text(NAME));
     if let Some(own) = relocated.filter(|_| !values.is_given(ADVERTISE)) {
         return Ok(vec![(ADVERTISE, own.peer_urls.join(","))]);
     }
 
-    let seeds = values.urls("join")?;
+    let seeds = values.get(JOIN).urls()?;
     let Some(first) = seeds.first() else { return Ok(Vec::new()) };
     let url = |is_tls, address| format!("{}://{address}", if is_tls { "https" } else { "http" });
 
     if values.is_given(ADVERTISE) {
-        let advertised = values.urls(ADVERTISE)?;
+        let advertised = values.get(ADVERTISE).urls()?;
         let can_bind = advertised.iter().all(|url| url.bind_address().is_ok());
         return match (values.is_given(LISTEN), can_bind) {
             (true, _) => Ok(Vec::new()),
             (false, true) => Ok(vec![(LISTEN, values.text(ADVERTISE).to_owned())]),
             (false, false) => Err(FlagError::Invalid(format!(
-                "--join needs --{LISTEN} if --{ADVERTISE} has a host name"
+                "--join needs {LISTEN} if {ADVERTISE} has a host name"
             ))),
         };
     }
 
     let local_ip = || {
         seeds.iter().find_map(|seed| local_ip_towards(seed.host())).ok_or_else(|| {
-            FlagError::Unavailable(format!("no host of --join is reachable yet: set --{ADVERTISE}"))
+            FlagError::Unavailable(format!("no host of --join is reachable yet: set {ADVERTISE}"))
         })
     };
     if !values.is_given(LISTEN) {
@@ -104,7 +77,8 @@ pub(crate) fn default_peer_urls(values: &Values) -> Result<Vec<(&'static str, St
         }
         _ => Ok(listen.to_string()),
     };
-    let urls: Result<Vec<_>, FlagError> = values.urls(LISTEN)?.iter().map(advertise).collect();
+    let urls: Result<Vec<_>, FlagError> =
+        values.get(LISTEN).urls()?.iter().map(advertise).collect();
     Ok(vec![(ADVERTISE, urls?.join(","))])
 }
 
@@ -143,7 +117,7 @@ mod tests {
             ),
         ] {
             let found = default_peer_urls(&values(&flags)).unwrap();
-            let found: Vec<_> = found.iter().map(|(flag, url)| (*flag, url.as_str())).collect();
+            let found: Vec<_> = found.iter().map(|(flag, url)| (flag.name, url.as_str())).collect();
             assert_eq!(found, expected, "{flags:?}");
         }
     }
@@ -156,7 +130,7 @@ mod tests {
             (("relocate", "a=http://a:1"), "given by --name"),
             (("relocate", "http://a:1"), "name=url"),
         ] {
-            let found = JoinSettings::read(&values(&[flag])).unwrap_err().to_string();
+            let found = check(&values(&[flag])).unwrap_err().to_string();
             assert!(found.contains(error), "{found}");
         }
     }

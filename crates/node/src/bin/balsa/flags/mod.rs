@@ -7,6 +7,7 @@
 //! unprotected. All others are accepted, with a warning if they have no effect or are adjusted.
 
 mod args;
+mod config;
 mod default_route;
 mod dev;
 mod discovery;
@@ -14,7 +15,7 @@ mod file;
 mod join;
 mod names;
 mod otlp;
-mod settings;
+mod parse;
 pub(crate) mod table;
 mod tls;
 mod values;
@@ -23,13 +24,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 pub(crate) use args::{FlagError, parse_args};
-pub(crate) use dev::DevSettings;
+pub(crate) use config::{ServerConfig, Sockets, initial_members, revision_bump};
+pub(crate) use dev::{DEV_FLAGS, DevSettings};
 pub(crate) use discovery::Discovery;
 pub(crate) use names::{FLAGS, node_builder};
-pub(crate) use settings::{
-    ClusterState, LogFormat, Settings, Sockets, initial_members, log_store, revision_bump,
-    with_log_store,
-};
+pub(crate) use parse::log_store;
 pub(crate) use values::Values;
 
 /// What the binary should do.
@@ -40,7 +39,7 @@ pub(crate) enum Invocation {
     /// Print the versions.
     Version,
     /// Run a node. The strings are warnings about its flags, for the log.
-    Serve(Box<Settings>, Vec<String>),
+    Serve(Box<ServerConfig>, Vec<String>),
 }
 
 /// Reads the command line (without the program's name) and the environment.
@@ -62,7 +61,7 @@ pub(crate) fn read(
     for (name, value) in from_environment.into_iter().chain(line.flags) {
         match given.get_mut(name) {
             // As in etcd, this flag adds to its earlier values.
-            Some(gates) if name == "feature-gates" => *gates = format!("{gates},{value}"),
+            Some(gates) if name == table::FEATURE_GATES.name => *gates = format!("{gates},{value}"),
             _ => {
                 given.insert(name, value);
             }
@@ -70,11 +69,11 @@ pub(crate) fn read(
     }
 
     let mut values = Values::new(given);
-    if values.switch("version")? {
+    if values.get(table::VERSION).switch()? {
         return Ok(Invocation::Version);
     }
 
-    let path = values.text("config-file").to_owned();
+    let path = values.text(table::CONFIG_FILE).to_owned();
     if !path.is_empty() {
         warnings.push(format!("using only {path}; flags and environment are ignored"));
         values = Values::new(file::read(Path::new(&path), &mut warnings)?);
@@ -82,13 +81,13 @@ pub(crate) fn read(
 
     let values = values.with_variables(otel_variables);
     values.check(&mut warnings)?;
-    let settings = Settings::new(&values, &mut warnings)?;
-    if settings.revision_bump > 0 && !settings.force_new_cluster && settings.restore_from.is_none()
-    {
+    let config = ServerConfig::new(values, &mut warnings)?;
+    let is_forced = config.cluster.force_new_cluster || config.cluster.force_from_epoch.is_some();
+    if config.revision_bump > 0 && !is_forced && config.restore_from.is_none() {
         let needed = "--force-new-cluster or --restore-from";
         warnings.push(format!("--bump-revision has no effect without {needed}"));
     }
-    Ok(Invocation::Serve(Box::new(settings), warnings))
+    Ok(Invocation::Serve(Box::new(config), warnings))
 }
 
 /// The flags in the environment. Unknown variables with the prefix are reported as warnings.
@@ -102,7 +101,7 @@ fn parse_environment(
 
         let name = name.to_lowercase().replace('_', "-");
         match table::find(table::FLAGS, &name) {
-            Some(flag) if flag.name == "version" => {
+            Some(flag) if *flag == table::VERSION => {
                 warnings.push(format!("the variable {variable} cannot be set"));
             }
             // An empty variable is ignored.
@@ -124,24 +123,30 @@ mod tests {
         read(line.split_whitespace().map(str::to_owned), environment)
     }
 
-    fn serve_settings(line: &str, environment: &[(&str, &str)]) -> (Settings, Vec<String>) {
+    fn serve_config(line: &str, environment: &[(&str, &str)]) -> (ServerConfig, Vec<String>) {
         match task(line, environment).expect("the flags are valid") {
-            Invocation::Serve(settings, warnings) => (*settings, warnings),
+            Invocation::Serve(config, warnings) => (*config, warnings),
             other => panic!("it should serve: {other:?}"),
         }
+    }
+
+    /// The configuration in a form that can be compared, and the warnings.
+    fn described(line: &str) -> (String, Vec<String>) {
+        let (config, warnings) = serve_config(line, &[]);
+        (format!("{config:?}"), warnings)
     }
 
     #[test]
     fn the_command_line_has_priority_over_the_environment() {
         let environment = [("ETCD_NAME", "e"), ("ETCD_MAX_TXN_OPS", "7"), ("HOME", "/")];
-        let (settings, warnings) = serve_settings("--name l", &environment);
-        assert_eq!((settings.name.as_str(), settings.txn_ops), ("l", 7));
+        let (config, warnings) = serve_config("--name l", &environment);
+        assert_eq!((config.name.as_str(), config.api.txn_ops), ("l", 7));
         assert_eq!(warnings, Vec::<String>::new());
     }
 
     #[test]
     fn a_bump_needs_a_forced_start_and_a_compaction() {
-        let (_, warnings) = serve_settings("--bump-revision 5 --mark-compacted", &[]);
+        let (_, warnings) = serve_config("--bump-revision 5 --mark-compacted", &[]);
         assert_eq!(
             warnings,
             ["--bump-revision has no effect without --force-new-cluster or --restore-from"]
@@ -153,7 +158,7 @@ mod tests {
     #[test]
     fn unknown_variables_cause_warnings() {
         let environment = [("ETCD_NOME", "e"), ("ETCD_VERSION", "1"), ("ETCD_CERT_FILE", "")];
-        let (_, warnings) = serve_settings("", &environment);
+        let (_, warnings) = serve_config("", &environment);
         let expected =
             ["the variable ETCD_NOME is not known", "the variable ETCD_VERSION cannot be set"];
         assert_eq!(warnings, expected);
@@ -165,8 +170,8 @@ mod tests {
         let path = directory.path().join("balsa.yaml");
         std::fs::write(&path, "max-txn-ops: 9").expect("write the file");
         let line = format!("--config-file {} --name l", path.display());
-        let (settings, warnings) = serve_settings(&line, &[("ETCD_NAME", "e")]);
-        assert_eq!((settings.name.as_str(), settings.txn_ops), ("default", 9));
+        let (config, warnings) = serve_config(&line, &[("ETCD_NAME", "e")]);
+        assert_eq!((config.name.as_str(), config.api.txn_ops), ("default", 9));
         assert_eq!(warnings.len(), 1);
         let missing = task("--config-file /nowhere/balsa.yaml", &[]);
         assert!(missing.is_err_and(|error| error.to_string().contains("cannot read")));
@@ -177,8 +182,8 @@ mod tests {
         let directory = tempfile::tempdir().expect("create temp dir");
         let path = directory.path().join("etcd.yaml");
         std::fs::write(&path, "socket-options: {reuse-port: true}").expect("write the file");
-        let (settings, _) = serve_settings(&format!("--config-file {}", path.display()), &[]);
-        assert_eq!(settings.port_sharing, balsa_node::config::PortSharing::Shared);
+        let (config, _) = serve_config(&format!("--config-file {}", path.display()), &[]);
+        assert_eq!(config.grpc.port_sharing, balsa_node::config::PortSharing::Shared);
     }
 
     /// All keys of etcd's sample configuration, with their values.
@@ -187,12 +192,14 @@ mod tests {
         let directory = tempfile::tempdir().expect("create temp dir");
         let path = directory.path().join("etcd.yaml");
         std::fs::write(&path, SAMPLE).expect("write the file");
-        let (settings, warnings) =
-            serve_settings(&format!("--config-file {}", path.display()), &[]);
-        assert_eq!((settings.name.as_str(), settings.snapshot_count), ("default", Some(10_000)));
-        assert_eq!(settings.data_dir, Path::new("default.balsa"));
-        assert_eq!(settings.client_urls, ["http://localhost:2379"]);
-        assert!(!settings.change_policy.is_strict);
+        let (config, warnings) = serve_config(&format!("--config-file {}", path.display()), &[]);
+        assert_eq!(
+            (config.name.as_str(), config.raft.limits.snapshot_entries),
+            ("default", 10_000)
+        );
+        assert_eq!(config.data_dir, Path::new("default.balsa"));
+        assert_eq!(config.client_urls, ["http://localhost:2379"]);
+        assert!(!config.cluster.change_policy.is_strict);
         let has = |end: &str| warnings.iter().any(|warning| warning.ends_with(end));
         assert!(has("the key proxy-failure-wait is not known and has no effect"), "{warnings:?}");
         assert!(!has("the key discovery is not known and has no effect"), "it is empty");
@@ -259,19 +266,18 @@ tls-max-version: 'TLS1.3'
 
     #[test]
     fn harmless_flags_cause_warnings_and_missing_protection_is_rejected() {
-        let (_, warnings) =
-            serve_settings("--max-wals 9 --max-snapshots 5 --wal-dir w --cors=", &[]);
+        let (_, warnings) = serve_config("--max-wals 9 --max-snapshots 5 --wal-dir w --cors=", &[]);
         let expected = [
             "--wal-dir has no effect: the log is always in --data-dir",
             "--max-wals has no effect",
         ];
         assert_eq!(warnings, expected);
-        let (_, warnings) = serve_settings("--client-cert-auth", &[]);
+        let (_, warnings) = serve_config("--client-cert-auth", &[]);
         assert!(warnings[0].contains("anyone can connect"), "{warnings:?}");
         let line = "--client-cert-auth --auto-tls --listen-client-urls=https://localhost:1";
         let rejected = task(line, &[]).expect_err("it protects nothing");
         assert!(rejected.to_string().contains("it needs --trusted-ca-file"), "{rejected}");
-        let (_, warnings) = serve_settings("--client-cert-auth=false", &[]);
+        let (_, warnings) = serve_config("--client-cert-auth=false", &[]);
         assert_eq!(warnings, Vec::<String>::new());
     }
 
@@ -285,15 +291,15 @@ tls-max-version: 'TLS1.3'
     #[test]
     fn renamed_experimental_variables_still_work() {
         let environment = [("ETCD_EXPERIMENTAL_MAX_LEARNERS", "2")];
-        let (settings, warnings) = serve_settings("", &environment);
-        assert_eq!((settings.change_policy.max_learners, warnings), (2, vec![]));
+        let (config, warnings) = serve_config("", &environment);
+        assert_eq!((config.cluster.change_policy.max_learners, warnings), (2, vec![]));
     }
 
     #[test]
     fn empty_values_select_the_defaults() {
-        let defaults = serve_settings("", &[]);
+        let defaults = described("");
         for flag in table::FLAGS.iter().filter(|flag| flag.kind == table::Kind::Text) {
-            let found = serve_settings(&format!("--{}=", flag.name), &[]);
+            let found = described(&format!("--{}=", flag.name));
             assert_eq!(found == defaults, flag.name != "initial-cluster-token", "{}", flag.name);
         }
         assert!(task("--client-cert-auth=", &[]).is_err(), "it may have been meant as true");
@@ -317,7 +323,7 @@ tls-max-version: 'TLS1.3'
                 "--feature-gates=AllAlpha=true,SetMemberLocalAddr=false",
             ),
         ] {
-            assert_eq!(serve_settings(line, &[]), serve_settings(same_as, &[]), "{line}");
+            assert_eq!(described(line), described(same_as), "{line}");
         }
     }
 
@@ -350,8 +356,8 @@ tls-max-version: 'TLS1.3'
                 "anyone can connect to the peer port",
             ),
         ] {
-            let (settings, warnings) = serve_settings(line, &[]);
-            assert_eq!(settings, serve_settings(same_as, &[]).0, "{line}");
+            let (config, warnings) = described(line);
+            assert_eq!(config, described(same_as).0, "{line}");
             assert!(
                 matches!(&warnings[..], [one] if one.contains(warning)),
                 "{line}: {warnings:?}"
@@ -364,9 +370,9 @@ tls-max-version: 'TLS1.3'
         let urls =
             "http://0.0.0.0:1,http://127.0.0.1:1,http://a:1,https://10.0.0.1:1,https://[fd00::1]:1";
         let line = format!("--name=a --initial-advertise-peer-urls={urls}");
-        assert_eq!(serve_settings(&line, &[]).0.peer_local_address, None);
-        let (settings, warnings) =
-            serve_settings(&format!("{line} --feature-gates=SetMemberLocalAddr=true"), &[]);
-        assert_eq!((settings.peer_local_address, warnings), (Some([10, 0, 0, 1].into()), vec![]));
+        assert_eq!(serve_config(&line, &[]).0.grpc.local_address, None);
+        let (config, warnings) =
+            serve_config(&format!("{line} --feature-gates=SetMemberLocalAddr=true"), &[]);
+        assert_eq!((config.grpc.local_address, warnings), (Some([10, 0, 0, 1].into()), vec![]));
     }
 }

@@ -11,10 +11,11 @@ use balsa_node::api::{Collector, CollectorAddress, ExportHeaders};
 use balsa_raft_net::tls::{CertFiles, TlsConfig};
 
 use super::args::FlagError;
+use super::table::*;
 use super::values::Values;
 
 /// OpenTelemetry's default for a collector, which is also etcd's.
-const DEFAULT_ADDRESS: &str = "localhost:4317";
+const DEFAULT_ADDRESS: &str = DISTRIBUTED_TRACING_ADDRESS.default;
 /// The shortest interval between two pushes of the metrics.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -24,13 +25,13 @@ pub(crate) fn traces(
     values: &Values,
     warnings: &mut Vec<String>,
 ) -> Result<Option<(Collector, Option<u32>)>, FlagError> {
-    let signal = Signal { values, name: "TRACES", address_flag: "distributed-tracing-address" };
+    let signal = Signal { values, name: "TRACES", address_flag: DISTRIBUTED_TRACING_ADDRESS };
     if !values.has_tracing()? || signal.is_disabled(warnings) {
         return Ok(None);
     }
 
-    let rate = "distributed-tracing-sampling-rate";
-    let per_million = values.number_up_to(rate, 1_000_000)?;
+    let rate = DISTRIBUTED_TRACING_SAMPLING_RATE;
+    let per_million = values.get(rate).number_up_to(1_000_000)?;
     let has_sampler = !values.is_given(rate) && values.variable("OTEL_TRACES_SAMPLER").is_some();
     let per_million = (!has_sampler).then_some(per_million);
 
@@ -47,17 +48,17 @@ pub(crate) fn pushed_metrics(
     values: &Values,
     warnings: &mut Vec<String>,
 ) -> Result<Option<(Collector, Duration)>, FlagError> {
-    let signal = Signal { values, name: "METRICS", address_flag: "otlp-metrics-address" };
+    let signal = Signal { values, name: "METRICS", address_flag: OTLP_METRICS_ADDRESS };
     let is_on =
         values.is_given(signal.address_flag) || values.selects_otlp("OTEL_METRICS_EXPORTER");
     if !is_on || signal.is_disabled(warnings) {
         return Ok(None);
     }
 
-    let flag = "otlp-metrics-interval";
-    let mut interval = values.time(flag)?;
+    let flag = OTLP_METRICS_INTERVAL;
+    let mut interval = values.get(flag).time()?;
     if interval < MIN_INTERVAL {
-        return Err(FlagError::invalid(flag, values.text(flag), "it must be at least 1s"));
+        return Err(values.get(flag).invalid("it must be at least 1s"));
     }
 
     let variable = "OTEL_METRIC_EXPORT_INTERVAL";
@@ -76,7 +77,7 @@ struct Signal<'a> {
     values: &'a Values,
     /// As in the names of its variables.
     name: &'static str,
-    address_flag: &'static str,
+    address_flag: Flag,
 }
 
 impl Signal<'_> {
@@ -102,7 +103,7 @@ impl Signal<'_> {
             },
             None => {
                 let text = self.flag(flag).unwrap_or(DEFAULT_ADDRESS);
-                text.parse().map_err(|why: &str| FlagError::invalid(flag, text, why))?
+                text.parse().map_err(|why: &str| self.values.get(flag).invalid(why))?
             }
         };
 
@@ -126,15 +127,15 @@ impl Signal<'_> {
         let timeout = self.variable("TIMEOUT");
         let timeout = timeout.and_then(|(variable, text)| milliseconds(&variable, text, warnings));
 
-        let service = self.flag("distributed-tracing-service-name");
+        let service = self.flag(DISTRIBUTED_TRACING_SERVICE_NAME);
         Ok(Some(Collector {
             address,
             tls: uses_tls.then_some(files),
             headers: self.headers(warnings),
             timeout: timeout.unwrap_or(Collector::DEFAULT_TIMEOUT),
             service: service.or(self.values.variable("OTEL_SERVICE_NAME")).map(str::to_owned),
-            instance: self.flag("distributed-tracing-instance-id").map(str::to_owned),
-            member: self.values.text("name").to_owned(),
+            instance: self.flag(DISTRIBUTED_TRACING_INSTANCE_ID).map(str::to_owned),
+            member: self.values.text(NAME).to_owned(),
         }))
     }
 
@@ -174,8 +175,8 @@ impl Signal<'_> {
     }
 
     /// The value of a flag, if it is set.
-    fn flag(&self, name: &'static str) -> Option<&str> {
-        self.values.is_given(name).then(|| self.values.text(name))
+    fn flag(&self, flag: Flag) -> Option<&str> {
+        self.values.given(flag).map(|value| value.text)
     }
 
     /// The name and the value of the variable that decides a setting of this signal.
@@ -202,13 +203,13 @@ fn milliseconds(variable: &str, text: &str, warnings: &mut Vec<String>) -> Optio
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Invocation, Settings, read};
+    use super::super::{Invocation, ServerConfig, read};
     use super::*;
 
     const BOTH: &str = "OTEL_TRACES_EXPORTER=otlp OTEL_METRICS_EXPORTER=otlp";
 
     /// Reads flags and variables, which are mixed in one line. `…` stands for their usual prefix.
-    fn read_line(line: &str) -> (Settings, Vec<String>) {
+    fn read_line(line: &str) -> (ServerConfig, Vec<String>) {
         let line = line.replace('…', "OTEL_EXPORTER_OTLP_");
         let (flags, variables): (Vec<_>, Vec<_>) =
             line.split_whitespace().partition(|word| word.starts_with('-'));
@@ -218,15 +219,15 @@ mod tests {
         });
 
         match read(flags.into_iter().map(str::to_owned), variables).expect("the flags are valid") {
-            Invocation::Serve(settings, warnings) => (*settings, warnings),
+            Invocation::Serve(config, warnings) => (*config, warnings),
             other => panic!("it should serve: {other:?}"),
         }
     }
 
     /// The collectors of traces and of metrics.
     fn collectors(line: &str) -> [Collector; 2] {
-        let (settings, _) = read_line(&format!("{BOTH} {line}"));
-        [settings.traces.expect(line).0, settings.pushed_metrics.expect(line).0]
+        let (config, _) = read_line(&format!("{BOTH} {line}"));
+        [config.traces.expect(line).0, config.api.pushed_metrics.expect(line).0]
     }
 
     #[test]
@@ -240,8 +241,8 @@ mod tests {
             (&format!("{BOTH} …TRACES_ENDPOINT=a/b"), [false, true]),
             (&format!("{BOTH} …METRICS_CLIENT_KEY=key"), [true, false]),
         ] {
-            let (settings, _) = read_line(line);
-            let found = [settings.traces.is_some(), settings.pushed_metrics.is_some()];
+            let (config, _) = read_line(line);
+            let found = [config.traces.is_some(), config.api.pushed_metrics.is_some()];
             assert_eq!(found, expected, "{line}");
         }
     }
@@ -267,10 +268,10 @@ mod tests {
             (format!("{BOTH} {variables}"), 2, None, Some("variable")),
             (format!("{BOTH} {variables} {flags}"), 3, Some(7), Some("flag")),
         ] {
-            let (settings, _) = read_line(&line);
-            let (collector, interval) = settings.pushed_metrics.expect("metrics are pushed");
+            let (config, _) = read_line(&line);
+            let (collector, interval) = config.api.pushed_metrics.expect("metrics are pushed");
             assert_eq!((interval.as_secs(), collector.service.as_deref()), (seconds, service));
-            assert_eq!(settings.traces.expect("tracing is on").1, rate);
+            assert_eq!(config.traces.expect("tracing is on").1, rate);
         }
     }
 

@@ -1,7 +1,24 @@
 //! All flags: those of etcd 3.7, and a few of Balsa's own.
+//!
+//! A declaration has the flag's help, type, name and default, and says where its value goes:
+//!
+//! - `given =>` runs only if the flag is set, so that the library's default stays otherwise. A test
+//!   checks that the help shows that default.
+//! - `always =>` also stores the flag's default, for a setting that has none of its own.
+//! - A flag with neither means something only together with others, as those for TLS do.
+//!   [`ServerConfig::new`] reads each such group through the flags' constants.
+
+use std::fmt;
+use std::time::Duration;
+
+use balsa_raft_driver::request::MAX_COMMAND_BYTES;
+
+use super::{FlagError, ServerConfig, Values, parse};
+use Kind::{Bool, Number, Text, Time};
+use Role::{Ignored, Implemented, NoEffect, Removed};
 
 /// A flag of the command line, the environment and the configuration file.
-#[derive(Clone, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Flag {
     /// Its name, without dashes.
     pub name: &'static str,
@@ -41,9 +58,6 @@ pub(crate) enum Role {
     Removed,
 }
 
-use Kind::{Bool, Number, Text, Time};
-use Role::{Ignored, Implemented, NoEffect, Removed};
-
 /// A flag with any role.
 pub(crate) const fn flag(
     name: &'static str,
@@ -64,491 +78,423 @@ pub(crate) const fn implemented(
     flag(name, kind, default, Implemented(help))
 }
 
-/// All flags of a node.
-pub(crate) const FLAGS: &[Flag] = &[
+impl Flag {
+    /// The same flag, for a command in which it needs another description.
+    pub(crate) const fn with_help(self, help: &'static str) -> Flag {
+        Flag { role: Implemented(help), ..self }
+    }
+}
+
+impl fmt::Display for Flag {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "--{}", self.name)
+    }
+}
+
+/// Defines a constant for each declaration, the list `FLAGS`, and the function `apply`.
+macro_rules! flags {
+    (
+        |$config:ident, $value:ident, $warnings:ident|
+        $(
+            $(#[doc = $help:literal])+
+            $flag:ident: $kind:ident($name:literal, $default:literal)
+            $(, $when:ident => $store:expr)?;
+        )*
+        [$($unimplemented:expr,)*]
+    ) => {
+        $(pub(crate) const $flag: Flag =
+            implemented($name, $kind, $default, concat!($($help),+).trim_ascii_start());)*
+
+        /// All flags of a node.
+        pub(crate) const FLAGS: &[Flag] = &[$($flag,)* $($unimplemented,)*];
+
+        /// Stores the values of the flags whose declarations say where.
+        pub(super) fn apply(
+            values: &Values,
+            $config: &mut ServerConfig,
+            $warnings: &mut Vec<String>,
+        ) -> Result<(), FlagError> {
+            $($(if let Some($value) = flags!(@$when values, $flag) {
+                $store;
+            })?)*
+            Ok(())
+        }
+    };
+    (@given $values:ident, $flag:ident) => { $values.given($flag) };
+    (@always $values:ident, $flag:ident) => { Some($values.get($flag)) };
+}
+
+flags! {
+    |config, value, warnings|
+
     // The member.
-    implemented("name", Text, "default", "the name of this member, unique in its cluster"),
-    implemented("data-dir", Text, "", "the data directory; NAME.balsa if not set"),
-    flag("wal-dir", Text, "", Ignored("the log is always in --data-dir")),
-    implemented(
-        "listen-peer-urls",
-        Text,
-        "http://localhost:2380",
-        "URLs to listen on for peer traffic",
-    ),
-    implemented(
-        "listen-client-urls",
-        Text,
-        "http://localhost:2379",
-        "URLs to listen on for client traffic",
-    ),
-    implemented(
-        "listen-client-http-urls",
-        Text,
-        "",
-        "URLs to serve HTTP on; if set, --listen-client-urls serve only gRPC",
-    ),
-    implemented("listen-metrics-urls", Text, "", "additional URLs for metrics and health checks"),
-    implemented(
-        "socket-reuse-port",
-        Bool,
-        "false",
-        "set SO_REUSEPORT, so that listen addresses may overlap",
-    ),
-    implemented("snapshot-count", Number, "", "entries between snapshots; 0: the default"),
-    implemented("heartbeat-interval", Number, "100", "ms between heartbeats"),
-    implemented(
-        "election-timeout",
-        Number,
-        "1000",
-        "ms without a heartbeat before a follower starts an election",
-    ),
-    implemented("max-txn-ops", Number, "128", "maximum operations in each branch of a transaction"),
-    implemented(
-        "max-request-bytes",
-        Number,
-        "1572864",
-        "maximum request size, in bytes; at most 32 MiB",
-    ),
-    implemented(
-        "max-concurrent-streams",
-        Number,
-        "4294967295",
-        "maximum concurrent requests per connection; 0: no limit",
-    ),
-    implemented(
-        "watch-progress-notify-interval",
-        Time,
-        "0s",
-        "time without events after which a watch gets a progress notification; 0: 10 minutes",
-    ),
-    implemented(
-        "grpc-keepalive-interval",
-        Time,
-        "2h",
-        "idle time after which a client is pinged; 0: never",
-    ),
-    implemented("grpc-keepalive-timeout", Time, "20s", "how long to wait for a ping ack"),
-    implemented("grpc-keepalive-min-time", Time, "5s", "minimum interval between a client's pings"),
-    implemented(
-        "quota-backend-bytes",
-        Text,
-        "0",
-        "state size, in bytes, at which puts are rejected; 0 or negative: no limit",
-    ),
-    flag("max-snapshots", Number, "5", NoEffect),
-    flag("max-wals", Number, "5", NoEffect),
-    flag("initial-election-tick-advance", Bool, "true", NoEffect),
-    flag("backend-bbolt-freelist-type", Text, "", NoEffect),
-    flag("backend-batch-interval", Time, "0s", NoEffect),
-    flag("backend-batch-limit", Number, "0", NoEffect),
-    flag("socket-reuse-address", Bool, "false", NoEffect),
-    flag("raft-read-timeout", Time, "5s", NoEffect),
-    flag("raft-write-timeout", Time, "5s", NoEffect),
-    flag("memory-mlock", Bool, "false", Ignored("memory is not locked")),
+
+    /// the name of this member, unique in its cluster
+    NAME: Text("name", "default"),
+        always => config.name = value.text.to_owned();
+    /// the data directory; NAME.balsa if not set
+    DATA_DIR: Text("data-dir", ""),
+        given => config.data_dir = value.text.into();
+    /// URLs to listen on for peer traffic
+    LISTEN_PEER_URLS: Text("listen-peer-urls", "http://localhost:2380"),
+        always => config.grpc.listen = parse::peer_sockets(value)?;
+    /// URLs to listen on for client traffic
+    LISTEN_CLIENT_URLS: Text("listen-client-urls", "http://localhost:2379"),
+        always => config.listen_client = parse::sockets(value)?;
+    /// URLs to serve HTTP on; if set, --listen-client-urls serve only gRPC
+    LISTEN_CLIENT_HTTP_URLS: Text("listen-client-http-urls", ""),
+        given => config.listen_http = parse::sockets(value)?;
+    /// additional URLs for metrics and health checks
+    LISTEN_METRICS_URLS: Text("listen-metrics-urls", ""),
+        given => config.listen_metrics = parse::sockets(value)?;
+    /// set SO_REUSEPORT, so that listen addresses may overlap
+    SOCKET_REUSE_PORT: Bool("socket-reuse-port", "false"),
+        given => config.grpc.port_sharing = parse::port_sharing(value)?;
+    /// entries between snapshots; 0: the default
+    SNAPSHOT_COUNT: Number("snapshot-count", ""),
+        given => set_nonzero(&mut config.raft.limits.snapshot_entries, value.number()?);
+    /// ms between heartbeats
+    HEARTBEAT_INTERVAL: Number("heartbeat-interval", "100"),
+        given => config.raft.heartbeat_interval = value.milliseconds()?;
+    /// ms without a heartbeat before a follower starts an election
+    ELECTION_TIMEOUT: Number("election-timeout", "1000"),
+        given => config.raft.election_timeout = value.milliseconds()?;
+    /// maximum operations in each branch of a transaction
+    MAX_TXN_OPS: Number("max-txn-ops", "128"),
+        given => config.api.txn_ops = value.number()?;
+    /// maximum request size, in bytes; at most 32 MiB
+    MAX_REQUEST_BYTES: Number("max-request-bytes", "1572864"),
+        given => config.api.request_bytes = value.clamped(0..=MAX_COMMAND_BYTES, warnings)?;
+    /// maximum concurrent requests per connection; 0: no limit
+    MAX_CONCURRENT_STREAMS: Number("max-concurrent-streams", "4294967295"),
+        given => config.api.concurrent_streams = value.number_up_to(u32::MAX)?;
+    /// time without events after which a watch gets a progress notification; 0: 10 minutes
+    WATCH_PROGRESS_NOTIFY_INTERVAL: Time("watch-progress-notify-interval", "0s"),
+        given => set_nonzero(&mut config.api.watch_progress_interval, parse::progress(value)?);
+    /// idle time after which a client is pinged; 0: never
+    GRPC_KEEPALIVE_INTERVAL: Time("grpc-keepalive-interval", "2h"),
+        given => config.api.keepalive_interval = value.time()?;
+    /// how long to wait for a ping ack
+    GRPC_KEEPALIVE_TIMEOUT: Time("grpc-keepalive-timeout", "20s"),
+        given => config.api.keepalive_timeout = value.time()?;
+    /// minimum interval between a client's pings
+    GRPC_KEEPALIVE_MIN_TIME: Time("grpc-keepalive-min-time", "5s"),
+        given => config.api.keepalive_min_time = value.time()?;
+    /// state size, in bytes, at which puts are rejected; negative: no limit; 0: no limit on disk,
+    /// 1/8 of --memory-limit in memory
+    QUOTA_BACKEND_BYTES: Text("quota-backend-bytes", "0"),
+        given => config.quota_bytes = value.number()?;
+
     // The cluster.
-    implemented(
-        "initial-advertise-peer-urls",
-        Text,
-        "http://localhost:2380",
-        "this member's peer URLs, advertised to the cluster",
-    ),
-    implemented(
-        "advertise-client-urls",
-        Text,
-        "http://localhost:2379",
-        "this member's client URLs, advertised to clients",
-    ),
-    implemented(
-        "initial-cluster",
-        Text,
-        "",
-        "all members of the new or existing cluster: NAME=URL,NAME=URL",
-    ),
-    implemented("initial-cluster-state", Text, "new", "new, or existing to join a running cluster"),
-    implemented(
-        "initial-cluster-token",
-        Text,
-        "etcd-cluster",
-        "distinguishes clusters; with --join, a node joins or moves only with the token of its cluster",
-    ),
-    implemented("pre-vote", Bool, "true", "run a PreVote round before each election"),
-    implemented(
-        "strict-reconfig-check",
-        Bool,
-        "true",
-        "reject membership changes that would endanger the quorum",
-    ),
-    implemented("max-learners", Number, "1", "maximum number of learners"),
-    flag("snapshot-catchup-entries", Number, "5000", NoEffect),
-    implemented("discovery-srv", Text, "", "a domain whose SRV records name the members"),
-    implemented("discovery-srv-name", Text, "", "suffix of the SRV service name"),
-    implemented(
-        "discovery-endpoints",
-        Text,
-        "",
-        "endpoints of the discovery service, another etcd or Balsa cluster",
-    ),
-    implemented("discovery-token", Text, "", "the new cluster's name in the discovery service"),
-    implemented(
-        "discovery-user",
-        Text,
-        "",
-        "user for the discovery service: NAME or NAME:PASSWORD",
-    ),
-    implemented("discovery-password", Text, "", "password of --discovery-user"),
-    implemented("discovery-cert", Text, "", "a certificate for --discovery-endpoints"),
-    implemented("discovery-key", Text, "", "its private key"),
-    implemented("discovery-cacert", Text, "", "the CAs of --discovery-endpoints"),
-    implemented(
-        "discovery-insecure-transport",
-        Bool,
-        "true",
-        "false: use TLS for endpoints without a scheme",
-    ),
-    implemented("discovery-insecure-skip-tls-verify", Bool, "false", "accept every certificate"),
-    implemented(
-        "discovery-dial-timeout",
-        Time,
-        "2s",
-        "timeout for connecting to --discovery-endpoints",
-    ),
-    implemented("discovery-request-timeout", Time, "5s", "timeout for a discovery request"),
-    flag("discovery-keepalive-time", Time, "2s", NoEffect),
-    flag("discovery-keepalive-timeout", Time, "6s", NoEffect),
-    flag("discovery-fallback", Text, "exit", NoEffect),
-    flag("discovery", Text, "", Removed),
+
+    /// this member's peer URLs, advertised to the cluster
+    INITIAL_ADVERTISE_PEER_URLS: Text("initial-advertise-peer-urls", "http://localhost:2380"),
+        always => config.cluster.addresses = value.url_texts()?;
+    /// this member's client URLs, advertised to clients
+    ADVERTISE_CLIENT_URLS: Text("advertise-client-urls", "http://localhost:2379"),
+        always => config.client_urls = value.url_texts()?;
+    /// all members of the new or existing cluster: NAME=URL,NAME=URL
+    INITIAL_CLUSTER: Text("initial-cluster", "");
+    /// new, or existing to join a running cluster
+    INITIAL_CLUSTER_STATE: Text("initial-cluster-state", "new"),
+        given => config.cluster.join_existing = value.choose(parse::IS_EXISTING)?;
+    /// distinguishes clusters; with --join, a node joins or moves only with the token of its
+    /// cluster
+    INITIAL_CLUSTER_TOKEN: Text("initial-cluster-token", "etcd-cluster"),
+        given => config.cluster.token = value.text.to_owned();
+    /// run a PreVote round before each election
+    PRE_VOTE: Bool("pre-vote", "true"),
+        given => config.raft.pre_vote = value.switch()?;
+    /// reject membership changes that would endanger the quorum
+    STRICT_RECONFIG_CHECK: Bool("strict-reconfig-check", "true"),
+        given => config.cluster.change_policy.is_strict = value.switch()?;
+    /// maximum number of learners
+    MAX_LEARNERS: Number("max-learners", "1"),
+        given => config.cluster.change_policy.max_learners = value.number()?;
+    /// a domain whose SRV records name the members
+    DISCOVERY_SRV: Text("discovery-srv", "");
+    /// suffix of the SRV service name
+    DISCOVERY_SRV_NAME: Text("discovery-srv-name", "");
+    /// endpoints of the discovery service, another etcd or Balsa cluster
+    DISCOVERY_ENDPOINTS: Text("discovery-endpoints", "");
+    /// the new cluster's name in the discovery service
+    DISCOVERY_TOKEN: Text("discovery-token", "");
+    /// user for the discovery service: NAME or NAME:PASSWORD
+    DISCOVERY_USER: Text("discovery-user", "");
+    /// password of --discovery-user
+    DISCOVERY_PASSWORD: Text("discovery-password", "");
+    /// a certificate for --discovery-endpoints
+    DISCOVERY_CERT: Text("discovery-cert", "");
+    /// its private key
+    DISCOVERY_KEY: Text("discovery-key", "");
+    /// the CAs of --discovery-endpoints
+    DISCOVERY_CACERT: Text("discovery-cacert", "");
+    /// false: use TLS for endpoints without a scheme
+    DISCOVERY_INSECURE_TRANSPORT: Bool("discovery-insecure-transport", "true");
+    /// accept every certificate
+    DISCOVERY_INSECURE_SKIP_TLS_VERIFY: Bool("discovery-insecure-skip-tls-verify", "false");
+    /// timeout for connecting to --discovery-endpoints
+    DISCOVERY_DIAL_TIMEOUT: Time("discovery-dial-timeout", "2s");
+    /// timeout for a discovery request
+    DISCOVERY_REQUEST_TIMEOUT: Time("discovery-request-timeout", "5s");
+
     // Security.
-    implemented("cert-file", Text, "", "the certificate for https URLs of clients, in PEM"),
-    implemented("key-file", Text, "", "its private key"),
-    implemented("trusted-ca-file", Text, "", "clients need a certificate from one of these CAs"),
-    implemented(
-        "client-cert-auth",
-        Bool,
-        "false",
-        "require client certificates, whose common names are users; needs --trusted-ca-file",
-    ),
-    implemented("client-crl-file", Text, "", "revoked certificates of clients"),
-    implemented("client-cert-allowed-cn", Text, "", "allowed common names of client certificates"),
-    implemented(
-        "client-cert-allowed-hostname",
-        Text,
-        "",
-        "allowed host names of client certificates",
-    ),
-    implemented("auto-tls", Bool, "false", "generate a self-signed certificate for clients"),
-    implemented("peer-cert-file", Text, "", "the certificate for https URLs of members, in PEM"),
-    implemented("peer-key-file", Text, "", "its private key"),
-    implemented("peer-client-cert-file", Text, "", "another certificate for outgoing connections"),
-    implemented("peer-client-key-file", Text, "", "its private key"),
-    implemented(
-        "peer-trusted-ca-file",
-        Text,
-        "",
-        "members need a certificate from one of these CAs",
-    ),
-    implemented(
-        "peer-client-cert-auth",
-        Bool,
-        "false",
-        "require peer certificates; needs --peer-trusted-ca-file",
-    ),
-    implemented("peer-crl-file", Text, "", "revoked certificates of members"),
-    implemented("peer-cert-allowed-cn", Text, "", "allowed common names of peer certificates"),
-    implemented("peer-cert-allowed-hostname", Text, "", "allowed host names of peer certificates"),
-    implemented(
-        "peer-skip-client-san-verification",
-        Bool,
-        "false",
-        "let members connect from addresses that are not in their certificates",
-    ),
-    implemented(
-        "peer-auto-tls",
-        Bool,
-        "false",
-        "encrypt peer traffic with self-signed certificates, without authentication",
-    ),
-    implemented("cipher-suites", Text, "", "allowed cipher suites of TLS 1.2: NAME,NAME"),
-    implemented("tls-min-version", Text, "TLS1.2", "TLS1.2 or TLS1.3"),
-    implemented("tls-max-version", Text, "", "TLS1.2 or TLS1.3"),
-    implemented(
-        "self-signed-cert-validity",
-        Number,
-        "1",
-        "years that a self-signed certificate is valid",
-    ),
-    // etcd's gateway connects to its own server with these. Here it calls the services directly.
-    flag("client-cert-file", Text, "", NoEffect),
-    flag("client-key-file", Text, "", NoEffect),
-    implemented("cors", Text, "*", "allowed CORS origins: URL,URL; * or empty: all"),
-    implemented(
-        "host-whitelist",
-        Text,
-        "*",
-        "allowed host names of HTTP requests, comma-separated; * or empty: all",
-    ),
-    implemented(
-        "auth-token",
-        Text,
-        "simple",
-        "simple, or jwt,sign-method=RS256,priv-key=FILE[,pub-key=FILE][,ttl=5m]",
-    ),
-    implemented(
-        "auth-token-ttl",
-        Number,
-        "300",
-        "seconds after which an unused simple token expires",
-    ),
-    implemented("bcrypt-cost", Number, "10", "bcrypt cost for new passwords, 4 to 31"),
-    implemented("audit-log-path", Text, "", "append every permission check to this file"),
+
+    /// the certificate for https URLs of clients, in PEM
+    CERT_FILE: Text("cert-file", "");
+    /// its private key
+    KEY_FILE: Text("key-file", "");
+    /// clients need a certificate from one of these CAs
+    TRUSTED_CA_FILE: Text("trusted-ca-file", "");
+    /// require client certificates, whose common names are users; needs --trusted-ca-file
+    CLIENT_CERT_AUTH: Bool("client-cert-auth", "false"),
+        given => config.api.has_cert_users = value.switch()?;
+    /// revoked certificates of clients
+    CLIENT_CRL_FILE: Text("client-crl-file", "");
+    /// allowed common names of client certificates
+    CLIENT_CERT_ALLOWED_CN: Text("client-cert-allowed-cn", "");
+    /// allowed host names of client certificates
+    CLIENT_CERT_ALLOWED_HOSTNAME: Text("client-cert-allowed-hostname", "");
+    /// generate a self-signed certificate for clients
+    AUTO_TLS: Bool("auto-tls", "false");
+    /// the certificate for https URLs of members, in PEM
+    PEER_CERT_FILE: Text("peer-cert-file", "");
+    /// its private key
+    PEER_KEY_FILE: Text("peer-key-file", "");
+    /// another certificate for outgoing connections
+    PEER_CLIENT_CERT_FILE: Text("peer-client-cert-file", "");
+    /// its private key
+    PEER_CLIENT_KEY_FILE: Text("peer-client-key-file", "");
+    /// members need a certificate from one of these CAs
+    PEER_TRUSTED_CA_FILE: Text("peer-trusted-ca-file", "");
+    /// require peer certificates; needs --peer-trusted-ca-file
+    PEER_CLIENT_CERT_AUTH: Bool("peer-client-cert-auth", "false");
+    /// revoked certificates of members
+    PEER_CRL_FILE: Text("peer-crl-file", "");
+    /// allowed common names of peer certificates
+    PEER_CERT_ALLOWED_CN: Text("peer-cert-allowed-cn", "");
+    /// allowed host names of peer certificates
+    PEER_CERT_ALLOWED_HOSTNAME: Text("peer-cert-allowed-hostname", "");
+    /// let members connect from addresses that are not in their certificates
+    PEER_SKIP_CLIENT_SAN_VERIFICATION: Bool("peer-skip-client-san-verification", "false");
+    /// encrypt peer traffic with self-signed certificates, without authentication
+    PEER_AUTO_TLS: Bool("peer-auto-tls", "false");
+    /// allowed cipher suites of TLS 1.2: NAME,NAME
+    CIPHER_SUITES: Text("cipher-suites", "");
+    /// TLS1.2 or TLS1.3
+    TLS_MIN_VERSION: Text("tls-min-version", "TLS1.2");
+    /// TLS1.2 or TLS1.3
+    TLS_MAX_VERSION: Text("tls-max-version", "");
+    /// years that a self-signed certificate is valid
+    SELF_SIGNED_CERT_VALIDITY: Number("self-signed-cert-validity", "1");
+    /// allowed CORS origins: URL,URL; * or empty: all
+    CORS: Text("cors", "*"),
+        given => config.api.allowed_origins = parse::allowed_origins(value)?;
+    /// allowed host names of HTTP requests, comma-separated; * or empty: all
+    HOST_WHITELIST: Text("host-whitelist", "*"),
+        given => config.api.allowed_hosts = parse::allowed_hosts(value);
+    /// simple, or jwt,sign-method=RS256,priv-key=FILE[,pub-key=FILE][,ttl=5m]
+    AUTH_TOKEN: Text("auth-token", "simple"),
+        given => config.api.jwt = parse::jwt(value, warnings)?;
+    /// seconds after which an unused simple token expires
+    AUTH_TOKEN_TTL: Number("auth-token-ttl", "300"),
+        given => set_nonzero(&mut config.auth.token_ttl, Duration::from_secs(value.number()?));
+    /// bcrypt cost for new passwords, 4 to 31
+    BCRYPT_COST: Number("bcrypt-cost", "10"),
+        given => if let cost @ 4..=31_u64 = value.number()? {
+            config.auth.bcrypt_cost = cost as u32;
+        };
+    /// append every permission check to this file
+    AUDIT_LOG_PATH: Text("audit-log-path", ""),
+        given => config.api.audit_log = value.path();
+
     // Logs and metrics.
-    flag("logger", Text, "zap", NoEffect),
-    implemented("log-level", Text, "info", "debug, info, warn or error"),
-    implemented("log-format", Text, "json", "json, or console for readable text"),
-    implemented(
-        "log-outputs",
-        Text,
-        "default",
-        "stderr, stdout, systemd/journal or files, comma-separated",
-    ),
-    implemented("enable-log-rotation", Bool, "false", "rotate the files in --log-outputs"),
-    implemented(
+
+    /// debug, info, warn or error
+    LOG_LEVEL: Text("log-level", "info"),
+        given => config.log.level = value.choose(parse::LOG_LEVELS)?;
+    /// json, or console for readable text
+    LOG_FORMAT: Text("log-format", "json"),
+        given => config.log.format = value.choose(parse::LOG_FORMATS)?;
+    /// stderr, stdout, systemd/journal or files, comma-separated
+    LOG_OUTPUTS: Text("log-outputs", "default"),
+        always => config.log.outputs = value.text.split(',').map(str::to_owned).collect();
+    /// rotate the files in --log-outputs
+    ENABLE_LOG_ROTATION: Bool("enable-log-rotation", "false");
+    /// MiB per log file; days and number of old files to keep, 0: all; whether to gzip them
+    LOG_ROTATION_CONFIG_JSON: Text(
         "log-rotation-config-json",
-        Text,
-        r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "compress": false}"#,
-        "MiB per log file; days and number of old files to keep, 0: all; whether to gzip them",
-    ),
-    implemented("metrics", Text, "basic", "basic, or extensive for per-method latency histograms"),
-    flag("enable-pprof", Bool, "false", NoEffect),
-    implemented(
-        "enable-distributed-tracing",
-        Bool,
-        "false",
-        "send traces of calls to an OpenTelemetry collector",
-    ),
-    implemented(
-        "distributed-tracing-address",
-        Text,
-        "localhost:4317",
-        "the collector's OTLP/gRPC endpoint: HOST:PORT, or an https:// URL for TLS",
-    ),
-    implemented(
-        "distributed-tracing-service-name",
-        Text,
-        "etcd",
-        "service name in traces, the same for all members",
-    ),
-    implemented(
-        "distributed-tracing-instance-id",
-        Text,
-        "",
-        "this member's instance id in traces; --name if not set",
-    ),
-    implemented(
-        "distributed-tracing-sampling-rate",
-        Number,
-        "0",
-        "calls traced per million; a traceparent header overrides this",
-    ),
-    implemented(
-        "warning-apply-duration",
-        Time,
-        "100ms",
-        "a request that takes longer to read or apply is logged",
-    ),
-    implemented(
-        "warning-unary-request-duration",
-        Time,
-        "300ms",
-        "a unary call that takes longer in total is logged",
-    ),
+        r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "compress": false}"#
+    );
+    /// basic, or extensive for per-method latency histograms
+    METRICS: Text("metrics", "basic"),
+        given => config.metrics_level = parse::metrics_level(value, warnings);
+    /// send traces of calls to an OpenTelemetry collector
+    ENABLE_DISTRIBUTED_TRACING: Bool("enable-distributed-tracing", "false");
+    /// the collector's OTLP/gRPC endpoint: HOST:PORT, or an https:// URL for TLS
+    DISTRIBUTED_TRACING_ADDRESS: Text("distributed-tracing-address", "localhost:4317");
+    /// service name in traces, the same for all members
+    DISTRIBUTED_TRACING_SERVICE_NAME: Text("distributed-tracing-service-name", "etcd");
+    /// this member's instance id in traces; --name if not set
+    DISTRIBUTED_TRACING_INSTANCE_ID: Text("distributed-tracing-instance-id", "");
+    /// calls traced per million; a traceparent header overrides this
+    DISTRIBUTED_TRACING_SAMPLING_RATE: Number("distributed-tracing-sampling-rate", "0");
+    /// a request that takes longer to read or apply is logged
+    WARNING_APPLY_DURATION: Time("warning-apply-duration", "100ms"),
+        given => set_nonzero(&mut config.api.slow_requests.apply, value.time()?);
+    /// a unary call that takes longer in total is logged
+    WARNING_UNARY_REQUEST_DURATION: Time("warning-unary-request-duration", "300ms"),
+        given => set_nonzero(&mut config.api.slow_requests.unary, value.time()?);
+
     // Maintenance.
-    implemented(
-        "auto-compaction-mode",
-        Text,
-        "periodic",
-        "what --auto-compaction-retention counts: periodic for time, or revision",
-    ),
-    implemented(
-        "auto-compaction-retention",
-        Text,
-        "0",
-        "history to keep: a duration such as 1h30m, or a number of hours or revisions; 0: all",
-    ),
-    flag("compaction-batch-limit", Number, "0", NoEffect),
-    flag("compaction-sleep-interval", Time, "0s", NoEffect),
-    implemented(
-        "corrupt-check-time",
-        Time,
-        "0s",
-        "how often the leader compares all data; 0: never",
-    ),
-    implemented(
-        "compact-hash-check-time",
-        Time,
-        "1m",
-        "how often the leader compares data after compactions, with --feature-gates CompactHashCheck=true",
-    ),
-    flag("downgrade-check-time", Time, "5s", NoEffect),
-    flag("bootstrap-defrag-threshold-megabytes", Number, "0", NoEffect),
-    implemented(
-        "enable-grpc-gateway",
-        Bool,
-        "true",
-        "serve the API as JSON over HTTP too, under /v3/",
-    ),
-    implemented(
-        "feature-gates",
-        Text,
-        "",
-        "InitialCorruptCheck=true compares the data before a start, CompactHashCheck=true after compactions; \
-         SetMemberLocalAddr=true dials peers from the advertised address",
-    ),
-    implemented(
-        "experimental-initial-corrupt-check",
-        Bool,
-        "false",
-        "same as InitialCorruptCheck=true",
-    ),
-    implemented(
+
+    /// what --auto-compaction-retention counts: periodic for time, or revision
+    AUTO_COMPACTION_MODE: Text("auto-compaction-mode", "periodic");
+    /// history to keep: a duration such as 1h30m, or a number of hours or revisions; 0: all
+    AUTO_COMPACTION_RETENTION: Text("auto-compaction-retention", "0");
+    /// how often the leader compares all data; 0: never
+    CORRUPT_CHECK_TIME: Time("corrupt-check-time", "0s");
+    /// how often the leader compares data after compactions, with --feature-gates
+    /// CompactHashCheck=true
+    COMPACT_HASH_CHECK_TIME: Time("compact-hash-check-time", "1m");
+    /// serve the API as JSON over HTTP too, under /v3/
+    ENABLE_GRPC_GATEWAY: Bool("enable-grpc-gateway", "true"),
+        given => config.api.has_gateway = value.switch()?;
+    /// InitialCorruptCheck=true compares the data before a start, CompactHashCheck=true after
+    /// compactions; SetMemberLocalAddr=true dials peers from the advertised address
+    FEATURE_GATES: Text("feature-gates", "");
+    /// same as InitialCorruptCheck=true
+    EXPERIMENTAL_INITIAL_CORRUPT_CHECK: Bool("experimental-initial-corrupt-check", "false");
+    /// same as CompactHashCheck=true
+    EXPERIMENTAL_COMPACT_HASH_CHECK_ENABLED: Bool(
         "experimental-compact-hash-check-enabled",
-        Bool,
-        "false",
-        "same as CompactHashCheck=true",
-    ),
-    flag("v2-deprecation", Text, "not-yet", NoEffect),
+        "false"
+    );
+
     // Unsafe.
-    implemented(
-        "force-new-cluster",
-        Bool,
-        "false",
-        "form a new single-member cluster, after quorum is permanently lost",
-    ),
-    implemented(
-        "force-from-epoch",
-        Text,
-        "",
-        "like --force-new-cluster, but only if the member is in this epoch; works after a force too",
-    ),
-    implemented(
-        "restore-from",
-        Text,
-        "",
-        "a backup with which a new cluster begins; ignored if the node has data or joins a cluster",
-    ),
-    implemented(
-        "bump-revision",
-        Number,
-        "0",
-        "with --force-new-cluster or --restore-from: amount to add to the revision",
-    ),
-    implemented("mark-compacted", Bool, "false", "compact all history; requires --bump-revision"),
-    flag("unsafe-no-fsync", Bool, "false", NoEffect),
-    // Flags that etcd accepts and ignores. They take a value only after `=`.
-    flag("force", Bool, "false", NoEffect),
-    flag("snapshot", Bool, "false", NoEffect),
-    flag("max-result-buffer", Bool, "false", NoEffect),
-    flag("max-retry-attempts", Bool, "false", NoEffect),
-    flag("retry-interval", Bool, "false", NoEffect),
-    flag("peer-heartbeat-interval", Bool, "false", NoEffect),
-    flag("peer-election-timeout", Bool, "false", NoEffect),
-    flag("cluster-active-size", Bool, "false", NoEffect),
-    flag("cluster-remove-delay", Bool, "false", NoEffect),
-    flag("cluster-sync-interval", Bool, "false", NoEffect),
-    flag("v", Bool, "false", NoEffect),
-    flag("vv", Bool, "false", NoEffect),
-    flag("config", Bool, "false", Ignored("use --config-file")),
+
+    /// form a new single-member cluster, after quorum is permanently lost
+    FORCE_NEW_CLUSTER: Bool("force-new-cluster", "false"),
+        given => config.cluster.force_new_cluster = value.switch()?;
+    /// like --force-new-cluster, but only if the member is in this epoch; works after a force too
+    FORCE_FROM_EPOCH: Text("force-from-epoch", ""),
+        given => config.cluster.force_from_epoch = Some(parse::epoch(value)?);
+    /// a backup with which a new cluster begins; ignored if the node has data or joins a cluster
+    RESTORE_FROM: Text("restore-from", ""),
+        given => config.restore_from = value.path();
+    /// with --force-new-cluster or --restore-from: amount to add to the revision
+    BUMP_REVISION: Number("bump-revision", "0");
+    /// compact all history; requires --bump-revision
+    MARK_COMPACTED: Bool("mark-compacted", "false");
+
     // The process.
-    implemented("config-file", Text, "", "a YAML file that replaces all flags and variables"),
-    implemented("version", Bool, "false", "print the versions"),
+
+    /// a YAML file that replaces all flags and variables
+    CONFIG_FILE: Text("config-file", "");
+    /// print the versions
+    VERSION: Bool("version", "false");
+
     // Balsa's own.
-    implemented(
-        "join",
-        Text,
-        "",
-        "peer URLs of members: join their cluster, replace this member if its data is lost, and follow a change of its address",
-    ),
-    implemented(
-        "bootstrap-member",
-        Text,
-        "",
-        "name of the node that bootstraps a cluster of all nodes in --join, if none of them has data",
-    ),
-    implemented(
-        "relocate",
-        Text,
-        "",
-        "NAME=URL,... of all members after their addresses have changed; no copy may run at an old address",
-    ),
-    implemented(
-        "leader-priority",
-        Number,
-        "0",
-        "the leadership moves to the healthy member with the highest priority",
-    ),
-    implemented(
-        "transfer-slow-leader",
-        Bool,
-        "true",
-        "a leader with a slow CPU or network hands over to a faster member of the same priority",
-    ),
-    implemented(
-        "catch-up-log-bytes",
-        Number,
-        "8589934592",
-        "log bytes retained while a member catches up from a snapshot; at most 25% of the disk",
-    ),
-    implemented("enable-console", Bool, "true", "serve the web console at /console"),
-    implemented(
-        "console-read-only",
-        Bool,
-        "false",
-        "hide the console's operations that change anything",
-    ),
-    implemented(
-        "memory-limit",
-        Text,
-        "auto",
-        "memory that the process may use, at least 128MiB; auto: that of its cgroup or machine",
-    ),
-    implemented(
-        "disk-reserve-bytes",
-        Text,
-        "auto",
-        "puts are rejected with less free disk space than this; auto: 5% of the disk, at most 256 MiB; 0: never",
-    ),
-    implemented(
-        "max-format-version",
-        Number,
-        "0",
-        "newest format version the cluster may use, so that an upgrade can be rolled back; 0: no limit",
-    ),
-    implemented(
-        "otlp-metrics-address",
-        Text,
-        "",
-        "HOST:PORT or URL of an OpenTelemetry collector to push all metrics to",
-    ),
-    implemented("otlp-metrics-interval", Time, "60s", "interval between metrics pushes"),
-    implemented(
-        "log-store",
-        Text,
-        "auto",
-        "where the Raft log is kept: segments or rocksdb; auto: as the data directory records, or segments in a new one",
-    ),
-    implemented(
-        "state-in-memory",
-        Bool,
-        "false",
-        "keep the state in memory, and restore it from snapshot and log at each start",
-    ),
-    implemented(
-        "stop-with-stdin",
-        Bool,
-        "false",
-        "stop when standard input closes, without a leader transfer",
-    ),
-];
+
+    /// peer URLs of members: join their cluster, replace this member if its data is lost, and
+    /// follow a change of its address
+    JOIN: Text("join", ""),
+        given => config.cluster.join = value.url_texts()?;
+    /// name of the node that bootstraps a cluster of all nodes in --join, if none of them has data
+    BOOTSTRAP_MEMBER: Text("bootstrap-member", ""),
+        given => config.cluster.bootstrap_member = Some(value.text.to_owned());
+    /// NAME=URL,... of all members after their addresses have changed; no copy may run at an old
+    /// address
+    RELOCATE: Text("relocate", ""),
+        given => config.cluster.relocate = parse::members(value)?;
+    /// the leadership moves to the healthy member with the highest priority
+    LEADER_PRIORITY: Number("leader-priority", "0"),
+        given => config.raft.leader_priority = value.number_up_to(u32::MAX)?;
+    /// a leader with a slow CPU or network hands over to a faster member of the same priority
+    TRANSFER_SLOW_LEADER: Bool("transfer-slow-leader", "true"),
+        given => config.raft.transfer_slow_leader = value.switch()?;
+    /// log bytes retained while a member catches up from a snapshot; at most 25% of the disk
+    CATCH_UP_LOG_BYTES: Number("catch-up-log-bytes", "8589934592"),
+        given => config.raft.limits.catch_up_bytes = value.number()?;
+    /// serve the web console at /console
+    ENABLE_CONSOLE: Bool("enable-console", "true");
+    /// hide the console's operations that change anything
+    CONSOLE_READ_ONLY: Bool("console-read-only", "false");
+    /// memory that the process may use, at least 128MiB; auto: that of its cgroup or machine
+    MEMORY_LIMIT: Text("memory-limit", "auto"),
+        given => config.memory_limit = parse::memory_limit(value)?;
+    /// puts are rejected with less free disk space than this; auto: 5% of the disk, at most 256
+    /// MiB; 0: never
+    DISK_RESERVE_BYTES: Text("disk-reserve-bytes", "auto"),
+        given => config.storage.disk_reserve = parse::disk_reserve(value)?;
+    /// newest format version the cluster may use, so that an upgrade can be rolled back; 0: no
+    /// limit
+    MAX_FORMAT_VERSION: Number("max-format-version", "0"),
+        given => set_nonzero(&mut config.cluster.max_format_version, value.number_up_to(u32::MAX)?);
+    /// HOST:PORT or URL of an OpenTelemetry collector to push all metrics to
+    OTLP_METRICS_ADDRESS: Text("otlp-metrics-address", "");
+    /// interval between metrics pushes
+    OTLP_METRICS_INTERVAL: Time("otlp-metrics-interval", "60s");
+    /// where the Raft log is kept: segments or rocksdb; auto: as the data directory records, or
+    /// segments in a new one
+    LOG_STORE: Text("log-store", "auto"),
+        given => config.storage.log_store = parse::log_store(value)?;
+    /// keep the state in memory, and restore it from snapshot and log at each start
+    STATE_IN_MEMORY: Bool("state-in-memory", "false"),
+        given => config.state_in_memory = value.switch()?;
+    /// stop when standard input closes, without a leader transfer
+    STOP_WITH_STDIN: Bool("stop-with-stdin", "false"),
+        given => config.stop_with_stdin = value.switch()?;
+
+    // The flags that are not implemented.
+    [
+        WAL_DIR,
+        flag("max-snapshots", Number, "5", NoEffect),
+        flag("max-wals", Number, "5", NoEffect),
+        flag("initial-election-tick-advance", Bool, "true", NoEffect),
+        flag("backend-bbolt-freelist-type", Text, "", NoEffect),
+        flag("backend-batch-interval", Time, "0s", NoEffect),
+        flag("backend-batch-limit", Number, "0", NoEffect),
+        flag("socket-reuse-address", Bool, "false", NoEffect),
+        flag("raft-read-timeout", Time, "5s", NoEffect),
+        flag("raft-write-timeout", Time, "5s", NoEffect),
+        flag("memory-mlock", Bool, "false", Ignored("memory is not locked")),
+        flag("snapshot-catchup-entries", Number, "5000", NoEffect),
+        flag("discovery-keepalive-time", Time, "2s", NoEffect),
+        flag("discovery-keepalive-timeout", Time, "6s", NoEffect),
+        flag("discovery-fallback", Text, "exit", NoEffect),
+        DISCOVERY,
+        // etcd's gateway connects to its own server with these. Ours needs no connection.
+        flag("client-cert-file", Text, "", NoEffect),
+        flag("client-key-file", Text, "", NoEffect),
+        flag("logger", Text, "zap", NoEffect),
+        flag("enable-pprof", Bool, "false", NoEffect),
+        flag("compaction-batch-limit", Number, "0", NoEffect),
+        flag("compaction-sleep-interval", Time, "0s", NoEffect),
+        flag("downgrade-check-time", Time, "5s", NoEffect),
+        flag("bootstrap-defrag-threshold-megabytes", Number, "0", NoEffect),
+        flag("v2-deprecation", Text, "not-yet", NoEffect),
+        flag("unsafe-no-fsync", Bool, "false", NoEffect),
+        // Flags that etcd accepts and ignores. They take a value only after `=`.
+        flag("force", Bool, "false", NoEffect),
+        flag("snapshot", Bool, "false", NoEffect),
+        flag("max-result-buffer", Bool, "false", NoEffect),
+        flag("max-retry-attempts", Bool, "false", NoEffect),
+        flag("retry-interval", Bool, "false", NoEffect),
+        flag("peer-heartbeat-interval", Bool, "false", NoEffect),
+        flag("peer-election-timeout", Bool, "false", NoEffect),
+        flag("cluster-active-size", Bool, "false", NoEffect),
+        flag("cluster-remove-delay", Bool, "false", NoEffect),
+        flag("cluster-sync-interval", Bool, "false", NoEffect),
+        flag("v", Bool, "false", NoEffect),
+        flag("vv", Bool, "false", NoEffect),
+        flag("config", Bool, "false", Ignored("use --config-file")),
+    ]
+}
+
+pub(crate) const WAL_DIR: Flag =
+    flag("wal-dir", Text, "", Ignored("the log is always in --data-dir"));
+pub(crate) const DISCOVERY: Flag = flag("discovery", Text, "", Removed);
 
 /// etcd's feature gates, and whether each has an effect here. All that have one are alpha features.
 pub(crate) const FEATURES: [(&str, bool); 11] = [
@@ -575,19 +521,11 @@ pub(crate) fn find(flags: &'static [Flag], name: &str) -> Option<&'static Flag> 
     named(name).or_else(|| named(name.strip_prefix(EXPERIMENTAL)?))
 }
 
-/// The name, description and default of each implemented node flag.
-pub(crate) fn describe_all() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
-    describe(FLAGS)
-}
-
-/// The name, description and default of each implemented flag in `flags`.
-pub(crate) fn describe(
-    flags: &'static [Flag],
-) -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
-    flags.iter().filter_map(|flag| match flag.role {
-        Role::Implemented(what) => Some((flag.name, what, flag.default)),
-        Role::NoEffect | Role::Ignored(_) | Role::Removed => None,
-    })
+/// For the flags where 0 selects the default, as in etcd.
+fn set_nonzero<T: Default + PartialEq>(setting: &mut T, value: T) {
+    if value != T::default() {
+        *setting = value;
+    }
 }
 
 #[cfg(test)]

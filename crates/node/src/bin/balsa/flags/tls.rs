@@ -5,7 +5,7 @@
 use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use balsa_node::config::{CertFiles, Tls, TlsConfig, TlsError, TlsVersion};
@@ -13,61 +13,62 @@ use balsa_raft_storage::files::OsFiles;
 use rcgen::{CertificateParams, DnType, KeyPair};
 
 use super::args::FlagError;
+use super::table::*;
 use super::values::{Url, Values};
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
 const YEAR: Duration = HOUR.saturating_mul(365 * 24);
 /// The maximum of `--self-signed-cert-validity`.
-const MAX_YEARS: u64 = 1000;
+const MAX_YEARS: usize = 1000;
 
-/// The names of the flags of one port.
+/// The flags of one port.
 pub(crate) struct PortFlags {
     /// `client` or `peer`.
     port: &'static str,
     /// Certificate and key.
-    cert: [&'static str; 2],
+    cert: [Flag; 2],
     /// The same for outgoing connections.
-    client_cert: Option<[&'static str; 2]>,
-    auto_tls: &'static str,
-    cert_auth: &'static str,
-    trusted_ca: &'static str,
-    crl: &'static str,
-    allowed_cn: &'static str,
-    allowed_hostname: &'static str,
+    client_cert: Option<[Flag; 2]>,
+    auto_tls: Flag,
+    cert_auth: Flag,
+    trusted_ca: Flag,
+    crl: Flag,
+    allowed_cn: Flag,
+    allowed_hostname: Flag,
     /// `None` if client addresses are never checked.
-    skip_address_check: Option<&'static str>,
-    listen_urls: &'static [&'static str],
-    advertise_urls: &'static str,
+    skip_address_check: Option<Flag>,
+    listen_urls: &'static [Flag],
+    advertise_urls: Flag,
 }
 
 pub(crate) const CLIENT: PortFlags = PortFlags {
     port: "client",
-    cert: ["cert-file", "key-file"],
+    cert: [CERT_FILE, KEY_FILE],
     client_cert: None,
-    auto_tls: "auto-tls",
-    cert_auth: "client-cert-auth",
-    trusted_ca: "trusted-ca-file",
-    crl: "client-crl-file",
-    allowed_cn: "client-cert-allowed-cn",
-    allowed_hostname: "client-cert-allowed-hostname",
+    auto_tls: AUTO_TLS,
+    cert_auth: CLIENT_CERT_AUTH,
+    trusted_ca: TRUSTED_CA_FILE,
+    crl: CLIENT_CRL_FILE,
+    allowed_cn: CLIENT_CERT_ALLOWED_CN,
+    allowed_hostname: CLIENT_CERT_ALLOWED_HOSTNAME,
     skip_address_check: None,
-    listen_urls: &["listen-client-urls", "listen-client-http-urls", "listen-metrics-urls"],
-    advertise_urls: "advertise-client-urls",
+    listen_urls: &[LISTEN_CLIENT_URLS, LISTEN_CLIENT_HTTP_URLS, LISTEN_METRICS_URLS],
+    advertise_urls: ADVERTISE_CLIENT_URLS,
 };
 
 pub(crate) const PEER: PortFlags = PortFlags {
     port: "peer",
-    cert: ["peer-cert-file", "peer-key-file"],
-    client_cert: Some(["peer-client-cert-file", "peer-client-key-file"]),
-    auto_tls: "peer-auto-tls",
-    cert_auth: "peer-client-cert-auth",
-    trusted_ca: "peer-trusted-ca-file",
-    crl: "peer-crl-file",
-    allowed_cn: "peer-cert-allowed-cn",
-    allowed_hostname: "peer-cert-allowed-hostname",
-    skip_address_check: Some("peer-skip-client-san-verification"),
-    listen_urls: &["listen-peer-urls"],
-    advertise_urls: "initial-advertise-peer-urls",
+    cert: [PEER_CERT_FILE, PEER_KEY_FILE],
+    client_cert: Some([PEER_CLIENT_CERT_FILE, PEER_CLIENT_KEY_FILE]),
+    auto_tls: PEER_AUTO_TLS,
+    cert_auth: PEER_CLIENT_CERT_AUTH,
+    trusted_ca: PEER_TRUSTED_CA_FILE,
+    crl: PEER_CRL_FILE,
+    allowed_cn: PEER_CERT_ALLOWED_CN,
+    allowed_hostname: PEER_CERT_ALLOWED_HOSTNAME,
+    skip_address_check: Some(PEER_SKIP_CLIENT_SAN_VERIFICATION),
+    listen_urls: &[LISTEN_PEER_URLS],
+    advertise_urls: INITIAL_ADVERTISE_PEER_URLS,
 };
 
 /// The TLS settings of one port.
@@ -99,23 +100,23 @@ impl PortFlags {
         let unused = self.unused_flags(values)?;
         if !unused.is_empty() {
             warnings.push(format!(
-                "no {} URL uses TLS, so anyone can connect, and these flags have no effect: --{}",
+                "no {} URL uses TLS, so anyone can connect, and these flags have no effect: {}",
                 self.port,
-                unused.join(", --")
+                join(&unused)
             ));
             return Ok(None);
         }
 
         let cert = cert_files(values, self.cert)?;
         // As in etcd, certificate files take precedence.
-        let is_self_signed = cert.is_none() && values.switch(self.auto_tls)?;
-        let client_cert = self.client_cert.map(|names| cert_files(values, names));
-        let skips_address_check = self.skip_address_check.map(|name| values.switch(name));
+        let is_self_signed = cert.is_none() && values.get(self.auto_tls).switch()?;
+        let client_cert = self.client_cert.map(|flags| cert_files(values, flags));
+        let skips_address_check = self.skip_address_check.map(|flag| values.get(flag).switch());
         let mut config = TlsConfig {
             cert,
             client_cert: client_cert.transpose()?.flatten(),
-            trusted_ca_file: path(values, self.trusted_ca),
-            crl_file: path(values, self.crl),
+            trusted_ca_file: values.get(self.trusted_ca).path(),
+            crl_file: values.get(self.crl).path(),
             allowed_common_names: list(values, self.allowed_cn),
             allowed_hostnames: list(values, self.allowed_hostname),
             checks_client_address: skips_address_check.transpose()? == Some(false),
@@ -124,14 +125,12 @@ impl PortFlags {
             server_name: None,
             min_version,
             max_version,
-            cipher_suites: list(values, "cipher-suites"),
+            cipher_suites: list(values, CIPHER_SUITES),
         };
 
         let has_tls = config.cert.is_some() || is_self_signed;
-        let needs = |name, what| {
-            Err(FlagError::invalid(name, values.text(name), format!("it needs {what}")))
-        };
-        let a_cert = format!("--{} and --{}", self.cert[0], self.cert[1]);
+        let needs = |flag, what| Err(values.get(flag).invalid(format!("it needs {what}")));
+        let a_cert = format!("{} and {}", self.cert[0], self.cert[1]);
 
         if is_self_signed && self.port == PEER.port {
             // No CA has signed the certificates of the other members, so checking them would reject
@@ -139,10 +138,10 @@ impl PortFlags {
             let ignored = self.protections(values)?;
             if !ignored.is_empty() {
                 warnings.push(format!(
-                    "with --{}, anyone can connect to the peer port, and these flags have no \
-                     effect: --{}. To protect the port, set {a_cert}",
+                    "with {}, anyone can connect to the peer port, and these flags have no \
+                     effect: {}. To protect the port, set {a_cert}",
                     self.auto_tls,
-                    ignored.join(", --")
+                    join(&ignored)
                 ));
             }
             config.trusted_ca_file = None;
@@ -151,21 +150,21 @@ impl PortFlags {
             config.allowed_hostnames.clear();
         } else if config.trusted_ca_file.is_none() {
             // These flags could protect the port, and would only seem to.
-            if let Some(&name) = self.protections(values)?.last() {
-                return needs(name, format!("--{}", self.trusted_ca));
+            if let Some(&flag) = self.protections(values)?.last() {
+                return needs(flag, self.trusted_ca.to_string());
             }
         } else if !has_tls {
             return needs(self.trusted_ca, a_cert);
         }
 
-        let mut all_urls = values.urls(self.advertise_urls)?;
+        let mut all_urls = values.get(self.advertise_urls).urls()?;
         let mut plain_urls = Vec::new();
-        for &name in self.listen_urls {
-            let urls = values.urls(name)?;
+        for &flag in self.listen_urls {
+            let urls = values.get(flag).urls()?;
             if !has_tls && urls.iter().any(|url| url.is_tls) {
-                return needs(name, format!("{a_cert}, or --{}", self.auto_tls));
+                return needs(flag, format!("{a_cert}, or {}", self.auto_tls));
             }
-            if name != "listen-metrics-urls" {
+            if flag != LISTEN_METRICS_URLS {
                 plain_urls.extend(urls.iter().filter(|url| !url.is_tls).map(Url::to_string));
             }
             all_urls.extend(urls);
@@ -179,13 +178,13 @@ impl PortFlags {
     /// The flags that are set although the port has no TLS. Templates often set them regardless, and
     /// their files need not exist. A peer certificate is always used, since other members may have
     /// `https` URLs.
-    fn unused_flags(&self, values: &Values) -> Result<Vec<&'static str>, FlagError> {
-        let is_set = |name: &&'static str| !values.text(name).is_empty();
-        let has_cert = self.cert.iter().any(is_set) || values.switch(self.auto_tls)?;
+    fn unused_flags(&self, values: &Values) -> Result<Vec<Flag>, FlagError> {
+        let is_set = |flag: &Flag| values.is_given(*flag);
+        let has_cert = self.cert.iter().any(is_set) || values.get(self.auto_tls).switch()?;
 
         let mut uses_tls = self.port == PEER.port && has_cert;
-        for &name in self.listen_urls {
-            uses_tls |= values.urls(name)?.iter().any(|url| url.is_tls);
+        for &flag in self.listen_urls {
+            uses_tls |= values.get(flag).urls()?.iter().any(|url| url.is_tls);
         }
         if uses_tls {
             return Ok(Vec::new());
@@ -195,14 +194,10 @@ impl PortFlags {
     }
 
     /// The flags that are set and restrict who may connect.
-    fn protections(&self, values: &Values) -> Result<Vec<&'static str>, FlagError> {
-        let names = [self.trusted_ca, self.crl, self.allowed_cn, self.allowed_hostname];
-        let cert_auth = values.switch(self.cert_auth)?.then_some(self.cert_auth);
-        Ok(names
-            .into_iter()
-            .filter(|name| !values.text(name).is_empty())
-            .chain(cert_auth)
-            .collect())
+    fn protections(&self, values: &Values) -> Result<Vec<Flag>, FlagError> {
+        let flags = [self.trusted_ca, self.crl, self.allowed_cn, self.allowed_hostname];
+        let cert_auth = values.get(self.cert_auth).switch()?.then_some(self.cert_auth);
+        Ok(flags.into_iter().filter(|flag| values.is_given(*flag)).chain(cert_auth).collect())
     }
 }
 
@@ -243,7 +238,7 @@ impl SelfSignedCert {
         let mut hosts: Vec<String> = urls.iter().map(|url| url.host().to_owned()).collect();
         hosts.sort();
         hosts.dedup();
-        let years = values.clamped("self-signed-cert-validity", 1..=MAX_YEARS, warnings)?;
+        let years = values.get(SELF_SIGNED_CERT_VALIDITY).clamped(1..=MAX_YEARS, warnings)?;
         Ok(SelfSignedCert { hosts, years: years as u32 })
     }
 
@@ -288,13 +283,13 @@ impl SelfSignedCert {
 /// The minimum and maximum TLS version. The error messages are etcd's.
 fn versions(values: &Values) -> Result<(Option<TlsVersion>, Option<TlsVersion>), FlagError> {
     let known = [("TLS1.2", TlsVersion::V1_2), ("TLS1.3", TlsVersion::V1_3)];
-    let read = |name| (!values.text(name).is_empty()).then(|| values.choose(name, &known));
-    let min = read("tls-min-version").transpose()?;
-    let max = read("tls-max-version").transpose()?;
+    let read = |flag| (!values.text(flag).is_empty()).then(|| values.get(flag).choose(&known));
+    let min = read(TLS_MIN_VERSION).transpose()?;
+    let max = read(TLS_MAX_VERSION).transpose()?;
 
     let why = if max.is_some() && min > max {
         "min version (TLS1.3) is greater than max version (TLS1.2)"
-    } else if min == Some(TlsVersion::V1_3) && !values.text("cipher-suites").is_empty() {
+    } else if min == Some(TlsVersion::V1_3) && !values.text(CIPHER_SUITES).is_empty() {
         "cipher suites cannot be configured when only TLS1.3 is enabled"
     } else {
         return Ok((min, max));
@@ -304,21 +299,21 @@ fn versions(values: &Values) -> Result<(Option<TlsVersion>, Option<TlsVersion>),
 
 pub(crate) fn cert_files(
     values: &Values,
-    [cert, key]: [&'static str; 2],
+    [cert, key]: [Flag; 2],
 ) -> Result<Option<CertFiles>, FlagError> {
-    match (path(values, cert), path(values, key)) {
+    match (values.get(cert).path(), values.get(key).path()) {
         (Some(cert_file), Some(key_file)) => Ok(Some(CertFiles { cert_file, key_file })),
         (None, None) => Ok(None),
-        _ => Err(FlagError::Invalid(format!("--{cert} and --{key} must both be set"))),
+        _ => Err(FlagError::Invalid(format!("{cert} and {key} must both be set"))),
     }
 }
 
-pub(crate) fn path(values: &Values, name: &'static str) -> Option<PathBuf> {
-    Some(values.text(name)).filter(|text| !text.is_empty()).map(PathBuf::from)
+fn join(flags: &[Flag]) -> String {
+    flags.iter().map(Flag::to_string).collect::<Vec<_>>().join(", ")
 }
 
-fn list(values: &Values, name: &'static str) -> Vec<String> {
-    values.text(name).split_terminator(',').map(|item| item.trim().to_owned()).collect()
+fn list(values: &Values, flag: Flag) -> Vec<String> {
+    values.text(flag).split_terminator(',').map(|item| item.trim().to_owned()).collect()
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use balsa_go_syntax::{parse_bool, parse_flag_int, parse_flag_uint, parse_signed_duration};
@@ -11,7 +12,7 @@ use balsa_node::config::ListenAddress;
 use balsa_raft_net::endpoint::{Address, EndpointParts};
 
 use super::args::FlagError;
-use super::table::{FEATURES, FLAGS, Flag, Kind, Role, find};
+use super::table::*;
 
 /// etcd's default of `--initial-cluster`. Its packages spell it out, and etcd replaces it if the
 /// member has another name.
@@ -20,7 +21,6 @@ const ETCD_DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 /// The values that are set, and the defaults of the others.
 #[derive(Debug)]
 pub(crate) struct Values {
-    flags: &'static [Flag],
     given: BTreeMap<&'static str, String>,
     /// The environment variables that are not flags.
     variables: BTreeMap<String, String>,
@@ -30,21 +30,16 @@ impl Values {
     /// The values of a node's flags. Templates leave unused settings empty, so an empty text counts
     /// as not set. An empty boolean stays an error: it may stand for a protection.
     pub(crate) fn new(mut given: BTreeMap<&'static str, String>) -> Values {
-        given.retain(|&name, value| match name {
-            // Ids are derived from the token, even from an empty one.
-            "initial-cluster-token" => true,
-            "initial-cluster" if value == ETCD_DEFAULT_CLUSTER => false,
-            _ => !value.is_empty() || find(FLAGS, name).is_none_or(|flag| flag.kind != Kind::Text),
-        });
-        Values::with_table(FLAGS, given)
+        // Ids are derived from the token, even from an empty one.
+        let may_be_empty = |flag: &Flag| flag.kind != Kind::Text || *flag == INITIAL_CLUSTER_TOKEN;
+        given.retain(|name, value| !value.is_empty() || find(FLAGS, name).is_none_or(may_be_empty));
+        given.retain(|name, value| *name != INITIAL_CLUSTER.name || value != ETCD_DEFAULT_CLUSTER);
+        Values::verbatim(given)
     }
 
-    /// The values of another command's flags.
-    pub(crate) fn with_table(
-        flags: &'static [Flag],
-        given: BTreeMap<&'static str, String>,
-    ) -> Values {
-        Values { flags, given, variables: BTreeMap::new() }
+    /// The values of another command's flags. The last of duplicates counts.
+    pub(crate) fn verbatim(given: impl IntoIterator<Item = (&'static str, String)>) -> Values {
+        Values { given: given.into_iter().collect(), variables: BTreeMap::new() }
     }
 
     /// Adds environment variables that are not flags. An empty one counts as not set.
@@ -66,30 +61,21 @@ impl Values {
 
     /// Whether tracing is on.
     pub(crate) fn has_tracing(&self) -> Result<bool, FlagError> {
-        let flag = "enable-distributed-tracing";
-        if self.is_given(flag) {
-            self.switch(flag)
-        } else {
-            Ok(self.selects_otlp("OTEL_TRACES_EXPORTER"))
-        }
+        let selected = self.selects_otlp("OTEL_TRACES_EXPORTER");
+        self.given(ENABLE_DISTRIBUTED_TRACING).map_or(Ok(selected), Value::switch)
     }
 
     /// Warns about flags without effect. Their values are not validated.
     pub(crate) fn check(&self, warnings: &mut Vec<String>) -> Result<(), FlagError> {
-        for flag in self.flags {
-            if !self.is_given(flag.name) || self.is_default(flag) {
-                continue;
-            }
+        let for_traces = [DISTRIBUTED_TRACING_ADDRESS, DISTRIBUTED_TRACING_SAMPLING_RATE];
+        for flag in FLAGS.iter().filter(|flag| !self.is_default(**flag)) {
             match flag.role {
-                Role::Implemented(_) if self.lacks_tracing(flag.name)? => {
-                    let name = flag.name;
-                    warnings.push(format!("--{name} needs --enable-distributed-tracing"));
+                Role::Implemented(_) if for_traces.contains(flag) && !self.has_tracing()? => {
+                    warnings.push(format!("{flag} needs --enable-distributed-tracing"));
                 }
                 Role::Implemented(_) | Role::Removed => {}
-                Role::NoEffect => warnings.push(format!("--{} has no effect", flag.name)),
-                Role::Ignored(what) => {
-                    warnings.push(format!("--{} has no effect: {what}", flag.name));
-                }
+                Role::NoEffect => warnings.push(format!("{flag} has no effect")),
+                Role::Ignored(what) => warnings.push(format!("{flag} has no effect: {what}")),
             }
         }
 
@@ -102,13 +88,6 @@ impl Values {
         Ok(())
     }
 
-    /// Whether this flag only affects tracing, and tracing is off.
-    fn lacks_tracing(&self, name: &str) -> Result<bool, FlagError> {
-        let is_for_traces =
-            matches!(name, "distributed-tracing-address" | "distributed-tracing-sampling-rate");
-        Ok(is_for_traces && !self.has_tracing()?)
-    }
-
     /// Whether `--feature-gates` switches an alpha feature on or off; `None` if it does neither.
     pub(crate) fn alpha_feature(&self, name: &str) -> Result<Option<bool>, FlagError> {
         let gates = self.feature_gates()?;
@@ -117,7 +96,7 @@ impl Values {
 
     /// The features that `--feature-gates` switches on or off: `NAME=true,NAME=false`.
     fn feature_gates(&self) -> Result<BTreeMap<&'static str, bool>, FlagError> {
-        let text = self.text("feature-gates");
+        let text = self.text(FEATURE_GATES);
         let parse = |gate: &str| {
             let (name, value) = gate.split_once('=').unwrap_or((gate, ""));
             let known = FEATURES.iter().find(|(feature, _)| *feature == name.trim());
@@ -128,114 +107,36 @@ impl Values {
 
         let gates = text.split(',').filter(|gate| !gate.is_empty()).map(parse);
         let gates: Result<_, String> = gates.collect();
-        gates.map_err(|why| FlagError::invalid("feature-gates", text, why))
+        gates.map_err(|why| self.get(FEATURE_GATES).invalid(why))
+    }
+
+    /// The flag's value, if it is set.
+    pub(crate) fn given(&self, flag: Flag) -> Option<Value<'_>> {
+        self.given.get(flag.name).map(|text| Value { name: flag.name, text })
+    }
+
+    /// The flag's value, or its default.
+    pub(crate) fn get(&self, flag: Flag) -> Value<'_> {
+        self.given(flag).unwrap_or(Value::default_of(flag))
     }
 
     /// Whether the flag is set.
-    pub(crate) fn is_given(&self, name: &str) -> bool {
-        self.given.contains_key(name)
+    pub(crate) fn is_given(&self, flag: Flag) -> bool {
+        self.given.contains_key(flag.name)
     }
 
-    /// The value as text.
-    pub(crate) fn text(&self, name: &'static str) -> &str {
-        let default = || find(self.flags, name).expect("the flag is in the table").default;
-        self.given.get(name).map_or_else(default, String::as_str)
+    /// The flag's value or its default, as text.
+    pub(crate) fn text(&self, flag: Flag) -> &str {
+        self.get(flag).text
     }
 
-    /// The value as a boolean.
-    pub(crate) fn switch(&self, name: &'static str) -> Result<bool, FlagError> {
-        let text = self.text(name);
-        parse_bool(text).map_err(|_| FlagError::invalid(name, text, "it is neither true nor false"))
+    /// Sets these flags.
+    pub(crate) fn set(&mut self, flags: impl IntoIterator<Item = (Flag, String)>) {
+        self.given.extend(flags.into_iter().map(|(flag, text)| (flag.name, text)));
     }
 
-    /// The value as a non-negative integer.
-    pub(crate) fn number(&self, name: &'static str) -> Result<u64, FlagError> {
-        self.integer(name)
-    }
-
-    /// The value as a signed integer.
-    pub(crate) fn signed(&self, name: &'static str) -> Result<i64, FlagError> {
-        self.integer(name)
-    }
-
-    fn integer<T: TryFrom<i128>>(&self, name: &'static str) -> Result<T, FlagError> {
-        let text = self.text(name);
-        let number = parse_integer(text).and_then(|number| T::try_from(number).ok());
-        number.ok_or_else(|| FlagError::invalid(name, text, "it is not a valid integer"))
-    }
-
-    /// The value as a number. A number outside the range is replaced by the nearest one within it,
-    /// with a warning.
-    pub(crate) fn clamped(
-        &self,
-        name: &'static str,
-        range: RangeInclusive<u64>,
-        warnings: &mut Vec<String>,
-    ) -> Result<u64, FlagError> {
-        let given = self.number(name)?;
-        let used = given.clamp(*range.start(), *range.end());
-        if used != given {
-            warnings.push(format!("--{name} {given} is out of range; using {used}"));
-        }
-        Ok(used)
-    }
-
-    /// The value as a duration.
-    pub(crate) fn time(&self, name: &'static str) -> Result<Duration, FlagError> {
-        let text = self.text(name);
-        parse_time(text).ok_or_else(|| {
-            FlagError::invalid(name, text, "it is not a duration such as 1h, 2m3.5s or 300ms")
-        })
-    }
-
-    /// The value as a duration, given in milliseconds.
-    pub(crate) fn milliseconds(&self, name: &'static str) -> Result<Duration, FlagError> {
-        self.number(name).map(Duration::from_millis)
-    }
-
-    /// The value as a number up to a maximum.
-    pub(crate) fn number_up_to<T: TryFrom<u64>>(
-        &self,
-        name: &'static str,
-        most: u64,
-    ) -> Result<T, FlagError> {
-        let number = self.number(name)?;
-        let text = self.text(name);
-        let too_large = || FlagError::invalid(name, text, format!("it must be at most {most}"));
-        if number > most {
-            return Err(too_large());
-        }
-        T::try_from(number).map_err(|_| too_large())
-    }
-
-    /// The value as one of `choices`, in upper or lower case.
-    pub(crate) fn choose<T: Copy>(
-        &self,
-        name: &'static str,
-        choices: &[(&'static str, T)],
-    ) -> Result<T, FlagError> {
-        let text = self.text(name);
-        let found = choices.iter().find(|(word, _)| word.eq_ignore_ascii_case(text));
-        found.map(|(_, value)| *value).ok_or_else(|| {
-            let words: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
-            FlagError::invalid(name, text, format!("it must be one of {}", words.join(", ")))
-        })
-    }
-
-    /// The same values, with these flags set too.
-    pub(crate) fn with(&self, flags: Vec<(&'static str, String)>) -> Values {
-        let given = self.given.clone().into_iter().chain(flags).collect();
-        Values { flags: self.flags, given, variables: self.variables.clone() }
-    }
-
-    /// The value as comma-separated URLs.
-    pub(crate) fn urls(&self, name: &'static str) -> Result<Vec<Url>, FlagError> {
-        let text = self.text(name);
-        Url::parse_all(text).map_err(|why| FlagError::invalid(name, text, why))
-    }
-
-    fn is_default(&self, flag: &Flag) -> bool {
-        let value = self.text(flag.name);
+    fn is_default(&self, flag: Flag) -> bool {
+        let value = self.text(flag);
         let default = flag.default;
         match flag.kind {
             Kind::Text => value == default,
@@ -243,6 +144,88 @@ impl Values {
             Kind::Number => parse_integer(value) == parse_integer(default),
             Kind::Time => parse_time(value) == parse_time(default),
         }
+    }
+}
+
+/// The value of one flag. Its conversions fail with an error that names the flag.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Value<'a> {
+    name: &'static str,
+    pub text: &'a str,
+}
+
+impl Value<'_> {
+    pub(crate) fn default_of(flag: Flag) -> Self {
+        Value { name: flag.name, text: flag.default }
+    }
+
+    /// The error that rejects this value.
+    pub(crate) fn invalid(self, why: impl fmt::Display) -> FlagError {
+        FlagError::Invalid(format!("--{} {:?}: {why}", self.name, self.text))
+    }
+
+    pub(crate) fn switch(self) -> Result<bool, FlagError> {
+        parse_bool(self.text).map_err(|_| self.invalid("it is neither true nor false"))
+    }
+
+    pub(crate) fn number<T: TryFrom<i128>>(self) -> Result<T, FlagError> {
+        let number = parse_integer(self.text).and_then(|number| T::try_from(number).ok());
+        number.ok_or_else(|| self.invalid("it is not a valid integer"))
+    }
+
+    pub(crate) fn number_up_to<T: TryFrom<i128> + Into<u64>>(self, max: T) -> Result<T, FlagError> {
+        let max: u64 = max.into();
+        if self.number::<u64>()? > max {
+            return Err(self.invalid(format!("it must be at most {max}")));
+        }
+        self.number()
+    }
+
+    /// A number outside the range is replaced by the nearest one within it, with a warning.
+    pub(crate) fn clamped(
+        self,
+        range: RangeInclusive<usize>,
+        warnings: &mut Vec<String>,
+    ) -> Result<usize, FlagError> {
+        let given: usize = self.number()?;
+        let used = given.clamp(*range.start(), *range.end());
+        if used != given {
+            warnings.push(format!("--{} {given} is out of range; using {used}", self.name));
+        }
+        Ok(used)
+    }
+
+    pub(crate) fn time(self) -> Result<Duration, FlagError> {
+        parse_time(self.text)
+            .ok_or_else(|| self.invalid("it is not a duration such as 1h, 2m3.5s or 300ms"))
+    }
+
+    pub(crate) fn milliseconds(self) -> Result<Duration, FlagError> {
+        self.number().map(Duration::from_millis)
+    }
+
+    /// One of `choices`, in upper or lower case.
+    pub(crate) fn choose<T: Copy>(self, choices: &[(&str, T)]) -> Result<T, FlagError> {
+        let found = choices.iter().find(|(word, _)| word.eq_ignore_ascii_case(self.text));
+        found.map(|(_, value)| *value).ok_or_else(|| {
+            let words: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
+            self.invalid(format!("it must be one of {}", words.join(", ")))
+        })
+    }
+
+    /// `None` if the value is empty.
+    pub(crate) fn path(self) -> Option<PathBuf> {
+        (!self.text.is_empty()).then(|| self.text.into())
+    }
+
+    /// Comma-separated URLs.
+    pub(crate) fn urls(self) -> Result<Vec<Url>, FlagError> {
+        Url::parse_all(self.text).map_err(|why| self.invalid(why))
+    }
+
+    /// The same, in their canonical spelling.
+    pub(crate) fn url_texts(self) -> Result<Vec<String>, FlagError> {
+        Ok(self.urls()?.iter().map(Url::to_string).collect())
     }
 }
 

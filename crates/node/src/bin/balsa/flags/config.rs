@@ -1,0 +1,475 @@
+//! The configuration of a server, and the rules that involve several flags.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use balsa_node::NodeBuilder;
+use balsa_node::api::{self, Collector, ConsoleMode, MetricsLevel};
+use balsa_node::config::{
+    AuthSettings, AutoCompaction, ClientLimits, ClusterConfig, CorruptionChecks, Encryption,
+    GrpcOptions, InitialMember, ListenAddress, MemoryLimit, RaftConfig, StorageConfig,
+};
+
+use super::table::*;
+use super::tls::{self, PortTls};
+use super::values::{Url, Values};
+use super::{Discovery, FlagError, default_route, join, node_builder, otlp, parse};
+use crate::log::LogConfig;
+use crate::log_rotation::Rotation;
+
+/// The maximum election timeout.
+const MAX_ELECTION_TIMEOUT: Duration = Duration::from_secs(50);
+/// The flags that only a new cluster uses.
+const BOOTSTRAP_FLAGS: [Flag; 3] =
+    [INITIAL_ADVERTISE_PEER_URLS, INITIAL_CLUSTER, INITIAL_CLUSTER_TOKEN];
+/// The request timeout, before adding two election timeouts for an election during a write.
+const REQUEST_TIME: Duration = Duration::from_secs(5);
+
+/// Listen addresses, and whether each uses TLS.
+pub(crate) type Sockets = Vec<(ListenAddress, Encryption)>;
+
+/// The library's configuration, which the flags change in place, and that of the process.
+#[derive(Debug, Default)]
+pub(crate) struct ServerConfig {
+    // The arguments of `NodeBuilder`.
+    pub name: String,
+    pub data_dir: PathBuf,
+    /// The directory that etcd would use without `--data-dir`.
+    pub etcd_data_dir: Option<PathBuf>,
+    pub etcd_wal_dir: Option<PathBuf>,
+    pub cluster: ClusterConfig,
+    pub raft: RaftConfig,
+    pub storage: StorageConfig,
+    pub grpc: GrpcOptions,
+    pub auth: AuthSettings,
+    pub corruption_checks: CorruptionChecks,
+    pub auto_compaction: Option<AutoCompaction>,
+    pub memory_limit: MemoryLimit,
+    /// As in etcd, 0 is the default, and a negative number means no limit.
+    pub quota_bytes: i64,
+    pub client_urls: Vec<String>,
+    pub restore_from: Option<PathBuf>,
+    pub revision_bump: u64,
+    pub state_in_memory: bool,
+
+    // The API and the ports.
+    pub api: api::Options,
+    pub listen_client: Sockets,
+    pub listen_http: Sockets,
+    pub listen_metrics: Sockets,
+    pub client_tls: Option<PortTls>,
+    pub peer_tls: Option<PortTls>,
+
+    /// Where to find the other initial members. Until then, `cluster` lists only this one.
+    pub discovery: Option<Discovery>,
+    /// Those of [`BOOTSTRAP_FLAGS`] that are set.
+    pub bootstrap_flags: Vec<Flag>,
+    /// Why the flags name no valid initial members. That matters only to a node without data.
+    pub bootstrap_error: Option<FlagError>,
+
+    // The process.
+    pub log: LogConfig,
+    pub metrics_level: MetricsLevel,
+    /// The result of [`otlp::traces`].
+    pub traces: Option<(Collector, Option<u32>)>,
+    pub stop_with_stdin: bool,
+}
+
+impl ServerConfig {
+    /// Reads and validates the flags, and adds a warning for each value that is adjusted.
+    pub(crate) fn new(mut values: Values, warnings: &mut Vec<String>) -> Result<Self, FlagError> {
+        join::check(&values)?;
+        values.set(join::default_peer_urls(&values)?);
+        values.set(default_route::advertised_urls(&values)?);
+        let values = &values;
+
+        let mut config = ServerConfig::default();
+        apply(values, &mut config, warnings)?;
+        check_urls(values, warnings)?;
+        check_timing(values, &config.raft)?;
+
+        if !values.is_given(DATA_DIR) {
+            config.data_dir = format!("{}.balsa", config.name).into();
+            config.etcd_data_dir = Some(format!("{}.etcd", config.name).into());
+        }
+        config.etcd_wal_dir = values.get(WAL_DIR).path();
+
+        config.bootstrap_flags =
+            BOOTSTRAP_FLAGS.into_iter().filter(|flag| values.is_given(*flag)).collect();
+        config.bootstrap_error = config.read_initial_members(values).err();
+
+        config.client_tls = tls::CLIENT.read(values, warnings)?;
+        config.peer_tls = tls::PEER.read(values, warnings)?;
+        config.grpc.local_address = peer_local_address(values, warnings)?;
+        config.auto_compaction = auto_compaction(values, warnings)?;
+        config.corruption_checks = corruption_checks(values)?;
+        config.revision_bump = revision_bump(values)?;
+        config.traces = otlp::traces(values, warnings)?;
+        config.api.pushed_metrics = otlp::pushed_metrics(values, warnings)?;
+
+        if values.get(CONSOLE_READ_ONLY).switch()? {
+            config.api.console = Some(ConsoleMode::ReadOnly);
+        }
+        if !values.get(ENABLE_CONSOLE).switch()? {
+            config.api.console = None;
+        }
+        if values.get(ENABLE_LOG_ROTATION).switch()? {
+            let json = values.get(LOG_ROTATION_CONFIG_JSON);
+            config.log.rotation =
+                Some(Rotation::parse(json.text).map_err(|why| json.invalid(why))?);
+        }
+        Ok(config)
+    }
+
+    /// A builder with this configuration.
+    pub(crate) fn node(&self) -> NodeBuilder {
+        let mut builder = node_builder()
+            .name(&self.name)
+            .data_dir(&self.data_dir)
+            .cluster(|cluster| cluster.clone_from(&self.cluster))
+            .raft(|raft| raft.clone_from(&self.raft))
+            .storage(|storage| storage.clone_from(&self.storage))
+            .network(|network| network.grpc.clone_from(&self.grpc))
+            .auth(self.auth)
+            .corruption_checks(self.corruption_checks)
+            .auto_compaction(self.auto_compaction)
+            .memory_limit(self.memory_limit)
+            .client_urls(&self.client_urls)
+            .bump_revision(self.revision_bump)
+            .client_limits(ClientLimits {
+                timeout: REQUEST_TIME + 2 * self.raft.election_timeout,
+                request_bytes: self.api.request_bytes,
+                txn_ops: self.api.txn_ops,
+            });
+
+        if self.quota_bytes != 0 {
+            builder = builder.quota_bytes(u64::try_from(self.quota_bytes).ok());
+        }
+        if let Some(directory) = &self.etcd_data_dir {
+            builder = builder.etcd_data_dir(directory);
+        }
+        if let Some(backup) = &self.restore_from {
+            builder = builder.restore_from(backup);
+        }
+        if self.state_in_memory {
+            builder = builder.state_in_memory();
+        }
+        builder
+    }
+
+    /// Reads the flags that say how a node with an empty data directory finds its cluster. Without
+    /// a valid list of members, the node knows only itself.
+    fn read_initial_members(&mut self, values: &Values) -> Result<(), FlagError> {
+        let cluster = &mut self.cluster;
+        cluster.initial_members = vec![InitialMember::new(&self.name, &cluster.addresses)];
+        if !cluster.join.is_empty() {
+            return Ok(());
+        }
+
+        self.discovery = Discovery::read(values)?;
+        match self.discovery {
+            Some(_) => cluster.omit_initial_names = true,
+            None => cluster.initial_members = initial_members(values)?,
+        }
+        Ok(())
+    }
+}
+
+/// The members in `--initial-cluster`, or else only this one. This member must be among them. Its
+/// URLs are compared with the advertised ones at bootstrap.
+pub(crate) fn initial_members(values: &Values) -> Result<Vec<InitialMember>, FlagError> {
+    let name = values.text(NAME);
+    let listed = values.get(INITIAL_CLUSTER);
+    if !listed.text.is_empty() {
+        let members = parse::members(listed)?;
+        if !members.iter().any(|member| member.name == name) {
+            let why = format!("it does not have the member {name:?} given by --name");
+            return Err(listed.invalid(why));
+        }
+        return Ok(members);
+    }
+
+    // Custom URLs without a name suggest a larger cluster whose members are missing.
+    let urls = values.get(INITIAL_ADVERTISE_PEER_URLS).url_texts()?;
+    if urls.iter().any(|url| url != INITIAL_ADVERTISE_PEER_URLS.default) && !values.is_given(NAME) {
+        return Err(FlagError::Invalid(
+            "--initial-advertise-peer-urls is set, but neither --name nor --initial-cluster \
+             identifies the member; set --initial-cluster"
+                .to_owned(),
+        ));
+    }
+    Ok(vec![InitialMember::new(name, urls)])
+}
+
+/// The amount of `--bump-revision`, for a restore or a forced new cluster.
+pub(crate) fn revision_bump(values: &Values) -> Result<u64, FlagError> {
+    let amount = values.get(BUMP_REVISION).number_up_to(1_u64 << 60)?;
+    if (amount > 0) != values.get(MARK_COMPACTED).switch()? {
+        let text = "--bump-revision and --mark-compacted need each other";
+        return Err(FlagError::Usage(text.to_owned()));
+    }
+    Ok(amount)
+}
+
+fn check_urls(values: &Values, warnings: &mut Vec<String>) -> Result<(), FlagError> {
+    for flag in [INITIAL_ADVERTISE_PEER_URLS, LISTEN_PEER_URLS, LISTEN_CLIENT_URLS] {
+        if values.get(flag).urls()?.is_empty() {
+            return Err(values.get(flag).invalid("a URL is required"));
+        }
+    }
+
+    // A node cannot know how others reach its listen addresses.
+    if values.is_given(LISTEN_CLIENT_URLS) && !values.is_given(ADVERTISE_CLIENT_URLS) {
+        let default = ADVERTISE_CLIENT_URLS.default;
+        warnings.push(format!("without --advertise-client-urls clients get the address {default}"));
+    }
+    Ok(())
+}
+
+fn check_timing(values: &Values, raft: &RaftConfig) -> Result<(), FlagError> {
+    let fault = |flag, why: &str| Err(values.get(flag).invalid(why));
+    if raft.heartbeat_interval.is_zero() {
+        return fault(HEARTBEAT_INTERVAL, "it must be greater than 0");
+    }
+    if raft.election_timeout < raft.heartbeat_interval * 5 {
+        return fault(ELECTION_TIMEOUT, "it must be at least 5 times --heartbeat-interval");
+    }
+    if raft.election_timeout > MAX_ELECTION_TIMEOUT {
+        return fault(ELECTION_TIMEOUT, "it must be at most 50000");
+    }
+    Ok(())
+}
+
+/// With the feature `SetMemberLocalAddr`, the first advertised IP address that is neither loopback
+/// nor unspecified.
+fn peer_local_address(
+    values: &Values,
+    warnings: &mut Vec<String>,
+) -> Result<Option<IpAddr>, FlagError> {
+    if values.alpha_feature("SetMemberLocalAddr")? != Some(true) {
+        return Ok(None);
+    }
+    let advertised = values.get(INITIAL_ADVERTISE_PEER_URLS).urls()?;
+    let mut addresses = advertised.iter().filter_map(Url::ip);
+    let found = addresses.find(|ip| !ip.is_loopback() && !ip.is_unspecified());
+    if found.is_none() {
+        let why = "--initial-advertise-peer-urls has no suitable address";
+        warnings.push(format!("--feature-gates SetMemberLocalAddr has no effect: {why}"));
+    }
+    Ok(found)
+}
+
+/// As in etcd, a plain number means hours or revisions, and 0 keeps everything. So does a
+/// duration with revisions: etcd keeps one revision for each of its nanoseconds.
+fn auto_compaction(
+    values: &Values,
+    warnings: &mut Vec<String>,
+) -> Result<Option<AutoCompaction>, FlagError> {
+    let value = values.get(AUTO_COMPACTION_RETENTION);
+    let is_by_time =
+        values.get(AUTO_COMPACTION_MODE).choose(&[("periodic", true), ("revision", false)])?;
+    let retention = value.text;
+
+    let period = match retention.parse() {
+        Ok(0) => return Ok(None),
+        Ok(hours) if is_by_time => Duration::from_secs(u64::saturating_mul(hours, 60 * 60)),
+        Ok(revisions) => return Ok(Some(AutoCompaction::Revision(revisions))),
+        Err(_) if is_by_time => value.time()?,
+        Err(_) => {
+            value.time()?;
+            warnings.push(format!(
+                "--auto-compaction-retention {retention} is not a number of revisions, as \
+                 --auto-compaction-mode revision requires; automatic compaction is off"
+            ));
+            return Ok(None);
+        }
+    };
+    Ok(Some(AutoCompaction::Periodic(period)).filter(|_| !period.is_zero()))
+}
+
+fn corruption_checks(values: &Values) -> Result<CorruptionChecks, FlagError> {
+    let is_on = |feature, older_flag| match values.alpha_feature(feature)? {
+        Some(is_on) => Ok(is_on),
+        None => values.get(older_flag).switch(),
+    };
+
+    let compaction_check_interval = values.get(COMPACT_HASH_CHECK_TIME).time()?;
+    if compaction_check_interval.is_zero() {
+        return Err(values.get(COMPACT_HASH_CHECK_TIME).invalid("it must be greater than 0"));
+    }
+
+    Ok(CorruptionChecks {
+        at_start: is_on("InitialCorruptCheck", EXPERIMENTAL_INITIAL_CORRUPT_CHECK)?,
+        interval: Some(values.get(CORRUPT_CHECK_TIME).time()?)
+            .filter(|interval| !interval.is_zero()),
+        compaction_check_interval: is_on(
+            "CompactHashCheck",
+            EXPERIMENTAL_COMPACT_HASH_CHECK_ENABLED,
+        )?
+        .then_some(compaction_check_interval),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(given: &[(&'static str, &str)]) -> Result<ServerConfig, FlagError> {
+        let given = given.iter().map(|(name, value)| (*name, (*value).to_owned()));
+        ServerConfig::new(Values::new(given.collect()), &mut Vec::new())
+    }
+
+    #[test]
+    fn the_defaults_in_the_help_are_those_of_the_library() {
+        let defaults = format!("{:?}", read(&[]).expect("the defaults are valid"));
+        for flag in FLAGS.iter().filter(|flag| !flag.default.is_empty()) {
+            let mut found = read(&[(flag.name, flag.default)]).expect(flag.name);
+            found.bootstrap_flags.clear();
+            assert_eq!(format!("{found:?}"), defaults, "{}", flag.name);
+        }
+    }
+
+    #[test]
+    fn auto_compaction_is_read_as_in_etcd() {
+        let periodic = |seconds| Some(AutoCompaction::Periodic(Duration::from_secs(seconds)));
+        for (mode, retention, expected) in [
+            ("periodic", "", None),
+            ("periodic", "0", None),
+            ("periodic", "0s", None),
+            ("periodic", "5m", periodic(300)),
+            ("periodic", "1h30m", periodic(5400)),
+            ("periodic", "8", periodic(8 * 3600)),
+            ("revision", "0", None),
+            ("revision", "1000", Some(AutoCompaction::Revision(1000))),
+        ] {
+            let given = [("auto-compaction-mode", mode), ("auto-compaction-retention", retention)];
+            let config = read(&given).expect("the flags are valid");
+            assert_eq!(config.auto_compaction, expected, "{mode} {retention:?}");
+        }
+        assert_eq!(read(&[]).expect("the defaults").auto_compaction, None);
+    }
+
+    #[test]
+    fn corruption_checks_are_off_by_default() {
+        let found = |given: &[(&'static str, &str)]| {
+            read(given).expect("the flags are valid").corruption_checks
+        };
+        assert_eq!(found(&[]), CorruptionChecks::default());
+        let second = Duration::from_secs(1);
+        let minute = Duration::from_secs(60);
+        let all = CorruptionChecks {
+            at_start: true,
+            interval: Some(second),
+            compaction_check_interval: Some(minute),
+        };
+        let interval = ("corrupt-check-time", "1s");
+        let gates = ("feature-gates", "InitialCorruptCheck=true,CompactHashCheck=1");
+        assert_eq!(found(&[interval, gates]), all);
+        let older = ("experimental-initial-corrupt-check", "true");
+        assert_eq!(
+            found(&[interval, older, ("experimental-compact-hash-check-enabled", "true")]),
+            all
+        );
+        let off = found(&[older, ("feature-gates", "InitialCorruptCheck=false")]);
+        assert_eq!(off, CorruptionChecks::default());
+    }
+
+    #[test]
+    fn the_directory_is_named_after_the_member() {
+        let config = read(&[("name", "n1")]).expect("the flags are valid");
+        assert_eq!(config.data_dir, PathBuf::from("n1.balsa"));
+    }
+
+    #[test]
+    fn invalid_settings_are_rejected() {
+        for (given, why) in [
+            (&[("heartbeat-interval", "0")][..], "greater than 0"),
+            (&[("heartbeat-interval", "x")], "not a valid integer"),
+            (&[("heartbeat-interval", "300")], "5 times"),
+            (&[("election-timeout", "60000")], "at most"),
+            (&[("quota-backend-bytes", "2G")], "not a valid integer"),
+            (&[("memory-limit", "512")], "at least 128MiB"),
+            (&[("memory-limit", "512m")], "not a size"),
+            (&[("disk-reserve-bytes", "-1")], "not a valid integer"),
+            (&[("listen-client-urls", ",")], "a URL is required"),
+            (&[("listen-metrics-urls", "https://127.0.0.1:1")], "it needs --cert-file"),
+            (&[("initial-cluster-state", "old")], "one of new, existing"),
+            (&[("log-level", "loud")], "one of debug"),
+            (&[("log-format", "xml")], "one of json, console"),
+            (&[("auto-compaction-mode", "never")], "one of periodic, revision"),
+            (&[("auto-compaction-retention", "-1")], "not a duration"),
+            (&[("auto-compaction-retention", "1 day")], "not a duration"),
+            (
+                &[("auto-compaction-mode", "revision"), ("auto-compaction-retention", "x")],
+                "not a duration",
+            ),
+            (&[("compact-hash-check-time", "0s")], "greater than 0"),
+            (&[("feature-gates", "InitialCorruptChek=true")], "unrecognized feature gate"),
+            (
+                &[
+                    ("enable-distributed-tracing", "true"),
+                    ("distributed-tracing-sampling-rate", "1000001"),
+                ],
+                "at most 1000000",
+            ),
+            (&[("otlp-metrics-address", "https://collector:4317/v1")], "HOST:PORT"),
+            (&[("otlp-metrics-address", "a:1"), ("otlp-metrics-interval", "0s")], "at least 1s"),
+            (&[("feature-gates", "CompactHashCheck")], "must be true or false"),
+            (&[("max-concurrent-streams", "4294967296")], "at most"),
+            (&[("grpc-keepalive-timeout", "5")], "not a duration"),
+            (&[("pre-vote", "maybe")], "neither true nor false"),
+        ] {
+            let rejected = read(given).expect_err(why).to_string();
+            assert!(rejected.contains(why), "{rejected}");
+        }
+    }
+
+    fn members_of(given: &[(&'static str, &str)]) -> Result<Vec<InitialMember>, FlagError> {
+        let given = given.iter().map(|(name, value)| (*name, (*value).to_owned()));
+        initial_members(&Values::new(given.collect()))
+    }
+
+    #[test]
+    fn a_cluster_is_read() {
+        let found = members_of(&[
+            ("name", "b"),
+            ("initial-cluster", "a=http://a:1,b=http://b:2,b=http://b:1"),
+            ("initial-advertise-peer-urls", "http://b:1,http://b:2"),
+        ]);
+        let expected = [("a", vec!["http://a:1"]), ("b", vec!["http://b:1", "http://b:2"])].map(
+            |(name, urls)| InitialMember {
+                name: name.to_owned(),
+                peer_urls: urls.into_iter().map(str::to_owned).collect(),
+            },
+        );
+        assert_eq!(found, Ok(expected.to_vec()));
+    }
+
+    #[test]
+    fn a_member_alone_is_its_own_cluster() {
+        let found = members_of(&[]).expect("the defaults are valid");
+        assert_eq!(found.len(), 1);
+        assert_eq!(found[0].name, "default");
+        assert_eq!(found[0].peer_urls, ["http://localhost:2380"]);
+        let found = members_of(&[("name", "n"), ("initial-advertise-peer-urls", "http://a:1")]);
+        assert!(found.is_ok_and(|found| found[0].peer_urls == ["http://a:1"]));
+        assert!(members_of(&[("initial-advertise-peer-urls", "http://localhost:2380")]).is_ok());
+    }
+
+    #[test]
+    fn inconsistent_clusters_are_rejected() {
+        let cluster = |text| [("name", "a"), ("initial-cluster", text)];
+        let own = "a=http://localhost:2380";
+        for (given, why) in [
+            (cluster("b=http://localhost:2380").as_slice(), "does not have the member \"a\""),
+            (cluster("http://a:1").as_slice(), "name=url"),
+            (cluster("a=ftp://a:1").as_slice(), "scheme"),
+            (cluster(&format!("{own},b=http://localhost:2380")).as_slice(), "the same peer URL"),
+            (&[("initial-advertise-peer-urls", "http://a:1")], "set --initial-cluster"),
+        ] {
+            let rejected = members_of(given).expect_err(why).to_string();
+            assert!(rejected.contains(why), "{rejected}");
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! The parsers for flags whose values have a syntax of their own.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use balsa_node::api::{Jwt, MetricsLevel};
+use balsa_node::cluster::{Epoch, InitialMember};
+use balsa_node::config::{
+    DiskReserve, Encryption, ListenAddress, LogFactory, MemoryLimit, PortSharing,
+    built_in_log_store,
+};
+use tracing::level_filters::LevelFilter;
+
+use super::values::{Url, Value, parse_time};
+use super::{FlagError, Sockets};
+use crate::log::LogFormat;
+
+pub(super) const IS_EXISTING: &[(&str, bool)] = &[("new", false), ("existing", true)];
+
+pub(super) const LOG_FORMATS: &[(&str, LogFormat)] =
+    &[("json", LogFormat::Json), ("console", LogFormat::Console)];
+
+pub(super) const LOG_LEVELS: &[(&str, LevelFilter)] = &[
+    ("debug", LevelFilter::DEBUG),
+    ("info", LevelFilter::INFO),
+    ("warn", LevelFilter::WARN),
+    ("warning", LevelFilter::WARN),
+    ("error", LevelFilter::ERROR),
+    ("dpanic", LevelFilter::ERROR),
+    ("panic", LevelFilter::ERROR),
+    ("fatal", LevelFilter::ERROR),
+];
+
+/// An address that is listed twice is one socket. If it is listed both with and without TLS, the
+/// socket serves both.
+pub(super) fn sockets(value: Value<'_>) -> Result<Sockets, FlagError> {
+    let mut sockets = Sockets::new();
+    for url in value.urls()? {
+        let address = url.bind_address().map_err(|why| value.invalid(why))?;
+        let encryption = if url.is_tls { Encryption::Required } else { Encryption::Off };
+        match sockets.iter_mut().find(|known| known.0 == address) {
+            Some((_, known)) if *known == encryption => {}
+            Some((_, known)) => *known = Encryption::Optional,
+            None => sockets.push((address, encryption)),
+        }
+    }
+    Ok(sockets)
+}
+
+pub(super) fn peer_sockets(
+    value: Value<'_>,
+) -> Result<Vec<(ListenAddress, Option<Encryption>)>, FlagError> {
+    Ok(sockets(value)?.into_iter().map(|(address, tls)| (address, Some(tls))).collect())
+}
+
+pub(super) fn port_sharing(value: Value<'_>) -> Result<PortSharing, FlagError> {
+    Ok(if value.switch()? { PortSharing::Shared } else { PortSharing::Exclusive })
+}
+
+/// `name=url,name=url`. A member with several URLs appears once for each.
+pub(super) fn members(value: Value<'_>) -> Result<Vec<InitialMember>, FlagError> {
+    let fault = |why: String| Err(value.invalid(why));
+
+    let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
+    for part in value.text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+        let Some((name, url)) = part.split_once('=') else {
+            return fault(format!("{part:?} is not of the form name=url"));
+        };
+        match Url::parse(url) {
+            Ok(url) => members.entry(name.to_owned()).or_default().push(url),
+            Err(why) => return fault(format!("{url}: {why}")),
+        }
+    }
+
+    let mut seen: BTreeMap<Url, String> = BTreeMap::new();
+    for (member, urls) in &mut members {
+        urls.sort();
+        urls.dedup();
+        for url in urls {
+            if let Some(other) = seen.insert(url.clone(), member.clone()) {
+                return fault(format!("{other} and {member} have the same peer URL {url}"));
+            }
+        }
+    }
+
+    Ok(members.into_iter().map(|(name, urls)| InitialMember::new(name, urls)).collect())
+}
+
+pub(super) fn epoch(value: Value<'_>) -> Result<Epoch, FlagError> {
+    value.text.parse().map_err(|error| value.invalid(format!("{error}; see `balsa inspect`")))
+}
+
+/// The interval of a watch's progress notifications. As in etcd, it is 0 or at least 100 ms.
+pub(super) fn progress(value: Value<'_>) -> Result<Duration, FlagError> {
+    let interval = value.time()?;
+    Ok(if interval.is_zero() { interval } else { interval.max(Duration::from_millis(100)) })
+}
+
+/// `None` for `auto`.
+pub(crate) fn log_store(value: Value<'_>) -> Result<Option<Arc<dyn LogFactory>>, FlagError> {
+    let choices = [("auto", None), ("segments", Some("segments")), ("rocksdb", Some("rocksdb"))];
+    let missing = || value.invalid("this program was built without RocksDB; use `make build`");
+    value.choose(&choices)?.map(|name| built_in_log_store(name).ok_or_else(missing)).transpose()
+}
+
+pub(super) fn disk_reserve(value: Value<'_>) -> Result<DiskReserve, FlagError> {
+    Ok(if value.text == "auto" { DiskReserve::Auto } else { DiskReserve::Bytes(value.number()?) })
+}
+
+/// A number of bytes, with a unit as Kubernetes writes it (`512Mi`) or with a `B` after that.
+pub(super) fn memory_limit(value: Value<'_>) -> Result<MemoryLimit, FlagError> {
+    let text = value.text;
+    if text == "auto" {
+        return Ok(MemoryLimit::default());
+    }
+
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let units =
+        ["", "k", "M", "G", "T"].into_iter().zip(0..).map(|(unit, n)| (unit, 1000_u64.pow(n)));
+    let binary =
+        ["Ki", "Mi", "Gi", "Ti"].into_iter().zip(1..).map(|(unit, n)| (unit, 1024_u64.pow(n)));
+    let unit = unit.strip_suffix('B').unwrap_or(unit);
+    let factor = units.chain(binary).find(|(known, _)| *known == unit);
+
+    match number
+        .parse::<f64>()
+        .ok()
+        .zip(factor)
+        .map(|(number, (_, factor))| (number * factor as f64) as u64)
+    {
+        Some(bytes) if bytes >= MemoryLimit::MIN_BYTES => Ok(MemoryLimit::from_bytes(bytes)),
+        Some(_) => Err(value.invalid("it must be at least 128MiB")),
+        None => Err(value.invalid("it is not a size such as 512MiB or 2G")),
+    }
+}
+
+pub(super) fn metrics_level(value: Value<'_>, warnings: &mut Vec<String>) -> MetricsLevel {
+    let levels = [("basic", MetricsLevel::Basic), ("extensive", MetricsLevel::Extensive)];
+    value.choose(&levels).unwrap_or_else(|error| {
+        warnings.push(format!("{error}; using basic"));
+        MetricsLevel::Basic
+    })
+}
+
+pub(super) fn allowed_hosts(value: Value<'_>) -> Vec<String> {
+    let hosts: Vec<String> = value.text.split(',').map(str::to_owned).collect();
+    if hosts.iter().any(|host| host == "*") { vec![] } else { hosts }
+}
+
+/// As in etcd, an origin needs its port.
+pub(super) fn allowed_origins(value: Value<'_>) -> Result<Vec<String>, FlagError> {
+    if value.text == "*" {
+        return Ok(vec![]);
+    }
+    let check = |origin: &str| Url::parse(origin).map(|_| origin.to_owned());
+    let origins: Result<_, _> = value.text.split(',').map(str::trim).map(check).collect();
+    origins.map_err(|why| value.invalid(why))
+}
+
+/// Reads `--auth-token`, and the keys that it names. `None` for simple tokens.
+pub(super) fn jwt(value: Value<'_>, warnings: &mut Vec<String>) -> Result<Option<Jwt>, FlagError> {
+    let mut parts = value.text.split(',');
+    match parts.next() {
+        Some("simple") => return Ok(None),
+        Some("jwt") => {}
+        _ => return Err(value.invalid("it must begin with simple or jwt")),
+    }
+
+    let mut method = None;
+    let mut private = None;
+    let mut public = None;
+    let mut ttl = None;
+
+    for part in parts {
+        let (option, text) = match part.split_once('=') {
+            Some(("sign-method", text)) => (&mut method, text),
+            Some(("priv-key", text)) => (&mut private, text),
+            Some(("pub-key", text)) => (&mut public, text),
+            Some(("ttl", text)) => (&mut ttl, text),
+            Some((option, _)) => {
+                warnings.push(format!("--auth-token: the option {option} is not known"));
+                continue;
+            }
+            None => {
+                return Err(value.invalid(format!(
+                    "{part:?} is not sign-method=, priv-key=, pub-key= or ttl="
+                )));
+            }
+        };
+        if !text.is_empty() && option.replace(text).is_some() {
+            return Err(value.invalid(format!("{part:?} repeats an option")));
+        }
+    }
+
+    let read = |file| {
+        std::fs::read(file)
+            .map_err(|error| FlagError::Unavailable(format!("--auth-token: {file}: {error}")))
+    };
+    let private = private.map(read).transpose()?;
+    let public = public.map(read).transpose()?;
+
+    let ttl = parse_time(ttl.unwrap_or("5m")).filter(|ttl| ttl.as_secs() > 0);
+    let ttl = ttl.ok_or_else(|| value.invalid("ttl must be 1s or more, such as 10m"))?;
+    let jwt = Jwt::new(method.unwrap_or_default(), private.as_deref(), public.as_deref(), ttl);
+    jwt.map(Some).map_err(|error| value.invalid(error))
+}
