@@ -234,7 +234,7 @@ fn systemd_is_notified() {
     let ready =
         std::iter::repeat_with(notification).find(|message| !message.starts_with("STATUS="));
     assert_eq!(ready, Some(format!("READY=1\nSTATUS={READY}")));
-    assert!(node.log().contains(READY));
+    node.ready();
 
     node.stop();
     assert_eq!(notification(), "STOPPING=1");

@@ -89,13 +89,14 @@ async fn bootstrap_flags_are_not_validated_at_a_restart() {
             "n1=http://127.0.0.1:1,n2=http://127.0.0.1:1",
             "n1=https://127.0.0.1:1",
         ] {
-            cluster.kill_node(0);
+            cluster.process(0).stop(STEP_TIMEOUT).expect("stop the node");
             cluster.add_flags(0, &format!("--initial-cluster={members}"));
             cluster.start_all().await;
             let found = (cluster.id(0).await, cluster.revision(0).await);
             assert_eq!(found, (id, 2), "{program:?}: {members}");
         }
         if program == balsa() {
+            cluster.process(0).stop(STEP_TIMEOUT).expect("stop the node");
             assert_eq!(cluster.log(0).matches("lists the members").count(), 4);
         }
     }

@@ -49,6 +49,7 @@ async fn a_follower_that_cannot_connect_to_the_leader_causes_no_election() {
     let term = cluster.term().await;
     let load = Load::start("rejected", &cluster.endpoints()[leader..=leader], 1).paced();
     let role_changes = |cluster: &Cluster| cluster.log(follower).matches("role changed").count();
+    cluster.wait_for_log(follower, &["role changed", &format!(r#""term":{term},"leader""#)]).await;
     let before = role_changes(&cluster);
 
     network.reject(follower, leader);

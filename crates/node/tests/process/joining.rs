@@ -298,6 +298,7 @@ async fn a_cluster_is_replaced_in_place() {
     wait_for_voters(&mut cluster, 3).await;
     let old = cluster.cluster_id(0).await;
     for node in 0..3 {
+        cluster.wait_for_log(node, &["node opened"]).await;
         wipe(&mut cluster, node);
         set(&mut cluster, node, "--initial-cluster-token", "second");
         start(&mut cluster, &[node]);

@@ -27,8 +27,10 @@ async fn a_sole_member_starts_from_a_live_copy() {
     succeed(cluster.directory(), "cp -r copy/member n1");
     cluster.start_node(0).await;
     assert_eq!(get(&mut cluster, 0).await, "before");
+    cluster.wait_for_log(0, &[SHORT_LOG]).await;
     roll_back(&mut cluster, 0, "copy");
     cluster.start_node(0).await;
+    cluster.wait_for_log_lines(0, &[SHORT_LOG], 2).await;
     assert_eq!(get(&mut cluster, 0).await, "before");
     let events = timeline(&cluster.endpoints()[0]).await.events;
     let lost = events.iter().find(|event| event.kind() == Kind::EntriesLost);

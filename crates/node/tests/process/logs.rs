@@ -11,6 +11,7 @@ use balsa_testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT};
 use balsa_testkit::wait::until;
 
 const STEP_DOWNS: &str = "balsa_leader_step_downs_total";
+const STOPPED: &str = r#""msg":"stopped""#;
 const LOST_LINES: &str = "balsa_log_lines_lost_total";
 
 /// A leader that steps down must log the reason: a transfer, a lost quorum or a higher term. All
@@ -79,13 +80,39 @@ async fn a_full_pipe_loses_lines_and_delays_neither_requests_nor_the_exit() {
     let mut skip_to = move |text: &str| lines.find(|line| line.as_ref().unwrap().contains(text));
     let (sender, found) = mpsc::channel();
     std::thread::spawn(move || {
-        for text in ["log lines were lost", r#""msg":"stopped""#] {
+        for text in ["log lines were lost", STOPPED] {
             sender.send(skip_to(text)).expect("the test is running");
         }
     });
     found.recv_timeout(STEP_TIMEOUT).expect("a line reports the loss");
     assert!(cluster.process(0).stop(STEP_TIMEOUT).expect("stop the node").success());
     found.recv_timeout(STEP_TIMEOUT).expect("the last line reaches the pipe that is read");
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_log_file_delays_no_request_and_gets_the_last_lines() {
+    let library = balsa_testkit::binaries::library("crates/node/tests/process/slow_log.c");
+    let mut cluster = Cluster::unstarted(1, &[], &[("LD_PRELOAD", library.into())]);
+    let [log, link] = ["slow.log", "blocked"].map(|name| cluster.directory().join(name));
+    cluster.process(0).spec_mut().env.push(("BLOCKED_FILE".into(), link.clone().into()));
+    cluster.add_flags(0, "--log-outputs=stderr,@/slow.log");
+    cluster.start_all().await;
+    std::fs::hard_link(&log, &link).expect("block the log file");
+
+    // The Raft worker logs a membership change.
+    let url = cluster.peer_url(1);
+    cluster.connection(0).add_member(&url, true, STEP_TIMEOUT).await.expect("add a learner");
+    Caller::at(&cluster, 0).await.run("Put {key: k}").await;
+
+    let has_last_line = || std::fs::read_to_string(&log).expect("read the log").contains(STOPPED);
+    cluster.process(0).signal(rustix::process::Signal::TERM).expect("send SIGTERM");
+    cluster.wait_for_log(0, &[STOPPED]).await;
+    assert!(!has_last_line(), "the file was not blocked");
+
+    std::fs::remove_file(link).expect("unblock the log file");
+    assert!(cluster.process(0).wait(STEP_TIMEOUT).expect("the node exits").success());
+    assert!(has_last_line());
 }
 
 /// Creates a named pipe. It is opened for writing too, since that does not wait for a writer.

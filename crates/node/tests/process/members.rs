@@ -135,9 +135,6 @@ async fn the_last_member_makes_a_new_cluster() {
     let last = cluster.wait_leader().await;
     let [lost, stopped] = cluster.others(last)[..] else { panic!("three members have two others") };
     let ids = (cluster.cluster_id(last).await, cluster.id(last).await);
-    let log = |cluster: &mut Cluster| {
-        fs::read_to_string(&cluster.process(last).spec().log).expect("read node log")
-    };
 
     cluster.kill_node(last);
     let force = ("ETCD_FORCE_NEW_CLUSTER".into(), "true".into());
@@ -145,12 +142,12 @@ async fn the_last_member_makes_a_new_cluster() {
     cluster.process(last).start().expect("start process");
     let status = cluster.process(last).wait(STEP_TIMEOUT).expect("node exits");
     assert_eq!(status.code(), Some(78), "the node must fail while a quorum is running");
-    assert!(log(&mut cluster).contains("a majority of the members is running"));
+    assert!(cluster.log(last).contains("a majority of the members is running"));
 
     cluster.kill_node(lost);
     cluster.kill_node(stopped);
     cluster.start_node(last).await;
-    assert!(log(&mut cluster).contains("forcing a new cluster with only this member"));
+    cluster.wait_for_log(last, &["forcing a new cluster with only this member"]).await;
     assert_eq!((cluster.cluster_id(last).await, cluster.id(last).await), ids);
     cluster.verify(&record).await;
 
@@ -171,7 +168,7 @@ async fn the_last_member_makes_a_new_cluster() {
     cluster.kill_node(last);
     cluster.process(last).start().expect("start process");
     cluster.start_node(lost).await;
-    assert!(log(&mut cluster).contains("was already forced"));
+    cluster.wait_for_log(last, &["was already forced"]).await;
     cluster.verify(&record).await;
     let members = cluster.connection(last).members(STEP_TIMEOUT).await.expect("list members");
     assert_eq!(members.len(), 2);
@@ -190,7 +187,8 @@ async fn the_last_member_makes_a_new_cluster() {
     for forces in [1, 1] {
         cluster.kill_node(last);
         cluster.start_node(last).await;
-        assert_eq!(log(&mut cluster).matches("forcing a new cluster").count(), forces);
+        cluster.wait_for_log(last, &["forcing a new cluster"]).await;
+        assert_eq!(cluster.log(last).matches("forcing a new cluster").count(), forces);
     }
     cluster.verify(&record).await;
 }

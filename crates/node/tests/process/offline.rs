@@ -82,6 +82,7 @@ async fn a_killed_member_is_read_without_a_change() {
     // A power loss can take the recorded commit index, but no acknowledged write.
     succeed(&home, &format!("rm n1/member/log/progress; {export}; cmp db last.db"));
     cluster.start_all().await;
+    cluster.process(0).stop(STEP_TIMEOUT).expect("stop the node");
     let log = cluster.log(0);
     let opened = log.lines().rfind(|line| line.contains("cut_off_bytes")).expect("the node opens");
     assert!(!opened.contains("\"cut_off_bytes\":0"), "the tail was not torn: {opened}");

@@ -25,9 +25,6 @@ async fn a_state_moves_between_memory_and_disk() {
         cluster.add_flags(0, &format!("--state-in-memory={in_memory}"));
         cluster.process(0).spec_mut().program = program.clone();
         cluster.start_all().await;
-        let log = cluster.log(0);
-        let build = log.lines().rfind(|line| line.contains(r#""build":"#));
-        assert!(build.is_some_and(|line| line.contains(place)), "not {place}: {build:?}");
 
         let mut connection = cluster.connection(0);
         let mut hash = async || connection.hash_kv(0, STEP_TIMEOUT).await.expect("hash keys").hash;
@@ -38,6 +35,10 @@ async fn a_state_moves_between_memory_and_disk() {
         cluster.write_past_snapshots(&[0]).await;
         previous_hash = Some(hash().await);
         assert!(cluster.process(0).stop(STEP_TIMEOUT).expect("stop the node").success());
+
+        let log = cluster.log(0);
+        let build = log.lines().rfind(|line| line.contains(r#""build":"#));
+        assert!(build.is_some_and(|line| line.contains(place)), "not {place}: {build:?}");
     }
 }
 

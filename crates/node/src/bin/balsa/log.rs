@@ -8,9 +8,8 @@
 //! `BALSA_LOG` enables further events by their `tracing` target, in the syntax of `RUST_LOG`. For
 //! example, `BALSA_LOG=h2=debug` logs every HTTP/2 frame.
 //!
-//! The thread that logs writes to regular files itself, so that even a killed process leaves a
-//! complete log. Any other output may block for as long as its reader likes, and gets a
-//! [`LineQueue`].
+//! Any output may block, so each has a [`LineQueue`]. The process calls [`flush`] before it exits
+//! or aborts. If it is killed, its last lines may be lost.
 
 use std::fmt::{self, Write as _};
 use std::fs::{File, OpenOptions};
@@ -18,10 +17,9 @@ use std::io::{self, Write as _};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use balsa_panics::lock;
 use serde_json::Value;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
@@ -30,7 +28,7 @@ use tracing_subscriber::Registry;
 use tracing_subscriber::filter::{ParseError, Targets};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
-use crate::log_queue::LineQueue;
+use crate::log_queue::{Line, LineQueue};
 use crate::log_rotation::{RotatingFile, Rotation};
 
 /// The environment variable that enables further events.
@@ -41,9 +39,11 @@ const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
 
 /// How long the process waits for its last lines to be written before it exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same for a regular file. Unlike a pipe that nobody reads, a slow disk usually recovers.
+const FILE_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The queues of the global subscriber.
-static QUEUES: OnceLock<Vec<Arc<LineQueue>>> = OnceLock::new();
+/// The outputs of the global subscriber.
+static OUTPUTS: OnceLock<Outputs> = OnceLock::new();
 
 /// The prefix of Balsa's crates, which log at the configured level. Other crates log only warnings
 /// and errors.
@@ -94,7 +94,7 @@ pub(crate) enum LogError {
 pub(crate) fn start(config: &LogConfig) -> Result<(), LogError> {
     let targets = parse_targets(&std::env::var(FILTER_VARIABLE).unwrap_or_default())?;
     let outputs = Outputs::open(&config.outputs, config.rotation, config.format)?;
-    QUEUES.get_or_init(|| outputs.queues());
+    OUTPUTS.get_or_init(|| outputs.clone());
     let log = LogLayer { level: config.level, targets, format: config.format, outputs };
     let subscriber = Registry::default().with(log);
     #[cfg(debug_assertions)]
@@ -105,13 +105,15 @@ pub(crate) fn start(config: &LogConfig) -> Result<(), LogError> {
 
 /// Waits until the queued lines are written, unless an output is blocked. Call this before exiting.
 pub(crate) fn flush() {
-    let deadline = Instant::now() + FLUSH_TIMEOUT;
-    QUEUES.get().into_iter().flatten().for_each(|queue| queue.flush(deadline));
+    if let Some(outputs) = OUTPUTS.get() {
+        outputs.flush();
+    }
 }
 
 /// How many queued lines have not reached their output.
 pub(crate) fn lost_lines() -> u64 {
-    QUEUES.get().into_iter().flatten().map(|queue| queue.lost_lines()).sum()
+    let outputs = OUTPUTS.get().into_iter().flat_map(|outputs| &outputs.0);
+    outputs.map(|output| output.queue.lost_lines()).sum()
 }
 
 struct LogLayer {
@@ -321,11 +323,13 @@ pub(crate) struct OutputError {
 }
 
 /// All outputs. Each line goes to all of them.
+#[derive(Clone)]
 pub(crate) struct Outputs(Vec<Output>);
 
-enum Output {
-    RegularFile(Mutex<File>),
-    Queued(Arc<LineQueue>),
+#[derive(Clone)]
+struct Output {
+    queue: Arc<LineQueue>,
+    flush_timeout: Duration,
 }
 
 /// Where lines are written.
@@ -351,39 +355,39 @@ impl Outputs {
         names.iter().map(open).collect::<Result<_, _>>().map(Outputs)
     }
 
-    /// Writes a line. Errors are ignored, since logging must not stop the node.
+    /// Queues a line.
     pub(crate) fn write(&self, level: Level, line: &str) {
-        for output in &self.0 {
-            match output {
-                Output::RegularFile(file) => {
-                    let mut file = lock(file);
-                    let _ = file.write_all(line.as_bytes());
-                }
-                Output::Queued(queue) => queue.push(level, line),
-            }
-        }
+        self.0.iter().for_each(|output| output.queue.push(level, line));
     }
 
-    fn queues(&self) -> Vec<Arc<LineQueue>> {
-        let queue = |output: &Output| match output {
-            Output::RegularFile(_) => None,
-            Output::Queued(queue) => Some(Arc::clone(queue)),
-        };
-        self.0.iter().filter_map(queue).collect()
+    fn flush(&self) {
+        let start = Instant::now();
+        self.0.iter().for_each(|output| output.queue.flush(start + output.flush_timeout));
     }
 }
 
 impl Output {
-    fn new(sink: Sink, format: LogFormat) -> io::Result<Output> {
-        match sink {
-            Sink::File(file) if file.metadata()?.is_file() => Ok(Output::RegularFile(file.into())),
-            // This includes a rotating file, which falls back to standard error.
-            mut sink => {
-                let write = move |level, line: &str| sink.write(level, line.as_bytes());
-                let describe_loss = move |lines| LogLine::for_loss(lines).format(format);
-                LineQueue::start(write, describe_loss).map(Output::Queued)
+    fn new(mut sink: Sink, format: LogFormat) -> io::Result<Output> {
+        let is_regular_file = match &sink {
+            Sink::File(file) => file.metadata()?.is_file(),
+            Sink::RotatingFile(_) | Sink::Journal(_) => false,
+        };
+
+        let write = move |lines: &[Line]| match &mut sink {
+            // One write lets a slow disk catch up. In a pipe, it could mix with those of others.
+            Sink::File(file) if is_regular_file => {
+                let text: String = lines.iter().map(|(_, line)| line.as_str()).collect();
+                if file.write_all(text.as_bytes()).is_ok() { 0 } else { lines.len() }
             }
-        }
+            sink => {
+                let results = lines.iter().map(|(level, line)| sink.write(*level, line.as_bytes()));
+                results.filter(Result::is_err).count()
+            }
+        };
+        let queue = LineQueue::start(write, move |lost| LogLine::for_loss(lost).format(format))?;
+
+        let flush_timeout = if is_regular_file { FILE_FLUSH_TIMEOUT } else { FLUSH_TIMEOUT };
+        Ok(Output { queue, flush_timeout })
     }
 }
 
@@ -544,6 +548,7 @@ mod tests {
             let names = [format!("{scheme}{}", path.display())];
             let outputs = Outputs::open(&names, None, LogFormat::Json).expect("open the log file");
             outputs.write(Level::INFO, line);
+            outputs.flush();
         }
         assert_eq!(std::fs::read_to_string(&path).expect("open the file"), "one\ntwo\n");
     }

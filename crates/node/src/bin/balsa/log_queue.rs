@@ -1,11 +1,12 @@
 //! A queue between the threads that log and an output that may block.
 //!
 //! A write to a pipe blocks for as long as its reader does not read, for example while a container
-//! runtime hangs. The Raft worker logs too, so that would freeze the member.
+//! runtime hangs, and a write to a file for as long as its disk is busy. The Raft worker logs too,
+//! so that would freeze the member.
 //!
 //! ```text
-//!   any thread ─▶ up to 1 MiB of lines ─▶ balsa-output ─▶ the pipe
-//!                 further ones are lost    reports how many, once the pipe takes lines again
+//!   any thread ─▶ up to 1 MiB of lines ─▶ balsa-output ─▶ the output
+//!                 further ones are lost    reports how many, once the output takes lines again
 //! ```
 
 use std::io;
@@ -19,6 +20,9 @@ use tracing::Level;
 /// again, so that a flood of other lines does not hide why the process exits.
 const MAX_QUEUED_BYTES: usize = 1 << 20;
 
+/// A formatted line, and its level.
+pub(crate) type Line = (Level, String);
+
 /// The lines that wait for one output. Its thread runs until the process exits.
 pub(crate) struct LineQueue {
     state: Mutex<QueueState>,
@@ -28,7 +32,7 @@ pub(crate) struct LineQueue {
 
 #[derive(Default)]
 struct QueueState {
-    lines: Vec<(Level, String)>,
+    lines: Vec<Line>,
     bytes: usize,
     /// The lines that were ever queued, and how many of them the thread is done with.
     queued: u64,
@@ -38,10 +42,10 @@ struct QueueState {
 }
 
 impl LineQueue {
-    /// Starts a thread that passes the lines to `write`. `describe_loss` formats the line that
-    /// reports a number of lost ones.
+    /// Starts a thread that passes batches of lines to `write`, which returns how many of them
+    /// failed. `describe_loss` formats the line that reports a number of lost ones.
     pub(crate) fn start(
-        write: impl FnMut(Level, &str) -> io::Result<()> + Send + 'static,
+        write: impl FnMut(&[Line]) -> usize + Send + 'static,
         describe_loss: impl Fn(u64) -> String + Send + 'static,
     ) -> io::Result<Arc<LineQueue>> {
         let queue = Arc::new(LineQueue { state: Mutex::default(), changed: Condvar::new() });
@@ -83,19 +87,15 @@ impl LineQueue {
         self.lock().lost
     }
 
-    fn run(
-        &self,
-        mut write: impl FnMut(Level, &str) -> io::Result<()>,
-        describe_loss: impl Fn(u64) -> String,
-    ) {
+    fn run(&self, mut write: impl FnMut(&[Line]) -> usize, describe_loss: impl Fn(u64) -> String) {
         let mut reported = 0;
         loop {
             // Lines are dropped only from a full queue, so these were lost after the batch.
             let (batch, lost) = self.take_batch();
 
-            let failed = batch.iter().filter(|(level, line)| write(*level, line).is_err()).count();
+            let failed = write(&batch);
 
-            if lost > reported && write(Level::WARN, &describe_loss(lost - reported)).is_ok() {
+            if lost > reported && write(&[(Level::WARN, describe_loss(lost - reported))]) == 0 {
                 reported = lost;
             }
 
@@ -107,7 +107,7 @@ impl LineQueue {
     }
 
     /// Waits for lines. Returns them, and the number of all lines lost so far.
-    fn take_batch(&self) -> (Vec<(Level, String)>, u64) {
+    fn take_batch(&self) -> (Vec<Line>, u64) {
         let state = self.changed.wait_while(self.lock(), |state| state.lines.is_empty());
         let mut state = state.unwrap_or_else(recover);
         state.bytes = 0;
@@ -133,10 +133,12 @@ mod tests {
     fn a_blocked_output_loses_lines_but_not_the_last_error() {
         let (unblock, blocked) = mpsc::channel::<()>();
         let (sender, written) = mpsc::channel();
-        let write = move |_, line: &str| {
-            sender.send(line.to_owned()).expect("the test is running");
+        let write = move |lines: &[Line]| {
+            for (_, line) in lines {
+                sender.send(line.clone()).expect("the test is running");
+            }
             blocked.recv().expect_err("nothing is sent");
-            Ok(())
+            0
         };
         let queue = LineQueue::start(write, |lost| format!("{lost} lost")).expect("start a thread");
         queue.push(Level::INFO, "first");
@@ -156,11 +158,9 @@ mod tests {
     #[test]
     fn failed_writes_are_reported_once_the_output_works_again() {
         let (sender, written) = mpsc::channel();
-        let write = move |_, line: &str| {
-            if line == "fails" {
-                return Err(io::ErrorKind::WouldBlock.into());
-            }
-            sender.send(line.to_owned()).map_err(io::Error::other)
+        let write = move |lines: &[Line]| {
+            let fails = |line: &String| line == "fails" || sender.send(line.clone()).is_err();
+            lines.iter().filter(|(_, line)| fails(line)).count()
         };
         let queue = LineQueue::start(write, |lost| format!("{lost} lost")).expect("start a thread");
 

@@ -175,6 +175,7 @@ async fn a_restart_keeps_the_users_and_no_disk_has_a_token_or_a_password() {
     let root = start_with_users(&mut cluster).await.login("root").await;
     root.run("UserAdd {name: findable, password: unfindable}").await;
     root.run("Authenticate {name: findable, password: unfindable}").await;
+    cluster.wait_for_log(0, &["ready to serve client requests"]).await;
     cluster.kill_node(0);
     let token = root.token.expect("user has a token");
     let files_with = |text: &str| {

@@ -85,8 +85,10 @@ async fn a_torn_last_record_of_the_log_is_cut_off() {
     let (mut cluster, directory, record) = killed_after(200).await;
     let (file, written) = log_file(&directory);
     overwrite(&file, written.next_multiple_of(SECTOR as usize), &[0xa5; 100]);
+    let starts = cluster.log(0).matches("node opened").count();
     cluster.start_all().await;
-    let log = cluster.process(0).log_end();
+    cluster.wait_for_log_lines(0, &["node opened"], starts + 1).await;
+    let log = cluster.log(0);
     let opened =
         log.lines().rfind(|line| line.contains("node opened")).expect("log reports the open");
     assert!(!opened.contains("\"cut_off_bytes\":0"), "nothing was cut off: {opened}");

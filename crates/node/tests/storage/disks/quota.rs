@@ -62,8 +62,8 @@ async fn after_the_steps_of_etcds_manual_a_full_state_accepts_puts_at_once() {
         let put = PutRequest { key: "after".into(), ..PutRequest::default() };
         let put = connection.put(put, STEP_TIMEOUT).await;
         put.unwrap_or_else(|status| panic!("with a quota of {quota} bytes: {status}"));
+        cluster.wait_for_log(0, &["the state has reached its quota"]).await;
         let log = cluster.log(0);
-        assert!(log.contains("the state has reached its quota"), "{log}");
         assert!(!log.contains("disk is nearly full"), "{log}");
     }
 }
