@@ -85,6 +85,38 @@ fn a_node_that_exits_is_reported_with_the_tail_of_its_log() {
 }
 
 #[test]
+fn a_pid_file_exists_only_while_its_node_runs() {
+    let mut cluster = dev(base_port(), "--nodes=3");
+    cluster.wait_for_log(STARTED);
+    let files = NAMES.map(|name| cluster.path(&format!("balsa-dev/{name}.pid")));
+    let kill_first = || {
+        let process = fs::read_to_string(&files[0]).expect("read the pid file");
+        let process = process.trim().parse().ok().and_then(Pid::from_raw);
+        kill_process(process.expect("a process id"), Signal::KILL).expect("send signal");
+    };
+
+    kill_first();
+    cluster.wait_for_log("--initial-cluster-token balsa-dev");
+    assert!(!files[0].exists());
+
+    // The printed command restarts the node. Running it twice does no harm.
+    let output = cluster.log();
+    let words = output.lines().last().and_then(shlex::split).expect("a command is printed");
+    let [mut restarted, mut duplicate] = [Balsa::unstarted(), Balsa::unstarted()];
+    restarted.start_with("", |command| command.args(&words[1..]));
+    restarted.ready();
+    duplicate.start_with("", |command| command.args(&words[1..]));
+    assert_eq!(duplicate.exit_code(), Some(1));
+
+    kill_first();
+    assert_eq!(restarted.exit_code(), None);
+    until_blocking("the removal of the pid file", || !files[0].exists());
+
+    cluster.process.kill().expect("kill the command");
+    until_blocking("the removal of all pid files", || files.iter().all(|file| !file.exists()));
+}
+
+#[test]
 fn a_port_in_use_is_reported_and_others_can_be_chosen() {
     let port = base_port();
     let peer_port = port + 1;

@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use crate::demo;
-use crate::flags::DevSettings;
+use crate::flags::{DevSettings, table};
 use crate::serve::{EXIT_FAILURE, READY};
+use crate::{demo, pid_file};
 
 /// How often to check the children.
 const POLL: Duration = Duration::from_millis(50);
@@ -203,7 +203,13 @@ impl LocalCluster {
 
         while running > 0 {
             sleep(POLL).await;
-            for node in self.0.iter_mut().filter(|node| !node.has_ended) {
+            for node in &mut self.0 {
+                if node.has_ended {
+                    // The user may have started it again by hand, and killed that process too.
+                    pid_file::remove_if_stale(&node.pid_file);
+                    continue;
+                }
+
                 let Ok(Some(status)) = node.ended() else { continue };
                 running -= 1;
                 print_line(&format!(
@@ -271,6 +277,7 @@ const CLUSTER_FILE: &str = "cluster";
 ///     cluster     the flags that the cluster was bootstrapped with
 ///     n1/ n2/ …   the data directories of the nodes
 ///     n1.log …    their logs
+///     n1.pid …    the process ids of those that are running
 /// ```
 ///
 /// Nodes keep the addresses they were bootstrapped with and would never find each other at
@@ -365,6 +372,7 @@ struct NodeProcess {
     pub name: String,
     pub client: SocketAddr,
     pub log: PathBuf,
+    pid_file: PathBuf,
     /// The command to restart the node by hand.
     pub command: String,
     pub child: Child,
@@ -381,6 +389,10 @@ impl NodeProcess {
         let opened = File::options().create(true).append(true).open(&log);
         let file = opened.map_err(system(format!("cannot open {}", log.display())))?;
         let log_start = file.metadata().map_or(0, |data| data.len());
+
+        // After a power loss, the id in a leftover file may be that of another process.
+        let pid_file = log.with_extension("pid");
+        let _ = fs::remove_file(&pid_file);
 
         let program = std::env::current_exe().map_err(system("cannot find the balsa binary"))?;
         let line = flags(settings, index);
@@ -400,14 +412,17 @@ impl NodeProcess {
 
         let child = child.spawn().map_err(system(format!("cannot start {name}")))?;
         let client = SocketAddr::new(settings.host, settings.client_port(index));
-        Ok(NodeProcess { name, client, log, command, child, has_ended: false, log_start })
+        Ok(NodeProcess { name, client, log, pid_file, command, child, has_ended: false, log_start })
     }
 
     /// The exit status, if the node has exited.
     pub(crate) fn ended(&mut self) -> Result<Option<ExitStatus>, DevError> {
         let status = self.child.try_wait();
         let status = status.map_err(system(format!("cannot get the status of {}", self.name)))?;
-        self.has_ended |= status.is_some();
+        if status.is_some() {
+            self.has_ended = true;
+            pid_file::remove_if_stale(&self.pid_file);
+        }
         Ok(status)
     }
 
@@ -458,22 +473,23 @@ fn flags(settings: &DevSettings, index: u16) -> Vec<String> {
     // Absolute, so that the command to restart the node works in any directory.
     let directory = format!("{}/{}", absolute(&settings.data_dir), name(index));
     let flags = [
-        ("name", name(index)),
-        ("data-dir", directory),
-        ("listen-client-urls", client.clone()),
-        ("advertise-client-urls", client),
-        ("listen-peer-urls", peer.clone()),
-        ("initial-advertise-peer-urls", peer),
-        ("initial-cluster", members.join(",")),
-        ("initial-cluster-token", "balsa-dev".to_owned()),
+        (table::NAME, name(index)),
+        (table::PID_PATH, format!("{directory}.pid")),
+        (table::DATA_DIR, directory),
+        (table::LISTEN_CLIENT_URLS, client.clone()),
+        (table::ADVERTISE_CLIENT_URLS, client),
+        (table::LISTEN_PEER_URLS, peer.clone()),
+        (table::INITIAL_ADVERTISE_PEER_URLS, peer),
+        (table::INITIAL_CLUSTER, members.join(",")),
+        (table::INITIAL_CLUSTER_TOKEN, "balsa-dev".to_owned()),
     ];
     // The demo's load would grow the history forever.
-    let compaction = settings.is_demo.then(|| ("auto-compaction-retention", "1h".to_owned()));
+    let compaction = settings.is_demo.then(|| (table::AUTO_COMPACTION_RETENTION, "1h".to_owned()));
 
     flags
         .into_iter()
         .chain(compaction)
-        .flat_map(|(name, value)| [format!("--{name}"), value])
+        .flat_map(|(flag, value)| [flag.to_string(), value])
         .collect()
 }
 

@@ -30,6 +30,7 @@ mod log_rotation;
 mod offline;
 #[cfg(debug_assertions)]
 mod panic_injection;
+mod pid_file;
 mod restore;
 mod serve;
 

@@ -20,6 +20,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::flags::{FLAGS, ServerConfig, Sockets};
+use crate::pid_file::PidFile;
 use crate::{discovery, help, ignored, log};
 
 /// The log message when the node serves reads and writes.
@@ -59,6 +60,8 @@ enum RunError {
     Listen { whom: &'static str, address: ListenAddress, error: io::Error },
     #[error("cannot install signal handlers: {0}")]
     Signals(io::Error),
+    #[error("cannot write the file of --pid-path: {0}")]
+    PidFile(io::Error),
     #[error("both {0} and {1} hold this member's data: choose one with --data-dir")]
     TwoDataDirs(String, String),
     #[error("{}", .0.explain(&FLAGS))]
@@ -206,11 +209,16 @@ async fn serve(mut config: ServerConfig) -> Result<ExitCode, RunError> {
 
     probes.close().await;
     let started = bind_metrics().and_then(|for_metrics| {
+        // The file exists only while the node has the data directory locked, so a second process
+        // with the same flags neither replaces nor removes it.
+        let pid_file = config.pid_file.as_deref().map(PidFile::create).transpose();
+        let pid_file = pid_file.map_err(RunError::PidFile)?;
+
         let listeners = Listeners { clients, http, metrics: for_metrics };
-        Ok(Server::start(listeners, node.client(), metrics, &config.api)?)
+        Ok((Server::start(listeners, node.client(), metrics, &config.api)?, pid_file))
     });
-    let server = match started {
-        Ok(server) => server,
+    let (server, pid_file) = match started {
+        Ok(started) => started,
         Err(error) => {
             let _ = node.stop().await;
             return Err(error);
@@ -232,6 +240,7 @@ async fn serve(mut config: ServerConfig) -> Result<ExitCode, RunError> {
 
     let whole_cluster_stops = stop.has_lost_parent;
     announcing.abort();
+    drop(pid_file);
     notify_systemd("STOPPING=1");
 
     let stopping = async {

@@ -74,6 +74,7 @@ pub(crate) struct ServerConfig {
     /// The result of [`otlp::traces`].
     pub traces: Option<(Collector, Option<u32>)>,
     pub stop_with_stdin: bool,
+    pub pid_file: Option<PathBuf>,
 }
 
 impl ServerConfig {

@@ -445,6 +445,9 @@ flags! {
     /// stop when standard input closes, without a leader transfer
     STOP_WITH_STDIN: Bool("stop-with-stdin", "false"),
         given => config.stop_with_stdin = value.switch()?;
+    /// keep the process id in this file while the node runs
+    PID_PATH: Text("pid-path", ""),
+        given => config.pid_file = value.path();
 
     // The flags that are not implemented.
     [

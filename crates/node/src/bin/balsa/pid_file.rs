@@ -1,0 +1,32 @@
+//! A file with a node's process id. It must not outlive the process, whose id will be reused.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
+
+/// The pid file of this process. Dropping it removes the file.
+pub(crate) struct PidFile(PathBuf);
+
+impl PidFile {
+    pub(crate) fn create(path: &Path) -> io::Result<PidFile> {
+        fs::write(path, format!("{}\n", std::process::id()))?;
+        Ok(PidFile(path.to_owned()))
+    }
+}
+
+impl Drop for PidFile {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+/// Removes the pid file of a process that was killed, and so could not do that itself.
+pub(crate) fn remove_if_stale(path: &Path) {
+    let text = fs::read_to_string(path).unwrap_or_default();
+    let process = text.trim().parse().ok().filter(|id| *id > 0).and_then(Pid::from_raw);
+    if process.is_some_and(|process| test_kill_process(process) == Err(Errno::SRCH)) {
+        let _ = fs::remove_file(path);
+    }
+}
