@@ -41,7 +41,7 @@
 //! | `archive` | the objects and their storage; reading, listing, verifying and pruning them |
 //! | `history` | whether a source still has the recorded history |
 //! | `record` | the watch, the polls and the snapshots that fill an archive |
-//! | `restore`, `partial_file` | from an archive to a snapshot file |
+//! | `restore` | from an archive to a snapshot file |
 //! | `standby` | from an archive to a standby; comparing hashes |
 //! | `fence`, `cutover` | freezing the source, and handing its clients over |
 
@@ -51,18 +51,17 @@ mod cutover;
 mod error;
 mod fence;
 mod history;
-mod partial_file;
 mod record;
 mod restore;
 mod standby;
 mod time;
 
 pub use archive::{Archive, PruneReport, RestorableRange, SnapshotHash, Storage, VerifyReport};
+pub use balsa_raft_storage::files::PartialFile;
 pub use cluster::{Connection, Connector};
 pub use cutover::Cutover;
 pub use error::Error;
 pub use fence::{fence, unfence};
-pub use partial_file::PartialFile;
 pub use record::{Recorder, RecorderSettings, RecorderStatus};
 pub use restore::{REVISION_BUMP, RestorePoint, RestoreReport, RestoreRequest};
 pub use standby::{Standby, lag};

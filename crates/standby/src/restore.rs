@@ -9,9 +9,9 @@ use balsa_kv_statemachine::backup::{BackupError, BackupReplay};
 use balsa_kv_statemachine::codec::standby::{read_leases, read_revision};
 use balsa_proto::balsa::standby::v1::{Generation, Halt, Segment, SnapshotManifest};
 
+use crate::PartialFile;
 use crate::archive::{Archive, Next, SegmentReader, history_ends, too_early};
 use crate::error::Error;
-use crate::partial_file::{PartialFile, directory_of};
 use crate::time::Timestamp;
 
 /// What is added to the revision when a store goes back in time, as Kubernetes recommends. Clients
@@ -103,7 +103,7 @@ impl Archive {
         let file = PartialFile::create(path).map_err(Error::file(path))?;
 
         // These files have no names, so they are gone however the process ends.
-        let scratch = || tempfile::tempfile_in(directory_of(path)).map_err(Error::file(path));
+        let scratch = || tempfile::tempfile_in(file.directory()).map_err(Error::file(path));
         let database = scratch()?;
         let mut downloaded = |fraction| progress(DOWNLOAD_SHARE * fraction);
         self.download_to(&snapshot, &database, path, &mut downloaded).await?;

@@ -12,6 +12,7 @@
 //! loss, in any order.
 
 mod os;
+mod partial;
 mod read_only;
 
 use std::io::{self, ErrorKind};
@@ -20,6 +21,7 @@ use std::sync::Arc;
 
 pub use crate::directory::replace_file;
 pub use os::{DiskSpace, OsFiles};
+pub use partial::PartialFile;
 pub use read_only::ReadOnlyFiles;
 
 /// The lower limit of a [`scaled`] buffer, in bytes.

@@ -6,15 +6,14 @@
 
 pub(super) mod format;
 
-use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::machine::{Applier, SnapshotPurpose, StateMachine};
 use balsa_raft_core::{Index, Position};
+use balsa_raft_storage::files::PartialFile;
 use balsa_raft_storage::{RawStateMachine, StorageError};
-use tempfile::NamedTempFile;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio_util::sync::CancellationToken;
 
@@ -55,12 +54,12 @@ impl<S: StateMachine> ReplicatedNode<S> {
     }
 
     /// Like [`ReplicatedNode::backup`], into a file that only its owner may read. An existing file is
-    /// replaced once the new one is complete and synced.
+    /// replaced once the new one, `PATH.part`, is complete and synced.
     ///
     /// # Errors
     ///
-    /// [`BackupError::Write`] if the file cannot be written. After the other variants, retry on
-    /// another node.
+    /// [`BackupError::Write`] if the file cannot be written, or another backup is writing it. After
+    /// the other variants, retry on another node.
     pub async fn backup_to_file(&self, path: impl AsRef<Path>) -> Result<Index, BackupError> {
         self.inner.backup_to_file(std::path::absolute(path)?).await
     }
@@ -157,16 +156,13 @@ fn write_file(
     path: &Path,
     cancelled: &CancellationToken,
 ) -> Result<(), BackupError> {
-    let directory = path.parent().unwrap_or(path);
-    let mut file = NamedTempFile::new_in(directory)?;
+    let file = PartialFile::create(path)?;
     while let Some(bytes) = encoder.next_bytes()? {
         if cancelled.is_cancelled() {
             return Err(ReplicationError::Stopped.into());
         }
-        file.write_all(&bytes)?;
+        file.as_file().write_all(&bytes)?;
     }
 
-    file.as_file().sync_all()?;
-    file.persist(path).map_err(io::Error::from)?;
-    Ok(File::open(directory)?.sync_all()?)
+    Ok(file.persist()?)
 }

@@ -47,6 +47,11 @@ impl PartialFile {
         &self.file
     }
 
+    /// The directory that the file is in.
+    pub fn directory(&self) -> &Path {
+        self.path.parent().filter(|directory| *directory != Path::new("")).unwrap_or(Path::new("."))
+    }
+
     /// Durably replaces the destination with this file.
     ///
     /// # Errors
@@ -57,7 +62,7 @@ impl PartialFile {
         // Without locks, another process may have put its own unfinished file there.
         lock(&self.file, &self.path)?;
         fs::rename(&self.path, &self.destination)?;
-        File::open(directory_of(&self.destination))?.sync_all()
+        File::open(self.directory())?.sync_all()
     }
 }
 
@@ -68,10 +73,6 @@ impl Drop for PartialFile {
             let _ = fs::remove_file(&self.path);
         }
     }
-}
-
-pub(crate) fn directory_of(path: &Path) -> &Path {
-    path.parent().filter(|directory| *directory != Path::new("")).unwrap_or(Path::new("."))
 }
 
 fn lock(file: &File, path: &Path) -> io::Result<()> {
