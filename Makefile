@@ -55,6 +55,17 @@ ifneq ($(shell command -v ccache),)
 export CXX := ccache g++
 endif
 
+# Where `make run` and `make test` keep the state: memory or rocksdb. The log is always on disk.
+STORE := memory
+ifeq ($(STORE),rocksdb)
+STORE_FEATURES := --features balsa-node/rocksdb
+# Neither build can use the data of the other.
+DEV_FLAGS := --data-dir balsa-dev-rocksdb
+run test: quick-rocksdb
+else ifneq ($(STORE),memory)
+$(error STORE must be memory or rocksdb)
+endif
+
 # Where `make install` puts the server. It builds first, unless FROM names a directory with the
 # binaries, or it runs under sudo, where cargo is often missing and would leave files of root.
 PREFIX ?= /usr/local
@@ -111,7 +122,7 @@ FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups 
 FUZZ_SECONDS ?= 60
 
 .PHONY: help run test deps build install dist test-extras test-serde test-full test-long compat check sim sim-nodes
-.PHONY: console test-console screenshots simulator proto proto-check $(LONG_PARTS:%=long-%)
+.PHONY: quick-rocksdb console test-console screenshots simulator proto proto-check $(LONG_PARTS:%=long-%)
 .PHONY: instructions fuzz bench fmt doc docs references test-docs clean announce fmt-check clippy doc-check deny
 
 help:
@@ -120,12 +131,12 @@ help:
 run: ## Build and start three nodes, the first on etcd's port, with their data in ./balsa-dev
 	@# Both mostly wait for downloads the first time. The build reports any error of the second.
 	@scripts/console & cargo tree --locked --edges no-dev >/dev/null || true; wait
-	$(BUILD_QUICK)
+	$(BUILD_QUICK) $(STORE_FEATURES)
 	@echo "In another terminal: export PATH=$(abspath $(TARGET_DIR))/debug:\$$PATH"
-	@exec $(TARGET_DIR)/debug/balsa dev
+	@exec $(TARGET_DIR)/debug/balsa dev $(DEV_FLAGS)
 
 test: ## Run the tests that need only Rust and a C compiler; .ci/run has all that a change must pass
-	@scripts/test
+	@$(if $(STORE_FEATURES),$(WITH_ROCKSDB)) scripts/test $(STORE_FEATURES)
 
 build: deps announce ## Build balsa, kvctl and kvbench for production: optimized, with RocksDB and the web console
 	@scripts/console --required
@@ -249,8 +260,7 @@ PROCESS_TESTS_ON="$(abspath $(1))" cargo test --locked --test process -- --test-
 endef
 
 # Run the tests whose outcome depends on RocksDB or etcd.
-test-full: deps $(TARGET_DIR)/etcd/etcd
-	@scripts/announce-rocksdb "$(TARGET_DIR)/debug"
+test-full: quick-rocksdb $(TARGET_DIR)/etcd/etcd
 	cargo build --locked --bin balsa --features balsa-node/rocksdb
 	mkdir -p $(TARGET_DIR)/debug/rocksdb
 	install $(TARGET_DIR)/debug/balsa $(TARGET_DIR)/debug/rocksdb
@@ -402,3 +412,6 @@ simulator: console
 
 announce:
 	@scripts/announce-rocksdb "$(TARGET_DIR)/release"
+
+quick-rocksdb: deps
+	@scripts/announce-rocksdb "$(TARGET_DIR)/debug"
