@@ -18,7 +18,7 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use balsa_raft_core::{
-    BrokenLog, Entry, EntryKind, HardState, Incarnation, Index, LogSummary, NodeId, Position,
+    BrokenLog, Entry, EntryKind, HardState, Incarnation, Index, LogId, LogSummary, NodeId,
     RequestId, SnapshotMeta, Term,
 };
 use balsa_raft_storage::{
@@ -164,7 +164,7 @@ enum InvalidWrite {
     #[error(transparent)]
     Broken(#[from] BrokenLog),
     #[error("a purge up to {0}, which the log does not contain")]
-    NotHeld(Position),
+    NotHeld(LogId),
 }
 
 impl Log {

@@ -11,7 +11,7 @@
 use std::io::ErrorKind;
 use std::sync::Arc;
 
-use balsa_raft_core::{BrokenLog, Index, Membership, Position, SnapshotMeta, Term};
+use balsa_raft_core::{BrokenLog, Index, LogId, Membership, SnapshotMeta, Term};
 use balsa_raft_storage::StorageError;
 use balsa_raft_storage::files::Files;
 use bytes::{Buf, BufMut, Bytes, TryGetError};
@@ -186,5 +186,5 @@ pub fn take_meta(bytes: &mut Bytes) -> Result<SnapshotMeta, DecodeError> {
     let format = bytes.try_get_u8()?;
     let membership = Membership::decode(format, &take_bytes(bytes)?)
         .map_err(|_| DecodeError::Invalid("its membership cannot be decoded"))?;
-    Ok(SnapshotMeta { position: Position { term, index }, membership })
+    Ok(SnapshotMeta { position: LogId { term, index }, membership })
 }

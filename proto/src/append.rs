@@ -8,7 +8,7 @@ use bytes::{Buf, BufMut};
 use prost::encoding::{DecodeContext, WireType, message, skip_field, uint64};
 use prost::{DecodeError, Message};
 
-use crate::balsa::raft::v1::{Entry, Position};
+use crate::balsa::raft::v1::{Entry, LogId};
 
 /// The maximum number of entries in one append.
 pub const MAX_ENTRIES: usize = 1 << 16;
@@ -21,7 +21,7 @@ const COMMIT: u32 = 3;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Append {
     /// The position of the entry before them.
-    pub prev: Option<Position>,
+    pub prev: Option<LogId>,
     /// The entries. If there were more than [`MAX_ENTRIES`], it has one more than that, and the
     /// receiver must reject the message.
     pub entries: Vec<Entry>,

@@ -23,7 +23,7 @@ use balsa_kv_statemachine::{
     ResponseOp, Revision, SortOrder, SortTarget, TxnRequest, TxnResponse, check_delete_range,
     check_grant, check_put, check_txn,
 };
-use balsa_raft_core::{Index, Membership, NodeId, Position};
+use balsa_raft_core::{Index, LogId, Membership, NodeId};
 use bytes::Bytes;
 
 pub use users::Users;
@@ -230,7 +230,7 @@ impl Model {
         &mut self,
         caller: &Caller,
         operation: &Operation,
-        at: Position,
+        at: LogId,
     ) -> Result<Response, KvError> {
         self.check_caller(caller, operation)?;
         self.apply(operation, at)
@@ -241,7 +241,7 @@ impl Model {
     /// # Errors
     ///
     /// If the command is rejected, in which case nothing has changed.
-    pub fn apply(&mut self, operation: &Operation, at: Position) -> Result<Response, KvError> {
+    pub fn apply(&mut self, operation: &Operation, at: LogId) -> Result<Response, KvError> {
         self.check_alarms(operation)?;
 
         let response = match operation {

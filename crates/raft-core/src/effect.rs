@@ -10,7 +10,7 @@ use crate::entry::{Entry, EntryList};
 use crate::log::Write;
 use crate::membership::{InvalidChange, Membership};
 use crate::message::Message;
-use crate::types::{Index, NodeId, Position, Term, Ticket, TransferId};
+use crate::types::{Index, LogId, NodeId, Term, Ticket, TransferId};
 
 /// Something that the caller may do now.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -129,7 +129,7 @@ pub enum Reply {
     /// A proposal or membership change is in the leader's log at this position. It has succeeded
     /// once this position is applied, and has definitely failed if an entry of another term is
     /// applied at that index.
-    Accepted(Position),
+    Accepted(LogId),
     /// A read may be served when this index is applied.
     ReadAt(Index),
     /// Leadership was transferred to this node.
@@ -242,7 +242,7 @@ pub enum StopReason {
     /// other members have lost data, as when all volumes are rolled back to different times.
     Forked,
     /// The kind of an entry, or the format of a membership, is unknown. This node must be upgraded.
-    UnknownEntry(Position),
+    UnknownEntry(LogId),
 }
 
 impl fmt::Display for StopReason {

@@ -4,7 +4,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use crate::types::{Index, Position, RequestId, Term};
+use crate::types::{Index, LogId, RequestId, Term};
 
 /// The kind of an entry. A number rather than an enum, so that entries of unknown kinds can be
 /// decoded. A node that receives one stops with an error instead of skipping an entry that other
@@ -63,8 +63,8 @@ impl Entry {
     pub const OVERHEAD: u64 = 32;
 
     /// Term and index.
-    pub fn position(&self) -> Position {
-        Position { term: self.term, index: self.index }
+    pub fn position(&self) -> LogId {
+        LogId { term: self.term, index: self.index }
     }
 
     /// The size that counts towards all byte limits: the payload plus [`Entry::OVERHEAD`].

@@ -13,7 +13,7 @@ use crate::raft::Raft;
 use crate::reads::ReadRounds;
 use crate::replication::Progress;
 use crate::role::Role;
-use crate::types::{Index, NodeId, Position, Time};
+use crate::types::{Index, LogId, NodeId, Time};
 
 /// A leader's state. It is dropped when the leader steps down.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -165,7 +165,7 @@ impl Raft {
         for Proposal { ticket, format, payload, request } in proposals.by_ref().take(accepted) {
             index = Index(index.0 + 1);
             entries.push(Entry { term, index, kind: EntryKind::COMMAND, format, payload, request });
-            let reply = Reply::Accepted(Position { term, index });
+            let reply = Reply::Accepted(LogId { term, index });
             responses.push(Effect::Respond { ticket, reply });
         }
 

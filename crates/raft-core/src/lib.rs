@@ -281,7 +281,7 @@ pub use raft::Raft;
 pub use random::Random;
 pub use status::{PeerState, PeerStatus, Status};
 pub use types::{
-    HardState, Incarnation, Index, NodeId, Position, RequestId, Term, Ticket, Time, TransferId,
+    HardState, Incarnation, Index, LogId, NodeId, RequestId, Term, Ticket, Time, TransferId,
     WriteSeq,
 };
 

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::entry::{Entry, EntryList};
-use crate::types::{Index, NodeId, Position, RequestId, Term, TransferId};
+use crate::types::{Index, LogId, NodeId, RequestId, Term, TransferId};
 
 /// A message between the cores of two nodes. The transport may drop, duplicate, delay and reorder
 /// messages.
@@ -68,7 +68,7 @@ pub enum Body {
     /// AppendEntries (Raft paper, figure 2).
     Append {
         /// The entry before the first one sent.
-        prev: Position,
+        prev: LogId,
         /// Consecutive entries after `prev`; may be empty.
         entries: Vec<Entry>,
         /// The leader's commit index.
@@ -85,7 +85,7 @@ pub enum Body {
         prev: Index,
         /// The last entry up to `prev` whose term is at most that of `prev`. No entry after it can
         /// match the leader's log.
-        hint: Position,
+        hint: LogId,
     },
     /// Sent periodically by the leader to keep followers from campaigning. The responses confirm
     /// its leadership.
@@ -115,7 +115,7 @@ pub enum Body {
         /// The term in which the sender would campaign.
         next: Term,
         /// The sender's last entry.
-        last: Position,
+        last: LogId,
     },
     /// The response to a pre-vote.
     PreVoteReply {
@@ -127,7 +127,7 @@ pub enum Body {
     /// RequestVote (Raft paper, figure 2).
     Vote {
         /// The candidate's last entry.
-        last: Position,
+        last: LogId,
         /// The leader itself requested this election ([`Body::TimeoutNow`]), so voters grant the
         /// vote even if they still hear from that leader.
         transfer: bool,
@@ -245,7 +245,7 @@ mod tests {
     fn only_appends_and_their_responses_can_wait() {
         let matched = Index(1);
         let commit = Index(1);
-        let prev = Position::new(1, 1);
+        let prev = LogId::new(1, 1);
         let can_wait = [
             Body::Append { prev, entries: Vec::new(), commit },
             Body::AppendAccepted { matched },

@@ -85,7 +85,7 @@ mod tests {
     use crate::log::{PersistentState, SnapshotMeta};
     use crate::membership::Membership;
     use crate::message::{Body, Message, Round};
-    use crate::types::{Incarnation, Index, NodeId, Position, Term, Ticket, TransferId};
+    use crate::types::{Incarnation, Index, LogId, NodeId, Term, Ticket, TransferId};
 
     fn fresh() -> Raft {
         let config = Config { pre_vote: false, ..Config::new(NodeId(1), Incarnation(1)) };
@@ -181,7 +181,7 @@ mod tests {
         step(&mut raft, 0, message(1, Body::HigherTerm));
         step(&mut raft, 0, Event::Persisted(WriteSeq(1)));
         let membership = raft.status().membership;
-        let meta = SnapshotMeta { position: Position::new(1, 5), membership };
+        let meta = SnapshotMeta { position: LogId::new(1, 5), membership };
         let from = NodeId(2);
         let id = TransferId::default();
         step(&mut raft, 0, Event::SnapshotReceived { from, term: Term(1), id, meta });
@@ -198,7 +198,7 @@ mod tests {
         let mut raft = fresh();
         step(&mut raft, 0, message(1, Body::HigherTerm));
         step(&mut raft, 0, Event::Persisted(WriteSeq(1)));
-        let last = Position::ZERO;
+        let last = LogId::ZERO;
         step(&mut raft, 0, message(1, Body::Vote { last, transfer: false }));
         raft.normalize();
         let effects = step(&mut raft, 0, Event::Persisted(WriteSeq(1)));

@@ -14,7 +14,7 @@ use crate::raft::Raft;
 use crate::reads::ReadRounds;
 use crate::replication::{Progress, SendMode};
 use crate::role::Role;
-use crate::types::{HardState, Index, NodeId, Position, Term, Ticket, TransferId};
+use crate::types::{HardState, Index, LogId, NodeId, Term, Ticket, TransferId};
 
 /// A bug that a real system had, or would have had if it followed its design literally.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -360,9 +360,9 @@ impl Raft {
     }
 
     /// [`Bug::CompactedIsConflict`].
-    pub(crate) fn agrees_unless_compacted(&self, prev: Position) -> bool {
+    pub(crate) fn agrees_unless_compacted(&self, prev: LogId) -> bool {
         let summary = self.log.summary();
-        prev == Position::ZERO || (prev.index > summary.base().index && summary.holds(prev))
+        prev == LogId::ZERO || (prev.index > summary.base().index && summary.holds(prev))
     }
 
     /// [`Bug::EarlyAcknowledgement`]: if an append has no new entries, acknowledges it without

@@ -29,7 +29,7 @@ use crate::effect::{Effect, Effects, IgnoreReason, Rejection, Reply, StopReason}
 use crate::message::{Body, Round};
 use crate::raft::Raft;
 use crate::role::Role;
-use crate::types::{Index, NodeId, Position, RequestId, Ticket, Time};
+use crate::types::{Index, LogId, NodeId, RequestId, Ticket, Time};
 
 /// A round goes to all peers if it is not confirmed within a heartbeat interval divided by this.
 const ROUND_TIMEOUT_DIVISOR: u32 = 20;
@@ -401,7 +401,7 @@ impl Raft {
 
         // A read index is that of a committed entry of the leader's own term.
         let term = self.hard_state.term;
-        if index.is_some_and(|index| self.has_committed_other_than(Position { term, index })) {
+        if index.is_some_and(|index| self.has_committed_other_than(LogId { term, index })) {
             for ticket in batch.tickets {
                 self.reject(ticket, Rejection::NotLeader, fx);
             }

@@ -7,7 +7,7 @@ use crate::entry::EntryKind;
 use crate::membership::{Change, InvalidChange, LeaveMode, Membership};
 use crate::raft::Raft;
 use crate::role::Role;
-use crate::types::{Position, Ticket};
+use crate::types::{LogId, Ticket};
 
 impl Raft {
     /// Handles a membership change request.
@@ -102,9 +102,9 @@ impl Raft {
     }
 
     /// Appends a membership, which takes effect immediately.
-    fn append_membership(&mut self, next: &Membership, fx: &mut Effects) -> Position {
+    fn append_membership(&mut self, next: &Membership, fx: &mut Effects) -> LogId {
         let payload = next.encode();
         let index = self.append_entry(EntryKind::MEMBERSHIP, Membership::FORMAT, payload, fx);
-        Position { term: self.hard_state.term, index }
+        LogId { term: self.hard_state.term, index }
     }
 }

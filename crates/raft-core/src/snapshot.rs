@@ -352,7 +352,7 @@ mod tests {
     use crate::log::PersistentState;
     use crate::log::WriteOp;
     use crate::membership::Membership;
-    use crate::types::{Position, Time};
+    use crate::types::{LogId, Time};
 
     #[test]
     fn the_last_term_and_index_are_valid() {
@@ -360,7 +360,7 @@ mod tests {
         let saved = PersistentState::bootstrap(SnapshotMeta::bootstrap(membership.clone()));
         let config = Config::new(NodeId(1), Incarnation(1));
         let mut raft = Raft::restore(config, saved, Time(0)).expect("restore core");
-        let position = Position { term: Term::LAST, index: Index::LAST };
+        let position = LogId { term: Term::LAST, index: Index::LAST };
         let meta = SnapshotMeta { position, membership };
         let from = NodeId(2);
         let id = TransferId::default();

@@ -6,7 +6,7 @@ use crate::effect::RoleName;
 use crate::membership::Membership;
 use crate::raft::Raft;
 use crate::role::Role;
-use crate::types::{HardState, Index, NodeId, Position, Term};
+use crate::types::{HardState, Index, LogId, NodeId, Term};
 
 /// The status of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -26,9 +26,9 @@ pub struct Status {
     /// Entries up to here are on this node's disk.
     pub durable: Index,
     /// The log begins after this position.
-    pub base: Position,
+    pub base: LogId,
     /// The log ends at this position.
-    pub last: Position,
+    pub last: LogId,
     /// The index of the newest complete snapshot.
     pub snapshot: Index,
     /// Whether a snapshot is being taken, or will be taken to free disk space.

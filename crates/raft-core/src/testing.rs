@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use crate::entry::Entry;
 use crate::message::{Body, Message};
 pub use crate::random::Random;
-use crate::types::{HardState, Index, NodeId, Position, Term};
+use crate::types::{HardState, Index, LogId, NodeId, Term};
 
 /// Election Safety: at most one node leads a term.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -74,7 +74,7 @@ pub fn hard_state_in(message: &Message) -> Option<HardState> {
 ///
 /// This holds if each position has the same entry in all logs, and the same position before it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct EntryHistory(BTreeMap<Position, (Term, Entry)>);
+pub struct EntryHistory(BTreeMap<LogId, (Term, Entry)>);
 
 impl EntryHistory {
     /// Reports an entry of a log, with the term of the entry before it.
@@ -194,8 +194,7 @@ mod tests {
             |message| hard_state_in(&message).map(|hard_state| votes.report(N1, hard_state));
         assert_eq!(report(granted(N2, 5)), Some(Ok(())));
         assert_eq!(report(granted(N2, 5)), Some(Ok(())));
-        let campaigns =
-            |term| message(N2, term, Body::Vote { last: Position::ZERO, transfer: false });
+        let campaigns = |term| message(N2, term, Body::Vote { last: LogId::ZERO, transfer: false });
         assert_eq!(report(campaigns(6)), Some(Ok(())));
         assert!(matches!(report(campaigns(5)), Some(Err(_))), "it voted for n2");
         assert_eq!(report(message(N2, 5, Body::VoteReply { granted: false })), None);

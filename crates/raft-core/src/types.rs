@@ -100,25 +100,25 @@ impl fmt::Display for Index {
 /// date" (section 5.4.1): by term, then by index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub struct Position {
+pub struct LogId {
     /// The entry's term.
     pub term: Term,
     /// The entry's index.
     pub index: Index,
 }
 
-impl Position {
+impl LogId {
     /// The position of the bootstrap snapshot.
-    pub const ZERO: Position = Position { term: Term::ZERO, index: Index::ZERO };
+    pub const ZERO: LogId = LogId { term: Term::ZERO, index: Index::ZERO };
 
     /// Creates a position from raw numbers.
-    pub fn new(term: u64, index: u64) -> Position {
-        Position { term: Term(term), index: Index(index) }
+    pub fn new(term: u64, index: u64) -> LogId {
+        LogId { term: Term(term), index: Index(index) }
     }
 }
 
 /// `7@3` is index 7 in term 3.
-impl fmt::Display for Position {
+impl fmt::Display for LogId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.index, self.term)
     }

@@ -13,7 +13,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use balsa_raft_core::{
-    Entry, Event, Incarnation, Index, NodeId, Position, SnapshotMeta, Term, Ticket,
+    Entry, Event, Incarnation, Index, LogId, NodeId, SnapshotMeta, Term, Ticket,
 };
 use balsa_raft_storage::{RawStateMachine, SnapshotStore, StorageError};
 
@@ -28,7 +28,7 @@ pub struct ApplyWorker<S: RawStateMachine + ?Sized> {
     /// This node's id and incarnation.
     own: (NodeId, Incarnation),
     /// The last entry applied.
-    applied: Position,
+    applied: LogId,
     /// The entries after `applied` that have arrived.
     entries: Vec<Entry>,
     /// The entries up to here are on this node's disk.
@@ -159,7 +159,7 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
         for item in inbox.items.drain(..) {
             match item {
                 ApplyItem::AwaitPosition { position, waiter } => {
-                    self.waiters.add(waiter, WaitTarget::Position(position));
+                    self.waiters.add(waiter, WaitTarget::LogId(position));
                 }
                 ApplyItem::AwaitForwarded(waiter, term) => {
                     self.waiters.add(waiter, WaitTarget::Forwarded(term))
@@ -182,7 +182,7 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
         for (waiter, awaited) in self.waiters.take_all() {
             let error = match awaited {
                 WaitTarget::Read(_) => RequestError::Rejected(RejectReason::Stopping),
-                WaitTarget::Position(_) | WaitTarget::Forwarded(_) => {
+                WaitTarget::LogId(_) | WaitTarget::Forwarded(_) => {
                     RequestError::Unknown(IndeterminateReason::Stopping)
                 }
             };
@@ -206,7 +206,7 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
                 ApplyItem::Synced(index) => self.on_synced(index)?,
                 // The client's entry comes later, so the batch need not be applied first.
                 ApplyItem::AwaitPosition { position, waiter } => {
-                    self.waiters.add(waiter, WaitTarget::Position(position));
+                    self.waiters.add(waiter, WaitTarget::LogId(position));
                 }
                 ApplyItem::AwaitForwarded(waiter, term) => {
                     self.waiters.add(waiter, WaitTarget::Forwarded(term))
@@ -348,7 +348,7 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
     }
 
     /// Fails the clients whose entries were replaced and will never be applied.
-    fn fail_replaced(&mut self, at: Position, is_new_term: bool, out: &mut Output<S::Reply>) {
+    fn fail_replaced(&mut self, at: LogId, is_new_term: bool, out: &mut Output<S::Reply>) {
         let mut replaced = self.waiters.take_up_to(at.index);
         if is_new_term {
             replaced.extend(self.waiters.take_older_terms(at.term));
@@ -363,7 +363,7 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
         if let Some((waiter, awaited)) = self.waiters.take(ticket) {
             let result = match awaited {
                 WaitTarget::Read(_) => rejected(RejectReason::TimedOut),
-                WaitTarget::Position(_) | WaitTarget::Forwarded(_) => {
+                WaitTarget::LogId(_) | WaitTarget::Forwarded(_) => {
                     unknown(IndeterminateReason::TimedOut)
                 }
             };
@@ -463,7 +463,7 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
 
     /// Responds to the clients waiting for entries up to `covered`, the end of the installed
     /// snapshot.
-    fn respond_for_covered(&mut self, covered: Position, out: &mut Output<S::Reply>) {
+    fn respond_for_covered(&mut self, covered: LogId, out: &mut Output<S::Reply>) {
         let is_new_term = covered.term > self.applied.term;
         // The snapshot may include any forwarded write.
         let forwarded = self.waiters.take_all_forwarded();
@@ -517,7 +517,7 @@ struct Waiters {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WaitTarget {
     /// The entry at this position.
-    Position(Position),
+    LogId(LogId),
     /// The entry with the client's ticket, whose index is unknown. It can only have this term.
     Forwarded(Term),
     /// Any state that includes this index.
@@ -528,7 +528,7 @@ impl Waiters {
     fn add(&mut self, waiter: Waiter, awaited: WaitTarget) {
         let ticket = waiter.ticket;
         match awaited {
-            WaitTarget::Position(at) => {
+            WaitTarget::LogId(at) => {
                 self.by_position.insert((at.index, at.term), ticket);
             }
             WaitTarget::Forwarded(_) => {
@@ -547,7 +547,7 @@ impl Waiters {
     fn take(&mut self, ticket: Ticket) -> Option<(Waiter, WaitTarget)> {
         let (waiter, awaited) = self.all.remove(&ticket)?;
         match awaited {
-            WaitTarget::Position(at) => {
+            WaitTarget::LogId(at) => {
                 self.by_position.remove(&(at.index, at.term));
             }
             WaitTarget::Forwarded(_) => {
@@ -562,7 +562,7 @@ impl Waiters {
 
     /// Whether a client waits for the entry at this position. `forwarded` is the client's ticket,
     /// if this node forwarded the write to the leader.
-    fn is_awaited(&self, at: Position, forwarded: Option<Ticket>) -> bool {
+    fn is_awaited(&self, at: LogId, forwarded: Option<Ticket>) -> bool {
         match forwarded {
             Some(ticket) => self.forwarded.contains(&ticket),
             None => self.by_position.contains_key(&(at.index, at.term)),
@@ -570,7 +570,7 @@ impl Waiters {
     }
 
     /// Removes the client waiting for the entry with this index and term.
-    fn take_at(&mut self, position: Position) -> Option<Waiter> {
+    fn take_at(&mut self, position: LogId) -> Option<Waiter> {
         let ticket = *self.by_position.get(&(position.index, position.term))?;
         self.take(ticket).map(|(waiter, _)| waiter)
     }
@@ -627,7 +627,7 @@ impl Waiters {
     }
 
     /// Removes the clients waiting for an entry that a snapshot up to `covered` may include.
-    fn take_covered(&mut self, covered: Position) -> Vec<Waiter> {
+    fn take_covered(&mut self, covered: LogId) -> Vec<Waiter> {
         let may_hold =
             |(index, term): &(Index, Term)| *index <= covered.index && *term <= covered.term;
         let inside = self.by_position.iter().filter(|(at, _)| may_hold(at));
@@ -659,9 +659,9 @@ mod tests {
         waiters
     }
 
-    /// The entry with this index and term. ([`Position::new`] takes the term first.)
+    /// The entry with this index and term. ([`LogId::new`] takes the term first.)
     fn at(index: u64, term: u64) -> WaitTarget {
-        WaitTarget::Position(Position::new(term, index))
+        WaitTarget::LogId(LogId::new(term, index))
     }
 
     fn tickets(taken: Vec<Waiter>) -> Vec<u64> {
@@ -671,11 +671,11 @@ mod tests {
     #[test]
     fn an_entry_is_awaited_by_index_and_term() {
         let mut waiters = waiters(&[at(5, 2), at(5, 4)]);
-        assert_eq!(waiters.take_at(Position::new(3, 5)), None);
-        let taken = waiters.take_at(Position::new(4, 5)).expect("that entry is awaited");
+        assert_eq!(waiters.take_at(LogId::new(3, 5)), None);
+        let taken = waiters.take_at(LogId::new(4, 5)).expect("that entry is awaited");
         assert_eq!(taken.ticket, Ticket(2));
-        assert_eq!(waiters.take_at(Position::new(4, 5)), None);
-        assert!(waiters.take_at(Position::new(2, 5)).is_some());
+        assert_eq!(waiters.take_at(LogId::new(4, 5)), None);
+        assert!(waiters.take_at(LogId::new(2, 5)).is_some());
     }
 
     #[test]
@@ -683,20 +683,20 @@ mod tests {
         let mut waiters = waiters(&[at(4, 2), at(5, 4), at(6, 4)]);
         assert_eq!(tickets(waiters.take_up_to(Index(5))), [1, 2]);
         assert_eq!(tickets(waiters.take_up_to(Index(5))), [] as [u64; 0]);
-        assert!(waiters.take_at(Position::new(4, 6)).is_some());
+        assert!(waiters.take_at(LogId::new(4, 6)).is_some());
     }
 
     #[test]
     fn clients_that_wait_for_older_terms_are_taken_out() {
         let mut waiters = waiters(&[at(7, 2), at(9, 3), at(8, 4)]);
         assert_eq!(tickets(waiters.take_older_terms(Term(4))), [1, 2]);
-        assert!(waiters.take_at(Position::new(4, 8)).is_some());
+        assert!(waiters.take_at(LogId::new(4, 8)).is_some());
     }
 
     #[test]
     fn a_snapshot_may_include_only_entries_up_to_its_index_and_term() {
         let mut waiters = waiters(&[at(3, 2), at(4, 5), at(9, 2), at(9, 4)]);
-        let covered = Position::new(4, 6);
+        let covered = LogId::new(4, 6);
         assert_eq!(tickets(waiters.take_covered(covered)), [1]);
         assert_eq!(tickets(waiters.take_up_to(covered.index)), [2]);
         assert_eq!(tickets(waiters.take_older_terms(covered.term)), [3]);
@@ -717,10 +717,10 @@ mod tests {
     fn a_forwarded_write_is_found_by_its_ticket_only() {
         let mut waiters =
             waiters(&[WaitTarget::Forwarded(Term(1)), at(4, 1), WaitTarget::Forwarded(Term(1))]);
-        assert!(waiters.is_awaited(Position::new(8, 8), Some(Ticket(1))));
-        assert!(!waiters.is_awaited(Position::new(1, 4), Some(Ticket(2))), "not a forwarded one");
-        assert!(waiters.is_awaited(Position::new(1, 4), None));
-        assert!(!waiters.is_awaited(Position::new(2, 4), None), "an entry of another term");
+        assert!(waiters.is_awaited(LogId::new(8, 8), Some(Ticket(1))));
+        assert!(!waiters.is_awaited(LogId::new(1, 4), Some(Ticket(2))), "not a forwarded one");
+        assert!(waiters.is_awaited(LogId::new(1, 4), None));
+        assert!(!waiters.is_awaited(LogId::new(2, 4), None), "an entry of another term");
         assert_eq!(waiters.take_forwarded(Ticket(2)), None, "not a forwarded one");
         assert!(waiters.take_forwarded(Ticket(1)).is_some());
         assert_eq!(tickets(waiters.take_all_forwarded()), [3]);

@@ -1,6 +1,6 @@
 //! Errors that stop a driver or keep it from starting.
 
-use balsa_raft_core::{NodeId, Position, RestoreError};
+use balsa_raft_core::{LogId, NodeId, RestoreError};
 use balsa_raft_storage::StorageError;
 
 use crate::config::InvalidLimit;
@@ -52,7 +52,7 @@ pub enum OpenError {
     )]
     StateOfAnotherLog {
         /// The last entry that the state has applied.
-        applied: Position,
+        applied: LogId,
     },
     /// A node that was removed, or has not joined yet, cannot seed a new cluster.
     #[error(

@@ -16,7 +16,7 @@ use std::fmt;
 use std::time::Duration;
 
 use balsa_raft_core::{
-    Entry, Event, IgnoreReason, Index, Membership, NodeId, Position, Rejection, RoleName, Round,
+    Entry, Event, IgnoreReason, Index, LogId, Membership, NodeId, Rejection, RoleName, Round,
     SnapshotMeta, StepDownReason, StopReason, Term, Ticket, TransferId, Write,
 };
 use balsa_raft_net::{
@@ -129,7 +129,7 @@ pub enum ApplyItem {
     /// Respond to this client once the entry at this position is applied.
     AwaitPosition {
         /// The entry.
-        position: Position,
+        position: LogId,
         /// The client.
         waiter: Waiter,
     },
@@ -508,7 +508,7 @@ mod tests {
             let output = Output::<()> { apply: vec![item], ..Output::new() };
             output.is_urgent_for(Worker::Apply)
         };
-        let position = Position::new(1, 1);
+        let position = LogId::new(1, 1);
         assert!(!is_urgent(ApplyItem::AwaitPosition { position, waiter: waiter() }));
         assert!(!is_urgent(ApplyItem::AwaitForwarded(waiter(), Term(1))));
         assert!(is_urgent(ApplyItem::AwaitRead { index: Index(1), waiter: waiter() }));

@@ -31,8 +31,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_raft_core::{
-    Body, Change, Effect, Effects, Event, IgnoreReason, Incarnation, Index, LeaveMode, Membership,
-    Message, NodeId, Position, Proposal, Raft, Rejection, Reply, RequestId, RoleName, Round,
+    Body, Change, Effect, Effects, Event, IgnoreReason, Incarnation, Index, LeaveMode, LogId,
+    Membership, Message, NodeId, Proposal, Raft, Rejection, Reply, RequestId, RoleName, Round,
     Status, Step, StopReason, Term, Ticket, Time, planted,
 };
 use balsa_raft_net::{ForwardRejection, Frame, FrameBody, HandshakeError, TransportEvent};
@@ -63,7 +63,7 @@ pub struct RaftWorker {
     applied: Index,
     requests: PendingRequests,
     /// The [`PendingRequest::Commit`]s that are in the log, in its order.
-    committing: VecDeque<(Position, Ticket)>,
+    committing: VecDeque<(LogId, Ticket)>,
     forwards: ReceivedForwards,
     storage_ids: StorageIds,
     /// The newest heartbeat round that was sent, and its term.

@@ -17,7 +17,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use balsa_raft_core::{Index, LogSummary, PersistentState, Position, RestoreError, SnapshotMeta};
+use balsa_raft_core::{Index, LogId, LogSummary, PersistentState, RestoreError, SnapshotMeta};
 use balsa_raft_storage::{
     LogStore, LogWrite, RawStateMachine, RecoveredLog, SnapshotStore, StorageError,
 };
@@ -140,6 +140,6 @@ fn reset_log<S: RawStateMachine + ?Sized>(stores: &mut Stores<S>) -> Result<LogS
 /// has since run with its state in memory, and the log's new entries must not be lost.
 // Shared with Balsa's other crates, and not part of the API.
 #[doc(hidden)]
-pub fn must_be_reset(log: &LogSummary, covered: Position) -> bool {
+pub fn must_be_reset(log: &LogSummary, covered: LogId) -> bool {
     covered.index >= log.base().index && !log.holds(covered)
 }

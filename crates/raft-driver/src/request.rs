@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use balsa_raft_core::{Change, Entry, Index, NodeId, Position, Rejection, Ticket, Time};
+use balsa_raft_core::{Change, Entry, Index, LogId, NodeId, Rejection, Ticket, Time};
 use bytes::Bytes;
 
 use crate::config::DriverLimits;
@@ -98,7 +98,7 @@ pub enum Completion<R> {
     /// The command is durable on a majority and applied here.
     Written {
         /// Its entry.
-        position: Position,
+        position: LogId,
         /// The state machine's reply.
         reply: R,
     },
@@ -107,9 +107,9 @@ pub enum Completion<R> {
     /// The response to [`RequestBody::ReadLog`].
     Log(LogTail),
     /// The commands are durable on a majority. This is the entry of the last one.
-    Committed(Position),
+    Committed(LogId),
     /// The membership change is committed.
-    Changed(Position),
+    Changed(LogId),
     /// Leadership was transferred. This is the new leader.
     Transferred(NodeId),
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use balsa_raft_core::{Position, Raft, Status, Term, Time};
+use balsa_raft_core::{LogId, Raft, Status, Term, Time};
 use balsa_raft_storage::RawStateMachine;
 
 use crate::apply_worker::ApplyWorker;
@@ -39,9 +39,9 @@ pub struct RecoveryReport {
     /// never synced.
     pub cut_off_bytes: u64,
     /// The log begins after this position.
-    pub base: Position,
+    pub base: LogId,
     /// The log ends at this position.
-    pub last: Position,
+    pub last: LogId,
     /// The term that the node was in.
     pub term: Term,
 }

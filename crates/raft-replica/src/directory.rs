@@ -681,7 +681,7 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::symlink;
 
-    use balsa_raft_core::Position;
+    use balsa_raft_core::LogId;
     use balsa_raft_storage::testing::{Outage, SimFiles};
 
     use super::*;
@@ -737,7 +737,7 @@ mod tests {
         assert!(Restore::begin(&settings).is_err());
 
         let owner = Owner { node: NodeId(3), ..owner };
-        let covered = SnapshotMeta { position: Position::new(1, 1), ..SnapshotMeta::default() };
+        let covered = SnapshotMeta { position: LogId::new(1, 1), ..SnapshotMeta::default() };
         let conversion = Restore::convert(&settings).expect("convert again");
         conversion.finish(covered, &owner, 1).expect("finish the conversion");
         assert_eq!(data_dir.identify().unwrap().map(|id| id.node), Some(owner.node));

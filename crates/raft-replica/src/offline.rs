@@ -30,8 +30,7 @@ use std::slice;
 use std::sync::Arc;
 
 use balsa_raft_core::{
-    Entry, HardState, Index, LogSummary, Membership, NodeId, Position, SnapshotMeta, StopReason,
-    Term,
+    Entry, HardState, Index, LogId, LogSummary, Membership, NodeId, SnapshotMeta, StopReason, Term,
 };
 use balsa_raft_driver::recovery::must_be_reset;
 use balsa_raft_storage::files::ReadOnlyFiles;
@@ -183,7 +182,7 @@ impl StoppedMember {
     }
 
     /// The last entry of the log, which may be uncommitted.
-    pub fn last(&self) -> Position {
+    pub fn last(&self) -> LogId {
         self.history.last()
     }
 
@@ -331,7 +330,7 @@ impl Rescue {
 
         // Every state is committed, and so is what the log has purged.
         let base = self.log.as_ref().map(|(log, _)| log.recovered.log.base());
-        let committed: Vec<Position> = histories.iter().map(History::start).chain(base).collect();
+        let committed: Vec<LogId> = histories.iter().map(History::start).chain(base).collect();
         let newest = committed.iter().copied().max_by_key(|position| position.index);
         let member = self.id().map(|id| id.node);
 
@@ -462,7 +461,7 @@ impl History {
     /// Removes the entries that the log of `member` may have replaced in writes that this history
     /// lacks. The recorded commit index is no proof: it has no term, so it may refer to the
     /// replacements.
-    fn drop_replaceable_entries(&mut self, committed: &[Position], member: Option<NodeId>) {
+    fn drop_replaceable_entries(&mut self, committed: &[LogId], member: Option<NodeId>) {
         let recovered = &mut self.log.recovered;
         let log = &mut recovered.log;
 
@@ -490,12 +489,12 @@ impl History {
     }
 
     /// The last entry in the state that the history begins with.
-    pub fn start(&self) -> Position {
-        self.snapshot.as_ref().map_or_else(Position::default, |snapshot| snapshot.meta().position)
+    pub fn start(&self) -> LogId {
+        self.snapshot.as_ref().map_or_else(LogId::default, |snapshot| snapshot.meta().position)
     }
 
     /// The last entry, which may be uncommitted.
-    pub fn last(&self) -> Position {
+    pub fn last(&self) -> LogId {
         self.log.recovered.log.last()
     }
 

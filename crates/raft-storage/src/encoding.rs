@@ -7,11 +7,11 @@
 //! ```
 
 use balsa_raft_core::{
-    HardState, Incarnation, Index, Membership, NodeId, Position, RequestId, SnapshotMeta, Term,
+    HardState, Incarnation, Index, LogId, Membership, NodeId, RequestId, SnapshotMeta, Term,
 };
 use bytes::{Buf, BufMut};
 
-pub(crate) fn put_position(out: &mut Vec<u8>, position: &Position) {
+pub(crate) fn put_position(out: &mut Vec<u8>, position: &LogId) {
     out.put_u64_le(position.term.0);
     out.put_u64_le(position.index.0);
 }
@@ -72,13 +72,13 @@ impl<'a> Reader<'a> {
 
     /// Reads a position. Rejects indexes above [`Index::LAST`], so that incrementing cannot
     /// overflow.
-    pub(crate) fn position(&mut self) -> Result<Position, &'static str> {
+    pub(crate) fn position(&mut self) -> Result<LogId, &'static str> {
         let term = self.term()?;
         let index = Index(self.u64()?);
         if index > Index::LAST {
             return Err("it holds an index above the maximum");
         }
-        Ok(Position { term, index })
+        Ok(LogId { term, index })
     }
 
     pub(crate) fn request(&mut self) -> Result<Option<RequestId>, &'static str> {
@@ -108,12 +108,12 @@ mod tests {
     fn positions_beyond_the_last_are_rejected() {
         let read = |term, index| {
             let mut bytes = Vec::new();
-            put_position(&mut bytes, &Position::new(term, index));
+            put_position(&mut bytes, &LogId::new(term, index));
             Reader { rest: &bytes }.position()
         };
         let term = Term::LAST.0;
         let index = Index::LAST.0;
-        assert_eq!(read(term, index), Ok(Position::new(term, index)));
+        assert_eq!(read(term, index), Ok(LogId::new(term, index)));
         assert!(read(term + 1, index).unwrap_err().contains("a term"));
         assert!(read(term, index + 1).unwrap_err().contains("an index"));
     }

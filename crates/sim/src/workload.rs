@@ -10,7 +10,7 @@ use balsa_kv_statemachine::{
     CompareOperand, CompareResult, DeleteRangeRequest, KeyRange, KvError, Operation, PutRequest,
     RangeRequest, RangeResponse, RequestOp, Response, Revision, SortOrder, SortTarget, TxnRequest,
 };
-use balsa_raft_core::{NodeId, Position, Random};
+use balsa_raft_core::{LogId, NodeId, Random};
 use bytes::Bytes;
 
 /// A client request.
@@ -88,7 +88,7 @@ impl fmt::Display for OpId {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
     /// The write was applied by this entry, with this result.
-    Written(Position, Result<Response, KvError>),
+    Written(LogId, Result<Response, KvError>),
     /// The write was not applied and never will be.
     NotWritten,
     /// The write may or may not be applied, now or later.

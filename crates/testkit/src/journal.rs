@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use balsa_raft_core::{Entry, EntryKind, Index, Membership, Position, SnapshotMeta};
+use balsa_raft_core::{Entry, EntryKind, Index, LogId, Membership, SnapshotMeta};
 use balsa_raft_storage::{
     Checkpoint, Keyspace, Mutation, Order, RawStateMachine, SnapshotJob, SnapshotSink,
     SnapshotSource, StateStore, StateView, StorageError, advance,
@@ -153,7 +153,7 @@ fn encode(meta: &SnapshotMeta) -> Bytes {
 }
 
 fn decode(mut bytes: Bytes) -> SnapshotMeta {
-    let position = Position::new(bytes.get_u64(), bytes.get_u64());
+    let position = LogId::new(bytes.get_u64(), bytes.get_u64());
     let membership = Membership::decode(Membership::FORMAT, &bytes).expect("decode membership");
     SnapshotMeta { position, membership }
 }

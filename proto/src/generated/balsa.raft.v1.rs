@@ -604,7 +604,7 @@ pub mod frame {
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Position {
+pub struct LogId {
     #[prost(uint64, tag = "1")]
     pub term: u64,
     #[prost(uint64, tag = "2")]
@@ -701,7 +701,7 @@ pub struct AppendRejected {
     #[prost(uint64, tag = "1")]
     pub prev: u64,
     #[prost(message, optional, tag = "2")]
-    pub hint: ::core::option::Option<Position>,
+    pub hint: ::core::option::Option<LogId>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Heartbeat {
@@ -774,7 +774,7 @@ pub struct PreVote {
     #[prost(uint64, tag = "1")]
     pub next: u64,
     #[prost(message, optional, tag = "2")]
-    pub last: ::core::option::Option<Position>,
+    pub last: ::core::option::Option<LogId>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PreVoteReply {
@@ -786,7 +786,7 @@ pub struct PreVoteReply {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Vote {
     #[prost(message, optional, tag = "1")]
-    pub last: ::core::option::Option<Position>,
+    pub last: ::core::option::Option<LogId>,
     #[prost(bool, tag = "2")]
     pub transfer: bool,
 }
@@ -898,7 +898,7 @@ pub struct SnapshotHeader {
     #[prost(uint64, tag = "2")]
     pub term: u64,
     #[prost(message, optional, tag = "3")]
-    pub position: ::core::option::Option<Position>,
+    pub position: ::core::option::Option<LogId>,
     #[prost(uint32, tag = "4")]
     pub membership_format: u32,
     #[prost(bytes = "bytes", tag = "5")]

@@ -24,7 +24,7 @@ use balsa_kv_statemachine::standby::StandbyError;
 use balsa_kv_statemachine::{
     KvError, Lease, LeaseId, LeaseTimeEvent, LeaseTimeRequest, Operation, codec,
 };
-use balsa_raft_core::{Position, RoleName, Term, Time};
+use balsa_raft_core::{LogId, RoleName, Term, Time};
 use balsa_raft_replica::environment::Environment;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -324,7 +324,7 @@ impl Inner {
     }
 
     /// Commits the leader's own commands, ahead of those of clients. Returns the last position.
-    async fn commit(&self, operations: &[Operation]) -> Option<Position> {
+    async fn commit(&self, operations: &[Operation]) -> Option<LogId> {
         operations.first()?;
         let payloads =
             operations.iter().map(|operation| codec::encode_as(&Caller::Node, operation)).collect();

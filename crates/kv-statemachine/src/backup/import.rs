@@ -3,7 +3,7 @@
 use std::io::{Read, Seek};
 use std::sync::Arc;
 
-use balsa_raft_core::{Index, Membership, Position, SnapshotMeta};
+use balsa_raft_core::{Index, LogId, Membership, SnapshotMeta};
 use balsa_raft_storage::{Order, RawStateMachine, StateStore, StateView, StorageError};
 use bytes::Bytes;
 
@@ -129,7 +129,7 @@ fn import_as(
     // Each lease has consumed an index. The position is never 0, so a member that joins later
     // receives the state as a snapshot.
     let mut writer = import.writer;
-    writer.position = Position::new(1, writer.leases.newest.next().0);
+    writer.position = LogId::new(1, writer.leases.newest.next().0);
     writer.revision = revision;
     writer.compact_revision = compact_revision;
     if standby.is_some() {

@@ -20,7 +20,7 @@
 use std::io;
 use std::sync::Arc;
 
-use balsa_raft_core::Position;
+use balsa_raft_core::LogId;
 use balsa_raft_storage::{Order, StateStore, StorageError};
 use bytes::Bytes;
 
@@ -52,7 +52,7 @@ pub(crate) struct Writer {
     pub overlay: Overlay,
     pub counts: KeyCounts,
     /// The position of the last finished entry.
-    pub position: Position,
+    pub position: LogId,
     /// The revision after the last finished command.
     pub revision: i64,
     /// The revision of the last compaction; -1 if there was none.

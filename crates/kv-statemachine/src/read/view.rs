@@ -5,7 +5,7 @@ use std::sync::{Arc, RwLock, RwLockReadGuard};
 
 use balsa_budget::Meter;
 use balsa_panics::recover;
-use balsa_raft_core::{Membership, NodeId, Position};
+use balsa_raft_core::{LogId, Membership, NodeId};
 use balsa_raft_storage::{Keyspace, Order, StateStore, StateView, StorageError};
 use bytes::Bytes;
 
@@ -65,7 +65,7 @@ impl fmt::Debug for KvView {
 
 impl KvView {
     /// The position of the last applied entry.
-    pub fn applied(&self) -> Position {
+    pub fn applied(&self) -> LogId {
         self.applied.position
     }
 

@@ -15,7 +15,7 @@
 //! is -1 before the first compaction. `applied` is part of every batch, so that position and data
 //! change together. Only the changes of an [unfinished command](crate::exec::writer) can be ahead.
 
-use balsa_raft_core::{Index, Membership, NodeId, Position, SnapshotMeta, Term};
+use balsa_raft_core::{Index, LogId, Membership, NodeId, SnapshotMeta, Term};
 use balsa_raft_storage::{Order, Scan, StateStore, StateView, StorageError};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -45,7 +45,7 @@ const ALARM_END: &[u8] = b"alarm0";
 /// The `applied` row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AppliedState {
-    pub position: Position,
+    pub position: LogId,
     /// The latest revision; 1 in a new store.
     pub revision: i64,
     /// The revision of the last compaction; -1 if there was none.
@@ -56,7 +56,7 @@ pub(crate) struct AppliedState {
 
 impl AppliedState {
     /// The row of a new store.
-    pub(crate) fn new(position: Position) -> AppliedState {
+    pub(crate) fn new(position: LogId) -> AppliedState {
         let progress = RemovalProgress::default();
         let live = LiveBytes::default();
         AppliedState { position, revision: 1, compact_revision: -1, progress, live }
@@ -88,7 +88,7 @@ impl AppliedState {
 
     fn decode(row: &Bytes) -> Result<AppliedState, StorageError> {
         let read = |mut row: &[u8]| {
-            let position = Position::new(row.try_get_u64().ok()?, row.try_get_u64().ok()?);
+            let position = LogId::new(row.try_get_u64().ok()?, row.try_get_u64().ok()?);
             let revision = row.try_get_i64().ok()?;
             let compact_revision = row.try_get_i64().ok()?;
             let through = row.try_get_i64().ok()?;

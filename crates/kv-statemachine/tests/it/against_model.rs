@@ -11,7 +11,7 @@ use balsa_kv_statemachine::{
     PutRequest, RangeRequest, RangeResponse, ReadError, Reply, RequestOp, Response, Revision,
     TxnRequest, check_txn, codec,
 };
-use balsa_raft_core::{EntryKind, NodeId, Position, Random, Term};
+use balsa_raft_core::{EntryKind, LogId, NodeId, Random, Term};
 use balsa_raft_storage::RawStateMachine;
 use bytes::Bytes;
 
@@ -90,8 +90,7 @@ fn run_sequence(seed: u64, steps: u64) {
         if is_compaction && !compacts && !rng.one_in(30) {
             continue;
         }
-        let expected =
-            model.apply(&operation, Position { term: Term(1), index: node.index().next() });
+        let expected = model.apply(&operation, LogId { term: Term(1), index: node.index().next() });
         let Reply { outcome, .. } = node.run(operation.clone());
         assert_eq!(outcome, expected, "{at}: {operation:?}");
         if rng.one_in(10) {

@@ -10,7 +10,7 @@ use balsa_kv_statemachine::{
     CompactRequest, DeleteRangeRequest, KeyRange, KeyValue, KvView, Operation, PutRequest,
     RangeRequest, Revision,
 };
-use balsa_raft_core::{Position, Random, Term};
+use balsa_raft_core::{LogId, Random, Term};
 use bytes::Bytes;
 
 use crate::support::Node;
@@ -66,8 +66,7 @@ fn random_store(rng: &mut Random) -> (KvView, Model) {
                 ))
             }
         });
-        let expected =
-            model.apply(&operation, Position { term: Term(1), index: node.index().next() });
+        let expected = model.apply(&operation, LogId { term: Term(1), index: node.index().next() });
         assert_eq!(node.run(operation).outcome, expected);
     }
     (node.view(), model)

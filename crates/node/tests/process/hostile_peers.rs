@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use balsa_raft_core::{Incarnation, NodeId, Position, RequestId, SnapshotMeta, Term, TransferId};
+use balsa_raft_core::{Incarnation, LogId, NodeId, RequestId, SnapshotMeta, Term, TransferId};
 use balsa_raft_net::grpc::{GrpcTransport, Options};
 use balsa_raft_net::{
     ClusterView, Frame, FrameBody, Identity, NodeReport, Peer, PeerAddress, PeerClient,
@@ -91,7 +91,7 @@ async fn a_snapshot_that_cannot_be_opened_is_discarded() {
     // Junk under any name, as a dump of a state in memory, and as a checkpoint of RocksDB.
     for (counter, file) in (1..).zip(["junk", "state", "CURRENT"]) {
         let id = TransferId { incarnation: INCARNATION, counter };
-        let position = Position::new(term, 1_000_000);
+        let position = LogId::new(term, 1_000_000);
         let meta = SnapshotMeta { position, membership: view.membership.clone() };
         let header = SnapshotHeader { id, term: Term(term), meta, bytes: 4 };
         let chunk = Chunk::new(file, 0, Bytes::from_static(b"junk"), true, true);

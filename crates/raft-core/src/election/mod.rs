@@ -16,7 +16,7 @@ use crate::membership::Membership;
 use crate::message::Body;
 use crate::raft::Raft;
 use crate::role::{Campaign, Role};
-use crate::types::{HardState, NodeId, Position, Term};
+use crate::types::{HardState, LogId, NodeId, Term};
 
 pub(crate) use leader_gone::LeaderExit;
 pub(crate) use transfer::Transfer;
@@ -140,7 +140,7 @@ impl Raft {
 
     /// Abandons this node's pre-vote if the other candidate has a more up-to-date log, or the same
     /// log and a lower id. This keeps simultaneous candidates from splitting the vote.
-    pub(crate) fn yield_to_better(&mut self, other: NodeId, last: Position, fx: &mut Effects) {
+    pub(crate) fn yield_to_better(&mut self, other: NodeId, last: LogId, fx: &mut Effects) {
         let own = (self.log.summary().last(), std::cmp::Reverse(self.config.id));
         let is_better = (last, std::cmp::Reverse(other)) > own;
         if is_better && matches!(self.role, Role::PreCandidate(_)) {
@@ -198,13 +198,7 @@ impl Raft {
 
     /// Handles a pre-vote: would this node vote for the sender? No state changes, except that a
     /// pre-candidate may abandon its own pre-vote.
-    pub(crate) fn on_pre_vote(
-        &mut self,
-        from: NodeId,
-        next: Term,
-        last: Position,
-        fx: &mut Effects,
-    ) {
+    pub(crate) fn on_pre_vote(&mut self, from: NodeId, next: Term, last: LogId, fx: &mut Effects) {
         let rejects = self.rejects_because_of_leader(from, fx);
         let granted = !rejects && next > self.hard_state.term && self.is_up_to_date(last);
         if granted {
@@ -221,7 +215,7 @@ impl Raft {
         &mut self,
         from: NodeId,
         term: Term,
-        last: Position,
+        last: LogId,
         transfer: bool,
         fx: &mut Effects,
     ) {
@@ -251,7 +245,7 @@ impl Raft {
         }
     }
 
-    fn is_up_to_date(&self, last: Position) -> bool {
+    fn is_up_to_date(&self, last: LogId) -> bool {
         planted!(VotesForAnyLog, return true);
         last >= self.log.summary().last()
     }

@@ -6,14 +6,14 @@ use std::hash::{Hash, Hasher};
 
 use crate::entry::{Entry, EntryKind};
 use crate::membership::Membership;
-use crate::types::{Index, Position, Term};
+use crate::types::{Index, LogId, Term};
 
 /// The position at which a snapshot ends or after which a log begins, with the membership at that
 /// position. A node that starts from there must know the voters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SnapshotMeta {
     /// The last entry covered.
-    pub position: Position,
+    pub position: LogId,
     /// The membership at that entry.
     pub membership: Membership,
 }
@@ -21,7 +21,7 @@ pub struct SnapshotMeta {
 impl SnapshotMeta {
     /// The bootstrap snapshot of a new cluster: the same on all its nodes.
     pub fn bootstrap(membership: Membership) -> SnapshotMeta {
-        SnapshotMeta { position: Position::ZERO, membership }
+        SnapshotMeta { position: LogId::ZERO, membership }
     }
 }
 
@@ -43,7 +43,7 @@ impl fmt::Display for SnapshotMeta {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct LogSummary {
     /// The entry before the first one.
-    base: Position,
+    base: LogId,
     last: Index,
     /// First index and term of each run, ascending in both.
     runs: Vec<(Index, Term)>,
@@ -63,12 +63,12 @@ pub enum BrokenLog {
         found: Index,
     },
     /// An entry's term is lower than its predecessor's.
-    TermDecreases(Position),
+    TermDecreases(LogId),
     /// A membership entry cannot be decoded.
-    BadMembership(Position),
+    BadMembership(LogId),
     /// The kind of an entry, or the format of a membership, is unknown. A later version wrote it,
     /// so this node must be upgraded.
-    UnknownKind(Position),
+    UnknownKind(LogId),
 }
 
 impl fmt::Display for BrokenLog {
@@ -113,13 +113,13 @@ impl LogSummary {
     }
 
     /// The position before the first entry.
-    pub fn base(&self) -> Position {
+    pub fn base(&self) -> LogId {
         self.base
     }
 
     /// The last entry's position, or [`LogSummary::base`] of an empty log.
-    pub fn last(&self) -> Position {
-        Position { term: self.runs.last().map_or(self.base.term, |run| run.1), index: self.last }
+    pub fn last(&self) -> LogId {
+        LogId { term: self.runs.last().map_or(self.base.term, |run| run.1), index: self.last }
     }
 
     /// The index of the first entry; in an empty log, the index that it will have.
@@ -140,20 +140,20 @@ impl LogSummary {
     }
 
     /// Whether the log holds an entry with this index and term.
-    pub fn holds(&self, position: Position) -> bool {
+    pub fn holds(&self, position: LogId) -> bool {
         self.term_at(position.index) == Some(position.term)
     }
 
     /// The last position at or below `index` whose term is at most `term`, the
     /// base included; `None` if there is none.
-    pub fn last_at_most(&self, index: Index, term: Term) -> Option<Position> {
+    pub fn last_at_most(&self, index: Index, term: Term) -> Option<LogId> {
         let mut found = index.min(self.last);
         for (first, run_term) in self.runs.iter().rev() {
             if *first > found {
                 continue;
             }
             if *run_term <= term {
-                return Some(Position { term: *run_term, index: found });
+                return Some(LogId { term: *run_term, index: found });
             }
             found = first.prev();
         }
@@ -176,11 +176,11 @@ impl LogSummary {
         self.history.at(self.history.index().prev().max(self.base.index))
     }
 
-    /// Position and membership as of an index in the log; `None` outside it.
+    /// LogId and membership as of an index in the log; `None` outside it.
     pub fn meta_at(&self, index: Index) -> Option<SnapshotMeta> {
         let term = self.term_at(index)?;
         let membership = self.membership_at(index).clone();
-        Some(SnapshotMeta { position: Position { term, index }, membership })
+        Some(SnapshotMeta { position: LogId { term, index }, membership })
     }
 
     /// The membership as of an index in the log.
@@ -224,7 +224,7 @@ impl LogSummary {
         }
 
         let term = self.term_at(first.index.prev()).expect("the predecessor is in the log");
-        let mut before = Position { term, index: first.index.prev() };
+        let mut before = LogId { term, index: first.index.prev() };
 
         for entry in entries {
             if entry.index != before.index.next() {
@@ -304,7 +304,7 @@ impl LogSummary {
             }
         }
 
-        self.base = Position { term, index };
+        self.base = LogId { term, index };
         self.history.purge(index);
         self.sizes.purge(index, self.last);
     }
@@ -478,7 +478,7 @@ mod tests {
     fn errors_name_the_entry() {
         let gap = BrokenLog::Gap { last: Index(4), found: Index(6) };
         assert_eq!(gap.to_string(), "entry 6 does not follow entry 4");
-        let later = BrokenLog::UnknownKind(Position::new(2, 7)).to_string();
+        let later = BrokenLog::UnknownKind(LogId::new(2, 7)).to_string();
         assert!(later.contains("entry 7@2") && later.ends_with("upgrade this node"), "{later}");
     }
 

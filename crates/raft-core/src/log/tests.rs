@@ -182,7 +182,7 @@ impl Model {
             Action::Install { beyond } if self.installing.is_none() => {
                 let index = self.applied + u64::from(*beyond);
                 let membership = Membership::from_voters([NodeId(1)]);
-                let position = crate::types::Position::new(1, index);
+                let position = crate::types::LogId::new(1, index);
                 let meta = SnapshotMeta { position, membership };
                 let epoch = self.log.epoch();
                 let write = self.log.install(Time(0), NodeId(2), TransferId::default(), meta);
@@ -234,7 +234,7 @@ impl Model {
     fn restart(&mut self) {
         self.writes.clear();
         self.memory = self.disk.clone();
-        let base = crate::types::Position::new(1, self.disk.base);
+        let base = crate::types::LogId::new(1, self.disk.base);
         let membership = Membership::from_voters([NodeId(1)]);
         let mut summary = LogSummary::new(SnapshotMeta { position: base, membership });
         for entry in &self.disk.entries {

@@ -20,7 +20,7 @@ use crate::message::{Body, Health, Round};
 use crate::raft::Raft;
 use crate::role::Role;
 use crate::status::PeerState;
-use crate::types::{Index, NodeId, Position, Time, TransferId};
+use crate::types::{Index, LogId, NodeId, Time, TransferId};
 
 /// The replication progress of one peer: the paper's `matchIndex` and `nextIndex`.
 ///
@@ -228,7 +228,7 @@ impl Raft {
         }
 
         peer.sent_commit = commit;
-        let prev = Position { term, index: before };
+        let prev = LogId { term, index: before };
         self.send(id, Body::Append { prev, entries, commit }, fx);
     }
 
@@ -362,7 +362,7 @@ impl Raft {
         &mut self,
         from: NodeId,
         prev: Index,
-        hint: Position,
+        hint: LogId,
         fx: &mut Effects,
     ) {
         // No entry after `last_candidate` can match the peer's log (Raft paper, end of section
@@ -816,7 +816,7 @@ mod tests {
     /// entry 5 of term 3.
     fn raft() -> Raft {
         let membership = Membership::from_voters([NodeId(1)]);
-        let mut log = LogSummary::new(SnapshotMeta { position: Position::new(1, 2), membership });
+        let mut log = LogSummary::new(SnapshotMeta { position: LogId::new(1, 2), membership });
         for entry in [(3, 2), (4, 2), (5, 3)].map(entry) {
             log.append(&entry).expect("append entry");
         }

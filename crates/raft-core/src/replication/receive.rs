@@ -5,14 +5,14 @@ use crate::entry::Entry;
 use crate::log::BrokenLog;
 use crate::message::{Body, Round};
 use crate::raft::Raft;
-use crate::types::{Index, NodeId, Position};
+use crate::types::{Index, LogId, NodeId};
 
 impl Raft {
     /// Handles AppendEntries from the leader of this term (Raft paper, figure 2).
     pub(crate) fn on_append(
         &mut self,
         from: NodeId,
-        prev: Position,
+        prev: LogId,
         entries: Vec<Entry>,
         commit: Index,
         fx: &mut Effects,
@@ -131,7 +131,7 @@ impl Raft {
     /// Whether this node has committed another entry at the index of one that the leader has
     /// committed. That violates State Machine Safety (Raft paper, figure 3), and so proves that
     /// members have lost what they had stored.
-    pub(crate) fn has_committed_other_than(&self, committed: Position) -> bool {
+    pub(crate) fn has_committed_other_than(&self, committed: LogId) -> bool {
         let summary = self.log.summary();
         if committed.index < summary.base().index {
             // The entry is purged, but terms never decrease along a log.
@@ -152,7 +152,7 @@ impl Raft {
     /// Whether the log matches the leader's at `prev`. Committed entries match every leader's log
     /// (Leader Completeness, Raft paper, section 5.4), so a `prev` that was purged here is no
     /// conflict.
-    fn agrees_at(&self, prev: Position) -> bool {
+    fn agrees_at(&self, prev: LogId) -> bool {
         planted!(CompactedIsConflict, return self.agrees_unless_compacted(prev));
         prev.index < self.commit || self.log.summary().holds(prev)
     }
@@ -164,7 +164,7 @@ impl Raft {
     }
 
     /// Checks for errors that no correct leader makes.
-    fn check_message(&self, prev: Position, entries: &[Entry]) -> Result<(), AppendError> {
+    fn check_message(&self, prev: LogId, entries: &[Entry]) -> Result<(), AppendError> {
         let mut before = prev;
         for entry in entries {
             let follows = entry.index.prev() == before.index && entry.index > before.index;
@@ -207,7 +207,7 @@ impl Raft {
 /// Why an append is rejected.
 enum AppendError {
     Malformed,
-    UnknownEntry(Position),
+    UnknownEntry(LogId),
 }
 
 impl AppendError {

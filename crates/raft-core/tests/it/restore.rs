@@ -2,8 +2,8 @@
 //! and the node refuses to start.
 
 use balsa_raft_core::{
-    Config, Effect, Effects, Entry, EntryKind, Event, HardState, Incarnation, Index, LogSummary,
-    Membership, NodeId, PersistentState, Position, Raft, RestoreError, SnapshotMeta, Term, Time,
+    Config, Effect, Effects, Entry, EntryKind, Event, HardState, Incarnation, Index, LogId,
+    LogSummary, Membership, NodeId, PersistentState, Raft, RestoreError, SnapshotMeta, Term, Time,
     WriteOp,
 };
 use bytes::Bytes;
@@ -19,7 +19,7 @@ fn entry(index: u64) -> Entry {
 /// has applied entry 3.
 fn saved() -> PersistentState {
     let membership = Membership::from_voters([1, 2, 3].map(NodeId));
-    let mut log = LogSummary::new(SnapshotMeta { position: Position::new(1, 2), membership });
+    let mut log = LogSummary::new(SnapshotMeta { position: LogId::new(1, 2), membership });
     [3, 4].map(entry).iter().for_each(|entry| log.append(entry).expect("append entry"));
     let hard_state = HardState { term: Term(2), vote: None };
     let applied = Index(3);
@@ -45,7 +45,7 @@ fn rejects(error: RestoreError, change: impl Fn(&mut PersistentState)) {
 fn a_consistent_state_is_accepted() {
     let status = restore(|_| ()).expect("restore core").status();
     assert_eq!((status.commit, status.applied), (Index(3), Index(3)));
-    assert_eq!((status.base, status.last), (Position::new(1, 2), Position::new(2, 4)));
+    assert_eq!((status.base, status.last), (LogId::new(1, 2), LogId::new(2, 4)));
 }
 
 #[test]
@@ -107,7 +107,7 @@ fn a_gap_between_the_newest_snapshot_and_the_log_is_rejected() {
 fn a_snapshot_ahead_of_the_state_is_accepted() {
     let mut raft = restore(|saved| saved.snapshot = Index(4)).expect("restore core");
     let membership = Membership::from_voters([1, 2, 3].map(NodeId));
-    let older = SnapshotMeta { position: Position::new(2, 3), membership };
+    let older = SnapshotMeta { position: LogId::new(2, 3), membership };
     let mut effects = Effects::new();
     raft.step(Time(1), Event::SnapshotTaken(older), &mut effects);
     let is_purge = |effect: &Effect| matches!(effect, Effect::Persist(write) if matches!(write.op, WriteOp::Purge(_)));

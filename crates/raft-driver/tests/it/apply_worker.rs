@@ -1,7 +1,7 @@
 //! Tests of the apply worker: which response each client gets.
 
 use balsa_raft_core::{
-    Entry, Event, Incarnation, Index, Membership, NodeId, Position, Rejection, RequestId,
+    Entry, Event, Incarnation, Index, LogId, Membership, NodeId, Rejection, RequestId,
     SnapshotMeta, Term, Ticket,
 };
 use balsa_raft_driver::apply_worker::ApplyWorker;
@@ -68,7 +68,7 @@ fn waiter(ticket: u64) -> Waiter {
 
 /// Registers a client that waits for its write at this position to be applied.
 fn await_position(ticket: u64, term: u64, index: u64) -> ApplyItem {
-    ApplyItem::AwaitPosition { position: Position::new(term, index), waiter: waiter(ticket) }
+    ApplyItem::AwaitPosition { position: LogId::new(term, index), waiter: waiter(ticket) }
 }
 
 /// Registers a read that waits for this index to be applied.
@@ -78,7 +78,7 @@ fn await_read(ticket: u64, index: u64) -> ApplyItem {
 
 fn written(term: u64, index: u64, text: &str) -> Result<Completion<Reply>, RequestError> {
     let reply = Reply { text: text.to_owned() };
-    Ok(Completion::Written { position: Position::new(term, index), reply })
+    Ok(Completion::Written { position: LogId::new(term, index), reply })
 }
 
 /// The response when another entry has replaced the write's entry.
@@ -264,7 +264,7 @@ fn after_a_flush_no_entry_must_be_applied_again() {
 #[test]
 fn a_written_snapshot_flushes_the_state_only_if_needed() {
     let mut fixture = Fixture::new();
-    let position = Position::new(1, 2);
+    let position = LogId::new(1, 2);
     let written = SnapshotMeta { position, membership: Membership::from_voters([NODE]) };
     let bound = PurgeBound { durable: Index(2), snapshot: Index(2) };
     // The first time, the state at entry 2 is not durable, so it is flushed. The second time it is

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use balsa_raft_core::{
-    Event, HardState, Incarnation, Index, Membership, NodeId, Position, SnapshotMeta, Term, Ticket,
+    Event, HardState, Incarnation, Index, LogId, Membership, NodeId, SnapshotMeta, Term, Ticket,
     Time, TransferId, Write, WriteOp, WriteSeq,
 };
 use balsa_raft_driver::apply_worker::ApplyWorker;
@@ -175,12 +175,11 @@ fn check(disks: &Disks, acknowledged: Acknowledged, context: &str) -> Found {
     let found = recover(&mut stores).unwrap_or_else(|error| panic!("{context}: {error}"));
     let RecoveredState { saved, finished_install: had_old_log, purge_bound, .. } = found;
     if saved.applied.0 == COVERED {
-        assert_eq!(saved.log.base(), Position::new(1 + COVERED / 3, COVERED), "{context}");
+        assert_eq!(saved.log.base(), LogId::new(1 + COVERED / 3, COVERED), "{context}");
         assert_eq!(stores.machine.texts().len() as u64, COVERED, "{context}");
         assert_eq!(saved.snapshot.0, COVERED, "{context}");
         assert_eq!(purge_bound.index().0, COVERED, "{context}");
-        let has_later =
-            saved.hard_state == VOTE && saved.log.last() == Position::new(8, COVERED + 1);
+        let has_later = saved.hard_state == VOTE && saved.log.last() == LogId::new(8, COVERED + 1);
         assert!(has_later || !acknowledged.later_writes, "{context}: {:?}", saved.hard_state);
         assert!(
             saved.hard_state.term >= Term(7),
@@ -189,7 +188,7 @@ fn check(disks: &Disks, acknowledged: Acknowledged, context: &str) -> Found {
     } else {
         assert!(!acknowledged.new_log, "{context}: an acknowledged installation is lost");
         assert!(saved.applied.0 <= 3, "{context}");
-        assert_eq!(saved.log.last(), Position::new(1, 4), "{context}");
+        assert_eq!(saved.log.last(), LogId::new(1, 4), "{context}");
     }
     assert!(!stores.machine.install_unfinished(), "{context}");
     drop(stores);
@@ -203,7 +202,7 @@ fn check(disks: &Disks, acknowledged: Acknowledged, context: &str) -> Found {
 fn a_write_of_an_older_term_after_the_snapshot_fails_as_rejected() {
     let mut workers = Workers::new(&disks_behind(1));
     let waiter = Waiter { ticket: Ticket(1), call: CallId(1) };
-    let position = Position::new(1, COVERED + 5);
+    let position = LogId::new(1, COVERED + 5);
     workers.inboxes.apply.items.push_front(ApplyItem::AwaitPosition { position, waiter });
     let mut random = Random::new(1);
     while workers.run_worker(&mut random).expect("run worker") {}

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use balsa_raft_core::{
-    HardState, Incarnation, Index, Membership, NodeId, PeerState, PeerStatus, Position, RoleName,
+    HardState, Incarnation, Index, LogId, Membership, NodeId, PeerState, PeerStatus, RoleName,
     Status, Step, Time,
 };
 use balsa_raft_driver::join::{
@@ -38,8 +38,8 @@ pub(crate) fn leader(silences: &[u32]) -> Status {
         commit: Index(9),
         applied: Index(9),
         durable: Index(9),
-        base: Position::default(),
-        last: Position::new(1, 9),
+        base: LogId::default(),
+        last: LogId::new(1, 9),
         snapshot: Index::ZERO,
         takes_snapshot: false,
         membership: Membership::from_voters((1..=silences.len() as u64 + 1).map(NodeId)),

@@ -2,7 +2,7 @@
 //! group share one fsync.
 
 use balsa_raft_core::{
-    Event, HardState, Incarnation, Index, Membership, NodeId, Position, SnapshotMeta, Term,
+    Event, HardState, Incarnation, Index, LogId, Membership, NodeId, SnapshotMeta, Term,
     TransferId, Write, WriteOp, WriteSeq,
 };
 use balsa_raft_driver::FatalError;
@@ -24,7 +24,7 @@ fn bootstrap() -> SnapshotMeta {
 }
 
 fn meta(term: u64, index: u64) -> SnapshotMeta {
-    SnapshotMeta { position: Position::new(term, index), ..bootstrap() }
+    SnapshotMeta { position: LogId::new(term, index), ..bootstrap() }
 }
 
 fn worker(disks: &Disks) -> LogWorker {
@@ -132,7 +132,7 @@ fn an_installation_is_a_separate_group() {
     worker.run(&mut inbox, &mut out).expect("run worker");
     assert_eq!(out.completions[2..], [persisted(4)]);
     let log = disks.open_log().recovered().log.clone();
-    assert_eq!((log.base(), log.last()), (Position::new(1, 9), Position::new(1, 10)));
+    assert_eq!((log.base(), log.last()), (LogId::new(1, 9), LogId::new(1, 10)));
     assert_eq!(*disks.groups.lock().expect("lock mutex"), [2, 1, 1]);
 }
 
@@ -146,7 +146,7 @@ fn a_purge_deletes_entries_covered_by_the_state_and_a_snapshot() {
     let bound = PurgeBound { durable: Index(1), snapshot: Index(2) };
     inbox.purge_bounds.push_back(bound);
     worker.run(&mut inbox, &mut out).expect("run worker");
-    assert_eq!(disks.open_log().recovered().log.base(), Position::new(1, 1));
+    assert_eq!(disks.open_log().recovered().log.base(), LogId::new(1, 1));
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Tests of `force_new_cluster`: after quorum is lost, one member becomes a single-node cluster.
 
 use balsa_raft_core::{
-    Config, Entry, HardState, Incarnation, Membership, NodeId, Position, RoleName, SnapshotMeta,
-    Term, Time,
+    Config, Entry, HardState, Incarnation, LogId, Membership, NodeId, RoleName, SnapshotMeta, Term,
+    Time,
 };
 use balsa_raft_driver::request::{CallId, Completion, RequestBody, Response};
 use balsa_raft_driver::{Driver, DriverConfig, OpenError};
@@ -41,7 +41,7 @@ fn the_member_leads_and_keeps_all_entries_of_its_log() {
     // The node crashes right after the first start, then restarts without the setting.
     for force in [true, false] {
         let mut driver = open(&disks, force).expect("open driver");
-        assert_eq!(driver.status().last, Position::new(3, 8), "one entry was appended");
+        assert_eq!(driver.status().last, LogId::new(3, 8), "one entry was appended");
         if force {
             drop(driver);
             disks.restart();

@@ -1,7 +1,7 @@
 //! Tests recovery from consistent and inconsistent logs, states and snapshots.
 
 use balsa_raft_core::{
-    Config, Entry, HardState, Incarnation, Index, Membership, NodeId, Position, RestoreError,
+    Config, Entry, HardState, Incarnation, Index, LogId, Membership, NodeId, RestoreError,
     SnapshotMeta, Term, Time,
 };
 use balsa_raft_driver::recovery::{Stores, recover};
@@ -56,7 +56,7 @@ fn start_with(disks: &Disks, config: &DriverConfig) -> Result<(), OpenError> {
 }
 
 fn purge(index: u64) -> LogWrite {
-    LogWrite::Purge(SnapshotMeta { position: Position::new(1, index), ..bootstrap() })
+    LogWrite::Purge(SnapshotMeta { position: LogId::new(1, index), ..bootstrap() })
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn a_state_older_than_the_newest_snapshot_is_replaced_by_it() {
         let mut stores = disks.open();
         let found = recover(&mut stores).expect("snapshot and log hold everything");
         assert_eq!((found.saved.applied, found.saved.snapshot), (Index(7), Index(7)));
-        assert_eq!(found.saved.log.last(), Position::new(1, 9), "entries 8 and 9 are kept");
+        assert_eq!(found.saved.log.last(), LogId::new(1, 9), "entries 8 and 9 are kept");
         assert_eq!(stores.machine.texts().len(), 7);
         assert!(!found.finished_install && !stores.machine.install_unfinished());
     }
@@ -213,7 +213,7 @@ fn a_log_without_its_snapshot_is_rejected() {
 fn a_state_of_another_log_is_rejected() {
     let disks = disks(&[LogWrite::Append(entries(1, 9))], &entries(2, 4));
     let error = start(&disks).expect_err("entry 4 is of term 1");
-    let applied = Position::new(2, 4);
+    let applied = LogId::new(2, 4);
     assert!(
         matches!(error, OpenError::StateOfAnotherLog { applied: found } if found == applied),
         "{error}"

@@ -1,7 +1,7 @@
 //! Tests of a single driver: overlapping worker runs, idle time and status.
 
 use balsa_raft_core::{
-    Body, Config, Entry, Incarnation, Index, Membership, Message, NodeId, Position, SnapshotMeta,
+    Body, Config, Entry, Incarnation, Index, LogId, Membership, Message, NodeId, SnapshotMeta,
     Status, Term, Time, TransferId,
 };
 use balsa_raft_driver::recovery::Stores;
@@ -38,7 +38,7 @@ fn message(term: u64, body: Body) -> TransportEvent {
 }
 
 fn append(term: u64, entries: Vec<Entry>) -> TransportEvent {
-    message(term, Body::Append { prev: Position::ZERO, entries, commit: Index(0) })
+    message(term, Body::Append { prev: LogId::ZERO, entries, commit: Index(0) })
 }
 
 /// The core may have effects right after startup, such as committed entries to apply.

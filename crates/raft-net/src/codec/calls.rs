@@ -1,7 +1,7 @@
 //! Converts handshake messages and membership requests to and from the generated types.
 
 use balsa_proto::balsa::raft::v1 as wire;
-use balsa_raft_core::{Incarnation, Index, Membership, NodeId, Position};
+use balsa_raft_core::{Incarnation, Index, LogId, Membership, NodeId};
 use wire::change_members_reply::{Done, Outcome, Rejection};
 use wire::change_members_request::{Add, Change, Update};
 use wire::members_reply::Report;
@@ -214,7 +214,7 @@ fn view_to_wire(view: ClusterView) -> wire::members_reply::ClusterView {
 }
 
 fn view_from_wire(view: wire::members_reply::ClusterView) -> Result<ClusterView, DecodeError> {
-    let at = Position::new(0, view.membership_index);
+    let at = LogId::new(0, view.membership_index);
     let format = byte(view.membership_format, "a membership's format")?;
     Ok(ClusterView {
         lineage: lineage_from_wire(view.lineage.as_ref()),

@@ -11,8 +11,8 @@ pub(crate) mod calls;
 use balsa_proto::balsa::raft::v1 as wire;
 use balsa_proto::checksummed::{CHECKSUM_BYTES, ChecksumError, StreamChecksum};
 use balsa_raft_core::{
-    Body, Entry, EntryKind, Health, Incarnation, Index, Membership, MembershipDecodeError, Message,
-    NodeId, Position, RequestId, Round, SnapshotMeta, Term, TransferId,
+    Body, Entry, EntryKind, Health, Incarnation, Index, LogId, Membership, MembershipDecodeError,
+    Message, NodeId, RequestId, Round, SnapshotMeta, Term, TransferId,
 };
 use balsa_raft_storage::Chunk;
 use bytes::{Buf, BufMut, Bytes};
@@ -121,7 +121,7 @@ pub enum DecodeError {
     )]
     WrongTerm {
         /// The entry.
-        entry: Position,
+        entry: LogId,
         /// The predecessor's term.
         low: Term,
         /// The sender's term.
@@ -131,7 +131,7 @@ pub enum DecodeError {
     #[error("the membership at {at}: {why}")]
     BadMembership {
         /// The entry's position, or the snapshot's.
-        at: Position,
+        at: LogId,
         /// What is wrong.
         why: MembershipDecodeError,
     },
@@ -202,7 +202,7 @@ fn message_to_wire(message: &Message) -> wire::RaftMessage {
 
     let body = match &message.body {
         Body::Append { prev, entries, commit } => Wire::Append(wire::Append {
-            prev: Some(position_to_wire(*prev)),
+            prev: Some(log_id_to_wire(*prev)),
             entries: entries.iter().map(entry_to_wire).collect(),
             commit: commit.0,
         }),
@@ -211,7 +211,7 @@ fn message_to_wire(message: &Message) -> wire::RaftMessage {
         }
         Body::AppendRejected { prev, hint } => Wire::AppendRejected(wire::AppendRejected {
             prev: prev.0,
-            hint: Some(position_to_wire(*hint)),
+            hint: Some(log_id_to_wire(*hint)),
         }),
         Body::Heartbeat { round, commit, keep_log_from } => Wire::Heartbeat(wire::Heartbeat {
             round: round.0,
@@ -227,13 +227,13 @@ fn message_to_wire(message: &Message) -> wire::RaftMessage {
             })
         }
         Body::PreVote { next, last } => {
-            Wire::PreVote(wire::PreVote { next: next.0, last: Some(position_to_wire(*last)) })
+            Wire::PreVote(wire::PreVote { next: next.0, last: Some(log_id_to_wire(*last)) })
         }
         Body::PreVoteReply { next, granted } => {
             Wire::PreVoteReply(wire::PreVoteReply { next: next.0, granted: *granted })
         }
         Body::Vote { last, transfer } => {
-            Wire::Vote(wire::Vote { last: Some(position_to_wire(*last)), transfer: *transfer })
+            Wire::Vote(wire::Vote { last: Some(log_id_to_wire(*last)), transfer: *transfer })
         }
         Body::VoteReply { granted } => Wire::VoteReply(wire::VoteReply { granted: *granted }),
         Body::HigherTerm => Wire::HigherTerm(wire::HigherTerm {}),
@@ -279,8 +279,8 @@ fn entry_to_wire(entry: &Entry) -> wire::Entry {
     }
 }
 
-fn position_to_wire(position: Position) -> wire::Position {
-    wire::Position { term: position.term.0, index: position.index.0 }
+fn log_id_to_wire(position: LogId) -> wire::LogId {
+    wire::LogId { term: position.term.0, index: position.index.0 }
 }
 
 fn transfer_to_wire(id: TransferId) -> wire::TransferId {
@@ -306,7 +306,7 @@ fn snapshot_header_to_wire(header: &SnapshotHeader) -> wire::SnapshotHeader {
     wire::SnapshotHeader {
         id: Some(transfer_to_wire(header.id)),
         term: header.term.0,
-        position: Some(position_to_wire(header.meta.position)),
+        position: Some(log_id_to_wire(header.meta.position)),
         membership_format: u32::from(Membership::FORMAT),
         membership: header.meta.membership.encode(),
         bytes: header.bytes,
@@ -386,13 +386,13 @@ fn message_from_wire(message: wire::RaftMessage) -> Result<Message, DecodeError>
     let term = term(message.term)?;
     let body = match required(message.body, "the message's body")? {
         Wire::Append(append) => {
-            let prev = position_from_wire(append.prev)?;
+            let prev = log_id_from_wire(append.prev)?;
             let entries = entries_from_wire(append.entries, prev, term)?;
             Body::Append { prev, entries, commit: index(append.commit)? }
         }
         Wire::AppendAccepted(body) => Body::AppendAccepted { matched: index(body.matched)? },
         Wire::AppendRejected(body) => {
-            Body::AppendRejected { prev: index(body.prev)?, hint: position_from_wire(body.hint)? }
+            Body::AppendRejected { prev: index(body.prev)?, hint: log_id_from_wire(body.hint)? }
         }
         Wire::Heartbeat(body) => Body::Heartbeat {
             round: round(body.round)?,
@@ -406,13 +406,13 @@ fn message_from_wire(message: wire::RaftMessage) -> Result<Message, DecodeError>
             applied: index(body.applied)?,
         },
         Wire::PreVote(body) => {
-            Body::PreVote { next: self::term(body.next)?, last: position_from_wire(body.last)? }
+            Body::PreVote { next: self::term(body.next)?, last: log_id_from_wire(body.last)? }
         }
         Wire::PreVoteReply(body) => {
             Body::PreVoteReply { next: self::term(body.next)?, granted: body.granted }
         }
         Wire::Vote(body) => {
-            Body::Vote { last: position_from_wire(body.last)?, transfer: body.transfer }
+            Body::Vote { last: log_id_from_wire(body.last)?, transfer: body.transfer }
         }
         Wire::VoteReply(body) => Body::VoteReply { granted: body.granted },
         Wire::HigherTerm(wire::HigherTerm {}) => Body::HigherTerm,
@@ -441,7 +441,7 @@ fn health_from_wire(health: wire::heartbeat_ack::Health) -> Health {
 
 fn entries_from_wire(
     entries: Vec<wire::Entry>,
-    prev: Position,
+    prev: LogId,
     sender_term: Term,
 ) -> Result<Vec<Entry>, DecodeError> {
     at_most("an append's entries", entries.len(), MAX_ENTRIES)?;
@@ -500,7 +500,7 @@ fn forward_rejection_from_wire(
 }
 
 fn snapshot_header_from_wire(header: wire::SnapshotHeader) -> Result<SnapshotHeader, DecodeError> {
-    let position = position_from_wire(header.position)?;
+    let position = log_id_from_wire(header.position)?;
     let format = byte(header.membership_format, "a membership's format")?;
     let membership = membership(position, format, &header.membership)?;
     let term = term(header.term)?;
@@ -553,7 +553,7 @@ fn snapshot_progress_from_wire(
     Ok(SnapshotProgress { id: transfer_from_wire(progress.id)?, chunks, progress: state })
 }
 
-fn membership(at: Position, format: u8, bytes: &[u8]) -> Result<Membership, DecodeError> {
+fn membership(at: LogId, format: u8, bytes: &[u8]) -> Result<Membership, DecodeError> {
     Membership::decode(format, bytes).map_err(|why| DecodeError::BadMembership { at, why })
 }
 
@@ -567,9 +567,9 @@ fn file_name(name: String) -> Result<String, DecodeError> {
     if plain { Ok(name) } else { Err(DecodeError::BadFileName(name)) }
 }
 
-fn position_from_wire(position: Option<wire::Position>) -> Result<Position, DecodeError> {
+fn log_id_from_wire(position: Option<wire::LogId>) -> Result<LogId, DecodeError> {
     let position = required(position, "a position")?;
-    Ok(Position { term: term(position.term)?, index: index(position.index)? })
+    Ok(LogId { term: term(position.term)?, index: index(position.index)? })
 }
 
 fn transfer_from_wire(id: Option<wire::TransferId>) -> Result<TransferId, DecodeError> {

@@ -3,8 +3,7 @@
 
 use balsa_proto::checksummed::{CHECKSUM_BYTES, StreamChecksum};
 use balsa_raft_core::{
-    Body, Entry, EntryKind, Incarnation, Index, Membership, Message, NodeId, Position, RequestId,
-    Term,
+    Body, Entry, EntryKind, Incarnation, Index, LogId, Membership, Message, NodeId, RequestId, Term,
 };
 use balsa_raft_net::codec::{self, DecodeError};
 use balsa_raft_net::{Frame, FrameBody};
@@ -75,7 +74,7 @@ fn checksummed(bytes: &[u8]) -> Vec<u8> {
     [&StreamChecksum::default().next(bytes).to_le_bytes(), bytes].concat()
 }
 
-fn append(term: u64, prev: Position, entries: Vec<Entry>) -> Frame {
+fn append(term: u64, prev: LogId, entries: Vec<Entry>) -> Frame {
     let body = Body::Append { prev, entries, commit: Index(1) };
     Frame::new(FrameBody::Raft(Message { from: NodeId(1), to: NodeId(2), term: Term(term), body }))
 }
@@ -95,24 +94,24 @@ fn rejected(frame: &Frame) -> DecodeError {
 
 #[test]
 fn the_indexes_of_entries_must_be_consecutive() {
-    let gap = append(3, Position::new(2, 10), vec![entry(2, 12)]);
+    let gap = append(3, LogId::new(2, 10), vec![entry(2, 12)]);
     let expected = DecodeError::NotConsecutive { expected: Index(11), found: Index(12) };
     assert_eq!(rejected(&gap), expected);
 
-    let behind = append(3, Position::new(2, 10), vec![entry(2, 10)]);
+    let behind = append(3, LogId::new(2, 10), vec![entry(2, 10)]);
     let expected = DecodeError::NotConsecutive { expected: Index(11), found: Index(10) };
     assert_eq!(rejected(&behind), expected);
 
-    let gap_inside = append(3, Position::new(2, 10), vec![entry(2, 11), entry(2, 13)]);
+    let gap_inside = append(3, LogId::new(2, 10), vec![entry(2, 11), entry(2, 13)]);
     let expected = DecodeError::NotConsecutive { expected: Index(12), found: Index(13) };
     assert_eq!(rejected(&gap_inside), expected);
 }
 
 #[test]
 fn terms_of_entries_never_decrease_or_exceed_the_term_of_the_message() {
-    let falling = append(5, Position::new(3, 10), vec![entry(2, 11)]);
+    let falling = append(5, LogId::new(3, 10), vec![entry(2, 11)]);
     assert!(matches!(rejected(&falling), DecodeError::WrongTerm { .. }));
-    let ahead = append(5, Position::new(3, 10), vec![entry(6, 11)]);
+    let ahead = append(5, LogId::new(3, 10), vec![entry(6, 11)]);
     assert!(matches!(rejected(&ahead), DecodeError::WrongTerm { .. }));
 }
 
@@ -124,7 +123,7 @@ fn a_membership_that_cannot_be_decoded_is_rejected() {
         payload: Bytes::from_static(b"no membership"),
         ..entry(3, 11)
     };
-    let frame = append(3, Position::new(3, 10), vec![broken]);
+    let frame = append(3, LogId::new(3, 10), vec![broken]);
     assert!(matches!(rejected(&frame), DecodeError::BadMembership { .. }));
 }
 
@@ -132,13 +131,13 @@ fn a_membership_that_cannot_be_decoded_is_rejected() {
 #[test]
 fn an_entry_of_an_unknown_kind_is_decoded() {
     let unknown = Entry { kind: EntryKind(200), ..entry(3, 11) };
-    let frame = append(3, Position::new(3, 10), vec![unknown]);
+    let frame = append(3, LogId::new(3, 10), vec![unknown]);
     assert_eq!(codec::decode(&codec::encode(&frame)), Ok(frame));
 }
 
 #[test]
 fn terms_near_the_maximum_are_rejected() {
-    let frame = append(codec::MAX_NUMBER + 1, Position::ZERO, vec![]);
+    let frame = append(codec::MAX_NUMBER + 1, LogId::ZERO, vec![]);
     let expected = DecodeError::OutOfRange { what: "a term", value: codec::MAX_NUMBER + 1 };
     assert_eq!(rejected(&frame), expected);
 }
@@ -153,7 +152,7 @@ fn node_id_zero_is_rejected() {
 #[test]
 fn appends_and_frames_above_the_limits_are_rejected() {
     let entries = (1..=codec::MAX_ENTRIES as u64 + 1).map(|index| entry(1, index)).collect();
-    let frame = append(1, Position::ZERO, entries);
+    let frame = append(1, LogId::ZERO, entries);
     assert!(matches!(rejected(&frame), DecodeError::TooLarge { what: "an append's entries", .. }));
 
     let huge = vec![0; codec::MAX_FRAME_BYTES + 1];
@@ -172,7 +171,7 @@ fn the_largest_append_fits_into_a_frame() {
     let format = u8::MAX;
     let entry = Entry { kind, format, request, ..entry(term, last) };
     let bytes_around_command =
-        codec::encoded_len(&append(term, Position::new(term, last - 1), vec![entry]));
+        codec::encoded_len(&append(term, LogId::new(term, last - 1), vec![entry]));
     assert!(
         codec::MAX_CONTENT_BYTES + codec::MAX_ENTRIES * bytes_around_command
             <= codec::MAX_FRAME_BYTES
@@ -208,7 +207,7 @@ fn a_snapshot_chunk_must_have_its_checksum_and_a_valid_file_name() {
 /// The next version must be able to read today's messages.
 #[test]
 fn the_encoding_of_a_frame_does_not_change() {
-    let frame = append(3, Position::new(2, 10), vec![entry(3, 11)]);
+    let frame = append(3, LogId::new(2, 10), vec![entry(3, 11)]);
     let expected = "31d68f0f1231090100000000000000110200000000000000\
                     1803221b0a040802100a12110803100b180120012a07736574206120311801";
     let hex: String = codec::encode(&frame).iter().map(|byte| format!("{byte:02x}")).collect();

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use balsa_raft_core::{
-    Body, Entry, EntryKind, Health, Incarnation, Index, LeaveMode, Member, Membership, Message,
-    NodeId, Position, RequestId, Round, SnapshotMeta, Term, TransferId,
+    Body, Entry, EntryKind, Health, Incarnation, Index, LeaveMode, LogId, Member, Membership,
+    Message, NodeId, RequestId, Round, SnapshotMeta, Term, TransferId,
 };
 use balsa_raft_net::codec::MAX_NUMBER;
 use balsa_raft_net::{
@@ -102,8 +102,8 @@ fn node() -> impl Strategy<Value = NodeId> {
     prop_oneof![1..8u64, 1..=u64::MAX].prop_map(NodeId)
 }
 
-fn position() -> impl Strategy<Value = Position> {
-    (term(), index()).prop_map(|(term, index)| Position { term, index })
+fn position() -> impl Strategy<Value = LogId> {
+    (term(), index()).prop_map(|(term, index)| LogId { term, index })
 }
 
 fn payload() -> impl Strategy<Value = Bytes> {
@@ -202,11 +202,11 @@ fn append() -> impl Strategy<Value = Message> {
     let entries = prop::collection::vec((0..3u64, content, prop::option::of(request_id())), 0..6);
     (node(), node(), 0..1000u64, 0..1000u64, entries, 0..3u64, index()).prop_map(
         |(from, to, prev_term, prev_index, contents, ahead, commit)| {
-            let prev = Position::new(prev_term, prev_index);
+            let prev = LogId::new(prev_term, prev_index);
             let mut last = prev;
             let mut entries = Vec::new();
             for (rise, (kind, format, payload), request) in contents {
-                last = Position::new(last.term.0 + rise, last.index.0 + 1);
+                last = LogId::new(last.term.0 + rise, last.index.0 + 1);
                 let term = last.term;
                 let index = last.index;
                 let kind = EntryKind(kind);

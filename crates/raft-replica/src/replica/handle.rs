@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_raft_core::{Index, Membership, NodeId, Position, Status};
+use balsa_raft_core::{Index, LogId, Membership, NodeId, Status};
 use balsa_raft_driver::request::LogTail;
 use balsa_raft_net::{Identity, Lineage, MemberStatus, PeerClient, Welcome};
 use balsa_raft_storage::StorageError;
@@ -231,7 +231,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         format: u8,
         payloads: Vec<Bytes>,
         timeout: Duration,
-    ) -> Result<Position, CallError> {
+    ) -> Result<LogId, CallError> {
         self.workers.commit(format, payloads, timeout).await
     }
 

@@ -3,7 +3,7 @@
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
-use balsa_raft_core::{Limits, Position};
+use balsa_raft_core::{Limits, LogId};
 use balsa_raft_storage::files::{DiskSpace, Files};
 use balsa_raft_storage::{SnapshotStore, SpaceNeeds};
 
@@ -53,7 +53,7 @@ pub(crate) enum StateMeter {
     Snapshots {
         store: Arc<dyn SnapshotStore>,
         /// The position and the size of the snapshot that was measured last.
-        measured: Option<(Position, u64)>,
+        measured: Option<(LogId, u64)>,
     },
 }
 

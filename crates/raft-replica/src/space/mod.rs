@@ -32,7 +32,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use balsa_panics::lock;
-use balsa_raft_core::{Position, Raft};
+use balsa_raft_core::{LogId, Raft};
 use tokio::time::{Instant, sleep};
 
 use crate::environment::watch;
@@ -194,7 +194,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     pub(crate) async fn monitor_space(self: Arc<Self>) {
         let mut schedule = SnapshotSchedule::new();
         let mut offers = 0;
-        let mut log_end = Position::default();
+        let mut log_end = LogId::default();
         while !self.has_ended() {
             let report = self.check_space().await;
             let status = self.status();

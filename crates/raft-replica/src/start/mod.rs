@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Weak};
 
-use balsa_raft_core::{Index, NodeId, Position, Random, SnapshotMeta};
+use balsa_raft_core::{Index, LogId, NodeId, Random, SnapshotMeta};
 use balsa_raft_driver::handover::Handover;
 use balsa_raft_driver::recovery::{Stores, install_newest_snapshot};
 use balsa_raft_driver::{DriverConfig, RecoveryReport};
@@ -132,7 +132,7 @@ impl OpenedNode {
     }
 
     /// Where the newest snapshot ends.
-    pub fn newest_snapshot(&self) -> Option<Position> {
+    pub fn newest_snapshot(&self) -> Option<LogId> {
         self.snapshots.newest().map(|newest| newest.position)
     }
 

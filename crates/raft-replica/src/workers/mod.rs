@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use balsa_raft_core::{Change, Index, NodeId, Position, Raft, Rejection, Status};
+use balsa_raft_core::{Change, Index, LogId, NodeId, Raft, Rejection, Status};
 use balsa_raft_driver::recovery::Stores;
 use balsa_raft_driver::request::{
     Completion, IndeterminateReason, LogTail, RejectReason, RequestBody, RequestError,
@@ -203,7 +203,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
         format: u8,
         payload: Bytes,
         timeout: Duration,
-    ) -> Result<(Position, R), CallError> {
+    ) -> Result<(LogId, R), CallError> {
         self.write_with_guard(format, payload, timeout, None).await
     }
 
@@ -213,7 +213,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
         payload: Bytes,
         timeout: Duration,
         guard: Option<Guard>,
-    ) -> Result<(Position, R), CallError> {
+    ) -> Result<(LogId, R), CallError> {
         match self.call_with_guard(RequestBody::Write { format, payload }, timeout, guard).await? {
             Completion::Written { position, reply } => Ok((position, reply)),
             _ => unreachable!("the response to a write is `Written`"),
@@ -247,7 +247,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
         format: u8,
         payloads: Vec<Bytes>,
         timeout: Duration,
-    ) -> Result<Position, CallError> {
+    ) -> Result<LogId, CallError> {
         match self.call(RequestBody::Commit { format, payloads }, timeout).await? {
             Completion::Committed(position) => Ok(position),
             _ => unreachable!("the response to a commit is `Committed`"),
@@ -263,7 +263,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
         &self,
         change: Change,
         timeout: Duration,
-    ) -> Result<Position, CallError> {
+    ) -> Result<LogId, CallError> {
         match self.call(RequestBody::ChangeMembership(change), timeout).await? {
             Completion::Changed(position) => Ok(position),
             _ => unreachable!("the response to a change is `Changed`"),

@@ -27,7 +27,7 @@ use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
 use balsa_panics::lock;
-use balsa_raft_core::{Body, Event, Index, Position, RequestId, Ticket, WriteOp, WriteSeq};
+use balsa_raft_core::{Body, Event, Index, LogId, RequestId, Ticket, WriteOp, WriteSeq};
 use balsa_raft_driver::queues::{ApplyItem, Output};
 use balsa_raft_driver::request::{CallId, Completion, RequestError};
 use balsa_raft_net::{Frame, FrameBody, TraceContext, TracedWrite};
@@ -56,7 +56,7 @@ pub struct Span {
     /// When it ended.
     pub end: SystemTime,
     /// The entry, if the request has one.
-    pub entry: Option<Position>,
+    pub entry: Option<LogId>,
     /// The error of the span `failed`.
     pub error: Option<RequestError>,
 }
@@ -111,7 +111,7 @@ pub(super) struct Tracer {
     forwarded: BTreeMap<RequestId, OpenSpan>,
     /// The `commit` span of each entry. It stays after its end, since a slow follower may get the
     /// entry later.
-    entries: BTreeMap<Position, OpenSpan>,
+    entries: BTreeMap<LogId, OpenSpan>,
     /// The `sync` spans, each with its write to the log, in order.
     unsynced: VecDeque<(WriteSeq, OpenSpan)>,
     /// The `apply` spans, in order.
@@ -124,7 +124,7 @@ struct OpenSpan {
     name: &'static str,
     parent: TraceContext,
     start: SystemTime,
-    entry: Option<Position>,
+    entry: Option<LogId>,
 }
 
 impl OpenSpan {
@@ -132,7 +132,7 @@ impl OpenSpan {
         OpenSpan { name, parent, start, entry: None }
     }
 
-    fn of_entry(self, entry: Position) -> OpenSpan {
+    fn of_entry(self, entry: LogId) -> OpenSpan {
         OpenSpan { entry: Some(entry), ..self }
     }
 

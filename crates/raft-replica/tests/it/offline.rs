@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use balsa_raft_core::{Entry, EntryKind, Index, Membership, NodeId, Position, SnapshotMeta, Term};
+use balsa_raft_core::{Entry, EntryKind, Index, LogId, Membership, NodeId, SnapshotMeta, Term};
 use balsa_raft_replica::directory::{DataDir, Owner};
 use balsa_raft_replica::offline::{History, ReplayError, Rescue, StoppedMember};
 use balsa_raft_replica::space::DiskReserve;
@@ -20,7 +20,7 @@ fn a_replay_blames_an_entry_for_a_panic_but_not_for_a_failed_disk() {
     let home = tempfile::tempdir().expect("create a directory");
     write_log(home.path(), 1, &["a", PANIC, "b"]);
     assert!(matches!(replay(home.path(), 3), Err(ReplayError::Entry { index: Index(2), .. })));
-    assert_eq!(replay(home.path(), 1).expect("replay").applied().position, Position::new(1, 1));
+    assert_eq!(replay(home.path(), 1).expect("replay").applied().position, LogId::new(1, 1));
 
     write_log(home.path(), 2, &[FAIL]);
     assert!(matches!(replay(home.path(), 1), Err(ReplayError::Storage(_))));
@@ -41,7 +41,7 @@ fn a_received_snapshot_replaces_a_log_that_was_not_reset_yet() {
     sink.finish(covered.clone()).expect("finish the snapshot");
 
     let member = StoppedMember::open(&follower).expect("open the directory");
-    assert_eq!((member.last(), member.committed()), (Position::new(2, 2), Index(2)));
+    assert_eq!((member.last(), member.committed()), (LogId::new(2, 2), Index(2)));
     assert_eq!(replay(&follower, 2).expect("replay").applied(), covered);
     for index in [1, 3] {
         assert!(matches!(replay(&follower, index), Err(ReplayError::OutOfRange { .. })));
@@ -50,7 +50,7 @@ fn a_received_snapshot_replaces_a_log_that_was_not_reset_yet() {
     drop(member);
 
     // The log alone is longer, but its entries were replaced.
-    assert_eq!(rescued(&follower), [(Position::new(2, 2), true)]);
+    assert_eq!(rescued(&follower), [(LogId::new(2, 2), true)]);
 
     // Once the log is reset, nothing can be rebuilt without the snapshot.
     let reset = open_log(&follower).and_then(|mut log| log.write(&[LogWrite::Reset(covered)]));
@@ -74,7 +74,7 @@ fn a_state_replaces_an_outdated_log_unless_it_belongs_to_another_member() {
     let covered = job.run(sink.as_mut()).expect("write the snapshot");
     sink.finish(covered).expect("finish the snapshot");
 
-    for (node, last) in [(1, Position::new(2, 2)), (2, Position::new(1, 3))] {
+    for (node, last) in [(1, LogId::new(2, 2)), (2, LogId::new(1, 3))] {
         let mut rescue = Rescue::open(&DataDir::from(&outdated)).expect("rescue");
         let owner = DirectoryId { storage_id: 1, node: NodeId(node), cluster: 1 };
         rescue.add_state(states.open_newest().expect("open the state"), owner).expect("add it");
@@ -86,10 +86,10 @@ fn a_state_replaces_an_outdated_log_unless_it_belongs_to_another_member() {
 #[test]
 fn entries_before_a_reset_are_rescued_only_if_they_are_known_to_be_committed() {
     // Entries of the snapshot's own term lead up to it. Those of an earlier term need not.
-    for (term, expected) in [(1, vec![(Position::new(1, 3), false)]), (2, Vec::new())] {
+    for (term, expected) in [(1, vec![(LogId::new(1, 3), false)]), (2, Vec::new())] {
         let home = tempfile::tempdir().expect("create a directory");
         write_log(home.path(), 1, &["x", "y", "z"]);
-        let covered = SnapshotMeta { position: Position::new(term, 9), ..bootstrap() };
+        let covered = SnapshotMeta { position: LogId::new(term, 9), ..bootstrap() };
         let mut log = open_log(home.path()).expect("open the log");
         log.note_committed(Index(9)).expect("note the commit index");
         log.write(&[LogWrite::Reset(covered)]).expect("reset the log");
@@ -121,7 +121,7 @@ fn entries_that_a_lost_frame_may_have_replaced_are_not_rescued() {
 }
 
 /// Where each rescued history ends, and whether it is complete.
-fn rescued(data_dir: &Path) -> Vec<(Position, bool)> {
+fn rescued(data_dir: &Path) -> Vec<(LogId, bool)> {
     let histories = Rescue::open(&DataDir::from(data_dir)).expect("rescue").take_histories();
     histories.iter().map(|history| (history.last(), history.is_complete())).collect()
 }

@@ -41,7 +41,7 @@
 use std::io;
 
 use balsa_raft_core::{
-    Entry, EntryKind, HardState, Index, NodeId, Position, RequestId, SnapshotMeta, Term,
+    Entry, EntryKind, HardState, Index, LogId, NodeId, RequestId, SnapshotMeta, Term,
 };
 use bytes::{Buf, BufMut, Bytes};
 
@@ -377,7 +377,7 @@ pub(super) fn read_hard_state(reader: &mut Reader<'_>) -> Result<HardState, &'st
 }
 
 fn read_entry<'a>(reader: &mut Reader<'a>) -> Result<RawEntry<'a>, &'static str> {
-    let Position { term, index } = reader.position()?;
+    let LogId { term, index } = reader.position()?;
     let kind = EntryKind(reader.u8()?);
     let format = reader.u8()?;
     let request = reader.request()?;

@@ -21,8 +21,7 @@
 //! page cache can hold data that is not on disk and that another fsync alone would not write.
 
 use balsa_raft_core::{
-    BrokenLog, Entry, EntryKind, HardState, Index, LogSizes, LogSummary, Position, SnapshotMeta,
-    Term,
+    BrokenLog, Entry, EntryKind, HardState, Index, LogId, LogSizes, LogSummary, SnapshotMeta, Term,
 };
 use bytes::Bytes;
 
@@ -309,7 +308,7 @@ pub(super) struct Replay {
     pub(super) index: LogIndex,
     /// The position before the first entry of the log, and the membership there.
     base: SnapshotMeta,
-    last: Position,
+    last: LogId,
     /// The first entry whose frame still exists. Earlier entries were in removed segments.
     first: Option<Index>,
     /// The first index of each term, and the term.
@@ -458,7 +457,7 @@ impl Replay {
             before = entry.index;
         }
 
-        self.last = Position { term: last.term, index: last.index };
+        self.last = LogId { term: last.term, index: last.index };
         self.index.append(first.index, last.index, location);
         Ok(())
     }

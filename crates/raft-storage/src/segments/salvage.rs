@@ -16,7 +16,7 @@
 //! If the entries do not reach the end of the log, they are a log that the member once had. A lost
 //! frame or a reset may have discarded its last entries.
 
-use balsa_raft_core::{Index, LogSummary, Position, SnapshotMeta};
+use balsa_raft_core::{Index, LogId, LogSummary, SnapshotMeta};
 
 use super::buffered::BufferedFile;
 use super::frame::{self, DecodedWrite, Frame, RawEntry, SECTOR, Slot};
@@ -142,7 +142,7 @@ impl Salvage {
     }
 
     /// Records that the log ended at `last` at this point.
-    fn end_at(&mut self, last: Position) {
+    fn end_at(&mut self, last: LogId) {
         self.truncate(last.index.next());
         self.is_attached = self.log.holds(last);
     }

@@ -31,7 +31,7 @@
 use std::io;
 use std::sync::Arc;
 
-use balsa_raft_core::{HardState, Index, Position, SnapshotMeta};
+use balsa_raft_core::{HardState, Index, LogId, SnapshotMeta};
 use bytes::BufMut;
 
 use super::buffered::BufferedFile;
@@ -72,7 +72,7 @@ pub(super) struct SegmentHeader {
     pub(super) length: u64,
     pub(super) previous: u32,
     pub(super) hard_state: HardState,
-    pub(super) last: Position,
+    pub(super) last: LogId,
     pub(super) base: SnapshotMeta,
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use balsa_raft_core::{
-    Entry, EntryKind, HardState, Incarnation, Index, Membership, NodeId, Position, RequestId,
+    Entry, EntryKind, HardState, Incarnation, Index, LogId, Membership, NodeId, RequestId,
     SnapshotMeta, Term,
 };
 use bytes::Bytes;
@@ -486,7 +486,7 @@ fn a_segment_header_ends_the_entries_that_a_lost_frame_has_discarded() {
 fn the_format_is_pinned() {
     let files = SimFiles::new(1);
     let mut store = open(&files, 1).unwrap();
-    let meta = SnapshotMeta { position: Position::new(1, 1), ..bootstrap() };
+    let meta = SnapshotMeta { position: LogId::new(1, 1), ..bootstrap() };
     let request = RequestId { node: NodeId(2), incarnation: Incarnation(7), counter: 3 };
     let forwarded = Entry { request: Some(request), ..entry(2) };
     store

@@ -148,14 +148,14 @@ fn decode(bytes: &[u8]) -> Result<Manifest, ManifestError> {
 
 #[cfg(test)]
 mod tests {
-    use balsa_raft_core::{Membership, NodeId, Position};
+    use balsa_raft_core::{LogId, Membership, NodeId};
 
     use super::*;
 
     #[test]
     fn a_manifest_is_read_back_and_every_flipped_bit_is_detected() {
         let membership = Membership::from_voters([NodeId(1), NodeId(2)]);
-        let meta = SnapshotMeta { position: Position::new(3, 70), membership };
+        let meta = SnapshotMeta { position: LogId::new(3, 70), membership };
         let file = FileRecord { name: "state".to_owned(), length: 9, checksum: 77 };
         let manifest = Manifest { meta, files: vec![file] };
         let whole = manifest.encode();

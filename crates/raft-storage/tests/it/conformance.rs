@@ -262,7 +262,7 @@ fn the_snapshot_store_passes_all_checks_on_in_memory_files() {
 
 #[cfg(feature = "rocksdb")]
 mod on_rocksdb {
-    use balsa_raft_core::{Entry, EntryKind, Index, Position, Term};
+    use balsa_raft_core::{Entry, EntryKind, Index, LogId, Term};
     use balsa_raft_storage::LogWrite;
     use balsa_raft_storage::rocksdb::{RocksLog, RocksLogConfig};
     use balsa_testkit::wait::until_blocking;
@@ -323,7 +323,7 @@ mod on_rocksdb {
         (1..=40).for_each(|index| append(&mut *log, index));
         assert!(log.size_bytes() > 30 * ENTRY_BYTES);
 
-        let purged = SnapshotMeta { position: Position::new(1, 39), ..SnapshotMeta::default() };
+        let purged = SnapshotMeta { position: LogId::new(1, 39), ..SnapshotMeta::default() };
         log.write(&[LogWrite::Purge(purged)]).expect("purge the log");
         until_blocking("a small log", || log.size_bytes() < 10 * ENTRY_BYTES);
         assert_eq!(log.reader().read(Index(40), Index(u64::MAX), 0).expect("read").len(), 1);

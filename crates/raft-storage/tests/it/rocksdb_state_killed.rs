@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout};
 use std::time::Duration;
 
-use balsa_raft_core::{Membership, NodeId, Position, Random, SnapshotMeta};
+use balsa_raft_core::{LogId, Membership, NodeId, Random, SnapshotMeta};
 use balsa_raft_storage::files::OsFiles;
 use balsa_raft_storage::rocksdb::{RocksConfig, RocksState};
 use balsa_raft_storage::snapshots::FileSnapshots;
@@ -264,7 +264,7 @@ fn snapshots(directory: &Path) -> FileSnapshots {
 
 fn meta(index: u64) -> SnapshotMeta {
     let membership = Membership::from_voters([NodeId(1)]);
-    SnapshotMeta { position: Position::new(1, index), membership }
+    SnapshotMeta { position: LogId::new(1, index), membership }
 }
 
 /// The deterministic batch for a commit number. Keys repeat, and some rows are deleted.

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use balsa_raft_core::{Incarnation, NodeId, Position, SnapshotMeta, TransferId};
+use balsa_raft_core::{Incarnation, LogId, NodeId, SnapshotMeta, TransferId};
 use balsa_raft_storage::files::{Files, OsFiles};
 use balsa_raft_storage::snapshots::FileSnapshots;
 use balsa_raft_storage::testing::{Outage, SimFiles};
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use crate::support::temp_dir;
 
 fn meta(index: u64) -> SnapshotMeta {
-    SnapshotMeta { position: Position::new(1, index), ..SnapshotMeta::default() }
+    SnapshotMeta { position: LogId::new(1, index), ..SnapshotMeta::default() }
 }
 
 fn make(store: &FileSnapshots, index: u64) {

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use balsa_raft_core::{Entry, EntryKind, Index, Membership, Position, SnapshotMeta};
+use balsa_raft_core::{Entry, EntryKind, Index, LogId, Membership, SnapshotMeta};
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use balsa_raft_storage::snapshots::FileSnapshots;
 use balsa_raft_storage::testing::SimFiles;
@@ -149,10 +149,10 @@ fn read_applied(view: &dyn StateView) -> Option<SnapshotMeta> {
     Some(SnapshotMeta { position, membership })
 }
 
-fn position(bytes: &[u8]) -> Position {
+fn position(bytes: &[u8]) -> LogId {
     let (term, index) = bytes.split_at(8);
     let number = |bytes: &[u8]| u64::from_be_bytes(bytes.try_into().unwrap());
-    Position::new(number(term), number(index))
+    LogId::new(number(term), number(index))
 }
 
 struct Fixture {

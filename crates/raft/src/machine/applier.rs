@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, TryLockError};
 
 use balsa_panics::lock;
-use balsa_raft_core::{Entry, Index, Position, SnapshotMeta, planted};
+use balsa_raft_core::{Entry, Index, LogId, SnapshotMeta, planted};
 use balsa_raft_storage::{
     RawStateMachine, SnapshotJob, SnapshotSink, SnapshotSource, StorageError, Validator,
 };
@@ -49,7 +49,7 @@ impl Applier {
         state: Box<dyn AnyState>,
         program: Arc<dyn AnyProgram>,
         bootstrap: SnapshotMeta,
-        newest_snapshot: Option<Position>,
+        newest_snapshot: Option<LogId>,
     ) -> Result<Applier, StorageError> {
         let release = program.release();
         let rows =

@@ -24,7 +24,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use balsa_raft_core::{Membership, Position, SnapshotMeta, planted};
+use balsa_raft_core::{LogId, Membership, SnapshotMeta, planted};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -188,7 +188,7 @@ impl ReplyTable {
             return Err(format!("there are {}, not {}", rows.len() + 1, summary.records + 1).into());
         }
         let mut table = ReplyTable::new(SnapshotMeta {
-            position: Position::new(summary.term, summary.index),
+            position: LogId::new(summary.term, summary.index),
             membership: Membership::decode(summary.membership_format, &summary.membership)?,
         });
         table.parts = summary

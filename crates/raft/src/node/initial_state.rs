@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use crate::machine::{AnyProgram, AnyState, Applier, BoxError, Codec, Postcard, SnapshotCheck};
 use balsa_panics::lock;
-use balsa_raft_core::{Index, Membership, Position, SnapshotMeta};
+use balsa_raft_core::{Index, LogId, Membership, SnapshotMeta};
 use balsa_raft_net::Application;
 use balsa_raft_storage::{RawStateMachine, SnapshotSink, SnapshotStore};
 
@@ -60,7 +60,7 @@ impl LazyState {
     pub(crate) fn take(
         &self,
         bootstrap: SnapshotMeta,
-        newest_snapshot: Option<Position>,
+        newest_snapshot: Option<LogId>,
     ) -> Result<Applier, StartError> {
         if let Some(applier) = lock(&self.applier).take() {
             return Ok(applier);
@@ -123,7 +123,7 @@ impl LazyState {
         membership: Membership,
     ) -> Result<SnapshotMeta, StartError> {
         let bootstrap = SnapshotMeta::bootstrap(membership.clone());
-        let covered = SnapshotMeta { position: Position::new(1, 1), membership };
+        let covered = SnapshotMeta { position: LogId::new(1, 1), membership };
         self.with_new(bootstrap, |applier| {
             applier.set_initial_version(self.version);
             let mut sink = snapshots.create()?;
@@ -148,7 +148,7 @@ impl LazyState {
         // Terms continue, since a state may hold one as a fencing token. The index moves on, since a
         // snapshot may include the machine's rows with the old membership: a node that crashes right
         // after it has installed them must not take the installation for complete.
-        let position = Position { index: backup.position.index.next(), ..backup.position };
+        let position = LogId { index: backup.position.index.next(), ..backup.position };
         let covered = SnapshotMeta { position, membership: membership.clone() };
         sink.finish(covered.clone())?;
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use balsa_kv_statemachine::{KvError, Operation, Response};
-use balsa_raft_core::Position;
+use balsa_raft_core::LogId;
 
 use super::{Fact, Invariant, KnownState};
 use crate::workload::{Outcome, Request, Tag, tag_of};
@@ -63,7 +63,7 @@ impl AcknowledgedWrites {
 fn check_acknowledged(
     known: &KnownState,
     tag: Option<Tag>,
-    at: Position,
+    at: LogId,
     result: &Result<Response, KvError>,
 ) -> Result<(), String> {
     let is_applied = known.committed.at(at.index).is_some_and(|entry| entry.position() == at);
@@ -108,7 +108,7 @@ mod tests {
 
     fn result(index: u64, revision: i64) -> Outcome {
         let put = PutResponse { revision: Revision(revision), prev_kv: None };
-        Outcome::Written(Position::new(1, index), Ok(Response::Put(put)))
+        Outcome::Written(LogId::new(1, index), Ok(Response::Put(put)))
     }
 
     fn completed<'a>(request: &'a Request, outcome: &'a Outcome) -> Fact<'a> {
@@ -135,7 +135,7 @@ mod tests {
         let entries = [entry_of(1, compact.clone())];
         history.accepts(&Fact::Applying { node: NodeId(1), entries: &entries });
         let request = Request::Write(compact);
-        let result = |result| Outcome::Written(Position::new(1, 1), result);
+        let result = |result| Outcome::Written(LogId::new(1, 1), result);
         let done = Response::Compact(CompactResponse { revision: Revision(1) });
         history.rejects(&completed(&request, &result(Ok(done))));
         history.rejects(&completed(&request, &result(Err(KvError::Compacted))));
@@ -156,7 +156,7 @@ mod tests {
             let put = PutResponse { revision: Revision(2), prev_kv: None };
             let responses = vec![ResponseOp::Put(put), ResponseOp::Range(found)];
             let done = TxnResponse { revision: Revision(2), succeeded: true, responses };
-            Outcome::Written(Position::new(1, 1), Ok(Response::Txn(done)))
+            Outcome::Written(LogId::new(1, 1), Ok(Response::Txn(done)))
         };
         history.rejects(&completed(&request, &result(vec![])));
         let kv = KeyValue {

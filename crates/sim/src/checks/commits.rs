@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use balsa_raft_core::{
-    Index, LogSummary, Membership, NodeId, PeerStatus, Position, RoleName, Status, Term,
+    Index, LogId, LogSummary, Membership, NodeId, PeerStatus, RoleName, Status, Term,
 };
 use balsa_raft_storage::LogWrite;
 
@@ -97,13 +97,13 @@ impl Invariant for CommitQuorum {
 
 /// The positions that may have been committed: the one in the leader's own term, or in any term if
 /// the leader has stepped down since the commit.
-fn possible_positions(known: &KnownState, status: &Status) -> Vec<Position> {
+fn possible_positions(known: &KnownState, status: &Status) -> Vec<LogId> {
     let index = status.commit;
     if status.role == RoleName::Leader {
-        return vec![Position { term: status.hard_state.term, index }];
+        return vec![LogId { term: status.hard_state.term, index }];
     }
     let terms = known.disks.values().filter_map(|disk| disk.log.term_at(index));
-    terms.map(|term| Position { term, index }).collect()
+    terms.map(|term| LogId { term, index }).collect()
 }
 
 /// A peer has on disk every entry up to the leader's match index for it (`matchIndex`), and a node
@@ -210,7 +210,7 @@ fn has_copy(theirs: &Disk, own: &Disk, term: Term, matched: Index) -> bool {
 #[derive(Debug, Default)]
 pub(crate) struct ElectionRestriction {
     /// The highest position that a leader has committed.
-    committed: Option<Position>,
+    committed: Option<LogId>,
     /// A disk has lost or overwritten entries since the last check.
     has_lost: bool,
 }
@@ -236,13 +236,13 @@ impl Invariant for ElectionRestriction {
 
 /// The position that a leader has just committed. The term is read from its disk; an entry that is
 /// not on disk yet must be from the leader's own term.
-fn newly_committed(known: &KnownState, status: &Status) -> Option<Position> {
+fn newly_committed(known: &KnownState, status: &Status) -> Option<LogId> {
     if status.role != RoleName::Leader || status.commit <= known.commit {
         return None;
     }
     let on_disk = known.disks.get(&status.id).and_then(|disk| disk.log.term_at(status.commit));
     let term = on_disk.unwrap_or(status.hard_state.term);
-    Some(Position { term, index: status.commit })
+    Some(LogId { term, index: status.commit })
 }
 
 /// Whether a group of writes removes or replaces entries, other than by a purge.
@@ -255,7 +255,7 @@ fn replaces(known: &KnownState, node: NodeId, group: &[LogWrite]) -> bool {
     })
 }
 
-fn check_candidates(committed: Position, disks: &BTreeMap<NodeId, Disk>) -> Result<(), String> {
+fn check_candidates(committed: LogId, disks: &BTreeMap<NodeId, Disk>) -> Result<(), String> {
     for (node, Disk { log, .. }) in disks {
         let lacks = log.base().index < committed.index && !log.holds(committed);
         if lacks && can_be_elected(*node, log, disks) {

@@ -171,7 +171,7 @@ impl DurableAcknowledgements {
 
 #[cfg(test)]
 mod tests {
-    use balsa_raft_core::{Position, SnapshotMeta};
+    use balsa_raft_core::{LogId, SnapshotMeta};
 
     use super::*;
     use crate::checks::testing::{History, entry, fresh, membership, message, vote};
@@ -236,7 +236,7 @@ mod tests {
         history.accepts(&Fact::Sent { message: &granted });
         let other = message(1, 3, 3, Body::VoteReply { granted: true });
         history.rejects(&Fact::Sent { message: &other });
-        let asks = Body::Vote { last: Position::ZERO, transfer: false };
+        let asks = Body::Vote { last: LogId::ZERO, transfer: false };
         history.rejects(&Fact::Sent { message: &message(2, 1, 3, asks) });
     }
 
@@ -279,7 +279,7 @@ mod tests {
     #[test]
     fn a_snapshot_that_ends_before_acknowledged_entries_is_rejected() {
         let reset = |index| {
-            let meta = SnapshotMeta { position: Position::new(1, index), membership: membership() };
+            let meta = SnapshotMeta { position: LogId::new(1, index), membership: membership() };
             [LogWrite::Reset(meta)]
         };
         acknowledging(3).rejects(&writing(&reset(2)));

@@ -104,7 +104,7 @@ pub(crate) fn non_voter_steps_down(_: &KnownState, fact: &Fact<'_>) -> Result<()
 
 #[cfg(test)]
 mod tests {
-    use balsa_raft_core::{Body, HardState, Index, Position, Round, Status};
+    use balsa_raft_core::{Body, HardState, Index, LogId, Round, Status};
 
     use super::*;
     use crate::checks::testing::{History, fresh, message, status, vote};
@@ -123,7 +123,7 @@ mod tests {
         let mut history = History::new(ElectionSafety::default());
         let heartbeat = Body::Heartbeat { round: Round(1), commit: Index(0), keep_log_from: None };
         history.accepts(&Fact::Sent { message: &message(1, 2, 4, heartbeat) });
-        let append = Body::Append { prev: Position::ZERO, entries: vec![], commit: Index(0) };
+        let append = Body::Append { prev: LogId::ZERO, entries: vec![], commit: Index(0) };
         history.rejects(&Fact::Sent { message: &message(3, 2, 4, append) });
     }
 

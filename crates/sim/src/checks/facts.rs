@@ -8,7 +8,7 @@ use balsa_kv_statemachine::watch::{Event, WatchRequest};
 use balsa_kv_statemachine::{KvError, Response, StateHash, codec};
 use balsa_raft_core::testing::CommittedLog;
 use balsa_raft_core::{
-    Entry, EntryKind, HardState, Index, LogSummary, Membership, Message, NodeId, Position,
+    Entry, EntryKind, HardState, Index, LogId, LogSummary, Membership, Message, NodeId,
     SnapshotMeta, Status, Term,
 };
 use balsa_raft_storage::{LogWrite, RecoveredLog};
@@ -74,7 +74,7 @@ pub enum Fact<'a> {
         /// The node.
         node: NodeId,
         /// The entry.
-        last: Position,
+        last: LogId,
     },
     /// A snapshot replaced a node's state.
     Installed {

@@ -249,7 +249,7 @@ mod tests {
         KeyRange, KeyValue, LeaseId, Operation, PutRequest, PutResponse, RangeRequest,
         RangeResponse, Revision, codec,
     };
-    use balsa_raft_core::{Entry, NodeId, Position};
+    use balsa_raft_core::{Entry, LogId, NodeId};
     use bytes::Bytes;
 
     use super::*;
@@ -346,7 +346,7 @@ mod tests {
     fn put(history: &mut History<LinearizableKeys>, op: u64, value: &'static str) {
         let request = Request::Write(Write::Put(PutRequest::new("k", value)));
         let response = Response::Put(PutResponse { revision: Revision(2), prev_kv: None });
-        complete(history, op, &request, &Outcome::Written(Position::new(1, 1), Ok(response)));
+        complete(history, op, &request, &Outcome::Written(LogId::new(1, 1), Ok(response)));
     }
 
     fn read(history: &mut History<LinearizableKeys>, op: u64, value: &'static str) {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use balsa_raft_core::testing::EntryHistory;
-use balsa_raft_core::{Body, Entry, NodeId, Position, RoleName, Status, Term};
+use balsa_raft_core::{Body, Entry, LogId, NodeId, RoleName, Status, Term};
 use balsa_raft_storage::LogWrite;
 
 use super::{Disk, Fact, Invariant, KnownState};
@@ -52,7 +52,7 @@ impl Invariant for LogMatching {
 #[derive(Debug, Default)]
 pub(crate) struct LeaderAppendOnly {
     /// The term of each leader, and the end of its log at its last status.
-    leaders: BTreeMap<NodeId, (Term, Position)>,
+    leaders: BTreeMap<NodeId, (Term, LogId)>,
 }
 
 impl Invariant for LeaderAppendOnly {
@@ -155,7 +155,7 @@ pub(crate) fn own_entries(known: &KnownState, fact: &Fact<'_>) -> Result<(), Str
     let Fact::Sent { message } = fact else { return Ok(()) };
     let Body::Append { prev, entries, .. } = &message.body else { return Ok(()) };
     let Some(disk) = known.disks.get(&message.from) else { return Ok(()) };
-    let is_other = |at: &Position| disk.log.term_at(at.index).is_some_and(|term| term != at.term);
+    let is_other = |at: &LogId| disk.log.term_at(at.index).is_some_and(|term| term != at.term);
     let positions = entries.iter().map(Entry::position);
     match [*prev].into_iter().chain(positions).find(is_other) {
         None => Ok(()),
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn a_leader_that_installs_a_snapshot_is_rejected() {
-        let meta = SnapshotMeta { position: Position::new(2, 9), membership: membership() };
+        let meta = SnapshotMeta { position: LogId::new(2, 9), membership: membership() };
         let reset = [LogWrite::Reset(meta)];
         in_role(RoleName::Leader).rejects(&writing(&reset));
         in_role(RoleName::Follower).accepts(&writing(&reset));
@@ -274,11 +274,11 @@ mod tests {
         history.synced(1, &[vote(2, 1), LogWrite::Append(log)]);
         let sends =
             |prev, entries| message(1, 2, 2, Body::Append { prev, entries, commit: Index(0) });
-        let own = sends(Position::new(1, 1), vec![entry(2, 2, "b"), entry(2, 3, "c")]);
+        let own = sends(LogId::new(1, 1), vec![entry(2, 2, "b"), entry(2, 3, "c")]);
         history.accepts(&Fact::Sent { message: &own });
-        let replaced = sends(Position::new(1, 1), vec![entry(1, 2, "x")]);
+        let replaced = sends(LogId::new(1, 1), vec![entry(1, 2, "x")]);
         history.rejects(&Fact::Sent { message: &replaced });
-        let other = sends(Position::new(1, 2), vec![entry(2, 3, "c")]);
+        let other = sends(LogId::new(1, 2), vec![entry(2, 3, "c")]);
         history.rejects(&Fact::Sent { message: &other });
     }
 }

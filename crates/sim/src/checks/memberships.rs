@@ -124,7 +124,7 @@ fn check_each_change(
 
 #[cfg(test)]
 mod tests {
-    use balsa_raft_core::{Index, Position, RoleName};
+    use balsa_raft_core::{Index, LogId, RoleName};
 
     use super::*;
     use crate::checks::testing::{History, change, entry, status, vote};
@@ -150,7 +150,7 @@ mod tests {
         history.accepts(&Fact::Status { status: &right });
         history.rejects(&Fact::Status { status: &stale });
         // More writes are in flight, and may contain another membership.
-        let ahead = Status { last: Position::new(1, 2), ..stale.clone() };
+        let ahead = Status { last: LogId::new(1, 2), ..stale.clone() };
         history.accepts(&Fact::Status { status: &ahead });
     }
 

@@ -222,7 +222,7 @@ fn is_possible(kv: &KeyValue, revision: i64) -> Result<(), &'static str> {
 #[cfg(test)]
 mod tests {
     use balsa_kv_statemachine::{KeyRange, LeaseId, PutRequest, PutResponse};
-    use balsa_raft_core::Position;
+    use balsa_raft_core::LogId;
 
     use super::*;
     use crate::checks::testing::History;
@@ -304,7 +304,7 @@ mod tests {
                 Response::Put(PutResponse { revision: Revision(6), prev_kv: Some(prev_kv) });
             (
                 Request::Write(Operation::Put(put.clone())),
-                Outcome::Written(Position::new(1, 1), Ok(response)),
+                Outcome::Written(LogId::new(1, 1), Ok(response)),
             )
         };
         check(&mut history, &wrote(kv("a", 2, 4, 2)), true);
@@ -330,7 +330,7 @@ mod tests {
             let inner = TxnResponse { revision: Revision::NONE, succeeded: true, responses };
             let responses = vec![ResponseOp::Txn(inner)];
             let done = TxnResponse { revision: Revision(5), succeeded: true, responses };
-            let outcome = Outcome::Written(Position::new(1, 1), Ok(Response::Txn(done)));
+            let outcome = Outcome::Written(LogId::new(1, 1), Ok(Response::Txn(done)));
             (Request::Write(Operation::Txn(txn.clone())), outcome)
         };
         let found = |version: KeyValue| {
@@ -363,7 +363,7 @@ mod tests {
         let put = |tag: u64, revision| {
             let operation = Operation::Put(PutRequest::new("k", tag.to_string()));
             let response = Response::Put(PutResponse { revision, prev_kv: None });
-            (Request::Write(operation), Outcome::Written(Position::new(1, 1), Ok(response)))
+            (Request::Write(operation), Outcome::Written(LogId::new(1, 1), Ok(response)))
         };
         check(&mut history, &put(1, Revision(5)), true);
         check(&mut history, &put(2, Revision(6)), true);

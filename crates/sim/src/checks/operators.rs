@@ -1,6 +1,6 @@
 //! Invariants of the responses to operator requests.
 
-use balsa_raft_core::{Change, NodeId, Position, Term};
+use balsa_raft_core::{Change, LogId, NodeId, Term};
 use balsa_raft_driver::request::Completion;
 
 use super::{Fact, KnownState};
@@ -19,7 +19,7 @@ pub(crate) fn reported_changes(known: &KnownState, fact: &Fact<'_>) -> Result<()
     checked.map_err(|why| format!("{node} responded \"{response}\": {why}"))
 }
 
-fn check_is_committed(known: &KnownState, change: &Change, at: Position) -> Result<(), String> {
+fn check_is_committed(known: &KnownState, change: &Change, at: LogId) -> Result<(), String> {
     match known.committed.at(at.index) {
         Some(entry) if entry.position() == at => {}
         Some(entry) => return Err(format!("{} was applied there", entry.position())),
@@ -83,7 +83,7 @@ mod tests {
         Change::Steps { steps, leave: LeaveMode::Auto }
     }
 
-    fn changed(change: Change, at: Position) -> AdminResponse {
+    fn changed(change: Change, at: LogId) -> AdminResponse {
         let request = AdminRequest::Change(change);
         AdminResponse { request, request_term: Term(1), result: Ok(Completion::Changed(at)) }
     }
@@ -110,12 +110,12 @@ mod tests {
         let mut history = History::new(reported_changes);
         history.accepts(&Fact::Applying { node: N1, entries: &log() });
         let others = [
-            changed(adding(5), Position::new(1, 2)),
-            changed(adding(4), Position::new(2, 2)),
-            changed(adding(4), Position::new(1, 1)),
+            changed(adding(5), LogId::new(1, 2)),
+            changed(adding(4), LogId::new(2, 2)),
+            changed(adding(4), LogId::new(1, 1)),
             AdminResponse {
                 result: Ok(Completion::Transferred(NodeId(2))),
-                ..changed(adding(4), Position::new(1, 2))
+                ..changed(adding(4), LogId::new(1, 2))
             },
         ];
         for response in &others {

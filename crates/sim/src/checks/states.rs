@@ -135,7 +135,7 @@ impl Invariant for EqualHashes {
 
 #[cfg(test)]
 mod tests {
-    use balsa_raft_core::{Membership, Position};
+    use balsa_raft_core::{LogId, Membership};
     use balsa_raft_storage::LogWrite;
 
     use super::*;
@@ -161,7 +161,7 @@ mod tests {
         let mut history = History::new(StateMachineSafety::default());
         history.accepts(&Fact::Applying { node: N1, entries: &[entry(1, 1, "a")] });
         let meta = |term, index| SnapshotMeta {
-            position: Position::new(term, index),
+            position: LogId::new(term, index),
             membership: membership(),
         };
         history.accepts(&Fact::Installed { node: N2, meta: &meta(1, 1) });

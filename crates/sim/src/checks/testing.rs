@@ -1,7 +1,7 @@
 //! Helpers for testing the invariants.
 
 use balsa_raft_core::{
-    Body, Entry, EntryKind, HardState, Index, LogSummary, Membership, Message, NodeId, Position,
+    Body, Entry, EntryKind, HardState, Index, LogId, LogSummary, Membership, Message, NodeId,
     RoleName, SnapshotMeta, Status, Term,
 };
 use balsa_raft_storage::{LogWrite, RecoveredLog};
@@ -92,8 +92,8 @@ pub(crate) fn status(node: u64, role: RoleName, term: u64, commit: u64) -> Statu
         commit: Index(commit),
         applied: Index(0),
         durable: Index(0),
-        base: Position::ZERO,
-        last: Position::new(term, commit),
+        base: LogId::ZERO,
+        last: LogId::new(term, commit),
         snapshot: Index(0),
         takes_snapshot: false,
         membership: membership(),

@@ -141,7 +141,7 @@ mod tests {
     use balsa_kv_statemachine::{
         CompactRequest, DeleteRangeRequest, KeyRange, Operation, PutRequest,
     };
-    use balsa_raft_core::Position;
+    use balsa_raft_core::LogId;
     use bytes::Bytes;
 
     use super::*;
@@ -158,7 +158,7 @@ mod tests {
             Operation::DeleteRange(delete),
         ];
         for (index, write) in writes.iter().enumerate() {
-            let at = Position::new(1, index as u64 + 1);
+            let at = LogId::new(1, index as u64 + 1);
             history.known.model.apply(write, at).expect("apply to the model");
         }
         history
@@ -220,7 +220,7 @@ mod tests {
         history.rejects(&Fact::Watched { watch: 1, request, revision: 4, events: &without });
         history.accepts(&Fact::Watched { watch: 1, request, revision: 4, events: &with });
         let compact = Operation::Compact(CompactRequest { revision: Revision(4) });
-        history.known.model.apply(&compact, Position::new(1, 5)).expect("apply to the model");
+        history.known.model.apply(&compact, LogId::new(1, 5)).expect("apply to the model");
         history.accepts(&Fact::Watched { watch: 2, request, revision: 4, events: &without });
     }
 
@@ -247,7 +247,7 @@ mod tests {
         };
         history.rejects(&ended(2, 4, false));
         let compact = Operation::Compact(CompactRequest { revision: Revision(4) });
-        history.known.model.apply(&compact, Position::new(1, 5)).expect("apply to the model");
+        history.known.model.apply(&compact, LogId::new(1, 5)).expect("apply to the model");
         history.accepts(&ended(2, 4, false));
         history.rejects(&ended(4, 4, false));
         history.rejects(&ended(2, 4, true));

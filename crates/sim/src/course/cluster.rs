@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use balsa_raft_core::{
-    Change, Config, Entry, Event, Incarnation, Index, LeaveMode, Membership, NodeId, Position,
+    Change, Config, Entry, Event, Incarnation, Index, LeaveMode, LogId, Membership, NodeId,
     Proposal, Reply, RoleName, Status, Step, Term, Ticket, Time,
 };
 
@@ -28,7 +28,7 @@ pub(crate) struct Cluster {
     packets: VecDeque<Packet>,
     recording: Recording,
     /// The writes whose clients are waiting, by node and entry.
-    waiting: BTreeSet<(NodeId, Position)>,
+    waiting: BTreeSet<(NodeId, LogId)>,
     /// The writes whose clients were told that they have succeeded.
     acknowledged: BTreeMap<Index, Entry>,
     /// The first entry that was applied at each index, and by whom.

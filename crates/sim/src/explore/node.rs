@@ -18,7 +18,7 @@ use std::rc::Rc;
 
 use balsa_raft_core::{
     Config, Delivery, Effect, Effects, Entry, EntryKind, Event, HardState, Incarnation, Index,
-    LogSummary, Membership, NodeId, PersistentState, Position, Raft, Reply, RoleName, SnapshotMeta,
+    LogId, LogSummary, Membership, NodeId, PersistentState, Raft, Reply, RoleName, SnapshotMeta,
     Status, Term, Ticket, Time, TransferId, WriteOp, WriteSeq,
 };
 
@@ -211,7 +211,7 @@ impl Node {
     }
 
     /// Whether the disk holds this entry.
-    pub fn has_durable(&self, position: Position) -> bool {
+    pub fn has_durable(&self, position: LogId) -> bool {
         self.disk.has(position)
     }
 
@@ -270,7 +270,7 @@ impl Node {
     }
 
     /// Handles the core's permission to store the state up to an entry.
-    fn on_synced(&mut self, last: Position) -> Result<(), Violation> {
+    fn on_synced(&mut self, last: LogId) -> Result<(), Violation> {
         if !self.has_durable(last) {
             let what = format!("the state may store {last}, which is not on the node's disk");
             return Err(Violation::new(Property::StateBehindLog, what));
@@ -543,7 +543,7 @@ impl Disk {
     }
 
     /// Whether the log holds this entry, or held it before a purge.
-    pub fn has(&self, position: Position) -> bool {
+    pub fn has(&self, position: LogId) -> bool {
         entry_at(&self.log, position.index).is_some_and(|entry| entry.position() == position)
     }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use std::rc::Rc;
 
 use balsa_raft_core::testing::{CommittedLog, LeaderHistory, VoteHistory, hard_state_in};
-use balsa_raft_core::{Entry, HardState, Index, NodeId, Position, Reply, RoleName, Ticket};
+use balsa_raft_core::{Entry, HardState, Index, LogId, NodeId, Reply, RoleName, Ticket};
 
 use super::model::Packet;
 use super::node::{Node, Reaction, entry_at};
@@ -221,7 +221,7 @@ pub fn position_of(id: NodeId) -> usize {
 
 /// Checks that an entry that the leader has committed is durable on a quorum of the membership in
 /// the leader's log.
-fn check_on_majority(nodes: &[Rc<Node>], leader: &Node, entry: Position) -> Result<(), Violation> {
+fn check_on_majority(nodes: &[Rc<Node>], leader: &Node, entry: LogId) -> Result<(), Violation> {
     let has = |id: NodeId| nodes.get(position_of(id)).is_some_and(|node| node.has_durable(entry));
     if leader.membership.has_quorum(has) {
         return Ok(());

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use balsa_kv_statemachine::{KvReader, KvStateMachine, Reply, StateHash};
-use balsa_raft_core::{Entry, Index, NodeId, Position, SnapshotMeta};
+use balsa_raft_core::{Entry, Index, LogId, NodeId, SnapshotMeta};
 use balsa_raft_storage::{
     LogReader, LogStore, LogWrite, RawStateMachine, RecoveredLog, SnapshotJob, SnapshotSink,
     SnapshotSource, SnapshotStore, StorageError, Validator,
@@ -32,7 +32,7 @@ pub enum Observation {
     /// Entries were passed to the state machine.
     Applying(Vec<Entry>),
     /// The state up to this entry is durable, or may become so at any time.
-    Storing(Position),
+    Storing(LogId),
     /// A snapshot replaced the state.
     Installed(SnapshotMeta),
     /// The node has completed a snapshot of its state.
@@ -166,7 +166,7 @@ pub(crate) struct ObservedMachine {
     observations: Observations,
     durable: DurableIndex,
     /// The entries that were applied ahead of the log, and must not be stored yet.
-    ahead: VecDeque<Position>,
+    ahead: VecDeque<LogId>,
 }
 
 /// The state is hashed after each batch that ends at a multiple of this number. Nodes apply

@@ -14,7 +14,7 @@ use std::fmt;
 use std::time::Duration;
 
 use balsa_kv_statemachine::LeaseId;
-use balsa_raft_core::{Index, NodeId, Position, Term};
+use balsa_raft_core::{Index, LogId, NodeId, Term};
 use bytes::Bytes;
 
 use super::property;
@@ -134,7 +134,7 @@ impl History {
     pub fn state(
         &mut self,
         member: NodeId,
-        applied: Position,
+        applied: LogId,
         revision: i64,
         durable: Index,
     ) -> Result<(), Violation> {
@@ -312,7 +312,7 @@ mod tests {
     #[test]
     fn a_member_has_stored_only_what_it_has_applied_and_synced() {
         let member = NodeId(1);
-        let at = |index| Position { term: Term(1), index: Index(index) };
+        let at = |index| LogId { term: Term(1), index: Index(index) };
         let mut history = History::default();
         history.state(NodeId(2), at(30), 7, Index(30)).unwrap();
         history.state(member, at(10), 5, Index(30)).unwrap();

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt::{self, Write};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use balsa_raft_core::{Index, NodeId, Position, RoleName, Status, Term, Time};
+use balsa_raft_core::{Index, LogId, NodeId, RoleName, Status, Term, Time};
 use balsa_raft_net::local::LocalNetwork;
 use balsa_raft_net::{Frame, codec};
 use tokio::sync::Notify;
@@ -76,9 +76,9 @@ pub struct Recorder {
     events: Events,
     /// For each term, the entry before its first one. A status has only the last entry, so the
     /// terms of the others are found through these.
-    term_starts: BTreeMap<(HistoryId, Term), Position>,
+    term_starts: BTreeMap<(HistoryId, Term), LogId>,
     /// The last entry of each machine's log at the previous event.
-    log_ends: BTreeMap<NodeId, Position>,
+    log_ends: BTreeMap<NodeId, LogId>,
 }
 
 impl Recorder {
@@ -169,7 +169,7 @@ impl Recorder {
     }
 
     /// The term of an entry in a log that ends at `last`.
-    fn term_at(&self, history: HistoryId, last: Position, index: Index) -> Term {
+    fn term_at(&self, history: HistoryId, last: LogId, index: Index) -> Term {
         let mut term = last.term;
         while let Some(before) = self.term_starts.get(&(history, term))
             && index <= before.index

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use balsa_raft_core::{
-    Entry, EntryKind, HardState, Index, Membership, NodeId, Position, SnapshotMeta, Term,
+    Entry, EntryKind, HardState, Index, LogId, Membership, NodeId, SnapshotMeta, Term,
 };
 use balsa_raft_storage::files::Files;
 use balsa_raft_storage::segments::{SECTOR, SegmentLog, SegmentsConfig};
@@ -216,7 +216,7 @@ fn write(files: &SimFiles, input: &mut Input<'_>, groups: &mut Vec<(HardState, V
         groups.push((hard_state, log.clone()));
         if input.below(6) == 5 {
             base = log.len();
-            let at = Position { term: log[base - 1].term, index: Index(base as u64) };
+            let at = LogId { term: log[base - 1].term, index: Index(base as u64) };
             let meta = SnapshotMeta { position: at, membership: bootstrap().membership };
             store.write(&[LogWrite::Purge(meta)]).expect("write to the simulated disk");
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use balsa_raft_core::{Incarnation, Membership, NodeId, Position, SnapshotMeta, TransferId};
+use balsa_raft_core::{Incarnation, LogId, Membership, NodeId, SnapshotMeta, TransferId};
 use balsa_raft_storage::files::Files;
 use balsa_raft_storage::snapshots::FileSnapshots;
 use balsa_raft_storage::testing::{Outage, SimFiles};
@@ -53,7 +53,7 @@ const ID: TransferId = TransferId { incarnation: Incarnation(9), counter: 1 };
 
 fn meta() -> SnapshotMeta {
     let membership = Membership::from_voters([NodeId(1), NodeId(2)]);
-    SnapshotMeta { position: Position::new(3, 70), membership }
+    SnapshotMeta { position: LogId::new(3, 70), membership }
 }
 
 fn open(files: &SimFiles) -> Result<FileSnapshots, StorageError> {

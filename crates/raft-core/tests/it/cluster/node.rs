@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use balsa_raft_core::{
-    Config, Effect, Effects, Entry, EntryKind, Event, HardState, Incarnation, Index, LogSummary,
-    Membership, NodeId, PersistentState, Position, Raft, RoleName, SnapshotMeta, Status,
+    Config, Effect, Effects, Entry, EntryKind, Event, HardState, Incarnation, Index, LogId,
+    LogSummary, Membership, NodeId, PersistentState, Raft, RoleName, SnapshotMeta, Status,
     StopReason, Term, Time, TransferId, Write, WriteOp, WriteSeq,
 };
 
@@ -271,7 +271,7 @@ impl LogView {
         }
     }
 
-    pub(crate) fn last(&self) -> Position {
+    pub(crate) fn last(&self) -> LogId {
         self.entries.last().map_or(self.base.position, Entry::position)
     }
 
@@ -288,7 +288,7 @@ impl LogView {
     }
 
     /// Whether this entry is in the log, or is purged and thus in a snapshot.
-    pub(crate) fn covers(&self, position: Position) -> bool {
+    pub(crate) fn covers(&self, position: LogId) -> bool {
         position.index < self.base.position.index
             || self.term_at(position.index) == Some(position.term)
     }

@@ -2,9 +2,7 @@
 
 use std::str::FromStr;
 
-use balsa_raft_core::{
-    Entry, EntryKind, HardState, Incarnation, NodeId, Position, RequestId, Term,
-};
+use balsa_raft_core::{Entry, EntryKind, HardState, Incarnation, LogId, NodeId, RequestId, Term};
 use bytes::Bytes;
 use goldenscript::{Argument, ArgumentConsumer};
 
@@ -45,7 +43,7 @@ impl Args<'_> {
     }
 
     /// The value of `key=index@term`, which is required.
-    pub(crate) fn position(&mut self, key: &str) -> Parsed<Position> {
+    pub(crate) fn position(&mut self, key: &str) -> Parsed<LogId> {
         position(&self.required::<String>(key)?)
     }
 
@@ -80,10 +78,10 @@ fn byte(text: &str) -> Parsed<u8> {
     text.parse().map_err(|_| format!("{text} is not a number below 256"))
 }
 
-pub(crate) fn position(text: &str) -> Parsed<Position> {
+pub(crate) fn position(text: &str) -> Parsed<LogId> {
     let (index, term) =
         text.split_once('@').ok_or_else(|| format!("{text} is not a position index@term"))?;
-    Ok(Position::new(number(term)?, number(index)?))
+    Ok(LogId::new(number(term)?, number(index)?))
 }
 
 /// Parses an entry: `index@term`, `index@term=text` or `index@term=kind-KIND/FORMAT`.
@@ -99,7 +97,7 @@ fn entry(argument: &Argument) -> Parsed<Entry> {
         },
         _ => return Err("an argument of an unknown kind".to_owned()),
     };
-    let Position { term, index } = position(at)?;
+    let LogId { term, index } = position(at)?;
     Ok(Entry { term, index, kind, format, payload, request: None })
 }
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use balsa_raft_core::{
     Body, Change, Config, Delivery, Effect, Effects, Entry, EntryKind, Event, Health, IgnoreReason,
-    Incarnation, Index, LeaveMode, LogSummary, Membership, Message, NodeId, PersistentState,
-    Position, Proposal, Raft, RequestId, Round, SnapshotMeta, Step, Term, Ticket, Time, TransferId,
-    Write, WriteOp, WriteSeq,
+    Incarnation, Index, LeaveMode, LogId, LogSummary, Membership, Message, NodeId, PersistentState,
+    Proposal, Raft, RequestId, Round, SnapshotMeta, Step, Term, Ticket, Time, TransferId, Write,
+    WriteOp, WriteSeq,
 };
 use bytes::Bytes;
 use proptest::collection::vec;
@@ -269,12 +269,12 @@ impl NodeHarness {
 
     /// The position of the node's last entry if `index_dice` is less than 24; otherwise one that is
     /// usually near it.
-    fn position(&self, index_dice: u64, term_dice: u64) -> Position {
+    fn position(&self, index_dice: u64, term_dice: u64) -> LogId {
         let status = self.raft.status();
         if index_dice < 24 {
             return status.last;
         }
-        Position::new(
+        LogId::new(
             NodeHarness::near(status.last.term.0, term_dice),
             NodeHarness::near(status.last.index.0, index_dice),
         )
@@ -303,7 +303,7 @@ impl NodeHarness {
             3 => Body::AppendAccepted { matched: index(b) },
             4 => {
                 // Sometimes far behind: the sender has nothing.
-                let hint = if c % 2 == 0 { Position::ZERO } else { self.position(c, d) };
+                let hint = if c % 2 == 0 { LogId::ZERO } else { self.position(c, d) };
                 Body::AppendRejected { prev: index(b), hint }
             }
             5 => {
@@ -362,7 +362,7 @@ fn request(number: u64) -> Option<RequestId> {
 }
 
 /// Entries after `prev`; sometimes invalid. `kind_dice` determines their kind.
-fn entries(prev: Position, count: u64, dice: u64, kind_dice: u64) -> Vec<Entry> {
+fn entries(prev: LogId, count: u64, dice: u64, kind_dice: u64) -> Vec<Entry> {
     let mut entries = Vec::new();
     for i in 0..count % 4 {
         let gap = u64::from(dice == 1);
@@ -491,14 +491,14 @@ fn a_leader_that_contradicts_itself_by_a_snapshot_is_rejected() {
     let mut harness = NodeHarness::new(3, false);
 
     let entries = (1..=3).map(entry).collect();
-    harness.step(from_leader(Body::Append { prev: Position::ZERO, entries, commit: Index(0) }));
+    harness.step(from_leader(Body::Append { prev: LogId::ZERO, entries, commit: Index(0) }));
     while let Some(seq) = harness.persist() {
         harness.step(Event::Persisted(seq));
     }
-    assert_eq!(harness.raft.status().last, Position::new(2, 3));
+    assert_eq!(harness.raft.status().last, LogId::new(2, 3));
 
     let id = TransferId { incarnation, counter: 1 };
-    let meta = SnapshotMeta { position: Position::new(1, 1), ..harness.applied_meta.clone() };
+    let meta = SnapshotMeta { position: LogId::new(1, 1), ..harness.applied_meta.clone() };
     let mut effects = Effects::new();
     harness.raft.step(harness.now, Event::SnapshotReceived { from, term, id, meta }, &mut effects);
     let effects: Vec<Effect> = effects.drain().collect();

@@ -1,7 +1,7 @@
 //! Compares the summary of a log with a model that keeps the log as a list.
 
 use balsa_raft_core::{
-    Entry, EntryKind, Index, LogSummary, Membership, NodeId, Position, SnapshotMeta, Term,
+    Entry, EntryKind, Index, LogId, LogSummary, Membership, NodeId, SnapshotMeta, Term,
 };
 use bytes::Bytes;
 use proptest::collection::vec;
@@ -57,7 +57,7 @@ impl Model {
         Model { base: SnapshotMeta::bootstrap(membership), entries: Vec::new(), term: 1 }
     }
 
-    fn last(&self) -> Position {
+    fn last(&self) -> LogId {
         self.entries.last().map_or(self.base.position, Entry::position)
     }
 
@@ -101,7 +101,7 @@ impl Model {
         before.expect("the base has a membership").1
     }
 
-    fn positions(&self) -> Vec<Position> {
+    fn positions(&self) -> Vec<LogId> {
         std::iter::once(self.base.position)
             .chain(self.entries.iter().map(Entry::position))
             .collect()

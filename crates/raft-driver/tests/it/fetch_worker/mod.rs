@@ -5,7 +5,7 @@ mod slow_receivers;
 use std::sync::Arc;
 
 use balsa_raft_core::{
-    Delivery, Event, Incarnation, Index, Membership, NodeId, Position, SnapshotMeta, Term, Time,
+    Delivery, Event, Incarnation, Index, LogId, Membership, NodeId, SnapshotMeta, Term, Time,
     TransferId,
 };
 use balsa_raft_driver::DriverLimits;
@@ -186,7 +186,7 @@ fn a_snapshot_arrives_complete_although_frames_are_lost() {
 #[test]
 fn a_missing_file_is_noticed_by_the_numbers_of_the_chunks() {
     let mut receiver = Fixture::new(2);
-    let meta = SnapshotMeta { position: Position::new(1, 20), ..bootstrap() };
+    let meta = SnapshotMeta { position: LogId::new(1, 20), ..bootstrap() };
     let chunk = |number, file, ends_snapshot| {
         let chunk = Chunk::new(file, 0, Bytes::from_static(b"x"), true, ends_snapshot);
         FetchItem::Chunk(SENDER, SnapshotChunk { id: id(1), number, chunk })
@@ -224,7 +224,7 @@ fn at_most_one_window_of_chunks_is_in_flight() {
 #[test]
 fn a_new_snapshot_from_the_same_sender_starts_at_its_first_chunk() {
     let mut receiver = Fixture::new(2);
-    let meta = SnapshotMeta { position: Position::new(1, 20), ..bootstrap() };
+    let meta = SnapshotMeta { position: LogId::new(1, 20), ..bootstrap() };
     let header = |number| {
         let header = SnapshotHeader { id: id(number), term: Term(3), meta: meta.clone(), bytes: 0 };
         FetchItem::Header(SENDER, header)
@@ -249,7 +249,7 @@ fn a_new_snapshot_from_the_same_sender_starts_at_its_first_chunk() {
 #[test]
 fn a_snapshot_of_a_later_term_replaces_one_that_is_being_received() {
     let mut receiver = Fixture::new(2);
-    let meta = SnapshotMeta { position: Position::new(1, 20), ..bootstrap() };
+    let meta = SnapshotMeta { position: LogId::new(1, 20), ..bootstrap() };
     let mut response = |from, term| {
         let header = SnapshotHeader { id: id(1), term: Term(term), meta: meta.clone(), bytes: 0 };
         receiver.run_with(Time(0), FetchItem::Header(NodeId(from), header));
@@ -267,7 +267,7 @@ fn a_snapshot_of_a_later_term_replaces_one_that_is_being_received() {
 #[test]
 fn after_an_invalid_chunk_the_snapshot_starts_at_its_first_chunk() {
     let mut receiver = Fixture::new(2);
-    let meta = SnapshotMeta { position: Position::new(1, 20), ..bootstrap() };
+    let meta = SnapshotMeta { position: LogId::new(1, 20), ..bootstrap() };
     let mut report = |item| {
         receiver.run_with(Time(0), item);
         match receiver.frames(RECEIVER).pop() {
@@ -289,7 +289,7 @@ fn after_an_invalid_chunk_the_snapshot_starts_at_its_first_chunk() {
 #[test]
 fn a_chunk_that_arrives_twice_is_written_once() {
     let mut receiver = Fixture::new(2);
-    let meta = SnapshotMeta { position: Position::new(1, 20), ..bootstrap() };
+    let meta = SnapshotMeta { position: LogId::new(1, 20), ..bootstrap() };
     let header = SnapshotHeader { id: id(1), term: Term(3), meta, bytes: 0 };
     receiver.run_with(Time(0), FetchItem::Header(SENDER, header));
     receiver.frames(RECEIVER);

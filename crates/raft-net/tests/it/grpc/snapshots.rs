@@ -2,7 +2,7 @@
 
 use balsa_proto::balsa::raft::v1 as wire;
 use balsa_proto::balsa::raft::v1::lane_request::Message;
-use balsa_raft_core::{Incarnation, Membership, NodeId, Position, SnapshotMeta, Term, TransferId};
+use balsa_raft_core::{Incarnation, LogId, Membership, NodeId, SnapshotMeta, Term, TransferId};
 use balsa_raft_net::{
     Frame, FrameBody, SnapshotChunk, SnapshotHeader, SnapshotProgress, TransferStatus, Transport,
     TransportEvent,
@@ -25,7 +25,7 @@ fn frame(node: &TestNode) -> FrameBody {
 
 fn header() -> FrameBody {
     let membership = Membership::from_voters([NodeId(1), NodeId(2)]);
-    let meta = SnapshotMeta { position: Position::new(3, 1000), membership };
+    let meta = SnapshotMeta { position: LogId::new(3, 1000), membership };
     FrameBody::SnapshotHeader(SnapshotHeader { id: ID, term: Term(4), meta, bytes: 0 })
 }
 

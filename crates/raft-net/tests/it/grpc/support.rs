@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use balsa_proto::balsa::raft::v1 as wire;
 use balsa_raft_core::{
-    Body, Entry, EntryKind, Incarnation, Index, Message, NodeId, Position, Round, Term,
+    Body, Entry, EntryKind, Incarnation, Index, LogId, Message, NodeId, Round, Term,
 };
 use balsa_raft_net::async_trait::async_trait;
 use balsa_raft_net::grpc::{GrpcTransport, Options};
@@ -304,7 +304,7 @@ pub(crate) fn append(index: u64, payload_bytes: usize) -> Body {
         payload: Bytes::from(vec![0x61; payload_bytes]),
         request: None,
     };
-    Body::Append { prev: Position::new(1, index - 1), entries: vec![entry], commit: Index(0) }
+    Body::Append { prev: LogId::new(1, index - 1), entries: vec![entry], commit: Index(0) }
 }
 
 /// The index of an append made by [`append`].

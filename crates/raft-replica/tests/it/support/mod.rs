@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use balsa_raft_core::{Config, Incarnation, Membership, NodeId, Position, RoleName, SnapshotMeta};
+use balsa_raft_core::{Config, Incarnation, LogId, Membership, NodeId, RoleName, SnapshotMeta};
 use balsa_raft_driver::DriverConfig;
 use balsa_raft_driver::recovery::Stores;
 use balsa_raft_driver::request::{IndeterminateReason, RequestError};
@@ -28,7 +28,7 @@ use faulty_machine::FaultyMachine;
 pub(crate) const FORMAT: u8 = 1;
 
 /// The result of a write.
-pub(crate) type Written = Result<(Position, Reply), CallError>;
+pub(crate) type Written = Result<(LogId, Reply), CallError>;
 
 /// The result of a write whose outcome is unknown because the node is stopping.
 pub(crate) const UNKNOWN: CallError =

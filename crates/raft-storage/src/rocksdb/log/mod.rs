@@ -46,7 +46,7 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
-use balsa_raft_core::{Entry, HardState, Index, LogSummary, NodeId, Position, SnapshotMeta};
+use balsa_raft_core::{Entry, HardState, Index, LogId, LogSummary, NodeId, SnapshotMeta};
 use rocksdb::{WriteBatch, WriteOptions};
 
 use self::compactor::Compactor;
@@ -488,6 +488,6 @@ fn write_synced(
 }
 
 fn range_of(log: &LogSummary) -> IndexRange {
-    let Position { index: last, .. } = log.last();
+    let LogId { index: last, .. } = log.last();
     IndexRange { first: log.first_index(), last }
 }

@@ -14,7 +14,7 @@
 //! The trailing `checksum` of each row is the CRC-32C of the key and the rest of the value. See the
 //! `encoding` module for `request` and `meta`.
 
-use balsa_raft_core::{Entry, EntryKind, HardState, Index, NodeId, Position, SnapshotMeta, Term};
+use balsa_raft_core::{Entry, EntryKind, HardState, Index, LogId, NodeId, SnapshotMeta, Term};
 use bytes::{BufMut, Bytes};
 
 use crate::encoding::{Reader, put_hard_state, put_meta, put_position, put_request};
@@ -59,7 +59,7 @@ pub(super) struct Head {
     pub(super) group: Group,
     pub(super) hard_state: HardState,
     /// The position of the last entry.
-    pub(super) end: Position,
+    pub(super) end: LogId,
     /// The position before the first entry, and the membership there.
     pub(super) base: SnapshotMeta,
 }
@@ -207,8 +207,8 @@ mod tests {
         Head {
             group: Group { number: 5, previous: 0, checksum: 9 },
             hard_state: HardState { term: Term(3), vote: Some(NodeId(2)) },
-            end: Position::new(3, 12),
-            base: SnapshotMeta { position: Position::new(1, 4), membership },
+            end: LogId::new(3, 12),
+            base: SnapshotMeta { position: LogId::new(1, 4), membership },
         }
     }
 

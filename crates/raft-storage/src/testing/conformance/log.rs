@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use balsa_raft_core::{
-    Entry, EntryKind, HardState, Incarnation, Index, LogSizes, Membership, NodeId, Position,
-    Random, RequestId, SnapshotMeta, Term,
+    Entry, EntryKind, HardState, Incarnation, Index, LogId, LogSizes, Membership, NodeId, Random,
+    RequestId, SnapshotMeta, Term,
 };
 use bytes::Bytes;
 
@@ -62,7 +62,7 @@ pub fn log_store(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>) {
 /// If a check fails, or if `seeds` is 0.
 pub fn log_store_with_seeds(seeds: u64, make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>) {
     assert!(seeds > 0, "the suite needs at least one seed");
-    let restored = SnapshotMeta { position: Position::new(3, 70), ..bootstrap() };
+    let restored = SnapshotMeta { position: LogId::new(3, 70), ..bootstrap() };
     a_new_store_is_empty(&mut *make(1), &bootstrap());
     a_new_store_is_empty(&mut *make(1), &restored);
     reads_respect_their_limits(&mut *make(2));
@@ -127,7 +127,7 @@ fn reads_respect_their_limits(fixture: &mut dyn LogFixture) {
 /// Attempts invalid writes. After each one, the log must still have its three entries.
 fn invalid_writes_are_rejected(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>) {
     let beyond = SnapshotMeta { position: command(1, 9, 0).position(), ..bootstrap() };
-    let other_term = SnapshotMeta { position: Position::new(2, 2), ..bootstrap() };
+    let other_term = SnapshotMeta { position: LogId::new(2, 2), ..bootstrap() };
     let invalid = [
         LogWrite::Append(vec![]),
         LogWrite::Append(vec![command(1, 5, 0)]),
@@ -181,7 +181,7 @@ fn only_noted_entries_are_committed(make: &mut dyn FnMut(u64) -> Box<dyn LogFixt
 
 /// Makes the writes that a short random run may miss, each on a log with five entries and a vote.
 fn rare_writes_match_the_model(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>) {
-    let meta = |term, index| SnapshotMeta { position: Position::new(term, index), ..bootstrap() };
+    let meta = |term, index| SnapshotMeta { position: LogId::new(term, index), ..bootstrap() };
     let no_vote = LogWrite::HardState(HardState { term: Term(2), vote: None });
     let entries = LogWrite::Append((1..=5).map(|index| command(1, index, 10)).collect());
     let rare = [
@@ -511,7 +511,7 @@ impl Model {
         }
     }
 
-    fn last(&self) -> Position {
+    fn last(&self) -> LogId {
         self.entries.last_key_value().map_or(self.base.position, |(_, entry)| entry.position())
     }
 
@@ -581,7 +581,7 @@ impl Model {
             5 if random.one_in(4) => {
                 let term = self.hard_state.term.max(last.term);
                 let index = Index(last.index.0 + 1 + random.below(5));
-                let position = Position { term, index };
+                let position = LogId { term, index };
                 LogWrite::Reset(SnapshotMeta { position, membership: random_membership(random) })
             }
             6..8 => {
@@ -597,7 +597,7 @@ impl Model {
         (from..=from + random.below(6))
             .map(|index| {
                 term = Term(term.0 + u64::from(random.one_in(12)));
-                random_entry(Position { term, index: Index(index) }, random)
+                random_entry(LogId { term, index: Index(index) }, random)
             })
             .collect()
     }
@@ -687,8 +687,8 @@ fn random_group(model: &mut Model, random: &mut Random) -> Vec<LogWrite> {
         .collect()
 }
 
-fn random_entry(position: Position, random: &mut Random) -> Entry {
-    let Position { term, index } = position;
+fn random_entry(position: LogId, random: &mut Random) -> Entry {
+    let LogId { term, index } = position;
     if random.one_in(15) {
         let membership = random_membership(random);
         let kind = EntryKind::MEMBERSHIP;

@@ -3,9 +3,7 @@
 use std::fs;
 use std::sync::Arc;
 
-use balsa_raft_core::{
-    Incarnation, Membership, NodeId, Position, Random, SnapshotMeta, TransferId,
-};
+use balsa_raft_core::{Incarnation, LogId, Membership, NodeId, Random, SnapshotMeta, TransferId};
 use bytes::Bytes;
 
 use crate::error::StorageError;
@@ -291,7 +289,7 @@ fn run(fixture: &mut dyn SnapshotFixture, done: &mut u64) -> Result<(), StorageE
 
 fn meta(index: u64) -> SnapshotMeta {
     let membership = Membership::from_voters((1..=1 + index % 5).map(NodeId));
-    SnapshotMeta { position: Position::new(1 + index / 4, index), membership }
+    SnapshotMeta { position: LogId::new(1 + index / 4, index), membership }
 }
 
 fn transfer(counter: u64) -> TransferId {

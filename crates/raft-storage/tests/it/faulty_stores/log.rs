@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use balsa_raft_core::{Entry, HardState, Index, LogSummary, Position, SnapshotMeta};
+use balsa_raft_core::{Entry, HardState, Index, LogId, LogSummary, SnapshotMeta};
 use balsa_raft_storage::memory::{MemoryLog, MemoryLogDisk};
 use balsa_raft_storage::testing::conformance::{LogFixture, log_store_with_seeds};
 use balsa_raft_storage::{LogReader, LogStore, LogWrite, RecoveredLog, StorageError};
@@ -97,7 +97,7 @@ impl LogFixture for Fixture {
     fn open(&mut self, bootstrap: &SnapshotMeta) -> Result<Box<dyn LogStore>, StorageError> {
         let mut base = bootstrap.clone();
         if self.fault == Some(Fault::StartsAtZero) {
-            base.position = Position::ZERO;
+            base.position = LogId::ZERO;
         }
         let log = MemoryLog::open(&self.disk, base);
 
@@ -220,7 +220,7 @@ impl FaultyLog {
     }
 
     /// `write`, followed by the entries after `position` that it should have removed.
-    fn with_old_entries_after(&self, position: Position, write: LogWrite) -> Vec<LogWrite> {
+    fn with_old_entries_after(&self, position: LogId, write: LogWrite) -> Vec<LogWrite> {
         let old = entries_after(&*self.log.reader(), position.index);
         let kept = old.into_iter().map(|entry| Entry { term: position.term, ..entry });
         [write].into_iter().chain(kept.map(|entry| LogWrite::Append(vec![entry]))).collect()

@@ -16,7 +16,7 @@ use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Read};
 use std::path::Path;
 
-use balsa_raft_core::Position;
+use balsa_raft_core::LogId;
 use balsa_raft_net::Application;
 use balsa_raft_storage::{SnapshotSink, SnapshotSource, StorageError};
 use twox_hash::XxHash3_128;
@@ -40,7 +40,7 @@ pub(crate) struct Encoder {
     /// `None` once it is read to its end.
     source: Option<Source>,
     /// The last entry that the backup includes.
-    pub position: Position,
+    pub position: LogId,
     /// The bytes that are not returned yet.
     buffer: Vec<u8>,
     hasher: XxHash3_128,
@@ -70,12 +70,12 @@ impl Source {
 pub(crate) struct Summary {
     pub application: Application,
     /// The last entry that it includes.
-    pub position: Position,
+    pub position: LogId,
     pub checksum: u128,
 }
 
 impl Encoder {
-    pub(crate) fn new(application: Application, position: Position, source: Source) -> Encoder {
+    pub(crate) fn new(application: Application, position: LogId, source: Source) -> Encoder {
         let mut buffer = MAGIC.to_vec();
         buffer.push(FORMAT);
         put_block(&mut buffer, application.to_string().as_bytes());
@@ -125,7 +125,7 @@ pub(crate) fn read(path: &Path, sink: &mut dyn SnapshotSink) -> Result<Summary, 
 
     decoder.copy_files(sink)?;
     let checksum = decoder.finish()?;
-    Ok(Summary { application, position: Position::new(term, index), checksum })
+    Ok(Summary { application, position: LogId::new(term, index), checksum })
 }
 
 /// The error for a backup that cannot be restored.

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::machine::{Applier, SnapshotPurpose, StateMachine};
-use balsa_raft_core::{Index, Position};
+use balsa_raft_core::{Index, LogId};
 use balsa_raft_storage::files::PartialFile;
 use balsa_raft_storage::{RawStateMachine, StorageError};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
@@ -109,13 +109,13 @@ impl Inner {
         Ok(Encoder::new(self.running.handle.lineage.application, position, source))
     }
 
-    async fn open_snapshot(&self) -> Result<(Position, Source), BackupError> {
+    async fn open_snapshot(&self) -> Result<(LogId, Source), BackupError> {
         let snapshots = self.snapshots.upgrade().ok_or(ReplicationError::Stopped)?;
         let snapshot = self.run_blocking(move || snapshots.open_newest()).await??;
         Ok((snapshot.meta().position, Source::Stored(snapshot)))
     }
 
-    async fn stream_snapshot(&self) -> Result<(Position, Source), BackupError> {
+    async fn stream_snapshot(&self) -> Result<(LogId, Source), BackupError> {
         let state = Arc::clone(&self.state);
         let capture = |applier: &Applier| {
             (applier.applied().position, applier.snapshot(SnapshotPurpose::Backup))

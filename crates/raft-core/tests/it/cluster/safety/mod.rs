@@ -13,8 +13,8 @@ use balsa_raft_core::testing::{
     CommittedLog, EntryHistory, LeaderHistory, VoteHistory, hard_state_in,
 };
 use balsa_raft_core::{
-    Body, Entry, EntryKind, HardState, Index, Membership, Message, NodeId, Position, Reply,
-    RoleName, SnapshotMeta, Term, Ticket,
+    Body, Entry, EntryKind, HardState, Index, LogId, Membership, Message, NodeId, Reply, RoleName,
+    SnapshotMeta, Term, Ticket,
 };
 
 use super::Outcome;
@@ -215,7 +215,7 @@ impl Checker {
     fn snapshots_are_committed(&mut self, view: &View) -> Outcome {
         for meta in [&view.memory.base, &view.disk.base, view.snapshot] {
             let is_blank = meta.membership.members.is_empty();
-            let Position { index, .. } = meta.position;
+            let LogId { index, .. } = meta.position;
             if index == Index::ZERO {
                 if !is_blank {
                     self.initial_members.get_or_insert_with(|| meta.membership.clone());
@@ -284,7 +284,7 @@ impl Checker {
                 disk.hard_state.term
             ));
         }
-        let own = disk.term_at(matched).map(|term| Position { term, index: matched });
+        let own = disk.term_at(matched).map(|term| LogId { term, index: matched });
         match (self.leader_logs.get(&term), own) {
             (Some(leader), Some(own)) if !leader.covers(own) => {
                 Err(format!("acknowledgement: {id} says {own}, which its leader does not have"))

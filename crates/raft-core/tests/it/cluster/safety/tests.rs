@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use balsa_raft_core::{
-    Body, Entry, EntryKind, HardState, Incarnation, Index, Membership, Message, NodeId, Position,
+    Body, Entry, EntryKind, HardState, Incarnation, Index, LogId, Membership, Message, NodeId,
     Reply, RequestId, RoleName, SnapshotMeta, Term, Ticket,
 };
 use bytes::Bytes;
@@ -286,8 +286,7 @@ fn a_new_leader_that_does_not_know_what_is_committed() {
 fn a_snapshot_with_another_membership() {
     let log = [entry(1, 1, "a")];
     let mut wrong = node(2, 1, &log);
-    wrong.snapshot =
-        SnapshotMeta { position: Position::new(1, 1), membership: Membership::default() };
+    wrong.snapshot = SnapshotMeta { position: LogId::new(1, 1), membership: Membership::default() };
     breaks("snapshot's membership", &[&[node(1, 1, &log).leads().commits(1), wrong]]);
 }
 
@@ -295,7 +294,7 @@ fn a_snapshot_with_another_membership() {
 fn a_log_that_began_with_an_empty_membership_is_valid() {
     let log = [entry(1, 1, "a")];
     let mut joined = node(2, 1, &log);
-    let base = SnapshotMeta { position: Position::new(1, 1), membership: Membership::default() };
+    let base = SnapshotMeta { position: LogId::new(1, 1), membership: Membership::default() };
     (joined.disk, joined.memory) = (LogView::new(base.clone()), LogView::new(base));
     (joined.disk.hard_state.term, joined.core) = (Term(1), None);
     let mut checker = Checker::default();
@@ -347,7 +346,7 @@ fn a_vote_that_is_not_on_the_disk() {
 
 #[test]
 fn a_candidate_without_its_own_vote_on_the_disk() {
-    let body = Body::Vote { last: Position::ZERO, transfer: false };
+    let body = Body::Vote { last: LogId::ZERO, transfer: false };
     rejects("hard state", &node(2, 1, &[]), None, 1, body);
 }
 
@@ -370,7 +369,7 @@ fn votes_granted_to_two_candidates() {
 #[test]
 fn an_append_of_entries_that_the_sender_lacks() {
     let body =
-        Body::Append { prev: Position::ZERO, entries: vec![entry(1, 1, "a")], commit: Index(0) };
+        Body::Append { prev: LogId::ZERO, entries: vec![entry(1, 1, "a")], commit: Index(0) };
     rejects("append", &node(2, 1, &[]), None, 1, body);
 }
 
