@@ -232,7 +232,7 @@ impl RaftWorker {
                 FrameBody::SnapshotProgress(progress) => {
                     out.fetch.push(FetchItem::Progress(from, progress));
                 }
-                // The caller handles health reports itself; see `crate::handover`.
+                // The caller handles health reports itself; see `crate::leader_transfer`.
                 FrameBody::Health(_) => {}
             },
             TransportEvent::PeerConnected { peer, storage_id, .. } => {

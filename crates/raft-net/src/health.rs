@@ -20,8 +20,8 @@ pub struct Health {
     /// A high percentile of the time that it needs to hear from a majority, including its own
     /// delays; `None` until it has measured that.
     pub quorum_delay: Option<Duration>,
-    /// The automatic handovers that it knows of.
-    pub handovers: RecentHandovers,
+    /// The automatic transfers that it knows of.
+    pub transfers: RecentTransfers,
     /// When the report was due, on the sender's clock.
     pub sent_at: Duration,
     /// `sent_at` of the receiver's last report, plus the time since that has arrived. The receiver's
@@ -38,9 +38,9 @@ pub struct Shortage {
     pub spare_bytes: u64,
 }
 
-/// The automatic handovers of the leadership since the last quiet period.
+/// The automatic transfers of the leadership since the last quiet period.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RecentHandovers {
+pub struct RecentTransfers {
     /// How many there were.
     pub count: u32,
     /// How long ago the last one was, in seconds.
@@ -60,8 +60,8 @@ impl Health {
             shortage,
             sync_delay_us: self.sync_delay.map(micros),
             quorum_delay_us: self.quorum_delay.map(micros),
-            handovers: self.handovers.count,
-            handover_age_seconds: self.handovers.age_seconds,
+            transfers: self.transfers.count,
+            transfer_age_seconds: self.transfers.age_seconds,
             sent_at_us: micros(self.sent_at),
             echo_us: self.echo.map(micros),
         }
@@ -78,9 +78,9 @@ impl Health {
             }),
             sync_delay: health.sync_delay_us.map(Duration::from_micros),
             quorum_delay: health.quorum_delay_us.map(Duration::from_micros),
-            handovers: RecentHandovers {
-                count: health.handovers,
-                age_seconds: health.handover_age_seconds,
+            transfers: RecentTransfers {
+                count: health.transfers,
+                age_seconds: health.transfer_age_seconds,
             },
             sent_at: Duration::from_micros(health.sent_at_us),
             echo: health.echo_us.map(Duration::from_micros),

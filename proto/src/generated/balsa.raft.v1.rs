@@ -546,11 +546,11 @@ pub struct Health {
     /// A high percentile of the time that it needs to hear from a majority.
     #[prost(uint64, optional, tag = "5")]
     pub quorum_delay_us: ::core::option::Option<u64>,
-    /// The automatic handovers of the leadership since the last quiet period, and the age of the last.
+    /// The automatic transfers of the leadership since the last quiet period, and the age of the last.
     #[prost(uint32, tag = "6")]
-    pub handovers: u32,
+    pub transfers: u32,
     #[prost(uint32, tag = "7")]
-    pub handover_age_seconds: u32,
+    pub transfer_age_seconds: u32,
     /// When the report was due, on the sender's clock.
     #[prost(uint64, tag = "8")]
     pub sent_at_us: u64,

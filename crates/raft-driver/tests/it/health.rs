@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use balsa_raft_core::{Index, NodeId, Status};
 use balsa_raft_driver::diagnosis::{Cause, Measurements, diagnose};
-use balsa_raft_driver::handover::{Handover, Member, Reason};
+use balsa_raft_driver::leader_transfer::{LeaderTransferPolicy, Member, Reason};
 use balsa_raft_driver::shortage::find_shortage;
 use balsa_raft_net::{Health, Shortage};
 
@@ -78,18 +78,22 @@ fn by_priority() -> Members {
 }
 
 /// After how many checks the leadership goes to which member, and why.
-fn next(handover: &mut Handover, status: &Status, members: &Members) -> Option<(u32, u64, Reason)> {
-    (1..2000)
-        .find_map(|checks| handover.check(status, members).map(|(to, why)| (checks, to.0, why)))
+fn next(
+    policy: &mut LeaderTransferPolicy,
+    status: &Status,
+    members: &Members,
+) -> Option<(u32, u64, Reason)> {
+    (1..2000).find_map(|checks| policy.check(status, members).map(|(to, why)| (checks, to.0, why)))
 }
 
 fn first(change: impl FnOnce(&mut [Member; 3])) -> Option<(u32, u64, Reason)> {
-    next(&mut Handover::new(true), &leader(&[0, 0]), &members(change))
+    next(&mut LeaderTransferPolicy::new(true), &leader(&[0, 0]), &members(change))
 }
 
 #[test]
 fn the_leadership_goes_to_the_highest_priority_that_is_fit() {
-    let target = |status: &Status| next(&mut Handover::new(true), status, &by_priority());
+    let target =
+        |status: &Status| next(&mut LeaderTransferPolicy::new(true), status, &by_priority());
     assert_eq!(target(&leader(&[0, 0])), Some((5, 3, Reason::Priority)));
     assert_eq!(target(&leader(&[0, 1])), Some((5, 2, Reason::Priority)));
     let mut status = leader(&[0, 0]);
@@ -152,7 +156,7 @@ fn a_slow_leader_hands_over_to_the_fastest_member_of_its_priority() {
     assert_eq!(with_delays([25, 1, 1], 0), None, "the difference is small");
 
     let slow = members(|[own, ..]| own.health.quorum_delay = millis(100));
-    assert_eq!(next(&mut Handover::new(false), &leader(&[0, 0]), &slow), None);
+    assert_eq!(next(&mut LeaderTransferPolicy::new(false), &leader(&[0, 0]), &slow), None);
 }
 
 #[test]
@@ -161,10 +165,10 @@ fn repeated_handovers_back_off_on_all_members_until_a_quiet_period() {
     let mut waits = Vec::new();
     for _ in 0..8 {
         // Each leader is a new process, which knows only what the previous one reports.
-        let mut handover = Handover::new(true);
+        let mut policy = LeaderTransferPolicy::new(true);
         let checks = (1..).find(|_| {
-            let decision = handover.check(&leader(&[0, 0]), &members);
-            members.get_mut(&NodeId(2)).unwrap().health.handovers = handover.recent();
+            let decision = policy.check(&leader(&[0, 0]), &members);
+            members.get_mut(&NodeId(2)).unwrap().health.transfers = policy.recent();
             decision.is_some()
         });
         waits.extend(checks);
@@ -172,11 +176,11 @@ fn repeated_handovers_back_off_on_all_members_until_a_quiet_period() {
     assert_eq!(waits, [5, 10, 20, 40, 80, 160, 320, 320]);
 
     // Two members that exchange reports do not keep each other from forgetting.
-    let mut pair = [Handover::new(true), Handover::new(true)];
+    let mut pair = [LeaderTransferPolicy::new(true), LeaderTransferPolicy::new(true)];
     for _ in 0..700 {
-        for (id, handover) in (1..).map(NodeId).zip(&mut pair) {
-            assert_eq!(handover.check(&leader(&[1, 1]), &members), None);
-            members.get_mut(&id).unwrap().health.handovers = handover.recent();
+        for (id, policy) in (1..).map(NodeId).zip(&mut pair) {
+            assert_eq!(policy.check(&leader(&[1, 1]), &members), None);
+            members.get_mut(&id).unwrap().health.transfers = policy.recent();
         }
     }
     assert_eq!(next(&mut pair[0], &leader(&[0, 0]), &members), Some((5, 3, Reason::Priority)));

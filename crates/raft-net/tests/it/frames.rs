@@ -8,7 +8,7 @@ use balsa_raft_core::{
 };
 use balsa_raft_net::codec::MAX_NUMBER;
 use balsa_raft_net::{
-    ForwardRejection, Frame, FrameBody, RecentHandovers, Shortage, SnapshotChunk, SnapshotHeader,
+    ForwardRejection, Frame, FrameBody, RecentTransfers, Shortage, SnapshotChunk, SnapshotHeader,
     SnapshotProgress, TransferStatus,
 };
 use balsa_raft_storage::Chunk;
@@ -48,16 +48,16 @@ fn health_report() -> impl Strategy<Value = balsa_raft_net::Health> {
     let voters = proptest::collection::vec(any::<u64>().prop_map(NodeId), 1..4);
     let shortage =
         (voters, any::<u64>()).prop_map(|(voters, spare_bytes)| Shortage { voters, spare_bytes });
-    let handovers =
-        any::<(u32, u32)>().prop_map(|(count, age_seconds)| RecentHandovers { count, age_seconds });
+    let transfers =
+        any::<(u32, u32)>().prop_map(|(count, age_seconds)| RecentTransfers { count, age_seconds });
 
     let space = (any::<bool>(), any::<Option<u64>>(), proptest::option::of(shortage));
-    (space, delay(), delay(), handovers, time(), delay()).prop_map(
+    (space, delay(), delay(), transfers, time(), delay()).prop_map(
         |(
             (is_short, spare_bytes, shortage),
             sync_delay,
             quorum_delay,
-            handovers,
+            transfers,
             sent_at,
             echo,
         )| {
@@ -67,7 +67,7 @@ fn health_report() -> impl Strategy<Value = balsa_raft_net::Health> {
                 shortage,
                 sync_delay,
                 quorum_delay,
-                handovers,
+                transfers,
                 sent_at,
                 echo,
             }

@@ -4,7 +4,7 @@
 //!   own disk, own delays ──▶ Health ──▶ every other member     its next report echoes the time
 //!
 //!   the reports of all ──▶ the leader ──┬─▶ find_shortage      goes out with its own report
-//!                                       └─▶ Handover::check    transfers the leadership
+//!                                       └─▶ LeaderTransferPolicy::check    transfers the leadership
 //!                      ──▶ each member ───▶ diagnose           for its metrics and its status
 //! ```
 //!
@@ -21,10 +21,10 @@ use std::time::Duration;
 use balsa_panics::lock;
 use balsa_raft_core::{NodeId, Random, Status};
 use balsa_raft_driver::diagnosis::{Diagnosis, Measurements, diagnose};
-use balsa_raft_driver::handover::{CHECK_INTERVAL, Handover, Member};
+use balsa_raft_driver::leader_transfer::{CHECK_INTERVAL, LeaderTransferPolicy, Member};
 use balsa_raft_driver::shortage::find_shortage;
 use balsa_raft_net::{
-    EventSink, Frame, FrameBody, Health, RecentHandovers, Shortage, TransportEvent,
+    EventSink, Frame, FrameBody, Health, RecentTransfers, Shortage, TransportEvent,
 };
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
@@ -61,7 +61,7 @@ struct Known {
     sync_times: Samples,
     /// How late this node's reports were.
     scheduling_delays: Samples,
-    handovers: RecentHandovers,
+    transfers: RecentTransfers,
 }
 
 /// What another member has reported.
@@ -196,14 +196,17 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     }
 
     /// Transfers the leadership whenever another member should have it, until the node has ended.
-    pub(crate) async fn hand_over_when_due(self: Arc<Self>, mut handover: Handover) {
+    pub(crate) async fn transfer_leadership_when_due(
+        self: Arc<Self>,
+        mut policy: LeaderTransferPolicy,
+    ) {
         while !self.has_ended() {
             self.sleep(CHECK_INTERVAL).await;
             let decision = {
                 let mut known = lock(&self.health.known);
                 let status = self.status();
-                let decision = handover.check(&status, &self.connected_members(&status, &known));
-                known.handovers = handover.recent();
+                let decision = policy.check(&status, &self.connected_members(&status, &known));
+                known.transfers = policy.recent();
                 decision
             };
             let Some((to, why)) = decision else { continue };
@@ -263,7 +266,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             shortage: self.shortage().filter(|_| leads),
             sync_delay: known.sync_delays.percentile(50),
             quorum_delay: self.quorum_delay(status, known),
-            handovers: known.handovers,
+            transfers: known.transfers,
             ..Health::default()
         }
     }

@@ -27,7 +27,7 @@ use super::{clients, faults, property};
 
 /// A stable period must begin within this time.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// How long a leader must stay. That exceeds the five seconds before a first handover.
+/// How long a leader must stay. That exceeds the five seconds before a first transfer.
 const STABLE_FOR: Duration = Duration::from_secs(7);
 /// The nodes' election timeout.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);

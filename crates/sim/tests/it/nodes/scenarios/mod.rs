@@ -648,7 +648,7 @@ fn a_slow_link_that_moves_causes_one_handover_for_each_move() {
         sleep(LIMIT).await;
         assert_eq!(term().await, first_term);
 
-        // The second handover waits twice as long, although another member decides it.
+        // The second transfer waits twice as long, although another member decides it.
         for (moves, patience) in [(1, 5), (2, 10), (3, 20)] {
             let slow = scene.leader();
             let slow_url = url(slow);

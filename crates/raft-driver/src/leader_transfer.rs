@@ -5,7 +5,7 @@
 //! one of the [reasons](Reason) has held for a while.
 //!
 //! Each new leader restarts the leases, so a leadership that circulates would keep the locks of dead
-//! clients forever. Therefore each handover doubles that while, on all members.
+//! clients forever. Therefore each transfer doubles that while, on all members.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,18 +13,18 @@ use std::fmt;
 use std::time::Duration;
 
 use balsa_raft_core::{Index, NodeId, PeerState, RoleName, Status};
-use balsa_raft_net::{Health, RecentHandovers};
+use balsa_raft_net::{Health, RecentTransfers};
 
 use crate::diagnosis::{is_much_longer, median};
 
-/// The time between two calls of [`Handover::check`].
+/// The time between two calls of [`LeaderTransferPolicy::check`].
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// For how many checks in a row a member must be better before the first handover.
+/// For how many checks in a row a member must be better before the first transfer.
 const FIRST_CHECKS: u32 = 5;
 /// How many times that number doubles at most.
 const MAX_DOUBLINGS: u32 = 6;
-/// Earlier handovers are forgotten after this many checks without one.
+/// Earlier transfers are forgotten after this many checks without one.
 const QUIET_CHECKS: u32 = 2 * (FIRST_CHECKS << MAX_DOUBLINGS);
 
 /// A member that is connected, or this node.
@@ -47,27 +47,32 @@ pub enum Reason {
     Speed,
 }
 
-/// Decides when to hand over. Call [`Handover::check`] at each interval, whatever the node's role.
+/// Decides when to hand over. Call [`LeaderTransferPolicy::check`] at each interval, whatever the node's role.
 #[derive(Debug)]
-pub struct Handover {
+pub struct LeaderTransferPolicy {
     /// Whether [`Reason::Speed`] counts.
     follows_speed: bool,
     /// For how many checks in a row each member has been better than this leader.
     streaks: BTreeMap<NodeId, u32>,
     /// The commit index at the last check.
     commit: Index,
-    recent: RecentHandovers,
+    recent: RecentTransfers,
 }
 
-impl Handover {
-    /// A node that knows of no handover yet.
-    pub fn new(follows_speed: bool) -> Handover {
-        let recent = RecentHandovers::default();
-        Handover { follows_speed, streaks: BTreeMap::new(), commit: Index::ZERO, recent }
+impl LeaderTransferPolicy {
+    /// A node that knows of no transfer yet.
+    pub fn new(follows_speed: bool) -> LeaderTransferPolicy {
+        let recent = RecentTransfers::default();
+        LeaderTransferPolicy {
+            follows_speed,
+            streaks: BTreeMap::new(),
+            commit: Index::ZERO,
+            recent,
+        }
     }
 
-    /// The handovers that this node knows of, for its own report.
-    pub fn recent(&self) -> RecentHandovers {
+    /// The transfers that this node knows of, for its own report.
+    pub fn recent(&self) -> RecentTransfers {
         self.recent
     }
 
@@ -106,7 +111,7 @@ impl Handover {
         })?;
         self.streaks.clear();
         self.recent =
-            RecentHandovers { count: self.recent.count.saturating_add(1), age_seconds: 0 };
+            RecentTransfers { count: self.recent.count.saturating_add(1), age_seconds: 0 };
         Some((id, reason))
     }
 
@@ -123,12 +128,12 @@ impl Handover {
         (self.follows_speed && is_slow).then_some(Reason::Speed)
     }
 
-    /// Learns of the handovers of earlier leaders, and forgets those before a quiet period.
+    /// Learns of the transfers of earlier leaders, and forgets those before a quiet period.
     fn update_recent(&mut self, members: &BTreeMap<NodeId, Member>) {
-        let reported = members.values().map(|member| member.health.handovers);
+        let reported = members.values().map(|member| member.health.transfers);
         // Of equal counts, this node's own comes last and wins. Otherwise two members could keep
         // adopting each other's earlier age.
-        let known = reported.chain([self.recent]).map(|recent| RecentHandovers {
+        let known = reported.chain([self.recent]).map(|recent| RecentTransfers {
             age_seconds: recent.age_seconds.saturating_add(1),
             ..recent
         });
