@@ -11,7 +11,7 @@ use balsa_raft_replica::{NodeError, OpenedNode, Replica, StartError, StartReport
 use balsa_raft_storage::StateStore;
 
 use crate::background::corruption::CorruptionChecks;
-use crate::background::space::{defragment_when_short, keep_limits};
+use crate::background::space::{defragment_when_low_on_disk, keep_limits};
 use crate::background::{compact_automatically, publish};
 use crate::bump::PendingBump;
 use crate::client::{
@@ -144,7 +144,7 @@ impl KvService {
             runtime.spawn(compact_automatically(backend.clone(), reader, setting));
         }
         runtime.spawn(keep_limits(backend.clone()));
-        runtime.spawn(defragment_when_short(backend.clone()));
+        runtime.spawn(defragment_when_low_on_disk(backend.clone()));
         if !runtime.environment().is_simulated() {
             runtime.spawn(backend.clone().sample_metrics_regularly());
         }

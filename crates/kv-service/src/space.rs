@@ -20,7 +20,7 @@ use balsa_kv_statemachine::{
     Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, KvError, KvReader, KvView, Operation,
     codec,
 };
-use balsa_raft_replica::Shortage;
+use balsa_raft_replica::DiskPressure;
 use balsa_raft_storage::{SpaceNeeds, StateStore};
 use tokio::sync::{Mutex, OwnedRwLockReadGuard, RwLock};
 
@@ -64,7 +64,7 @@ pub(crate) struct WriteLimits {
     is_memory_quota: bool,
     /// The bytes that certainly fit into the quota. Each put subtracts its uncompressed size.
     puttable: AtomicU64,
-    /// During a shortage, the bytes that deletes may write until the next check of the disk.
+    /// During disk pressure, the bytes that deletes may write until the next check of the disk.
     deletable: AtomicU64,
     /// Whether the last expiry of a lease did not fit.
     delays_expiry: AtomicBool,
@@ -95,7 +95,12 @@ impl WriteLimits {
     }
 
     /// Takes in a check of the disk, and what other members have written.
-    pub(crate) fn update(&self, shortage: Option<&Shortage>, state_bytes: u64, needs: SpaceNeeds) {
+    pub(crate) fn update(
+        &self,
+        disk_pressure: Option<&DiskPressure>,
+        state_bytes: u64,
+        needs: SpaceNeeds,
+    ) {
         if let Some(quota) = self.quota {
             let left = quota.saturating_sub(state_bytes + needs.flush_bytes);
             self.puttable.fetch_min(left, Ordering::Relaxed);
@@ -103,13 +108,13 @@ impl WriteLimits {
 
         // Deletes must leave room for the compaction that frees their data. It rewrites one
         // keyspace at a time, so it does not need the store's whole headroom.
-        let deletable = shortage.map_or(u64::MAX, |shortage| {
-            shortage.spare_bytes.saturating_sub(needs.headroom_bytes / 2)
+        let deletable = disk_pressure.map_or(u64::MAX, |disk_pressure| {
+            disk_pressure.spare_bytes.saturating_sub(needs.headroom_bytes / 2)
         });
         self.deletable.store(deletable, Ordering::Relaxed);
     }
 
-    /// Admits the deletes of an operation during a shortage. This reads the keys of its ranges.
+    /// Admits the deletes of an operation during disk pressure. This reads the keys of its ranges.
     ///
     /// # Errors
     ///
@@ -153,9 +158,10 @@ impl Inner {
         Some(SpaceLimit { total_bytes, remaining_bytes: total_bytes.saturating_sub(used_bytes) })
     }
 
-    /// The alarms in a view of the state, and those that stand for a shortage.
+    /// The alarms in a view of the state, and those that stand for disk pressure.
     pub(crate) fn alarms(&self, view: &KvView) -> Vec<Alarm> {
-        let short = self.replica.shortage().into_iter().flat_map(|shortage| shortage.voters);
+        let short =
+            self.replica.disk_pressure().into_iter().flat_map(|disk_pressure| disk_pressure.voters);
         let short = short.map(|member| Alarm { kind: AlarmKind::NO_SPACE, member });
         let raised = view.alarms().iter().map(|(alarm, _)| alarm);
         Vec::from_iter(raised.chain(short).collect::<BTreeSet<_>>())
@@ -164,7 +170,7 @@ impl Inner {
     /// Drops the expiries of leases that would overflow the disks. The keeper proposes them again.
     pub(crate) fn keep_expiries_that_fit(&self, operations: &mut Vec<Operation>) {
         let count = operations.len();
-        if self.replica.shortage().is_some() {
+        if self.replica.disk_pressure().is_some() {
             let view = self.reader.view();
             operations.retain(|operation| self.space.admit_deletion(&view, operation).is_ok());
         }

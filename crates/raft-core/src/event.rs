@@ -103,7 +103,7 @@ pub enum Event {
     ReclaimSpace {
         /// Whether there is too little space for clients' writes. The core then also purges the
         /// entries that it keeps for members that are catching up.
-        is_space_short: bool,
+        is_low_on_disk: bool,
     },
     /// A snapshot was received completely, verified and synced. The caller keeps it until it is
     /// installed ([`WriteOp::Install`](crate::WriteOp::Install)) or discarded
@@ -207,8 +207,8 @@ impl fmt::Display for Event {
             }
             Event::SnapshotTaken(meta) => write!(f, "SnapshotTaken {meta}"),
             Event::SnapshotFailed => f.write_str("SnapshotFailed"),
-            Event::ReclaimSpace { is_space_short: false } => f.write_str("ReclaimSpace"),
-            Event::ReclaimSpace { is_space_short: true } => {
+            Event::ReclaimSpace { is_low_on_disk: false } => f.write_str("ReclaimSpace"),
+            Event::ReclaimSpace { is_low_on_disk: true } => {
                 f.write_str("ReclaimSpace, space is short")
             }
             Event::SnapshotReceived { from, term, id, meta } => {

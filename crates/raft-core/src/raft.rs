@@ -131,7 +131,7 @@ impl Raft {
             Event::Fetched { id, epoch, entries } => self.on_fetched(id, epoch, entries, effects),
             Event::SnapshotTaken(meta) => self.on_snapshot_taken(&meta, effects),
             Event::SnapshotFailed => self.on_snapshot_failed(),
-            Event::ReclaimSpace { is_space_short } => self.on_reclaim_space(is_space_short),
+            Event::ReclaimSpace { is_low_on_disk } => self.on_reclaim_space(is_low_on_disk),
             Event::SnapshotReceived { from, term, id, meta } => {
                 self.on_snapshot_received(from, term, id, meta, effects);
             }

@@ -141,8 +141,8 @@ impl Raft {
     /// Requests a snapshot to free disk space. The newest snapshot may pin files that the state no
     /// longer uses, and the next one may not be due for a long time. A snapshot in progress may pin
     /// those files too, so another one follows it.
-    pub(crate) fn on_reclaim_space(&mut self, is_space_short: bool) {
-        self.snapshots.space_wanted = self.snapshots.space_wanted.max(Some(is_space_short));
+    pub(crate) fn on_reclaim_space(&mut self, is_low_on_disk: bool) {
+        self.snapshots.space_wanted = self.snapshots.space_wanted.max(Some(is_low_on_disk));
     }
 
     /// Handles a completed snapshot; the state is durable up to the same index. The snapshot counts

@@ -73,7 +73,7 @@ pub fn diagnose(own: &Measurements, others: &[&Health]) -> Diagnosis {
     let cpu_explains_sync = lacks_cpu && !is_much_longer(sync_delay, scheduling_delay);
 
     let checks = [
-        (Cause::Space, own.health.is_short),
+        (Cause::Space, own.health.is_low_on_disk),
         (Cause::Disk, is_much_longer(sync_delay, usual_sync_delay) && !cpu_explains_sync),
         (Cause::Cpu, lacks_cpu),
         (Cause::Network, hears_late && !lacks_cpu),

@@ -95,7 +95,7 @@ impl LeaderTransferPolicy {
             let is_fit = status.membership.voters.contains(&peer.id)
                 && (peer.silent_timeouts, peer.state) == (0, PeerState::Replicate)
                 && peer.matched >= earlier_commit
-                && !member.health.is_short
+                && !member.health.is_low_on_disk
                 && !is_much_longer(member.health.sync_delay, usual_sync);
             let Some(reason) = self.reason(leader, member).filter(|_| is_fit) else { continue };
 
@@ -118,7 +118,7 @@ impl LeaderTransferPolicy {
     fn reason(&self, leader: &Member, member: &Member) -> Option<Reason> {
         // Equal disks fill up at slightly different times. Once the writes have stopped, the leader
         // is in no danger.
-        if leader.health.is_short && leader.health.shortage.is_none() {
+        if leader.health.is_low_on_disk && leader.health.disk_pressure.is_none() {
             return Some(Reason::Space);
         }
         if member.priority != leader.priority {

@@ -105,13 +105,14 @@
 //! | [`queues`] | the workers' inboxes and outputs |
 //! | [`request`] | client requests, their responses, and admission control |
 //! | [`recovery`] | crash recovery at startup |
-//! | [`join`], [`leader_transfer`], [`shortage`] | the decisions with which a cluster manages its members |
+//! | [`join`], [`leader_transfer`], [`disk_pressure`] | the decisions with which a cluster manages its members |
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod apply_worker;
 mod config;
 pub mod diagnosis;
+pub mod disk_pressure;
 mod driver;
 mod error;
 pub mod fetch_worker;
@@ -125,7 +126,6 @@ pub mod queues;
 pub mod raft_worker;
 pub mod recovery;
 pub mod request;
-pub mod shortage;
 pub mod snapshot_worker;
 mod workers;
 

@@ -10,11 +10,11 @@ use balsa_raft_core::NodeId;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
     /// Whether its disk is too full for more data.
-    pub is_short: bool,
+    pub is_low_on_disk: bool,
     /// How much its state may still write, in bytes; `None` if there is no limit.
     pub spare_bytes: Option<u64>,
-    /// The shortage that it has found, if it leads.
-    pub shortage: Option<Shortage>,
+    /// The disk pressure that it has found, if it leads.
+    pub disk_pressure: Option<DiskPressure>,
     /// How long a write to its log typically takes; `None` until it has measured that.
     pub sync_delay: Option<Duration>,
     /// A high percentile of the time that it needs to hear from a majority, including its own
@@ -31,7 +31,7 @@ pub struct Health {
 
 /// No majority of the voters has room for more data.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shortage {
+pub struct DiskPressure {
     /// The voters that are up and short of space. There is at least one.
     pub voters: Vec<NodeId>,
     /// How much the states of a majority may still write, in bytes.
@@ -50,14 +50,15 @@ pub struct RecentTransfers {
 impl Health {
     pub(crate) fn to_wire(&self) -> wire::Health {
         let micros = |delay: Duration| u64::try_from(delay.as_micros()).unwrap_or(u64::MAX);
-        let shortage = self.shortage.as_ref().map(|shortage| wire::health::Shortage {
-            voters: shortage.voters.iter().map(|voter| voter.0).collect(),
-            spare_bytes: shortage.spare_bytes,
-        });
+        let disk_pressure =
+            self.disk_pressure.as_ref().map(|disk_pressure| wire::health::DiskPressure {
+                voters: disk_pressure.voters.iter().map(|voter| voter.0).collect(),
+                spare_bytes: disk_pressure.spare_bytes,
+            });
         wire::Health {
-            is_short: self.is_short,
+            is_low_on_disk: self.is_low_on_disk,
             spare_bytes: self.spare_bytes,
-            shortage,
+            disk_pressure,
             sync_delay_us: self.sync_delay.map(micros),
             quorum_delay_us: self.quorum_delay.map(micros),
             transfers: self.transfers.count,
@@ -68,13 +69,14 @@ impl Health {
     }
 
     pub(crate) fn from_wire(health: wire::Health) -> Health {
-        let shortage = health.shortage.filter(|shortage| !shortage.voters.is_empty());
+        let disk_pressure =
+            health.disk_pressure.filter(|disk_pressure| !disk_pressure.voters.is_empty());
         Health {
-            is_short: health.is_short,
+            is_low_on_disk: health.is_low_on_disk,
             spare_bytes: health.spare_bytes,
-            shortage: shortage.map(|shortage| Shortage {
-                voters: shortage.voters.into_iter().map(NodeId).collect(),
-                spare_bytes: shortage.spare_bytes,
+            disk_pressure: disk_pressure.map(|disk_pressure| DiskPressure {
+                voters: disk_pressure.voters.into_iter().map(NodeId).collect(),
+                spare_bytes: disk_pressure.spare_bytes,
             }),
             sync_delay: health.sync_delay_us.map(Duration::from_micros),
             quorum_delay: health.quorum_delay_us.map(Duration::from_micros),

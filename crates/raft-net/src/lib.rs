@@ -85,7 +85,7 @@ pub use frame::{
     TraceContext, TracedWrite, TransferStatus,
 };
 pub use handshake::{HandshakeError, Hello, Identity, PROTOCOL_VERSION, StorageRecords, Welcome};
-pub use health::{Health, RecentTransfers, Shortage};
+pub use health::{DiskPressure, Health, RecentTransfers};
 pub use lineage::{Application, Epoch, InvalidEpoch, Lineage};
 pub use members::{
     ChangeFailure, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, EmptyNode,

@@ -41,7 +41,7 @@ mod start;
 pub mod telemetry;
 mod workers;
 
-pub use balsa_raft_net::Shortage;
+pub use balsa_raft_net::DiskPressure;
 pub use directory::DataDir;
 pub use error::{
     AdmissionError, ConfigError, ForceError, JoinError, MemberMismatch, NodeError, Rival,

@@ -533,13 +533,13 @@ pub struct ApplicationRequest {
 pub struct Health {
     /// Whether its disk is too full for more data.
     #[prost(bool, tag = "1")]
-    pub is_short: bool,
+    pub is_low_on_disk: bool,
     /// How much its state may still write; absent if there is no limit.
     #[prost(uint64, optional, tag = "2")]
     pub spare_bytes: ::core::option::Option<u64>,
     /// Only a leader sets this.
     #[prost(message, optional, tag = "3")]
-    pub shortage: ::core::option::Option<health::Shortage>,
+    pub disk_pressure: ::core::option::Option<health::DiskPressure>,
     /// The typical time of a write to its log.
     #[prost(uint64, optional, tag = "4")]
     pub sync_delay_us: ::core::option::Option<u64>,
@@ -562,7 +562,7 @@ pub struct Health {
 pub mod health {
     /// No majority of the voters has room for more data.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-    pub struct Shortage {
+    pub struct DiskPressure {
         /// The voters that are up and short of space.
         #[prost(fixed64, repeated, tag = "1")]
         pub voters: ::prost::alloc::vec::Vec<u64>,

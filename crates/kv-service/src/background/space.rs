@@ -41,7 +41,7 @@ pub(crate) async fn keep_limits(backend: Backend) {
         let report = *reports.borrow_and_update();
         let needs = inner.store.space_needs();
         let state_bytes = inner.state_bytes();
-        inner.space.update(inner.replica.shortage().as_ref(), state_bytes, needs);
+        inner.space.update(inner.replica.disk_pressure().as_ref(), state_bytes, needs);
 
         limit_compactions(inner, report.spare_bytes.unwrap_or(u64::MAX)).await;
 
@@ -83,7 +83,7 @@ pub(crate) async fn keep_limits(backend: Backend) {
 
 /// Defragments the state while space is short. Usually only a history compaction leaves garbage, so
 /// an attempt follows each one.
-pub(crate) async fn defragment_when_short(backend: Backend) {
+pub(crate) async fn defragment_when_low_on_disk(backend: Backend) {
     let inner = &backend.inner;
     let mut reports = inner.replica.space_reports();
     // The compact revision at the last attempt, and when to try again without another compaction.
@@ -105,13 +105,13 @@ pub(crate) async fn defragment_when_short(backend: Backend) {
             continue;
         }
 
-        let is_short = inner.replica.space().needs_space();
-        if !mem::take(&mut was_near_quota) && !is_short {
+        let is_low_on_disk = inner.replica.space().needs_space();
+        if !mem::take(&mut was_near_quota) && !is_low_on_disk {
             continue;
         }
 
         // The garbage is only an estimate, so it does not decide the first attempt during an outage.
-        let is_outage = is_short || inner.reader.alarms().is_raised(AlarmKind::NO_SPACE);
+        let is_outage = is_low_on_disk || inner.reader.alarms().is_raised(AlarmKind::NO_SPACE);
         let in_use = || inner.store.bytes_in_use(&view.keyspace_bytes()).unwrap_or(state_bytes);
         let is_worthwhile = (is_outage && retry_at.is_none()) || in_use() < state_bytes / 10 * 9;
         if !is_worthwhile {

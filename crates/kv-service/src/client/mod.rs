@@ -670,8 +670,8 @@ impl Backend {
         let bytes = payload.len() as u64 + rewritten_bytes + operation.steps() * STEP_BYTES;
         let in_flight = self.accounts.proposals.acquire(bytes.max(SMALL_BYTES)).await;
 
-        if self.inner.replica.shortage().is_some() {
-            Box::pin(self.admit_during_shortage(operation, put_bytes)).await?;
+        if self.inner.replica.disk_pressure().is_some() {
+            Box::pin(self.admit_during_disk_pressure(operation, put_bytes)).await?;
         }
         self.admit(operation).map_err(|error| self.inner.explain_no_space(error))?;
         Ok(AdmittedWrite { payload, in_flight, quota })
@@ -750,7 +750,7 @@ impl Backend {
     }
 
     /// Rejects a put, and a delete that would overflow the disks.
-    async fn admit_during_shortage(
+    async fn admit_during_disk_pressure(
         &self,
         operation: &Operation,
         put_bytes: u64,

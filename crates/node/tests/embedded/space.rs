@@ -190,7 +190,7 @@ async fn the_alarm_of_a_full_disk_cannot_be_cleared_and_does_not_outlast_its_cau
 }
 
 #[tokio::test]
-async fn during_a_shortage_only_a_delete_that_would_overflow_the_disk_is_rejected() {
+async fn during_a_disk_pressure_only_a_delete_that_would_overflow_the_disk_is_rejected() {
     let directory = TempDir::new().unwrap();
     let disk = SimulatedDisk::new(1 << 30);
     let node = builder(&directory, &disk).start().await.unwrap();

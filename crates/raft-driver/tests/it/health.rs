@@ -1,4 +1,4 @@
-//! The decisions about sick members: whether there is a shortage, when the leader hands over, and
+//! The decisions about sick members: whether there is disk pressure, when the leader hands over, and
 //! how a member is diagnosed.
 
 use std::collections::BTreeMap;
@@ -6,25 +6,27 @@ use std::time::Duration;
 
 use balsa_raft_core::{Index, NodeId, Status};
 use balsa_raft_driver::diagnosis::{Cause, Measurements, diagnose};
+use balsa_raft_driver::disk_pressure::find_disk_pressure;
 use balsa_raft_driver::leader_transfer::{LeaderTransferPolicy, Member, Reason};
-use balsa_raft_driver::shortage::find_shortage;
-use balsa_raft_net::{Health, Shortage};
+use balsa_raft_net::{DiskPressure, Health};
 
 use super::join::leader;
 
 type Members = BTreeMap<NodeId, Member>;
 
-/// The short voters of a shortage. Each letter is a member: it has `r`oom, is `s`hort or is `d`own.
+/// The voters that cause disk pressure. Each letter is a member: it has `r`oom, is `s`hort or is `d`own.
 fn short_voters(status: &Status, disks: &str) -> Vec<u64> {
-    let health =
-        |letter| (letter != 'd').then(|| Health { is_short: letter == 's', ..Health::default() });
+    let health = |letter| {
+        (letter != 'd').then(|| Health { is_low_on_disk: letter == 's', ..Health::default() })
+    };
     let reports: Vec<_> = disks.chars().map(health).collect();
-    let shortage = find_shortage(status, |id| reports[id.0 as usize - 1].as_ref());
-    shortage.map_or(Vec::new(), |shortage| shortage.voters.iter().map(|id| id.0).collect())
+    let disk_pressure = find_disk_pressure(status, |id| reports[id.0 as usize - 1].as_ref());
+    disk_pressure
+        .map_or(Vec::new(), |disk_pressure| disk_pressure.voters.iter().map(|id| id.0).collect())
 }
 
 #[test]
-fn there_is_a_shortage_if_no_majority_has_room_and_some_voter_is_short() {
+fn there_is_a_disk_pressure_if_no_majority_has_room_and_some_voter_is_short() {
     for (disks, short) in [
         ("r", &[][..]),
         ("s", &[1]),
@@ -55,10 +57,11 @@ fn a_silent_voter_is_down_and_a_learner_does_not_count() {
 
 #[test]
 fn deletes_may_use_the_space_that_a_majority_has() {
-    let report = |(is_short, spare_bytes)| Health { is_short, spare_bytes, ..Health::default() };
+    let report =
+        |(is_low_on_disk, spare_bytes)| Health { is_low_on_disk, spare_bytes, ..Health::default() };
     let reports = [(false, None), (true, Some(10)), (true, Some(500))].map(report);
-    let shortage = find_shortage(&leader(&[0, 0]), |id| reports.get(id.0 as usize - 1));
-    assert_eq!(shortage.map(|shortage| shortage.spare_bytes), Some(500));
+    let disk_pressure = find_disk_pressure(&leader(&[0, 0]), |id| reports.get(id.0 as usize - 1));
+    assert_eq!(disk_pressure.map(|disk_pressure| disk_pressure.spare_bytes), Some(500));
 }
 
 /// Three healthy members, after `change` has changed them.
@@ -107,7 +110,7 @@ fn the_leadership_goes_to_the_highest_priority_that_is_fit() {
 #[test]
 fn no_member_with_a_full_or_slow_disk_gets_the_leadership() {
     for sicken in [
-        |health: &mut Health| health.is_short = true,
+        |health: &mut Health| health.is_low_on_disk = true,
         |health: &mut Health| health.sync_delay = millis(100),
     ] {
         let decision = first(|[_, second, _]| {
@@ -128,14 +131,15 @@ fn no_member_with_a_full_or_slow_disk_gets_the_leadership() {
 fn a_leader_that_is_short_hands_over_only_while_the_writes_go_on() {
     let alone = first(|[own, ..]| {
         own.priority = 9;
-        own.health.is_short = true;
+        own.health.is_low_on_disk = true;
     });
     assert_eq!(alone, Some((5, 2, Reason::Space)));
 
     let with_another = first(|[own, second, _]| {
-        own.health.is_short = true;
-        second.health.is_short = true;
-        own.health.shortage = Some(Shortage { voters: vec![NodeId(1), NodeId(2)], spare_bytes: 0 });
+        own.health.is_low_on_disk = true;
+        second.health.is_low_on_disk = true;
+        own.health.disk_pressure =
+            Some(DiskPressure { voters: vec![NodeId(1), NodeId(2)], spare_bytes: 0 });
     });
     assert_eq!(with_another, None);
 }
@@ -206,7 +210,7 @@ fn the_diagnosis_names_the_cause() {
         (report(80, 100), 60, &[Cause::Cpu]),
         (report(400, 100), 60, &[Cause::Disk, Cause::Cpu]),
         (report(100, 100), 1, &[Cause::Disk, Cause::Network]),
-        (Health { is_short: true, ..report(100, 1) }, 1, &[Cause::Space, Cause::Disk]),
+        (Health { is_low_on_disk: true, ..report(100, 1) }, 1, &[Cause::Space, Cause::Disk]),
     ] {
         let own = measured(health, scheduling_ms);
         assert_eq!(diagnose(&own, &[&healthy, &healthy]).causes, causes, "{own:?}");

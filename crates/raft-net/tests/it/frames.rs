@@ -8,8 +8,8 @@ use balsa_raft_core::{
 };
 use balsa_raft_net::codec::MAX_NUMBER;
 use balsa_raft_net::{
-    ForwardRejection, Frame, FrameBody, RecentTransfers, Shortage, SnapshotChunk, SnapshotHeader,
-    SnapshotProgress, TransferStatus,
+    DiskPressure, ForwardRejection, Frame, FrameBody, RecentTransfers, SnapshotChunk,
+    SnapshotHeader, SnapshotProgress, TransferStatus,
 };
 use balsa_raft_storage::Chunk;
 use bytes::Bytes;
@@ -46,15 +46,15 @@ fn health_report() -> impl Strategy<Value = balsa_raft_net::Health> {
     let time = || any::<u64>().prop_map(Duration::from_micros);
     let delay = || proptest::option::of(time());
     let voters = proptest::collection::vec(any::<u64>().prop_map(NodeId), 1..4);
-    let shortage =
-        (voters, any::<u64>()).prop_map(|(voters, spare_bytes)| Shortage { voters, spare_bytes });
+    let disk_pressure = (voters, any::<u64>())
+        .prop_map(|(voters, spare_bytes)| DiskPressure { voters, spare_bytes });
     let transfers =
         any::<(u32, u32)>().prop_map(|(count, age_seconds)| RecentTransfers { count, age_seconds });
 
-    let space = (any::<bool>(), any::<Option<u64>>(), proptest::option::of(shortage));
+    let space = (any::<bool>(), any::<Option<u64>>(), proptest::option::of(disk_pressure));
     (space, delay(), delay(), transfers, time(), delay()).prop_map(
         |(
-            (is_short, spare_bytes, shortage),
+            (is_low_on_disk, spare_bytes, disk_pressure),
             sync_delay,
             quorum_delay,
             transfers,
@@ -62,9 +62,9 @@ fn health_report() -> impl Strategy<Value = balsa_raft_net::Health> {
             echo,
         )| {
             balsa_raft_net::Health {
-                is_short,
+                is_low_on_disk,
                 spare_bytes,
-                shortage,
+                disk_pressure,
                 sync_delay,
                 quorum_delay,
                 transfers,

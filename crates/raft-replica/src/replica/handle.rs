@@ -270,9 +270,9 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         self.workers.has_ended()
     }
 
-    /// Takes a snapshot even if none is due, and purges the log up to it. If `is_space_short`,
+    /// Takes a snapshot even if none is due, and purges the log up to it. If `is_low_on_disk`,
     /// entries that are kept for members that are catching up are purged too.
-    pub fn reclaim_space(&self, is_space_short: bool) {
-        self.workers.reclaim_space(is_space_short);
+    pub fn reclaim_space(&self, is_low_on_disk: bool) {
+        self.workers.reclaim_space(is_low_on_disk);
     }
 }

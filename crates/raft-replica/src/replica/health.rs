@@ -3,7 +3,7 @@
 //! ```text
 //!   own disk, own delays ──▶ Health ──▶ every other member     its next report echoes the time
 //!
-//!   the reports of all ──▶ the leader ──┬─▶ find_shortage      goes out with its own report
+//!   the reports of all ──▶ the leader ──┬─▶ find_disk_pressure      goes out with its own report
 //!                                       └─▶ LeaderTransferPolicy::check    transfers the leadership
 //!                      ──▶ each member ───▶ diagnose           for its metrics and its status
 //! ```
@@ -11,7 +11,7 @@
 //! A report is a frame on the lane of the heartbeats. So a round trip, which is timed with two
 //! reports, takes the same path as Raft's messages.
 //!
-//! Nothing of this is replicated or stored. So a shortage ends by itself, whether its member has
+//! Nothing of this is replicated or stored. So disk pressure ends by itself, whether its member has
 //! space again or has died.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -21,10 +21,10 @@ use std::time::Duration;
 use balsa_panics::lock;
 use balsa_raft_core::{NodeId, Random, Status};
 use balsa_raft_driver::diagnosis::{Diagnosis, Measurements, diagnose};
+use balsa_raft_driver::disk_pressure::find_disk_pressure;
 use balsa_raft_driver::leader_transfer::{CHECK_INTERVAL, LeaderTransferPolicy, Member};
-use balsa_raft_driver::shortage::find_shortage;
 use balsa_raft_net::{
-    EventSink, Frame, FrameBody, Health, RecentTransfers, Shortage, TransportEvent,
+    DiskPressure, EventSink, Frame, FrameBody, Health, RecentTransfers, TransportEvent,
 };
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
@@ -45,7 +45,7 @@ pub(crate) struct HealthMonitor {
     known: Mutex<Known>,
     /// The longest write to the log since the last report.
     longest_sync: Mutex<Option<Duration>>,
-    shortage: watch::Sender<Option<Shortage>>,
+    disk_pressure: watch::Sender<Option<DiskPressure>>,
     /// Makes the next report due at once.
     has_news: Notify,
 }
@@ -83,7 +83,7 @@ impl HealthMonitor {
             start,
             known: Mutex::default(),
             longest_sync: Mutex::new(None),
-            shortage: watch::Sender::new(None),
+            disk_pressure: watch::Sender::new(None),
             has_news: Notify::new(),
         }
     }
@@ -97,11 +97,11 @@ impl HealthMonitor {
 
 /// The health of the members.
 impl<R: Send + 'static> ReplicaHandle<R> {
-    /// The shortage that the leader has found, if no majority of the voters has
+    /// The disk pressure that the leader has found, if no majority of the voters has
     /// [room](crate::space). Writes must then be rejected, unless they free space. This is cheap
     /// enough for every write.
-    pub fn shortage(&self) -> Option<Shortage> {
-        self.health.shortage.borrow().clone()
+    pub fn disk_pressure(&self) -> Option<DiskPressure> {
+        self.health.disk_pressure.borrow().clone()
     }
 
     /// Whether this node is sick, compared with the other voters, and why.
@@ -121,8 +121,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         diagnose(&own, &others)
     }
 
-    /// Decides again whether there is a shortage, or follows the leader's decision.
-    pub(crate) fn update_shortage(&self) {
+    /// Decides again whether there is disk pressure, or follows the leader's decision.
+    pub(crate) fn update_disk_pressure(&self) {
         let mut known = lock(&self.health.known);
         let status = self.status();
         let members = self.connected_members(&status, &known);
@@ -130,21 +130,25 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         // The only voter knows that it will lead.
         let decides = status.leader == Some(self.member)
             || status.membership.voters.iter().eq([&self.member]);
-        let shortage = if decides {
-            find_shortage(&status, |id| members.get(&id).map(|member| &member.health))
+        let disk_pressure = if decides {
+            find_disk_pressure(&status, |id| members.get(&id).map(|member| &member.health))
         } else {
-            status.leader.and_then(|leader| members.get(&leader)?.health.shortage.clone())
+            status.leader.and_then(|leader| members.get(&leader)?.health.disk_pressure.clone())
         };
 
-        let voters = |shortage: &Option<Shortage>| shortage.clone().map(|shortage| shortage.voters);
-        let has_changed = voters(&self.shortage()) != voters(&shortage);
+        let voters = |disk_pressure: &Option<DiskPressure>| {
+            disk_pressure.clone().map(|disk_pressure| disk_pressure.voters)
+        };
+        let has_changed = voters(&self.disk_pressure()) != voters(&disk_pressure);
         if has_changed {
-            log_shortage(shortage.as_ref());
+            log_disk_pressure(disk_pressure.as_ref());
         }
-        self.health.shortage.send_replace(shortage);
+        self.health.disk_pressure.send_replace(disk_pressure);
 
-        let is_short = self.space().needs_space();
-        if std::mem::replace(&mut known.was_short, is_short) != is_short || decides && has_changed {
+        let is_low_on_disk = self.space().needs_space();
+        if std::mem::replace(&mut known.was_short, is_low_on_disk) != is_low_on_disk
+            || decides && has_changed
+        {
             self.health.has_news.notify_one();
         }
     }
@@ -155,7 +159,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let mut due = Instant::now();
         let mut causes = Vec::new();
         while !self.has_ended() {
-            self.update_shortage();
+            self.update_disk_pressure();
             let diagnosis = self.diagnosis();
             if diagnosis.causes != causes {
                 log_diagnosis(&diagnosis);
@@ -261,9 +265,9 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let space = self.space();
         let leads = status.leader == Some(self.member);
         Health {
-            is_short: space.needs_space(),
+            is_low_on_disk: space.needs_space(),
             spare_bytes: space.spare_bytes,
-            shortage: self.shortage().filter(|_| leads),
+            disk_pressure: self.disk_pressure().filter(|_| leads),
             sync_delay: known.sync_delays.percentile(50),
             quorum_delay: self.quorum_delay(status, known),
             transfers: known.transfers,
@@ -299,7 +303,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             peer.received_at = now;
             peers.retain(|id, _| members.contains_key(id));
         }
-        self.update_shortage();
+        self.update_disk_pressure();
     }
 }
 
@@ -336,9 +340,9 @@ fn log_diagnosis(diagnosis: &Diagnosis) {
     );
 }
 
-fn log_shortage(shortage: Option<&Shortage>) {
-    match shortage {
-        Some(Shortage { voters, .. }) => {
+fn log_disk_pressure(disk_pressure: Option<&DiskPressure>) {
+    match disk_pressure {
+        Some(DiskPressure { voters, .. }) => {
             let ids: Vec<_> = voters.iter().map(|id| format!("{id:x}")).collect();
             tracing::warn!(
                 short_members = ids.join(","),

@@ -112,7 +112,7 @@ impl Disk {
         }
         self.failure = failure;
 
-        if std::mem::replace(&mut self.report, report).is_short != report.is_short {
+        if std::mem::replace(&mut self.report, report).is_low_on_disk != report.is_low_on_disk {
             log_change(&report);
         }
         report
@@ -137,8 +137,9 @@ impl Disk {
             }
 
             let margin = i128::from(disk.free_bytes) - i128::from(headroom) - i128::from(reserve);
-            // Without this gap, the first few writes after a shortage would cause the next one.
-            report.is_short |= margin < if self.report.is_short { i128::from(reserve) } else { 0 };
+            // Without this gap, the first few writes after disk pressure would cause it again.
+            report.is_low_on_disk |=
+                margin < if self.report.is_low_on_disk { i128::from(reserve) } else { 0 };
             if margin < least_margin {
                 least_margin = margin;
                 report.free_bytes = Some(disk.free_bytes);
@@ -204,8 +205,8 @@ fn remove_ballast(files: &dyn Files) -> io::Result<()> {
 }
 
 fn log_change(report: &SpaceReport) {
-    let SpaceReport { is_short, free_bytes, reserve_bytes, headroom_bytes, .. } = *report;
-    if is_short {
+    let SpaceReport { is_low_on_disk, free_bytes, reserve_bytes, headroom_bytes, .. } = *report;
+    if is_low_on_disk {
         tracing::warn!(
             free_bytes,
             reserve_bytes,
@@ -244,10 +245,10 @@ mod tests {
     }
 
     #[test]
-    fn the_shortage_and_the_ballast_follow_the_free_space_with_hysteresis() {
+    fn the_disk_pressure_and_the_ballast_follow_the_free_space_with_hysteresis() {
         let files = SimFiles::new(1);
         let mut disk = open(&files, RESERVE);
-        for (free, is_short, ballast) in [
+        for (free, is_low_on_disk, ballast) in [
             (6999, false, 0),
             (7000, false, 0),
             (7499, false, 0),
@@ -261,7 +262,11 @@ mod tests {
         ] {
             leave_free(&files, free);
             let report = disk.check(0);
-            assert_eq!((report.is_short, files.used_bytes()), (is_short, ballast), "{report:?}");
+            assert_eq!(
+                (report.is_low_on_disk, files.used_bytes()),
+                (is_low_on_disk, ballast),
+                "{report:?}"
+            );
             assert_eq!(report.spare_bytes, Some(free.saturating_sub(500)));
             assert_eq!(report.remaining_bytes(), Some(free.saturating_sub(6000)));
         }
@@ -273,7 +278,7 @@ mod tests {
         let mut disk = open(&files, RESERVE);
         leave_free(&files, 100);
         let report = disk.check(0);
-        assert!(report.is_short);
+        assert!(report.is_low_on_disk);
         assert_eq!(disk.update(Err(ErrorKind::TimedOut.into())), report);
     }
 
@@ -287,7 +292,7 @@ mod tests {
             };
             let needs = SpaceNeeds { flush_bytes: 0, headroom_bytes: 5000 };
             let report = disk.assess(needs, measure).expect("assess the disk");
-            (report.is_short, report.free_bytes, report.spare_bytes)
+            (report.is_low_on_disk, report.free_bytes, report.spare_bytes)
         };
         assert_eq!(assess(2000, 9000), (false, Some(2000), Some(8500)));
         assert_eq!(assess(999, 9000), (true, Some(999), Some(8500)));
@@ -317,6 +322,6 @@ mod tests {
 
         leave_free(&files, 0);
         let report = open(&files, DiskReserve::Bytes(0)).check(0);
-        assert_eq!((report.is_short, report.spare_bytes), (false, None));
+        assert_eq!((report.is_low_on_disk, report.spare_bytes), (false, None));
     }
 }

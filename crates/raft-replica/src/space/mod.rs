@@ -17,7 +17,7 @@
 //! ```
 //!
 //! The node measures its disk on a timer, and tells the other members whether it is short. The leader
-//! decides whether there is a [shortage](ReplicaHandle::shortage). The application looks at that
+//! decides whether there is [disk pressure](ReplicaHandle::disk_pressure). The application looks at that
 //! before a write, since only the application knows which commands free space.
 //! `ReplicatedNode` does that.
 //!
@@ -76,8 +76,8 @@ impl DiskReserve {
 #[non_exhaustive]
 pub struct SpaceReport {
     /// Whether any file system is short of space; see the [module](self).
-    pub is_short: bool,
-    /// The free space on the file system that is nearest to a shortage; `None` if unknown.
+    pub is_low_on_disk: bool,
+    /// The free space on the file system that is nearest to disk pressure; `None` if unknown.
     pub free_bytes: Option<u64>,
     /// The size of that file system.
     pub total_bytes: u64,
@@ -99,7 +99,7 @@ pub struct SpaceReport {
 impl SpaceReport {
     /// Whether the node should free all the space that it can.
     pub fn needs_space(&self) -> bool {
-        self.is_short || self.lacks_space_for_snapshot
+        self.is_low_on_disk || self.lacks_space_for_snapshot
     }
 
     /// How much more of the disk may be used before it is short; `None` if
@@ -122,7 +122,7 @@ impl SpaceReport {
     /// The time until the next check, in which a disk that takes 1 GB/s loses a quarter of what remains
     /// until it is short, or else of its free space.
     fn interval(&self) -> Duration {
-        let bytes = if self.is_short { self.free_bytes } else { self.remaining_bytes() };
+        let bytes = if self.is_low_on_disk { self.free_bytes } else { self.remaining_bytes() };
         let nanoseconds = bytes.unwrap_or(u64::MAX) / 4;
         Duration::from_nanos(nanoseconds).clamp(MIN_INTERVAL, MAX_INTERVAL)
     }
@@ -186,7 +186,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let log_bytes = self.workers.with_core(Raft::log_bytes_after_snapshot);
         // An error means that the node has ended.
         let _ = self.runtime.spawn_blocking(move || monitor.check(log_bytes)).await;
-        self.update_shortage();
+        self.update_disk_pressure();
         self.space()
     }
 

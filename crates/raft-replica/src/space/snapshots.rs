@@ -14,12 +14,12 @@ const MAX_BACKOFF: Duration = Duration::from_secs(600);
 /// The limit on the backoff once entries have been applied, which may have deleted data.
 const MAX_BACKOFF_AFTER_WRITES: Duration = Duration::from_secs(5);
 
-/// Near a shortage, a snapshot is due each time the free space has shrunk by a reserve. While the
+/// Near disk pressure, a snapshot is due each time the free space has shrunk by a reserve. While the
 /// node [needs space](SpaceReport::needs_space), snapshots are also due repeatedly.
 pub(crate) struct SnapshotSchedule {
     /// The largest free space since the last snapshot, in bytes.
     most_free: u64,
-    /// The last snapshot of the current shortage.
+    /// The last snapshot since the disk became low.
     last: Option<Attempt>,
     backoff: Backoff,
 }
@@ -44,7 +44,7 @@ impl SnapshotSchedule {
             self.backoff.reset();
         }
 
-        // Near means less than twice the free space that ends a shortage.
+        // Near means less than twice the free space that ends disk pressure.
         let is_near = free / 2 < report.headroom_bytes.saturating_add(2 * report.reserve_bytes);
         self.most_free = if is_near { self.most_free.max(free) } else { free };
         let has_shrunk = is_near && self.most_free - free >= report.reserve_bytes;
@@ -75,7 +75,7 @@ mod tests {
 
     fn report(free: u64) -> SpaceReport {
         SpaceReport {
-            is_short: free < 400,
+            is_low_on_disk: free < 400,
             free_bytes: Some(free),
             reserve_bytes: 100,
             headroom_bytes: 300,
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn near_a_shortage_a_snapshot_is_due_when_space_has_shrunk_by_a_reserve() {
+    fn near_a_disk_pressure_a_snapshot_is_due_when_space_has_shrunk_by_a_reserve() {
         let mut schedule = SnapshotSchedule::new();
         let mut is_due = |free| schedule.take_due(&report(free), Index(1), Instant::now());
         assert_eq!([5000, 1000, 901].map(&mut is_due), [false; 3]);
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn during_a_shortage_snapshots_back_off_unless_entries_are_applied() {
+    fn during_a_disk_pressure_snapshots_back_off_unless_entries_are_applied() {
         let mut schedule = SnapshotSchedule::new();
         let start = Instant::now();
         let mut is_due = |free, applied, second| {

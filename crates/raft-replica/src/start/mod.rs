@@ -365,7 +365,7 @@ fn spawn_monitors<R: Send + 'static>(
         settings.data_dir.clone(),
     ));
 
-    handle.update_shortage();
+    handle.update_disk_pressure();
     handle.runtime.spawn(Arc::clone(handle).monitor_space());
     if !settings.runtime.environment.is_simulated() {
         // The first sample is taken here, so that a thread-local recorder gets the handles too.

@@ -289,8 +289,8 @@ impl<R> WorkerContext<R> {
     }
 
     /// Tells the protocol that disk space is needed. Returns after the Raft worker has handled it.
-    pub(crate) fn reclaim_space(&self, is_space_short: bool) {
-        lock(&self.inboxes).raft.completions.push_back(Event::ReclaimSpace { is_space_short });
+    pub(crate) fn reclaim_space(&self, is_low_on_disk: bool) {
+        lock(&self.inboxes).raft.completions.push_back(Event::ReclaimSpace { is_low_on_disk });
         self.wait_and_run_raft();
     }
 

@@ -319,10 +319,10 @@ impl<R: Send + 'static> WorkerHandle<R> {
     }
 
     /// Takes a snapshot even if none is due, and purges the log up to it. That frees the disk space
-    /// of data that the state machine has deleted since the last snapshot. If `is_space_short`,
+    /// of data that the state machine has deleted since the last snapshot. If `is_low_on_disk`,
     /// entries that are kept for members that are catching up are purged too.
-    pub fn reclaim_space(&self, is_space_short: bool) {
-        self.context.reclaim_space(is_space_short);
+    pub fn reclaim_space(&self, is_low_on_disk: bool) {
+        self.context.reclaim_space(is_low_on_disk);
     }
 
     /// Handles an event of the transport; see [`balsa_raft_net::Transport`].

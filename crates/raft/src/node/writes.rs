@@ -190,8 +190,8 @@ impl Inner {
                 if let Err(invalid) = self.state.snapshot_health.check() {
                     return Err(ReplicationError::InvalidState(BoxError::from(invalid).into()));
                 }
-                if let Some(shortage) = node.shortage() {
-                    return Err(ReplicationError::DiskFull { member: shortage.voters[0] });
+                if let Some(disk_pressure) = node.disk_pressure() {
+                    return Err(ReplicationError::DiskFull { member: disk_pressure.voters[0] });
                 }
             }
 

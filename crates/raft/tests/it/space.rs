@@ -98,7 +98,7 @@ async fn a_state_that_fills_the_disk_restarts_and_can_be_cleared() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn during_a_shortage_a_backup_works_and_a_command_that_frees_space_ends_it() {
+async fn during_a_disk_pressure_a_backup_works_and_a_command_that_frees_space_ends_it() {
     let mut disk = small_disk();
     let node = start(&disk).await;
     for _ in 0..32 {

@@ -339,8 +339,8 @@ impl Runner {
                 self.cluster.boot(id)
             }
             "reclaim-space" => {
-                let is_space_short = args.optional("short")?.unwrap_or(false);
-                self.cluster.step(id, Event::ReclaimSpace { is_space_short })
+                let is_low_on_disk = args.optional("short")?.unwrap_or(false);
+                self.cluster.step(id, Event::ReclaimSpace { is_low_on_disk })
             }
             "unreachable" => {
                 let peer = args.node()?;

@@ -155,8 +155,8 @@ impl FuzzRun {
                 self.cluster.step(id, Event::TransferLeadership { ticket, to })
             }
             17 => {
-                let is_space_short = self.rng.percent(50);
-                self.cluster.step(id, Event::ReclaimSpace { is_space_short })
+                let is_low_on_disk = self.rng.percent(50);
+                self.cluster.step(id, Event::ReclaimSpace { is_low_on_disk })
             }
             _ => self.change(id),
         }

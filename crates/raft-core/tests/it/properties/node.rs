@@ -207,7 +207,7 @@ impl NodeHarness {
                 };
                 self.step(Event::Propose((0..1 + b % 3).map(one).collect()));
             }
-            10 if a % 8 == 3 => self.step(Event::ReclaimSpace { is_space_short: b % 2 == 0 }),
+            10 if a % 8 == 3 => self.step(Event::ReclaimSpace { is_low_on_disk: b % 2 == 0 }),
             10 => self.step(Event::Read(vec![Ticket(a)])),
             11 => {
                 let change = change(dice);

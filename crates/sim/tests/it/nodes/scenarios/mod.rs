@@ -629,7 +629,7 @@ fn fill_and_delete(rounds: usize, min_exponent: u64) {
                     Err(error) => panic!("{error} at {:?}", client.cluster().replica().space()),
                 }
             }
-            scene.until("room", || client.cluster().replica().shortage().is_none()).await;
+            scene.until("room", || client.cluster().replica().disk_pressure().is_none()).await;
             client.put("key", "").await.expect("put after the cleanup");
             assert_eq!(scene.count("exits with a full disk"), 0);
         });

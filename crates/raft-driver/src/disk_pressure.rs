@@ -4,30 +4,32 @@
 //! majority has room. They stop before the next member fails, which would cost the quorum.
 
 use balsa_raft_core::{NodeId, Status, planted};
-use balsa_raft_net::{Health, Shortage};
+use balsa_raft_net::{DiskPressure, Health};
 
-/// Returns the shortage that the leader with this status must announce, if there is one. `health`
+/// Returns the disk pressure that the leader with this status must announce, if there is one. `health`
 /// is the last report of a member, and `None` for one that is not connected.
 ///
-/// A voter that is down has no room, but silence alone is no shortage: some voter that is up must
+/// A voter that is down has no room, but silence alone is no disk pressure: some voter that is up must
 /// report one. Learners never count.
-pub fn find_shortage<'a>(
+pub fn find_disk_pressure<'a>(
     status: &Status,
     health: impl Fn(NodeId) -> Option<&'a Health>,
-) -> Option<Shortage> {
+) -> Option<DiskPressure> {
     let is_silent = |id| status.peers.iter().any(|peer| peer.id == id && peer.silent_timeouts > 0);
     let live = |id| health(id).filter(|_| !is_silent(id));
 
     let membership = &status.membership;
-    let has_room = membership.has_quorum(|id| live(id).is_some_and(|health| !health.is_short));
+    let has_room =
+        membership.has_quorum(|id| live(id).is_some_and(|health| !health.is_low_on_disk));
     planted!(OneFullDiskStopsPuts, let has_room = false);
     if has_room {
         return None;
     }
 
-    let is_short = |id: &NodeId| live(*id).is_some_and(|health| health.is_short);
+    let is_low_on_disk = |id: &NodeId| live(*id).is_some_and(|health| health.is_low_on_disk);
     let voters: Vec<_> =
-        membership.voters.union(&membership.outgoing).copied().filter(is_short).collect();
+        membership.voters.union(&membership.outgoing).copied().filter(is_low_on_disk).collect();
     let spare_bytes = |id| live(id).map_or(0, |health| health.spare_bytes.unwrap_or(u64::MAX));
-    (!voters.is_empty()).then(|| Shortage { voters, spare_bytes: membership.reached(spare_bytes) })
+    (!voters.is_empty())
+        .then(|| DiskPressure { voters, spare_bytes: membership.reached(spare_bytes) })
 }
