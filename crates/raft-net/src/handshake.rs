@@ -58,7 +58,7 @@ pub struct StorageRecords {
 
 /// The response to [`Hello`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Welcome {
+pub struct HandshakeResponse {
     /// Its [`PROTOCOL_VERSION`].
     pub protocol_version: u32,
     /// The newest format version of the application that the cluster may use with it: that of its
@@ -210,9 +210,9 @@ impl Identity {
     }
 
     /// The response to a [`Hello`], for an application that has only its first format version.
-    pub fn welcome(&self) -> Welcome {
+    pub fn handshake(&self) -> HandshakeResponse {
         let protocol_version = PROTOCOL_VERSION;
-        Welcome { protocol_version, format_version: 1, leader_priority: 0, sender: *self }
+        HandshakeResponse { protocol_version, format_version: 1, leader_priority: 0, sender: *self }
     }
 
     /// Checks a node that connects. `recorded` is its storage id in the membership, if there is
@@ -242,20 +242,20 @@ impl Identity {
     /// # Errors
     ///
     /// The [`HandshakeError`] for the first reason to reject it.
-    pub fn check_welcome(
+    pub fn check_response(
         &self,
-        welcome: &Welcome,
+        handshake: &HandshakeResponse,
         peer: NodeId,
         recorded: Option<u64>,
     ) -> Result<(), HandshakeError> {
-        check_version(welcome.protocol_version)?;
-        self.lineage.check(&welcome.sender.lineage)?;
-        if welcome.sender.node != peer {
+        check_version(handshake.protocol_version)?;
+        self.lineage.check(&handshake.sender.lineage)?;
+        if handshake.sender.node != peer {
             let expected = peer.0;
-            let found = welcome.sender.node.0;
+            let found = handshake.sender.node.0;
             return Err(HandshakeError::Receiver { expected, found });
         }
-        check_storage_id(recorded, welcome.sender.storage_id)
+        check_storage_id(recorded, handshake.sender.storage_id)
     }
 }
 
@@ -298,8 +298,8 @@ mod tests {
         );
         assert_eq!(two.check_hello(&hello, None), Ok(()));
         assert_eq!(two.check_hello(&hello, Some(201)), Ok(()));
-        assert_eq!(one.check_welcome(&two.welcome(), NodeId(2), None), Ok(()));
-        assert_eq!(one.check_welcome(&two.welcome(), NodeId(2), Some(202)), Ok(()));
+        assert_eq!(one.check_response(&two.handshake(), NodeId(2), None), Ok(()));
+        assert_eq!(one.check_response(&two.handshake(), NodeId(2), Some(202)), Ok(()));
     }
 
     #[test]
@@ -352,22 +352,22 @@ mod tests {
     fn the_responding_node_is_checked_too() {
         let one = identity(1);
         let two = identity(2);
-        let newer = Welcome { protocol_version: 99, ..two.welcome() };
+        let newer = HandshakeResponse { protocol_version: 99, ..two.handshake() };
         assert_eq!(
-            one.check_welcome(&newer, NodeId(2), None),
+            one.check_response(&newer, NodeId(2), None),
             Err(HandshakeError::ProtocolVersion { expected: PROTOCOL_VERSION, found: 99 })
         );
         let other = Identity { lineage: Lineage::new("test", 8), ..two };
         assert_eq!(
-            one.check_welcome(&other.welcome(), NodeId(2), None),
+            one.check_response(&other.handshake(), NodeId(2), None),
             Err(HandshakeError::Cluster { expected: 7, found: 8 })
         );
         assert_eq!(
-            one.check_welcome(&two.welcome(), NodeId(3), None),
+            one.check_response(&two.handshake(), NodeId(3), None),
             Err(HandshakeError::Receiver { expected: 3, found: 2 })
         );
         assert_eq!(
-            one.check_welcome(&two.welcome(), NodeId(2), Some(1)),
+            one.check_response(&two.handshake(), NodeId(2), Some(1)),
             Err(HandshakeError::Storage { expected: 1, found: 202 })
         );
     }

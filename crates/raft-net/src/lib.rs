@@ -84,7 +84,9 @@ pub use frame::{
     ForwardRejection, Frame, FrameBody, Lane, SnapshotChunk, SnapshotHeader, SnapshotProgress,
     TraceContext, TracedWrite, TransferStatus,
 };
-pub use handshake::{HandshakeError, Hello, Identity, PROTOCOL_VERSION, StorageRecords, Welcome};
+pub use handshake::{
+    HandshakeError, HandshakeResponse, Hello, Identity, PROTOCOL_VERSION, StorageRecords,
+};
 pub use health::{DiskPressure, Health, RecentTransfers};
 pub use lineage::{Application, Epoch, InvalidEpoch, Lineage};
 pub use members::{

@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 use crate::address::PeerAddress;
 use crate::client::no_address;
 use crate::frame::{Frame, Lane};
-use crate::handshake::{HandshakeError, Identity, StorageRecords, Welcome};
+use crate::handshake::{HandshakeError, HandshakeResponse, Identity, StorageRecords};
 use crate::service::PeerService;
 use crate::transport::{
     EventSink, ListenError, Peer, PeerError, Target, Transport, TransportEvent,
@@ -280,8 +280,8 @@ impl Transport for LocalTransport {
         }
     }
 
-    fn welcome(&self, peer: NodeId) -> Option<Welcome> {
-        self.0.connection(peer).map(|connection| connection.welcome)
+    fn handshake(&self, peer: NodeId) -> Option<HandshakeResponse> {
+        self.0.connection(peer).map(|connection| connection.handshake)
     }
 }
 
@@ -341,7 +341,7 @@ struct Link {
 /// Carries frames in one direction.
 struct Connection {
     remote: Arc<Process>,
-    welcome: Welcome,
+    handshake: HandshakeResponse,
     /// The frames in flight, each with the time of its arrival.
     lanes: [mpsc::UnboundedSender<(Instant, Frame)>; Lane::ALL.len()],
 }
@@ -436,8 +436,8 @@ impl Process {
         loop {
             let changed = self.network.0.changed.notified();
             match self.dial(peer).await {
-                Ok((remote, welcome)) => {
-                    self.serve(remote, welcome).await;
+                Ok((remote, handshake)) => {
+                    self.serve(remote, handshake).await;
                     self.emit(TransportEvent::PeerUnreachable(peer));
                     continue;
                 }
@@ -466,7 +466,7 @@ impl Process {
     }
 
     /// Tries the peer's hosts in order.
-    async fn dial(&self, peer: NodeId) -> Result<(Arc<Process>, Welcome), PeerError> {
+    async fn dial(&self, peer: NodeId) -> Result<(Arc<Process>, HandshakeResponse), PeerError> {
         let hosts: Vec<String> = self.with_link(peer, |link| {
             let reported = link.reported_host.iter().filter(|host| !link.hosts.contains(host));
             link.hosts.iter().chain(reported).cloned().collect()
@@ -487,7 +487,7 @@ impl Process {
         &self,
         peer: NodeId,
         host: &str,
-    ) -> Result<(Arc<Process>, Welcome), PeerError> {
+    ) -> Result<(Arc<Process>, HandshakeResponse), PeerError> {
         let own = self.node().identity;
         let (remote, service) = self.network.dial(&self.host, host).await?;
         let records = StorageRecords {
@@ -496,10 +496,10 @@ impl Process {
         };
 
         let reply = match service.accept(&own.hello(peer, Lane::Urgent, records)) {
-            Ok(welcome) => {
+            Ok(handshake) => {
                 remote.with_link(own.node, |link| link.reported_host = Some(self.host.clone()));
                 remote.report_process(own.node, Some(own));
-                Ok(welcome)
+                Ok(handshake)
             }
             Err(PeerError::Rejected { error, .. }) => {
                 remote.report_rejection(own.node, false, error);
@@ -509,25 +509,25 @@ impl Process {
         };
 
         self.network.travel(host, &self.host).await;
-        let welcome = reply?;
+        let handshake = reply?;
         let recorded = self.with_link(peer, |link| link.storage_id);
-        let checked = own.check_welcome(&welcome, peer, recorded);
+        let checked = own.check_response(&handshake, peer, recorded);
         checked.map_err(|error| PeerError::Rejected { by_peer: false, error })?;
-        Ok((remote, welcome))
+        Ok((remote, handshake))
     }
 
     /// Delivers frames until the connection breaks.
-    async fn serve(&self, remote: Arc<Process>, welcome: Welcome) {
-        let peer = welcome.sender.node;
+    async fn serve(&self, remote: Arc<Process>, handshake: HandshakeResponse) {
+        let peer = handshake.sender.node;
         let [urgent, bulk, snapshot] = Lane::ALL.map(|_| mpsc::unbounded_channel());
         let lanes = [urgent.0, bulk.0, snapshot.0];
-        let connection = Arc::new(Connection { remote: Arc::clone(&remote), welcome, lanes });
+        let connection = Arc::new(Connection { remote: Arc::clone(&remote), handshake, lanes });
         let has_lost_frames = self.with_link(peer, |link| {
             link.connection = Some(connection);
             std::mem::take(&mut link.has_lost_frames)
         });
 
-        self.report_process(peer, Some(welcome.sender));
+        self.report_process(peer, Some(handshake.sender));
         if has_lost_frames {
             self.emit(TransportEvent::PeerUnreachable(peer));
         }

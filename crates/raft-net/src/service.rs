@@ -23,7 +23,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::codec::calls;
-use crate::handshake::{HandshakeError, Hello, Welcome, check_version};
+use crate::handshake::{HandshakeError, HandshakeResponse, Hello, check_version};
 use crate::members::{
     ChangeOutcome, ClusterView, JoinRequest, JoinStatus, MemberChange, MemberRecord, NodeReport,
 };
@@ -46,7 +46,7 @@ enum State {
 }
 
 struct RunningNode {
-    welcome: Welcome,
+    handshake: HandshakeResponse,
     members: Arc<dyn MemberService>,
     application: Option<Arc<dyn ApplicationService>>,
 }
@@ -101,13 +101,13 @@ impl PeerService {
         PeerService(State::Waiting(report))
     }
 
-    /// The service of a running node, which replies to handshakes with `welcome`.
+    /// The service of a running node, which replies to handshakes with `handshake`.
     pub fn running(
-        welcome: Welcome,
+        handshake: HandshakeResponse,
         members: Arc<dyn MemberService>,
         application: Option<Arc<dyn ApplicationService>>,
     ) -> PeerService {
-        PeerService(State::Running(RunningNode { welcome, members, application }))
+        PeerService(State::Running(RunningNode { handshake, members, application }))
     }
 
     /// Decides whether a process may send frames to this node.
@@ -116,13 +116,13 @@ impl PeerService {
     ///
     /// [`PeerError::NotStarted`], or [`PeerError::Rejected`] with the reason as this node sees it.
     /// The other side reports its [reverse](HandshakeError::reversed).
-    pub fn accept(&self, hello: &Hello) -> Result<Welcome, PeerError> {
+    pub fn accept(&self, hello: &Hello) -> Result<HandshakeResponse, PeerError> {
         let State::Running(node) = &self.0 else { return Err(PeerError::NotStarted) };
         let rejected = |error| PeerError::Rejected { by_peer: false, error };
 
         let sender = hello.sender.node;
         let record = node.members.record(sender);
-        node.welcome.sender.check_hello(hello, record.storage_id).map_err(rejected)?;
+        node.handshake.sender.check_hello(hello, record.storage_id).map_err(rejected)?;
 
         // Suppose that a backup was restored twice, and this node is left over from the first time.
         // The members of both restores differ in their storage ids, which was checked above. But
@@ -142,7 +142,7 @@ impl PeerService {
         if !knows_this_node && node.members.is_newer_than_own_record(sender) {
             return Err(rejected(HandshakeError::UnrelatedLogs));
         }
-        Ok(node.welcome)
+        Ok(node.handshake)
     }
 
     /// Handles a call from any sender, and returns the response.
@@ -184,7 +184,7 @@ impl fmt::Debug for PeerService {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             State::Waiting(report) => f.debug_tuple("Waiting").field(report).finish(),
-            State::Running(node) => f.debug_tuple("Running").field(&node.welcome).finish(),
+            State::Running(node) => f.debug_tuple("Running").field(&node.handshake).finish(),
         }
     }
 }
@@ -197,7 +197,7 @@ impl RunningNode {
     }
 
     fn inquire(&self, request: wire::InquireRequest) -> Result<wire::InquireReply, PeerError> {
-        let own = self.welcome.sender;
+        let own = self.handshake.sender;
         // The epoch is not compared, since a node that has lost its directory does not know it.
         let expected = own.lineage.cluster;
         if request.cluster != expected {
@@ -216,7 +216,7 @@ impl RunningNode {
     async fn join(&self, request: wire::JoinRequest) -> Result<wire::JoinReply, PeerError> {
         let request = calls::join_from_wire(request).map_err(invalid)?;
         // The caller needs the reason, since a later epoch means that it must stop.
-        if let Err(error) = self.welcome.sender.lineage.check(&request.lineage) {
+        if let Err(error) = self.handshake.sender.lineage.check(&request.lineage) {
             let rejection = Some(calls::rejection_to_wire(&error));
             return Ok(wire::JoinReply { rejection, ..wire::JoinReply::default() });
         }
@@ -244,7 +244,7 @@ impl RunningNode {
     }
 
     fn check_lineage(&self, caller: Option<&wire::Lineage>) -> Result<(), PeerError> {
-        self.welcome.sender.lineage.check(&calls::lineage_from_wire(caller)).map_err(invalid)
+        self.handshake.sender.lineage.check(&calls::lineage_from_wire(caller)).map_err(invalid)
     }
 }
 

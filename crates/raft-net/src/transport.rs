@@ -24,7 +24,7 @@ use bytes::Bytes;
 use crate::address::PeerAddress;
 use crate::codec::DecodeError;
 use crate::frame::Frame;
-use crate::handshake::{HandshakeError, Identity, Welcome};
+use crate::handshake::{HandshakeError, HandshakeResponse, Identity};
 use crate::service::PeerService;
 
 /// The default of [`Transport::handshake_timeout`].
@@ -39,7 +39,7 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// # The handshake
 ///
 /// Before a transport sends frames to a process, it passes [`Identity::hello`] to that process's
-/// [`PeerService::accept`], and checks the reply with [`Identity::check_welcome`]. Both sides then
+/// [`PeerService::accept`], and checks the reply with [`Identity::check_response`]. Both sides then
 /// report [`TransportEvent::PeerConnected`] or [`TransportEvent::Rejected`].
 #[async_trait]
 pub trait Transport: Send + Sync {
@@ -91,7 +91,7 @@ pub trait Transport: Send + Sync {
     fn send(&self, to: NodeId, frame: Frame);
 
     /// A peer's reply to the handshake; `None` while there is no connection to it.
-    fn welcome(&self, peer: NodeId) -> Option<Welcome>;
+    fn handshake(&self, peer: NodeId) -> Option<HandshakeResponse>;
 
     /// How long a peer may take for a handshake, or for another response that needs no third node.
     /// 2 s by default.

@@ -24,7 +24,7 @@ pub mod lane_reply {
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Message {
         #[prost(message, tag = "1")]
-        Welcome(super::Welcome),
+        Handshake(super::HandshakeResponse),
         #[prost(message, tag = "2")]
         Rejection(super::Rejection),
     }
@@ -70,7 +70,7 @@ pub struct Hello {
 }
 /// The node that accepted the connection.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Welcome {
+pub struct HandshakeResponse {
     #[prost(uint32, tag = "1")]
     pub protocol_version: u32,
     #[prost(fixed64, tag = "3")]

@@ -53,7 +53,7 @@ impl Backend {
     pub fn peer_connections(&self) -> BTreeMap<NodeId, bool> {
         let members = self.inner.replica.status().membership.members.into_keys();
         let others = members.filter(|id| *id != self.inner.replica.member);
-        others.map(|id| (id, self.inner.replica.welcome(id).is_some())).collect()
+        others.map(|id| (id, self.inner.replica.handshake(id).is_some())).collect()
     }
 
     /// Passes calls to the peer port on to the server. Only the first call has an effect.

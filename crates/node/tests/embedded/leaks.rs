@@ -10,8 +10,8 @@ use balsa_node::{Bytes, NodeBuilder};
 use balsa_raft_core::NodeId;
 use balsa_raft_net::async_trait::async_trait;
 use balsa_raft_net::{
-    EventSink, Frame, Identity, ListenError, Peer, PeerAddress, PeerError, PeerService, Target,
-    Transport, Welcome,
+    EventSink, Frame, HandshakeResponse, Identity, ListenError, Peer, PeerAddress, PeerError,
+    PeerService, Target, Transport,
 };
 use balsa_testkit::ports;
 use balsa_testkit::wait::until;
@@ -121,7 +121,7 @@ impl Transport for CannotListen {
 
     fn send(&self, _: NodeId, _: Frame) {}
 
-    fn welcome(&self, _: NodeId) -> Option<Welcome> {
+    fn handshake(&self, _: NodeId) -> Option<HandshakeResponse> {
         None
     }
 }

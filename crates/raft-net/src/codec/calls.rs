@@ -9,7 +9,8 @@ use wire::members_reply::Report;
 use super::{DecodeError, byte, membership, node, required};
 use crate::frame::Lane;
 use crate::handshake::{
-    HandshakeError, Hello, Identity, PROTOCOL_VERSION, StorageRecords, Welcome, check_version,
+    HandshakeError, HandshakeResponse, Hello, Identity, PROTOCOL_VERSION, StorageRecords,
+    check_version,
 };
 use crate::lineage::{Application, Epoch, Lineage};
 use crate::members::{
@@ -82,28 +83,30 @@ pub(crate) fn hello_from_wire(hello: Option<wire::Hello>) -> Result<Hello, Decod
     })
 }
 
-pub(crate) fn welcome_to_wire(welcome: &Welcome) -> wire::Welcome {
-    wire::Welcome {
-        protocol_version: welcome.protocol_version,
-        lineage: Some(lineage_to_wire(&welcome.sender.lineage)),
-        sender: welcome.sender.node.0,
-        incarnation: welcome.sender.incarnation.0,
-        storage_id: welcome.sender.storage_id,
-        format_version: welcome.format_version,
-        leader_priority: welcome.leader_priority,
+pub(crate) fn handshake_response_to_wire(handshake: &HandshakeResponse) -> wire::HandshakeResponse {
+    wire::HandshakeResponse {
+        protocol_version: handshake.protocol_version,
+        lineage: Some(lineage_to_wire(&handshake.sender.lineage)),
+        sender: handshake.sender.node.0,
+        incarnation: handshake.sender.incarnation.0,
+        storage_id: handshake.sender.storage_id,
+        format_version: handshake.format_version,
+        leader_priority: handshake.leader_priority,
     }
 }
 
-pub(crate) fn welcome_from_wire(welcome: &wire::Welcome) -> Result<Welcome, DecodeError> {
-    Ok(Welcome {
-        protocol_version: welcome.protocol_version,
-        format_version: welcome.format_version,
-        leader_priority: welcome.leader_priority,
+pub(crate) fn handshake_response_from_wire(
+    handshake: &wire::HandshakeResponse,
+) -> Result<HandshakeResponse, DecodeError> {
+    Ok(HandshakeResponse {
+        protocol_version: handshake.protocol_version,
+        format_version: handshake.format_version,
+        leader_priority: handshake.leader_priority,
         sender: Identity {
-            lineage: lineage_from_wire(welcome.lineage.as_ref()),
-            node: node(welcome.sender)?,
-            incarnation: Incarnation(welcome.incarnation),
-            storage_id: welcome.storage_id,
+            lineage: lineage_from_wire(handshake.lineage.as_ref()),
+            node: node(handshake.sender)?,
+            incarnation: Incarnation(handshake.incarnation),
+            storage_id: handshake.storage_id,
         },
     })
 }

@@ -34,7 +34,9 @@ use crate::client::no_address;
 use crate::codec;
 use crate::endpoint::Address;
 use crate::frame::Lane;
-use crate::handshake::{HandshakeError, Identity, PROTOCOL_VERSION, StorageRecords, Welcome};
+use crate::handshake::{
+    HandshakeError, HandshakeResponse, Identity, PROTOCOL_VERSION, StorageRecords,
+};
 use crate::socket::Socket;
 use crate::tls::ClientStream;
 use crate::transport::PeerError;
@@ -42,8 +44,8 @@ use crate::transport::PeerError;
 /// An open lane.
 pub(crate) struct LaneSession {
     /// The peer's handshake response.
-    pub welcome: Welcome,
-    /// The peer's replies. After the welcome no more messages follow. When this stream ends, the
+    pub handshake: HandshakeResponse,
+    /// The peer's replies. After the handshake no more messages follow. When this stream ends, the
     /// lane ends.
     pub replies: Streaming<wire::LaneReply>,
     /// Starts the sending of frames.
@@ -128,10 +130,10 @@ impl Dialer<'_> {
                 let error = codec::calls::rejection_from_wire(&rejection)?;
                 Err(PeerError::Rejected { by_peer: true, error })
             }
-            wire::lane_reply::Message::Welcome(welcome) => {
-                let welcome = codec::calls::welcome_from_wire(&welcome)?;
-                match self.identity.check_welcome(&welcome, self.peer, self.records.receiver) {
-                    Ok(()) => Ok(LaneSession { welcome, replies, start, client, channel }),
+            wire::lane_reply::Message::Handshake(handshake) => {
+                let handshake = codec::calls::handshake_response_from_wire(&handshake)?;
+                match self.identity.check_response(&handshake, self.peer, self.records.receiver) {
+                    Ok(()) => Ok(LaneSession { handshake, replies, start, client, channel }),
                     Err(error) => Err(PeerError::Rejected { by_peer: false, error }),
                 }
             }

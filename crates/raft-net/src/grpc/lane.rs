@@ -23,7 +23,7 @@ use super::shared::TransportState;
 use crate::Backoff;
 use crate::address::PeerAddress;
 use crate::frame::Lane;
-use crate::handshake::Welcome;
+use crate::handshake::HandshakeResponse;
 use crate::tls::Tls;
 use crate::transport::{PeerError, TransportEvent};
 
@@ -32,7 +32,7 @@ const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The connection of the urgent lane, for calls to the peer, and the peer's response to
 /// its handshake. `None` while that lane is not open.
-pub(crate) type OpenChannel = Arc<Mutex<Option<(Channel, Welcome)>>>;
+pub(crate) type OpenChannel = Arc<Mutex<Option<(Channel, HandshakeResponse)>>>;
 
 /// The task of a lane.
 pub(crate) struct LaneTask {
@@ -162,9 +162,9 @@ impl LaneTask {
         match &result {
             Ok(session) => {
                 self.counters.lanes_opened.increment();
-                let incarnation = session.welcome.sender.incarnation;
+                let incarnation = session.handshake.sender.incarnation;
                 let peer = &self.label;
-                let format_version = session.welcome.format_version;
+                let format_version = session.handshake.format_version;
                 tracing::info!(peer, lane = %self.lane, %incarnation, format_version, "lane opened");
                 self.shared
                     .report_gone(self.peer, processes.reached(self.peer, incarnation, start));
@@ -205,10 +205,10 @@ impl LaneTask {
 
     /// Sends frames until the lane ends, or until `outdated` asks for a new connection.
     async fn serve(&self, mut session: LaneSession, outdated: impl Future<Output = ()>) {
-        let stream = self.shared.opened(&session.welcome.sender);
+        let stream = self.shared.opened(&session.handshake.sender);
         // This fails only if the connection broke. Then the replies end too.
         let _ = session.start.send(());
-        self.set_channel(Some((session.channel.clone(), session.welcome)));
+        self.set_channel(Some((session.channel.clone(), session.handshake)));
 
         let why = tokio::select! {
             reply = session.replies.message() => match reply {
@@ -252,7 +252,7 @@ impl LaneTask {
         }
     }
 
-    fn set_channel(&self, channel: Option<(Channel, Welcome)>) {
+    fn set_channel(&self, channel: Option<(Channel, HandshakeResponse)>) {
         if self.lane == Lane::Urgent {
             *lock(&self.channel) = channel;
         }

@@ -17,7 +17,7 @@ use super::shared::TransportState;
 use crate::address::PeerAddress;
 use crate::codec;
 use crate::frame::{Frame, Lane};
-use crate::handshake::Welcome;
+use crate::handshake::HandshakeResponse;
 use crate::members::member_label;
 use crate::transport::{Peer, PeerError, TransportEvent};
 
@@ -160,9 +160,9 @@ impl Link {
     }
 
     /// The peer's response to the handshake. `None` if there is no open connection.
-    pub(crate) fn welcome(&self) -> Option<Welcome> {
+    pub(crate) fn handshake(&self) -> Option<HandshakeResponse> {
         let open = lock(&self.channel);
-        open.as_ref().map(|(_, welcome)| *welcome)
+        open.as_ref().map(|(_, handshake)| *handshake)
     }
 
     /// Cuts the backoff short for all lanes that are waiting to reconnect.

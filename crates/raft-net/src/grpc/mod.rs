@@ -57,7 +57,7 @@ use tokio_util::task::TaskTracker;
 use crate::address::PeerAddress;
 use crate::endpoint::Address;
 use crate::frame::Frame;
-use crate::handshake::{Identity, Welcome};
+use crate::handshake::{HandshakeResponse, Identity};
 use crate::listener::{Backlog, BacklogEntry, Encryption, Incoming, Listener};
 use crate::service::PeerService;
 use crate::socket::{BoundSocket, ListenAddress, PortSharing};
@@ -360,8 +360,8 @@ impl Transport for GrpcTransport {
         }
     }
 
-    fn welcome(&self, peer: NodeId) -> Option<Welcome> {
-        self.link(peer)?.welcome()
+    fn handshake(&self, peer: NodeId) -> Option<HandshakeResponse> {
+        self.link(peer)?.handshake()
     }
 
     fn handshake_timeout(&self) -> Duration {

@@ -94,7 +94,7 @@ impl LaneAcceptor {
 
         let (replies, stream) = mpsc::channel(2);
         let response = match self.service.accept(&hello) {
-            Ok(welcome) => {
+            Ok(handshake) => {
                 self.shared.reported_addresses.record(peer.node, &addresses);
                 let inbound = InboundLane {
                     shared: Arc::clone(&self.shared),
@@ -106,7 +106,9 @@ impl LaneAcceptor {
                 };
                 self.tasks
                     .spawn(contain(Scope::Connection, inbound.run(requests, self.stop.clone())));
-                wire::lane_reply::Message::Welcome(codec::calls::welcome_to_wire(&welcome))
+                wire::lane_reply::Message::Handshake(codec::calls::handshake_response_to_wire(
+                    &handshake,
+                ))
             }
             Err(PeerError::Rejected { error, .. }) => {
                 self.shared.report_rejection(peer.node, false, error);

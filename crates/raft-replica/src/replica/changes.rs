@@ -205,7 +205,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             lineage: self.lineage,
             token: self.token.clone(),
             responder: self.member,
-            incarnation: self.welcome.sender.incarnation,
+            incarnation: self.handshake.sender.incarnation,
             commit,
             // After a read error, a joining node tries another member.
             members: self.records.members(&membership).unwrap_or_default(),
@@ -276,7 +276,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let members = self.records.members(&status.membership);
         let members = members.map_err(|_| ChangeFailure::NotMade)?;
 
-        let is_connected = |id: NodeId| self.welcome(id).is_some();
+        let is_connected = |id: NodeId| self.handshake(id).is_some();
         let matched: BTreeMap<_, _> =
             status.peers.iter().map(|peer| (peer.id, peer.matched)).collect();
         let cluster = Cluster {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use balsa_raft_core::{Index, LogId, Membership, NodeId, Status};
 use balsa_raft_driver::request::LogTail;
-use balsa_raft_net::{Identity, Lineage, MemberStatus, PeerClient, Welcome};
+use balsa_raft_net::{HandshakeResponse, Identity, Lineage, MemberStatus, PeerClient};
 use balsa_raft_storage::StorageError;
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -40,7 +40,7 @@ pub struct ReplicaHandle<R> {
     /// The id of this node.
     pub member: NodeId,
     /// This node's reply to handshakes.
-    pub(crate) welcome: Welcome,
+    pub(crate) handshake: HandshakeResponse,
     /// See [`Settings::known_versions`](crate::Settings::known_versions).
     pub(crate) known_versions: RangeInclusive<u32>,
     /// The application, the id and the epoch of the cluster.
@@ -69,7 +69,7 @@ pub struct ReplicaHandle<R> {
 impl<R> fmt::Debug for ReplicaHandle<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ReplicaHandle")
-            .field("identity", &self.welcome.sender)
+            .field("identity", &self.handshake.sender)
             .finish_non_exhaustive()
     }
 }
@@ -106,10 +106,10 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             runtime,
             timeout: settings.request_timeout,
             member: identity.node,
-            welcome: Welcome {
+            handshake: HandshakeResponse {
                 format_version: settings.allowed_format_version(),
                 leader_priority: settings.raft.leader_priority,
-                ..identity.welcome()
+                ..identity.handshake()
             },
             known_versions: settings.known_versions.clone(),
             lineage: identity.lineage,
@@ -160,11 +160,11 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     }
 
     /// What this node, or a peer that it is connected to, says about itself in the handshake.
-    pub fn welcome(&self, member: NodeId) -> Option<Welcome> {
+    pub fn handshake(&self, member: NodeId) -> Option<HandshakeResponse> {
         if member == self.member {
-            Some(self.welcome)
+            Some(self.handshake)
         } else {
-            self.peers.transport().welcome(member)
+            self.peers.transport().handshake(member)
         }
     }
 

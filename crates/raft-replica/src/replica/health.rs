@@ -243,7 +243,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             (*member, Health { echo, ..own.clone() })
         };
         let others = status.membership.members.keys().filter(|id| **id != self.member);
-        others.filter(|id| self.welcome(**id).is_some()).map(report).collect()
+        others.filter(|id| self.handshake(**id).is_some()).map(report).collect()
     }
 
     /// The round trip within which this node reaches a majority; `None` if that is unknown.
@@ -252,7 +252,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             if id == self.member {
                 return Some(Duration::ZERO);
             }
-            self.welcome(id).and(known.peers.get(&id))?.round_trips.percentile(75)
+            self.handshake(id).and(known.peers.get(&id))?.round_trips.percentile(75)
         };
         let delays = status.membership.members.keys().filter_map(|id| round_trip(*id));
         let suffices = |limit: &Duration| {
@@ -278,7 +278,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     /// This node, and the members to which it has a connection.
     fn connected_members(&self, status: &Status, known: &Known) -> BTreeMap<NodeId, Member> {
         let member = |id: &NodeId| {
-            let priority = self.welcome(*id)?.leader_priority;
+            let priority = self.handshake(*id)?.leader_priority;
             let health = if *id == self.member {
                 self.own_health(status, known)
             } else {

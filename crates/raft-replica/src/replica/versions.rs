@@ -33,11 +33,12 @@ impl<R: Send + 'static> ReplicaHandle<R> {
 
         // A member that is not connected may come back as the oldest release. A node that is still
         // joining does not even know the members.
-        let version_of = |id| self.welcome(id).map_or(oldest, |welcome| welcome.format_version);
+        let version_of =
+            |id| self.handshake(id).map_or(oldest, |handshake| handshake.format_version);
         let common = if members.contains_key(&self.member) {
             members.into_keys().map(version_of).min().unwrap_or(oldest)
         } else {
-            oldest.min(self.welcome.format_version)
+            oldest.min(self.handshake.format_version)
         };
         FormatVersions { member: *self.known_versions.end(), cluster: common.max(data), data }
     }

@@ -244,7 +244,7 @@ impl<R: Send + 'static> StartedNode<R> {
             force_new_cluster::finish(&settings, &record)?;
             if node.handle.has_peer_port {
                 let members = Arc::new(NodeMemberService(Arc::downgrade(&node.handle)));
-                port.listen(PeerService::running(node.handle.welcome, members, application))
+                port.listen(PeerService::running(node.handle.handshake, members, application))
                     .await?;
 
                 let runtime = node.runtime.handle();

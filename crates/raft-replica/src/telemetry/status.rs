@@ -79,7 +79,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             set("raft_peer_known", "1 for each member.", is_known);
             if peer != self.member {
                 let help = "1 for each member to which this member is connected.";
-                set("raft_peer_connected", help, is_known && self.welcome(peer).is_some());
+                set("raft_peer_connected", help, is_known && self.handshake(peer).is_some());
             }
         }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use balsa_panics::lock;
 use balsa_raft_core::{Incarnation, NodeId};
-use balsa_raft_net::{ApplicationCall, Peer, PeerError, Welcome};
+use balsa_raft_net::{ApplicationCall, HandshakeResponse, Peer, PeerError};
 use balsa_raft_replica::{FormatVersions, membership};
 use bytes::{Buf, Bytes};
 use tokio::task::JoinSet;
@@ -133,7 +133,7 @@ impl Inner {
 
         let node = &self.running.handle;
         let members = node.status().membership.members.into_keys();
-        let versions = members.filter_map(|id| Some(node.welcome(id)?.format_version));
+        let versions = members.filter_map(|id| Some(node.handshake(id)?.format_version));
         match versions.min() {
             Some(cluster) if cluster < needed => {
                 Err(ReplicationError::NeedsUpgrade { needed, cluster })
@@ -157,19 +157,20 @@ impl Inner {
         let mut calls = JoinSet::new();
 
         for peer in membership::peers(&membership) {
-            let Some(welcome) = node.welcome(peer.id).filter(|_| peer.id != node.member) else {
+            let Some(handshake) = node.handshake(peer.id).filter(|_| peer.id != node.member) else {
                 continue;
             };
-            let process = welcome.sender.incarnation;
+            let process = handshake.sender.incarnation;
             let known = lock(&self.program_versions.0).get(&peer.id).copied();
             let version = known.filter(|(known, _)| *known == process).map(|(_, version)| version);
-            if version.unwrap_or(welcome.format_version) >= self.version {
+            if version.unwrap_or(handshake.format_version) >= self.version {
                 checked.push(peer.id);
                 continue;
             }
 
             asked.insert(peer.id, version);
-            let call = Arc::clone(self).ask(peer, welcome, commands.bytes.clone().into(), timeout);
+            let call =
+                Arc::clone(self).ask(peer, handshake, commands.bytes.clone().into(), timeout);
             node.runtime.spawn_in(&mut calls, call);
         }
 
@@ -192,7 +193,7 @@ impl Inner {
     async fn ask(
         self: Arc<Self>,
         peer: Peer,
-        welcome: Welcome,
+        handshake: HandshakeResponse,
         request: Bytes,
         timeout: Duration,
     ) -> Result<(NodeId, Verdict), PeerError> {
@@ -207,8 +208,8 @@ impl Inner {
         let verdict = node.peers.call_at(&peer.addresses, call).await.and_then(Verdict::decode);
 
         // A silent member counts as the version that it announces, so that another can speak for it.
-        let version = verdict.as_ref().map_or(welcome.format_version, |verdict| verdict.version);
-        lock(&self.program_versions.0).insert(peer.id, (welcome.sender.incarnation, version));
+        let version = verdict.as_ref().map_or(handshake.format_version, |verdict| verdict.version);
+        lock(&self.program_versions.0).insert(peer.id, (handshake.sender.incarnation, version));
         Ok((peer.id, verdict?))
     }
 

@@ -295,7 +295,7 @@ async fn a_limited_member_does_not_vouch_for_an_older_one() {
 
     let node = cluster.node_as::<TippedTill>(0);
     until("all members to be connected", async || {
-        node.members().iter().all(|member| node.replica().welcome(member.id).is_some())
+        node.members().iter().all(|member| node.replica().handshake(member.id).is_some())
     })
     .await;
     for _ in 0..20 {

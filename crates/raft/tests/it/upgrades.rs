@@ -128,7 +128,7 @@ async fn a_limit_on_one_member_keeps_a_rollback_possible() {
     for number in 0..3 {
         let node = cluster.node_as::<Second>(number);
         until("all members to be connected", async || {
-            node.members().iter().all(|member| node.replica().welcome(member.id).is_some())
+            node.members().iter().all(|member| node.replica().handshake(member.id).is_some())
         })
         .await;
         assert_eq!(node.write(SecondCommand::Refund(5)).await, Err(NEEDS_UPGRADE));

@@ -331,8 +331,8 @@ impl World {
         let rejected = match accepted {
             Err(error) => Some((true, error)),
             Ok(()) => {
-                let response = server_identity.welcome();
-                let checked = client_identity.check_welcome(
+                let response = server_identity.handshake();
+                let checked = client_identity.check_response(
                     &response,
                     to,
                     self.recorded_storage_id(client, to),

@@ -253,7 +253,7 @@ fn body(input: &mut Input<'_>, stream: u32, mut framing: Framing) -> Vec<u8> {
             }
             6 => return sent,
             7..12 => frame(DATA, 0, stream, &framing.wrap(input.short_bytes())),
-            12 => frame(DATA, 0, stream, &framing.wrap(&welcome())),
+            12 => frame(DATA, 0, stream, &framing.wrap(&handshake())),
             13 => frame(DATA, 0, stream, input.short_bytes()),
             14 => {
                 let stream = pick(input, &[stream, 0, 1, 2]);
@@ -265,16 +265,17 @@ fn body(input: &mut Input<'_>, stream: u32, mut framing: Framing) -> Vec<u8> {
 }
 
 /// The message with which node 2 accepts a lane.
-fn welcome() -> Vec<u8> {
-    let welcome = wire::Welcome {
+fn handshake() -> Vec<u8> {
+    let handshake = wire::HandshakeResponse {
         protocol_version: PROTOCOL_VERSION,
         lineage: Some(wire::Lineage { application: "fuzz".to_owned(), cluster: 1, epoch: 0 }),
         sender: 2,
         incarnation: 2,
         storage_id: 2,
-        ..wire::Welcome::default()
+        ..wire::HandshakeResponse::default()
     };
-    wire::LaneReply { message: Some(wire::lane_reply::Message::Welcome(welcome)) }.encode_to_vec()
+    wire::LaneReply { message: Some(wire::lane_reply::Message::Handshake(handshake)) }
+        .encode_to_vec()
 }
 
 /// Replies to one of a node's own clients: that of a lane, a call to a peer, discovery, or the

@@ -63,7 +63,10 @@ impl RawPeer {
         raw.send(Message::Hello(wire::Hello { lane: lane.into(), ..hello(2, 1) }));
         let reply =
             raw.reply().expect("receive the handshake response").expect("the reply has a message");
-        assert!(matches!(reply.message, Some(wire::lane_reply::Message::Welcome(_))), "{reply:?}");
+        assert!(
+            matches!(reply.message, Some(wire::lane_reply::Message::Handshake(_))),
+            "{reply:?}"
+        );
         raw
     }
 

@@ -128,7 +128,7 @@ fn start(node: u64) -> TestNode {
 fn rejection_of(node: &TestNode) -> (NodeId, bool, HandshakeError) {
     node.wait_for("a rejection", |event| match event {
         TransportEvent::Rejected { peer, by_peer, error } => Some((peer, by_peer, error)),
-        TransportEvent::PeerConnected { peer, .. } => panic!("{peer} welcomed {}", node.id()),
+        TransportEvent::PeerConnected { peer, .. } => panic!("{peer} accepted {}", node.id()),
         _ => None,
     })
 }

@@ -86,7 +86,7 @@ impl peer_server::Peer for Service {
             other => panic!("no hello: {other:?}"),
         };
         let (replies, stream) = tokio::sync::mpsc::channel(1);
-        let welcome = wire::Welcome {
+        let handshake = wire::HandshakeResponse {
             protocol_version: PROTOCOL_VERSION,
             format_version: 0,
             leader_priority: 0,
@@ -95,7 +95,7 @@ impl peer_server::Peer for Service {
             incarnation: self.identity.incarnation.0,
             storage_id: self.identity.storage_id,
         };
-        let message = Some(wire::lane_reply::Message::Welcome(welcome));
+        let message = Some(wire::lane_reply::Message::Handshake(handshake));
         replies.try_send(Ok(wire::LaneReply { message })).expect("the channel has room");
         let mut may_read_bulk = self.may_read_bulk.clone();
         let frame_sender = self.frame_sender.lock().expect("lock is not poisoned").clone();

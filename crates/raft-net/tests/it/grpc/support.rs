@@ -165,7 +165,7 @@ impl TestNode {
         application: Option<Arc<dyn ApplicationService>>,
     ) {
         let members = Arc::clone(&self.members);
-        let service = PeerService::running(self.identity.welcome(), members, application);
+        let service = PeerService::running(self.identity.handshake(), members, application);
         let _entered = self.runtime.enter();
         self.transport.serve(listener, Arc::new(service)).expect("the listener can be used");
     }
