@@ -50,7 +50,7 @@ impl PendingBump {
         let data_dir = opened.settings.data_dir.clone();
         let step = match read_step(&data_dir)? {
             None | Some(BumpStep::By(_)) if amount > 0 && opened.will_force_new_cluster() => {
-                data_dir.write_note(FILE, &format!("by {amount}\n"))?;
+                data_dir.write_metadata(FILE, &format!("by {amount}\n"))?;
                 Some(BumpStep::By(amount))
             }
             found => found,
@@ -75,7 +75,7 @@ impl PendingBump {
             BumpStep::By(amount) => from.saturating_add_unsigned(amount).min(MAX_REVISION),
             BumpStep::To(revision) => revision,
         };
-        self.data_dir.write_note(FILE, &format!("to {to}\n"))?;
+        self.data_dir.write_metadata(FILE, &format!("to {to}\n"))?;
 
         let command = codec::encode_as(&Caller::Node, &Operation::BumpRevision { to });
         let reply = node.write(codec::FORMAT, command, None).await;
@@ -91,18 +91,18 @@ impl PendingBump {
     /// Deletes the file. The forced start must be recorded by now, or the next start would repeat
     /// it with another bump.
     pub(crate) fn finish(self) -> Result<(), StartError> {
-        Ok(self.data_dir.remove_note(FILE)?)
+        Ok(self.data_dir.remove_metadata(FILE)?)
     }
 }
 
 fn read_step(data_dir: &DataDir) -> Result<Option<BumpStep>, StartError> {
-    let Some(text) = data_dir.read_note(FILE)? else { return Ok(None) };
+    let Some(text) = data_dir.read_metadata(FILE)? else { return Ok(None) };
     let step = match text.trim_end().split_once(' ') {
         Some(("by", amount)) => amount.parse().ok().map(BumpStep::By),
         Some(("to", revision)) => revision.parse().ok().map(BumpStep::To),
         _ => None,
     };
-    let file = data_dir.note_path(FILE);
+    let file = data_dir.metadata_path(FILE);
     let why = || format!("{} is corrupt: delete it, and ask for the bump again", file.display());
     step.map(Some).ok_or_else(|| ForceError::Application(why().into()).into())
 }

@@ -29,7 +29,7 @@ use std::path::Path;
 use balsa_kv_statemachine::backup::EtcdMember;
 use balsa_raft_core::NodeId;
 use balsa_raft_net::PeerAddress;
-use balsa_raft_replica::directory::{DataDir, Owner, Restore, Work};
+use balsa_raft_replica::directory::{DataDir, Owner, PendingOperation, Restore};
 use balsa_raft_replica::membership::{InitialMember, bootstrap_with_ids};
 use serde_json::Value;
 
@@ -111,7 +111,7 @@ impl NodeBuilder {
 
 /// The path of the database to adopt, relative to the data directory.
 fn database_to_adopt(data_dir: &DataDir) -> Result<Option<&'static str>, RestoreError> {
-    let is_interrupted = data_dir.unfinished_work()? == Some(Work::Conversion);
+    let is_interrupted = data_dir.pending_operation()? == Some(PendingOperation::Conversion);
     let is_in_place = exists(data_dir, ETCD_DATABASE)?;
     let is_renamed = exists(data_dir, ADOPTED_DATABASE)?;
 

@@ -16,7 +16,7 @@ use balsa_raft_net::Application;
 use balsa_raft_replica::config::{
     ClusterConfig, InitialMember, NetworkConfig, RaftConfig, RuntimeConfig, StorageConfig,
 };
-use balsa_raft_replica::directory::{DataDir, Owner, Work};
+use balsa_raft_replica::directory::{DataDir, Owner, PendingOperation};
 use balsa_raft_replica::environment::BoxFuture;
 use balsa_raft_replica::{ConfigError, Settings, StartError};
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
@@ -466,8 +466,8 @@ impl NodeBuilder {
 
     /// Whether the start will discard an interrupted restore. Without a backup, it fails instead.
     fn repeats_restore(&self) -> Result<bool, StorageError> {
-        let work = self.settings.data_dir.unfinished_work()?;
-        Ok(self.backup.is_some() && work == Some(Work::Restore))
+        let operation = self.settings.data_dir.pending_operation()?;
+        Ok(self.backup.is_some() && operation == Some(PendingOperation::Restore))
     }
 
     /// Fails rather than start with an empty store where etcd keeps this member's data. Replacing a

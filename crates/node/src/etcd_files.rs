@@ -41,7 +41,7 @@ pub(crate) fn create_guard(data_dir: &DataDir) -> Result<(), StorageError> {
     if exists(data_dir, &guard)? {
         return Ok(());
     }
-    data_dir.write_note(GUARD, GUARD_TEXT)
+    data_dir.write_metadata(GUARD, GUARD_TEXT)
 }
 
 /// Whether a data directory has a database or a WAL in the place where etcd keeps them.

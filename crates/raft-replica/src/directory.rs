@@ -7,7 +7,7 @@
 //!       snapshots/   complete snapshots, local and received
 //!       state/       the state machine, if it is on disk
 //!       record       how far the directory has come, and its place in a cluster
-//!       …            other notes
+//!       …            other metadata
 //! ```
 //!
 //! Everything that a node remembers is below `member`, so moving, deleting or replacing that one
@@ -93,10 +93,10 @@ pub struct Owner {
     pub bootstrap: SnapshotMeta,
 }
 
-/// Work on a data directory that takes many writes. It is recorded first, so that no node starts on
+/// An operation on a data directory that takes many writes. It is recorded first, so that no node starts on
 /// half of the data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Work {
+pub enum PendingOperation {
     /// A member without entries is deleted.
     Clearing,
     /// The state that a state machine already has is written as the first snapshot.
@@ -107,13 +107,15 @@ pub enum Work {
     Conversion,
 }
 
-impl Work {
+impl PendingOperation {
     /// The parts that it writes, and that are deleted if it does not finish.
     fn parts(self) -> &'static [&'static str] {
         match self {
             // The state machine's files may be the only copy.
-            Work::Import => &[LOG, SNAPSHOTS],
-            Work::Clearing | Work::Restore | Work::Conversion => &PARTS,
+            PendingOperation::Import => &[LOG, SNAPSHOTS],
+            PendingOperation::Clearing
+            | PendingOperation::Restore
+            | PendingOperation::Conversion => &PARTS,
         }
     }
 }
@@ -153,10 +155,12 @@ impl DataDir {
     /// it cannot be read.
     pub fn identify(&self) -> Result<Option<DirectoryId>, StorageError> {
         self.check_is_no_member_dir()?;
-        match self.unfinished_work()? {
-            Some(work @ (Work::Restore | Work::Conversion)) => Err(self.unfinished_error(work)),
+        match self.pending_operation()? {
+            Some(operation @ (PendingOperation::Restore | PendingOperation::Conversion)) => {
+                Err(self.unfinished_error(operation))
+            }
             None if self.has(LOG)? => DirectoryId::read(&*self.part(LOG)?),
-            Some(Work::Clearing | Work::Import) | None => Ok(None),
+            Some(PendingOperation::Clearing | PendingOperation::Import) | None => Ok(None),
         }
     }
 
@@ -175,9 +179,9 @@ impl DataDir {
     /// # Errors
     ///
     /// If the directory's record is corrupt or cannot be read.
-    pub fn unfinished_work(&self) -> Result<Option<Work>, StorageError> {
+    pub fn pending_operation(&self) -> Result<Option<PendingOperation>, StorageError> {
         Ok(match Record::read(self)?.stage {
-            Stage::Unfinished(work) => Some(work),
+            Stage::Unfinished(operation) => Some(operation),
             Stage::Settled | Stage::Restored => None,
         })
     }
@@ -281,38 +285,38 @@ impl DataDir {
     /// # Errors
     ///
     /// [`StorageError::Io`] if the directory cannot be written.
-    pub fn write_note(&self, name: &str, text: &str) -> Result<(), StorageError> {
-        replace_file(&*self.member_files()?, name, &unfinished_note(name), text.as_bytes())
+    pub fn write_metadata(&self, name: &str, text: &str) -> Result<(), StorageError> {
+        replace_file(&*self.member_files()?, name, &unfinished_metadata(name), text.as_bytes())
     }
 
-    /// Reads the text of [`DataDir::write_note`]; `None` if there is no such file.
+    /// Reads the text of [`DataDir::write_metadata`]; `None` if there is no such file.
     ///
     /// # Errors
     ///
     /// [`StorageError::Io`] if the file cannot be read.
-    pub fn read_note(&self, name: &str) -> Result<Option<String>, StorageError> {
+    pub fn read_metadata(&self, name: &str) -> Result<Option<String>, StorageError> {
         read_text(&*ReadOnlyFiles::protect(Arc::clone(&self.files)), &member(name))
     }
 
-    /// Durably deletes the file of [`DataDir::write_note`].
+    /// Durably deletes the file of [`DataDir::write_metadata`].
     ///
     /// # Errors
     ///
     /// [`StorageError::Io`] if there is no such file, or the directory cannot be written.
-    pub fn remove_note(&self, name: &str) -> Result<(), StorageError> {
+    pub fn remove_metadata(&self, name: &str) -> Result<(), StorageError> {
         let path = member(name);
         self.files.remove_all(&path).map_err(self.failed("remove", &path))?;
         self.sync(MEMBER)
     }
 
-    /// The path of a note, for messages.
-    pub fn note_path(&self, name: &str) -> PathBuf {
+    /// The path of a metadata file, for messages.
+    pub fn metadata_path(&self, name: &str) -> PathBuf {
         self.files.describe(&member(name)).into()
     }
 
-    /// Makes the notes durable as they are now. Call it before a start relies on them:
+    /// Makes the metadata files durable as they are now. Call it before a start relies on them:
     /// a process that was killed may have left a change unsynced, which a power loss would undo.
-    pub(crate) fn sync_notes(&self) -> Result<(), StorageError> {
+    pub(crate) fn sync_metadata(&self) -> Result<(), StorageError> {
         if self.exists(MEMBER)? { self.sync(MEMBER) } else { Ok(()) }
     }
 
@@ -328,15 +332,15 @@ impl DataDir {
     }
 
     /// The error for using a directory with unfinished work.
-    pub(crate) fn unfinished_error(&self, work: Work) -> StorageError {
-        self.rejected(match work {
-            Work::Clearing => "its data is being deleted; use another member",
-            Work::Import => "its first start has not finished; start it again",
-            Work::Restore => {
+    pub(crate) fn unfinished_error(&self, operation: PendingOperation) -> StorageError {
+        self.rejected(match operation {
+            PendingOperation::Clearing => "its data is being deleted; use another member",
+            PendingOperation::Import => "its first start has not finished; start it again",
+            PendingOperation::Restore => {
                 "a restore into it has not finished: run the restore again, or delete the \
                  directory to start with an empty state"
             }
-            Work::Conversion => {
+            PendingOperation::Conversion => {
                 "a conversion of other data into it has not finished: put that data back, or \
                  delete the directory to start with an empty state"
             }
@@ -345,7 +349,8 @@ impl DataDir {
 
     /// Gives up the directory's member. [`DataDir::discard_unfinished`] then deletes its files.
     pub(crate) fn begin_clearing(&self) -> Result<(), StorageError> {
-        Record { stage: Stage::Unfinished(Work::Clearing), ..Record::default() }.write(self)
+        Record { stage: Stage::Unfinished(PendingOperation::Clearing), ..Record::default() }
+            .write(self)
     }
 
     /// Deletes what unfinished work has left, so that the directory is new.
@@ -353,22 +358,22 @@ impl DataDir {
         let _lock = self.lock_member()?;
         let record = Record::read(self)?;
         // Another process may have finished the work meanwhile.
-        let Stage::Unfinished(work) = record.stage else { return Ok(()) };
-        self.delete_parts(work)?;
+        let Stage::Unfinished(operation) = record.stage else { return Ok(()) };
+        self.delete_parts(operation)?;
         Record { announced: record.announced, ..Record::default() }.write(self)
     }
 
     /// Locks a directory in which no other process has begun a member since the start has read it.
     pub(crate) fn lock_empty(&self) -> Result<Box<dyn Lock>, StorageError> {
         let lock = self.lock_member()?;
-        if self.identify()?.is_some() || self.unfinished_work()?.is_some() {
+        if self.identify()?.is_some() || self.pending_operation()?.is_some() {
             return Err(self.rejected("another process is using it"));
         }
         Ok(lock)
     }
 
-    fn delete_parts(&self, work: Work) -> Result<(), StorageError> {
-        for part in work.parts() {
+    fn delete_parts(&self, operation: PendingOperation) -> Result<(), StorageError> {
+        for part in operation.parts() {
             if self.has(part)? {
                 self.empty(&member(part))?;
             }
@@ -377,7 +382,7 @@ impl DataDir {
     }
 
     fn delete_temporary(&self) -> Result<(), StorageError> {
-        if self.has(TEMPORARY)? { self.remove_note(TEMPORARY) } else { Ok(()) }
+        if self.has(TEMPORARY)? { self.remove_metadata(TEMPORARY) } else { Ok(()) }
     }
 
     /// The store of the log in `log`. Another one would not find the log, or would misread it.
@@ -467,7 +472,7 @@ impl DataDir {
             names => names.map_err(self.failed("list", path))?,
         };
         // A node that waits for its cluster has only a record, which holds no data.
-        let ignored = [LOST_AND_FOUND, identity::RECORD, &unfinished_note(identity::RECORD)];
+        let ignored = [LOST_AND_FOUND, identity::RECORD, &unfinished_metadata(identity::RECORD)];
         for name in names.iter().filter(|name| !ignored.contains(&name.as_str())) {
             if self.has_files(&format!("{path}/{name}"))? {
                 return Ok(true);
@@ -509,8 +514,8 @@ fn member(name: &str) -> String {
     format!("{MEMBER}/{name}")
 }
 
-/// The name of a note while it is being written.
-fn unfinished_note(name: &str) -> String {
+/// The name of a metadata file while it is being written.
+fn unfinished_metadata(name: &str) -> String {
     format!("{name}.part")
 }
 
@@ -534,7 +539,7 @@ fn read_text(files: &dyn Files, path: &str) -> Result<Option<String>, StorageErr
 /// methods block.
 pub struct Restore {
     data_dir: DataDir,
-    work: Work,
+    operation: PendingOperation,
     /// What the record says once the work is finished.
     final_stage: Stage,
     log_store: Option<Arc<dyn LogFactory>>,
@@ -560,7 +565,8 @@ impl Restore {
     ///
     /// If the directory has other files, is locked by another restore, or cannot be written.
     pub fn begin(settings: &Settings) -> Result<Restore, StorageError> {
-        let restore = Restore::before_start(settings, Work::Restore, &[MEMBER.to_owned()])?;
+        let restore =
+            Restore::before_start(settings, PendingOperation::Restore, &[MEMBER.to_owned()])?;
         Ok(Restore { final_stage: Stage::Restored, ..restore })
     }
 
@@ -572,7 +578,7 @@ impl Restore {
     ///
     /// As [`Restore::begin`], if other files are where a node keeps its own.
     pub fn convert(settings: &Settings) -> Result<Restore, StorageError> {
-        Restore::before_start(settings, Work::Conversion, &PARTS.map(member))
+        Restore::before_start(settings, PendingOperation::Conversion, &PARTS.map(member))
     }
 
     /// Begins to write the initial state of a member that a start has found to be new.
@@ -582,43 +588,43 @@ impl Restore {
         record: ClusterRecord,
     ) -> Result<Restore, StorageError> {
         let lock = settings.data_dir.lock_empty()?;
-        let work = match origin {
-            Origin::StateMachine => Work::Import,
-            Origin::Backup => Work::Restore,
+        let operation = match origin {
+            Origin::StateMachine => PendingOperation::Import,
+            Origin::Backup => PendingOperation::Restore,
         };
 
         // What a crash has left of a new log holds no data.
-        let parts = work.parts().iter().filter(|part| **part != LOG);
+        let parts = operation.parts().iter().filter(|part| **part != LOG);
         let paths: Vec<String> = parts.map(|part| member(part)).collect();
         let why = "it is not empty, but the member has no log: put the log back, or start with a \
                    new directory";
         settings.data_dir.check_unused(&paths, why)?;
-        Ok(Restore { record, ..Restore::new(settings, work, lock) })
+        Ok(Restore { record, ..Restore::new(settings, operation, lock) })
     }
 
     /// Unless this repeats unfinished work, the directories `unused` must have no files. A later
     /// attempt would delete them.
     fn before_start(
         settings: &Settings,
-        work: Work,
+        operation: PendingOperation,
         unused: &[String],
     ) -> Result<Restore, StorageError> {
         let data_dir = &settings.data_dir;
         let lock = data_dir.lock_member()?;
-        if data_dir.unfinished_work()? == Some(work) {
-            data_dir.delete_parts(work)?;
+        if data_dir.pending_operation()? == Some(operation) {
+            data_dir.delete_parts(operation)?;
         } else {
             // This fails if the other kind of restore is unfinished.
             data_dir.identify()?;
             data_dir.check_unused(unused, "it is not empty; restore into a new directory")?;
         }
-        Ok(Restore::new(settings, work, lock))
+        Ok(Restore::new(settings, operation, lock))
     }
 
-    fn new(settings: &Settings, work: Work, lock: Box<dyn Lock>) -> Restore {
+    fn new(settings: &Settings, operation: PendingOperation, lock: Box<dyn Lock>) -> Restore {
         Restore {
             data_dir: settings.data_dir.clone(),
-            work,
+            operation,
             final_stage: Stage::Settled,
             log_store: settings.storage.log_store.clone(),
             snapshot_store: settings.storage.snapshot_store.clone(),
@@ -640,7 +646,8 @@ impl Restore {
     ) -> Result<T, E> {
         let data_dir = &self.data_dir;
         let announced = Record::read(data_dir)?.announced;
-        Record { stage: Stage::Unfinished(self.work), announced, cluster: None }.write(data_dir)?;
+        Record { stage: Stage::Unfinished(self.operation), announced, cluster: None }
+            .write(data_dir)?;
 
         let snapshots = match &self.snapshot_store {
             Some(snapshots) => Arc::clone(snapshots),
@@ -725,7 +732,7 @@ mod tests {
     fn an_interrupted_conversion_starts_over_and_keeps_other_files() {
         let home = tempfile::tempdir().unwrap();
         let data_dir = DataDir::from(home.path());
-        data_dir.write_note("other", "").unwrap();
+        data_dir.write_metadata("other", "").unwrap();
         let settings = settings(&data_dir);
         let conversion = Restore::convert(&settings).expect("begin a conversion");
         conversion.write_snapshot(|_, _| Ok::<_, StorageError>(())).expect("write the snapshot");
@@ -741,7 +748,7 @@ mod tests {
         let conversion = Restore::convert(&settings).expect("convert again");
         conversion.finish(covered, &owner, 1).expect("finish the conversion");
         assert_eq!(data_dir.identify().unwrap().map(|id| id.node), Some(owner.node));
-        assert!(data_dir.note_path("other").exists());
+        assert!(data_dir.metadata_path("other").exists());
     }
 
     #[test]
@@ -756,7 +763,7 @@ mod tests {
         let data_dir = DataDir::in_memory();
         data_dir.part(SNAPSHOTS).unwrap().create("backup.db").unwrap();
         assert!(Restore::convert(&settings(&data_dir)).is_err());
-        assert_eq!(data_dir.unfinished_work().expect("read the directory"), None);
+        assert_eq!(data_dir.pending_operation().expect("read the directory"), None);
     }
 
     #[test]
@@ -811,15 +818,15 @@ mod tests {
             for operation in 1.. {
                 let files = SimFiles::new(seed);
                 files.crash_at(Some(operation));
-                if DataDir::new(files.clone()).write_note("note", "text").is_ok() {
+                if DataDir::new(files.clone()).write_metadata("note", "text").is_ok() {
                     break;
                 }
 
                 let files = files.restart(Outage::Kill);
                 let data_dir = DataDir::new(files.clone());
-                data_dir.sync_notes().unwrap();
-                let read = data_dir.read_note("note").unwrap();
-                let left = DataDir::new(files.restart(Outage::PowerLoss)).read_note("note");
+                data_dir.sync_metadata().unwrap();
+                let read = data_dir.read_metadata("note").unwrap();
+                let left = DataDir::new(files.restart(Outage::PowerLoss)).read_metadata("note");
                 assert_eq!(left.unwrap(), read, "seed {seed}, operation {operation}");
             }
         }

@@ -21,7 +21,7 @@ use balsa_raft_net::{Application, ClusterView, Epoch, Lineage};
 use balsa_raft_storage::StorageError;
 
 use crate::config::DEFAULT_TOKEN;
-use crate::directory::{DataDir, Work};
+use crate::directory::{DataDir, PendingOperation};
 use crate::error::StartError;
 use crate::membership::short_hash;
 use crate::settings::Settings;
@@ -43,10 +43,10 @@ const DISMISSALS: [(StopReason, &str); 4] = [
 const STAGES: [(Stage, &str); 6] = [
     (Stage::Settled, "settled"),
     (Stage::Restored, "restored"),
-    (Stage::Unfinished(Work::Clearing), "clearing"),
-    (Stage::Unfinished(Work::Import), "importing"),
-    (Stage::Unfinished(Work::Restore), "restoring"),
-    (Stage::Unfinished(Work::Conversion), "converting"),
+    (Stage::Unfinished(PendingOperation::Clearing), "clearing"),
+    (Stage::Unfinished(PendingOperation::Import), "importing"),
+    (Stage::Unfinished(PendingOperation::Restore), "restoring"),
+    (Stage::Unfinished(PendingOperation::Conversion), "converting"),
 ];
 
 /// The contents of [`RECORD`]. The default stands for a missing file.
@@ -68,7 +68,7 @@ pub(crate) enum Stage {
     /// They are those of a restored member, with which no node has run yet.
     Restored,
     /// They are incomplete.
-    Unfinished(Work),
+    Unfinished(PendingOperation),
 }
 
 /// The facts about a member's cluster that are not in the log.
@@ -105,7 +105,7 @@ pub(crate) enum Force {
 
 impl Record {
     pub(crate) fn read(data_dir: &DataDir) -> Result<Record, StorageError> {
-        let Some(text) = data_dir.read_note(RECORD)? else { return Ok(Record::default()) };
+        let Some(text) = data_dir.read_metadata(RECORD)? else { return Ok(Record::default()) };
         Record::decode(&text).ok_or_else(|| corrupt(data_dir, RECORD, INVALID))
     }
 
@@ -115,10 +115,10 @@ impl Record {
             return remove_if_present(data_dir, RECORD);
         }
         let text = self.encode();
-        if data_dir.read_note(RECORD)?.as_ref() == Some(&text) {
+        if data_dir.read_metadata(RECORD)?.as_ref() == Some(&text) {
             return Ok(());
         }
-        data_dir.write_note(RECORD, &text)
+        data_dir.write_metadata(RECORD, &text)
     }
 
     /// Without the checksum, a damaged epoch could tell other members that they were left behind,
@@ -267,7 +267,7 @@ impl ClusterRecord {
 ///
 /// If the file is corrupt or cannot be read.
 pub fn dismissal(data_dir: &DataDir) -> Result<Option<StopReason>, StorageError> {
-    let Some(text) = data_dir.read_note(DISMISSED)? else { return Ok(None) };
+    let Some(text) = data_dir.read_metadata(DISMISSED)? else { return Ok(None) };
     match DISMISSALS.into_iter().find(|(_, written)| *written == text) {
         Some((reason, _)) => Ok(Some(reason)),
         None => Err(corrupt(data_dir, DISMISSED, INVALID)),
@@ -276,7 +276,7 @@ pub fn dismissal(data_dir: &DataDir) -> Result<Option<StopReason>, StorageError>
 
 /// The file that holds a [`dismissal`].
 pub(crate) fn dismissal_path(data_dir: &DataDir) -> PathBuf {
-    data_dir.note_path(DISMISSED)
+    data_dir.metadata_path(DISMISSED)
 }
 
 /// Keeps the member from starting again, if the reason is permanent. A supervisor would otherwise
@@ -286,7 +286,7 @@ pub(crate) fn record_dismissal(
     reason: &StopReason,
 ) -> Result<(), StorageError> {
     match DISMISSALS.iter().find(|(permanent, _)| permanent == reason) {
-        Some((_, text)) => data_dir.write_note(DISMISSED, text),
+        Some((_, text)) => data_dir.write_metadata(DISMISSED, text),
         None => Ok(()),
     }
 }
@@ -318,15 +318,15 @@ pub(crate) fn forget_dismissal(data_dir: &DataDir) -> Result<(), StorageError> {
 }
 
 fn remove_if_present(data_dir: &DataDir, name: &str) -> Result<(), StorageError> {
-    match data_dir.read_note(name)? {
-        Some(_) => data_dir.remove_note(name),
+    match data_dir.read_metadata(name)? {
+        Some(_) => data_dir.remove_metadata(name),
         None => Ok(()),
     }
 }
 
 fn corrupt(data_dir: &DataDir, name: &str, what: &str) -> StorageError {
     StorageError::Corrupt {
-        file: data_dir.note_path(name).display().to_string(),
+        file: data_dir.metadata_path(name).display().to_string(),
         offset: 0,
         index: None,
         what: what.to_owned(),

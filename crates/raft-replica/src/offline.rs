@@ -132,7 +132,7 @@ impl StoppedMember {
     fn lock_log(data_dir: &DataDir) -> Result<Option<LogDirectory>, StorageError> {
         data_dir.check_is_no_member_dir()?;
         // The data may be intact although the record is not.
-        if let Ok(Some(work)) = data_dir.unfinished_work() {
+        if let Ok(Some(work)) = data_dir.pending_operation() {
             return Err(data_dir.unfinished_error(work));
         }
 

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 use balsa_raft_core::StopReason;
 
-use crate::directory::Work;
+use crate::directory::PendingOperation;
 
 /// What a start finds in the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub(crate) enum DirectoryState {
     /// It has no log.
     Empty,
     /// A crash or an error has interrupted this work on it.
-    Unfinished(Work),
+    Unfinished(PendingOperation),
     /// It belongs to another application.
     Foreign,
     /// It has a member's log. Entries in a snapshot count too.
@@ -150,7 +150,7 @@ impl ForceAction {
 /// Why the directory and the settings allow no start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    Unfinished(Work),
+    Unfinished(PendingOperation),
     OtherApplication,
     ForceWithoutData,
     RelocateWithoutData,
@@ -161,7 +161,7 @@ pub(crate) enum Refusal {
 /// Decides the next step of a start.
 pub(crate) fn next_step(directory: DirectoryState, intent: Intent, reports: &Reports) -> Step {
     let (checks, last_step) = match directory {
-        DirectoryState::Unfinished(work) => plan_for_unfinished(work, intent),
+        DirectoryState::Unfinished(operation) => plan_for_unfinished(operation, intent),
         DirectoryState::Foreign => refuse(Refusal::OtherApplication),
         DirectoryState::Empty => plan_for_empty(intent),
         DirectoryState::Member { phase, has_entries } => {
@@ -187,12 +187,14 @@ pub(crate) fn next_step(directory: DirectoryState, intent: Intent, reports: &Rep
 type Plan = (Vec<Check>, Step);
 
 /// A node that discarded data which it cannot write again would begin with an empty state.
-fn plan_for_unfinished(work: Work, intent: Intent) -> Plan {
+fn plan_for_unfinished(operation: PendingOperation, intent: Intent) -> Plan {
     let can_repeat = intent.has_backup && intent.force == ForceRequest::None && !intent.relocates;
-    match work {
-        Work::Clearing | Work::Import => (Vec::new(), Step::Discard),
-        Work::Restore if can_repeat => (vec![Check::Backup], Step::Discard),
-        Work::Restore | Work::Conversion => refuse(Refusal::Unfinished(work)),
+    match operation {
+        PendingOperation::Clearing | PendingOperation::Import => (Vec::new(), Step::Discard),
+        PendingOperation::Restore if can_repeat => (vec![Check::Backup], Step::Discard),
+        PendingOperation::Restore | PendingOperation::Conversion => {
+            refuse(Refusal::Unfinished(operation))
+        }
     }
 }
 

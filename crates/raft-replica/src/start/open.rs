@@ -68,7 +68,7 @@ pub(crate) async fn open(
     runtime: NodeRuntime,
 ) -> Result<OpenedNode, StartError> {
     space::free_space_for_start(&settings.data_dir, settings.storage.disk_reserve);
-    settings.data_dir.sync_notes()?;
+    settings.data_dir.sync_metadata()?;
     let incarnation = Incarnation(settings.random()?);
     let mut start = Start { settings, runtime, incarnation, directory: Directory::default() };
 
@@ -103,8 +103,8 @@ impl Start {
         let record = Record::read(&data_dir)?;
         let stage = record.stage;
         self.directory = Directory { record, seed: self.settings.random()?, ..Default::default() };
-        if let Stage::Unfinished(work) = stage {
-            self.directory.state = DirectoryState::Unfinished(work);
+        if let Stage::Unfinished(operation) = stage {
+            self.directory.state = DirectoryState::Unfinished(operation);
             return Ok(());
         }
 
@@ -282,7 +282,7 @@ impl Start {
         let recorded = recorded.unwrap_or_else(|| ClusterRecord::new(&self.settings));
 
         Ok(match refusal {
-            Refusal::Unfinished(work) => data_dir.unfinished_error(work).into(),
+            Refusal::Unfinished(operation) => data_dir.unfinished_error(operation).into(),
             Refusal::OtherApplication => {
                 let found = recorded.application;
                 let expected = *application;

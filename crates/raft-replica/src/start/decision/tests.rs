@@ -95,8 +95,13 @@ fn all_inputs() -> Vec<(DirectoryState, Intent)> {
     use {ForceRequest as Force, Phase::*};
 
     let mut directories = vec![DirectoryState::Empty, DirectoryState::Foreign];
-    let work = [Work::Clearing, Work::Import, Work::Restore, Work::Conversion];
-    directories.extend(work.map(DirectoryState::Unfinished));
+    let operation = [
+        PendingOperation::Clearing,
+        PendingOperation::Import,
+        PendingOperation::Restore,
+        PendingOperation::Conversion,
+    ];
+    directories.extend(operation.map(DirectoryState::Unfinished));
     for phase in [Created, Restored, Started, Forcing, Forced, Dismissed] {
         directories
             .extend([false, true].map(|has_entries| DirectoryState::Member { phase, has_entries }));
@@ -201,10 +206,10 @@ fn directory_name(directory: DirectoryState) -> &'static str {
     match directory {
         DirectoryState::Empty => "empty",
         DirectoryState::Foreign => "foreign",
-        DirectoryState::Unfinished(Work::Clearing) => "half cleared",
-        DirectoryState::Unfinished(Work::Import) => "half imported",
-        DirectoryState::Unfinished(Work::Restore) => "half restored",
-        DirectoryState::Unfinished(Work::Conversion) => "half adopted",
+        DirectoryState::Unfinished(PendingOperation::Clearing) => "half cleared",
+        DirectoryState::Unfinished(PendingOperation::Import) => "half imported",
+        DirectoryState::Unfinished(PendingOperation::Restore) => "half restored",
+        DirectoryState::Unfinished(PendingOperation::Conversion) => "half adopted",
         DirectoryState::Member { phase, .. } => match phase {
             Phase::Created => "created",
             Phase::Restored => "restored",
