@@ -97,11 +97,11 @@ tests:
         exp_samples: [{labels: '{job="balsa", instance="bad", limit="disk"}', value: 1}]
   - interval: 1m
     input_series:
-      - {series: 'balsa_member_sick{job="balsa", instance="bad", cause="disk"}', values: 1x40}
-      - {series: 'balsa_member_sick{job="balsa", instance="bad", cause="network"}', values: 0x40}
-      - {series: 'balsa_member_sick{job="balsa", instance="bad", cause="space"}', values: 1x40}
-      - {series: 'balsa_member_sick{job="balsa", instance="flaps", cause="cpu"}', values: 1x17 0 1x20}
-      - {series: 'balsa_member_sick{job="balsa", instance="brief", cause="disk"}', values: 0x16 1x23}
+      - {series: 'balsa_member_degraded{job="balsa", instance="bad", cause="disk"}', values: 1x40}
+      - {series: 'balsa_member_degraded{job="balsa", instance="bad", cause="network"}', values: 0x40}
+      - {series: 'balsa_member_degraded{job="balsa", instance="bad", cause="space"}', values: 1x40}
+      - {series: 'balsa_member_degraded{job="balsa", instance="flaps", cause="cpu"}', values: 1x17 0 1x20}
+      - {series: 'balsa_member_degraded{job="balsa", instance="brief", cause="disk"}', values: 0x16 1x23}
       - {series: 'balsa_member_delay_seconds{job="balsa", instance="bad", cause="disk"}', values: 0.1x40}
       - {series: 'balsa_member_delay_seconds{job="balsa", instance="bad", cause="network"}', values: 0.2x40}
       - {series: 'balsa_member_delay_seconds{job="balsa", instance="flaps", cause="cpu"}', values: 0.06x40}
@@ -120,8 +120,8 @@ tests:
               runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#a-sick-member
   - interval: 1m
     input_series:
-      - {series: 'balsa_member_sick{job="balsa", instance="bad", cause="disk"}', values: 0x40}
-      - {series: 'balsa_member_sick{job="balsa", instance="sick", cause="disk"}', values: 1x40}
+      - {series: 'balsa_member_degraded{job="balsa", instance="bad", cause="disk"}', values: 0x40}
+      - {series: 'balsa_member_degraded{job="balsa", instance="sick", cause="disk"}', values: 1x40}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="balsa", instance="sick", le="0.128"}', values: 0+90x40}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="balsa", instance="sick", le="0.512"}', values: 0+100x40}
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="balsa", instance="sick", le="+Inf"}', values: 0+100x40}

@@ -72,7 +72,7 @@ groups:
       # A delay near the limit makes the verdict flap, so it must hold for only half of the time.
       # The cause `space` has no delay, and is left to BalsaSpaceLow.
       - alert: BalsaMemberSlow
-        expr: max_over_time(balsa_member_delay_seconds{job=~".*balsa.*"}[5m]) and avg_over_time(balsa_member_sick[5m]) > 0.5
+        expr: max_over_time(balsa_member_delay_seconds{job=~".*balsa.*"}[5m]) and avg_over_time(balsa_member_degraded[5m]) > 0.5
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -80,7 +80,7 @@ groups:
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#a-sick-member
       # For what a comparison cannot find: occasional stalls, and disks that are all slow.
       - alert: BalsaDiskSlow
-        expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*balsa.*"}[5m])) > 0.25 unless ignoring (cause) avg_over_time(balsa_member_sick{cause="disk"}[5m]) > 0.5
+        expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*balsa.*"}[5m])) > 0.25 unless ignoring (cause) avg_over_time(balsa_member_degraded{cause="disk"}[5m]) > 0.5
         for: 10m
         labels: {severity: warning}
         annotations:

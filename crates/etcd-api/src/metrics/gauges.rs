@@ -67,7 +67,7 @@ pub(crate) fn set_clients(registry: &Registry, clients: &ClientRegistry, slow_lo
     let help = "Unary requests in flight, except those that wait for a lock.";
     set("balsa_open_requests", help, clients.open_requests.get());
     let help = "Responses that clients have not read yet, in bytes.";
-    set("balsa_unread_answer_bytes", help, clients.unsent_bytes.get());
+    set("balsa_unsent_response_bytes", help, clients.unsent_bytes.get());
 
     let count = |name, help, value| registry.counter(name, help, &[]).absolute(value);
     let help = "Requests rejected because there was no memory to queue them.";

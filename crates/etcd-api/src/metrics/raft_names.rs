@@ -38,7 +38,6 @@ const NAMES: &[(&str, &str)] = &[
     ("pending_requests", "etcd_server_proposals_pending"),
     ("snapshot_duration_seconds", "etcd_debugging_snap_save_total_duration_seconds"),
     ("term", "balsa_raft_term"),
-    ("worker_run_duration_seconds", "balsa_worker_turn_duration_seconds"),
 ];
 
 /// The same for the metrics whose only label is `peer`, with the server's name for that label.

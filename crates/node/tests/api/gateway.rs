@@ -83,7 +83,7 @@ async fn a_large_response_is_complete_and_counts_as_unread_until_the_client_read
     stream.write_all(request.as_bytes()).await.expect("write to socket");
     let unread = async || {
         let text = server.metrics_text().await;
-        let value = text.lines().find_map(|line| line.strip_prefix("balsa_unread_answer_bytes "));
+        let value = text.lines().find_map(|line| line.strip_prefix("balsa_unsent_response_bytes "));
         value.and_then(|value| value.parse::<f64>().ok()).expect("parse metric")
     };
     // Base64 inflates the value by a third.

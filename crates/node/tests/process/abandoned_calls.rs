@@ -78,7 +78,7 @@ async fn wait_until_released(cluster: &mut Cluster, node: usize) {
         "balsa_memory_waiting_requests",
         r#"balsa_memory_used_bytes{pool="requests"}"#,
         r#"balsa_memory_used_bytes{pool="proposals"}"#,
-        "balsa_unread_answer_bytes",
+        "balsa_unsent_response_bytes",
     ] {
         cluster.wait_for_metric(node, gauge, 0.0).await;
     }

@@ -34,7 +34,7 @@ async fn unread_responses_do_not_keep_a_probe_from_the_metrics_port() {
     let cluster = Cluster::start(1, &[&format!("--listen-metrics-urls=http://{port}")]).await;
     let _held = hold(port, 64, &"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n".repeat(200)).await;
 
-    let is_blocked = async || cluster.metric(0, "balsa_unread_answer_bytes").await > 64.0 * 30e3;
+    let is_blocked = async || cluster.metric(0, "balsa_unsent_response_bytes").await > 64.0 * 30e3;
     balsa_testkit::wait::until("all connections to be blocked", is_blocked).await;
     expect_live(port).await;
 }

@@ -244,7 +244,7 @@ async fn an_unread_list_holds_one_part_and_outlives_its_revision() {
     assert!(received == framed(0, &expected.encode_to_vec()), "the bytes differ");
     let trailers = unread.trailers().await.expect("the stream ends").expect("trailers");
     assert_eq!(trailers["grpc-status"], "0");
-    cluster.wait_for_metric(0, "balsa_unread_answer_bytes", 0.0).await;
+    cluster.wait_for_metric(0, "balsa_unsent_response_bytes", 0.0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -268,14 +268,14 @@ async fn unread_responses_are_counted_and_make_way_for_other_clients() {
         client.begin("Range {key: large/, range_end: large0, sort_order: DESCEND}").await;
     body.send_data(message, true).expect("send request");
     let unread = response.await.expect("head of the response").into_body();
-    let is_counted = async || cluster.metric(0, "balsa_unread_answer_bytes").await >= 19e6;
+    let is_counted = async || cluster.metric(0, "balsa_unsent_response_bytes").await >= 19e6;
     until("the response to be counted", is_counted).await;
 
     let response = connection.range(reversed("large"), STEP_TIMEOUT).await.expect("list");
     assert_eq!(response.kvs.len(), 19);
     assert!(cluster.metric(0, "balsa_stalled_clients_total").await >= 1.0);
     drop(unread);
-    cluster.wait_for_metric(0, "balsa_unread_answer_bytes", 0.0).await;
+    cluster.wait_for_metric(0, "balsa_unsent_response_bytes", 0.0).await;
 }
 
 /// Pages need no login. Once unread ones fill a connection's share, its further requests must wait.

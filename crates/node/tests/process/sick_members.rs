@@ -9,7 +9,7 @@ use balsa_testkit::process::{Cluster, Link, Network};
 async fn a_member_with_a_slow_disk_says_so() {
     use balsa_testkit::process::{Load, STEP_TIMEOUT, syncs};
 
-    const SICK: &str = r#"balsa_member_sick{cause="disk"}"#;
+    const SICK: &str = r#"balsa_member_degraded{cause="disk"}"#;
 
     let hooks = syncs::preload_sync_hooks();
     let mut cluster = Cluster::unstarted(3, &[], &[hooks]);
@@ -25,7 +25,7 @@ async fn a_member_with_a_slow_disk_says_so() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_a_slow_network_says_so_until_it_recovers() {
-    const SICK: &str = r#"balsa_member_sick{cause="network"}"#;
+    const SICK: &str = r#"balsa_member_degraded{cause="network"}"#;
 
     let mut cluster = Cluster::unstarted(3, &[], &[]);
     let network = Network::new(&mut cluster).await;

@@ -125,7 +125,7 @@ fn set_diagnosis(registry: &Registry, diagnosis: &Diagnosis) {
         let help = "1 while this member lacks space, or its disk, CPU or network is much slower \
                     than those of the others.";
         let is_sick = diagnosis.causes.contains(&cause);
-        registry.gauge("raft_member_sick", help, &labels).set(u8::from(is_sick));
+        registry.gauge("raft_member_degraded", help, &labels).set(u8::from(is_sick));
 
         if cause != Cause::Space {
             let help = "How long this member takes to sync its log (disk), to be scheduled (cpu) \
@@ -174,8 +174,8 @@ mod tests {
         };
         set_diagnosis(&registry, &diagnosis);
         for line in [
-            "raft_member_sick{cause=\"cpu\"} 1",
-            "raft_member_sick{cause=\"network\"} 0",
+            "raft_member_degraded{cause=\"cpu\"} 1",
+            "raft_member_degraded{cause=\"network\"} 0",
             "raft_member_delay_seconds{cause=\"cpu\"} 0.06",
             "raft_member_delay_seconds{cause=\"network\"} 0.1",
             "raft_member_delay_seconds{cause=\"disk\"} NaN",
