@@ -241,7 +241,7 @@ impl ClientConnection {
         self.tls.get().is_some()
     }
 
-    /// The common name in the client's certificate, if the server [reads it](crate::Settings).
+    /// The common name in the client's certificate, if the server [reads it](crate::ConnectionConfig).
     pub fn common_name(&self) -> Option<&Arc<str>> {
         self.tls.get()?.as_ref()
     }

@@ -35,7 +35,7 @@ use crate::call::{CALL_BYTES, Call, CallError, Chunk, StallDetector};
 use crate::clients::ClientConnection;
 use crate::coalesce::CoalescingStream;
 use crate::frames::STREAM_CREDIT;
-use crate::server::{ConnectionHandler, Endpoint, HttpService, Settings, is_grpc};
+use crate::server::{ConnectionConfig, ConnectionHandler, Endpoint, HttpService, is_grpc};
 use crate::socket::{ReadCredit, Socket};
 use crate::window::{MAX_WINDOW, Registration, StreamRegistry, WindowController};
 
@@ -184,7 +184,11 @@ fn take_turn(
 }
 
 /// Pings a client that has sent nothing for the keepalive interval. Returns if it does not respond.
-async fn until_silent(mut pings: PingPong, connection: &ClientConnection, settings: &Settings) {
+async fn until_silent(
+    mut pings: PingPong,
+    connection: &ClientConnection,
+    settings: &ConnectionConfig,
+) {
     /// How often per interval the traffic is checked.
     const CHECKS: u32 = 4;
 

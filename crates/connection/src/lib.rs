@@ -16,7 +16,7 @@
 //!
 //! use axum::{Router, routing::get};
 //! use balsa_budget::{Limits, Pool, Pools};
-//! use balsa_connection::{ConnectionHandler, ConnectionTable, Port, Settings};
+//! use balsa_connection::{ConnectionHandler, ConnectionTable, Port, ConnectionConfig};
 //! use balsa_raft_net::listener::Backlog;
 //! use tokio::io::{AsyncReadExt, AsyncWriteExt};
 //! use tokio::runtime::Handle;
@@ -30,7 +30,7 @@
 //! let port = Port { backlog: Backlog::new("client", 10), table, pools, clients: Arc::default() };
 //!
 //! let service = Router::new().route("/", get(async || "hello"));
-//! let handler = ConnectionHandler::new(service, Arc::new(port), Settings::default());
+//! let handler = ConnectionHandler::new(service, Arc::new(port), ConnectionConfig::default());
 //! let socket = std::net::TcpListener::bind("127.0.0.1:0")?;
 //! let address = socket.local_addr()?;
 //! handler.listen(socket.into(), &Handle::current(), &TaskTracker::new())?;
@@ -83,7 +83,7 @@ pub use call::{
 };
 pub use clients::{AtomicCount, ClientConnection, ClientLoad, ClientRegistry, describe};
 pub use http2::TURN_STREAMS;
-pub use server::{ConnectionHandler, HttpService, Port, Settings, is_grpc};
+pub use server::{ConnectionConfig, ConnectionHandler, HttpService, Port, is_grpc};
 pub use table::ConnectionTable;
 
 /// Small pools for the tests.

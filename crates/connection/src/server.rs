@@ -73,7 +73,7 @@ impl<S> HttpService for S where
 
 /// The limits and the timeouts of connections.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct ConnectionConfig {
     /// The maximum size of a message, in bytes. A stream's window may grow to this.
     pub message_bytes: usize,
     /// The maximum number of streams of a connection, or 0 for as many as the budget allows.
@@ -96,9 +96,9 @@ pub struct Settings {
     pub observer: Option<Arc<dyn CallObserver>>,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for ConnectionConfig {
+    fn default() -> ConnectionConfig {
+        ConnectionConfig {
             message_bytes: 4 << 20,
             concurrent_streams: 0,
             keepalive_interval: Duration::ZERO,
@@ -138,7 +138,7 @@ pub struct ConnectionHandler<S> {
     /// Serves those that speak HTTP/2.
     pub http2: S,
     /// The limits and the timeouts.
-    pub settings: Arc<Settings>,
+    pub settings: Arc<ConnectionConfig>,
     /// The budget and the table.
     pub port: Arc<Port>,
     /// If set, the HTTP/2 handshake waits until this is cancelled.
@@ -172,7 +172,7 @@ pub fn is_grpc<B>(request: &Request<B>) -> bool {
 
 impl<S: HttpService> ConnectionHandler<S> {
     /// A handler with one service for both protocols.
-    pub fn new(service: S, port: Arc<Port>, settings: Settings) -> ConnectionHandler<S> {
+    pub fn new(service: S, port: Arc<Port>, settings: ConnectionConfig) -> ConnectionHandler<S> {
         ConnectionHandler {
             http1: service.clone(),
             http2: service,

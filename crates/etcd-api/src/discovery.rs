@@ -18,7 +18,7 @@ use balsa_proto::etcdserverpb::auth_client::AuthClient;
 use balsa_proto::etcdserverpb::kv_client::KvClient;
 use balsa_proto::etcdserverpb::{AuthenticateRequest, PutRequest, RangeRequest};
 use balsa_proto::mvccpb::KeyValue;
-use balsa_raft_net::grpc::{Options, connect_as_client};
+use balsa_raft_net::grpc::{GrpcConfig, connect_as_client};
 use balsa_raft_net::tls::Tls;
 use balsa_raft_net::{Backoff, PeerAddress};
 use balsa_raft_replica::membership::member_id;
@@ -115,8 +115,12 @@ impl DiscoveryService {
         peer_urls: &[String],
     ) -> Result<Vec<Vec<String>>, DiscoveryError> {
         let limit = self.dial_timeout;
-        let options =
-            Options { tls, connect_timeout: limit, handshake_timeout: limit, ..Options::default() };
+        let options = GrpcConfig {
+            tls,
+            connect_timeout: limit,
+            handshake_timeout: limit,
+            ..GrpcConfig::default()
+        };
         let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         let mut has_sent_own = false;
 
@@ -140,7 +144,7 @@ impl DiscoveryService {
     async fn join_at(
         &self,
         endpoint: &PeerAddress,
-        options: &Options,
+        options: &GrpcConfig,
         name: &str,
         peer_urls: &[String],
         has_sent_own: &mut bool,

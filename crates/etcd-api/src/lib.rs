@@ -14,7 +14,7 @@
 //! use balsa_proto::etcdserverpb::kv_client::KvClient;
 //! # use balsa_kv_service::kv_statemachine::KvStateMachine;
 //! # use balsa_kv_service::raft_storage::memory::{MemoryDisk, MemoryState};
-//! # use balsa_kv_service::{KvService, KvSettings};
+//! # use balsa_kv_service::{KvService, KvConfig};
 //!
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -23,7 +23,7 @@
 //! # let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?;
 //! # let store = std::sync::Arc::new(store);
 //! # let machine = KvStateMachine::open(store.clone(), opened.bootstrap())?;
-//! # let node = KvService::start(opened, machine, store, KvSettings::default()).await?;
+//! # let node = KvService::start(opened, machine, store, KvConfig::default()).await?;
 //! let server = Server::bind("127.0.0.1:0", node.client())?;
 //!
 //! let mut remote = KvClient::connect(format!("http://{}", server.addresses()[0])).await?;
@@ -75,6 +75,7 @@
 mod access;
 mod admission;
 mod auth;
+mod config;
 mod convert;
 mod debug_vars;
 mod discovery;
@@ -82,7 +83,6 @@ mod gateway;
 mod go_grpc;
 mod messages;
 mod metrics;
-mod options;
 mod otlp;
 mod pages;
 mod peers;
@@ -104,7 +104,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_budget::{Limits, Pool};
-use balsa_connection::{ClientRegistry, ConnectionHandler, ConnectionTable, Port, Settings};
+use balsa_connection::{
+    ClientRegistry, ConnectionConfig, ConnectionHandler, ConnectionTable, Port,
+};
 use balsa_kv_service::server::{Backend, Pools};
 use balsa_kv_service::{Client, ClientLimits};
 use balsa_raft_net::listener::Backlog;
@@ -118,7 +120,7 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use auth::Authenticator;
-use options::max_backlog;
+use config::max_backlog;
 use router::{ApiRouter, Routers};
 use slow::SlowCalls;
 
@@ -128,9 +130,9 @@ pub use balsa_raft_net::listener::Listener;
 pub use discovery::{DiscoveryError, DiscoveryService};
 pub use metrics::{Metrics, MetricsLevel};
 // For the fuzzer, and not part of the API.
+pub use config::{Listeners, ServerConfig};
 #[doc(hidden)]
 pub use metrics::push_metrics;
-pub use options::{Listeners, Options};
 pub use otlp::{Collector, CollectorAddress, ExportHeaders, Traces};
 pub use slow::SlowThresholds;
 pub use startup_probes::StartupProbes;
@@ -191,7 +193,7 @@ impl Server {
     /// without TLS.
     ///
     /// The size limits of requests are those of the
-    /// node, and all other [`Options`] have their defaults.
+    /// node, and all other [`ServerConfig`] have their defaults.
     ///
     /// # Errors
     ///
@@ -202,7 +204,7 @@ impl Server {
         let socket = TcpListener::bind(address).map_err(ServeError::Socket)?;
         let listeners = Listeners { clients: vec![socket.into()], ..Listeners::default() };
         let &ClientLimits { request_bytes, txn_ops, .. } = Backend::from(client.clone()).limits();
-        let options = Options { request_bytes, txn_ops, ..Options::default() };
+        let options = ServerConfig { request_bytes, txn_ops, ..ServerConfig::default() };
         let member = client.cluster().replica().metrics().member().unwrap_or_default();
         let metrics = Arc::new(Metrics::new(member, MetricsLevel::Basic));
         Server::start(listeners, client, metrics, &options)
@@ -221,7 +223,7 @@ impl Server {
         listeners: Listeners,
         client: Client,
         metrics: Arc<Metrics>,
-        options: &Options,
+        options: &ServerConfig,
     ) -> Result<Server, ServeError> {
         let runtime = Builder::new_multi_thread()
             .thread_name("balsa-api")
@@ -235,7 +237,7 @@ impl Server {
         Ok(Server { own_runtime: Some(runtime), ..server })
     }
 
-    /// Like [`Server::start`], but serves on the caller's runtime and ignores [`Options::threads`].
+    /// Like [`Server::start`], but serves on the caller's runtime and ignores [`ServerConfig::threads`].
     /// The runtime needs I/O and timers. Dropping such a server does not stop it: call
     /// [`Server::shutdown`], or end the runtime.
     ///
@@ -248,7 +250,7 @@ impl Server {
         listeners: Listeners,
         client: Client,
         metrics: Arc<Metrics>,
-        options: &Options,
+        options: &ServerConfig,
     ) -> Result<Server, ServeError> {
         let backend = Backend::from(client);
         let jwt = options.jwt.clone();
@@ -300,7 +302,8 @@ impl Server {
 
         let slow =
             SlowCalls { log: Arc::clone(&metrics.slow_log), thresholds: options.slow_requests };
-        let settings = Settings { observer: Some(Arc::new(slow)), ..options.connection_settings() };
+        let settings =
+            ConnectionConfig { observer: Some(Arc::new(slow)), ..options.connection_config() };
         let settings = Arc::new(settings);
 
         for (listeners, http1, http2, port, http2_after) in [
@@ -338,7 +341,7 @@ impl Server {
         &self.addresses
     }
 
-    /// Ends all watches, stops accepting connections, and waits up to [`Options::drain_timeout`]
+    /// Ends all watches, stops accepting connections, and waits up to [`ServerConfig::drain_timeout`]
     /// for open requests. Then closes the remaining connections.
     pub async fn shutdown(self) {
         self.health.set_service_status("", ServingStatus::NotServing).await;

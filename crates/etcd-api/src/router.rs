@@ -35,9 +35,9 @@ use tower_service::Service;
 use crate::access::{self, AccessPolicy};
 use crate::admission::{Admission, AdmissionChecks, ResponseBody};
 use crate::auth::Authenticator;
+use crate::config::ServerConfig;
 use crate::go_grpc::{unknown_method, unknown_service};
 use crate::metrics::{CallCounter, CountedFuture, Metrics};
-use crate::options::Options;
 use crate::pages::PageState;
 use crate::readiness::ReadinessGate;
 use crate::service::{
@@ -68,7 +68,7 @@ impl Routers {
         backend: &Backend,
         authenticator: Arc<Authenticator>,
         metrics: &Arc<Metrics>,
-        options: &Options,
+        options: &ServerConfig,
         stop: &CancellationToken,
     ) -> Routers {
         let (health, health_service) = health_reporter();

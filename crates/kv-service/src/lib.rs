@@ -16,7 +16,7 @@
 //! use balsa_kv_service::kv_statemachine::{KvStateMachine, PutRequest};
 //! use balsa_kv_service::raft_replica::Settings;
 //! use balsa_kv_service::raft_storage::memory::{MemoryDisk, MemoryState};
-//! use balsa_kv_service::{KvService, KvSettings};
+//! use balsa_kv_service::{KvService, KvConfig};
 //!
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -24,7 +24,7 @@
 //! let opened = Settings::new(directory.path()).open().await?;
 //! let store = Arc::new(MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?);
 //! let machine = KvStateMachine::open(store.clone(), opened.bootstrap())?;
-//! let service = KvService::start(opened, machine, store, KvSettings::default()).await?;
+//! let service = KvService::start(opened, machine, store, KvConfig::default()).await?;
 //!
 //! // A key with a lease is deleted when the lease ends.
 //! let client = service.client();
@@ -69,7 +69,7 @@ mod space;
 pub use background::corruption::{CorruptionChecks, InconsistencyError, find_inconsistency};
 pub use balsa_raft_driver::diagnosis::{Cause, Diagnosis};
 pub use client::{
-    Auth, AuthSettings, Backup, Client, ClientLimits, Cluster, Consistency, ElectionObserver,
+    Auth, AuthConfig, Backup, Client, ClientLimits, Cluster, Consistency, ElectionObserver,
     FormatVersions, Header, LeaseCounts, LeaseGuard, LeaseTime, LockGuard, Maintenance,
     NodeActivity, NodeStatus, Watch,
 };
@@ -77,7 +77,7 @@ pub use error::{Error, SharedError};
 pub use memory::MemoryLimit;
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
-pub use service::{KvService, KvSettings};
+pub use service::{KvConfig, KvService};
 pub use space::{Quota, SpaceLimit};
 
 // The crates whose types appear in this crate's signatures.

@@ -14,16 +14,14 @@ use crate::background::corruption::CorruptionChecks;
 use crate::background::space::{defragment_when_low_on_disk, keep_limits};
 use crate::background::{compact_automatically, publish};
 use crate::bump::PendingBump;
-use crate::client::{
-    AuthSettings, Backend, Client, ClientLimits, ClientSettings, PublishedMembers,
-};
+use crate::client::{AuthConfig, Backend, BackendConfig, Client, ClientLimits, PublishedMembers};
 use crate::memory::MemoryLimit;
 use crate::peer_service::PeerService;
 use crate::space::{Quota, space_needs};
 
 /// The settings of the key-value store.
 #[derive(Clone, Debug, Default)]
-pub struct KvSettings {
+pub struct KvConfig {
     /// The URLs at which clients reach this node, for the list of members.
     pub client_urls: Vec<String>,
     /// The limits of requests.
@@ -33,7 +31,7 @@ pub struct KvSettings {
     /// How much history is kept; `None` for all of it.
     pub auto_compaction: Option<AutoCompaction>,
     /// Passwords and tokens.
-    pub auth: AuthSettings,
+    pub auth: AuthConfig,
     /// When the members compare their data.
     pub corruption_checks: CorruptionChecks,
     /// How much memory the process may use.
@@ -69,9 +67,9 @@ impl KvService {
         mut opened: OpenedNode,
         mut machine: KvStateMachine,
         store: Arc<dyn StateStore>,
-        settings: KvSettings,
+        settings: KvConfig,
     ) -> Result<KvService, StartError> {
-        let KvSettings {
+        let KvConfig {
             client_urls,
             limits,
             quota,
@@ -126,7 +124,7 @@ impl KvService {
             return Err(started.node.abandon(error).await);
         }
 
-        let settings = ClientSettings { limits, quota, auth, election_timeout, memory_limit };
+        let settings = BackendConfig { limits, quota, auth, election_timeout, memory_limit };
         let (backend, lease_queue) = Backend::new(&started.node, reader.clone(), store, settings);
         let node = started.listen(Some(Arc::new(PeerService::new(&backend)))).await?;
 
@@ -274,7 +272,7 @@ pub(crate) mod tests {
         let machine = machine.expect("open the state machine");
 
         let limits = ClientLimits { timeout, ..ClientLimits::default() };
-        let settings = KvSettings { limits, ..KvSettings::default() };
+        let settings = KvConfig { limits, ..KvConfig::default() };
         let service = KvService::start(opened, machine, store, settings).await;
         (service.expect("start the service"), directory)
     }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use balsa_kv_service::{
-    AuthSettings, ClientLimits, CorruptionChecks, InconsistencyError, KvService, KvSettings,
+    AuthConfig, ClientLimits, CorruptionChecks, InconsistencyError, KvConfig, KvService,
     MemoryLimit, Quota, find_inconsistency,
 };
 use balsa_kv_statemachine::KvStateMachine;
@@ -40,7 +40,7 @@ pub(crate) const APPLICATION_WITHOUT_ROCKSDB: &str = "balsa-kv-without-rocksdb";
 /// the structs of [`config`](crate::config).
 pub struct NodeBuilder {
     pub(crate) settings: Settings,
-    pub(crate) kv: KvSettings,
+    pub(crate) kv: KvConfig,
     /// `None` for the default, which depends on the store.
     quota: Option<Quota>,
     etcd_data_dir: Option<DataDir>,
@@ -188,7 +188,7 @@ impl Default for NodeBuilder {
 
         NodeBuilder {
             settings,
-            kv: KvSettings::default(),
+            kv: KvConfig::default(),
             quota: None,
             etcd_data_dir: None,
             in_memory: false,
@@ -340,7 +340,7 @@ impl NodeBuilder {
     }
 
     /// The settings for passwords and tokens. [`Auth`](crate::auth::Auth) manages users and roles.
-    pub fn auth(mut self, settings: AuthSettings) -> NodeBuilder {
+    pub fn auth(mut self, settings: AuthConfig) -> NodeBuilder {
         self.kv.auth = settings;
         self
     }

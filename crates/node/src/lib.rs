@@ -105,7 +105,7 @@ pub mod cluster {
 
 /// The arguments of [`NodeBuilder`]'s methods.
 pub mod config {
-    pub use balsa_kv_service::{AuthSettings, ClientLimits, CorruptionChecks, MemoryLimit};
+    pub use balsa_kv_service::{AuthConfig, ClientLimits, CorruptionChecks, MemoryLimit};
     pub use balsa_kv_statemachine::background::AutoCompaction;
     pub use balsa_raft_replica::config::*;
     pub use balsa_raft_storage::built_in_log_store;

@@ -16,7 +16,7 @@ pub use balsa_raft_net::local::LocalNetwork;
 pub use balsa_raft_net::{Epoch, Transport};
 #[cfg(feature = "grpc")]
 pub use balsa_raft_net::{
-    grpc::Options as GrpcOptions,
+    grpc::GrpcConfig,
     listener::Encryption,
     socket::{ListenAddress, PortSharing},
     tls::{CertFiles, Tls, TlsConfig, TlsError, TlsStatus, TlsVersion},
@@ -224,10 +224,10 @@ pub struct NetworkConfig {
     pub transport: Option<Arc<dyn Transport>>,
 
     /// The listen addresses, the certificates and the limits of the gRPC transport. The peer port
-    /// has no authentication without [TLS](GrpcOptions::tls), with which all addresses begin with
+    /// has no authentication without [TLS](GrpcConfig::tls), with which all addresses begin with
     /// `https://`.
     #[cfg(feature = "grpc")]
-    pub grpc: GrpcOptions,
+    pub grpc: GrpcConfig,
 }
 
 impl fmt::Debug for NetworkConfig {

@@ -62,7 +62,7 @@ pub use cluster::{Connection, Connector};
 pub use cutover::Cutover;
 pub use error::Error;
 pub use fence::{fence, unfence};
-pub use record::{Recorder, RecorderSettings, RecorderStatus};
+pub use record::{Recorder, RecorderConfig, RecorderStatus};
 pub use restore::{REVISION_BUMP, RestorePoint, RestoreReport, RestoreRequest};
 pub use standby::{Standby, lag};
 pub use time::Timestamp;

@@ -47,10 +47,10 @@ use tonic::{Code, Extensions, Status};
 use tower_service::Service as _;
 
 use crate::auth::{Authenticator, MAX_ANONYMOUS_BYTES};
+use crate::config::ServerConfig;
 use crate::go_grpc::parse_timeout;
 use crate::messages::PREFIX_BYTES;
 use crate::metrics::Metrics;
-use crate::options::Options;
 use crate::readiness::ReadinessGate;
 use crate::status;
 use json::JsonMessages;
@@ -68,7 +68,7 @@ pub(crate) fn router(
     services: Router,
     authenticator: Option<Arc<Authenticator>>,
     metrics: Arc<Metrics>,
-    options: &Options,
+    options: &ServerConfig,
 ) -> Router {
     let gateway = Arc::new(Gateway { authenticator, ..Gateway::new(services, metrics, options) });
     Router::new()
@@ -103,7 +103,7 @@ struct Gateway {
 }
 
 impl Gateway {
-    fn new(services: Router, metrics: Arc<Metrics>, options: &Options) -> Gateway {
+    fn new(services: Router, metrics: Arc<Metrics>, options: &ServerConfig) -> Gateway {
         let pool = DescriptorPool::decode(balsa_proto::FILE_DESCRIPTOR_SET)
             .expect("decode the built-in descriptors");
         let methods = GATEWAY_ROUTES.iter().map(|&(path, name)| {

@@ -93,7 +93,7 @@ fn serve() -> TestServer {
     let (sender, ended) = mpsc::unbounded_channel();
     let service = WatchServer::new(Echo { ended: sender });
     let services = Router::new().route_service("/etcdserverpb.Watch/{*method}", service);
-    let options = Options::default();
+    let options = ServerConfig::default();
     let metrics = Arc::new(Metrics::default());
     let router = router(services, None, Arc::clone(&metrics), &options);
     let tasks = TaskTracker::new();
@@ -103,7 +103,7 @@ fn serve() -> TestServer {
         table: ConnectionTable::new(9, balsa_budget::Permit::default(), || false),
         clients: Arc::default(),
     };
-    let handler = ConnectionHandler::new(router, Arc::new(port), options.connection_settings());
+    let handler = ConnectionHandler::new(router, Arc::new(port), options.connection_config());
     let stop = handler.stop.clone();
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
     let address = listener.local_addr().expect("get the local address");

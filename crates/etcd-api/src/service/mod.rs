@@ -30,8 +30,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
+use crate::config::ServerConfig;
 use crate::metrics::{KvMethod, Metrics};
-use crate::options::Options;
 use crate::{convert, status};
 
 pub(crate) use auth::AuthHandler;
@@ -61,7 +61,7 @@ pub(crate) struct Context {
     pub chunk_bytes: usize,
     /// The maximum size of a message, in bytes.
     pub message_bytes: usize,
-    /// See [`Options::watch_progress_interval`].
+    /// See [`ServerConfig::watch_progress_interval`].
     pub watch_progress_interval: Duration,
     /// The metrics of the node.
     pub metrics: Arc<Metrics>,
@@ -134,7 +134,7 @@ impl Context {
     /// The context for the node of this client.
     pub(crate) fn new(
         backend: Backend,
-        options: &Options,
+        options: &ServerConfig,
         metrics: Arc<Metrics>,
         stop: CancellationToken,
     ) -> Context {

@@ -32,16 +32,16 @@ const MAX_CATCHING_UP: usize = 1000;
 
 /// The settings of passwords and tokens. The defaults are those of etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AuthSettings {
+pub struct AuthConfig {
     /// The bcrypt cost for new passwords, from 4 to 31. Each step doubles the time of a login.
     pub bcrypt_cost: u32,
     /// A simple token expires on this member if it is not used here for this long.
     pub token_ttl: Duration,
 }
 
-impl Default for AuthSettings {
-    fn default() -> AuthSettings {
-        AuthSettings { bcrypt_cost: 10, token_ttl: Duration::from_secs(300) }
+impl Default for AuthConfig {
+    fn default() -> AuthConfig {
+        AuthConfig { bcrypt_cost: 10, token_ttl: Duration::from_secs(300) }
     }
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct NodeAuth {
 
 impl NodeAuth {
     pub(crate) fn new(
-        settings: AuthSettings,
+        settings: AuthConfig,
         reader: &KvReader,
         environment: &Environment,
     ) -> NodeAuth {

@@ -65,7 +65,7 @@ use crate::error::Error;
 use crate::memory::MemoryLimit;
 use crate::space::{Quota, QuotaGuard, SpaceLimit, WriteLimits};
 
-pub use auth::{Auditor, AuthSettings, Identity};
+pub use auth::{Auditor, AuthConfig, Identity};
 pub use backup::Backup;
 pub use browse::BrowsePage;
 pub use leases::{LeaseCounts, LeaseGuard, LeaseTime};
@@ -317,7 +317,7 @@ impl Backend {
         node: &Replica<Reply>,
         reader: KvReader,
         store: Arc<dyn StateStore>,
-        settings: ClientSettings,
+        settings: BackendConfig,
     ) -> (Backend, LeaseQueue) {
         let environment = node.handle.runtime.environment();
         let (leases, lease_queue) = LeaseTracker::new(settings.election_timeout, environment);
@@ -379,10 +379,10 @@ impl Backend {
 }
 
 /// The settings that the client itself needs.
-pub(crate) struct ClientSettings {
+pub(crate) struct BackendConfig {
     pub limits: ClientLimits,
     pub quota: Quota,
-    pub auth: AuthSettings,
+    pub auth: AuthConfig,
     pub election_timeout: Duration,
     pub memory_limit: MemoryLimit,
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use balsa_node::api::Options;
+use balsa_node::api::ServerConfig;
 use balsa_testkit::wait::{STEP_TIMEOUT, until};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -68,7 +68,7 @@ const LARGE_BYTES: usize = 8 << 20;
 #[tokio::test]
 async fn a_large_response_is_complete_and_counts_as_unread_until_the_client_reads_it() {
     let request_bytes = 2 * LARGE_BYTES;
-    let server = TestServer::with(Options { request_bytes, ..Options::default() }).await;
+    let server = TestServer::with(ServerConfig { request_bytes, ..ServerConfig::default() }).await;
     let mut large = put("a", "");
     large.value = vec![7; LARGE_BYTES].into();
     server.kv().await.put(large).await.expect("put below the size limit");
@@ -104,7 +104,8 @@ async fn a_large_response_is_complete_and_counts_as_unread_until_the_client_read
 
 #[tokio::test]
 async fn large_requests_are_rejected_by_size() {
-    let server = TestServer::with(Options { request_bytes: 1000, ..Options::default() }).await;
+    let server =
+        TestServer::with(ServerConfig { request_bytes: 1000, ..ServerConfig::default() }).await;
     let of_size =
         |bytes: usize| format!(r#"{{"key":"YQ==","value":"{}"}}"#, "AAAA".repeat(bytes / 3));
     let (status, _) = post(&server, "/v3/kv/put", "", &of_size(900)).await;
@@ -123,7 +124,8 @@ async fn large_requests_are_rejected_by_size() {
 #[tokio::test]
 async fn slow_requests_end() {
     let sending_timeout = Duration::from_millis(50);
-    let server = TestServer::with(Options { sending_timeout, ..Options::default() }).await;
+    let server =
+        TestServer::with(ServerConfig { sending_timeout, ..ServerConfig::default() }).await;
     let request = "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\
                    Content-Length: 9\r\n\r\n{";
     let (head, _) = send_http(server.address, request).await;
@@ -158,10 +160,10 @@ async fn the_call_of_a_client_that_disconnects_is_canceled() {
 
 #[tokio::test]
 async fn only_allowed_hosts_and_origins_are_served() {
-    let server = TestServer::with(Options {
+    let server = TestServer::with(ServerConfig {
         allowed_hosts: vec!["node".to_owned()],
         allowed_origins: vec!["http://page:80".to_owned()],
-        ..Options::default()
+        ..ServerConfig::default()
     })
     .await;
     let send = async |request: &str, headers: &str| {
@@ -190,7 +192,8 @@ async fn only_allowed_hosts_and_origins_are_served() {
 #[tokio::test]
 async fn a_write_from_an_excluded_origin_is_not_executed() {
     let allowed_origins = vec!["http://page:80".to_owned()];
-    let server = TestServer::with(Options { allowed_origins, ..Options::default() }).await;
+    let server =
+        TestServer::with(ServerConfig { allowed_origins, ..ServerConfig::default() }).await;
     for (headers, status, writes) in [
         ("Origin: http://other", 403, 0),
         ("Origin: null", 403, 0),
@@ -214,7 +217,8 @@ async fn a_write_from_an_excluded_origin_is_not_executed() {
 
 #[tokio::test]
 async fn the_gateway_can_be_switched_off() {
-    let server = TestServer::with(Options { has_gateway: false, ..Options::default() }).await;
+    let server =
+        TestServer::with(ServerConfig { has_gateway: false, ..ServerConfig::default() }).await;
     let request = "POST /v3/kv/range HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\
                    Content-Length: 2\r\n\r\n{}";
     let (head, body) = send_http(server.address, request).await;

@@ -1,6 +1,6 @@
 //! Tests of the gRPC services: their responses and response headers.
 
-use balsa_node::api::Options;
+use balsa_node::api::ServerConfig;
 use balsa_proto::etcdserverpb as wire;
 use balsa_proto::etcdserverpb::cluster_client::ClusterClient;
 use balsa_proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -283,7 +283,7 @@ async fn services_that_do_not_exist_yet_return_unimplemented() {
 
 #[tokio::test]
 async fn without_a_leader_only_serializable_reads_and_status_are_served() {
-    let server = TestServer::without_leader_and(Options::default(), SHORT_TIMEOUT).await;
+    let server = TestServer::without_leader_and(ServerConfig::default(), SHORT_TIMEOUT).await;
     let mut kv = server.kv().await;
     let mut with_leader_required =
         Request::new(wire::RangeRequest { serializable: true, ..get("a") });

@@ -1,6 +1,6 @@
 //! Tests of a node's plain HTTP endpoints: health, version and metrics.
 
-use balsa_node::api::Options;
+use balsa_node::api::ServerConfig;
 
 use super::support::{SHORT_TIMEOUT, TestServer, assert_line, get, put, send_http};
 
@@ -44,7 +44,7 @@ async fn the_pages_in_the_operations_guide_exist() {
 
 #[tokio::test]
 async fn a_node_without_a_leader_is_unhealthy_but_live() {
-    let server = TestServer::without_leader_and(Options::default(), SHORT_TIMEOUT).await;
+    let server = TestServer::without_leader_and(ServerConfig::default(), SHORT_TIMEOUT).await;
     let (head, body) = server.page("/health").await;
     assert!(head.starts_with("HTTP/1.1 503 Service Unavailable"), "{head}");
     assert_eq!(body, "{\"health\":\"false\",\"reason\":\"RAFT NO LEADER\"}\n");
@@ -125,7 +125,8 @@ async fn only_a_browser_is_sent_from_the_root_to_the_console() {
     let head = root(&server, "GET", BROWSER).await;
     assert!(head.contains("302 Found") && head.contains("Location: console/"), "{head}");
 
-    let without_console = TestServer::with(Options { console: None, ..Options::default() }).await;
+    let without_console =
+        TestServer::with(ServerConfig { console: None, ..ServerConfig::default() }).await;
     for (server, method, accept) in [
         (&server, "GET", "*/*"),
         (&server, "GET", JAVA),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use balsa_node::api::Options;
+use balsa_node::api::ServerConfig;
 use balsa_proto::etcdserverpb as wire;
 use balsa_proto::etcdserverpb::lease_client::LeaseClient;
 use balsa_testkit::wait::{STEP_TIMEOUT, until};
@@ -60,7 +60,7 @@ async fn keep_alive_responses_arrive_in_request_order() {
 #[tokio::test]
 async fn the_server_chooses_an_id_and_a_ttl_that_is_long_enough() {
     let timeout = Duration::from_secs(31);
-    let server = TestServer::with_node(Options::default(), |node| {
+    let server = TestServer::with_node(ServerConfig::default(), |node| {
         node.raft(|raft| raft.election_timeout = timeout)
     })
     .await;
@@ -73,7 +73,8 @@ async fn the_server_chooses_an_id_and_a_ttl_that_is_long_enough() {
 #[tokio::test]
 async fn open_streams_end_with_an_error_when_the_server_stops() {
     let server =
-        TestServer::with(Options { drain_timeout: STEP_TIMEOUT, ..Options::default() }).await;
+        TestServer::with(ServerConfig { drain_timeout: STEP_TIMEOUT, ..ServerConfig::default() })
+            .await;
     let (_sender, mut responses) = open(server.channel().await).await;
     server.server.shutdown().await;
     let status = responses.message().await.expect_err("the server stops");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use balsa_node::api::{Jwt, Options};
+use balsa_node::api::{Jwt, ServerConfig};
 use balsa_node::config::ClientLimits;
 use balsa_node::service::server::Backend;
 use balsa_proto::etcdserverpb as wire;
@@ -21,14 +21,14 @@ use wire::request_op::Request as Op;
 
 use super::support::{TestServer, assert_line, builder, get, op, put, raw_call, send_http};
 
-fn small_limits() -> Options {
-    Options { request_bytes: 1000, txn_ops: 3, ..Options::default() }
+fn small_limits() -> ServerConfig {
+    ServerConfig { request_bytes: 1000, txn_ops: 3, ..ServerConfig::default() }
 }
 
 #[tokio::test]
 async fn only_expensive_requests_wait_for_a_conversion_thread() {
     let jwt = Jwt::new("HS256", Some(&[7; 32]), None, STEP_TIMEOUT).expect("the key is valid");
-    let server = TestServer::with(Options { jwt: Some(jwt), ..Options::default() }).await;
+    let server = TestServer::with(ServerConfig { jwt: Some(jwt), ..ServerConfig::default() }).await;
     let backend = Backend::from(server.client.clone());
     let threads = &backend.pools().conversions;
     let taken: Vec<_> = std::iter::from_fn(|| threads.account().try_acquire(1)).collect();
@@ -132,7 +132,8 @@ async fn watch_on_new_connection(server: &TestServer) -> Watches {
 
 #[tokio::test]
 async fn connections_beyond_the_limit_wait_while_all_others_are_in_use() {
-    let server = TestServer::with(Options { connections: Some(2), ..Options::default() }).await;
+    let server =
+        TestServer::with(ServerConfig { connections: Some(2), ..ServerConfig::default() }).await;
     let mut first = watch_on_new_connection(&server).await;
     let second = watch_on_new_connection(&server).await;
     let address = server.address;
@@ -154,7 +155,8 @@ async fn connections_beyond_the_limit_wait_while_all_others_are_in_use() {
 
 #[tokio::test]
 async fn idle_connections_make_way_for_new_ones() {
-    let server = TestServer::with(Options { connections: Some(4), ..Options::default() }).await;
+    let server =
+        TestServer::with(ServerConfig { connections: Some(4), ..ServerConfig::default() }).await;
     let mut watches = vec![watch_on_new_connection(&server).await];
     let mut idle = Vec::new();
     for sent in [
@@ -190,7 +192,8 @@ async fn idle_connections_make_way_for_new_ones() {
 
 #[tokio::test]
 async fn the_open_call_of_an_anonymous_client_does_not_keep_its_connection() {
-    let server = TestServer::with(Options { connections: Some(2), ..Options::default() }).await;
+    let server =
+        TestServer::with(ServerConfig { connections: Some(2), ..ServerConfig::default() }).await;
     let anonymous = Caller { channel: server.channel().await, token: None };
     anonymous.run(USERS).await;
     let root = anonymous.login("root").await;
@@ -212,7 +215,8 @@ async fn the_open_call_of_an_anonymous_client_does_not_keep_its_connection() {
 /// A watch never ends, so the server never reads the second request, or the end of the connection.
 #[tokio::test]
 async fn a_closed_connection_ends_although_a_pipelined_request_waits() {
-    let server = TestServer::with(Options { connections: Some(1), ..Options::default() }).await;
+    let server =
+        TestServer::with(ServerConfig { connections: Some(1), ..ServerConfig::default() }).await;
     let body = r#"{"create_request":{"key":"YQ=="}}"#;
     let length = body.len();
     let watch =
@@ -267,7 +271,8 @@ async fn a_call_ends_at_the_deadline_of_its_client() {
 #[tokio::test]
 async fn a_call_whose_body_does_not_arrive_in_time_is_ended() {
     let sending_timeout = Duration::from_millis(50);
-    let server = TestServer::with(Options { sending_timeout, ..Options::default() }).await;
+    let server =
+        TestServer::with(ServerConfig { sending_timeout, ..ServerConfig::default() }).await;
     let status = raw_call(server.address, http::Request::post(PUT), &[0; 3], false).await;
     assert_eq!(status.code(), Code::DeadlineExceeded);
     let text = server.metrics_text().await;
@@ -286,7 +291,7 @@ async fn a_silent_connection_is_closed() {
 
 #[tokio::test]
 async fn requests_beyond_the_limit_of_a_connection_wait() {
-    let options = Options { concurrent_streams: 1, ..Options::default() };
+    let options = ServerConfig { concurrent_streams: 1, ..ServerConfig::default() };
     let server = TestServer::without_leader_and(options, STEP_TIMEOUT).await;
     let mut kv = server.kv().await;
     // The client learns the limit with the first response.
@@ -314,7 +319,7 @@ async fn requests_beyond_the_limit_of_a_connection_wait() {
 
 #[tokio::test]
 async fn a_client_that_only_sends_pings_is_disconnected() {
-    let options = Options { keepalive_min_time: STEP_TIMEOUT, ..Options::default() };
+    let options = ServerConfig { keepalive_min_time: STEP_TIMEOUT, ..ServerConfig::default() };
     let server = TestServer::with(options).await;
     let mut stream = TcpStream::connect(server.address).await.expect("connect to node");
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

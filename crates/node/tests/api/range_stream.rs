@@ -1,6 +1,6 @@
 //! Tests of `RangeStream`, which returns a range in chunks, one per message.
 
-use balsa_node::api::Options;
+use balsa_node::api::ServerConfig;
 use balsa_proto::etcdserverpb as wire;
 use futures_util::future::try_join_all;
 use tonic::{Code, Status};
@@ -12,7 +12,8 @@ const KEYS: usize = 300;
 /// A server whose store has the keys `k000` to `k299`.
 async fn filled() -> TestServer {
     // With this limit, a chunk has at most about 20 keys.
-    let server = TestServer::with(Options { request_bytes: 2500, ..Options::default() }).await;
+    let server =
+        TestServer::with(ServerConfig { request_bytes: 2500, ..ServerConfig::default() }).await;
     let puts = (0..KEYS).map(|number| server.client.put(format!("k{number:03}"), vec![7; 100]));
     try_join_all(puts).await.expect("put");
     server

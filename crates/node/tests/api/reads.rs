@@ -1,7 +1,7 @@
 //! Tests of large reads, and of writes with large responses.
 
 use balsa_kv_statemachine::{Alarm, AlarmKind};
-use balsa_node::api::Options;
+use balsa_node::api::ServerConfig;
 use balsa_node::config::MemoryLimit;
 use balsa_proto::etcdserverpb as wire;
 use balsa_testkit::wait::until;
@@ -76,7 +76,7 @@ async fn a_nested_transaction_without_a_write_does_not_go_through_the_log() {
 async fn a_nested_transaction_without_a_write_fails_where_it_does_in_etcd() {
     let server = TestServer::start().await;
     let mut kv = server.kv().await;
-    let key = vec![b'k'; Options::default().request_bytes].into();
+    let key = vec![b'k'; ServerConfig::default().request_bytes].into();
     let error = kv.txn(nested_read(wire::RangeRequest { key, ..get("") })).await.unwrap_err();
     assert_eq!(error.message(), "etcdserver: request is too large");
 
@@ -99,7 +99,7 @@ async fn a_nested_transaction_without_a_write_fails_where_it_does_in_etcd() {
     assert_eq!(error.message(), "etcdserver: corrupt cluster");
     kv.txn(wire::TxnRequest::default()).await.expect("a flat read ignores alarms");
 
-    let isolated = TestServer::without_leader_and(Options::default(), SHORT_TIMEOUT).await;
+    let isolated = TestServer::without_leader_and(ServerConfig::default(), SHORT_TIMEOUT).await;
     let stale = nested_read(wire::RangeRequest { serializable: true, ..get("k") });
     let error = isolated.kv().await.txn(stale).await.expect_err("it is linearizable");
     assert_eq!(error.message(), "etcdserver: request timed out");
@@ -108,7 +108,7 @@ async fn a_nested_transaction_without_a_write_fails_where_it_does_in_etcd() {
 /// A server on which the two copies of a response of 64 MiB would take all memory.
 async fn with_least_memory() -> TestServer {
     let limit = MemoryLimit::from_bytes(MemoryLimit::MIN_BYTES);
-    TestServer::with_node(Options::default(), |node| node.memory_limit(limit)).await
+    TestServer::with_node(ServerConfig::default(), |node| node.memory_limit(limit)).await
 }
 
 /// Writes a value of 1 MiB and reads it `times` times in the same transaction.

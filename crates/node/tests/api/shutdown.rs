@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use balsa_node::api::Options;
+use balsa_node::api::ServerConfig;
 use balsa_testkit::wait::{STEP_TIMEOUT, until};
 use tokio::net::TcpStream;
 
 use super::support::{SHORT_TIMEOUT, TestServer, get, put};
 
-/// Options for a server whose grace period for in-flight requests outlasts the test.
-fn long_drain() -> Options {
-    Options { drain_timeout: 2 * STEP_TIMEOUT, ..Options::default() }
+/// ServerConfig for a server whose grace period for in-flight requests outlasts the test.
+fn long_drain() -> ServerConfig {
+    ServerConfig { drain_timeout: 2 * STEP_TIMEOUT, ..ServerConfig::default() }
 }
 
 #[tokio::test]
@@ -33,7 +33,8 @@ async fn a_shutdown_lets_open_requests_end_and_frees_the_socket() {
 
 #[tokio::test]
 async fn a_request_that_never_ends_is_aborted() {
-    let options = Options { drain_timeout: Duration::from_millis(100), ..Options::default() };
+    let options =
+        ServerConfig { drain_timeout: Duration::from_millis(100), ..ServerConfig::default() };
     let server = TestServer::with(options).await;
     let kv = server.kv().await;
     // The client reads the first chunks of a large range, then stalls.

@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_node::api::{Listeners, Metrics, Options, Server};
+use balsa_node::api::{Listeners, Metrics, Server, ServerConfig};
 use balsa_node::config::{ClientLimits, MemoryLimit};
 use balsa_node::{Client, Node, NodeBuilder};
 use balsa_proto::etcdserverpb as wire;
@@ -55,17 +55,17 @@ pub(crate) struct TestServer {
 impl TestServer {
     /// A single node that is the leader.
     pub(crate) async fn start() -> TestServer {
-        TestServer::with(Options::default()).await
+        TestServer::with(ServerConfig::default()).await
     }
 
     /// A single leader with custom options.
-    pub(crate) async fn with(options: Options) -> TestServer {
+    pub(crate) async fn with(options: ServerConfig) -> TestServer {
         TestServer::with_node(options, |node| node).await
     }
 
     /// Like [`TestServer::with`]. `configure` changes the node's settings.
     pub(crate) async fn with_node(
-        options: Options,
+        options: ServerConfig,
         configure: impl FnOnce(NodeBuilder) -> NodeBuilder,
     ) -> TestServer {
         let server = TestServer::launch(options, STEP_TIMEOUT, configure).await;
@@ -75,11 +75,11 @@ impl TestServer {
 
     /// A node that was ready, but whose only peer has stopped. Its calls wait for a leader.
     pub(crate) async fn without_leader() -> TestServer {
-        TestServer::without_leader_and(Options::default(), STEP_TIMEOUT).await
+        TestServer::without_leader_and(ServerConfig::default(), STEP_TIMEOUT).await
     }
 
     /// Like [`TestServer::without_leader`], with custom options and a timeout for requests.
-    pub(crate) async fn without_leader_and(options: Options, timeout: Duration) -> TestServer {
+    pub(crate) async fn without_leader_and(options: ServerConfig, timeout: Duration) -> TestServer {
         let addresses = [ports::address(), ports::address()];
         let server =
             TestServer::launch(options, timeout, |node| one_of_two(node, addresses, 0)).await;
@@ -99,12 +99,14 @@ impl TestServer {
     /// A node whose only peer has never run.
     pub(crate) async fn not_ready() -> TestServer {
         let addresses = [ports::address(), ports::address()];
-        TestServer::launch(Options::default(), STEP_TIMEOUT, |node| one_of_two(node, addresses, 0))
-            .await
+        TestServer::launch(ServerConfig::default(), STEP_TIMEOUT, |node| {
+            one_of_two(node, addresses, 0)
+        })
+        .await
     }
 
     async fn launch(
-        options: Options,
+        options: ServerConfig,
         timeout: Duration,
         configure: impl FnOnce(NodeBuilder) -> NodeBuilder,
     ) -> TestServer {
@@ -154,7 +156,7 @@ impl TestServer {
         let mut stream = TcpStream::connect(address).await.expect("connect to the listener");
         stream.write_all(request.as_bytes()).await.expect("send the request");
 
-        let options = Options { head_timeout: SHORT_TIMEOUT, ..Options::default() };
+        let options = ServerConfig { head_timeout: SHORT_TIMEOUT, ..ServerConfig::default() };
         let metrics = Arc::new(Metrics::default());
         let server = Server::start(listeners, self.client.clone(), metrics, &options);
         let _server = server.expect("start server");

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
 use balsa_node::cluster::{NodeError, RoleName};
-use balsa_node::config::{AuthSettings, MemoryLimit, Observer, SimulatedProcess};
+use balsa_node::config::{AuthConfig, MemoryLimit, Observer, SimulatedProcess};
 use balsa_node::kv::{KeyRange, PutRequest};
 use balsa_node::service::server::Backend;
 use balsa_node::{Client, Error, Node, NodeBuilder};
@@ -224,7 +224,7 @@ async fn start(
         .runtime(|runtime| runtime.environment = process.environment())
         .state_in_memory()
         .memory_limit(MemoryLimit::from_bytes(1 << 30))
-        .auth(AuthSettings { bcrypt_cost: 4, ..Default::default() })
+        .auth(AuthConfig { bcrypt_cost: 4, ..Default::default() })
         .runtime(|runtime| runtime.observer = Arc::clone(history) as _);
     let node = process.spawn(builder.start()).await.unwrap().expect("start node");
     (process, node)

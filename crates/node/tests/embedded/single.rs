@@ -6,7 +6,7 @@ use balsa_testkit::wait::until;
 // All types that a user needs must be exported by `balsa`.
 use balsa_node::auth::{Access, AuthError};
 use balsa_node::config::InitialMember;
-use balsa_node::config::{AuthSettings, AutoCompaction, MemoryLimit};
+use balsa_node::config::{AuthConfig, AutoCompaction, MemoryLimit};
 use balsa_node::kv::{
     Compare, CompareOperand, CompareResult, KeyRange, KvError, PutRequest, RangeRequest, RequestOp,
     ResponseOp, Revision, TxnRequest,
@@ -231,7 +231,7 @@ async fn old_revisions_are_compacted_automatically() {
 #[tokio::test]
 async fn a_client_that_has_logged_in_has_only_the_permissions_of_its_user() -> Result<(), Error> {
     let directory = tempfile::tempdir().expect("create temp dir");
-    let settings = AuthSettings { bcrypt_cost: 4, ..AuthSettings::default() };
+    let settings = AuthConfig { bcrypt_cost: 4, ..AuthConfig::default() };
     let node = node_in(directory.path()).auth(settings).start().await;
     let node = node.expect("start node");
     let client = node.client();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use balsa_raft_core::{Incarnation, LogId, NodeId, RequestId, SnapshotMeta, Term, TransferId};
-use balsa_raft_net::grpc::{GrpcTransport, Options};
+use balsa_raft_net::grpc::{GrpcConfig, GrpcTransport};
 use balsa_raft_net::{
     ClusterView, Frame, FrameBody, Identity, NodeReport, Peer, PeerAddress, PeerClient,
     SnapshotChunk, SnapshotHeader, Transport as _,
@@ -18,7 +18,7 @@ const INCARNATION: Incarnation = Incarnation(5);
 
 /// Connects to a member. Returns the transport, and what the member knows of its cluster.
 async fn intrude(cluster: &Cluster, node: usize) -> (Arc<GrpcTransport>, ClusterView) {
-    let options = Options { handshake_timeout: STEP_TIMEOUT, ..Options::default() };
+    let options = GrpcConfig { handshake_timeout: STEP_TIMEOUT, ..GrpcConfig::default() };
     let transport = Arc::new(GrpcTransport::new(options));
     let client = PeerClient::new(transport.clone());
     let address: PeerAddress = cluster.peer_url(node).parse().expect("parse the URL");

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use balsa_proto::etcdserverpb::cluster_client::ClusterClient;
 use balsa_proto::etcdserverpb::{MemberUpdateRequest, RangeRequest};
 use balsa_raft_core::NodeId;
-use balsa_raft_net::grpc::{GrpcTransport, Options};
+use balsa_raft_net::grpc::{GrpcConfig, GrpcTransport};
 use balsa_raft_net::{Peer, PeerClient};
 use balsa_testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT, connect};
 use balsa_testkit::wait::until;
@@ -220,7 +220,7 @@ async fn wait_until_recorded(cluster: &mut Cluster, node: usize, by: usize) {
     let addresses = vec![cluster.peer_url(by).parse().expect("parse address")];
     let id = NodeId(cluster.id(by).await);
     let peer = Peer { id, name: String::new(), addresses, storage_id: None };
-    let client = PeerClient::new(Arc::new(GrpcTransport::new(Options::default())));
+    let client = PeerClient::new(Arc::new(GrpcTransport::new(GrpcConfig::default())));
     cluster
         .until("the directory is recorded", STEP_TIMEOUT, async |_| {
             let response = client.inquire(&peer, header.cluster_id, NodeId(header.member_id)).await;

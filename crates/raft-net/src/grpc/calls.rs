@@ -16,7 +16,7 @@ use tonic::codegen::BoxFuture;
 use tonic::server::UnaryService;
 use tonic::{Code, Request, Response, Status};
 
-use super::Options;
+use super::GrpcConfig;
 use super::dial::why_unreachable;
 use crate::service::PeerService;
 use crate::transport::PeerError;
@@ -27,7 +27,7 @@ const NOT_STARTED: &str = "the node is waiting to start";
 /// Makes a call on a connection.
 pub(crate) async fn call(
     channel: Channel,
-    options: &Options,
+    options: &GrpcConfig,
     method: &str,
     request: Bytes,
 ) -> Result<Bytes, PeerError> {

@@ -28,7 +28,7 @@ use tower_service::Service;
 use super::calls::from_status;
 use super::counters::PeerCounters;
 use super::lane::LaneQueue;
-use super::{ContainedExecutor, Options};
+use super::{ContainedExecutor, GrpcConfig};
 use crate::address::PeerAddress;
 use crate::client::no_address;
 use crate::codec;
@@ -61,7 +61,7 @@ pub(crate) struct Dialer<'a> {
     /// This node.
     pub identity: &'a Identity,
     /// The settings.
-    pub options: &'a Options,
+    pub options: &'a GrpcConfig,
     /// The peer.
     pub peer: NodeId,
     /// What the membership records about the data directories of both nodes.
@@ -224,7 +224,7 @@ impl Dialer<'_> {
 /// [`PeerError::ConnectionRefused`] and [`PeerError::Unreachable`].
 pub async fn connect_as_client(
     address: &PeerAddress,
-    options: &Options,
+    options: &GrpcConfig,
 ) -> Result<Channel, PeerError> {
     // The connector ignores this URL. The server sees the origin, and a proxy may route by it.
     let mut endpoint = Endpoint::from_static("http://localhost");
@@ -236,14 +236,14 @@ pub async fn connect_as_client(
 
 async fn connect(
     address: &PeerAddress,
-    options: &Options,
+    options: &GrpcConfig,
 ) -> Result<PeerClient<Channel>, PeerError> {
     Ok(peer_client(open_channel(address, options).await?, options))
 }
 
 pub(super) async fn open_channel(
     address: &PeerAddress,
-    options: &Options,
+    options: &GrpcConfig,
 ) -> Result<Channel, PeerError> {
     // The connector ignores this URL.
     let endpoint = Endpoint::from_static("http://peer")
@@ -258,7 +258,7 @@ pub(super) async fn open_channel(
 async fn connect_endpoint(
     endpoint: Endpoint,
     address: &PeerAddress,
-    options: &Options,
+    options: &GrpcConfig,
 ) -> Result<Channel, PeerError> {
     let connector = Connector { address: address.clone(), options: options.clone() };
     let endpoint = endpoint.executor(ContainedExecutor(Scope::Dial));
@@ -266,7 +266,7 @@ async fn connect_endpoint(
     channel.map(Channel::from).map_err(|error| why_unreachable(&error))
 }
 
-fn peer_client(channel: Channel, options: &Options) -> PeerClient<Channel> {
+fn peer_client(channel: Channel, options: &GrpcConfig) -> PeerClient<Channel> {
     PeerClient::new(channel)
         .max_decoding_message_size(options.max_frame_bytes)
         .max_encoding_message_size(super::message_limit(options))
@@ -276,14 +276,15 @@ fn peer_client(channel: Channel, options: &Options) -> PeerClient<Channel> {
 #[derive(Clone)]
 struct Connector {
     address: PeerAddress,
-    options: Options,
+    options: GrpcConfig,
 }
 
 type PeerStream = TokioIo<Either<Socket, ClientStream>>;
 
 impl Connector {
     async fn open(self) -> io::Result<PeerStream> {
-        let Options { local_address, connect_timeout, handshake_timeout, tls, .. } = self.options;
+        let GrpcConfig { local_address, connect_timeout, handshake_timeout, tls, .. } =
+            self.options;
         let host = self.address.address.host();
         let socket = match &self.address.address {
             Address::Tcp { .. } => {

@@ -220,7 +220,7 @@ impl Link {
     }
 
     /// Waits until the peer is a member again (`false`), or nothing was sent to it for a whole
-    /// [`Options::linger`](super::Options::linger) (`true`).
+    /// [`GrpcConfig::linger`](super::GrpcConfig::linger) (`true`).
     pub(crate) async fn wait_until_idle(&self, linger: std::time::Duration) -> bool {
         let mut frames_sent = self.frames_sent.load(Ordering::Relaxed);
         loop {

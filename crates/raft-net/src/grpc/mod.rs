@@ -21,7 +21,7 @@
 //! waits for a response.
 //!
 //! When the peer's addresses or this node's TLS files change, a lane gets a new connection. No
-//! frame is lost if the peer reads those in flight within [`Options::drain_timeout`].
+//! frame is lost if the peer reads those in flight within [`GrpcConfig::drain_timeout`].
 //!
 //! When a lane breaks, it reconnects immediately, then with exponential backoff. Its queued frames
 //! are dropped and the node is notified, so the core resends what is still needed. `processes.rs`
@@ -82,9 +82,9 @@ const MAX_HANDSHAKES: usize = 64;
 
 /// The settings of a [`GrpcTransport`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Options {
+pub struct GrpcConfig {
     /// The addresses of the peer port. Without any, the node listens at its peer URLs. With `None`
-    /// for an address, TLS is required there if the node has [certificates](Options::tls).
+    /// for an address, TLS is required there if the node has [certificates](GrpcConfig::tls).
     pub listen: Vec<(ListenAddress, Option<Encryption>)>,
     /// The maximum number of frames in the queue of one lane.
     pub queue_frames: usize,
@@ -122,9 +122,9 @@ pub struct Options {
     pub tls: Option<Tls>,
 }
 
-impl Default for Options {
-    fn default() -> Options {
-        Options {
+impl Default for GrpcConfig {
+    fn default() -> GrpcConfig {
+        GrpcConfig {
             listen: Vec::new(),
             queue_frames: 4096,
             queue_bytes: 64 << 20,
@@ -145,10 +145,10 @@ impl Default for Options {
     }
 }
 
-impl Options {
+impl GrpcConfig {
     /// The settings, clamped to what the codec and HTTP/2 allow.
-    fn bounded(self) -> Options {
-        Options {
+    fn bounded(self) -> GrpcConfig {
+        GrpcConfig {
             max_frame_bytes: self.max_frame_bytes.min(crate::codec::MAX_FRAME_BYTES),
             window_bytes: self.window_bytes.min(i32::MAX as u32),
             ..self
@@ -159,7 +159,7 @@ impl Options {
 /// A transport over gRPC. On drop it ends immediately. [`Transport::close`] first sends what is
 /// queued.
 pub struct GrpcTransport {
-    options: Options,
+    options: GrpcConfig,
     counters: Arc<Counters>,
     port: Mutex<Port>,
     /// Set by [`Transport::connect`].
@@ -186,7 +186,7 @@ struct Links {
 
 impl GrpcTransport {
     /// A transport that has no connections and does not listen yet.
-    pub fn new(options: Options) -> GrpcTransport {
+    pub fn new(options: GrpcConfig) -> GrpcTransport {
         GrpcTransport {
             options: options.bounded(),
             counters: Arc::default(),
@@ -516,7 +516,7 @@ impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Contai
     }
 }
 
-fn message_limit(options: &Options) -> usize {
+fn message_limit(options: &GrpcConfig) -> usize {
     options.max_frame_bytes + ENVELOPE_BYTES
 }
 
@@ -526,11 +526,14 @@ mod tests {
 
     #[test]
     fn settings_above_the_maximum_are_reduced() {
-        let excessive =
-            Options { max_frame_bytes: usize::MAX, window_bytes: u32::MAX, ..Options::default() };
+        let excessive = GrpcConfig {
+            max_frame_bytes: usize::MAX,
+            window_bytes: u32::MAX,
+            ..GrpcConfig::default()
+        };
         let bounded = excessive.bounded();
         assert_eq!(bounded.max_frame_bytes, crate::codec::MAX_FRAME_BYTES);
         assert_eq!(bounded.window_bytes, (1 << 31) - 1);
-        assert_eq!(Options::default().bounded(), Options::default());
+        assert_eq!(GrpcConfig::default().bounded(), GrpcConfig::default());
     }
 }

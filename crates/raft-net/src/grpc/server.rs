@@ -35,7 +35,7 @@ use super::calls::{Method, to_status};
 use super::counters::{Counters, PeerCounters};
 use super::headers::CheckedHeaders;
 use super::shared::{OpenStream, TransportState};
-use super::{ContainedExecutor, Options, message_limit};
+use super::{ContainedExecutor, GrpcConfig, message_limit};
 use crate::codec::{self, DecodeError};
 use crate::frame::{Frame, FrameBody, Lane};
 use crate::handshake::Identity;
@@ -235,7 +235,7 @@ pub(crate) struct PeerPort {
 impl PeerPort {
     /// Lanes that peers open run as tasks in `tasks`, until `stop`.
     pub(crate) fn new(
-        options: &Options,
+        options: &GrpcConfig,
         service: Arc<PeerService>,
         shared: Option<Arc<TransportState>>,
         counters: Arc<Counters>,

@@ -8,7 +8,7 @@ use balsa_panics::lock;
 use balsa_raft_core::{Incarnation, NodeId};
 use tokio_util::sync::CancellationToken;
 
-use super::Options;
+use super::GrpcConfig;
 use super::counters::{Counters, MAX_PEERS};
 use super::dial::Dialer;
 use super::link::Link;
@@ -29,7 +29,7 @@ pub(crate) struct TransportState {
     /// This node.
     pub identity: Identity,
     /// The settings.
-    pub options: Options,
+    pub options: GrpcConfig,
     /// The processes of the peers.
     pub processes: PeerProcesses,
     /// The counters.
@@ -48,7 +48,7 @@ pub(crate) struct TransportState {
 impl TransportState {
     pub(crate) fn new(
         identity: Identity,
-        options: Options,
+        options: GrpcConfig,
         events: EventSink,
         counters: Arc<Counters>,
     ) -> TransportState {

@@ -45,13 +45,13 @@ use crate::machine::{
 /// ```
 pub struct Builder<S> {
     settings: Settings,
-    options: Options,
+    config: MachineConfig,
     machine: PhantomData<fn() -> S>,
 }
 
 /// The settings that only a [`ReplicatedNode`] has. The methods of the [`Builder`] describe them.
 #[derive(Debug)]
-pub(crate) struct Options {
+pub(crate) struct MachineConfig {
     pub max_command_bytes: usize,
     pub reply_table_bytes: u64,
     pub key_window: Duration,
@@ -63,7 +63,7 @@ impl<S> fmt::Debug for Builder<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Builder")
             .field("settings", &self.settings)
-            .field("options", &self.options)
+            .field("config", &self.config)
             .finish()
     }
 }
@@ -72,7 +72,7 @@ impl<S: StateMachine> Default for Builder<S> {
     fn default() -> Builder<S> {
         let mut settings = Settings::default();
         settings.listens_at_own_urls = true;
-        let options = Options {
+        let config = MachineConfig {
             max_command_bytes: 1536 * 1024,
             reply_table_bytes: 32 << 20,
             key_window: Duration::from_secs(300),
@@ -82,7 +82,7 @@ impl<S: StateMachine> Default for Builder<S> {
 
         let type_name = std::any::type_name::<S>();
         let crate_name = type_name.split("::").next().unwrap_or(type_name);
-        Builder { settings, options, machine: PhantomData }.application(crate_name)
+        Builder { settings, config, machine: PhantomData }.application(crate_name)
     }
 }
 
@@ -178,7 +178,7 @@ impl<S: StateMachine> Builder<S> {
 
     /// The maximum size of an encoded command, in bytes; 1.5 MiB by default.
     pub fn max_command_bytes(mut self, bytes: usize) -> Self {
-        self.options.max_command_bytes = bytes;
+        self.config.max_command_bytes = bytes;
         self
     }
 
@@ -201,7 +201,7 @@ impl<S: StateMachine> Builder<S> {
     /// [version](StateMachine#versions) that this program cannot use. After a crash during the
     /// restore, the next start repeats it; without this setting, that start fails.
     pub fn restore_from(mut self, backup: impl Into<PathBuf>) -> Self {
-        self.options.backup = Some(backup.into());
+        self.config.backup = Some(backup.into());
         self
     }
 
@@ -213,7 +213,7 @@ impl<S: StateMachine> Builder<S> {
     ///
     /// The limit of the node that receives a write applies, so use the same on all nodes.
     pub fn reply_table_bytes(mut self, bytes: u64) -> Self {
-        self.options.reply_table_bytes = bytes;
+        self.config.reply_table_bytes = bytes;
         self
     }
 
@@ -224,7 +224,7 @@ impl<S: StateMachine> Builder<S> {
     /// So the table must hold the keys of one window. By default that is 140,000 keys of 36 bytes,
     /// or 470 a second. Use the same window on all nodes, since the shortest one applies.
     pub fn key_window(mut self, window: Duration) -> Self {
-        self.options.key_window = window;
+        self.config.key_window = window;
         self
     }
 
@@ -238,14 +238,14 @@ impl<S: StateMachine> Builder<S> {
     /// data directory has no real path.
     #[doc(hidden)]
     pub fn state_dir(mut self, path: &Path) -> Self {
-        self.options.state_dir = Some(path.to_owned());
+        self.config.state_dir = Some(path.to_owned());
         self
     }
 
     /// The same settings, for another version of the program.
     #[cfg(feature = "testing")]
     pub(super) fn cast<T>(self) -> Builder<T> {
-        Builder { settings: self.settings, options: self.options, machine: PhantomData }
+        Builder { settings: self.settings, config: self.config, machine: PhantomData }
     }
 
     /// Starts the node; a new cluster begins with the default state. On return the node has
@@ -289,7 +289,7 @@ impl<S: StateMachine> Builder<S> {
         let decoder = Arc::clone(&program);
         let open: Open =
             Box::new(|path| Ok(Box::new(TypedState { state: open(path)?, program: decoder })));
-        let inner = start(self.settings, self.options, Arc::clone(&program) as _, open).await?;
+        let inner = start(self.settings, self.config, Arc::clone(&program) as _, open).await?;
         let groups = Arc::new(Groups::new(Arc::clone(&inner)));
         Ok(ReplicatedNode { inner, program, groups })
     }
@@ -297,25 +297,25 @@ impl<S: StateMachine> Builder<S> {
 
 fn start(
     settings: Settings,
-    options: Options,
+    config: MachineConfig,
     program: Arc<dyn AnyProgram>,
     open: Open,
 ) -> BoxFuture<Result<Arc<Inner>, StartError>> {
-    Box::pin(open_and_run(settings, options, program, open))
+    Box::pin(open_and_run(settings, config, program, open))
 }
 
 async fn open_and_run(
     mut settings: Settings,
-    options: Options,
+    config: MachineConfig,
     program: Arc<dyn AnyProgram>,
     open: Open,
 ) -> Result<Arc<Inner>, StartError> {
     let version = program.release().version;
     settings.known_versions = FIRST_VERSION..=version;
-    checks::check_settings(&settings, &options)?;
+    checks::check_settings(&settings, &config)?;
     let metrics = Arc::new(Metrics::register(&settings.name));
-    let session = Session::new(settings.random()?, options.reply_table_bytes);
-    let lazy_state = Arc::new(LazyState::new(&settings, &options, Arc::clone(&program), open));
+    let session = Session::new(settings.random()?, config.reply_table_bytes);
+    let lazy_state = Arc::new(LazyState::new(&settings, &config, Arc::clone(&program), open));
     settings.initial_state = Some(Arc::clone(&lazy_state) as _);
     let opened = settings.open().await?;
 
@@ -327,7 +327,7 @@ async fn open_and_run(
     let environment = opened.settings.runtime.environment.clone();
     let (machine, state) = Machine::new(
         applier,
-        options.key_window,
+        config.key_window,
         environment,
         Arc::clone(&digests),
         Arc::clone(&metrics),
@@ -371,7 +371,7 @@ async fn open_and_run(
         metrics,
         digests,
         snapshots,
-        max_command_bytes: options.max_command_bytes,
+        max_command_bytes: config.max_command_bytes,
         requires_tls,
     }))
 }

@@ -10,11 +10,14 @@ use balsa_raft_net::PeerAddress;
 use balsa_raft_replica::ConfigError;
 use balsa_raft_replica::Settings;
 
-use super::builder::Options;
+use super::builder::MachineConfig;
 
 /// Checks the settings as the user has given them.
-pub(crate) fn check_settings(settings: &Settings, options: &Options) -> Result<(), ConfigError> {
-    let checked = check_limits(settings, options).and_then(|()| check_addresses(settings, options));
+pub(crate) fn check_settings(
+    settings: &Settings,
+    config: &MachineConfig,
+) -> Result<(), ConfigError> {
+    let checked = check_limits(settings, config).and_then(|()| check_addresses(settings, config));
     checked.map_err(ConfigError::Invalid)
 }
 
@@ -38,7 +41,7 @@ pub(crate) fn check_peer_url(url: &str, requires_tls: bool) -> Result<(), String
     }
 }
 
-fn check_limits(settings: &Settings, options: &Options) -> Result<(), String> {
+fn check_limits(settings: &Settings, config: &MachineConfig) -> Result<(), String> {
     settings
         .raft_config(NodeId(1), Incarnation(0))
         .validate()
@@ -47,13 +50,13 @@ fn check_limits(settings: &Settings, options: &Options) -> Result<(), String> {
     if settings.request_timeout.is_zero() {
         return Err("`Builder::request_timeout` must not be 0".to_owned());
     }
-    if !(1..=MAX_COMMAND_BYTES).contains(&options.max_command_bytes) {
+    if !(1..=MAX_COMMAND_BYTES).contains(&config.max_command_bytes) {
         return Err(format!("`Builder::max_command_bytes` must be from 1 to {MAX_COMMAND_BYTES}"));
     }
     Ok(())
 }
 
-fn check_addresses(settings: &Settings, options: &Options) -> Result<(), String> {
+fn check_addresses(settings: &Settings, config: &MachineConfig) -> Result<(), String> {
     let members = settings.cluster.initial_members.iter().chain(&settings.cluster.relocate);
     let urls = members.flat_map(|member| &member.peer_urls);
     for url in urls.chain(&settings.cluster.addresses).chain(&settings.cluster.join) {
@@ -70,7 +73,7 @@ fn check_addresses(settings: &Settings, options: &Options) -> Result<(), String>
     if has_address && settings.name.is_empty() {
         return Err("`Builder::name` must not be empty".to_owned());
     }
-    if has_address && !knows_members && options.backup.is_some() {
+    if has_address && !knows_members && config.backup.is_some() {
         let why = "with `Builder::restore_from`, each node would become a separate cluster: name the \
                    members of the new cluster with `Builder::initial_members`, or use \
                    `Builder::join` and `ClusterConfig::bootstrap_member`";

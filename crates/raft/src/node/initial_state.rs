@@ -10,7 +10,7 @@ use balsa_raft_net::Application;
 use balsa_raft_storage::{RawStateMachine, SnapshotSink, SnapshotStore};
 
 use super::backup::format;
-use super::builder::Options;
+use super::builder::MachineConfig;
 use super::compare::digest;
 use balsa_raft_replica::InitialState;
 use balsa_raft_replica::Settings;
@@ -38,7 +38,7 @@ pub(crate) struct LazyState {
 impl LazyState {
     pub(crate) fn new(
         settings: &Settings,
-        options: &Options,
+        config: &MachineConfig,
         program: Arc<dyn AnyProgram>,
         open: Open,
     ) -> LazyState {
@@ -49,8 +49,8 @@ impl LazyState {
             program,
             version: settings.allowed_format_version(),
             data_dir: settings.data_dir.clone(),
-            state_dir: options.state_dir.clone(),
-            backup: options.backup.clone(),
+            state_dir: config.state_dir.clone(),
+            backup: config.backup.clone(),
             checksum: OnceLock::new(),
         }
     }

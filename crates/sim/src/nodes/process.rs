@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, UNIX_EPOCH};
 
 use balsa_kv_service::server::Backend;
-use balsa_kv_service::{AuthSettings, Client, Error};
+use balsa_kv_service::{AuthConfig, Client, Error};
 use balsa_kv_statemachine::{KvReader, LeaseId};
 use balsa_node::backup::RestoreSource;
 use balsa_node::{NodeBuilder, NodeStartError};
@@ -217,7 +217,7 @@ pub fn restore(
 
 fn builder(machine: &Machine, settings: &Settings) -> NodeBuilder {
     balsa_node::Node::builder()
-        .auth(AuthSettings { bcrypt_cost: 4, ..AuthSettings::default() })
+        .auth(AuthConfig { bcrypt_cost: 4, ..AuthConfig::default() })
         .name(&settings.name)
         .data_dir(DataDir::new(machine.disk.borrow().clone()))
         .initial_members(settings.initial_members.iter().cloned())

@@ -39,7 +39,7 @@ pub(crate) use session::SEGMENT_INTERVAL;
 
 /// The settings of a [`Recorder`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RecorderSettings {
+pub struct RecorderConfig {
     /// How often a snapshot is taken. A restore replays up to this much history.
     pub snapshot_interval: Duration,
     /// How far back revisions stay restorable; see [`Archive::prune`].
@@ -76,7 +76,7 @@ pub struct RecorderStatus {
 pub struct Recorder<'a> {
     source: Cluster<'a>,
     archive: Archive,
-    settings: RecorderSettings,
+    settings: RecorderConfig,
     log: Log<'a>,
     /// Labels revisions, segments and snapshots.
     clock: &'a (dyn Fn() -> Timestamp + Sync),
@@ -100,7 +100,7 @@ impl<'a> Recorder<'a> {
     pub fn new(
         source: &'a dyn Connector,
         archive: Archive,
-        settings: RecorderSettings,
+        settings: RecorderConfig,
         log: Log<'a>,
     ) -> Recorder<'a> {
         Recorder {

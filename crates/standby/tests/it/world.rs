@@ -11,8 +11,8 @@ use balsa_kv_statemachine::auth::AuthChange;
 use balsa_kv_statemachine::{CompactRequest, Operation, PutRequest, Revision};
 use balsa_proto::mvccpb::KeyValue;
 use balsa_standby::{
-    Archive, Cutover, Error, Recorder, RecorderSettings, RestorePoint, RestoreReport,
-    RestoreRequest, Standby, Timestamp,
+    Archive, Cutover, Error, Recorder, RecorderConfig, RestorePoint, RestoreReport, RestoreRequest,
+    Standby, Timestamp,
 };
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use tokio::time::{Instant, sleep};
@@ -96,7 +96,7 @@ pub(crate) struct World {
     pub standby: Option<Server>,
     pub recorder: Option<Process<Error>>,
     pub follower: Option<Process<Result<(), Error>>>,
-    pub settings: RecorderSettings,
+    pub settings: RecorderConfig,
     pub journal: Journal,
     /// The time and the revision of each write in the source's present history.
     pub writes: Rc<RefCell<Vec<(Instant, i64)>>>,
@@ -114,7 +114,7 @@ impl World {
             standby: None,
             recorder: None,
             follower: None,
-            settings: RecorderSettings {
+            settings: RecorderConfig {
                 snapshot_interval: Duration::from_secs(5),
                 retention: Duration::from_secs(8),
                 max_backlog: 30,

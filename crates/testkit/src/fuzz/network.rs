@@ -9,9 +9,10 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use balsa_etcd_api::kv_service::server::Backend;
-use balsa_etcd_api::kv_service::{KvService, KvSettings};
+use balsa_etcd_api::kv_service::{KvConfig, KvService};
 use balsa_etcd_api::{
-    Collector, DiscoveryService, ExportHeaders, Listeners, Metrics, Options, Server, push_metrics,
+    Collector, DiscoveryService, ExportHeaders, Listeners, Metrics, Server, ServerConfig,
+    push_metrics,
 };
 use balsa_kv_statemachine::KvStateMachine;
 use balsa_proto::balsa::raft::v1 as wire;
@@ -92,14 +93,14 @@ impl Node {
             let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES);
             let store = Arc::new(store.expect("open a state"));
             let machine = KvStateMachine::open(store.clone(), opened.bootstrap()).expect("open");
-            let service = KvService::start(opened, machine, store, KvSettings::default()).await;
+            let service = KvService::start(opened, machine, store, KvConfig::default()).await;
             let service = service.expect("start the node");
             service.client().wait_until_ready().await.expect("the node becomes ready");
 
             let bound = socket("client").bind(PortSharing::Exclusive).expect("bind a socket");
             let clients = vec![bound.listen(16).expect("listen")];
             let listeners = Listeners { clients, ..Listeners::default() };
-            let options = Options::default();
+            let options = ServerConfig::default();
             let server = Server::start(listeners, service.client(), Arc::clone(&metrics), &options);
             (server.expect("start the server"), service)
         });
@@ -385,7 +386,7 @@ async fn discover(address: PeerAddress) {
 }
 
 async fn call_peer(call: u8, address: PeerAddress) {
-    let transport = Arc::new(GrpcTransport::new(grpc::Options::default()));
+    let transport = Arc::new(GrpcTransport::new(grpc::GrpcConfig::default()));
     let client = PeerClient::new(transport.clone());
     let lineage = Lineage::new("fuzz", 1);
     let addresses = vec![address];

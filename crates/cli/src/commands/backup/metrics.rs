@@ -5,7 +5,7 @@ use std::future::{pending, ready};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use balsa_standby::{RecorderSettings, RecorderStatus, Timestamp};
+use balsa_standby::{RecorderConfig, RecorderStatus, Timestamp};
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::http::{Response, header};
@@ -57,7 +57,7 @@ pub(crate) async fn serve(address: Option<SocketAddr>, render: &dyn Fn() -> Stri
 }
 
 /// The page.
-pub(crate) fn render(status: &RecorderStatus, settings: &RecorderSettings) -> String {
+pub(crate) fn render(status: &RecorderStatus, settings: &RecorderConfig) -> String {
     let seconds = |time: Timestamp| Duration::from_millis(time.0).as_secs_f64();
     let metrics = [
         (

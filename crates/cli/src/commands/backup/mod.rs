@@ -4,7 +4,7 @@ mod metrics;
 
 use balsa_progress::ProgressBar;
 use balsa_standby::{
-    Archive, PruneReport, Recorder, RecorderSettings, RestorableRange, RestorePoint, RestoreReport,
+    Archive, PruneReport, Recorder, RecorderConfig, RestorableRange, RestorePoint, RestoreReport,
     RestoreRequest, Timestamp,
 };
 use serde_json::json;
@@ -61,7 +61,7 @@ pub(crate) fn log(message: &str) {
 async fn record(globals: &GlobalFlags, args: &RecordArgs) -> Result<(), Failure> {
     let archive = Archive::at(&args.archive.location)?;
     let source = ClusterConnector::new(Settings::resolve(globals)?)?;
-    let settings = RecorderSettings {
+    let settings = RecorderConfig {
         snapshot_interval: args.snapshot_interval,
         retention: args.retention,
         max_backlog: args.max_backlog,

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
-use crate::flags::{DevSettings, table};
+use crate::flags::{DevConfig, table};
 use crate::serve::{EXIT_FAILURE, READY};
 use crate::{demo, pid_file};
 
@@ -65,7 +65,7 @@ enum DevError {
 }
 
 /// Runs a cluster until a signal stops it.
-pub(crate) fn run(settings: DevSettings) -> ExitCode {
+pub(crate) fn run(settings: DevConfig) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let ended = match runtime {
         Ok(runtime) => runtime.block_on(run_cluster(&settings)),
@@ -81,7 +81,7 @@ pub(crate) fn run(settings: DevSettings) -> ExitCode {
     }
 }
 
-async fn run_cluster(settings: &DevSettings) -> Result<(), DevError> {
+async fn run_cluster(settings: &DevConfig) -> Result<(), DevError> {
     let no_signals = "cannot install signal handlers";
     let mut interrupt = signal(SignalKind::interrupt()).map_err(system(no_signals))?;
     let mut terminate = signal(SignalKind::terminate()).map_err(system(no_signals))?;
@@ -125,7 +125,7 @@ async fn run_cluster(settings: &DevSettings) -> Result<(), DevError> {
 /// this waits for their ports. If no cluster has run in this directory yet, another program must be
 /// using the ports, and this fails immediately.
 async fn wait_for_ports(
-    settings: &DevSettings,
+    settings: &DevConfig,
     directory: &ClusterDirectory,
 ) -> Result<(), DevError> {
     let start = Instant::now();
@@ -295,7 +295,7 @@ impl ClusterDirectory {
     /// # Errors
     ///
     /// If a cluster is running there, if it holds another cluster's data, or on an I/O error.
-    pub(crate) fn lock(settings: &DevSettings) -> Result<ClusterDirectory, DevError> {
+    pub(crate) fn lock(settings: &DevConfig) -> Result<ClusterDirectory, DevError> {
         let path = &settings.data_dir;
         let made = fs::create_dir_all(path);
         made.map_err(system(format!("cannot create the directory {}", path.display())))?;
@@ -316,7 +316,7 @@ impl ClusterDirectory {
     }
 
     /// Ties a new directory to the addresses in `settings`, before its first node starts.
-    fn record_addresses(&self, settings: &DevSettings) -> Result<(), DevError> {
+    fn record_addresses(&self, settings: &DevConfig) -> Result<(), DevError> {
         if self.is_used {
             return Ok(());
         }
@@ -351,7 +351,7 @@ fn lock_dir(directory: &Path) -> Result<File, DevError> {
 }
 
 /// Rejects addresses that differ from the existing cluster's.
-fn compare(settings: &DevSettings, found: &str) -> Result<(), DevError> {
+fn compare(settings: &DevConfig, found: &str) -> Result<(), DevError> {
     if found == settings.cluster_flags() {
         return Ok(());
     }
@@ -382,7 +382,7 @@ struct NodeProcess {
 }
 
 impl NodeProcess {
-    pub(crate) fn start(settings: &DevSettings, index: u16) -> Result<NodeProcess, DevError> {
+    pub(crate) fn start(settings: &DevConfig, index: u16) -> Result<NodeProcess, DevError> {
         let name = name(index);
         let log = settings.data_dir.join(format!("{name}.log"));
 
@@ -462,7 +462,7 @@ impl NodeProcess {
     }
 }
 
-fn flags(settings: &DevSettings, index: u16) -> Vec<String> {
+fn flags(settings: &DevConfig, index: u16) -> Vec<String> {
     let url = |port: u16| format!("http://{}", SocketAddr::new(settings.host, port));
     let client = url(settings.client_port(index));
     let peer = url(settings.peer_port(index));
@@ -497,12 +497,10 @@ fn flags(settings: &DevSettings, index: u16) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn settings(directory: &Path, line: &str) -> DevSettings {
+    fn settings(directory: &Path, line: &str) -> DevConfig {
         let words = line.split_whitespace().map(str::to_owned);
         let words = words.chain(["--data-dir".to_owned(), directory.display().to_string()]);
-        DevSettings::read(words)
-            .expect("the flags are valid")
-            .expect("the flags do not ask for help")
+        DevConfig::read(words).expect("the flags are valid").expect("the flags do not ask for help")
     }
 
     #[test]

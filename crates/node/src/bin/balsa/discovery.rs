@@ -16,7 +16,7 @@ use balsa_raft_net::srv::{self, LookupError};
 use tokio::net::lookup_host;
 
 use crate::flags::table::{INITIAL_ADVERTISE_PEER_URLS, INITIAL_CLUSTER_TOKEN};
-use crate::flags::{Discovery, FLAGS, ServerConfig};
+use crate::flags::{Discovery, FLAGS, Settings};
 
 /// Why discovery failed.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +44,7 @@ pub(crate) enum Error {
 }
 
 /// Adds the discovered members to the configuration, if the node needs them.
-pub(crate) async fn find_initial_members(config: &mut ServerConfig) -> Result<(), Error> {
+pub(crate) async fn find_initial_members(config: &mut Settings) -> Result<(), Error> {
     let Some(discovery) = config.discovery.clone() else { return Ok(()) };
     if let Discovery::Srv(_) = discovery {
         // The record may use another name for the advertised address. That should not trigger the

@@ -9,7 +9,7 @@ use balsa_node::api::API_VERSION;
 
 use crate::flags::table::{DATA_DIR, Flag, Kind, NAME, Role, flag};
 use crate::flags::{FlagError, Values, parse_args};
-use crate::restore::{self, RestoreSettings};
+use crate::restore::{self, RestoreOptions};
 
 pub(crate) const USAGE: &str = "\
 Usage:
@@ -33,7 +33,7 @@ static FLAGS: LazyLock<Vec<Flag>> =
 /// What to do.
 pub(crate) enum Command {
     Print(String),
-    Restore(Box<RestoreSettings>),
+    Restore(Box<RestoreOptions>),
 }
 
 /// Parses the command line, and runs the command unless it is a restore.
@@ -55,10 +55,7 @@ pub(crate) fn read(line: impl IntoIterator<Item = String>) -> Result<Command, Fl
             format!("etcdutl version: {API_VERSION}\nAPI version: {level}\n")
         }
         ["snapshot", "restore", _] => {
-            return Ok(Command::Restore(Box::new(RestoreSettings::new(
-                &values,
-                &line.words[2..],
-            )?)));
+            return Ok(Command::Restore(Box::new(RestoreOptions::new(&values, &line.words[2..])?)));
         }
         ["snapshot", "status", file] => status(file, &values)?,
         ["defrag"] => defrag(&values)?,

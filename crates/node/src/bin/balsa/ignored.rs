@@ -11,7 +11,7 @@ use balsa_node::replica::DataDir;
 use balsa_node::{Client, Consistency};
 
 use crate::flags::table::*;
-use crate::flags::{FlagError, ServerConfig};
+use crate::flags::{FlagError, Settings};
 
 /// A flag without effect, whose value differs from the actual one.
 #[derive(Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ struct IgnoredFlag {
 }
 
 /// Rejects invalid initial members if the node needs them. Otherwise returns a warning about them.
-pub(crate) fn check_bootstrap(config: &mut ServerConfig) -> Result<Option<String>, FlagError> {
+pub(crate) fn check_bootstrap(config: &mut Settings) -> Result<Option<String>, FlagError> {
     let Some(error) = config.bootstrap_error.take() else { return Ok(None) };
 
     // If the directory cannot be read, the start fails either way.
@@ -36,7 +36,7 @@ pub(crate) fn check_bootstrap(config: &mut ServerConfig) -> Result<Option<String
 }
 
 /// Logs a warning for each ignored flag whose value differs from the actual one.
-pub(crate) async fn warn(config: &ServerConfig, client: &Client) {
+pub(crate) async fn warn(config: &Settings, client: &Client) {
     if !config.cluster.join.is_empty() || !config.cluster.relocate.is_empty() {
         // Such a node changes its address itself, and has no use for the other flags.
         return;
@@ -70,7 +70,7 @@ pub(crate) async fn warn(config: &ServerConfig, client: &Client) {
 }
 
 fn find(
-    config: &ServerConfig,
+    config: &Settings,
     own: Option<&MemberStatus>,
     cluster: u64,
     members: &[MemberStatus],

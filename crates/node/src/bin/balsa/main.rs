@@ -39,8 +39,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use balsa_panics::Scope;
-use flags::{DevSettings, FlagError, Invocation};
-use restore::RestoreSettings;
+use flags::{DevConfig, FlagError, Invocation};
+use restore::RestoreOptions;
 use serve::{EXIT_FAILURE, EXIT_USAGE};
 
 /// This replaces `malloc` for RocksDB too. glibc and mimalloc keep freed memory with the thread
@@ -118,7 +118,7 @@ fn main() -> ExitCode {
 }
 
 fn run_dev(line: impl Iterator<Item = String>) -> ExitCode {
-    match DevSettings::read(line) {
+    match DevConfig::read(line) {
         Ok(Some(settings)) => dev::run(settings),
         Ok(None) => {
             print!("{}", help::dev_usage());
@@ -129,7 +129,7 @@ fn run_dev(line: impl Iterator<Item = String>) -> ExitCode {
 }
 
 fn restore(line: impl Iterator<Item = String>) -> ExitCode {
-    match RestoreSettings::read(line) {
+    match RestoreOptions::read(line) {
         Ok(Some(settings)) => run_restore(settings),
         Ok(None) => {
             print!("{}", help::restore_usage());
@@ -139,7 +139,7 @@ fn restore(line: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-fn run_restore(settings: RestoreSettings) -> ExitCode {
+fn run_restore(settings: RestoreOptions) -> ExitCode {
     match settings.run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => reject(&error.explain(&flags::FLAGS), EXIT_FAILURE),

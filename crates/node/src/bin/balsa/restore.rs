@@ -37,7 +37,7 @@ pub(crate) const FLAGS: &[Flag] = &[
 
 /// The settings of `balsa restore`.
 #[derive(Debug)]
-pub(crate) struct RestoreSettings {
+pub(crate) struct RestoreOptions {
     source: RestoreSource,
     revision_bump: u64,
     is_standby: bool,
@@ -47,7 +47,7 @@ pub(crate) struct RestoreSettings {
     node: NodeBuilder,
 }
 
-impl RestoreSettings {
+impl RestoreOptions {
     /// Parses the command line after `balsa restore`; `None` if it asks for help.
     pub(crate) fn read(line: impl IntoIterator<Item = String>) -> Result<Option<Self>, FlagError> {
         let line = parse_args(line, FLAGS, 1)?;
@@ -55,7 +55,7 @@ impl RestoreSettings {
             return Ok(None);
         }
         let values = Values::verbatim(line.flags);
-        RestoreSettings::new(&values, &line.words).map(Some)
+        RestoreOptions::new(&values, &line.words).map(Some)
     }
 
     /// Validates the flags, and the arguments that are not flags.
@@ -108,12 +108,12 @@ impl RestoreSettings {
                 cluster.token = values.text(INITIAL_CLUSTER_TOKEN).to_owned();
                 cluster.initial_members = initial_members;
             });
-        Ok(RestoreSettings { source, revision_bump, is_standby, name, data_dir, members, node })
+        Ok(RestoreOptions { source, revision_bump, is_standby, name, data_dir, members, node })
     }
 
     /// Restores, and prints the result.
     pub(crate) fn run(self) -> Result<(), balsa_node::backup::RestoreError> {
-        let RestoreSettings { members, node, .. } = self;
+        let RestoreOptions { members, node, .. } = self;
         let mut bar = ProgressBar::new();
         let progress = &mut |fraction| bar.show(fraction);
         let restored = if self.is_standby {
@@ -153,8 +153,8 @@ impl RestoreSettings {
 mod tests {
     use super::*;
 
-    fn read(line: &str) -> Result<RestoreSettings, String> {
-        let read = RestoreSettings::read(line.split_whitespace().map(str::to_owned));
+    fn read(line: &str) -> Result<RestoreOptions, String> {
+        let read = RestoreOptions::read(line.split_whitespace().map(str::to_owned));
         read.map(|settings| settings.expect("the flags do not ask for help"))
             .map_err(|error| error.to_string())
     }

@@ -19,7 +19,7 @@ use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::flags::{FLAGS, ServerConfig, Sockets};
+use crate::flags::{FLAGS, Settings, Sockets};
 use crate::pid_file::PidFile;
 use crate::{discovery, help, ignored, log};
 
@@ -99,7 +99,7 @@ impl RunError {
     }
 }
 
-pub(crate) fn run(config: ServerConfig) -> ExitCode {
+pub(crate) fn run(config: Settings) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let ended = match runtime {
         Ok(runtime) => {
@@ -137,7 +137,7 @@ async fn wait_until_unused(path: &Path) {
     }
 }
 
-async fn serve(mut config: ServerConfig) -> Result<ExitCode, RunError> {
+async fn serve(mut config: Settings) -> Result<ExitCode, RunError> {
     raise_file_limit();
 
     choose_data_dir(&mut config)?;
@@ -260,7 +260,7 @@ async fn serve(mut config: ServerConfig) -> Result<ExitCode, RunError> {
 
 /// Without `--data-dir`, uses etcd's default directory if only that one exists, or if it holds
 /// Balsa's data, as it does after an adoption or a restore under the name `etcdutl`.
-fn choose_data_dir(config: &mut ServerConfig) -> Result<(), RunError> {
+fn choose_data_dir(config: &mut Settings) -> Result<(), RunError> {
     let has_data = |path: &Path| Ok::<_, NodeStartError>(DataDir::from(path).identify()?.is_some());
 
     let Some(other) = &config.etcd_data_dir else { return Ok(()) };
@@ -282,7 +282,7 @@ fn choose_data_dir(config: &mut ServerConfig) -> Result<(), RunError> {
 }
 
 /// Warns about a development build. Logs the build, and whether the state is on disk or in memory.
-fn log_build(config: &ServerConfig) {
+fn log_build(config: &Settings) {
     if cfg!(debug_assertions) {
         tracing::warn!(
             "this is a development build, not for production or benchmarks; use `make build`"

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use balsa_node::api::{Listeners, Metrics, Options, Server, SlowThresholds};
+use balsa_node::api::{Listeners, Metrics, Server, ServerConfig, SlowThresholds};
 use balsa_node::auth::Access;
-use balsa_node::config::AuthSettings;
+use balsa_node::config::AuthConfig;
 use balsa_node::kv::{DeleteRangeRequest, KeyRange};
 use balsa_node::service::server::Backend;
 use balsa_node::{Client, Error, Node};
@@ -45,7 +45,7 @@ impl MeasuredServer {
     pub(crate) async fn start() -> MeasuredServer {
         let address = ports::address();
         let directory = tempfile::tempdir().expect("create temp dir");
-        let auth = AuthSettings { bcrypt_cost: 4, token_ttl: Duration::from_secs(24 * 3600) };
+        let auth = AuthConfig { bcrypt_cost: 4, token_ttl: Duration::from_secs(24 * 3600) };
         let node = builder(&directory).auth(auth).start().await.expect("start node");
         let token = add_users(&node.client()).await.expect("set up authentication");
 
@@ -60,11 +60,11 @@ impl MeasuredServer {
         let runtime = runtime.expect("build the runtime");
         let socket = TcpListener::bind(address).expect("bind an allocated port");
         let listeners = Listeners { clients: vec![socket.into()], ..Listeners::default() };
-        let options = Options {
+        let options = ServerConfig {
             // So that the log of slow requests quotes the generated keys.
             slow_requests: SlowThresholds { apply: Duration::ZERO, unary: Duration::ZERO },
             allowed_hosts: vec!["balsa".to_owned(), String::new()],
-            ..Options::default()
+            ..ServerConfig::default()
         };
         let metrics = Arc::new(Metrics::default());
         let server =

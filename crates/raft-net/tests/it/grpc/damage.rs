@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use balsa_raft_core::Body;
-use balsa_raft_net::grpc::Options;
+use balsa_raft_net::grpc::GrpcConfig;
 use balsa_raft_net::{Frame, FrameBody, Peer, TransportEvent};
 use balsa_testkit::wait::{STEP_TIMEOUT, until_blocking};
 
@@ -76,12 +76,12 @@ fn received_messages(node: &TestNode) -> Vec<Body> {
 #[test]
 fn a_flipped_bit_is_always_detected() {
     // A flipped bit in an HTTP/2 length is detected by an unacknowledged keepalive ping.
-    let quick = Options {
+    let quick = GrpcConfig {
         backoff_min: Duration::from_millis(1),
         backoff_max: Duration::from_millis(2),
         keepalive_interval: Duration::from_millis(200),
         keepalive_timeout: Duration::from_millis(200),
-        ..Options::default()
+        ..GrpcConfig::default()
     };
     let one = TestNode::start(listen(), identity(1, 101), quick.clone());
     let two = TestNode::start(listen(), identity(2, 102), quick);

@@ -2,7 +2,7 @@
 //! nodes.
 
 use balsa_raft_core::NodeId;
-use balsa_raft_net::grpc::Options;
+use balsa_raft_net::grpc::GrpcConfig;
 use balsa_raft_net::{Frame, FrameBody, Lane, Transport, TransportEvent};
 use balsa_testkit::wait::{STEP_TIMEOUT, until_blocking};
 
@@ -11,7 +11,7 @@ use super::support::{TestNode, append, appended, heartbeat, identity, listen, pa
 
 #[test]
 fn frames_of_a_lane_arrive_in_order() {
-    let (one, two) = pair(&Options { queue_frames: 20_000, ..test_options() });
+    let (one, two) = pair(&GrpcConfig { queue_frames: 20_000, ..test_options() });
     for index in 1..=10_000 {
         one.send(&two, append(index, 100));
     }
@@ -67,7 +67,7 @@ fn heartbeats_do_not_wait_for_appends() {
 
 #[test]
 fn a_shutdown_sends_all_queued_frames_before_it_disconnects() {
-    let (one, two) = pair(&Options { drain_timeout: STEP_TIMEOUT, ..test_options() });
+    let (one, two) = pair(&GrpcConfig { drain_timeout: STEP_TIMEOUT, ..test_options() });
     for index in 1..=2000 {
         one.send(&two, append(index, 1000));
     }
@@ -94,7 +94,7 @@ fn a_removed_member_still_gets_frames() {
 
 #[test]
 fn a_removed_member_is_disconnected_after_some_time_without_frames() {
-    let options = Options { linger: std::time::Duration::from_millis(100), ..test_options() };
+    let options = GrpcConfig { linger: std::time::Duration::from_millis(100), ..test_options() };
     let one = TestNode::start(listen(), identity(1, 101), options.clone());
     let two = TestNode::start(listen(), identity(2, 102), options);
     one.knows(&[&two]);

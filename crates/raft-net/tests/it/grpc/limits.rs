@@ -7,7 +7,7 @@ use balsa_proto::balsa::raft::v1 as wire;
 use balsa_proto::balsa::raft::v1::lane_request::Message;
 use balsa_proto::balsa::raft::v1::peer_client::PeerClient;
 use balsa_raft_core::NodeId;
-use balsa_raft_net::grpc::Options;
+use balsa_raft_net::grpc::GrpcConfig;
 use balsa_raft_net::{PROTOCOL_VERSION, Peer, Transport, TransportEvent};
 use balsa_testkit::Random;
 use balsa_testkit::wait::{STEP_TIMEOUT, until_blocking};
@@ -100,7 +100,7 @@ fn assert_no_frames(node: &TestNode) {
 
 #[test]
 fn a_frame_above_the_limit_is_not_sent_and_later_ones_arrive() {
-    let (one, two) = pair(&Options { max_frame_bytes: 10_000, ..test_options() });
+    let (one, two) = pair(&GrpcConfig { max_frame_bytes: 10_000, ..test_options() });
     one.send(&two, append(1, 20_000));
     one.send(&two, append(2, 9_000));
     assert_eq!(appended(&two.wait_for_message()), 2);
@@ -109,7 +109,7 @@ fn a_frame_above_the_limit_is_not_sent_and_later_ones_arrive() {
 
 #[test]
 fn a_frame_above_the_receivers_limit_is_rejected_and_later_ones_arrive() {
-    let small = Options { max_frame_bytes: 10_000, ..test_options() };
+    let small = GrpcConfig { max_frame_bytes: 10_000, ..test_options() };
     let one = TestNode::start(listen(), identity(1, 101), test_options());
     let two = TestNode::start(listen(), identity(2, 102), small);
     connect(&one, &two);
@@ -124,8 +124,11 @@ fn a_frame_above_the_receivers_limit_is_rejected_and_later_ones_arrive() {
 
 #[test]
 fn a_full_queue_drops_frames_and_reports_the_peer_as_unreachable() {
-    let one =
-        TestNode::start(listen(), identity(1, 101), Options { queue_frames: 3, ..test_options() });
+    let one = TestNode::start(
+        listen(),
+        identity(1, 101),
+        GrpcConfig { queue_frames: 3, ..test_options() },
+    );
     // Accepts connections and never responds.
     let silent_listener = listen();
     let address = silent_listener.local_addr().expect("the listener is bound").into();
@@ -187,7 +190,7 @@ fn a_connection_must_begin_with_a_valid_handshake() {
 #[test]
 fn a_connection_without_a_handshake_times_out() {
     let options =
-        Options { handshake_timeout: std::time::Duration::from_millis(50), ..test_options() };
+        GrpcConfig { handshake_timeout: std::time::Duration::from_millis(50), ..test_options() };
     let node = TestNode::start(listen(), identity(1, 101), options);
     let mut raw = RawPeer::dial(&node);
     let error = raw.reply().expect_err("rejected");

@@ -10,7 +10,7 @@ use balsa_raft_core::{
     Body, Entry, EntryKind, Incarnation, Index, LogId, Message, NodeId, Round, Term,
 };
 use balsa_raft_net::async_trait::async_trait;
-use balsa_raft_net::grpc::{GrpcTransport, Options};
+use balsa_raft_net::grpc::{GrpcConfig, GrpcTransport};
 use balsa_raft_net::{
     ApplicationService, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, Frame,
     FrameBody, Identity, JoinRequest, JoinStatus, Lineage, MemberChange, MemberRecord,
@@ -68,14 +68,14 @@ pub(crate) fn listen() -> TcpListener {
 }
 
 /// Settings with which a stalled machine breaks no connection, and no test waits for a backoff.
-pub(crate) fn test_options() -> Options {
-    Options {
+pub(crate) fn test_options() -> GrpcConfig {
+    GrpcConfig {
         connect_timeout: STEP_TIMEOUT,
         handshake_timeout: STEP_TIMEOUT,
         keepalive_timeout: STEP_TIMEOUT,
         linger: STEP_TIMEOUT,
         backoff_max: Duration::from_millis(50),
-        ..Options::default()
+        ..GrpcConfig::default()
     }
 }
 
@@ -127,14 +127,18 @@ pub(crate) fn outsider() -> PeerClient {
 }
 
 impl TestNode {
-    pub(crate) fn start(listener: TcpListener, identity: Identity, options: Options) -> TestNode {
+    pub(crate) fn start(
+        listener: TcpListener,
+        identity: Identity,
+        options: GrpcConfig,
+    ) -> TestNode {
         let node = TestNode::at(&listener, identity, options);
         node.serve(listener, None);
         node
     }
 
     /// A node that does not serve yet: connections to the listener wait.
-    pub(crate) fn at(listener: &TcpListener, identity: Identity, options: Options) -> TestNode {
+    pub(crate) fn at(listener: &TcpListener, identity: Identity, options: GrpcConfig) -> TestNode {
         let runtime = Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
@@ -273,7 +277,7 @@ impl TestNode {
 }
 
 /// Two connected nodes.
-pub(crate) fn pair(options: &Options) -> (TestNode, TestNode) {
+pub(crate) fn pair(options: &GrpcConfig) -> (TestNode, TestNode) {
     let one = TestNode::start(listen(), identity(1, 101), options.clone());
     let two = TestNode::start(listen(), identity(2, 102), options.clone());
     connect(&one, &two);

@@ -7,8 +7,8 @@ use std::time::Duration;
 use balsa_node::NodeBuilder;
 use balsa_node::api::{self, Collector, ConsoleMode, MetricsLevel};
 use balsa_node::config::{
-    AuthSettings, AutoCompaction, ClientLimits, ClusterConfig, CorruptionChecks, Encryption,
-    GrpcOptions, InitialMember, ListenAddress, MemoryLimit, RaftConfig, StorageConfig,
+    AuthConfig, AutoCompaction, ClientLimits, ClusterConfig, CorruptionChecks, Encryption,
+    GrpcConfig, InitialMember, ListenAddress, MemoryLimit, RaftConfig, StorageConfig,
 };
 
 use super::table::*;
@@ -31,7 +31,7 @@ pub(crate) type Sockets = Vec<(ListenAddress, Encryption)>;
 
 /// The library's configuration, which the flags change in place, and that of the process.
 #[derive(Debug, Default)]
-pub(crate) struct ServerConfig {
+pub(crate) struct Settings {
     // The arguments of `NodeBuilder`.
     pub name: String,
     pub data_dir: PathBuf,
@@ -41,8 +41,8 @@ pub(crate) struct ServerConfig {
     pub cluster: ClusterConfig,
     pub raft: RaftConfig,
     pub storage: StorageConfig,
-    pub grpc: GrpcOptions,
-    pub auth: AuthSettings,
+    pub grpc: GrpcConfig,
+    pub auth: AuthConfig,
     pub corruption_checks: CorruptionChecks,
     pub auto_compaction: Option<AutoCompaction>,
     pub memory_limit: MemoryLimit,
@@ -54,7 +54,7 @@ pub(crate) struct ServerConfig {
     pub state_in_memory: bool,
 
     // The API and the ports.
-    pub api: api::Options,
+    pub api: api::ServerConfig,
     pub listen_client: Sockets,
     pub listen_http: Sockets,
     pub listen_metrics: Sockets,
@@ -77,7 +77,7 @@ pub(crate) struct ServerConfig {
     pub pid_file: Option<PathBuf>,
 }
 
-impl ServerConfig {
+impl Settings {
     /// Reads and validates the flags, and adds a warning for each value that is adjusted.
     pub(crate) fn new(mut values: Values, warnings: &mut Vec<String>) -> Result<Self, FlagError> {
         join::check(&values)?;
@@ -85,7 +85,7 @@ impl ServerConfig {
         values.set(default_route::advertised_urls(&values)?);
         let values = &values;
 
-        let mut config = ServerConfig::default();
+        let mut config = Settings::default();
         apply(values, &mut config, warnings)?;
         check_urls(values, warnings)?;
         check_timing(values, &config.raft)?;
@@ -316,9 +316,9 @@ fn corruption_checks(values: &Values) -> Result<CorruptionChecks, FlagError> {
 mod tests {
     use super::*;
 
-    fn read(given: &[(&'static str, &str)]) -> Result<ServerConfig, FlagError> {
+    fn read(given: &[(&'static str, &str)]) -> Result<Settings, FlagError> {
         let given = given.iter().map(|(name, value)| (*name, (*value).to_owned()));
-        ServerConfig::new(Values::new(given.collect()), &mut Vec::new())
+        Settings::new(Values::new(given.collect()), &mut Vec::new())
     }
 
     #[test]

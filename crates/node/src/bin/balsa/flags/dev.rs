@@ -26,7 +26,7 @@ pub(crate) const DEV_FLAGS: &[Flag] = &[NODES, BASE_PORT, HOST, DATA_DIR, DEMO];
 
 /// The settings of `balsa dev`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct DevSettings {
+pub(crate) struct DevConfig {
     /// The number of nodes: odd, 9 at most.
     pub nodes: u16,
     /// The first node's client port. Its peer port is the next one.
@@ -39,11 +39,11 @@ pub(crate) struct DevSettings {
     pub is_demo: bool,
 }
 
-impl DevSettings {
+impl DevConfig {
     /// Parses the command line after `balsa dev`; `None` if it asks for help.
     pub(crate) fn read(
         line: impl IntoIterator<Item = String>,
-    ) -> Result<Option<DevSettings>, FlagError> {
+    ) -> Result<Option<DevConfig>, FlagError> {
         let line = parse_args(line, DEV_FLAGS, 0)?;
         if line.help {
             return Ok(None);
@@ -68,7 +68,7 @@ impl DevSettings {
         let is_demo = values.get(DEMO).switch()?;
         let has_directory = values.is_given(DATA_DIR);
         let data_dir = if is_demo && !has_directory { "balsa-demo" } else { values.text(DATA_DIR) };
-        Ok(Some(DevSettings { nodes, base_port, host, data_dir: data_dir.into(), is_demo }))
+        Ok(Some(DevConfig { nodes, base_port, host, data_dir: data_dir.into(), is_demo }))
     }
 
     /// The flags that define the cluster, without its directory.
@@ -91,8 +91,8 @@ impl DevSettings {
 mod tests {
     use super::*;
 
-    fn read(line: &str) -> Result<Option<DevSettings>, FlagError> {
-        DevSettings::read(line.split_whitespace().map(str::to_owned))
+    fn read(line: &str) -> Result<Option<DevConfig>, FlagError> {
+        DevConfig::read(line.split_whitespace().map(str::to_owned))
     }
 
     #[test]

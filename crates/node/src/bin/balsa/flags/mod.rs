@@ -24,8 +24,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 pub(crate) use args::{FlagError, parse_args};
-pub(crate) use config::{ServerConfig, Sockets, initial_members, revision_bump};
-pub(crate) use dev::{DEV_FLAGS, DevSettings};
+pub(crate) use config::{Settings, Sockets, initial_members, revision_bump};
+pub(crate) use dev::{DEV_FLAGS, DevConfig};
 pub(crate) use discovery::Discovery;
 pub(crate) use names::{FLAGS, node_builder};
 pub(crate) use parse::log_store;
@@ -39,7 +39,7 @@ pub(crate) enum Invocation {
     /// Print the versions.
     Version,
     /// Run a node. The strings are warnings about its flags, for the log.
-    Serve(Box<ServerConfig>, Vec<String>),
+    Serve(Box<Settings>, Vec<String>),
 }
 
 /// Reads the command line (without the program's name) and the environment.
@@ -81,7 +81,7 @@ pub(crate) fn read(
 
     let values = values.with_variables(otel_variables);
     values.check(&mut warnings)?;
-    let config = ServerConfig::new(values, &mut warnings)?;
+    let config = Settings::new(values, &mut warnings)?;
     let is_forced = config.cluster.force_new_cluster || config.cluster.force_from_epoch.is_some();
     if config.revision_bump > 0 && !is_forced && config.restore_from.is_none() {
         let needed = "--force-new-cluster or --restore-from";
@@ -123,7 +123,7 @@ mod tests {
         read(line.split_whitespace().map(str::to_owned), environment)
     }
 
-    fn serve_config(line: &str, environment: &[(&str, &str)]) -> (ServerConfig, Vec<String>) {
+    fn serve_config(line: &str, environment: &[(&str, &str)]) -> (Settings, Vec<String>) {
         match task(line, environment).expect("the flags are valid") {
             Invocation::Serve(config, warnings) => (*config, warnings),
             other => panic!("it should serve: {other:?}"),

@@ -203,13 +203,13 @@ fn milliseconds(variable: &str, text: &str, warnings: &mut Vec<String>) -> Optio
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Invocation, ServerConfig, read};
+    use super::super::{Invocation, Settings, read};
     use super::*;
 
     const BOTH: &str = "OTEL_TRACES_EXPORTER=otlp OTEL_METRICS_EXPORTER=otlp";
 
     /// Reads flags and variables, which are mixed in one line. `…` stands for their usual prefix.
-    fn read_line(line: &str) -> (ServerConfig, Vec<String>) {
+    fn read_line(line: &str) -> (Settings, Vec<String>) {
         let line = line.replace('…', "OTEL_EXPORTER_OTLP_");
         let (flags, variables): (Vec<_>, Vec<_>) =
             line.split_whitespace().partition(|word| word.starts_with('-'));

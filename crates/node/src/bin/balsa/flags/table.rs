@@ -6,14 +6,14 @@
 //!   checks that the help shows that default.
 //! - `always =>` also stores the flag's default, for a setting that has none of its own.
 //! - A flag with neither means something only together with others, as those for TLS do.
-//!   [`ServerConfig::new`] reads each such group through the flags' constants.
+//!   [`Settings::new`] reads each such group through the flags' constants.
 
 use std::fmt;
 use std::time::Duration;
 
 use balsa_raft_driver::request::MAX_COMMAND_BYTES;
 
-use super::{FlagError, ServerConfig, Values, parse};
+use super::{FlagError, Settings, Values, parse};
 use Kind::{Bool, Number, Text, Time};
 use Role::{Ignored, Implemented, NoEffect, Removed};
 
@@ -111,7 +111,7 @@ macro_rules! flags {
         /// Stores the values of the flags whose declarations say where.
         pub(super) fn apply(
             values: &Values,
-            $config: &mut ServerConfig,
+            $config: &mut Settings,
             $warnings: &mut Vec<String>,
         ) -> Result<(), FlagError> {
             $($(if let Some($value) = flags!(@$when values, $flag) {

@@ -27,8 +27,8 @@ pub struct Listeners {
 
 /// The settings of a server. The defaults match etcd's.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Options {
-    /// The maximum size of a request, in bytes, without [`Options::MESSAGE_OVERHEAD`].
+pub struct ServerConfig {
+    /// The maximum size of a request, in bytes, without [`ServerConfig::MESSAGE_OVERHEAD`].
     pub request_bytes: usize,
     /// The maximum number of operations in each branch of a transaction.
     pub txn_ops: u64,
@@ -79,8 +79,8 @@ pub struct Options {
     pub audit_log: Option<PathBuf>,
 }
 
-impl Options {
-    /// How many bytes a message may have beyond [`Options::request_bytes`], so that a slightly
+impl ServerConfig {
+    /// How many bytes a message may have beyond [`ServerConfig::request_bytes`], so that a slightly
     /// oversized request gets a specific error.
     pub const MESSAGE_OVERHEAD: usize = 512 * 1024;
 
@@ -93,8 +93,8 @@ impl Options {
     }
 
     /// What the connections need of these options.
-    pub(crate) fn connection_settings(&self) -> balsa_connection::Settings {
-        balsa_connection::Settings {
+    pub(crate) fn connection_config(&self) -> balsa_connection::ConnectionConfig {
+        balsa_connection::ConnectionConfig {
             message_bytes: self.message_bytes(),
             concurrent_streams: self.concurrent_streams,
             keepalive_interval: self.keepalive_interval,
@@ -110,7 +110,7 @@ impl Options {
 
     /// The maximum size of a message, in bytes.
     pub fn message_bytes(&self) -> usize {
-        self.request_bytes.saturating_add(Options::MESSAGE_OVERHEAD)
+        self.request_bytes.saturating_add(ServerConfig::MESSAGE_OVERHEAD)
     }
 }
 
@@ -129,11 +129,11 @@ fn max_duplicated_sockets() -> usize {
     open_files_limit() / 8
 }
 
-impl Default for Options {
-    fn default() -> Options {
+impl Default for ServerConfig {
+    fn default() -> ServerConfig {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
 
-        Options {
+        ServerConfig {
             request_bytes: 1536 * 1024,
             txn_ops: 128,
             sending_timeout: Duration::from_secs(60),
