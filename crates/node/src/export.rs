@@ -19,7 +19,7 @@ use balsa_raft_core::{Index, NodeId};
 use balsa_raft_net::Application;
 use balsa_raft_replica::directory::{DataDir, Owner, member_dir};
 use balsa_raft_replica::identity::ClusterRecord;
-use balsa_raft_replica::offline::{History, ReplayError, Rescue, StoppedMember};
+use balsa_raft_replica::offline::{ReplayError, ReplaySource, Rescue, StoppedMember};
 use balsa_raft_storage::{DirectoryId, SnapshotSource, StorageError};
 
 use crate::builder::{APPLICATION, APPLICATION_WITHOUT_ROCKSDB, StorePurpose, open_store};
@@ -189,7 +189,7 @@ impl Output<'_> {
     /// Writes the backup of a history up to `last`. A failed attempt leaves nothing behind.
     fn write(
         &self,
-        history: History,
+        history: ReplaySource,
         last: Option<Index>,
         progress: &mut dyn FnMut(f64),
     ) -> Result<ExportReport, ExportError> {

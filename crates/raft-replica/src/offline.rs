@@ -52,7 +52,7 @@ const NO_LOG: &str = "it has no log in member/log; name the data directory of a 
 pub struct StoppedMember {
     data_dir: DataDir,
     log_store: Arc<dyn LogFactory>,
-    history: History,
+    history: ReplaySource,
     log_directory: LogDirectory,
 }
 
@@ -124,7 +124,7 @@ impl StoppedMember {
         let log_directory = log_directory.ok_or_else(|| data_dir.rejected(NO_LOG))?;
         let log_store = data_dir.log_factory(&*log_directory.files, log_store)?;
         let log = log_store.open_read_only(&log_directory)?;
-        let history = History::new(data_dir.read_newest_snapshot()?, log, true);
+        let history = ReplaySource::new(data_dir.read_newest_snapshot()?, log, true);
         Ok(StoppedMember { data_dir, log_store, history, log_directory })
     }
 
@@ -202,15 +202,15 @@ impl StoppedMember {
     }
 
     /// Runs `read` on the snapshot and the log. The member cannot start until it returns.
-    pub fn with_history<T>(self, read: impl FnOnce(History) -> T) -> T {
+    pub fn with_history<T>(self, read: impl FnOnce(ReplaySource) -> T) -> T {
         read(self.history)
     }
 
-    /// [Rebuilds](History::replay) the state after the entry at `last`. This call blocks.
+    /// [Rebuilds](ReplaySource::replay) the state after the entry at `last`. This call blocks.
     ///
     /// # Errors
     ///
-    /// Those of [`History::replay`].
+    /// Those of [`ReplaySource::replay`].
     pub fn replay<S: RawStateMachine>(
         self,
         last: Index,
@@ -223,7 +223,7 @@ impl StoppedMember {
 /// The histories in a directory that may be damaged. The member cannot start while this value
 /// exists.
 pub struct Rescue {
-    histories: Vec<History>,
+    histories: Vec<ReplaySource>,
     damage: Vec<String>,
     /// The whole log, unless it has a hole, and whether it still has its end.
     log: Option<(ReadOnlyLog, bool)>,
@@ -325,12 +325,12 @@ impl Rescue {
 
     /// Removes the histories and returns them, the best first. Damage within a snapshot shows only
     /// when its history is replayed; then try the next one. Each is a prefix of those before it.
-    pub fn take_histories(&mut self) -> Vec<History> {
+    pub fn take_histories(&mut self) -> Vec<ReplaySource> {
         let mut histories = std::mem::take(&mut self.histories);
 
         // Every state is committed, and so is what the log has purged.
         let base = self.log.as_ref().map(|(log, _)| log.recovered.log.base());
-        let committed: Vec<LogId> = histories.iter().map(History::start).chain(base).collect();
+        let committed: Vec<LogId> = histories.iter().map(ReplaySource::start).chain(base).collect();
         let newest = committed.iter().copied().max_by_key(|position| position.index);
         let member = self.id().map(|id| id.node);
 
@@ -391,18 +391,18 @@ impl Rescue {
     fn continue_from(
         &self,
         snapshot: Option<Box<dyn SnapshotSource>>,
-    ) -> Result<History, StorageError> {
+    ) -> Result<ReplaySource, StorageError> {
         let start = snapshot.as_ref().map(|snapshot| snapshot.meta().clone()).unwrap_or_default();
         if let Some((log, has_end)) = &self.log
             && log.recovered.log.base().index <= start.position.index
         {
-            return Ok(History::new(snapshot, log.clone(), *has_end));
+            return Ok(ReplaySource::new(snapshot, log.clone(), *has_end));
         }
 
         if let Some((store, directory)) = &self.store
             && let Some(SalvagedLog { log, is_complete }) = store.salvage(directory, &start)?
         {
-            return Ok(History::new(snapshot, log, is_complete));
+            return Ok(ReplaySource::new(snapshot, log, is_complete));
         }
 
         let recovered = RecoveredLog {
@@ -411,7 +411,11 @@ impl Rescue {
             log: LogSummary::new(start),
             cut_off_bytes: 0,
         };
-        Ok(History::new(snapshot, ReadOnlyLog { recovered, reader: Arc::new(NoEntries) }, false))
+        Ok(ReplaySource::new(
+            snapshot,
+            ReadOnlyLog { recovered, reader: Arc::new(NoEntries) },
+            false,
+        ))
     }
 
     /// Records damage and returns `None` for it. Other errors are passed on.
@@ -433,19 +437,19 @@ impl fmt::Debug for Rescue {
 }
 
 /// A state, and the entries that follow it.
-pub struct History {
+pub struct ReplaySource {
     /// `None` for the empty state.
     snapshot: Option<Box<dyn SnapshotSource>>,
     log: ReadOnlyLog,
     is_complete: bool,
 }
 
-impl History {
+impl ReplaySource {
     fn new(
         snapshot: Option<Box<dyn SnapshotSource>>,
         mut log: ReadOnlyLog,
         is_complete: bool,
-    ) -> History {
+    ) -> ReplaySource {
         if let Some(covered) = snapshot.as_ref().map(|snapshot| snapshot.meta()) {
             let recovered = &mut log.recovered;
             // The member has received this snapshot, and crashed before it reset its log. Or the
@@ -455,7 +459,7 @@ impl History {
             }
             recovered.committed = recovered.committed.max(covered.position.index);
         }
-        History { snapshot, log, is_complete }
+        ReplaySource { snapshot, log, is_complete }
     }
 
     /// Removes the entries that the log of `member` may have replaced in writes that this history
@@ -503,7 +507,7 @@ impl History {
         self.log.recovered.committed
     }
 
-    /// False if the member may have acknowledged writes after [`History::last`].
+    /// False if the member may have acknowledged writes after [`ReplaySource::last`].
     pub fn is_complete(&self) -> bool {
         self.is_complete
     }
@@ -547,9 +551,9 @@ impl History {
     }
 }
 
-impl fmt::Debug for History {
+impl fmt::Debug for ReplaySource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut out = f.debug_struct("History");
+        let mut out = f.debug_struct("ReplaySource");
         out.field("start", &self.start()).field("last", &self.last()).finish_non_exhaustive()
     }
 }

@@ -2,7 +2,7 @@
 
 use balsa_budget::Meter;
 use balsa_kv_statemachine::auth::{Access, RequiredPermission};
-use balsa_kv_statemachine::browse::{Cursor, History, Level, Query, Scope, SearchStep};
+use balsa_kv_statemachine::browse::{Cursor, KeyHistory, Level, Query, Scope, SearchStep};
 use balsa_kv_statemachine::{KeyRange, KvError, KvView, ReadError};
 use bytes::Bytes;
 
@@ -57,7 +57,7 @@ impl Backend {
         revision: i64,
         limit: usize,
         consistency: Consistency,
-    ) -> Result<MeteredResponse<BrowsePage<History>>, Error> {
+    ) -> Result<MeteredResponse<BrowsePage<KeyHistory>>, Error> {
         if key.is_empty() {
             return Err(KvError::EmptyKey.into());
         }

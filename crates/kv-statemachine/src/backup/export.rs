@@ -13,7 +13,7 @@ use super::{
     LEASES, META, ROLES, SCHEDULED_COMPACTION, STORAGE_VERSION, USERS, VERSION,
 };
 use crate::codec::backup as codec;
-use crate::mvcc::bulk::{History, HistoryItem, ValueScan};
+use crate::mvcc::bulk::{ChangeScan, ScannedChange, ValueScan};
 use crate::mvcc::rows::{Change, ChangeRow, Value, Version, changes, corrupt, written_version};
 use crate::read::view::KvView;
 use crate::types::response::Lease;
@@ -86,7 +86,7 @@ impl Exporter {
         let revisions = 0..=view.revision();
         let mut values = ValueScan::new(rows, &revisions);
 
-        let keys = History::new(rows, &revisions).map(|item| {
+        let keys = ChangeScan::new(rows, &revisions).map(|item| {
             key_row(view, item?, |key, mut version| {
                 values.load(&mut version)?;
                 Ok(codec::key_value(version.to_kv(rows, key)?))
@@ -157,7 +157,7 @@ fn write_buckets(
 
 /// As much of a change's version as its size in the backup depends on. The version is looked up only
 /// if it may be compacted.
-fn sized_item(view: &KvView, change: ChangeRow) -> Result<HistoryItem, StorageError> {
+fn sized_item(view: &KvView, change: ChangeRow) -> Result<ScannedChange, StorageError> {
     let may_be_compacted = match change.at.main.cmp(&view.compact_revision()) {
         Ordering::Less => !view.is_compaction_finished(),
         // The removal keeps a version that was both written and ended at the compact revision.
@@ -167,11 +167,11 @@ fn sized_item(view: &KvView, change: ChangeRow) -> Result<HistoryItem, StorageEr
 
     let version = change.written_version().filter(|_| !may_be_compacted);
     if version.is_some() || change.kind.is_deletion() {
-        return Ok(HistoryItem { change, version, end: None });
+        return Ok(ScannedChange { change, version, end: None });
     }
 
     let (version, end) = written_version(view.view.as_ref(), &change.key, change.at)?;
-    Ok(HistoryItem { change, version: Some(version), end })
+    Ok(ScannedChange { change, version: Some(version), end })
 }
 
 /// Returns the row of a change, or `None` if the change is compacted and awaiting removal. As in
@@ -179,7 +179,7 @@ fn sized_item(view: &KvView, change: ChangeRow) -> Result<HistoryItem, StorageEr
 /// returns the value of a put's row.
 fn key_row(
     view: &KvView,
-    item: HistoryItem,
+    item: ScannedChange,
     encode: impl FnOnce(&Bytes, Version) -> Result<Bytes, StorageError>,
 ) -> Result<Option<(Bytes, Bytes)>, BackupError> {
     let ChangeRow { at, kind, key, .. } = item.change;

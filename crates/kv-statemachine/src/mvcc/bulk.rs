@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | list | `latest` | `values`: [`load_values`] |
 //! | watch | `changes` | `values`: [`load_values`] |
-//! | hash, backup | `changes`, and `values`: [`ValueScan`] | `latest`: [`History`] |
+//! | hash, backup | `changes`, and `values`: [`ValueScan`] | `latest`: [`ChangeScan`] |
 //!
 //! Either way, the values do not displace what the store has cached.
 
@@ -98,7 +98,7 @@ impl<'a> ValueScan<'a> {
 }
 
 /// A change, with the version that it wrote as reads would find it.
-pub(crate) struct HistoryItem {
+pub(crate) struct ScannedChange {
     pub change: ChangeRow,
     /// `None` for a deletion, or if the version is lost.
     pub version: Option<Version>,
@@ -107,18 +107,18 @@ pub(crate) struct HistoryItem {
 }
 
 /// The stored changes of some revisions, in order.
-pub(crate) struct History<'a> {
+pub(crate) struct ChangeScan<'a> {
     view: &'a dyn StateView,
     changes: Box<dyn Iterator<Item = Result<ChangeRow, StorageError>> + 'a>,
     /// The rest of the current batch: each change with its key's row in `latest`.
     batch: vec::IntoIter<(ChangeRow, Option<Bytes>)>,
 }
 
-impl<'a> History<'a> {
-    pub(crate) fn new(view: &'a dyn StateView, revisions: &RangeInclusive<i64>) -> History<'a> {
+impl<'a> ChangeScan<'a> {
+    pub(crate) fn new(view: &'a dyn StateView, revisions: &RangeInclusive<i64>) -> ChangeScan<'a> {
         let changes =
             Box::new(changes(view, Change::first_of(*revisions.start()), *revisions.end()));
-        History { view, changes, batch: vec::IntoIter::default() }
+        ChangeScan { view, changes, batch: vec::IntoIter::default() }
     }
 
     fn read_batch(&mut self) -> Result<(), StorageError> {
@@ -145,29 +145,29 @@ impl<'a> History<'a> {
         Ok(())
     }
 
-    fn advance(&mut self) -> Result<Option<HistoryItem>, StorageError> {
+    fn advance(&mut self) -> Result<Option<ScannedChange>, StorageError> {
         if self.batch.len() == 0 {
             self.read_batch()?;
         }
         let Some((change, latest)) = self.batch.next() else { return Ok(None) };
         if change.kind.is_deletion() {
-            return Ok(Some(HistoryItem { change, version: None, end: None }));
+            return Ok(Some(ScannedChange { change, version: None, end: None }));
         }
 
         let latest = latest.map(|row| Version::decode("latest", &row)).transpose()?;
         let newest = latest.as_ref().map(|version| version.written);
         if newest == Some(change.at) {
-            return Ok(Some(HistoryItem { change, version: latest, end: None }));
+            return Ok(Some(ScannedChange { change, version: latest, end: None }));
         }
 
         let ended = ended_version(self.view, &change.key, newest, change.at)?;
         let (version, end) = ended.filter(|(version, _)| version.written == change.at).unzip();
-        Ok(Some(HistoryItem { change, version, end }))
+        Ok(Some(ScannedChange { change, version, end }))
     }
 }
 
-impl Iterator for History<'_> {
-    type Item = Result<HistoryItem, StorageError>;
+impl Iterator for ChangeScan<'_> {
+    type Item = Result<ScannedChange, StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.advance().transpose()

@@ -130,7 +130,7 @@ pub struct Match {
 
 /// A page of the history of a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct History {
+pub struct KeyHistory {
     /// Newest first.
     pub versions: Vec<VersionInfo>,
     /// The revision at which the next page starts, if there is one.
@@ -253,9 +253,9 @@ impl KvView {
         revision: i64,
         limit: usize,
         memory: &mut Meter,
-    ) -> Result<History, ReadError> {
+    ) -> Result<KeyHistory, ReadError> {
         let snapshot = self.snapshot();
-        let mut history = History::default();
+        let mut history = KeyHistory::default();
         let mut revision = snapshot.resolve(revision)?;
 
         while revision >= self.oldest_revision() {

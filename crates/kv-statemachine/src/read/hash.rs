@@ -5,7 +5,7 @@ use bytes::Bytes;
 use twox_hash::XxHash3_128;
 
 use crate::codec::backup as codec;
-use crate::mvcc::bulk::{History, HistoryItem, VALUE_BATCH_BYTES, ValueScan, load_values};
+use crate::mvcc::bulk::{ChangeScan, ScannedChange, VALUE_BATCH_BYTES, ValueScan, load_values};
 use crate::mvcc::rows::{Change, ENDED, LATEST, LEASES, Version, changes};
 use crate::mvcc::snapshot::Snapshot;
 use crate::types::error::{KvError, ReadError};
@@ -101,8 +101,8 @@ pub(crate) fn hash_part(
     let mut values = ValueScan::new(snapshot.view, &revisions);
     let mut keyless = keyless.filter(|at| revisions.contains(at)).map(Change::first_of);
 
-    for item in History::new(snapshot.view, &revisions) {
-        let HistoryItem { change, version, end } = item?;
+    for item in ChangeScan::new(snapshot.view, &revisions) {
+        let ScannedChange { change, version, end } = item?;
         if let Some(at) = keyless.take_if(|at| *at < change.at) {
             hash.add(&codec::change(at, false));
         }

@@ -483,9 +483,9 @@ fn short(mut kv: KeyValue) -> (Bytes, KeyValue) {
 }
 
 /// The states of the store after each revision.
-struct History(Vec<Keys>);
+struct Revisions(Vec<Keys>);
 
-impl History {
+impl Revisions {
     fn at(&self, revision: i64, range: &KeyRange) -> Keys {
         let is_inside = |key: &Bytes| match range.range_end.as_ref() {
             b"" => *key == range.key,
@@ -498,7 +498,7 @@ impl History {
 }
 
 impl Returned {
-    fn take(&mut self, events: Vec<Event>, revision: i64, history: &History) {
+    fn take(&mut self, events: Vec<Event>, revision: i64, history: &Revisions) {
         let mut at = self.through;
         for Event { kind, kv, prev_kv } in events {
             assert!(kv.mod_revision > self.through, "{kv} is not after revision {}", self.through);
@@ -521,7 +521,7 @@ impl Returned {
         self.check(revision, history);
     }
 
-    fn check(&mut self, revision: i64, history: &History) {
+    fn check(&mut self, revision: i64, history: &Revisions) {
         assert!(revision >= self.through, "{revision} is before {}", self.through);
         assert_eq!(self.keys, history.at(revision, &self.range), "as of revision {revision}");
         self.through = revision;
@@ -555,7 +555,7 @@ fn run_random(seed: u64) {
         deliver_inline(&node);
     }
     let mut reference = Node::new();
-    let mut history = History(vec![Keys::new(); 2]);
+    let mut history = Revisions(vec![Keys::new(); 2]);
     let mut streams: Vec<(WatchStream, BTreeMap<i64, Returned>)> = Vec::new();
     let large = Bytes::from(vec![1; 1 << 20]);
     for _ in 0..150 {
@@ -655,7 +655,7 @@ fn run_random(seed: u64) {
 fn check(
     update: WatchUpdate,
     returned: &mut BTreeMap<i64, Returned>,
-    history: &History,
+    history: &Revisions,
     reference: &Node,
 ) {
     match update {

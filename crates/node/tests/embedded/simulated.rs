@@ -109,7 +109,7 @@ fn a_seed_decides_the_run_of_replicated_nodes_that_join() {
 fn a_crash_ends_all_tasks_and_calls_and_writes_nothing() {
     simulate(async {
         let directory = TempDir::new().unwrap();
-        let history = History::new();
+        let history = EventLog::new();
         let (process, node) = start(1, &history, single(&directory)).await;
         let client = node.client();
         client.put("synced", "").await.unwrap();
@@ -148,7 +148,7 @@ fn a_crash_ends_all_tasks_and_calls_and_writes_nothing() {
 }
 
 /// Leases, a contended lock, a watch, a login, a backup and a defragmentation, spread over clients.
-async fn use_every_feature(history: &Arc<History>, clients: &[Client]) {
+async fn use_every_feature(history: &Arc<EventLog>, clients: &[Client]) {
     let first = &clients[0];
     let last = &clients[clients.len() - 1];
     last.wait_until_ready().await.unwrap();
@@ -206,7 +206,7 @@ fn single(directory: &TempDir) -> NodeBuilder {
 }
 
 /// A process whose workers take up to 3 ms for a run.
-fn process(seed: u64, history: &History) -> SimulatedProcess {
+fn process(seed: u64, history: &EventLog) -> SimulatedProcess {
     let process = SimulatedProcess::new(seed, UNIX_EPOCH + history.start.elapsed());
     let mut random = Random::new(seed).fork("delays");
     process.delay_workers(move |_| Duration::from_millis(random.below(4)));
@@ -216,7 +216,7 @@ fn process(seed: u64, history: &History) -> SimulatedProcess {
 /// Starts a store node in a new process.
 async fn start(
     seed: u64,
-    history: &Arc<History>,
+    history: &Arc<EventLog>,
     builder: NodeBuilder,
 ) -> (SimulatedProcess, Node) {
     let process = process(seed, history);
@@ -230,10 +230,10 @@ async fn start(
     (process, node)
 }
 
-fn assert_is_deterministic(scenario: impl AsyncFn(u64, Arc<History>)) {
+fn assert_is_deterministic(scenario: impl AsyncFn(u64, Arc<EventLog>)) {
     let run = |seed| {
         simulate(async {
-            let history = History::new();
+            let history = EventLog::new();
             scenario(seed, Arc::clone(&history)).await;
             history.lines()
         })
@@ -281,14 +281,14 @@ impl Replicated for Counter {
 }
 
 /// Everything that nodes and clients have done, in order and with its time.
-struct History {
+struct EventLog {
     start: Instant,
     lines: Mutex<Vec<String>>,
 }
 
-impl History {
-    fn new() -> Arc<History> {
-        Arc::new(History { start: Instant::now(), lines: Mutex::default() })
+impl EventLog {
+    fn new() -> Arc<EventLog> {
+        Arc::new(EventLog { start: Instant::now(), lines: Mutex::default() })
     }
 
     fn record(&self, event: impl Debug) {
@@ -300,7 +300,7 @@ impl History {
     }
 }
 
-impl Observer for History {
+impl Observer for EventLog {
     fn notice(&self, notice: &Notice) {
         self.record(notice);
     }

@@ -44,7 +44,7 @@ fn a_standby_replays_and_is_promoted_through_faults_long() {
 fn a_planted_divergence_stops_every_member_for_good() {
     simulate(async {
         let mut random = Random::new(1);
-        let mut history = History::write(&mut random).await;
+        let mut history = Recording::write(&mut random).await;
         let mut standby = Standby::restore(random, &history.backup).await;
 
         // As if the recorder had lost an event.
@@ -74,7 +74,7 @@ fn replay_and_promote(seed: u64) {
     println!("seed {seed}");
     simulate(async {
         let mut random = Random::new(seed);
-        let history = History::write(&mut random).await;
+        let history = Recording::write(&mut random).await;
         let mut standby = Standby::restore(random.fork("standby"), &history.backup).await;
 
         let mut sent = Vec::new();
@@ -129,14 +129,14 @@ fn prepare(revision: Revision) -> StandbyCommand {
 }
 
 /// What a recorder would have of a source.
-struct History {
+struct Recording {
     backup: RestoreSource,
     revisions: Vec<RevisionChanges>,
     hash: HashKv,
 }
 
-impl History {
-    async fn write(random: &mut Random) -> History {
+impl Recording {
+    async fn write(random: &mut Random) -> Recording {
         let builder = Node::builder().data_dir(DataDir::in_memory());
         let (process, node) = start(random, builder).await;
         let client = node.client();
@@ -169,7 +169,7 @@ impl History {
         }
 
         process.crash();
-        History { backup, revisions, hash }
+        Recording { backup, revisions, hash }
     }
 }
 

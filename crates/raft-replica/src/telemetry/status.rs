@@ -19,11 +19,11 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct StatusMetrics {
     registry: Arc<Registry>,
     /// Locked for a whole sample, so that older values never replace newer ones.
-    history: Mutex<History>,
+    earlier: Mutex<EarlierSamples>,
 }
 
 #[derive(Default)]
-struct History {
+struct EarlierSamples {
     /// Every member ever seen, so that a removed one is reported as 0.
     members: BTreeSet<NodeId>,
     has_ended: bool,
@@ -31,13 +31,13 @@ struct History {
 
 impl StatusMetrics {
     pub(crate) fn new(registry: Arc<Registry>) -> StatusMetrics {
-        StatusMetrics { registry, history: Mutex::default() }
+        StatusMetrics { registry, earlier: Mutex::default() }
     }
 
     /// A node that has ended must not be reported as a leader.
     pub(crate) fn ended(&self) {
-        let mut history = lock(&self.history);
-        history.has_ended = true;
+        let mut earlier = lock(&self.earlier);
+        earlier.has_ended = true;
         set_leadership(&self.registry, false, false);
         self.registry.gauge("raft_ready", READY_HELP, &[]).set(0);
     }
@@ -54,9 +54,9 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     /// Samples the node's status now, so that [`Registry::gather`] returns current values.
     pub fn sample_metrics(&self) {
         let registry = self.metrics();
-        let mut history = lock(&self.metrics.history);
+        let mut earlier = lock(&self.metrics.earlier);
         let status = self.status();
-        if !history.has_ended {
+        if !earlier.has_ended {
             set_leadership(registry, status.leader.is_some(), status.role == RoleName::Leader);
         }
 
@@ -71,8 +71,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         set_diagnosis(registry, &self.diagnosis());
 
         let members = status.membership.members;
-        history.members.extend(members.keys().chain([&self.member]));
-        for &peer in &history.members {
+        earlier.members.extend(members.keys().chain([&self.member]));
+        for &peer in &earlier.members {
             let labels = [("peer", format!("{peer:x}"))];
             let set = |name, help, value| registry.gauge(name, help, &labels).set(u8::from(value));
             let is_known = peer == self.member || members.contains_key(&peer);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use balsa_raft_core::{Entry, EntryKind, Index, LogId, Membership, NodeId, SnapshotMeta, Term};
 use balsa_raft_replica::directory::{DataDir, Owner};
-use balsa_raft_replica::offline::{History, ReplayError, Rescue, StoppedMember};
+use balsa_raft_replica::offline::{ReplayError, ReplaySource, Rescue, StoppedMember};
 use balsa_raft_replica::space::DiskReserve;
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use balsa_raft_storage::{DirectoryId, LogStore, LogWrite, RawStateMachine, StorageError};
@@ -79,7 +79,7 @@ fn a_state_replaces_an_outdated_log_unless_it_belongs_to_another_member() {
         let owner = DirectoryId { storage_id: 1, node: NodeId(node), cluster: 1 };
         rescue.add_state(states.open_newest().expect("open the state"), owner).expect("add it");
         assert_eq!(rescue.damage().len(), 1, "{rescue:?}");
-        assert_eq!(Vec::from_iter(rescue.take_histories().iter().map(History::last)), [last]);
+        assert_eq!(Vec::from_iter(rescue.take_histories().iter().map(ReplaySource::last)), [last]);
     }
 }
 

@@ -155,19 +155,19 @@ fn value() -> impl Strategy<Value = Value> {
 /// Keeps all commands, which are encoded with `C`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(bound = "")]
-struct History<C> {
+struct CommandLog<C> {
     values: Vec<Value>,
     #[serde(skip)]
     codec: PhantomData<C>,
 }
 
-impl<C> PartialEq for History<C> {
-    fn eq(&self, other: &History<C>) -> bool {
+impl<C> PartialEq for CommandLog<C> {
+    fn eq(&self, other: &CommandLog<C>) -> bool {
         self.values == other.values
     }
 }
 
-impl<C: Codec + Clone + Default + Send + Sync + 'static> Replicated for History<C> {
+impl<C: Codec + Clone + Default + Send + Sync + 'static> Replicated for CommandLog<C> {
     type Command = Value;
     type Reply = ();
 
@@ -205,7 +205,7 @@ fn check_codec<C: Codec + Clone + Default + Send + Sync + 'static>() {
 }
 
 async fn check_commands<C: Codec + Clone + Default + Send + Sync + 'static>(values: &[Value]) {
-    let mut cluster = TestCluster::<History<C>>::start(3).await;
+    let mut cluster = TestCluster::<CommandLog<C>>::start(3).await;
     let mut accepted = Vec::new();
     for value in values {
         match cluster.node(0).write(value.clone()).await {
@@ -234,7 +234,8 @@ async fn check_commands<C: Codec + Clone + Default + Send + Sync + 'static>(valu
     let backup = directory.path().join("backup");
     assert_eq!(cluster.node(0).backup_to_file(&backup).await.is_ok(), has_snapshot);
     if has_snapshot {
-        let restored = single::<History<C>>().restore_from(backup).start().await.expect("restore");
+        let restored =
+            single::<CommandLog<C>>().restore_from(backup).start().await.expect("restore");
         assert_eq!(restored.read(|history| history.values.clone()).await, Ok(accepted));
     }
 }
@@ -242,7 +243,7 @@ async fn check_commands<C: Codec + Clone + Default + Send + Sync + 'static>(valu
 /// A lossy value cannot be a command, but `apply` or an import can still put it into the state.
 async fn check_states<C: Codec + Clone + Default + Send + Sync + 'static>(values: &[Value]) {
     for value in values {
-        let history = History::<C> { values: vec![value.clone()], codec: PhantomData };
+        let history = CommandLog::<C> { values: vec![value.clone()], codec: PhantomData };
         match single().start_with(|_| Ok(history)).await {
             Ok(node) => {
                 let restored = node.read(|history| history.values.clone()).await;

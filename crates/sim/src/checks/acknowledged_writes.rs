@@ -94,7 +94,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::checks::testing::{History, entry};
+    use crate::checks::testing::{Fixture, entry};
     use crate::workload::OpId;
 
     fn write(number: u64) -> Operation {
@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     fn an_acknowledged_write_must_be_applied_with_the_reported_result() {
-        let mut history = History::new(AcknowledgedWrites::default());
+        let mut history = Fixture::new(AcknowledgedWrites::default());
         let request = Request::Write(write(7));
         history.rejects(&completed(&request, &result(1, 2)));
         let entries = [entry_of(1, write(7)), entry_of(2, write(8))];
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn a_rejected_compaction_must_be_reported_with_its_error() {
-        let mut history = History::new(AcknowledgedWrites::default());
+        let mut history = Fixture::new(AcknowledgedWrites::default());
         let compact = Operation::Compact(CompactRequest { revision: Revision(9) });
         let entries = [entry_of(1, compact.clone())];
         history.accepts(&Fact::Applying { node: NodeId(1), entries: &entries });
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn responses_within_a_transaction_must_match_the_model() {
-        let mut history = History::new(AcknowledgedWrites::default());
+        let mut history = Fixture::new(AcknowledgedWrites::default());
         let step = RequestOp::Range(RangeRequest::new(KeyRange::single("k")));
         let success = vec![RequestOp::Put(PutRequest::new("k", "7")), step];
         let txn = Operation::Txn(TxnRequest { success, ..TxnRequest::default() });
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn a_write_applied_twice_is_rejected() {
-        let mut history = History::new(AcknowledgedWrites::default());
+        let mut history = Fixture::new(AcknowledgedWrites::default());
         let entries = [entry_of(1, write(7)), entry_of(2, write(7))];
         history.accepts(&Fact::Applying { node: NodeId(1), entries: &entries });
         history.rejects(&Fact::Ended);
@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn a_write_reported_as_failed_must_not_be_applied() {
-        let mut history = History::new(AcknowledgedWrites::default());
+        let mut history = Fixture::new(AcknowledgedWrites::default());
         let request = Request::Write(write(7));
         history.accepts(&completed(&request, &Outcome::NotWritten));
         let entries = [entry_of(1, write(7))];

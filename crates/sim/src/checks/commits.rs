@@ -284,11 +284,11 @@ mod tests {
     use balsa_raft_core::{Entry, PeerState};
 
     use super::*;
-    use crate::checks::testing::{History, change, entry, fresh, status, vote};
+    use crate::checks::testing::{Fixture, change, entry, fresh, status, vote};
 
     #[test]
     fn a_lower_commit_index_is_rejected_except_after_a_restart() {
-        let mut history = History::new(MonotonicCommit::default());
+        let mut history = Fixture::new(MonotonicCommit::default());
         let at = |commit| status(1, RoleName::Follower, 1, commit);
         history.accepts(&Fact::Status { status: &at(4) });
         history.accepts(&Fact::Status { status: &at(4) });
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn a_commit_without_a_majority_of_disks_is_rejected() {
-        let mut history = History::new(CommitQuorum::default());
+        let mut history = Fixture::new(CommitQuorum::default());
         let leader = status(1, RoleName::Leader, 2, 1);
         let group = [vote(2, 1), LogWrite::Append(vec![entry(2, 1, "a")])];
         history.synced(1, &group);
@@ -310,7 +310,7 @@ mod tests {
 
     #[test]
     fn a_commit_of_an_older_term_by_counting_is_rejected() {
-        let mut history = History::new(CommitQuorum::default());
+        let mut history = Fixture::new(CommitQuorum::default());
         for node in 1..=3 {
             history.synced(node, &[vote(3, 1), LogWrite::Append(vec![entry(2, 1, "a")])]);
         }
@@ -330,8 +330,8 @@ mod tests {
     }
 
     /// A leader with two entries, and a follower with the given writes.
-    fn copied(follower: &[LogWrite]) -> History<DurableMatchIndexes> {
-        let mut history = History::new(DurableMatchIndexes::default());
+    fn copied(follower: &[LogWrite]) -> Fixture<DurableMatchIndexes> {
+        let mut history = Fixture::new(DurableMatchIndexes::default());
         let log = vec![entry(1, 1, "a"), entry(2, 2, "b")];
         history.synced(1, &[vote(2, 1), LogWrite::Append(log)]);
         history.synced(2, follower);
@@ -367,8 +367,8 @@ mod tests {
         history.rejects(&Fact::Status { status: &follower(2) });
     }
 
-    fn holding(logs: [&[Entry]; 3]) -> History<ElectionRestriction> {
-        let mut history = History::new(ElectionRestriction::default());
+    fn holding(logs: [&[Entry]; 3]) -> Fixture<ElectionRestriction> {
+        let mut history = Fixture::new(ElectionRestriction::default());
         for (node, log) in (1..).zip(logs) {
             history.synced(node, &[vote(3, 1), LogWrite::Append(log.to_vec())]);
         }

@@ -174,7 +174,7 @@ mod tests {
     use balsa_raft_core::{LogId, SnapshotMeta};
 
     use super::*;
-    use crate::checks::testing::{History, entry, fresh, membership, message, vote};
+    use crate::checks::testing::{Fixture, entry, fresh, membership, message, vote};
 
     const N1: NodeId = NodeId(1);
 
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn losing_synced_writes_in_a_restart_is_rejected() {
-        let mut history = History::new(synced_writes_survive);
+        let mut history = Fixture::new(synced_writes_survive);
         let append = |count| {
             let entries = [entry(1, 1, "a"), entry(1, 2, "b")];
             LogWrite::Append(entries[..count].to_vec())
@@ -206,7 +206,7 @@ mod tests {
     fn a_crash_may_leave_a_prefix_of_a_group() {
         let group = [vote(1, 2), LogWrite::Append(vec![entry(1, 1, "a"), entry(1, 2, "b")])];
         let begin = || {
-            let mut history = History::new(synced_writes_survive);
+            let mut history = Fixture::new(synced_writes_survive);
             history.accepts(&Fact::Writing { node: N1, group: &group });
             history
         };
@@ -219,8 +219,8 @@ mod tests {
     #[test]
     fn an_entry_before_its_term_is_rejected() {
         let append = LogWrite::Append(vec![entry(2, 1, "a")]);
-        History::new(terms_before_entries).synced(1, &[vote(2, 1), append.clone()]);
-        let mut history = History::new(terms_before_entries);
+        Fixture::new(terms_before_entries).synced(1, &[vote(2, 1), append.clone()]);
+        let mut history = Fixture::new(terms_before_entries);
         history.synced(1, &[vote(1, 1)]);
         history.rejects(&Fact::Synced { node: N1, group: &[append.clone(), vote(2, 1)] });
         history.synced(1, &[vote(3, 1)]);
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn a_vote_that_is_not_on_the_disk_is_rejected() {
-        let mut history = History::new(durable_promises);
+        let mut history = Fixture::new(durable_promises);
         let granted = message(1, 2, 3, Body::VoteReply { granted: true });
         history.rejects(&Fact::Sent { message: &granted });
         history.synced(1, &[vote(3, 2)]);
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn an_acknowledgement_of_entries_that_are_not_on_disk_is_rejected() {
-        let mut history = History::new(durable_promises);
+        let mut history = Fixture::new(durable_promises);
         let accepted = message(1, 2, 3, Body::AppendAccepted { matched: Index(2) });
         history.synced(1, &[vote(3, 2), LogWrite::Append(vec![entry(3, 1, "a")])]);
         history.rejects(&Fact::Sent { message: &accepted });
@@ -252,8 +252,8 @@ mod tests {
         assert!(history.rejects(&Fact::Sent { message: &later }).contains("term 3"));
     }
 
-    fn acknowledging(matched: u64) -> History<DurableAcknowledgements> {
-        let mut history = History::new(DurableAcknowledgements::default());
+    fn acknowledging(matched: u64) -> Fixture<DurableAcknowledgements> {
+        let mut history = Fixture::new(DurableAcknowledgements::default());
         let log = vec![entry(1, 1, "a"), entry(1, 2, "b"), entry(1, 3, "c")];
         history.synced(1, &[vote(2, 2), LogWrite::Append(log)]);
         let accepted = message(1, 2, 2, Body::AppendAccepted { matched: Index(matched) });

@@ -107,11 +107,11 @@ mod tests {
     use balsa_raft_core::{Body, HardState, Index, LogId, Round, Status};
 
     use super::*;
-    use crate::checks::testing::{History, fresh, message, status, vote};
+    use crate::checks::testing::{Fixture, fresh, message, status, vote};
 
     #[test]
     fn a_second_leader_of_a_term_is_rejected() {
-        let mut history = History::new(ElectionSafety::default());
+        let mut history = Fixture::new(ElectionSafety::default());
         history.accepts(&Fact::Status { status: &status(1, RoleName::Leader, 2, 0) });
         history.accepts(&Fact::Status { status: &status(2, RoleName::Follower, 2, 0) });
         history.accepts(&Fact::Status { status: &status(2, RoleName::Leader, 3, 0) });
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn the_sender_of_a_leader_message_counts_as_a_leader() {
-        let mut history = History::new(ElectionSafety::default());
+        let mut history = Fixture::new(ElectionSafety::default());
         let heartbeat = Body::Heartbeat { round: Round(1), commit: Index(0), keep_log_from: None };
         history.accepts(&Fact::Sent { message: &message(1, 2, 4, heartbeat) });
         let append = Body::Append { prev: LogId::ZERO, entries: vec![], commit: Index(0) };
@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn a_second_vote_is_rejected_even_after_a_restart() {
         let granted = |to, term| message(1, to, term, Body::VoteReply { granted: true });
-        let mut history = History::new(OneVote::default());
+        let mut history = Fixture::new(OneVote::default());
         history.accepts(&Fact::Sent { message: &granted(2, 5) });
         history.accepts(&Fact::Sent { message: &granted(2, 5) });
         history.accepts(&Fact::Sent { message: &granted(3, 6) });
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn a_hard_state_that_regresses_is_rejected() {
-        let mut history = History::new(OneVote::default());
+        let mut history = Fixture::new(OneVote::default());
         let without_vote = |term| LogWrite::HardState(HardState { term: Term(term), vote: None });
         history.synced(1, &[without_vote(2), vote(2, 3)]);
         history.rejects(&Fact::Synced { node: NodeId(1), group: &[without_vote(2)] });
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn a_leader_without_a_majority_of_votes_is_rejected() {
-        let mut history = History::new(ElectionQuorum::default());
+        let mut history = Fixture::new(ElectionQuorum::default());
         history.synced(1, &[vote(2, 1)]);
         history.synced(3, &[vote(2, 3)]);
         history.rejects(&Fact::Status { status: &status(1, RoleName::Leader, 2, 0) });
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn a_voter_in_a_later_term_may_have_voted() {
-        let mut history = History::new(ElectionQuorum::default());
+        let mut history = Fixture::new(ElectionQuorum::default());
         history.synced(1, &[vote(2, 1)]);
         history.synced(3, &[vote(2, 1), vote(3, 3)]);
         history.accepts(&Fact::Status { status: &status(1, RoleName::Leader, 2, 0) });
@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn a_leader_without_a_vote_is_rejected_once_its_removal_is_committed() {
-        let mut history = History::new(non_voter_steps_down);
+        let mut history = Fixture::new(non_voter_steps_down);
         let leaves = Status { membership_index: Index(5), ..status(4, RoleName::Leader, 2, 4) };
         history.accepts(&Fact::Status { status: &leaves });
         let left = Status { commit: Index(5), ..leaves.clone() };

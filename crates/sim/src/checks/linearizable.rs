@@ -253,11 +253,11 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::checks::testing::{History, entry};
+    use crate::checks::testing::{Fixture, entry};
     use crate::workload::OpId;
 
-    fn history() -> History<impl Invariant> {
-        let mut history = History::new(linearizable);
+    fn history() -> Fixture<impl Invariant> {
+        let mut history = Fixture::new(linearizable);
         for (index, value) in [(1, "1"), (2, "2")] {
             let put = Operation::Put(PutRequest::new("k", value));
             let payload: Bytes = codec::encode(&put);
@@ -333,7 +333,7 @@ mod tests {
     }
 
     fn complete(
-        history: &mut History<LinearizableKeys>,
+        history: &mut Fixture<LinearizableKeys>,
         op: u64,
         request: &Request,
         outcome: &Outcome,
@@ -343,13 +343,13 @@ mod tests {
     }
 
     /// Writes a value: the tag of the write, which may be padded with dots.
-    fn put(history: &mut History<LinearizableKeys>, op: u64, value: &'static str) {
+    fn put(history: &mut Fixture<LinearizableKeys>, op: u64, value: &'static str) {
         let request = Request::Write(Write::Put(PutRequest::new("k", value)));
         let response = Response::Put(PutResponse { revision: Revision(2), prev_kv: None });
         complete(history, op, &request, &Outcome::Written(LogId::new(1, 1), Ok(response)));
     }
 
-    fn read(history: &mut History<LinearizableKeys>, op: u64, value: &'static str) {
+    fn read(history: &mut Fixture<LinearizableKeys>, op: u64, value: &'static str) {
         let kv = KeyValue {
             key: "k".into(),
             create_revision: Revision(2),
@@ -365,7 +365,7 @@ mod tests {
 
     #[test]
     fn an_older_value_is_rejected_at_the_end() {
-        let mut history = History::new(LinearizableKeys::default());
+        let mut history = Fixture::new(LinearizableKeys::default());
         put(&mut history, 1, "1");
         read(&mut history, 2, "1");
         put(&mut history, 3, "2..");

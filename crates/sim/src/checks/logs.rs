@@ -170,13 +170,13 @@ mod tests {
     use balsa_raft_core::{Index, SnapshotMeta};
 
     use super::*;
-    use crate::checks::testing::{History, entry, fresh, membership, message, status, vote};
+    use crate::checks::testing::{Fixture, entry, fresh, membership, message, status, vote};
 
     fn writing(group: &[LogWrite]) -> Fact<'_> {
         Fact::Writing { node: NodeId(1), group }
     }
 
-    fn write(history: &mut History<LogMatching>, node: u64, entries: Vec<Entry>) {
+    fn write(history: &mut Fixture<LogMatching>, node: u64, entries: Vec<Entry>) {
         let group = [LogWrite::Append(entries)];
         history.accepts(&Fact::Writing { node: NodeId(node), group: &group });
         history.synced(node, &group);
@@ -184,7 +184,7 @@ mod tests {
 
     #[test]
     fn another_entry_at_the_same_position_is_rejected() {
-        let mut history = History::new(LogMatching::default());
+        let mut history = Fixture::new(LogMatching::default());
         write(&mut history, 2, vec![entry(1, 1, "a"), entry(1, 2, "b")]);
         write(&mut history, 1, vec![entry(1, 1, "a")]);
         history.rejects(&writing(&[LogWrite::Append(vec![entry(1, 2, "c")])]));
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn an_entry_after_another_predecessor_is_rejected() {
-        let mut history = History::new(LogMatching::default());
+        let mut history = Fixture::new(LogMatching::default());
         write(&mut history, 2, vec![entry(1, 1, "a"), entry(3, 2, "b")]);
         write(&mut history, 1, vec![entry(2, 1, "x")]);
         history.rejects(&writing(&[LogWrite::Append(vec![entry(3, 2, "b")])]));
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn entries_that_the_same_group_replaces_are_not_compared() {
-        let mut history = History::new(LogMatching::default());
+        let mut history = Fixture::new(LogMatching::default());
         write(&mut history, 2, vec![entry(1, 1, "a"), entry(3, 2, "b"), entry(3, 3, "c")]);
         history.accepts(&writing(&[
             LogWrite::Append(vec![entry(1, 1, "a"), entry(2, 2, "x")]),
@@ -211,14 +211,14 @@ mod tests {
 
     #[test]
     fn an_overwritten_suffix_is_accepted() {
-        let mut history = History::new(LogMatching::default());
+        let mut history = Fixture::new(LogMatching::default());
         write(&mut history, 1, vec![entry(1, 1, "a"), entry(1, 2, "b")]);
         write(&mut history, 1, vec![entry(2, 2, "c")]);
     }
 
     /// Node 1 has two entries, and this role in term 2.
-    fn in_role(role: RoleName) -> History<LeaderAppendOnly> {
-        let mut history = History::new(LeaderAppendOnly::default());
+    fn in_role(role: RoleName) -> Fixture<LeaderAppendOnly> {
+        let mut history = Fixture::new(LeaderAppendOnly::default());
         let log = [entry(1, 1, "a"), entry(1, 2, "b")];
         history.synced(1, &[vote(2, 1), LogWrite::Append(log.to_vec())]);
         history.accepts(&Fact::Status { status: &status(1, role, 2, 2) });
@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn a_leader_without_a_committed_entry_is_rejected() {
-        let mut history = History::new(LeaderCompleteness::default());
+        let mut history = Fixture::new(LeaderCompleteness::default());
         let entries = [entry(1, 1, "a")];
         for node in [1, 2] {
             history.synced(node, &[vote(1, 1), LogWrite::Append(entries.to_vec())]);
@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     fn an_entry_that_was_replaced_is_rejected() {
-        let mut history = History::new(own_entries);
+        let mut history = Fixture::new(own_entries);
         let log = vec![entry(1, 1, "a"), entry(2, 2, "b")];
         history.synced(1, &[vote(2, 1), LogWrite::Append(log)]);
         let sends =

@@ -127,7 +127,7 @@ mod tests {
     use balsa_raft_core::{Index, LogId, RoleName};
 
     use super::*;
-    use crate::checks::testing::{History, change, entry, status, vote};
+    use crate::checks::testing::{Fixture, change, entry, status, vote};
 
     const N1: NodeId = NodeId(1);
 
@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn a_membership_that_is_not_in_the_log_is_rejected() {
         let pair = voters(&[1, 2]);
-        let mut history = History::new(active_membership);
+        let mut history = Fixture::new(active_membership);
         history.synced(1, &[vote(1, 1)]);
         history.synced(1, &append(1, 1, &pair));
         let stale = Status { durable: Index(1), ..status(1, RoleName::Follower, 1, 1) };
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn two_voters_at_once_need_a_joint_phase() {
-        let mut history = History::new(membership_steps);
+        let mut history = Fixture::new(membership_steps);
         history.synced(1, &append(1, 1, &voters(&[1, 2, 3, 4])));
         let next = voters(&[1, 2, 3, 4, 5, 6]);
         history.rejects(&Fact::Synced { node: N1, group: &append(1, 2, &next) });
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn a_removed_id_never_comes_back() {
-        let mut history = History::new(membership_steps);
+        let mut history = Fixture::new(membership_steps);
         let without = Membership { removed: [NodeId(3)].into(), ..voters(&[1, 2]) };
         history.synced(1, &append(1, 1, &without));
         history.rejects(&Fact::Synced { node: N1, group: &append(1, 2, &voters(&[1, 2, 3])) });
@@ -176,7 +176,7 @@ mod tests {
     #[test]
     fn a_change_before_the_first_commit_of_the_term_is_rejected() {
         let committed = |commit| {
-            let mut history = History::new(changes_after_commit);
+            let mut history = Fixture::new(changes_after_commit);
             history.synced(1, &[vote(2, 1), LogWrite::Append(vec![entry(1, 1, "a")])]);
             history.synced(1, &[LogWrite::Append(vec![entry(2, 2, "b")])]);
             history.accepts(&Fact::Status { status: &status(1, RoleName::Leader, 2, commit) });

@@ -225,7 +225,7 @@ mod tests {
     use balsa_raft_core::LogId;
 
     use super::*;
-    use crate::checks::testing::History;
+    use crate::checks::testing::Fixture;
     use crate::workload::OpId;
 
     fn kv(key: &'static str, created: i64, modified: i64, version: i64) -> KeyValue {
@@ -249,7 +249,7 @@ mod tests {
         (Request::Read(range), Outcome::Read(Ok(found)))
     }
 
-    fn check(history: &mut History<Mvcc>, (request, outcome): &(Request, Outcome), good: bool) {
+    fn check(history: &mut Fixture<Mvcc>, (request, outcome): &(Request, Outcome), good: bool) {
         let fact = Fact::Completed { op: OpId(1), request, outcome };
         if good {
             history.accepts(&fact);
@@ -272,7 +272,7 @@ mod tests {
         ];
         for (versions, good) in [(&possible[..], true), (&impossible[..], false)] {
             for version in versions {
-                let mut history = History::new(Mvcc::default());
+                let mut history = Fixture::new(Mvcc::default());
                 check(&mut history, &read(5, 8, vec![version.clone()]), good);
             }
         }
@@ -280,7 +280,7 @@ mod tests {
 
     #[test]
     fn keys_out_of_order_and_a_read_of_the_future_are_rejected() {
-        let mut history = History::new(Mvcc::default());
+        let mut history = Fixture::new(Mvcc::default());
         check(&mut history, &read(0, 8, vec![kv("a", 2, 2, 1), kv("b", 3, 3, 1)]), true);
         check(&mut history, &read(0, 8, vec![kv("b", 3, 3, 1), kv("a", 2, 2, 1)]), false);
         check(&mut history, &read(0, 8, vec![kv("a", 2, 2, 1), kv("a", 2, 2, 1)]), false);
@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     fn a_version_that_changes_is_rejected() {
-        let mut history = History::new(Mvcc::default());
+        let mut history = Fixture::new(Mvcc::default());
         check(&mut history, &read(0, 8, vec![kv("a", 2, 4, 2)]), true);
         check(&mut history, &read(4, 9, vec![kv("a", 2, 4, 2)]), true);
         check(&mut history, &read(4, 9, vec![kv("a", 2, 4, 3)]), false);
@@ -297,7 +297,7 @@ mod tests {
 
     #[test]
     fn previous_versions_and_reads_without_values_are_checked_too() {
-        let mut history = History::new(Mvcc::default());
+        let mut history = Fixture::new(Mvcc::default());
         let put = PutRequest { prev_kv: true, ..PutRequest::new("a", "8") };
         let wrote = |prev_kv: KeyValue| {
             let response =
@@ -322,7 +322,7 @@ mod tests {
 
     #[test]
     fn each_transaction_op_needs_a_response_of_its_kind() {
-        let mut history = History::new(Mvcc::default());
+        let mut history = Fixture::new(Mvcc::default());
         let step = RequestOp::Range(RangeRequest::new(KeyRange::single("a")));
         let inner = TxnRequest { success: vec![step], ..TxnRequest::default() };
         let txn = TxnRequest { success: vec![RequestOp::Txn(inner)], ..TxnRequest::default() };
@@ -346,7 +346,7 @@ mod tests {
 
     #[test]
     fn a_read_that_returns_more_keys_than_its_limit_is_rejected() {
-        let mut history = History::new(Mvcc::default());
+        let mut history = Fixture::new(Mvcc::default());
         let two = vec![kv("a", 2, 2, 1), kv("b", 3, 3, 1)];
         let limited = |limit| {
             let (request, outcome) = read(0, 8, two.clone());
@@ -359,7 +359,7 @@ mod tests {
 
     #[test]
     fn two_writes_with_the_same_new_revision_are_rejected() {
-        let mut history = History::new(Mvcc::default());
+        let mut history = Fixture::new(Mvcc::default());
         let put = |tag: u64, revision| {
             let operation = Operation::Put(PutRequest::new("k", tag.to_string()));
             let response = Response::Put(PutResponse { revision, prev_kv: None });

@@ -74,7 +74,7 @@ mod tests {
 
     use super::*;
     use crate::checks::Invariant;
-    use crate::checks::testing::{self, History, entry, membership, message, status};
+    use crate::checks::testing::{self, Fixture, entry, membership, message, status};
 
     const N1: NodeId = NodeId(1);
 
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn a_change_may_be_reported_only_after_its_commit() {
-        let mut history = History::new(reported_changes);
+        let mut history = Fixture::new(reported_changes);
         let [command, change] = log();
         let response = &changed(adding(4), change.position());
         history.accepts(&Fact::Applying { node: N1, entries: &[command] });
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn a_report_must_match_the_committed_change() {
-        let mut history = History::new(reported_changes);
+        let mut history = Fixture::new(reported_changes);
         history.accepts(&Fact::Applying { node: N1, entries: &log() });
         let others = [
             changed(adding(5), LogId::new(1, 2)),
@@ -130,8 +130,8 @@ mod tests {
     }
 
     /// Node 2 led in term 1, and node 1 in term 2.
-    fn two_leaders() -> History<impl Invariant> {
-        let mut history = History::new(reported_transfers);
+    fn two_leaders() -> Fixture<impl Invariant> {
+        let mut history = Fixture::new(reported_transfers);
         history.accepts(&Fact::Status { status: &status(2, RoleName::Leader, 1, 0) });
         history.accepts(&Fact::Status { status: &status(1, RoleName::Leader, 2, 0) });
         history.accepts(&Fact::Status { status: &status(1, RoleName::Follower, 3, 0) });

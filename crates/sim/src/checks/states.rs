@@ -139,7 +139,7 @@ mod tests {
     use balsa_raft_storage::LogWrite;
 
     use super::*;
-    use crate::checks::testing::{History, entry, membership};
+    use crate::checks::testing::{Fixture, entry, membership};
 
     const N1: NodeId = NodeId(1);
     const N2: NodeId = NodeId(2);
@@ -148,7 +148,7 @@ mod tests {
     fn another_entry_at_an_index_is_rejected() {
         let log = [entry(1, 1, "a"), entry(2, 2, "b")];
         for other in [entry(2, 2, "c"), entry(3, 2, "b"), entry(2, 3, "b")] {
-            let mut history = History::new(StateMachineSafety::default());
+            let mut history = Fixture::new(StateMachineSafety::default());
             history.accepts(&Fact::Applying { node: N1, entries: &log });
             history.accepts(&Fact::Applying { node: N2, entries: &log[..1] });
             history.rejects(&Fact::Applying { node: N2, entries: &[other] });
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn a_snapshot_of_entries_that_no_node_applied_is_rejected() {
-        let mut history = History::new(StateMachineSafety::default());
+        let mut history = Fixture::new(StateMachineSafety::default());
         history.accepts(&Fact::Applying { node: N1, entries: &[entry(1, 1, "a")] });
         let meta = |term, index| SnapshotMeta {
             position: LogId::new(term, index),
@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn storing_entries_that_are_not_on_disk_is_rejected() {
-        let mut history = History::new(state_behind_log);
+        let mut history = Fixture::new(state_behind_log);
         let entries = [entry(1, 1, "a"), entry(1, 2, "b")];
         history.synced(1, &[LogWrite::Append(entries[..1].to_vec())]);
         history.accepts(&Fact::Applying { node: N1, entries: &entries });
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn a_purge_beyond_the_durable_state_or_the_snapshot_is_rejected() {
-        let mut history = History::new(purge_bound);
+        let mut history = Fixture::new(purge_bound);
         let purge = |last, durable, snapshot| Fact::Purging {
             node: N1,
             last: Index(last),
@@ -197,7 +197,7 @@ mod tests {
 
     #[test]
     fn different_hashes_at_one_index_are_rejected() {
-        let mut history = History::new(EqualHashes::default());
+        let mut history = Fixture::new(EqualHashes::default());
         let hashed = |node, index, hash| Fact::Hashed {
             node: NodeId(node),
             index: Index(index),

@@ -10,15 +10,15 @@ use bytes::Bytes;
 use super::{Fact, Invariant, KnownState};
 
 /// Feeds facts to one invariant.
-pub(crate) struct History<I> {
+pub(crate) struct Fixture<I> {
     pub known: KnownState,
     pub invariant: I,
 }
 
-impl<I: Invariant> History<I> {
+impl<I: Invariant> Fixture<I> {
     /// Three nodes that have started with empty logs.
-    pub(crate) fn new(invariant: I) -> History<I> {
-        let mut history = History { known: KnownState::default(), invariant };
+    pub(crate) fn new(invariant: I) -> Fixture<I> {
+        let mut history = Fixture { known: KnownState::default(), invariant };
         for id in 1..=3 {
             history.accepts(&Fact::Booted { node: NodeId(id), found: &fresh() });
         }

@@ -145,11 +145,11 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::checks::testing::History;
+    use crate::checks::testing::Fixture;
 
     /// Revision 2 writes `a`, 3 writes `b`, 4 writes `a` again, and 5 deletes it.
-    fn history<I: Invariant>(invariant: I) -> History<I> {
-        let mut history = History::new(invariant);
+    fn history<I: Invariant>(invariant: I) -> Fixture<I> {
+        let mut history = Fixture::new(invariant);
         let delete = DeleteRangeRequest { range: KeyRange::single("a"), prev_kv: false };
         let writes = [
             Operation::Put(PutRequest::new("a", "1")),

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::fingerprint::{self, Fingerprint, Interner};
 use super::node::{Node, NodeEvent, NodeSetup, Reaction};
-use super::properties::{History, Nodes, Violation, id_of, position_of};
+use super::properties::{HistoryVariables, Nodes, Violation, id_of, position_of};
 use super::scenario::{Budget, MAX_NODES, SILENCE, Scenario};
 use crate::recording::Recording;
 
@@ -66,7 +66,7 @@ pub struct Model {
     scenario: Scenario,
     nodes: Interner<Rc<Node>>,
     packets: Interner<Packet>,
-    histories: Interner<Rc<History>>,
+    histories: Interner<Rc<HistoryVariables>>,
     /// Whether the scenario's opening, the scripted steps before the search, is over.
     opening_is_over: bool,
     /// Memoizes the result of each event at each node state, since the same node state occurs in
@@ -120,7 +120,7 @@ impl Model {
             let node = Node::new(setup)?;
             *number = self.nodes.number(node.fingerprint, || Rc::new(node));
         }
-        let history = self.number_of(History::default());
+        let history = self.number_of(HistoryVariables::default());
         let left = self.scenario.bounds.budget;
         Ok(State { nodes, history, left, packets: Vec::new() })
     }
@@ -172,7 +172,7 @@ impl Model {
         self.nodes.get(state.nodes[position])
     }
 
-    fn number_of(&mut self, history: History) -> u32 {
+    fn number_of(&mut self, history: HistoryVariables) -> u32 {
         self.histories.number(fingerprint::compute(&history), || Rc::new(history))
     }
 

@@ -87,7 +87,7 @@ pub type Nodes = Vec<Rc<Node>>;
 
 /// History variables: what the properties need to know about the steps that led to a state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct History {
+pub struct HistoryVariables {
     leaders: LeaderHistory,
     /// The votes seen in messages.
     votes: VoteHistory,
@@ -96,7 +96,7 @@ pub struct History {
     reads: BTreeMap<Ticket, Index>,
 }
 
-impl History {
+impl HistoryVariables {
     /// Records the start of a read.
     pub fn read_begins(&mut self, ticket: Ticket) {
         self.reads.insert(ticket, self.committed.last());
@@ -305,7 +305,7 @@ mod tests {
     }
 
     /// The property that the first faulty node violates. The nodes have the ids 1, 2, 3 …
-    fn broken(history: &mut History, nodes: &[Rc<Node>]) -> Option<Property> {
+    fn broken(history: &mut HistoryVariables, nodes: &[Rc<Node>]) -> Option<Property> {
         let all: Nodes = nodes.to_vec();
         (0..nodes.len()).find_map(|position| {
             let learned = history.record(&all, position, &silent(&nodes[position]));
@@ -314,7 +314,7 @@ mod tests {
     }
 
     fn verdict(nodes: &[Rc<Node>]) -> Option<Property> {
-        broken(&mut History::default(), nodes)
+        broken(&mut HistoryVariables::default(), nodes)
     }
 
     #[test]
@@ -366,7 +366,7 @@ mod tests {
             },
         };
         let votes = |to| Reaction { packets: vec![reply(to)], ..silent(&voter) };
-        let mut history = History::default();
+        let mut history = HistoryVariables::default();
         let nodes = [voter.clone()];
         assert_eq!(history.record(&nodes, 0, &votes(2)), Ok(()));
         assert_eq!(history.record(&nodes, 0, &votes(2)), Ok(()));
@@ -382,7 +382,7 @@ mod tests {
             replies: vec![(Ticket(7), Reply::ReadAt(Index(index)))],
             ..silent(&reader)
         };
-        let mut history = History::default();
+        let mut history = HistoryVariables::default();
         assert_eq!(history.record(&nodes, 0, &silent(&reader)), Ok(()));
         history.read_begins(Ticket(7));
         assert_eq!(history.clone().record(&nodes, 0, &reply(1)), Ok(()));

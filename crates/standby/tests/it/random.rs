@@ -24,7 +24,7 @@ use balsa_standby::{Archive, Error, REVISION_BUMP, RestorePoint, Timestamp};
 use prost::Message;
 use tokio::time::sleep;
 
-use crate::server::History;
+use crate::server::Revisions;
 use crate::world::{DAY_MS, Process, World, restore, simulate};
 
 const STEPS: u64 = 30;
@@ -103,7 +103,7 @@ const STORIES: &[&[Step]] = {
 struct Run {
     world: World,
     rng: Random,
-    backup: Option<(Vec<u8>, History)>,
+    backup: Option<(Vec<u8>, Revisions)>,
     /// The source was restored, and the recorder may not have seen it. After a compaction, no fingerprint
     /// could be sure to tell.
     is_fork_unseen: bool,

@@ -42,7 +42,7 @@ use tonic::transport::Endpoint;
 const CALL_DELAY: Duration = Duration::from_millis(2);
 
 /// The keys of a store at each of its revisions, including the compacted ones.
-pub(crate) type History = BTreeMap<i64, Vec<KeyValue>>;
+pub(crate) type Revisions = BTreeMap<i64, Vec<KeyValue>>;
 
 type Messages = BoxStream<'static, Vec<u8>>;
 
@@ -55,7 +55,7 @@ pub(crate) struct Server {
 
 pub(crate) struct State {
     pub machine: KvStateMachine,
-    pub history: History,
+    pub history: Revisions,
     /// The member ids of the alarms `CORRUPT`.
     pub fences: BTreeSet<u64>,
     /// Whether it lacks the call `AuthStatus`, like etcd 3.4.
@@ -87,7 +87,7 @@ impl Server {
     fn new(machine: KvStateMachine, is_balsa: bool) -> Server {
         let mut state = State {
             machine,
-            history: History::new(),
+            history: Revisions::new(),
             fences: BTreeSet::new(),
             is_old: false,
             lacks_leader: false,
@@ -217,7 +217,7 @@ impl State {
     }
 
     /// Replaces the data while the member is down. Its cluster id stays.
-    pub(crate) fn replace(&mut self, machine: KvStateMachine, history: History) {
+    pub(crate) fn replace(&mut self, machine: KvStateMachine, history: Revisions) {
         self.kill();
         self.machine = machine;
         self.history = history;

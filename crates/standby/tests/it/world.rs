@@ -17,7 +17,7 @@ use balsa_standby::{
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use tokio::time::{Instant, sleep};
 
-use crate::server::{History, Server, all_keys, empty_machine, restored_machine};
+use crate::server::{Revisions, Server, all_keys, empty_machine, restored_machine};
 use crate::storage::Objects;
 
 pub(crate) const DAY_MS: i64 = 86_400_000;
@@ -91,7 +91,7 @@ impl Journal {
 pub(crate) struct World {
     pub source: Server,
     /// The histories that the source had before its present one.
-    pub earlier: Vec<History>,
+    pub earlier: Vec<Revisions>,
     pub objects: Arc<Objects>,
     pub standby: Option<Server>,
     pub recorder: Option<Process<Error>>,
@@ -181,15 +181,19 @@ impl World {
 
     /// The source loses its disk, and starts again.
     pub(crate) fn wipe_source(&mut self) {
-        self.replace_source(empty_machine(), History::new());
+        self.replace_source(empty_machine(), Revisions::new());
     }
 
     /// `backup` is a snapshot file, and the history up to it.
-    pub(crate) fn restore_source(&mut self, backup: &(Vec<u8>, History), revision_bump: u64) {
+    pub(crate) fn restore_source(&mut self, backup: &(Vec<u8>, Revisions), revision_bump: u64) {
         self.replace_source(restored_machine(&backup.0, revision_bump), backup.1.clone());
     }
 
-    fn replace_source(&mut self, machine: balsa_kv_statemachine::KvStateMachine, history: History) {
+    fn replace_source(
+        &mut self,
+        machine: balsa_kv_statemachine::KvStateMachine,
+        history: Revisions,
+    ) {
         let mut source = self.source.lock();
         self.earlier.push(source.history.clone());
         source.replace(machine, history);
@@ -199,7 +203,7 @@ impl World {
 
     /// Whether the source has gone through all these states, each with its revision, in one history.
     pub(crate) fn has_had(&self, states: &[&(i64, Vec<KeyValue>)]) -> bool {
-        let has_all = |history: &History| {
+        let has_all = |history: &Revisions| {
             states.iter().all(|(revision, keys)| history.get(revision) == Some(keys))
         };
         has_all(&self.source.lock().history) || self.earlier.iter().any(has_all)

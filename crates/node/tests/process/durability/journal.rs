@@ -30,7 +30,7 @@ type FileId = (u64, u64);
 
 /// The writes and syncs of one file.
 #[derive(Debug, Default)]
-struct History {
+struct FileWrites {
     /// Written ranges that no completed sync covers.
     unsynced: Vec<Range<u64>>,
     /// The file size at the start of the last completed sync.
@@ -92,7 +92,7 @@ fn holds_log(path: &Path) -> bool {
 /// process was killed while writing it.
 fn read(
     journal: &[u8],
-    histories: &mut BTreeMap<FileId, History>,
+    histories: &mut BTreeMap<FileId, FileWrites>,
     syncs: &mut BTreeMap<FileId, u64>,
 ) {
     for record in journal.chunks_exact(FIELDS * 8) {
@@ -103,7 +103,7 @@ fn read(
         let id = (number(1), number(2));
         let offset = number(3);
         let length = number(4);
-        let history: &mut History = histories.entry(id).or_default();
+        let history: &mut FileWrites = histories.entry(id).or_default();
         match number(0) {
             WRITE => history.unsynced.push(offset..offset + length),
             SYNC_BEGIN => {
@@ -118,7 +118,7 @@ fn read(
     }
 }
 
-impl History {
+impl FileWrites {
     /// Completes a sync: all ranges written before it began are durable and removed from
     /// `unsynced`. The counts of other unfinished syncs are reduced accordingly.
     fn complete_sync(&mut self, number: u64) {
@@ -133,7 +133,7 @@ impl History {
 }
 
 /// Discards a file's unsynced data. Returns the number of bytes lost.
-fn remove_unsynced(path: &Path, size: u64, history: &History) -> io::Result<u64> {
+fn remove_unsynced(path: &Path, size: u64, history: &FileWrites) -> io::Result<u64> {
     if history.unsynced.is_empty() {
         return Ok(0);
     }
@@ -171,7 +171,7 @@ mod tests {
         [kind, 7, 8, offset, length].iter().flat_map(|number| number.to_ne_bytes()).collect()
     }
 
-    fn history(records: &[Vec<u8>]) -> History {
+    fn history(records: &[Vec<u8>]) -> FileWrites {
         let mut histories = BTreeMap::new();
         let mut syncs = BTreeMap::new();
         read(&records.concat(), &mut histories, &mut syncs);
@@ -229,7 +229,7 @@ mod tests {
         let path = directory.path().join("file");
         fs::write(&path, b"abcdefgh").expect("write file");
         let history =
-            History { unsynced: vec![2..4, 5..8], durable_size: 6, begun: BTreeMap::new() };
+            FileWrites { unsynced: vec![2..4, 5..8], durable_size: 6, begun: BTreeMap::new() };
         assert_eq!(remove_unsynced(&path, 8, &history).expect("remove unsynced data"), 5);
         assert_eq!(fs::read(&path).expect("read file"), b"ab\0\0e\0");
     }
