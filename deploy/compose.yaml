@@ -3,7 +3,7 @@
 name: balsa
 
 x-member: &member
-  image: ghcr.io/balsa-kv/balsa:0.1.1
+  image: ghcr.io/balsa-kv/balsa:0.1.0
   restart: unless-stopped
   # A member needs up to ten seconds to stop.
   stop_grace_period: 15s
