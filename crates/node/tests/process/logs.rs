@@ -60,7 +60,7 @@ async fn a_leader_logs_that_it_has_lost_its_quorum() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_pipe_loses_lines_and_delays_neither_requests_nor_the_exit() {
     // With this variable, each write logs several lines.
-    let mut cluster = Cluster::unstarted(1, &[], &[("BALSA_LOG", "h2=debug".into())]);
+    let mut cluster = Cluster::unstarted(1, &[], &[("BALSA_LOG", "h2=trace".into())]);
     let [resumed, _blocked, _audit] =
         ["resumed", "blocked", "audit"].map(|name| open_pipe(&cluster.directory().join(name)));
     cluster.add_flags(0, "--log-outputs=@/resumed,@/blocked --audit-log-path=@/audit");
