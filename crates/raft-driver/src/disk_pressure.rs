@@ -9,7 +9,7 @@ use balsa_raft_net::{DiskPressure, Health};
 /// Returns the disk pressure that the leader with this status must announce, if there is one. `health`
 /// is the last report of a member, and `None` for one that is not connected.
 ///
-/// A voter that is down has no room, but silence alone is no disk pressure: some voter that is up must
+/// A voter that is down has no room, but silence alone is not disk pressure: some voter that is up must
 /// report one. Learners never count.
 pub fn find_disk_pressure<'a>(
     status: &Status,

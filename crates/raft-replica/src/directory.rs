@@ -93,8 +93,8 @@ pub struct Owner {
     pub bootstrap: SnapshotMeta,
 }
 
-/// An operation on a data directory that takes many writes. It is recorded first, so that no node starts on
-/// half of the data.
+/// An operation on a data directory that takes many writes. It is recorded first, so that no node
+/// starts on half of the data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PendingOperation {
     /// A member without entries is deleted.
@@ -174,7 +174,7 @@ impl DataDir {
         Ok(self.identify()?.is_some() && Record::read(self)?.stage != Stage::Restored)
     }
 
-    /// The work on this directory that has begun and not finished.
+    /// The operation on this directory that has begun and not finished.
     ///
     /// # Errors
     ///

@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 
 use super::support::{SHORT_TIMEOUT, TestServer, get, put};
 
-/// ServerConfig for a server whose grace period for in-flight requests outlasts the test.
+/// The configuration of a server whose grace period for in-flight requests outlasts the test.
 fn long_drain() -> ServerConfig {
     ServerConfig { drain_timeout: 2 * STEP_TIMEOUT, ..ServerConfig::default() }
 }

@@ -164,7 +164,7 @@ fn a_slow_leader_hands_over_to_the_fastest_member_of_its_priority() {
 }
 
 #[test]
-fn repeated_handovers_back_off_on_all_members_until_a_quiet_period() {
+fn repeated_transfers_back_off_on_all_members_until_a_quiet_period() {
     let mut members = by_priority();
     let mut waits = Vec::new();
     for _ in 0..8 {

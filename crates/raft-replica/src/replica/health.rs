@@ -3,8 +3,8 @@
 //! ```text
 //!   own disk, own delays ──▶ Health ──▶ every other member     its next report echoes the time
 //!
-//!   the reports of all ──▶ the leader ──┬─▶ find_disk_pressure      goes out with its own report
-//!                                       └─▶ LeaderTransferPolicy::check    transfers the leadership
+//!   the reports of all ──▶ the leader ──┬─▶ find_disk_pressure     goes out with its own report
+//!                                       └─▶ LeaderTransferPolicy   transfers the leadership
 //!                      ──▶ each member ───▶ diagnose           for its metrics and its status
 //! ```
 //!

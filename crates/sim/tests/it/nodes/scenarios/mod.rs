@@ -427,7 +427,7 @@ fn one_full_disk_does_not_reach_the_clients_of_the_others() {
 }
 
 #[test]
-fn two_full_disks_stop_puts_but_no_expiry_and_cause_no_handover() {
+fn two_full_disks_stop_puts_but_no_expiry_and_cause_no_transfer() {
     scenario(listed(3), async |scene| {
         let leader = scene.start_cluster().await;
         let healthy = scene.ready(leader % 3 + 1).await;
@@ -486,7 +486,7 @@ fn a_learner_with_a_full_disk_stops_nothing_and_returns() {
 }
 
 #[test]
-fn disks_that_are_equally_slow_or_short_cause_no_handover() {
+fn disks_that_are_equally_slow_or_short_cause_no_transfer() {
     scenario(listed(3), async |scene| {
         scene.start_cluster().await;
         let node = scene.ready(1).await;
@@ -637,7 +637,7 @@ fn fill_and_delete(rounds: usize, min_exponent: u64) {
 }
 
 #[test]
-fn a_slow_link_that_moves_causes_one_handover_for_each_move() {
+fn a_slow_link_that_moves_causes_one_transfer_for_each_move() {
     scenario(listed(3), async |scene| {
         scene.start_cluster().await;
         let term = async || scene.ready(1).await.status().hard_state.term.0;
