@@ -71,7 +71,9 @@ pub(crate) fn diagnose(cluster: &MembersResponse, confirmed_leader: Option<u64>)
 
     let mut problems = Vec::new();
     if responding < quorum && confirmed_leader.is_none() {
-        let message = format!("a quorum needs {quorum} voters: start them, or repair the network");
+        let message = format!(
+            "a quorum needs {quorum} voters: start those that are down, or repair the network"
+        );
         problems.push(Problem::critical("No quorum", message));
     } else if leader.is_none() {
         problems.push(Problem::critical("Electing a leader", "the cluster has no leader"));

@@ -397,3 +397,13 @@ async fn keys_are_listed_searched_and_shown_with_their_history() {
     assert_eq!(stdout("history app/name --values"), history);
     assert!(fail(&node, "ls --rev 2", 1).contains("has been compacted"));
 }
+
+#[tokio::test]
+async fn status_tells_a_member_that_waits_for_a_quorum_from_one_that_is_down() {
+    let mut cluster = Cluster::unstarted(3, &[], &[]);
+    cluster.process(0).start().expect("start a member");
+    until_blocking("one member that is not ready", || {
+        let errors = fail(&cluster.endpoints().join(","), "status --dial-timeout=1s", 1);
+        if errors.matches("it runs, but").count() == 1 { Ok(()) } else { Err(errors) }
+    });
+}

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use balsa_proto::balsa::monitor::v1::MembersRequest;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Code;
 
 use crate::args::GlobalFlags;
-use crate::connection::{Connection, Servers, is_login_error};
+use crate::connection::{Connection, Servers, fetch_page, is_login_error};
 use crate::failure::{ExitKind, Failure, NO_LEADER, RetryPolicy};
 use crate::print::{Format, unsupported};
 use crate::settings::Settings;
@@ -23,8 +23,10 @@ use crate::terminal;
 use report::Report;
 
 /// How long the other endpoints may take once one has reported that the cluster cannot serve. A
-/// member itself waits one second for its peers.
+/// member itself waits one second for its peers, so this is also the shortest timeout.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
+
+const NOT_READY: &str = "it runs, but has not caught up with a leader since its start";
 
 /// Prints the status.
 ///
@@ -56,7 +58,7 @@ async fn query_all(settings: &Settings) -> Result<Report, Failure> {
         .map(|index| async move { (index, query(settings, &endpoints[index]).await) })
         .collect();
 
-    let mut deadline = Instant::now() + settings.command_timeout;
+    let mut deadline = Instant::now() + settings.command_timeout.max(GRACE_PERIOD);
     let mut reports = Vec::new();
     let mut failures = vec![Failure::deadline(); endpoints.len()];
     while let Ok(Some((index, outcome))) = timeout_at(deadline, queries.next()).await {
@@ -81,7 +83,16 @@ async fn query_all(settings: &Settings) -> Result<Report, Failure> {
 
 /// The cluster as one endpoint sees it.
 async fn query(settings: &Settings, endpoint: &str) -> Result<Report, Failure> {
-    let mut connection = Connection::open(settings, endpoint).await?;
+    let mut connection = match Connection::open(settings, endpoint).await {
+        Ok(connection) => connection,
+        Err(_) if is_waiting(settings, endpoint).await => {
+            return Err(Failure {
+                retry: RetryPolicy::All,
+                ..Failure::new(ExitKind::Error, NOT_READY)
+            });
+        }
+        Err(failure) => return Err(failure),
+    };
     let login = connection.log_in_if_leader_is_known(settings).await;
     // Without a leader, go on: the server may need no login, or accept the client's certificate.
     if let Err(failure) = &login
@@ -101,4 +112,10 @@ async fn query(settings: &Settings, endpoint: &str) -> Result<Report, Failure> {
         login?;
     }
     report
+}
+
+/// Whether a member runs there that is not ready. It serves only its health checks until then.
+async fn is_waiting(settings: &Settings, endpoint: &str) -> bool {
+    let page = timeout(settings.dial_timeout, fetch_page(settings, endpoint, "/readyz")).await;
+    matches!(page, Ok(Ok(page)) if page.split(' ').nth(1) == Some("503"))
 }

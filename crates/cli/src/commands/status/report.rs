@@ -4,6 +4,7 @@ use balsa_proto::balsa::monitor::v1::member_status::Role;
 use balsa_proto::balsa::monitor::v1::{Member, MemberStatus, MembersResponse};
 use serde::Serialize;
 
+use super::NOT_READY;
 use crate::failure::{Failure, NO_LEADER};
 use crate::health::{self, Verdict};
 use crate::print::format_size;
@@ -68,6 +69,8 @@ impl Report {
         let lacks_leader = |failure: &Failure| failure.message() == NO_LEADER;
         let (verdict, summary) = if failures.iter().any(lacks_leader) {
             ("No leader", "a login needs one, so only the given endpoints are shown")
+        } else if failures.iter().any(|failure| failure.message() == NOT_READY) {
+            ("Not ready", "these members serve once a majority of the voters runs")
         } else {
             ("Unreachable", "no endpoint responds")
         };
@@ -76,9 +79,14 @@ impl Report {
         let mut members = Vec::new();
         for (endpoint, failure) in endpoints.iter().zip(failures) {
             problems.push(format!("{endpoint}: {}", failure.message()));
+            let problem = match failure.message() {
+                NO_LEADER => "no leader",
+                NOT_READY => "not ready",
+                _ => "no response",
+            };
             members.push(Row {
                 endpoint: Some(endpoint.clone()),
-                problems: vec![if lacks_leader(failure) { "no leader" } else { "no response" }],
+                problems: vec![problem],
                 ..Row::default()
             });
         }
