@@ -3,8 +3,10 @@
 use std::ffi::{OsStr, OsString};
 
 use balsa_go_syntax::quote;
+use clap::CommandFactory;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
+use crate::args::Args;
 use crate::failure::{ExitKind, Failure};
 
 /// The error message for a malformed command line, without the prefix `Error: `.
@@ -15,7 +17,7 @@ pub(crate) fn describe(error: &clap::Error, raw: &[OsString]) -> String {
     let argument = text(error, ContextKind::InvalidArg);
     let value = text(error, ContextKind::InvalidValue);
     match error.kind() {
-        ErrorKind::UnknownArgument => unknown_flag(&argument, raw),
+        ErrorKind::UnknownArgument if argument.starts_with('-') => unknown_flag(&argument, raw),
         ErrorKind::InvalidValue if value.is_empty() => missing_value(&argument, raw),
         ErrorKind::ValueValidation | ErrorKind::InvalidValue => {
             let reason =
@@ -149,13 +151,17 @@ pub(crate) fn unknown_command(words: &[OsString]) -> Failure {
     let word = words.first().map(|word| word.to_string_lossy().into_owned()).unwrap_or_default();
     let mut message = format!("unknown command {} for \"kvctl\"\n", quote(word.as_bytes()));
     let lower = word.to_lowercase();
-    let similar: Vec<&str> = COMMANDS
-        .iter()
-        .filter(|(name, ours)| {
-            *ours && (name.starts_with(&lower) || strsim::levenshtein(&lower, name) <= MAX_DISTANCE)
-        })
-        .map(|(name, _)| *name)
-        .collect();
+    let commands = Args::command();
+    let mut similar: Vec<&str> = commands.get_subcommands().map(clap::Command::get_name).collect();
+    similar.push("help");
+    similar.retain(|name| {
+        name.starts_with(&lower) || strsim::levenshtein(&lower, name) <= MAX_DISTANCE
+    });
+    // Where etcdctl has suggestions, kvctl makes the same.
+    let is_in_etcdctl = |name: &&str| COMMANDS.contains(&(name, true));
+    if similar.iter().any(is_in_etcdctl) {
+        similar.retain(is_in_etcdctl);
+    }
 
     if !similar.is_empty() {
         message += &format!("\nDid you mean this?\n\t{}\n\n", similar.join("\n\t"));
@@ -168,7 +174,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::args::{Args, Command};
+    use crate::args::Command;
 
     fn described(line: &[&str]) -> String {
         let raw: Vec<OsString> = line.iter().map(Into::into).collect();
@@ -215,6 +221,7 @@ mod tests {
 
     #[test]
     fn similar_names_are_suggested() {
+        assert!(unknown_command(&["stauts".into()]).message().contains("\tstatus\n"));
         assert_eq!(
             unknown_command(&["gett".into()]).message(),
             "unknown command \"gett\" for \"kvctl\"\n\nDid you mean this?\n\tget\n\nRun 'kvctl --help' for usage."

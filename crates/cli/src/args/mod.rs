@@ -190,6 +190,8 @@ pub(crate) enum Command {
     /// Lets a fenced cluster accept writes again.
     Unfence,
     /// Shows the health of the cluster and of each member; fails if the cluster cannot serve.
+    ///
+    /// LAG counts the committed entries that a member has not applied, and SIZE is its state.
     Status,
     /// Queries each endpoint's health, status or hash.
     Endpoint(EndpointArgs),

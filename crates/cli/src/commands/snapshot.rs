@@ -37,7 +37,8 @@ pub(crate) async fn run(
     if settings.endpoints.len() > 1 {
         let all = settings.endpoints.join(" ");
         let why = format!("snapshot must be requested to one selected node, not multiple [{all}]");
-        return Err(Failure::new(ExitKind::Interrupted, why));
+        let hint = format!("select one with --endpoints {}", settings.endpoints[0]);
+        return Err(Failure::new(ExitKind::Interrupted, why).with_hint(hint));
     }
 
     let path = Path::new(word);
@@ -61,7 +62,8 @@ pub(crate) async fn run(
 fn unknown_subcommand(words: &[OsString]) -> Failure {
     let word = words.first().map(|word| word.to_string_lossy()).unwrap_or_default();
     bad_arguments(&format!("snapshot has no subcommand {word}")).with_hint(
-        "`balsa restore` restores a snapshot, and `etcdutl snapshot status` describes it",
+        "`balsa restore` restores a snapshot, `balsa export` takes one of a stopped member, and \
+         `etcdutl snapshot status` describes it",
     )
 }
 

@@ -74,11 +74,11 @@ fn a_node_that_exits_is_reported_with_the_tail_of_its_log() {
         let (_, process) = line.split_once("process ")?;
         process.split(' ').next()?.parse().ok().and_then(Pid::from_raw)
     });
-    kill_process(process.expect("the process id is printed"), Signal::KILL).expect("send signal");
+    kill_process(process.expect("the process id is printed"), Signal::ALARM).expect("send signal");
 
     assert_eq!(cluster.exit_code(), Some(1));
     let output = cluster.log();
-    assert!(output.contains("n1 ended (signal: 9 (SIGKILL)). To start it again, "));
+    assert!(output.contains("n1 ended (signal: 14 (SIGALRM)). To start it again, "));
     assert!(output.contains(" --data-dir '/") && output.contains("/a&b/n1' "), "{output}");
     assert!(output.contains(READY));
     assert!(output.ends_with("balsa dev: all nodes have ended\n"));

@@ -6,11 +6,12 @@
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom, Write as _};
 use std::net::{SocketAddr, TcpListener};
-use std::os::unix::process::CommandExt as _;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitCode, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
@@ -49,8 +50,8 @@ enum DevError {
     )]
     Foreign { directory: String },
     #[error(
-        "cannot listen on {address}: {error}; stop the process that uses it, or choose other ports \
-         with --base-port"
+        "cannot listen on {address}: {error}; stop the process that uses it, such as a node that \
+         you have restarted by hand, or choose other ports with --base-port"
     )]
     Taken { address: SocketAddr, error: io::Error },
     #[error("{name} ended ({status}); its log is {log}, and ends with:\n{last}")]
@@ -212,13 +213,15 @@ impl LocalCluster {
 
                 let Ok(Some(status)) = node.ended() else { continue };
                 running -= 1;
+                // The log does not explain a kill.
+                if status.signal() != Some(Signal::KILL.as_raw()) {
+                    let log = node.log.display();
+                    print_line(&format!("\nThe log {log} ends with:\n{}", node.last_lines()));
+                }
                 print_line(&format!(
-                    "\nThe log {} ends with:\n{}\n\n{} ended ({status}). To start it again, run this in \
-                     another terminal, and stop it there when you are done:\n\n  {}",
-                    node.log.display(),
-                    node.last_lines(),
-                    node.name,
-                    node.command
+                    "\n{} ended ({status}). To start it again, run this in another terminal, and \
+                     stop it there when you are done:\n\n  {}",
+                    node.name, node.command
                 ));
             }
         }
