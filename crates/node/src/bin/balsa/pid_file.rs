@@ -1,7 +1,8 @@
 //! A file with a node's process id. It must not outlive the process, whose id will be reused.
 
+use std::fs::{self, File};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
@@ -11,7 +12,11 @@ pub(crate) struct PidFile(PathBuf);
 
 impl PidFile {
     pub(crate) fn create(path: &Path) -> io::Result<PidFile> {
-        fs::write(path, format!("{}\n", std::process::id()))?;
+        // A leftover may be a link to another file.
+        if path.is_file() {
+            fs::remove_file(path)?;
+        }
+        writeln!(File::create_new(path)?, "{}", std::process::id())?;
         Ok(PidFile(path.to_owned()))
     }
 }
