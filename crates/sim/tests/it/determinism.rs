@@ -36,6 +36,7 @@ fn a_replay_in_another_environment_prints_the_same_history() {
         let first = sim(args);
         let elsewhere = command(args)
             .env_clear()
+            .envs(std::env::vars_os().filter(|(name, _)| name == "LD_LIBRARY_PATH"))
             .env("TZ", "Pacific/Chatham")
             .env("LC_ALL", "tr_TR.UTF-8")
             .env("RUST_BACKTRACE", "1")
