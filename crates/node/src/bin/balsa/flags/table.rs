@@ -4,7 +4,7 @@
 //!
 //! - `given =>` runs only if the flag is set, so that the library's default stays otherwise. A test
 //!   checks that the help shows that default.
-//! - `always =>` also stores the flag's default, for a setting that has none of its own.
+//! - `always =>` also stores the flag's default, for a setting without a library default.
 //! - A flag with neither means something only together with others, as those for TLS do.
 //!   [`Settings::new`] reads each such group through the flags' constants.
 
