@@ -567,7 +567,7 @@ impl FileInode {
 
     pub(super) fn extend(&mut self, length: u64) {
         if length > self.current.len() as u64 {
-            self.current.resize(length as usize, 0);
+            extend(&mut self.current, length);
             self.changes.push(FileChange::Extend { length });
         }
     }
@@ -692,7 +692,8 @@ fn put(data: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
 
 fn extend(data: &mut Vec<u8>, length: u64) {
     if length > data.len() as u64 {
-        data.resize(length as usize, 0);
+        // Without full optimization, `resize` writes one byte at a time.
+        data.append(&mut vec![0; length as usize - data.len()]);
     }
 }
 

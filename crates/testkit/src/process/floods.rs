@@ -17,7 +17,7 @@ pub async fn connect_from_elsewhere(port: SocketAddr) -> TcpStream {
 pub async fn unfinished_handshake(port: SocketAddr, bytes: usize) -> TcpStream {
     let hello = [&[1, 0, 0xff, 0xf0], &vec![0; bytes][..]].concat();
     let record = |part: &[u8]| [&[22, 3, 1], &(part.len() as u16).to_be_bytes()[..], part].concat();
-    let records: Vec<u8> = hello.chunks(16_000).flat_map(record).collect();
+    let records = hello.chunks(16_000).map(record).collect::<Vec<_>>().concat();
 
     let mut socket = connect_from_elsewhere(port).await;
     // It may be closed already.
