@@ -121,7 +121,7 @@ FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups 
 	connections replies certificates archives
 FUZZ_SECONDS ?= 60
 
-.PHONY: help run test deps build install dist test-extras test-serde test-full test-long compat check sim sim-nodes
+.PHONY: help run test deps build install dist test-extras test-serde test-full test-stores test-long compat check sim sim-nodes
 .PHONY: quick-rocksdb console test-console screenshots simulator proto proto-check $(LONG_PARTS:%=long-%)
 .PHONY: instructions fuzz bench fmt doc docs references test-docs clean announce fmt-check clippy doc-check deny
 
@@ -260,7 +260,10 @@ PROCESS_TESTS_ON="$(abspath $(1))" cargo test --locked --test process -- --test-
 endef
 
 # Run the tests whose outcome depends on RocksDB or etcd.
+# The tests would build kvctl by itself, which compiles its dependencies once more.
+test-full: export CARGO_BIN_EXE_kvctl := $(abspath $(TARGET_DIR))/debug/kvctl
 test-full: quick-rocksdb $(TARGET_DIR)/etcd/etcd
+	$(BUILD_QUICK)
 	cargo build --locked --bin balsa --features balsa-node/rocksdb
 	mkdir -p $(TARGET_DIR)/debug/rocksdb
 	install $(TARGET_DIR)/debug/balsa $(TARGET_DIR)/debug/rocksdb
@@ -268,6 +271,9 @@ test-full: quick-rocksdb $(TARGET_DIR)/etcd/etcd
 	$(call test-server,$(TARGET_DIR)/debug/rocksdb/balsa,$(addprefix --skip ,$(NOT_ON_ROCKSDB)))
 	PROCESS_TESTS_ON="$(abspath $(TARGET_DIR))/debug/rocksdb/balsa" PROCESS_TESTS_FLAGS=--log-store=rocksdb \
 		cargo test --locked --test process -- --test-threads=6 crashes:: durability::
+
+# Test the state store and the log store on RocksDB.
+test-stores: quick-rocksdb
 	$(WITH_ROCKSDB) cargo test --locked --package balsa-raft-storage --features rocksdb rocksdb
 
 # Catch the planted bugs, simulate SEEDS (200) clusters from FIRST_SEED (1), and model-check small
