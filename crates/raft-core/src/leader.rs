@@ -54,6 +54,7 @@ impl Raft {
 
         self.role = Role::Leader(Box::new(leader));
         self.election.gone_leader = None;
+        self.election.rounds = 0;
         self.snapshots.assume_readable();
         self.update_peers();
         self.assume_catching_up();

@@ -25,6 +25,10 @@ impl Raft {
         self.now = Time(0);
 
         self.election.deadline = Time(0);
+        self.election.rounds = 0;
+        if let Some(write) = &mut self.election.unsynced_hard_state {
+            *write = write.relative_to(persisted);
+        }
         self.election.jitter = Jitter::new(self.config.id, self.config.incarnation);
         if let Some(gone) = &mut self.election.gone_leader {
             gone.reset_time();

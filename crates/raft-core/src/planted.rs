@@ -114,6 +114,8 @@ pub enum Bug {
     VotesForAnyLog,
     /// A follower goes on although a heartbeat commits entries that it has lost.
     IgnoresRollback,
+    /// The election timer runs while votes are being synced, and never grows.
+    ElectionIgnoresSyncs,
 }
 
 impl Bug {
@@ -159,6 +161,7 @@ impl Bug {
         Bug::RespondsBeforeSync,
         Bug::VotesForAnyLog,
         Bug::IgnoresRollback,
+        Bug::ElectionIgnoresSyncs,
     ];
 
     /// The name that selects the bug.
@@ -204,6 +207,7 @@ impl Bug {
             Bug::RespondsBeforeSync => "responds-before-sync",
             Bug::VotesForAnyLog => "votes-for-any-log",
             Bug::IgnoresRollback => "ignores-rollback",
+            Bug::ElectionIgnoresSyncs => "election-ignores-syncs",
         }
     }
 
@@ -250,6 +254,7 @@ impl Bug {
             Bug::RespondsBeforeSync => 66,
             Bug::VotesForAnyLog => 67,
             Bug::IgnoresRollback => 74,
+            Bug::ElectionIgnoresSyncs => 77,
         }
     }
 }

@@ -84,7 +84,7 @@ impl Raft {
             apply: ApplyCursor::new(saved.applied),
             snapshots: SnapshotSchedule::new(saved.snapshot, purgeable),
             role: Role::Follower(follower),
-            election: ElectionTimer { deadline, jitter, gone_leader: None },
+            election: ElectionTimer { deadline, jitter, gone_leader: None, unsynced_hard_state: None, rounds: 0 },
             outbox: Outbox::default(),
             transfer: None,
             counter: 0,
@@ -220,6 +220,7 @@ impl Raft {
     fn on_persisted(&mut self, seq: WriteSeq, fx: &mut Effects) {
         if self.log.persisted(self.now, seq) {
             self.send_held(fx);
+            self.restart_timer_after_vote();
             self.count_own_vote(fx);
         }
     }

@@ -20,7 +20,7 @@ use crate::leader::Leader;
 use crate::raft::Raft;
 use crate::random::split_mix;
 use crate::role::Role;
-use crate::types::{Incarnation, NodeId, Term, Time};
+use crate::types::{Incarnation, NodeId, Term, Time, WriteSeq};
 
 /// The election timer of a follower or candidate.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -30,7 +30,15 @@ pub(crate) struct ElectionTimer {
     pub(crate) jitter: Jitter,
     /// The report that the leader's process has exited, until it is withdrawn.
     pub(crate) gone_leader: Option<LeaderExit>,
+    /// The last write of the hard state, until it is durable.
+    pub(crate) unsynced_hard_state: Option<WriteSeq>,
+    /// In how many terms this node has voted since it last knew a leader.
+    pub(crate) rounds: u32,
 }
+
+/// The wait for the result of an election has two parts. Each is at most this many election
+/// timeouts, so that a cluster is not slow to recover from a long fault.
+const MAX_ROUND_TIMEOUTS: u32 = 8;
 
 impl Raft {
     /// When to deliver the next [`Event::Wakeup`](crate::Event::Wakeup), or [`Time::NEVER`] if no
@@ -84,7 +92,30 @@ impl Raft {
     /// term. Otherwise a node whose log is too old to be elected could keep raising the term, and
     /// stop the others from ever campaigning.
     pub(crate) fn reset_election_timer(&mut self) {
+        self.set_election_timer(self.config.election_timeout);
+    }
+
+    /// Starts to wait for the result of an election, once this node's vote is durable.
+    ///
+    /// Each other voter may have to finish one write before it can sync its vote, and its disk is
+    /// probably like this one. It may also be slower, so the wait doubles after each failed round.
+    /// Pre-votes write nothing, and are no rounds: a partition does not lengthen the wait.
+    pub(crate) fn restart_timer_after_vote(&mut self) {
+        let writes = self.log.writes();
+        let synced = self.election.unsynced_hard_state.take_if(|write| writes.is_persisted(*write));
+        if synced.is_none() || self.hard_state.vote.is_none() || self.known_leader().is_some() {
+            return;
+        }
+
         let timeout = self.config.election_timeout;
+        let backoff = timeout * 2_u32.saturating_pow(self.election.rounds).min(MAX_ROUND_TIMEOUTS);
+        let syncs = (writes.write_time(self.now) * 2).min(timeout * MAX_ROUND_TIMEOUTS);
+        self.election.rounds = self.election.rounds.saturating_add(1);
+        self.set_election_timer(backoff + syncs);
+    }
+
+    /// Sets the election deadline to between 1 and 1.5 times `timeout` from now.
+    pub(crate) fn set_election_timer(&mut self, timeout: Duration) {
         let delay = timeout + self.election.jitter.draw(self.hard_state.term, timeout / 2);
         self.election.deadline = self.now.after(delay);
     }

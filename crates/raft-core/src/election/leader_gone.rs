@@ -84,6 +84,7 @@ impl Raft {
         }
 
         self.election.gone_leader = None;
+        self.election.rounds = 0;
 
         let now = self.now;
         if let Some(follower) = self.follower() {

@@ -27,9 +27,14 @@ impl Raft {
         let pre_vote = self.config.pre_vote;
         planted!(IgnoresHealthyLeader, let pre_vote = false);
 
-        if self.disk_hangs() {
-            // A node that cannot write cannot lead (docs/rules.md, rule 12).
+        if self.election.unsynced_hard_state.is_some() || self.disk_hangs() {
+            // A campaign would only queue behind that write, and end the election that waits for it
+            // (docs/rules.md, rule 12).
             self.reset_election_timer();
+            if matches!(self.role, Role::Follower(_)) {
+                self.become_follower(None, fx);
+                self.retry_soon_if_leader_gone();
+            }
         } else if self.defers_to_others() {
             // The state machine is hung, so let a healthier node campaign first. This node
             // campaigns at the next timeout if there is still no leader.
@@ -88,6 +93,8 @@ impl Raft {
         planted!(VoteBeforeTerm, self.write_vote_first(term, vote, fx));
         self.hard_state = HardState { term, vote };
         let write = self.log.write_hard_state(self.now, self.hard_state);
+        self.election.unsynced_hard_state = Some(write.seq);
+        planted!(ElectionIgnoresSyncs, self.election.unsynced_hard_state = None);
         fx.push(Effect::Persist(write));
     }
 
@@ -199,7 +206,9 @@ impl Raft {
     /// Handles a pre-vote: would this node vote for the sender? No state changes, except that a
     /// pre-candidate may abandon its own pre-vote.
     pub(crate) fn on_pre_vote(&mut self, from: NodeId, next: Term, last: LogId, fx: &mut Effects) {
-        let rejects = self.rejects_because_of_leader(from, fx);
+        // The election that waits for this node's vote has not failed yet.
+        let is_voting = self.election.unsynced_hard_state.is_some() && self.hard_state.vote.is_some();
+        let rejects = self.rejects_because_of_leader(from, fx) || is_voting;
         let granted = !rejects && next > self.hard_state.term && self.is_up_to_date(last);
         if granted {
             self.yield_to_better(from, last, fx);
