@@ -41,14 +41,15 @@ pub struct Limits {
     pub message_entries: u64,
     /// Bytes of entries in one append message. One entry is always allowed.
     pub message_bytes: u64,
-    /// Append messages with entries in flight to one follower.
+    /// Append messages with entries that one follower has not received yet.
     pub inflight_messages: u64,
-    /// Bytes of entries in flight to one follower. One append message is always allowed.
+    /// Bytes of entries that were sent to one follower, and that it has not synced yet. One append
+    /// message is always allowed.
     pub inflight_bytes: u64,
     /// Bytes of entries that the leader has not applied yet, committed or not. Proposals beyond
     /// this limit are rejected, but one is always allowed. A follower applies backpressure by not
-    /// accepting entries while its state machine is behind and its cache exceeds this limit plus
-    /// [`Limits::cached_bytes`].
+    /// accepting entries while its state machine or disk is behind and its cache exceeds this limit
+    /// plus [`Limits::cached_bytes`].
     pub pending_bytes: u64,
     /// Bytes passed to the state machine and not yet applied. The same limit holds for the bytes
     /// that are passed to it and not yet on this node's disk.

@@ -223,8 +223,8 @@ pub enum IgnoreReason {
     SecondLeader,
     /// It is a vote request while this node has a healthy leader (thesis, section 4.2.3).
     LeaderIsHealthy,
-    /// It is an append, but the cache is full of committed entries that the state machine has not
-    /// applied. The leader will resend it.
+    /// It is an append, but the cache is full of entries that wait for the state machine or the
+    /// disk. The leader will resend it.
     StateIsSlow,
 }
 

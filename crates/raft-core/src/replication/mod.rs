@@ -63,7 +63,7 @@ pub(crate) struct Progress {
 pub(crate) enum SendMode {
     /// Searches for the last matching entry, one append at a time.
     Probe {
-        /// The next append waits for a response from the peer.
+        /// No entries are sent until the peer has responded to an append.
         waiting: bool,
     },
     /// Pipelines appends, without waiting for responses.
@@ -505,6 +505,7 @@ impl Raft {
         let check_interval = self.config.heartbeat_interval;
         let timeout = self.config.election_timeout;
         let base = self.log.summary().base().index;
+        let last = self.log.last_index();
         let Some((id, peer)) = self.peer(from) else {
             self.ignore(from, IgnoreReason::WrongRole, fx);
             return;
@@ -521,8 +522,17 @@ impl Raft {
 
         let mut checks_for_loss = false;
         match &mut peer.mode {
-            SendMode::Probe { waiting } => *waiting = false,
-            SendMode::Replicate(_) => {
+            // The logs match. Further entries need not wait until the peer has synced these.
+            SendMode::Probe { .. } if (peer.next..=last).contains(&verified) => {
+                peer.replicate();
+                peer.next = verified.next();
+            }
+            // Only a snapshot can help.
+            SendMode::Probe { waiting } if peer.next <= base => *waiting = false,
+            // The probe may still be on a slow link, so it is repeated without its entries.
+            SendMode::Probe { waiting } => checks_for_loss = *waiting,
+            SendMode::Replicate(inflight) => {
+                inflight.received = verified;
                 let sent = peer.next.prev();
                 checks_for_loss = sent >= base
                     && (peer.matched < sent || verified < sent)
@@ -727,7 +737,7 @@ impl Progress {
     pub(crate) fn is_stalled(&self) -> bool {
         match self.mode {
             SendMode::Probe { .. } => self.health.is_some(),
-            SendMode::Replicate(_) => false,
+            SendMode::Replicate(_) => self.matched == Index::ZERO,
             SendMode::Snapshot { is_retry, .. } => is_retry,
         }
     }
@@ -742,8 +752,8 @@ impl Progress {
     fn needs_from(&self, first: Index) -> Option<Index> {
         let has = match self.mode {
             SendMode::Snapshot { index, .. } => index.max(self.matched),
-            // The last matching entry is not known yet.
-            SendMode::Probe { .. } if self.next >= first => self.matched.max(first.prev()),
+            // The peer may have more than it has acknowledged to this leader.
+            _ if self.next >= first => self.matched.max(first.prev()),
             SendMode::Probe { .. } | SendMode::Replicate(_) => self.matched,
         };
         Some(has.next()).filter(|needed| *needed >= first)
@@ -767,11 +777,14 @@ impl Progress {
 }
 
 /// The window of in-flight appends to one follower, oldest first, with the last index and size of
-/// each. Both their number and their total size are limited.
+/// each. Their total size is limited until the peer has synced them, but their number only until it
+/// has received them. So a member with a slow disk gets small entries in time for its own clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct InflightWindow {
     appends: VecDeque<(Index, u64)>,
     bytes: u64,
+    /// The peer has reported that it has the entries up to here, synced or not.
+    received: Index,
 }
 
 impl InflightWindow {
@@ -790,7 +803,9 @@ impl InflightWindow {
 
     /// Whether the leader must wait for a response. One append is always allowed, however large.
     fn is_full(&self, limits: &Limits) -> bool {
-        self.appends.len() as u64 >= limits.inflight_messages || self.bytes >= limits.inflight_bytes
+        let received = self.appends.partition_point(|(last, _)| *last <= self.received);
+        let in_transit = self.appends.len() - received;
+        in_transit as u64 >= limits.inflight_messages || self.bytes >= limits.inflight_bytes
     }
 }
 

@@ -41,7 +41,8 @@ impl Raft {
             return;
         }
 
-        if !entries.is_empty() && self.state_is_behind() {
+        // A response to an empty probe would make the leader send a whole window.
+        if self.is_backlogged() {
             fx.push(Effect::Ignored { from: Some(from), reason: IgnoreReason::StateIsSlow });
             return;
         }
@@ -140,13 +141,12 @@ impl Raft {
         committed.index <= self.commit && !summary.holds(committed)
     }
 
-    /// Whether the cache is full of committed entries that the state machine has not applied. The
-    /// leader cannot tell, since acknowledgements cover only the disk, so it keeps sending.
-    /// Uncommitted entries are no reason to drop an append: the new entries may be needed to commit
-    /// them.
-    fn state_is_behind(&self) -> bool {
+    /// Whether the cache is full of entries that wait for the state machine or the disk. The leader
+    /// cannot tell, so it keeps sending. Entries that wait for their commit are no reason to drop an
+    /// append: the new entries may be needed to commit them.
+    fn is_backlogged(&self) -> bool {
         self.log.cache().bytes() > self.config.limits.unapplied_bytes()
-            && self.has_committed_waiting()
+            && (self.has_committed_waiting() || self.log.writes().durable() < self.log.last_index())
     }
 
     /// Whether the log matches the leader's at `prev`. Committed entries match every leader's log
