@@ -10,7 +10,7 @@
 //! overlap many, in every level on its way down, and a checkpoint keeps all replaced files on disk.
 //! The space check therefore assumes the largest possible compaction in each level.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use balsa_panics::lock;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile};
@@ -18,6 +18,10 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile};
 use super::database::{Database, TAILS_FAMILY, failed, invalid_input};
 use crate::error::StorageError;
 use crate::state_store::Keyspace;
+
+/// A smaller keyspace is not compacted manually. RocksDB would first flush all keyspaces, which takes
+/// a dozen syncs, and adds about as many bytes of files as the compaction can free.
+const MIN_KEYSPACE_BYTES: usize = 16 << 10;
 
 /// An inclusive key range within one keyspace. The first one has no lower bound.
 #[derive(Debug, PartialEq, Eq)]
@@ -47,10 +51,16 @@ pub(super) fn compact(
     // Compact the bottommost level too. It may hold deleted values that a view needed until now.
     options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
 
+    let min_bytes = database.setup.memtable_size() / 4;
     let mut is_complete = true;
     for name in database.family_names() {
         let Some(family) = database.rocks().cf_handle(name) else { continue };
-        for KeyRange { from, to } in key_ranges(&files_of(database, name)?) {
+        let files = files_of(database, name)?;
+        if files.iter().map(|file| file.size).sum::<usize>() < MIN_KEYSPACE_BYTES {
+            continue;
+        }
+
+        for KeyRange { from, to } in key_ranges(&files, min_bytes) {
             let base = database.property(name, "rocksdb.base-level")?;
             let bound = database.setup.compaction_bytes();
             let needed = step_bytes(&files_of(database, name)?, base, bound);
@@ -78,20 +88,34 @@ fn files_of(database: &Database, keyspace: &str) -> Result<Vec<LiveFile>, Storag
     Ok(files)
 }
 
-/// Splits the keys of these files into ranges of about one file each.
+/// Splits the keys of these files into ranges of about one file each. Files of less than
+/// `min_bytes` share a range, since each range takes several syncs however small it is.
 ///
 /// A range ends where a file of any level ends, unless that would split a file of the bottommost
 /// level, which would then be rewritten twice. The upper levels matter for appended keys: they hold
 /// a large part of the keyspace, all of it beyond the bottommost level's last key. Keys that are
 /// appended later belong to no range, since they would make the last one grow without bound.
-fn key_ranges(files: &[LiveFile]) -> Vec<KeyRange> {
+fn key_ranges(files: &[LiveFile], min_bytes: u64) -> Vec<KeyRange> {
     let last = files.iter().map(|file| file.level).max().filter(|last| *last > 0);
     let bottommost: Vec<_> = files.iter().filter(|file| Some(file.level) == last).collect();
-    let splits_a_file = |end: &&Option<Vec<u8>>| {
-        bottommost.iter().any(|file| (&file.start_key..&file.end_key).contains(end))
+    let splits_a_file = |end: &Option<Vec<u8>>| {
+        bottommost.iter().any(|file| (&file.start_key..&file.end_key).contains(&end))
     };
-    let ends = files.iter().map(|file| &file.end_key).filter(|end| !splits_a_file(end));
-    let ends: BTreeSet<_> = ends.flatten().collect();
+
+    let mut bytes_by_end = BTreeMap::<_, u64>::new();
+    for file in files {
+        *bytes_by_end.entry(&file.end_key).or_default() += file.size as u64;
+    }
+    let mut ends: Vec<&Vec<u8>> = Vec::new();
+    let mut range_bytes = 0;
+    while let Some((end, bytes)) = bytes_by_end.pop_first() {
+        range_bytes += bytes;
+        if bytes_by_end.is_empty() || (range_bytes >= min_bytes && !splits_a_file(end)) {
+            ends.extend(end);
+            range_bytes = 0;
+        }
+    }
+
     // The smallest key that is greater than each end.
     let starts = ends.iter().map(|end| Some([&end[..], &[0]].concat()));
     let ranges = [None].into_iter().chain(starts).zip(&ends);
@@ -248,9 +272,9 @@ mod tests {
             file_of_keys(6, "n", "y", 20),
             file_of_keys(6, "a", "m", 10),
         ];
-        assert_eq!(key_ranges(&files), [range(None, "m"), range(Some("m\0"), "y")]);
-        assert_eq!(key_ranges(&files[..1]), [range(None, "y")]);
-        assert_eq!(key_ranges(&[]), []);
+        assert_eq!(key_ranges(&files, 1), [range(None, "m"), range(Some("m\0"), "y")]);
+        assert_eq!(key_ranges(&files[..1], 1), [range(None, "y")]);
+        assert_eq!(key_ranges(&[], 1), []);
     }
 
     #[test]
@@ -262,7 +286,10 @@ mod tests {
             file_of_keys(6, "a", "b", 10),
         ];
         let expected = [(None, "b"), (Some("b\0"), "d"), (Some("d\0"), "f"), (Some("f\0"), "h")];
-        assert_eq!(key_ranges(&files), expected.map(|(from, to)| range(from, to)));
+        assert_eq!(key_ranges(&files, 1), expected.map(|(from, to)| range(from, to)));
+
+        // Unless they are small.
+        assert_eq!(key_ranges(&files, 30), [range(None, "f"), range(Some("f\0"), "h")]);
     }
 
     #[test]

@@ -91,9 +91,14 @@ const COMPACTION_MEMTABLES: u64 = 12;
 /// level 0, each the size of a memtable, and a manual compaction passes through six more levels.
 const AMPLE_MEMTABLES: u64 = 36 + 6 * COMPACTION_MEMTABLES;
 
-/// Files are synced incrementally while they are written, in steps of this many bytes. One large
-/// fsync would delay the log's small ones.
-pub(super) const BYTES_PER_SYNC: u64 = 1024 * 1024;
+/// Files are written out in steps of this many bytes.
+const BYTES_PER_SYNC: u64 = 256 * 1024;
+
+/// Makes each step wait for the previous one. So flushes and compactions go at the disk's own speed,
+/// and a sync of the log queues behind one step instead of a whole table. Other systems than Linux
+/// would need an fsync for each step.
+const PACED_WRITES: &str =
+    if cfg!(target_os = "linux") { "strict_bytes_per_sync=true" } else { "" };
 
 /// The size at which the `MANIFEST` is rewritten, in bytes. Each checkpoint copies it.
 const MANIFEST_BYTES: usize = 16 * 1024 * 1024;
@@ -180,7 +185,6 @@ impl StoreOptions {
         options.set_unordered_write(false);
         options.set_max_background_jobs(to_i32(self.background_jobs()));
         options.set_max_open_files(to_i32(self.options.max_open_files));
-        options.set_bytes_per_sync(BYTES_PER_SYNC);
         options.set_max_manifest_file_size(MANIFEST_BYTES);
         Ok(options)
     }
@@ -257,11 +261,13 @@ impl StoreOptions {
 pub(super) fn base_options() -> Result<Options, StorageError> {
     // Closing a database must not write, because there is no way to report an error.
     let mut options = Options::default()
-        .get_options_from_string("avoid_flush_during_shutdown=true")
+        .get_options_from_string(format!("avoid_flush_during_shutdown=true;{PACED_WRITES}"))
         .map_err(|error| {
             StorageError::io("set up", "RocksDB", std::io::Error::other(error.into_string()))
         })?;
 
+    options.set_bytes_per_sync(BYTES_PER_SYNC);
+    options.set_writable_file_max_buffer_size(BYTES_PER_SYNC);
     options.set_paranoid_checks(true);
     options.set_log_level(LogLevel::Warn);
     options.set_keep_log_file_num(INFO_LOG_FILES);

@@ -17,6 +17,9 @@ const MAX_NAME_BYTES: usize = 255;
 /// How many bytes are read at a time to compute a checksum.
 const BUFFER_BYTES: usize = 256 * 1024;
 
+/// A file is synced in steps of this many bytes, so that the log never waits behind all of it.
+const BYTES_PER_SYNC: u64 = 4 << 20;
+
 /// A snapshot directory under construction. Dropping it before [`SnapshotBuilder::close`] removes
 /// the directory.
 pub(super) struct SnapshotBuilder {
@@ -71,11 +74,16 @@ impl SnapshotBuilder {
         let Some(current) = &mut self.current else {
             return Err(self.rejected("", "write was called before begin_file"));
         };
-        if let Err(error) = current.file.write_at(current.length, bytes) {
+        let end = current.length + bytes.len() as u64;
+        let mut written = current.file.write_at(current.length, bytes);
+        if written.is_ok() && end / BYTES_PER_SYNC > current.length / BYTES_PER_SYNC {
+            written = current.file.sync();
+        }
+        if let Err(error) = written {
             let name = current.name.clone();
             return Err(self.failed("write", &name, error));
         }
-        current.length += bytes.len() as u64;
+        current.length = end;
         current.checksum = crc32c::crc32c_append(current.checksum, bytes);
         Ok(())
     }

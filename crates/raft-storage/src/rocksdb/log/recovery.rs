@@ -89,7 +89,6 @@ fn configure(options: &mut Options, write_buffer_bytes: usize) {
     options.set_write_buffer_size(write_buffer_bytes);
     options.set_max_background_jobs(2);
     options.set_max_open_files(64);
-    options.set_bytes_per_sync(options::BYTES_PER_SYNC);
     // Most entries are purged soon, and never read.
     options.set_compression_type(DBCompressionType::None);
 }
