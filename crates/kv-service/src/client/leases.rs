@@ -103,7 +103,8 @@ impl Client {
         }
     }
 
-    /// Renews a lease for its full TTL, and returns the TTL; `None` if there is no such lease.
+    /// Renews a lease for its full TTL, and returns the TTL; `None` if there is no such lease. While
+    /// renewals take longer than an election timeout, the excess is subtracted from the result.
     ///
     /// # Errors
     ///

@@ -13,7 +13,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use balsa_kv_statemachine::auth::{Access, Caller, RequiredPermission};
@@ -61,6 +61,8 @@ pub(crate) struct LeaseTracker {
     to_leader: mpsc::UnboundedSender<QueuedRequests>,
     /// The number of those items.
     waiting: AtomicUsize,
+    /// Whether the last reply of the leader took longer than an election timeout.
+    was_late: AtomicBool,
     pub renewed: AtomicU64,
     pub expired: AtomicU64,
 }
@@ -85,6 +87,7 @@ impl LeaseTracker {
             election_timeout,
             to_leader,
             waiting: AtomicUsize::new(0),
+            was_late: AtomicBool::new(false),
             renewed: AtomicU64::new(0),
             expired: AtomicU64::new(0),
         };
@@ -190,19 +193,26 @@ impl RenewalBatch {
         inner.leases.to_leader.send((requests, caller)).map_err(|_closed| Error::Stopped)?;
         let mut replies = replies.await.map_err(|_dropped| Error::Stopped)?.into_iter();
 
-        // A client counts the TTL from the reply, but the next leader counts it from its election.
-        // So after a late reply, the lease could expire earlier than the client expects.
-        let is_in_time = sent.elapsed() <= inner.leases.election_timeout;
+        // A client counts the TTL from the reply, but the next leader counts it from its election,
+        // and adds an election timeout. So a later reply can promise only the rest of the TTL. After
+        // a single delay, another attempt does better.
+        let lateness = sent.elapsed().saturating_sub(inner.leases.election_timeout);
+        let was_late = inner.leases.was_late.swap(!lateness.is_zero(), Ordering::Relaxed);
+        let is_usable = lateness.is_zero() || was_late;
 
         let mut served = Vec::new();
         self.pending.retain(|(request, _)| {
             let time = match replies.next() {
                 Some(LeaseReply::NotFound) => None,
-                Some(LeaseReply::Remaining { ttl_seconds, remaining }) if is_in_time => {
-                    Some(LeaseTime {
-                        ttl: Duration::from_secs(ttl_seconds.unsigned_abs()),
-                        remaining,
-                    })
+                Some(LeaseReply::Remaining { ttl_seconds, remaining }) if is_usable => {
+                    let mut ttl = Duration::from_secs(ttl_seconds.unsigned_abs());
+                    if request.renews {
+                        ttl = Duration::from_secs(ttl.saturating_sub(lateness).as_secs());
+                    }
+                    if ttl.is_zero() {
+                        return true;
+                    }
+                    Some(LeaseTime { ttl, remaining: remaining.saturating_sub(lateness) })
                 }
                 _ => return true,
             };
@@ -269,7 +279,7 @@ impl Inner {
             return Some(planted::unconfirmed(&mut keeper, &self.reader.view(), call))
         );
         drop(keeper);
-        let tail = self.replica.read_log(call.known, leases.election_timeout).await.ok()?;
+        let tail = self.replica.read_log(call.known, self.limits.timeout).await.ok()?;
         let mut keeper = leases.keeper.lock().await;
         keeper.read_log(&self.reader.view(), &mut call, tail.read_index, &tail.entries);
         Some(call)
@@ -378,15 +388,21 @@ async fn send_to_leader(inner: Arc<Inner>, mut queue: LeaseQueue) {
     }
 }
 
-/// Returns no replies if there is no leader.
+/// Returns no replies if there is no leader, or if it changes.
 async fn ask_leader(inner: &Arc<Inner>, requests: &[LeaseRequest]) -> Vec<LeaseReply> {
-    let leader = inner.replica.leadership().borrow().leader;
+    let mut leadership = inner.replica.leadership();
+    let leader = leadership.borrow_and_update().leader;
     match leader {
         Some(leader) if leader == inner.replica.member => {
             inner.handle_lease_requests(requests).await
         }
         Some(leader) => {
-            inner.peers().forward_leases(leader, requests, inner.leases.election_timeout).await
+            let peers = inner.peers();
+            tokio::select! {
+                biased;
+                replies = peers.forward_leases(leader, requests, inner.limits.timeout) => replies,
+                _ = leadership.changed() => Vec::new(),
+            }
         }
         None => Vec::new(),
     }

@@ -16,15 +16,16 @@
 //! leader would not know about the renewal, and could expire a lease that its client has just
 //! renewed. A renewal therefore takes three steps, none of which waits for the state machine:
 //!
-//! 1. [`LeaseKeeper::arrive`] records the term and the time. It also moves the deadline, which is
+//! 1. [`LeaseKeeper::arrive`] records the term. It also moves the deadline, which is
 //!    always safe, so the lease does not expire while the renewal waits.
 //! 2. The caller reads the committed entries that are not applied yet, and passes them to
 //!    [`LeaseKeeper::read_log`]. The heartbeat round of that read starts after the request arrived,
 //!    and proves that no later leader existed at that time.
-//! 3. [`LeaseKeeper::renew`] checks that the term is unchanged, that at most one election timeout
-//!    has passed since step 1, and that the lease exists at the end of those entries. Any later
-//!    leader started after step 1, and gives the lease its TTL plus an election timeout from then,
-//!    so it keeps the lease for at least a TTL after step 3.
+//! 3. [`LeaseKeeper::renew`] checks that the term is unchanged, and that the lease exists at the
+//!    end of those entries.
+//!
+//! Any later leader started after step 1, and gives the lease its TTL plus an election timeout from
+//! then. So the caller may promise the whole TTL only until an election timeout after step 1.
 //!
 //! A long lease also needs a committed entry that was proposed at most one tick of the replicated
 //! clock ago. A later leader does not count that tick.
@@ -147,7 +148,6 @@ pub struct LeaseCall {
     pub term: Term,
     /// The keeper needs the committed entries after this one.
     pub known: Index,
-    arrived: Time,
     /// It needs them up to this one.
     read_index: Index,
 }
@@ -167,8 +167,8 @@ pub enum LeaseResponse {
     /// The lease is long, so the caller must propose its renewal, call [`LeaseKeeper::logged`] once
     /// that is committed, and retry.
     Propose(Lease),
-    /// The request cannot be served: this node is no longer the leader, the request took too long,
-    /// or the lease is about to end. The caller must retry, possibly on another node.
+    /// The request cannot be served: this node is no longer the leader, or the lease is about to
+    /// end. The caller must retry, possibly on another node.
     Retry,
 }
 
@@ -246,7 +246,7 @@ impl LeaseKeeper {
 
         let term = leading.term;
         let known = leading.unapplied.through;
-        Some(LeaseCall { term, known, arrived: now, read_index: Index::LAST })
+        Some(LeaseCall { term, known, read_index: Index::LAST })
     }
 
     /// Takes the result of a linearizable read of the log that began after `call` arrived: its read
@@ -327,7 +327,7 @@ impl LeaseKeeper {
         call: LeaseCall,
         id: LeaseId,
     ) -> Result<LeaseResponse, StorageError> {
-        if leads != Some(call.term) || now.since(call.arrived) > self.timing.election_timeout {
+        if leads != Some(call.term) {
             return Ok(LeaseResponse::Retry);
         }
 

@@ -146,14 +146,11 @@ fn a_renewal_restarts_the_ttl() {
     assert_eq!(leader.renew(at(8500), at(8500), LeaseId(1)), LeaseResponse::NotFound);
 }
 
-/// A later leader gives the lease its TTL plus one election timeout, so a response that takes
-/// longer than that timeout would promise too much.
 #[test]
-fn a_renewal_is_confirmed_in_time_or_not_at_all() {
+fn a_renewal_is_confirmed_in_its_term_or_not_at_all() {
     let mut leader = Leader::new();
     leader.write(grant(LeaseId(1), 5));
     leader.run(at(0));
-    assert_eq!(leader.renew(at(1000), at(2001), LeaseId(1)), LeaseResponse::Retry);
     let call = leader.call(at(1000), Some(LeaseId(1)), &[]);
     for leads in [None, Some(Term(2))] {
         let view = leader.node.view();
