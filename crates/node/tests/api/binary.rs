@@ -117,7 +117,10 @@ fn the_log_has_a_console_format_several_outputs_and_a_level() {
     node.ready();
     node.stop();
     let file = std::fs::read_to_string(node.path("a.log")).expect("read log file");
-    assert_eq!(file, node.log(), "each line goes to each output");
+    // Lines of different threads may come in either order.
+    let lines =
+        |log: &str| log.lines().map(str::to_owned).collect::<std::collections::BTreeSet<_>>();
+    assert_eq!(lines(&file), lines(&node.log()), "each line goes to each output");
     assert!(file.contains("\tinfo\tbalsa/serve.rs:"), "{file}");
 
     let mut node = Balsa::node("--log-level=warn --max-wals=7");
