@@ -67,6 +67,7 @@ const MESSAGES: [RegExp, string, (parts: string[]) => string, Source][] = [
     ([index]) => `a rejection, since the logs do not match at index ${index}`,
     REPLICATE,
   ],
+  [/ P[io]ng /, "ping", () => "a test of the path that the entries take", REPLICATE],
   [/ HeartbeatAck/, "alive", () => "a response to the heartbeat", REPLICATE],
   [/term (\d+) Heartbeat/, "heartbeat", ([term]) => `a heartbeat of term ${term}`, ELECTION],
   [

@@ -259,3 +259,12 @@ tests:
       - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaArchiveSnapshotOverdue", alertstate="firing"})
         eval_time: 80m
         exp_samples: [{labels: '{job="balsa-recorder-overdue"}', value: 1}, {labels: '{job="balsa-recorder-none"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'balsa_member_degraded{job="balsa", instance="bad", cause="hung_disk"}', values: 1x5}
+      - {series: 'balsa_member_degraded{job="balsa", instance="good", cause="hung_disk"}', values: 0x5}
+      - {series: 'balsa_member_degraded{job="balsa", instance="good", cause="disk"}', values: 1x5}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaDiskHangs", alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{labels: '{job="balsa", instance="bad", cause="hung_disk"}', value: 1}]

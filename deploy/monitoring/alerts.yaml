@@ -78,6 +78,13 @@ groups:
         annotations:
           summary: "The {{ $labels.cause }} of {{ $labels.instance }} is much slower than that of the other members, with delays of up to {{ $value | humanizeDuration }}."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#a-sick-member
+      - alert: BalsaDiskHangs
+        expr: balsa_member_degraded{job=~".*balsa.*", cause="hung_disk"} == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot sync its log, and does not count towards the quorum."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-failures.md#a-stalled-disk
       # For what a comparison cannot find: occasional stalls, and disks that are all slow.
       - alert: BalsaDiskSlow
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*balsa.*"}[5m])) > 0.25 unless ignoring (cause) avg_over_time(balsa_member_degraded{cause="disk"}[5m]) > 0.5

@@ -51,7 +51,8 @@ export interface Status {
   diagnosis?: Diagnosis;
 }
 
-export type Cause = "CAUSE_SPACE" | "CAUSE_DISK" | "CAUSE_CPU" | "CAUSE_NETWORK";
+export type Cause =
+  "CAUSE_SPACE" | "CAUSE_HUNG_DISK" | "CAUSE_DISK" | "CAUSE_CPU" | "CAUSE_NETWORK";
 
 export interface Diagnosis {
   causes?: Cause[];

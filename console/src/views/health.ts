@@ -236,7 +236,15 @@ function slowness(member: Member, { members }: Cluster): Problem[] {
     return [{ tone: "warn" as const, state, title, advice, remedy }];
   };
   const hearing = `takes ${time(diagnosis.quorum_delay_us)} to hear from a majority`;
+  const hungDisk = {
+    tone: "warn" as const,
+    state: "Hung disk",
+    title: `${name} cannot sync its log`,
+    advice: "It does not count towards the quorum. Check its disk, and restart no other member.",
+    remedy: "operations/disk-failures.md#a-stalled-disk",
+  };
   return [
+    ...(hasCause(member, "CAUSE_HUNG_DISK") ? [hungDisk] : []),
     ...problem(
       "CAUSE_DISK",
       "Slow disk",

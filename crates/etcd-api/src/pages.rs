@@ -82,6 +82,15 @@ impl PageState {
         self.backend.check_ready().map_err(|reason| status::not_ready(reason).message().to_owned())
     }
 
+    /// Fails if clients should avoid this member because its disk hangs. etcd's linearizable reads
+    /// time out then. Ours go on, so they do not show it.
+    fn check_disk(&self) -> Result<(), String> {
+        if self.backend.cluster().replica().hangs_beside_a_healthy_quorum() {
+            return Err(status::HUNG_DISK.to_owned());
+        }
+        Ok(())
+    }
+
     /// The raised alarms that this member knows of. Before it is ready, they may have been cleared
     /// long ago, and must not fail a liveness probe.
     async fn alarms(&self) -> Vec<Alarm> {
@@ -327,6 +336,7 @@ async fn check_health(
             return Err("RAFT NO LEADER".to_owned());
         }
         pages.check_ready()?;
+        pages.check_disk()?;
         // Liveness probes are serializable, and must pass.
         if pages.backend.maintenance().is_standby() {
             return Err("STANDBY".to_owned());
@@ -353,7 +363,7 @@ enum HealthCheck {
     DataCorruption,
     /// The node can read its local state.
     SerializableRead,
-    /// The node can do a linearizable read.
+    /// The node can do a linearizable read, and its disk does not hang.
     LinearizableRead,
     /// The node is not a learner, and its cluster is not a standby.
     NonLearner,
@@ -510,9 +520,11 @@ impl HealthCheck {
             HealthCheck::SerializableRead => read_one_key(pages, Consistency::Serializable)
                 .await
                 .map_err(|error| status::message(&error)),
-            HealthCheck::LinearizableRead => read_one_key(pages, Consistency::Linearizable)
-                .await
-                .map_err(|error| status::message(&error)),
+            HealthCheck::LinearizableRead => {
+                pages.check_disk()?;
+                let read = read_one_key(pages, Consistency::Linearizable).await;
+                read.map_err(|error| status::message(&error))
+            }
             HealthCheck::NonLearner
                 if pages.backend.cluster().replica().leadership().borrow().role
                     == RoleName::Learner =>

@@ -12,6 +12,9 @@ use balsa_raft_net::ChangeRejection;
 use balsa_raft_replica::NotReady;
 use tonic::{Code, Status};
 
+/// What probes and the status say about a member that cannot sync its log.
+pub(crate) const HUNG_DISK: &str = "the log's disk hangs";
+
 /// The status for a store error.
 pub(crate) fn from_error(error: Error) -> Status {
     Status::new(code(&error), message(&error))

@@ -28,6 +28,9 @@ pub struct Config {
     pub apply_ahead_after: Option<Duration>,
     /// Whether a node runs a pre-vote before it campaigns (thesis, section 9.6).
     pub pre_vote: bool,
+    /// Whether a leader transfers leadership to a voter that hears from a majority much sooner
+    /// ([`Fitness::quorum_delay`](crate::Fitness::quorum_delay)).
+    pub transfer_slow_leader: bool,
     /// The limits.
     pub limits: Limits,
 }
@@ -112,6 +115,7 @@ impl Config {
             apply_timeout: Duration::from_secs(10),
             apply_ahead_after: None,
             pre_vote: true,
+            transfer_slow_leader: true,
             limits: Limits::default(),
         }
     }

@@ -101,6 +101,13 @@ pub enum Effect {
         /// The node to which leadership was transferred, or which has a higher term.
         other: Option<NodeId>,
     },
+    /// A transfer that this leader started by itself has timed out.
+    TransferFailed {
+        /// Its target.
+        to: NodeId,
+        /// Why the leader wanted to leave.
+        reason: StepDownReason,
+    },
     /// A new membership is in effect, possibly uncommitted. The transport connects to new members.
     /// Removed members keep receiving messages until they know of their removal; the transport
     /// disconnects a peer that receives none.
@@ -191,12 +198,22 @@ pub enum RoleName {
 pub enum StepDownReason {
     /// No quorum responded within an election timeout (thesis, section 6.2).
     QuorumLost,
-    /// The log's disk finished no write for two election timeouts (docs/rules.md, rule 12).
+    /// Heartbeats reach a quorum, but entries do not (docs/rules.md, rule 12).
+    LinksStalled,
+    /// A write to the log takes over an election timeout, and much longer than on a quorum of others.
     DiskHangs,
     /// The state machine hangs, and leadership was transferred to a healthier node.
     StateHangs,
     /// The snapshot cannot be read, and leadership was transferred to a healthier node.
     SnapshotUnreadable,
+    /// Its disk is nearly full.
+    LowOnDisk,
+    /// Another member reaches more voters.
+    ReachesFewer,
+    /// Another member has a higher priority.
+    LowerPriority,
+    /// Another member hears from a majority much sooner.
+    Slower,
     /// A transfer was requested.
     HandedOver,
     /// The leader is no longer a voter.
@@ -283,11 +300,16 @@ impl fmt::Display for RoleName {
 
 impl StepDownReason {
     /// All reasons, in order.
-    pub const ALL: [StepDownReason; 7] = [
+    pub const ALL: [StepDownReason; 12] = [
         StepDownReason::QuorumLost,
+        StepDownReason::LinksStalled,
         StepDownReason::DiskHangs,
         StepDownReason::StateHangs,
         StepDownReason::SnapshotUnreadable,
+        StepDownReason::LowOnDisk,
+        StepDownReason::ReachesFewer,
+        StepDownReason::LowerPriority,
+        StepDownReason::Slower,
         StepDownReason::HandedOver,
         StepDownReason::NotVoter,
         StepDownReason::LaterTerm,
@@ -298,9 +320,14 @@ impl fmt::Display for StepDownReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             StepDownReason::QuorumLost => "no quorum responded within an election timeout",
+            StepDownReason::LinksStalled => "its entries do not reach a quorum",
             StepDownReason::DiskHangs => "the log's disk hangs",
             StepDownReason::StateHangs => "the state machine hangs",
             StepDownReason::SnapshotUnreadable => "the snapshot cannot be read",
+            StepDownReason::LowOnDisk => "its disk is nearly full",
+            StepDownReason::ReachesFewer => "another member reaches more voters",
+            StepDownReason::LowerPriority => "another member has a higher priority",
+            StepDownReason::Slower => "another member hears from a majority much sooner",
             StepDownReason::HandedOver => "a leadership transfer was requested",
             StepDownReason::NotVoter => "it is no longer a voter",
             StepDownReason::LaterTerm => "another node is in a later term",
@@ -356,6 +383,7 @@ impl fmt::Display for Effect {
             Effect::SendSnapshot { to, term, id } => {
                 write!(f, "SendSnapshot to={to} term={term} id={id}")
             }
+            Effect::TransferFailed { to, reason } => write!(f, "TransferFailed to={to}: {reason}"),
             Effect::TakeSnapshot => f.write_str("TakeSnapshot"),
             Effect::NeedsAnotherSnapshot(peer) => write!(f, "NeedsAnotherSnapshot {peer}"),
             Effect::DiscardSnapshot { from, id } => {

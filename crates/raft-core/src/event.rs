@@ -1,10 +1,12 @@
 //! The input of [`Raft::step`](crate::Raft::step): what can happen to a node.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
 
 use crate::entry::Entry;
+use crate::leadership::Fitness;
 use crate::log::SnapshotMeta;
 use crate::membership::Change;
 use crate::message::Message;
@@ -76,6 +78,9 @@ pub enum Event {
         /// The next leader. With `None` the core chooses a voter.
         to: Option<NodeId>,
     },
+    /// What the caller knows about the voters, including this node. It replaces the previous report,
+    /// and only a leader keeps it. Without one, a leader leaves only if it makes no progress.
+    Fitness(BTreeMap<NodeId, Fitness>),
     /// All writes up to and including `seq` are on stable storage.
     Persisted(WriteSeq),
     /// The state machine has applied all entries up to this index, or a snapshot that ends there.
@@ -197,6 +202,7 @@ impl fmt::Display for Event {
             Event::TransferLeadership { ticket, to: None } => {
                 write!(f, "TransferLeadership {ticket}")
             }
+            Event::Fitness(_) => f.write_str("Fitness"),
             Event::Persisted(seq) => write!(f, "Persisted {seq}"),
             Event::Applied(index) => write!(f, "Applied {index}"),
             Event::Fetched { id, epoch, entries: Some(entries) } => {

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use crate::effect::{Effect, Effects, Rejection, Reply, StepDownReason};
 use crate::entry::{Entry, EntryKind};
 use crate::event::Proposal;
+use crate::leadership::Fitness;
 use crate::membership::Membership;
-use crate::message::Body;
 use crate::raft::Raft;
 use crate::reads::ReadRounds;
 use crate::replication::Progress;
@@ -31,8 +31,10 @@ pub(crate) struct Leader {
     pub(crate) pending_bytes: u64,
     /// The membership version that `peers` matches.
     pub(crate) peers_version: u64,
-    /// The leader does not transfer to a healthier peer before this time.
-    pub(crate) no_transfer_before: Time,
+    /// When the next pings are due.
+    pub(crate) ping_at: Time,
+    /// What the caller has last reported about the voters.
+    pub(crate) fitness: BTreeMap<NodeId, Fitness>,
 }
 
 impl Raft {
@@ -48,8 +50,8 @@ impl Raft {
             reads: ReadRounds::default(),
             pending_bytes: unapplied.map(Entry::size).sum(),
             peers_version: self.log.membership_version(),
-            // By then the peers have reported their health.
-            no_transfer_before: self.now.after(self.config.election_timeout),
+            ping_at: self.now.after(self.ping_interval()),
+            fitness: BTreeMap::new(),
         };
 
         self.role = Role::Leader(Box::new(leader));
@@ -131,7 +133,7 @@ impl Raft {
         let last = self.log.last_index();
         if let Some(successor) = self.best_successor(|peer| peer.can_lead() && peer.matched == last)
         {
-            self.send(successor, Body::TimeoutNow, fx);
+            self.send_timeout_now(successor, StepDownReason::NotVoter, fx);
         }
     }
 

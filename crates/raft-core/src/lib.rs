@@ -131,6 +131,7 @@
 //!             | Effect::Probe(_)
 //!             | Effect::RoleChanged { .. }
 //!             | Effect::SteppedDown { .. }
+//!             | Effect::TransferFailed { .. }
 //!             | Effect::Ignored { .. } => {}
 //!             Effect::Stop(reason) => panic!("{reason}"),
 //!         }
@@ -239,6 +240,7 @@ mod entry;
 mod event;
 mod invariant;
 mod leader;
+mod leadership;
 mod log;
 mod membership;
 mod message;
@@ -268,6 +270,7 @@ pub use entry::{Entry, EntryKind};
 pub use event::{Delivery, Event, Proposal};
 #[cfg(feature = "planted-bugs")]
 pub use invariant::count_broken_invariants;
+pub use leadership::{Fitness, PendingWork, RecentTransfers, is_much_longer};
 pub use log::{
     BrokenLog, LogSizes, LogSummary, PersistentState, RestoreError, SnapshotMeta, Write, WriteOp,
 };

@@ -1,8 +1,10 @@
 //! Messages between nodes.
 
 use std::fmt;
+use std::time::Duration;
 
 use crate::entry::{Entry, EntryList};
+use crate::leadership::RecentTransfers;
 use crate::types::{Index, LogId, NodeId, RequestId, Term, TransferId};
 
 /// A message between the cores of two nodes. The transport may drop, duplicate, delay and reorder
@@ -109,6 +111,25 @@ pub enum Body {
         health: Health,
         /// The last index that the follower's state machine has applied.
         applied: Index,
+        /// How long the last write to the follower's log took, or the current one if that is longer.
+        write_time: Duration,
+    },
+    /// Tests the path of the appends: it is queued behind them, and its response behind whatever the
+    /// follower sends to the leader.
+    Ping {
+        /// Counts the pings to this follower in this term.
+        number: u64,
+        /// The last entry that was sent to the follower.
+        sent: Index,
+        /// Whether the transport must make the message larger than one packet.
+        is_padded: bool,
+    },
+    /// The follower has received a ping, and the entries before it. They may not be synced yet.
+    Pong {
+        /// The number of the ping.
+        number: u64,
+        /// As in the ping.
+        is_padded: bool,
     },
     /// Asks whether the receiver would vote for the sender (thesis, section 9.6).
     PreVote {
@@ -141,7 +162,10 @@ pub enum Body {
     HigherTerm,
     /// Asks the receiver to campaign immediately, to complete a leadership transfer (thesis,
     /// section 3.10).
-    TimeoutNow,
+    TimeoutNow {
+        /// The automatic transfers up to this one, which delay the next. None if it was requested.
+        recent: RecentTransfers,
+    },
     /// Asks the leader at which index a batch of reads may be served.
     ReadIndex {
         /// The id of the batch of reads.
@@ -174,13 +198,15 @@ impl Body {
             | Body::Heartbeat { .. }
             | Body::PreVote { .. }
             | Body::Vote { .. }
-            | Body::TimeoutNow
+            | Body::TimeoutNow { .. }
+            | Body::Ping { .. }
             | Body::ReadIndex { .. } => true,
             Body::AppendAccepted { .. }
             | Body::AppendRejected { .. }
             | Body::HeartbeatAck { .. }
             | Body::PreVoteReply { .. }
             | Body::VoteReply { .. }
+            | Body::Pong { .. }
             | Body::HigherTerm
             | Body::ReadIndexReply { .. }
             | Body::SnapshotAck { .. } => false,
@@ -188,11 +214,15 @@ impl Body {
     }
 
     /// Whether the transport must not queue the message behind appends. True for everything except
-    /// appends and their responses.
+    /// appends, pings and their responses.
     pub fn is_urgent(&self) -> bool {
         !matches!(
             self,
-            Body::Append { .. } | Body::AppendAccepted { .. } | Body::AppendRejected { .. }
+            Body::Append { .. }
+                | Body::AppendAccepted { .. }
+                | Body::AppendRejected { .. }
+                | Body::Ping { .. }
+                | Body::Pong { .. }
         )
     }
 }
@@ -211,8 +241,11 @@ impl fmt::Display for Body {
                 write!(f, "Heartbeat {round} commit={commit}")?;
                 keep_log_from.map_or(Ok(()), |index| write!(f, " needed={index}"))
             }
-            Body::HeartbeatAck { round, verified, health, applied } => {
+            Body::HeartbeatAck { round, verified, health, applied, write_time } => {
                 write!(f, "HeartbeatAck {round} verified={verified} applied={applied}")?;
+                if write_time.as_millis() > 0 {
+                    write!(f, " write={}ms", write_time.as_millis())?;
+                }
                 if *health == Health::Healthy { Ok(()) } else { write!(f, " {health}") }
             }
             Body::PreVote { next, last } => write!(f, "PreVote next={next} last={last}"),
@@ -224,7 +257,9 @@ impl fmt::Display for Body {
             }
             Body::VoteReply { granted } => write!(f, "VoteReply granted={granted}"),
             Body::HigherTerm => f.write_str("HigherTerm"),
-            Body::TimeoutNow => f.write_str("TimeoutNow"),
+            Body::TimeoutNow { .. } => f.write_str("TimeoutNow"),
+            Body::Ping { number, sent, .. } => write!(f, "Ping {number} sent={sent}"),
+            Body::Pong { number, .. } => write!(f, "Pong {number}"),
             Body::ReadIndex { id } => write!(f, "ReadIndex {id}"),
             Body::ReadIndexReply { id, index: Some(index) } => {
                 write!(f, "ReadIndexReply {id} index={index}")
@@ -242,7 +277,7 @@ mod tests {
     /// Appends may be large and numerous. A follower whose heartbeats queued behind them would lose
     /// its leader.
     #[test]
-    fn only_appends_and_their_responses_can_wait() {
+    fn only_appends_pings_and_their_responses_can_wait() {
         let matched = Index(1);
         let commit = Index(1);
         let prev = LogId::new(1, 1);
@@ -250,6 +285,8 @@ mod tests {
             Body::Append { prev, entries: Vec::new(), commit },
             Body::AppendAccepted { matched },
             Body::AppendRejected { prev: matched, hint: prev },
+            Body::Ping { number: 1, sent: matched, is_padded: false },
+            Body::Pong { number: 1, is_padded: false },
         ];
         let urgent = [
             Body::Heartbeat { round: Round(1), commit, keep_log_from: None },
@@ -258,9 +295,10 @@ mod tests {
                 verified: matched,
                 health: Health::Healthy,
                 applied: matched,
+                write_time: Duration::ZERO,
             },
             Body::Vote { last: prev, transfer: false },
-            Body::TimeoutNow,
+            Body::TimeoutNow { recent: RecentTransfers::default() },
         ];
         assert!(!can_wait.iter().any(Body::is_urgent));
         assert!(urgent.iter().all(Body::is_urgent));

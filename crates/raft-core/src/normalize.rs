@@ -3,18 +3,20 @@
 //! Two [`Raft`] values are equivalent if they differ only in times and write sequence numbers. Such
 //! nodes behave the same, except that their timers fire at different times.
 
+use crate::leadership::{Standing, TransferBackoff};
 use crate::raft::Raft;
 use crate::replication::{Progress, SendMode};
 use crate::role::Role;
 use crate::timers::Jitter;
-use crate::types::{Time, WriteSeq};
+use crate::types::{Index, Time, WriteSeq};
 
 impl Raft {
     /// Resets all times to 0, including the current time. Renumbers the writes so that 1 is the
     /// first one not yet persisted, and restarts the election jitter.
     ///
     /// All timers are then due at the next [`Event::Wakeup`](crate::Event::Wakeup). Terms, votes,
-    /// logs and roles do not change.
+    /// logs and roles do not change. A leader forgets its measurements, so it starts no transfer by
+    /// itself.
     ///
     /// For model checkers only.
     pub fn normalize(&mut self) {
@@ -23,6 +25,7 @@ impl Raft {
         self.apply.renumber(persisted);
         self.apply.reset_time();
         self.now = Time(0);
+        self.transfer_backoff = TransferBackoff::default();
 
         self.election.deadline = Time(0);
         self.election.rounds = 0;
@@ -47,7 +50,7 @@ impl Raft {
             }
             Role::Leader(leader) => {
                 leader.heartbeat_at = Time(0);
-                leader.no_transfer_before = Time(0);
+                leader.ping_at = Time::NEVER;
                 leader.reads.reset_times();
                 leader.peers.values_mut().for_each(reset_times);
             }
@@ -58,6 +61,10 @@ impl Raft {
 fn reset_times(peer: &mut Progress) {
     peer.contact = Time(0);
     peer.checked_at = Time(0);
+    peer.standing = Standing::default();
+    if let SendMode::Replicate(inflight) = &mut peer.mode {
+        inflight.received = Index::ZERO;
+    }
     if let SendMode::Snapshot { delivered_at: Some(at), .. } = &mut peer.mode {
         *at = Time(0);
     }
@@ -89,7 +96,7 @@ mod tests {
     use crate::log::{PersistentState, SnapshotMeta};
     use crate::membership::Membership;
     use crate::message::{Body, Message, Round};
-    use crate::types::{Incarnation, Index, LogId, NodeId, Term, Ticket, TransferId};
+    use crate::types::{Incarnation, LogId, NodeId, Term, Ticket, TransferId};
 
     fn fresh() -> Raft {
         let config = Config { pre_vote: false, ..Config::new(NodeId(1), Incarnation(1)) };

@@ -116,6 +116,8 @@ pub enum Bug {
     IgnoresRollback,
     /// The election timer runs while votes are being synced, and never grows.
     ElectionIgnoresSyncs,
+    /// A leader stays for as long as its heartbeats arrive, even if its entries do not.
+    LeaderIgnoresLinks,
 }
 
 impl Bug {
@@ -162,6 +164,7 @@ impl Bug {
         Bug::VotesForAnyLog,
         Bug::IgnoresRollback,
         Bug::ElectionIgnoresSyncs,
+        Bug::LeaderIgnoresLinks,
     ];
 
     /// The name that selects the bug.
@@ -208,6 +211,7 @@ impl Bug {
             Bug::VotesForAnyLog => "votes-for-any-log",
             Bug::IgnoresRollback => "ignores-rollback",
             Bug::ElectionIgnoresSyncs => "election-ignores-syncs",
+            Bug::LeaderIgnoresLinks => "leader-ignores-links",
         }
     }
 
@@ -255,6 +259,7 @@ impl Bug {
             Bug::VotesForAnyLog => 67,
             Bug::IgnoresRollback => 74,
             Bug::ElectionIgnoresSyncs => 77,
+            Bug::LeaderIgnoresLinks => 78,
         }
     }
 }

@@ -12,6 +12,7 @@ use crate::effect::{Effect, Effects, IgnoreReason, Rejection, Reply, RoleName};
 use crate::election::Transfer;
 use crate::event::Event;
 use crate::invariant::invariant;
+use crate::leadership::TransferBackoff;
 use crate::log::{Log, PersistentState, RestoreError};
 use crate::message::{Body, Message};
 use crate::role::{Follower, Role};
@@ -35,6 +36,7 @@ pub struct Raft {
     pub(crate) election: ElectionTimer,
     pub(crate) outbox: Outbox,
     pub(crate) transfer: Option<Transfer>,
+    pub(crate) transfer_backoff: TransferBackoff,
     /// The last id assigned to a fetch, a snapshot transfer or a batch of reads.
     pub(crate) counter: u64,
     /// [`Effect::Stop`] was emitted.
@@ -84,9 +86,16 @@ impl Raft {
             apply: ApplyCursor::new(saved.applied),
             snapshots: SnapshotSchedule::new(saved.snapshot, purgeable),
             role: Role::Follower(follower),
-            election: ElectionTimer { deadline, jitter, gone_leader: None, unsynced_hard_state: None, rounds: 0 },
+            election: ElectionTimer {
+                deadline,
+                jitter,
+                gone_leader: None,
+                unsynced_hard_state: None,
+                rounds: 0,
+            },
             outbox: Outbox::default(),
             transfer: None,
+            transfer_backoff: TransferBackoff::default(),
             counter: 0,
             stopping: false,
             log,
@@ -126,6 +135,7 @@ impl Raft {
                 self.on_change_membership(ticket, &change, effects);
             }
             Event::TransferLeadership { ticket, to } => self.on_transfer(ticket, to, effects),
+            Event::Fitness(fitness) => self.on_fitness(fitness),
             Event::Persisted(seq) => self.on_persisted(seq, effects),
             Event::Applied(index) => self.on_applied(index),
             Event::Fetched { id, epoch, entries } => self.on_fetched(id, epoch, entries, effects),
@@ -196,8 +206,12 @@ impl Raft {
             }
             Body::AppendAccepted { matched } => self.on_append_accepted(from, matched, fx),
             Body::AppendRejected { prev, hint } => self.on_append_rejected(from, prev, hint, fx),
-            Body::HeartbeatAck { round, verified, health, applied } => {
-                self.note_health(from, health, applied);
+            Body::HeartbeatAck { round, verified, health, applied, write_time } => {
+                if let Some((_, peer)) = self.peer(from) {
+                    peer.health = Some(health);
+                    peer.applied = applied;
+                    peer.standing.update(verified, write_time);
+                }
                 self.note_caught_up(from, applied);
                 self.on_heartbeat_ack(from, round, verified, fx);
             }
@@ -209,7 +223,11 @@ impl Raft {
             Body::VoteReply { granted } => self.on_vote_reply(from, granted, fx),
             // The higher term was adopted above.
             Body::HigherTerm => {}
-            Body::TimeoutNow => self.on_timeout_now(from, fx),
+            Body::TimeoutNow { recent } => self.on_timeout_now(from, recent, fx),
+            Body::Ping { number, sent, is_padded } => {
+                self.on_ping(from, number, sent, is_padded, fx)
+            }
+            Body::Pong { number, .. } => self.on_pong(from, number, fx),
             Body::ReadIndex { id } => self.on_read_index(from, id, fx),
             Body::ReadIndexReply { id, index } => self.on_read_index_reply(from, id, index, fx),
             Body::SnapshotAck { id, matched } => self.on_snapshot_ack(from, id, matched, fx),
@@ -353,7 +371,7 @@ fn adopts_term(body: &Body) -> bool {
         Body::PreVote { .. }
             | Body::PreVoteReply { granted: true, .. }
             | Body::Vote { .. }
-            | Body::TimeoutNow
+            | Body::TimeoutNow { .. }
     )
 }
 

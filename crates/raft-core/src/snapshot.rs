@@ -145,6 +145,12 @@ impl Raft {
         self.snapshots.space_wanted = self.snapshots.space_wanted.max(Some(is_low_on_disk));
     }
 
+    /// Whether the snapshot for an [`Event::ReclaimSpace`](crate::Event::ReclaimSpace) is unfinished.
+    pub fn is_reclaiming_space(&self) -> bool {
+        let SnapshotSchedule { space_wanted, taking, for_space, .. } = self.snapshots;
+        space_wanted.is_some() || (taking && for_space.is_some())
+    }
+
     /// Handles a completed snapshot; the state is durable up to the same index. The snapshot counts
     /// as failed if its index has not been reported as applied, since the log cannot be purged
     /// there. A snapshot older than the newest one is ignored: the log may be purged only as far as

@@ -1,4 +1,4 @@
-//! Timers: the election timeout, and the leader's heartbeat, check-quorum and disk timeouts.
+//! Timers: the election timeout, and the leader's heartbeat and check-quorum timeouts.
 //!
 //! There are no ticks. [`Raft::next_wakeup`] returns the earliest deadline of the current role, and
 //! all timers that are due fire in [`Event::Wakeup`](crate::Event::Wakeup).
@@ -8,7 +8,6 @@
 //! | follower, candidate | election timeout | campaign |
 //! | leader | heartbeat interval | send heartbeats |
 //! | leader | no quorum for an election timeout | step down |
-//! | leader | no completed write for two election timeouts | step down |
 //!
 //! Reads, leadership transfers and removed peers have deadlines too, kept with their state.
 
@@ -127,12 +126,12 @@ impl Raft {
         let quorum_deadline = self.quorum_deadline(leader);
         let removals = leader.peers.values().filter_map(|peer| peer.removal.as_ref());
         let removal = removals.map(|removal| removal.deadline).min().unwrap_or(Time::NEVER);
-        let timers = [self.disk_step_down_at(), removal, self.reads_wakeup(&leader.reads)];
+        let timers = [removal, self.reads_wakeup(&leader.reads)];
         timers.into_iter().fold(leader.heartbeat_at.min(quorum_deadline), Time::min)
     }
 
-    /// Fires the leader's timers: check-quorum, hung disk, removed peers and heartbeats. Each
-    /// heartbeat also checks whether a healthier peer should lead.
+    /// Fires the leader's timers: check-quorum, removed peers and heartbeats. Each
+    /// heartbeat also checks whether another voter should lead.
     fn leader_on_wakeup(&mut self, fx: &mut Effects) {
         let now = self.now;
         let Role::Leader(leader) = &self.role else { return };
@@ -144,12 +143,6 @@ impl Raft {
             return;
         }
 
-        if self.disk_step_down_at() <= now {
-            self.transfer_at_once(fx);
-            self.step_down(StepDownReason::DiskHangs, fx);
-            return;
-        }
-
         let Role::Leader(leader) = &mut self.role else { return };
         leader.peers.retain(|_, peer| peer.removal.as_ref().is_none_or(|r| r.deadline > now));
 
@@ -157,7 +150,8 @@ impl Raft {
             leader.heartbeat_at = now.after(self.config.heartbeat_interval);
             leader.reads.forget_quorum();
             self.broadcast_heartbeat(fx);
-            self.transfer_if_unhealthy(fx);
+            self.ping_voters(fx);
+            self.transfer_if_due(fx);
         }
 
         self.retry_read_round(fx);
@@ -177,25 +171,6 @@ impl Raft {
             None => 0,
         };
         Time(self.log.summary().membership().reached(contact))
-    }
-
-    /// Whether the disk is hung. Such a node should not lead (docs/rules.md, rule 12).
-    pub(crate) fn disk_hangs(&self) -> bool {
-        self.disk_deadline() <= self.now
-    }
-
-    /// When the leader steps down unless its disk completes a write. [`Time::NEVER`] if no other
-    /// node can lead.
-    fn disk_step_down_at(&self) -> Time {
-        let is_alone = self.log.summary().membership().has_quorum(|id| id == self.config.id);
-        if is_alone { Time::NEVER } else { self.disk_deadline() }
-    }
-
-    /// When the disk counts as hung unless it completes a write: two election timeouts after the
-    /// oldest in-flight write was issued.
-    fn disk_deadline(&self) -> Time {
-        let timeout: Duration = self.config.election_timeout * 2;
-        self.log.writes().oldest_issued_at().map_or(Time::NEVER, |issued| issued.after(timeout))
     }
 }
 

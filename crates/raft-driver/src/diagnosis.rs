@@ -1,19 +1,29 @@
 //! Tells whether a member is sick, and why (docs/adr/0008-sick-members.md).
 //!
-//! A member compares its own delays with those that the other voters report. There is no absolute
-//! limit, so if all members are equally slow, none is sick.
+//! A member compares its own delays with those that the other voters report. If all members are
+//! equally slow, none is sick. Only a disk that hangs is reported regardless of the others.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use balsa_raft_core::{Fitness, Membership, NodeId};
 use balsa_raft_net::Health;
 
-/// A delay is much longer than another if it is this many times as long, and longer by this margin.
-const SLOW_FACTOR: u32 = 4;
-const SLOW_MARGIN: Duration = Duration::from_millis(30);
+/// A disk hangs if a write to the log has been pending for this long. Calls time out by then.
+const HUNG_AFTER: Duration = Duration::from_secs(5);
 
 /// Only writes measure the disk. Older measurements are ignored, or an idle member would stay sick
 /// after its disk has recovered.
 const MAX_SYNC_AGE: Duration = Duration::from_secs(120);
+
+/// A member that is connected, or this node.
+#[derive(Clone, Debug, Default)]
+pub struct Member {
+    /// The priority that its operator has given it.
+    pub priority: u32,
+    /// Its last report.
+    pub health: Health,
+}
 
 /// What a member has measured about itself. A delay is `None` until it is known.
 #[derive(Clone, Debug, Default)]
@@ -48,6 +58,8 @@ pub struct Diagnosis {
 pub enum Cause {
     /// Its disk is too full for more data.
     Space,
+    /// A write to its log has been pending for five seconds.
+    HungDisk,
     /// It syncs its log much more slowly than the others.
     Disk,
     /// It hears from a majority much later than the others, because its process often does not run.
@@ -65,8 +77,7 @@ pub fn diagnose(own: &Measurements, others: &[&Health]) -> Diagnosis {
     let scheduling_delay = own.scheduling_delay;
 
     // A round trip includes the wait for a CPU at both its start and its end.
-    let waits_for_cpu =
-        scheduling_delay.map(|delay| delay.saturating_mul(SLOW_FACTOR)) >= quorum_delay;
+    let waits_for_cpu = scheduling_delay.map(|delay| delay.saturating_mul(4)) >= quorum_delay;
     let hears_late = is_much_longer(quorum_delay, usual_quorum_delay);
     let lacks_cpu = hears_late && waits_for_cpu;
     // A sync also seems slow if the process does not run when the disk has finished.
@@ -74,6 +85,7 @@ pub fn diagnose(own: &Measurements, others: &[&Health]) -> Diagnosis {
 
     let checks = [
         (Cause::Space, own.health.is_low_on_disk),
+        (Cause::HungDisk, own.health.pending_sync >= HUNG_AFTER),
         (Cause::Disk, is_much_longer(sync_delay, usual_sync_delay) && !cpu_explains_sync),
         (Cause::Cpu, lacks_cpu),
         (Cause::Network, hears_late && !lacks_cpu),
@@ -88,16 +100,46 @@ pub fn diagnose(own: &Measurements, others: &[&Health]) -> Diagnosis {
     }
 }
 
+/// Whether a member's disk hangs, while other members with working disks are a quorum. `others`
+/// returns the current report of each. Without that quorum, failing the member's probes would only
+/// take away the reads that the cluster still serves.
+pub fn hangs_beside_a_healthy_quorum<'a>(
+    own: &Health,
+    membership: &Membership,
+    others: impl Fn(NodeId) -> Option<&'a Health>,
+) -> bool {
+    let works =
+        |id| is_much_longer(Some(own.pending_sync), others(id).map(|other| other.pending_sync));
+    own.pending_sync >= HUNG_AFTER && membership.has_quorum(works)
+}
+
+/// What the core must know about the voters to choose the best leader.
+pub fn fitness(
+    membership: &Membership,
+    members: &BTreeMap<NodeId, Member>,
+) -> BTreeMap<NodeId, Fitness> {
+    let voters = || members.iter().filter(|(id, _)| membership.is_voter(**id));
+    let usual_sync_delay = median(voters().filter_map(|(_, member)| member.health.sync_delay));
+    let fitness = |Member { priority, health }: &Member| Fitness {
+        has_slow_disk: is_much_longer(health.sync_delay, usual_sync_delay),
+        // Equal disks fill up at slightly different times. Once a leader has stopped the writes, it
+        // is in no danger.
+        is_low_on_disk: health.is_low_on_disk && health.disk_pressure.is_none(),
+        reached_voters: health.reached_voters,
+        priority: *priority,
+        quorum_delay: health.quorum_delay,
+    };
+    voters().map(|(id, member)| (*id, fitness(member))).collect()
+}
+
 /// The median, or the shorter of the two delays in the middle.
-pub(crate) fn median(delays: impl Iterator<Item = Duration>) -> Option<Duration> {
+fn median(delays: impl Iterator<Item = Duration>) -> Option<Duration> {
     let mut delays: Vec<_> = delays.collect();
     delays.sort();
     delays.get(delays.len().saturating_sub(1) / 2).copied()
 }
 
 /// Whether both delays are known, and the first is much longer.
-pub(crate) fn is_much_longer(delay: Option<Duration>, other: Option<Duration>) -> bool {
-    delay.zip(other).is_some_and(|(delay, other)| {
-        delay > other.saturating_mul(SLOW_FACTOR) && delay - other > SLOW_MARGIN
-    })
+fn is_much_longer(delay: Option<Duration>, other: Option<Duration>) -> bool {
+    delay.zip(other).is_some_and(|(delay, other)| balsa_raft_core::is_much_longer(delay, other))
 }

@@ -105,7 +105,7 @@
 //! | [`queues`] | the workers' inboxes and outputs |
 //! | [`request`] | client requests, their responses, and admission control |
 //! | [`recovery`] | crash recovery at startup |
-//! | [`join`], [`leader_transfer`], [`disk_pressure`] | the decisions with which a cluster manages its members |
+//! | [`join`], [`diagnosis`], [`disk_pressure`] | the decisions with which a cluster manages its members |
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
@@ -118,7 +118,6 @@ mod error;
 pub mod fetch_worker;
 mod force_new_cluster;
 pub mod join;
-pub mod leader_transfer;
 pub mod log_worker;
 #[cfg(feature = "planted-bugs")]
 mod planted;

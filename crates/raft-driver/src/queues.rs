@@ -483,6 +483,13 @@ pub enum Notice {
         /// again later.
         fits: bool,
     },
+    /// A transfer that this leader started by itself has timed out.
+    TransferFailed {
+        /// Its target.
+        to: NodeId,
+        /// Why the leader wanted to leave.
+        reason: StepDownReason,
+    },
     /// See [`balsa_raft_core::Effect::NeedsAnotherSnapshot`].
     NeedsAnotherSnapshot(NodeId),
     /// Taking a snapshot failed. The core tries again later.

@@ -232,7 +232,7 @@ impl RaftWorker {
                 FrameBody::SnapshotProgress(progress) => {
                     out.fetch.push(FetchItem::Progress(from, progress));
                 }
-                // The caller handles health reports itself; see `crate::leader_transfer`.
+                // The caller handles health reports itself; see `crate::diagnosis`.
                 FrameBody::Health(_) => {}
             },
             TransportEvent::PeerConnected { peer, storage_id, .. } => {
@@ -519,6 +519,9 @@ impl RaftWorker {
             }
             Effect::SteppedDown { reason, other } => {
                 out.outgoing.notices.push(Notice::SteppedDown { reason, other });
+            }
+            Effect::TransferFailed { to, reason } => {
+                out.outgoing.notices.push(Notice::TransferFailed { to, reason });
             }
             Effect::MembershipChanged { index, membership } => {
                 self.storage_ids.update_unrecorded(&membership);

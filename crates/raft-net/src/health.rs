@@ -6,6 +6,8 @@ use std::time::Duration;
 use balsa_proto::balsa::raft::v1 as wire;
 use balsa_raft_core::NodeId;
 
+use crate::codec::micros;
+
 /// A health report. The default stands for a member that has not reported yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
@@ -20,12 +22,14 @@ pub struct Health {
     /// A high percentile of the time that it needs to hear from a majority, including its own
     /// delays; `None` until it has measured that.
     pub quorum_delay: Option<Duration>,
-    /// The automatic transfers that it knows of.
-    pub transfers: RecentTransfers,
+    /// With how many other voters it exchanges reports.
+    pub reached_voters: u32,
+    /// For how long a write to its log has been pending.
+    pub pending_sync: Duration,
     /// When the report was due, on the sender's clock.
     pub sent_at: Duration,
     /// `sent_at` of the receiver's last report, plus the time since that has arrived. The receiver's
-    /// clock is ahead of this by one round trip, as in NTP.
+    /// clock is ahead of this by one round trip, as in NTP. `None` if no report has arrived lately.
     pub echo: Option<Duration>,
 }
 
@@ -38,18 +42,8 @@ pub struct DiskPressure {
     pub spare_bytes: u64,
 }
 
-/// The automatic transfers of the leadership since the last quiet period.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RecentTransfers {
-    /// How many there were.
-    pub count: u32,
-    /// How long ago the last one was, in seconds.
-    pub age_seconds: u32,
-}
-
 impl Health {
     pub(crate) fn to_wire(&self) -> wire::Health {
-        let micros = |delay: Duration| u64::try_from(delay.as_micros()).unwrap_or(u64::MAX);
         let disk_pressure =
             self.disk_pressure.as_ref().map(|disk_pressure| wire::health::DiskPressure {
                 voters: disk_pressure.voters.iter().map(|voter| voter.0).collect(),
@@ -61,8 +55,8 @@ impl Health {
             disk_pressure,
             sync_delay_us: self.sync_delay.map(micros),
             quorum_delay_us: self.quorum_delay.map(micros),
-            transfers: self.transfers.count,
-            transfer_age_seconds: self.transfers.age_seconds,
+            reached_voters: self.reached_voters,
+            pending_sync_us: micros(self.pending_sync),
             sent_at_us: micros(self.sent_at),
             echo_us: self.echo.map(micros),
         }
@@ -80,10 +74,8 @@ impl Health {
             }),
             sync_delay: health.sync_delay_us.map(Duration::from_micros),
             quorum_delay: health.quorum_delay_us.map(Duration::from_micros),
-            transfers: RecentTransfers {
-                count: health.transfers,
-                age_seconds: health.transfer_age_seconds,
-            },
+            reached_voters: health.reached_voters,
+            pending_sync: Duration::from_micros(health.pending_sync_us),
             sent_at: Duration::from_micros(health.sent_at_us),
             echo: health.echo_us.map(Duration::from_micros),
         }

@@ -87,7 +87,7 @@ pub use frame::{
 pub use handshake::{
     HandshakeError, HandshakeResponse, Hello, Identity, PROTOCOL_VERSION, StorageRecords,
 };
-pub use health::{DiskPressure, Health, RecentTransfers};
+pub use health::{DiskPressure, Health};
 pub use lineage::{Application, Epoch, InvalidEpoch, Lineage};
 pub use members::{
     ChangeFailure, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, EmptyNode,

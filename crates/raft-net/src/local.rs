@@ -42,6 +42,9 @@ use crate::transport::{
 /// The longest time between two attempts to connect. A change of the network ends the wait.
 const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// When a frame that did not get through is sent again.
+const RETRANSMISSION_TIMEOUT: Duration = Duration::from_millis(200);
+
 /// Connects nodes in one process. Clones are the same network.
 #[derive(Clone, Default)]
 pub struct LocalNetwork(Arc<Network>);
@@ -50,12 +53,14 @@ pub struct LocalNetwork(Arc<Network>);
 struct Network {
     hosts: Mutex<Hosts>,
     latency: RwLock<Option<Latency>>,
+    transmission: RwLock<Option<Transmission>>,
     observer: RwLock<Option<FrameObserver>>,
     /// Notified when a process starts or stops listening, a route changes, or a node's peers do.
     changed: Notify,
 }
 
 type Latency = Box<dyn Fn(&str, &str) -> Duration + Send + Sync>;
+type Transmission = Box<dyn Fn(&str, &str, &Frame) -> Option<Duration> + Send + Sync>;
 type FrameObserver = Box<dyn Fn(&str, &str, &Frame) + Send + Sync>;
 
 #[derive(Default)]
@@ -129,6 +134,16 @@ impl LocalNetwork {
         *self.0.latency.write().unwrap_or_else(recover) = Some(Box::new(latency));
     }
 
+    /// Sets for how long a frame occupies its lane, in addition to a [latency](Self::set_latency),
+    /// which must be set too. With `None` the frame is lost. As with TCP, it is then sent again, and
+    /// holds up the frames behind it.
+    pub fn set_transmission_time(
+        &self,
+        time: impl Fn(&str, &str, &Frame) -> Option<Duration> + Send + Sync + 'static,
+    ) {
+        *self.0.transmission.write().unwrap_or_else(recover) = Some(Box::new(time));
+    }
+
     /// Reports each frame as it is delivered, with the sending and the receiving host.
     pub fn observe(&self, observer: impl Fn(&str, &str, &Frame) + Send + Sync + 'static) {
         *self.0.observer.write().unwrap_or_else(recover) = Some(Box::new(observer));
@@ -145,6 +160,21 @@ impl LocalNetwork {
     fn latency(&self, from: &str, to: &str) -> Option<Duration> {
         let latency = self.0.latency.read().unwrap_or_else(recover);
         latency.as_ref().map(|latency| latency(from, to))
+    }
+
+    /// Waits until a frame has got through.
+    async fn transmit(&self, from: &str, to: &str, frame: &Frame) {
+        let attempt = || {
+            let time = self.0.transmission.read().unwrap_or_else(recover);
+            time.as_ref().map_or(Some(Duration::ZERO), |time| time(from, to, frame))
+        };
+        loop {
+            match attempt() {
+                Some(Duration::ZERO) => return,
+                Some(time) => return sleep(time).await,
+                None => sleep(RETRANSMISSION_TIMEOUT).await,
+            }
+        }
     }
 
     /// Waits while one message travels.
@@ -546,6 +576,7 @@ impl Process {
     async fn carry(&self, remote: &Process, mut lane: mpsc::UnboundedReceiver<(Instant, Frame)>) {
         while let Some((arrival, frame)) = lane.recv().await {
             sleep_until(arrival).await;
+            self.network.transmit(&self.host, &remote.host, &frame).await;
             remote.wait_while_paused().await;
             self.deliver(remote, frame);
         }

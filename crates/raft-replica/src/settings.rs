@@ -257,6 +257,7 @@ impl Settings {
         config.heartbeat_interval = self.raft.heartbeat_interval;
         config.apply_ahead_after = Some(SLOW_WRITE);
         config.pre_vote = self.raft.pre_vote;
+        config.transfer_slow_leader = self.raft.transfer_slow_leader;
         config.limits = self.raft.limits.clone();
         config
     }

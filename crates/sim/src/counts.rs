@@ -31,6 +31,7 @@ counters! {
     FrameReordered "frames reordered",
     FrameCorrupted "frames corrupted",
     LinkClogged "links clogged",
+    Bottleneck "nodes with little bandwidth, or without large frames",
     LinkSlow "links slowed down",
     LinkCutOneWay "links cut one way",
     LinkCutBothWays "links cut both ways",

@@ -203,6 +203,8 @@ pub const IN_WHOLE_NODES: &[&str] = &[
     "bootstraps-as-only-voter",
     "ignores-rollback",
     "failed-lock-call-unlocks",
+    "election-ignores-syncs",
+    "leader-ignores-links",
     // With a script: tests/it/nodes/scenarios/safeguards.rs.
     "obeys-expiry-of-earlier-term",
     "obeys-expiry-of-earlier-grant",

@@ -16,6 +16,8 @@
 //! A slow link adds a fixed latency to every frame. A clogged link holds all frames back and
 //! delivers them in a burst when it clears.
 //!
+//! A node with a [`Bottleneck`] has little bandwidth, or loses its large frames.
+//!
 //! A bit may flip on any lane. The receiver must detect the corruption and close the connection, so
 //! the frame is lost and both ends notice.
 //!
@@ -25,6 +27,7 @@
 //! outlive its process.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use balsa_raft_core::{NodeId, Random, Time};
 
@@ -59,12 +62,44 @@ pub enum Delivery {
     },
 }
 
+/// A fault of all links of a node, whose effect depends on the size of a frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Bottleneck {
+    /// Each link carries this many bytes per second.
+    Bandwidth(u64),
+    /// Frames of more than this many bytes are lost, as with a wrong MTU.
+    MaxFrame(u64),
+}
+
+impl Bottleneck {
+    /// A bottleneck that heartbeats pass.
+    pub fn draw(rng: &mut Random) -> Bottleneck {
+        if rng.one_in(2) {
+            Bottleneck::Bandwidth(rng.between(3_000, 20_000))
+        } else {
+            Bottleneck::MaxFrame(rng.between(100, 500))
+        }
+    }
+
+    /// For how long a frame occupies a link; `None` if it is lost.
+    pub fn transmission_time(self, bytes: usize) -> Option<Duration> {
+        match self {
+            Bottleneck::Bandwidth(rate) => {
+                Some(Duration::from_micros(bytes as u64 * 1_000_000 / rate))
+            }
+            Bottleneck::MaxFrame(max) => (bytes as u64 <= max).then_some(Duration::ZERO),
+        }
+    }
+}
+
 /// The state of all links.
 #[derive(Debug)]
 pub struct Network {
     rng: Random,
     profile: Profile,
     links: BTreeMap<(NodeId, NodeId), Link>,
+    /// The bottlenecks of nodes, and when they end.
+    bottlenecks: BTreeMap<NodeId, (Bottleneck, Time)>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -82,17 +117,40 @@ struct Link {
     last_arrival: Time,
     /// When the last frame on the snapshot lane arrives.
     last_chunk: Time,
+    /// When the last frame has passed a bottleneck.
+    busy_until: Time,
 }
 
 impl Network {
     /// Creates a fully connected network.
     pub fn new(profile: Profile, rng: Random) -> Network {
-        Network { rng, profile, links: BTreeMap::new() }
+        Network { rng, profile, links: BTreeMap::new(), bottlenecks: BTreeMap::new() }
     }
 
     /// Replaces the profile.
     pub fn set_profile(&mut self, profile: Profile) {
         self.profile = profile;
+    }
+
+    /// Gives a node a bottleneck until `until`.
+    pub fn restrict(&mut self, node: NodeId, bottleneck: Bottleneck, until: Time) {
+        self.bottlenecks.insert(node, (bottleneck, until));
+    }
+
+    /// When a frame has passed the bottleneck of its link, if there is one; `None` if it is lost.
+    pub fn pass_bottleneck(
+        &mut self,
+        now: Time,
+        from: NodeId,
+        to: NodeId,
+        bytes: usize,
+    ) -> Option<Time> {
+        let current = |node| self.bottlenecks.get(&node).filter(|(_, until)| now < *until);
+        let Some(&(bottleneck, until)) = current(from).or(current(to)) else { return Some(now) };
+        let link = self.links.entry((from, to)).or_default();
+        link.busy_until =
+            link.busy_until.max(now).after(bottleneck.transmission_time(bytes)?).min(until);
+        Some(link.busy_until)
     }
 
     /// Decides the fate of a frame that is sent now.
@@ -196,6 +254,7 @@ impl Network {
 
     /// Heals all links.
     pub fn heal(&mut self) {
+        self.bottlenecks.clear();
         for link in self.links.values_mut() {
             link.cut = false;
             link.clogged_until = Time(0);

@@ -42,6 +42,16 @@ fn one_full_disk_that_stops_all_puts_is_caught() {
     assert_caught("one-full-disk-stops-puts", property::MAJORITY_SERVES, 2);
 }
 
+#[test]
+fn elections_that_never_finish_on_slow_disks_are_caught() {
+    assert_caught("election-ignores-syncs", property::MAJORITY_SERVES, 2);
+}
+
+#[test]
+fn a_leader_whose_entries_do_not_arrive_is_caught() {
+    assert_caught("leader-ignores-links", property::MAJORITY_SERVES, 2);
+}
+
 /// Searches for a seed that violates the property with the bug, and passes without it.
 fn assert_caught(bug: &'static str, property: &str, chaos_seconds: u64) {
     assert!(IN_WHOLE_NODES.contains(&bug), "{bug} is not listed");

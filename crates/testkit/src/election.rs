@@ -27,7 +27,7 @@ pub fn campaign(node: &Status, deliver: impl Fn(TransportEvent)) {
     let from = node.membership.all_voters().find(|id| *id != node.id).expect("find another voter");
 
     let heartbeat = Body::Heartbeat { round: Round(1), commit: Index(0), keep_log_from: None };
-    for body in [heartbeat, Body::TimeoutNow] {
+    for body in [heartbeat, Body::TimeoutNow { recent: Default::default() }] {
         let frame = Frame::new(FrameBody::Raft(Message { from, to: node.id, term, body }));
         deliver(TransportEvent::Frame { from, incarnation: Incarnation(1), frame });
     }

@@ -415,6 +415,8 @@ pub mod diagnosis {
         Cpu = 3,
         /// It hears from a majority much later than the others, although its process runs.
         Network = 4,
+        /// A write to its log has been pending for five seconds.
+        HungDisk = 5,
     }
     impl Cause {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -428,6 +430,7 @@ pub mod diagnosis {
                 Self::Disk => "CAUSE_DISK",
                 Self::Cpu => "CAUSE_CPU",
                 Self::Network => "CAUSE_NETWORK",
+                Self::HungDisk => "CAUSE_HUNG_DISK",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -438,6 +441,7 @@ pub mod diagnosis {
                 "CAUSE_DISK" => Some(Self::Disk),
                 "CAUSE_CPU" => Some(Self::Cpu),
                 "CAUSE_NETWORK" => Some(Self::Network),
+                "CAUSE_HUNG_DISK" => Some(Self::HungDisk),
                 _ => None,
             }
         }

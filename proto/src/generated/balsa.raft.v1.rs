@@ -546,11 +546,12 @@ pub struct Health {
     /// A high percentile of the time that it needs to hear from a majority.
     #[prost(uint64, optional, tag = "5")]
     pub quorum_delay_us: ::core::option::Option<u64>,
-    /// The automatic transfers of the leadership since the last quiet period, and the age of the last.
+    /// With how many other voters it exchanges reports.
     #[prost(uint32, tag = "6")]
-    pub transfers: u32,
-    #[prost(uint32, tag = "7")]
-    pub transfer_age_seconds: u32,
+    pub reached_voters: u32,
+    /// For how long a write to its log has been pending.
+    #[prost(uint64, tag = "7")]
+    pub pending_sync_us: u64,
     /// When the report was due, on the sender's clock.
     #[prost(uint64, tag = "8")]
     pub sent_at_us: u64,
@@ -653,7 +654,7 @@ pub struct RaftMessage {
     pub term: u64,
     #[prost(
         oneof = "raft_message::Body",
-        tags = "4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17"
+        tags = "4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19"
     )]
     pub body: ::core::option::Option<raft_message::Body>,
 }
@@ -689,6 +690,10 @@ pub mod raft_message {
         ReadIndexReply(super::ReadIndexReply),
         #[prost(message, tag = "17")]
         SnapshotAck(super::SnapshotAck),
+        #[prost(message, tag = "18")]
+        Ping(super::Ping),
+        #[prost(message, tag = "19")]
+        Pong(super::Pong),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -724,6 +729,9 @@ pub struct HeartbeatAck {
     /// The applied index of the sender.
     #[prost(uint64, tag = "4")]
     pub applied: u64,
+    /// How long the last write to its log took, or the current one if that is longer.
+    #[prost(uint64, tag = "5")]
+    pub write_time_us: u64,
 }
 /// Nested message and enum types in `HeartbeatAck`.
 pub mod heartbeat_ack {
@@ -769,6 +777,25 @@ pub mod heartbeat_ack {
         }
     }
 }
+/// Travels behind the appends.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Ping {
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// The last entry that was sent to the receiver.
+    #[prost(uint64, tag = "2")]
+    pub sent: u64,
+    /// Empty, or more than fits in one packet.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub padding: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Pong {
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub padding: ::prost::bytes::Bytes,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PreVote {
     #[prost(uint64, tag = "1")]
@@ -797,8 +824,18 @@ pub struct VoteReply {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HigherTerm {}
+/// Counts the automatic transfers since the last quiet period, by their reason.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct TimeoutNow {}
+pub struct TimeoutNow {
+    #[prost(uint32, tag = "1")]
+    pub links: u32,
+    #[prost(uint32, tag = "2")]
+    pub storage: u32,
+    #[prost(uint32, tag = "3")]
+    pub space: u32,
+    #[prost(uint32, tag = "4")]
+    pub preferences: u32,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadIndex {
     #[prost(message, optional, tag = "1")]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use balsa_kv_service::server::Backend;
-use balsa_kv_service::{Consistency, Error, NodeStatus};
+use balsa_kv_service::{Cause, Consistency, Error, NodeStatus};
 use balsa_kv_statemachine::auth::RequiredPermission;
 use balsa_kv_statemachine::backup::STORAGE_VERSION;
 use balsa_kv_statemachine::codec::requests;
@@ -210,7 +210,9 @@ fn status_response(status: &NodeStatus, header: wire::ResponseHeader) -> wire::S
     let alarms = status.alarms.iter();
     let alarms = alarms.map(|alarm| format!("memberID:{:x} alarm:{} ", alarm.member, alarm.kind));
     let no_space = status.lacks_space_for_snapshot.then(|| NO_SPACE_FOR_SNAPSHOT.to_owned());
-    let errors = no_leader.into_iter().chain(alarms).chain(no_space).collect();
+    let hung_disk =
+        status.diagnosis.causes.contains(&Cause::HungDisk).then(|| status::HUNG_DISK.to_owned());
+    let errors = no_leader.into_iter().chain(alarms).chain(no_space).chain(hung_disk).collect();
 
     wire::StatusResponse {
         header: Some(header),
@@ -271,6 +273,9 @@ mod tests {
         status.lacks_space_for_snapshot = true;
         assert_eq!(status_response(&status, Default::default()).errors, [NO_SPACE_FOR_SNAPSHOT]);
         status.lacks_space_for_snapshot = false;
+        status.diagnosis.causes = vec![Cause::HungDisk];
+        assert_eq!(status_response(&status, Default::default()).errors, [status::HUNG_DISK]);
+        status.diagnosis.causes.clear();
         status.quota_bytes = Some(5);
         let response = status_response(&status, Default::default());
         assert!(response.errors.is_empty());

@@ -369,6 +369,7 @@ pub(crate) fn member_status(status: &NodeStatus, metrics: &Metrics) -> wire::Mem
 fn diagnosis(diagnosis: &Diagnosis) -> wire::Diagnosis {
     let cause = |cause: &Cause| match cause {
         Cause::Space => wire::diagnosis::Cause::Space,
+        Cause::HungDisk => wire::diagnosis::Cause::HungDisk,
         Cause::Disk => wire::diagnosis::Cause::Disk,
         Cause::Cpu => wire::diagnosis::Cause::Cpu,
         Cause::Network => wire::diagnosis::Cause::Network,

@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_raft_core::Status;
-
 use super::{Backend, Maintenance};
 use crate::error::Error;
 
@@ -46,7 +44,7 @@ impl Backend {
         let inner = &self.inner;
         // Deletes that were applied ahead of a slow log are not in the store yet.
         let applied = inner.replica.status().applied;
-        self.wait_until(|status| status.durable >= applied).await;
+        self.wait_until(|| inner.replica.status().durable >= applied).await;
 
         let before_bytes = inner.store.size_bytes();
         let mut free_before = self.free_for_compactions().await;
@@ -103,14 +101,14 @@ impl Backend {
         }
 
         self.inner.replica.reclaim_space(true);
-        self.wait_until(|status| !status.takes_snapshot).await;
+        self.wait_until(|| !self.inner.replica.workers.is_reclaiming_space()).await;
     }
 
-    /// Waits until the replica's status meets a condition, for at most [`WAIT_TIMEOUT`].
-    async fn wait_until(&self, is_met: impl Fn(&Status) -> bool) {
+    /// Waits until a condition is met, for at most [`WAIT_TIMEOUT`].
+    async fn wait_until(&self, is_met: impl Fn() -> bool) {
         let replica = &self.inner.replica;
         let start = Instant::now();
-        while !is_met(&replica.status()) && !replica.has_ended() && start.elapsed() < WAIT_TIMEOUT {
+        while !is_met() && !replica.has_ended() && start.elapsed() < WAIT_TIMEOUT {
             self.inner.runtime.sleep(POLL_INTERVAL).await;
         }
     }

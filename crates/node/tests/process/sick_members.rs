@@ -23,6 +23,48 @@ async fn a_member_with_a_slow_disk_says_so() {
     load.stop().await;
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hung_disk_fails_the_readiness_probe_while_the_others_are_a_quorum() {
+    use balsa_proto::etcdserverpb::PutRequest;
+    use balsa_testkit::client::http_get;
+    use balsa_testkit::process::{STEP_TIMEOUT, cli, syncs};
+    use balsa_testkit::wait;
+
+    const HUNG: &str = r#"balsa_member_degraded{cause="hung_disk"}"#;
+
+    let markers = tempfile::tempdir().expect("create temp dir");
+    let env = [syncs::preload_sync_hooks(), ("SYNC_HANG", markers.path().into())];
+    let mut cluster = Cluster::unstarted(3, &[], &env);
+    cluster.start_all_stable().await;
+    let leader = cluster.wait_leader().await;
+    let hung = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
+    let marker = markers.path().join(cluster.pids()[hung].to_string());
+    let endpoint = cluster.endpoints().swap_remove(hung);
+    let passes = async |path| http_get(&endpoint, path, STEP_TIMEOUT).await.is_ok();
+
+    // One write is enough.
+    std::fs::write(&marker, "").expect("hang the disk");
+    let put = PutRequest { key: "key".into(), ..PutRequest::default() };
+    cluster.connection(leader).put(put, STEP_TIMEOUT).await.expect("put");
+    cluster.wait_for_metric(hung, HUNG, 1.0).await;
+    for path in ["/readyz", "/health"] {
+        wait::until("a failed probe", async || !passes(path).await).await;
+    }
+    assert!(passes("/livez").await && passes("/health?serializable=true").await);
+    let status = cli::run(&endpoint, "status");
+    assert!(status.contains("hung disk"), "{status}");
+
+    // Now the cluster needs this member for its reads.
+    cluster.kill_node(other);
+    wait::until("a passed probe", async || passes("/readyz").await).await;
+    cluster.wait_for_metric(hung, HUNG, 1.0).await;
+
+    std::fs::remove_file(marker).expect("release the disk");
+    cluster.wait_for_metric(hung, HUNG, 0.0).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_a_slow_network_says_so_until_it_recovers() {
     const SICK: &str = r#"balsa_member_degraded{cause="network"}"#;

@@ -13,7 +13,7 @@ mod transfer;
 use crate::effect::{Effect, Effects, IgnoreReason};
 use crate::invariant::invariant;
 use crate::membership::Membership;
-use crate::message::Body;
+use crate::message::{Body, Health};
 use crate::raft::Raft;
 use crate::role::{Campaign, Role};
 use crate::types::{HardState, LogId, NodeId, Term};
@@ -35,7 +35,7 @@ impl Raft {
                 self.become_follower(None, fx);
                 self.retry_soon_if_leader_gone();
             }
-        } else if self.defers_to_others() {
+        } else if self.health() == Health::StateHangs && self.known_leader().is_some() {
             // The state machine is hung, so let a healthier node campaign first. This node
             // campaigns at the next timeout if there is still no leader.
             self.become_follower(None, fx);
@@ -207,7 +207,8 @@ impl Raft {
     /// pre-candidate may abandon its own pre-vote.
     pub(crate) fn on_pre_vote(&mut self, from: NodeId, next: Term, last: LogId, fx: &mut Effects) {
         // The election that waits for this node's vote has not failed yet.
-        let is_voting = self.election.unsynced_hard_state.is_some() && self.hard_state.vote.is_some();
+        let is_voting =
+            self.election.unsynced_hard_state.is_some() && self.hard_state.vote.is_some();
         let rejects = self.rejects_because_of_leader(from, fx) || is_voting;
         let granted = !rejects && next > self.hard_state.term && self.is_up_to_date(last);
         if granted {

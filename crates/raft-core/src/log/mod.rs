@@ -184,6 +184,7 @@ pub(crate) struct PendingWrites {
     in_flight: VecDeque<PendingWrite>,
     /// How long the disk took for the writes that were persisted last.
     last_took: Duration,
+    last_persisted_at: Time,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -203,6 +204,7 @@ impl PendingWrites {
             durable,
             in_flight: VecDeque::new(),
             last_took: Duration::ZERO,
+            last_persisted_at: Time(0),
         }
     }
 
@@ -239,6 +241,7 @@ impl PendingWrites {
 
         self.persisted = seq;
         self.last_took = self.busy_for(now);
+        self.last_persisted_at = now;
         while let Some(write) = self.in_flight.front().filter(|write| write.seq <= seq) {
             self.durable = self.durable.max(write.reaches.unwrap_or(self.durable));
             self.in_flight.pop_front();
@@ -255,6 +258,7 @@ impl PendingWrites {
         let base = std::mem::take(&mut self.persisted);
         self.issued = self.issued.relative_to(base);
         self.last_took = Duration::ZERO;
+        self.last_persisted_at = Time(0);
         for write in &mut self.in_flight {
             write.seq = write.seq.relative_to(base);
             write.issued_at = Time(0);
@@ -285,6 +289,13 @@ impl PendingWrites {
     /// How long a write takes: as long as the last one, or as the current one has taken so far.
     pub(crate) fn write_time(&self, now: Time) -> Duration {
         self.last_took.max(self.busy_for(now))
+    }
+
+    /// Like [`PendingWrites::write_time`], but zero once the disk has been idle for `max_idle`.
+    pub(crate) fn recent_write_time(&self, now: Time, max_idle: Duration) -> Duration {
+        let is_outdated =
+            self.in_flight.is_empty() && now.since(self.last_persisted_at) >= max_idle;
+        if is_outdated { Duration::ZERO } else { self.write_time(now) }
     }
 
     fn busy_for(&self, now: Time) -> Duration {

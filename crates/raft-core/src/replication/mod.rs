@@ -16,6 +16,7 @@ use crate::effect::{Effect, Effects, IgnoreReason};
 use crate::entry::Entry;
 use crate::event::Delivery;
 use crate::invariant::invariant;
+use crate::leadership::Standing;
 use crate::message::{Body, Health, Round};
 use crate::raft::Raft;
 use crate::role::Role;
@@ -56,6 +57,7 @@ pub(crate) struct Progress {
     pub(crate) checked_at: Time,
     /// Set if the peer was removed from the cluster.
     pub(crate) removal: Option<Removal>,
+    pub(crate) standing: Standing,
 }
 
 /// What the leader sends to a peer.
@@ -218,6 +220,7 @@ impl Raft {
                 SendMode::Replicate(inflight) => {
                     inflight.push(last.index, entries.iter().map(Entry::size).sum());
                     peer.next = last.index.next();
+                    peer.standing.sent = peer.standing.sent.max(last.index);
                 }
                 SendMode::Probe { .. } | SendMode::Snapshot { .. } => {}
             }
@@ -688,6 +691,7 @@ impl Progress {
             is_catching_up: false,
             checked_at: now,
             removal: None,
+            standing: Standing::default(),
         }
     }
 
@@ -784,7 +788,7 @@ pub(crate) struct InflightWindow {
     appends: VecDeque<(Index, u64)>,
     bytes: u64,
     /// The peer has reported that it has the entries up to here, synced or not.
-    received: Index,
+    pub(crate) received: Index,
 }
 
 impl InflightWindow {

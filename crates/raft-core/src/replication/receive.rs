@@ -105,7 +105,8 @@ impl Raft {
 
         let health = self.health();
         let applied = self.apply.applied();
-        self.send(from, Body::HeartbeatAck { round, verified, health, applied }, fx);
+        let write_time = self.reported_write_time();
+        self.send(from, Body::HeartbeatAck { round, verified, health, applied, write_time }, fx);
         self.resend_read(fx);
         self.purge_kept_entries(fx);
     }
@@ -144,7 +145,7 @@ impl Raft {
     /// Whether the cache is full of entries that wait for the state machine or the disk. The leader
     /// cannot tell, so it keeps sending. Entries that wait for their commit are no reason to drop an
     /// append: the new entries may be needed to commit them.
-    fn is_backlogged(&self) -> bool {
+    pub(crate) fn is_backlogged(&self) -> bool {
         self.log.cache().bytes() > self.config.limits.unapplied_bytes()
             && (self.has_committed_waiting() || self.log.writes().durable() < self.log.last_index())
     }

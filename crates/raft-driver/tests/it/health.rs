@@ -1,13 +1,14 @@
-//! The decisions about sick members: whether there is disk pressure, when the leader hands over, and
+//! The decisions about sick members: whether there is disk pressure, who is fit to lead, and
 //! how a member is diagnosed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use balsa_raft_core::{Index, NodeId, Status};
-use balsa_raft_driver::diagnosis::{Cause, Measurements, diagnose};
+use balsa_raft_core::{NodeId, Status};
+use balsa_raft_driver::diagnosis::{
+    Cause, Measurements, Member, diagnose, fitness, hangs_beside_a_healthy_quorum,
+};
 use balsa_raft_driver::disk_pressure::find_disk_pressure;
-use balsa_raft_driver::leader_transfer::{LeaderTransferPolicy, Member, Reason};
 use balsa_raft_net::{DiskPressure, Health};
 
 use super::join::leader;
@@ -76,118 +77,46 @@ fn millis(number: u64) -> Option<Duration> {
     Some(Duration::from_millis(number))
 }
 
-fn by_priority() -> Members {
-    members(|all| (0..).zip(all).for_each(|(priority, member)| member.priority = priority))
-}
-
-/// After how many checks the leadership goes to which member, and why.
-fn next(
-    policy: &mut LeaderTransferPolicy,
-    status: &Status,
-    members: &Members,
-) -> Option<(u32, u64, Reason)> {
-    (1..2000).find_map(|checks| policy.check(status, members).map(|(to, why)| (checks, to.0, why)))
-}
-
-fn first(change: impl FnOnce(&mut [Member; 3])) -> Option<(u32, u64, Reason)> {
-    next(&mut LeaderTransferPolicy::new(true), &leader(&[0, 0]), &members(change))
-}
-
 #[test]
-fn the_leadership_goes_to_the_highest_priority_that_is_fit() {
-    let target =
-        |status: &Status| next(&mut LeaderTransferPolicy::new(true), status, &by_priority());
-    assert_eq!(target(&leader(&[0, 0])), Some((5, 3, Reason::Priority)));
-    assert_eq!(target(&leader(&[0, 1])), Some((5, 2, Reason::Priority)));
-    let mut status = leader(&[0, 0]);
-    status.peers[1].matched = Index(8);
-    assert_eq!(target(&status), Some((5, 2, Reason::Priority)), "member 3 is behind");
-    status.membership.voters.remove(&NodeId(2));
-    assert_eq!(target(&status), None, "member 2 is a learner");
-    assert_eq!(first(|_| ()), None);
-}
-
-#[test]
-fn no_member_with_a_full_or_slow_disk_gets_the_leadership() {
-    for sicken in [
-        |health: &mut Health| health.is_low_on_disk = true,
-        |health: &mut Health| health.sync_delay = millis(100),
-    ] {
-        let decision = first(|[_, second, _]| {
-            second.priority = 1;
-            sicken(&mut second.health);
+fn a_disk_is_unfit_for_a_leader_only_if_most_are_faster() {
+    let is_first_slow = |slow: usize| {
+        let members = members(|all| {
+            all[..slow].iter_mut().for_each(|member| member.health.sync_delay = millis(100));
         });
-        assert_eq!(decision, None);
-    }
-
-    let equally_slow = first(|all| {
-        all[1].priority = 1;
-        all.iter_mut().for_each(|member| member.health.sync_delay = millis(100));
-    });
-    assert_eq!(equally_slow, Some((5, 2, Reason::Priority)));
-}
-
-#[test]
-fn a_leader_that_is_short_hands_over_only_while_the_writes_go_on() {
-    let alone = first(|[own, ..]| {
-        own.priority = 9;
-        own.health.is_low_on_disk = true;
-    });
-    assert_eq!(alone, Some((5, 2, Reason::Space)));
-
-    let with_another = first(|[own, second, _]| {
-        own.health.is_low_on_disk = true;
-        second.health.is_low_on_disk = true;
-        own.health.disk_pressure =
-            Some(DiskPressure { voters: vec![NodeId(1), NodeId(2)], spare_bytes: 0 });
-    });
-    assert_eq!(with_another, None);
-}
-
-#[test]
-fn a_slow_leader_hands_over_to_the_fastest_member_of_its_priority() {
-    let with_delays = |delays: [u64; 3], own_priority| {
-        first(|all| {
-            all[0].priority = own_priority;
-            all.iter_mut()
-                .zip(delays)
-                .for_each(|(member, ms)| member.health.quorum_delay = millis(ms));
-        })
+        fitness(&leader(&[0, 0]).membership, &members)[&NodeId(1)].has_slow_disk
     };
-    assert_eq!(with_delays([100, 5, 2], 0), Some((5, 3, Reason::Speed)));
-    assert_eq!(with_delays([100, 5, 2], 1), None, "the operator has pinned the leader");
-    assert_eq!(with_delays([100, 90, 30], 0), None, "it is not several times slower");
-    assert_eq!(with_delays([25, 1, 1], 0), None, "the difference is small");
-
-    let slow = members(|[own, ..]| own.health.quorum_delay = millis(100));
-    assert_eq!(next(&mut LeaderTransferPolicy::new(false), &leader(&[0, 0]), &slow), None);
+    assert_eq!([0, 1, 2, 3].map(is_first_slow), [false, true, false, false]);
 }
 
 #[test]
-fn repeated_transfers_back_off_on_all_members_until_a_quiet_period() {
-    let mut members = by_priority();
-    let mut waits = Vec::new();
-    for _ in 0..8 {
-        // Each leader is a new process, which knows only what the previous one reports.
-        let mut policy = LeaderTransferPolicy::new(true);
-        let checks = (1..).find(|_| {
-            let decision = policy.check(&leader(&[0, 0]), &members);
-            members.get_mut(&NodeId(2)).unwrap().health.transfers = policy.recent();
-            decision.is_some()
+fn a_leader_is_low_on_disk_only_while_the_writes_go_on() {
+    let pressure = DiskPressure { voters: vec![NodeId(1), NodeId(2)], spare_bytes: 0 };
+    for (disk_pressure, is_low) in [(None, true), (Some(pressure), false)] {
+        let members = members(|[own, ..]| {
+            own.health = Health { is_low_on_disk: true, disk_pressure, ..Health::default() };
         });
-        waits.extend(checks);
+        let fitness = fitness(&leader(&[0, 0]).membership, &members);
+        assert_eq!(fitness[&NodeId(1)].is_low_on_disk, is_low);
     }
-    assert_eq!(waits, [5, 10, 20, 40, 80, 160, 320, 320]);
+}
 
-    // Two members that exchange reports do not keep each other from forgetting.
-    let mut pair = [LeaderTransferPolicy::new(true), LeaderTransferPolicy::new(true)];
-    for _ in 0..700 {
-        for (id, policy) in (1..).map(NodeId).zip(&mut pair) {
-            assert_eq!(policy.check(&leader(&[1, 1]), &members), None);
-            members.get_mut(&id).unwrap().health.transfers = policy.recent();
-        }
+#[test]
+fn a_hung_disk_is_always_reported_but_fails_probes_only_beside_a_healthy_quorum() {
+    let pending = |ms| Health { pending_sync: Duration::from_millis(ms), ..Health::default() };
+    for (own_ms, others_ms, is_reported, fails_probes) in [
+        (4900, &[0, 0][..], false, false),
+        (5000, &[0, 800], true, true),
+        (5000, &[0, 4700], true, false),
+        (5000, &[0], true, false),
+    ] {
+        let own = measured(pending(own_ms), 1);
+        assert_eq!(diagnose(&own, &[]).causes == [Cause::HungDisk], is_reported);
+
+        let others: BTreeMap<_, _> = (2..).zip(others_ms.iter().copied().map(pending)).collect();
+        let membership = leader(&[0, 0]).membership;
+        let fails = hangs_beside_a_healthy_quorum(&own.health, &membership, |id| others.get(&id.0));
+        assert_eq!(fails, fails_probes, "{own_ms} beside {others_ms:?}");
     }
-    assert_eq!(next(&mut pair[0], &leader(&[0, 0]), &members), Some((5, 3, Reason::Priority)));
 }
 
 /// A report with these delays, in milliseconds.

@@ -112,7 +112,13 @@ fn message(from: NodeId, body: Body) -> TransportEvent {
 fn heartbeat_ack(round: Round) -> Body {
     let verified = Index(1);
     let applied = Index(1);
-    Body::HeartbeatAck { round, verified, health: Health::Healthy, applied }
+    Body::HeartbeatAck {
+        round,
+        verified,
+        health: Health::Healthy,
+        applied,
+        write_time: Default::default(),
+    }
 }
 
 fn ignored(out: &Output<Reply>) -> Vec<IgnoreReason> {
@@ -340,7 +346,12 @@ fn a_leadership_transfer_that_times_out_is_unknown() {
     let (mut worker, now) = leader();
     let body = RequestBody::TransferLeadership(Some(PEER));
     let out = submit(&mut worker, now, Time::NEVER, body);
-    let timeout_now = Message { from: NODE, to: PEER, term: Term(1), body: Body::TimeoutNow };
+    let timeout_now = Message {
+        from: NODE,
+        to: PEER,
+        term: Term(1),
+        body: Body::TimeoutNow { recent: Default::default() },
+    };
     assert_eq!(out.outgoing.frames, [(PEER, Frame::new(FrameBody::Raft(timeout_now)))]);
     let timed_out = now.after(Config::new(NODE, INCARNATION).election_timeout);
     let responses = results(run(&mut worker, timed_out, RaftInbox::default()));

@@ -8,11 +8,13 @@
 #[cfg_attr(not(feature = "grpc"), expect(dead_code, reason = "a service alone only responds"))]
 pub(crate) mod calls;
 
+use std::time::Duration;
+
 use balsa_proto::balsa::raft::v1 as wire;
 use balsa_proto::checksummed::{CHECKSUM_BYTES, ChecksumError, StreamChecksum};
 use balsa_raft_core::{
     Body, Entry, EntryKind, Health, Incarnation, Index, LogId, Membership, MembershipDecodeError,
-    Message, NodeId, RequestId, Round, SnapshotMeta, Term, TransferId,
+    Message, NodeId, RecentTransfers, RequestId, Round, SnapshotMeta, Term, TransferId,
 };
 use balsa_raft_storage::Chunk;
 use bytes::{Buf, BufMut, Bytes};
@@ -218,12 +220,13 @@ fn message_to_wire(message: &Message) -> wire::RaftMessage {
             commit: commit.0,
             keep_log_from: keep_log_from.map(|index| index.0),
         }),
-        Body::HeartbeatAck { round, verified, health, applied } => {
+        Body::HeartbeatAck { round, verified, health, applied, write_time } => {
             Wire::HeartbeatAck(wire::HeartbeatAck {
                 round: round.0,
                 verified: verified.0,
                 health: health_to_wire(*health).into(),
                 applied: applied.0,
+                write_time_us: micros(*write_time),
             })
         }
         Body::PreVote { next, last } => {
@@ -237,7 +240,16 @@ fn message_to_wire(message: &Message) -> wire::RaftMessage {
         }
         Body::VoteReply { granted } => Wire::VoteReply(wire::VoteReply { granted: *granted }),
         Body::HigherTerm => Wire::HigherTerm(wire::HigherTerm {}),
-        Body::TimeoutNow => Wire::TimeoutNow(wire::TimeoutNow {}),
+        Body::TimeoutNow { recent } => {
+            let RecentTransfers { links, storage, space, preferences } = *recent;
+            Wire::TimeoutNow(wire::TimeoutNow { links, storage, space, preferences })
+        }
+        Body::Ping { number, sent, is_padded } => {
+            Wire::Ping(wire::Ping { number: *number, sent: sent.0, padding: padding(*is_padded) })
+        }
+        Body::Pong { number, is_padded } => {
+            Wire::Pong(wire::Pong { number: *number, padding: padding(*is_padded) })
+        }
         Body::ReadIndex { id } => {
             Wire::ReadIndex(wire::ReadIndex { id: Some(request_id_to_wire(*id)) })
         }
@@ -257,6 +269,15 @@ fn message_to_wire(message: &Message) -> wire::RaftMessage {
         term: message.term.0,
         body: Some(body),
     }
+}
+
+/// Enough to fill a jumbo frame of Ethernet, or nothing.
+fn padding(is_padded: bool) -> Bytes {
+    Bytes::from_static(if is_padded { &[0; 9000] } else { &[] })
+}
+
+pub(crate) fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
 fn health_to_wire(health: Health) -> wire::heartbeat_ack::Health {
@@ -404,6 +425,7 @@ fn message_from_wire(message: wire::RaftMessage) -> Result<Message, DecodeError>
             verified: index(body.verified)?,
             health: health_from_wire(body.health()),
             applied: index(body.applied)?,
+            write_time: Duration::from_micros(body.write_time_us),
         },
         Wire::PreVote(body) => {
             Body::PreVote { next: self::term(body.next)?, last: log_id_from_wire(body.last)? }
@@ -416,7 +438,15 @@ fn message_from_wire(message: wire::RaftMessage) -> Result<Message, DecodeError>
         }
         Wire::VoteReply(body) => Body::VoteReply { granted: body.granted },
         Wire::HigherTerm(wire::HigherTerm {}) => Body::HigherTerm,
-        Wire::TimeoutNow(wire::TimeoutNow {}) => Body::TimeoutNow,
+        Wire::TimeoutNow(wire::TimeoutNow { links, storage, space, preferences }) => {
+            Body::TimeoutNow { recent: RecentTransfers { links, storage, space, preferences } }
+        }
+        Wire::Ping(body) => Body::Ping {
+            number: body.number,
+            sent: index(body.sent)?,
+            is_padded: !body.padding.is_empty(),
+        },
+        Wire::Pong(body) => Body::Pong { number: body.number, is_padded: !body.padding.is_empty() },
         Wire::ReadIndex(body) => Body::ReadIndex { id: request_id_from_wire(body.id)? },
         Wire::ReadIndexReply(body) => Body::ReadIndexReply {
             id: request_id_from_wire(body.id)?,

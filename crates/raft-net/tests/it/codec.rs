@@ -144,7 +144,12 @@ fn terms_near_the_maximum_are_rejected() {
 
 #[test]
 fn node_id_zero_is_rejected() {
-    let message = Message { from: NodeId(0), to: NodeId(2), term: Term(1), body: Body::TimeoutNow };
+    let message = Message {
+        from: NodeId(0),
+        to: NodeId(2),
+        term: Term(1),
+        body: Body::TimeoutNow { recent: Default::default() },
+    };
     let frame = Frame::new(FrameBody::Raft(message));
     assert_eq!(rejected(&frame), DecodeError::OutOfRange { what: "a node's id", value: 0 });
 }
@@ -212,4 +217,16 @@ fn the_encoding_of_a_frame_does_not_change() {
                     1803221b0a040802100a12110803100b180120012a07736574206120311801";
     let hex: String = codec::encode(&frame).iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(hex, expected);
+}
+
+#[test]
+fn a_padded_ping_and_its_response_fill_any_packet() {
+    let ping = Body::Ping { number: 1, sent: Index(2), is_padded: true };
+    for body in [ping, Body::Pong { number: 1, is_padded: true }] {
+        let message = Message { from: NodeId(1), to: NodeId(2), term: Term(1), body };
+        let frame = Frame::new(FrameBody::Raft(message));
+        let bytes = codec::encode(&frame);
+        assert!(bytes.len() > 9000);
+        assert_eq!(codec::decode(&bytes), Ok(frame));
+    }
 }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use balsa_raft_core::{
     Body, Entry, EntryKind, Health, Incarnation, Index, LeaveMode, LogId, Member, Membership,
-    Message, NodeId, RequestId, Round, SnapshotMeta, Term, TransferId,
+    Message, NodeId, RecentTransfers, RequestId, Round, SnapshotMeta, Term, TransferId,
 };
 use balsa_raft_net::codec::MAX_NUMBER;
 use balsa_raft_net::{
-    DiskPressure, ForwardRejection, Frame, FrameBody, RecentTransfers, SnapshotChunk,
-    SnapshotHeader, SnapshotProgress, TransferStatus,
+    DiskPressure, ForwardRejection, Frame, FrameBody, SnapshotChunk, SnapshotHeader,
+    SnapshotProgress, TransferStatus,
 };
 use balsa_raft_storage::Chunk;
 use bytes::Bytes;
@@ -48,16 +48,15 @@ fn health_report() -> impl Strategy<Value = balsa_raft_net::Health> {
     let voters = proptest::collection::vec(any::<u64>().prop_map(NodeId), 1..4);
     let disk_pressure = (voters, any::<u64>())
         .prop_map(|(voters, spare_bytes)| DiskPressure { voters, spare_bytes });
-    let transfers =
-        any::<(u32, u32)>().prop_map(|(count, age_seconds)| RecentTransfers { count, age_seconds });
 
     let space = (any::<bool>(), any::<Option<u64>>(), proptest::option::of(disk_pressure));
-    (space, delay(), delay(), transfers, time(), delay()).prop_map(
+    (space, delay(), delay(), any::<u32>(), time(), time(), delay()).prop_map(
         |(
             (is_low_on_disk, spare_bytes, disk_pressure),
             sync_delay,
             quorum_delay,
-            transfers,
+            reached_voters,
+            pending_sync,
             sent_at,
             echo,
         )| {
@@ -67,7 +66,8 @@ fn health_report() -> impl Strategy<Value = balsa_raft_net::Health> {
                 disk_pressure,
                 sync_delay,
                 quorum_delay,
-                transfers,
+                reached_voters,
+                pending_sync,
                 sent_at,
                 echo,
             }
@@ -229,15 +229,24 @@ fn body() -> impl Strategy<Value = Body> {
         (round(), index(), prop::option::of(index())).prop_map(|(round, commit, keep_log_from)| {
             Body::Heartbeat { round, commit, keep_log_from }
         }),
-        (round(), index(), health(), index()).prop_map(|(round, verified, health, applied)| {
-            Body::HeartbeatAck { round, verified, health, applied }
+        (round(), index(), health(), index(), any::<u64>().prop_map(Duration::from_micros))
+            .prop_map(|(round, verified, health, applied, write_time)| {
+                Body::HeartbeatAck { round, verified, health, applied, write_time }
+            }),
+        (any::<u64>(), index()).prop_map(|(number, sent)| Body::Ping {
+            number,
+            sent,
+            is_padded: false
         }),
+        any::<u64>().prop_map(|number| Body::Pong { number, is_padded: false }),
         (term(), position()).prop_map(|(next, last)| Body::PreVote { next, last }),
         (term(), any::<bool>()).prop_map(|(next, granted)| Body::PreVoteReply { next, granted }),
         (position(), any::<bool>()).prop_map(|(last, transfer)| Body::Vote { last, transfer }),
         any::<bool>().prop_map(|granted| Body::VoteReply { granted }),
         Just(Body::HigherTerm),
-        Just(Body::TimeoutNow),
+        any::<[u32; 4]>().prop_map(|[links, storage, space, preferences]| {
+            Body::TimeoutNow { recent: RecentTransfers { links, storage, space, preferences } }
+        }),
         request_id().prop_map(|id| Body::ReadIndex { id }),
         (request_id(), prop::option::of(index()))
             .prop_map(|(id, index)| Body::ReadIndexReply { id, index }),

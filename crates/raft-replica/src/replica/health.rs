@@ -4,8 +4,8 @@
 //!   own disk, own delays ──▶ Health ──▶ every other member     its next report echoes the time
 //!
 //!   the reports of all ──▶ the leader ──┬─▶ find_disk_pressure     goes out with its own report
-//!                                       └─▶ LeaderTransferPolicy   transfers the leadership
-//!                      ──▶ each member ───▶ diagnose           for its metrics and its status
+//!                                       └─▶ fitness                tells the core who would lead better
+//!                      ──▶ each member ───▶ diagnose               for its metrics, probes and status
 //! ```
 //!
 //! A report is a frame on the lane of the heartbeats. So a round trip, which is timed with two
@@ -19,13 +19,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use balsa_panics::lock;
-use balsa_raft_core::{NodeId, Random, Status};
-use balsa_raft_driver::diagnosis::{Diagnosis, Measurements, diagnose};
-use balsa_raft_driver::disk_pressure::find_disk_pressure;
-use balsa_raft_driver::leader_transfer::{CHECK_INTERVAL, LeaderTransferPolicy, Member};
-use balsa_raft_net::{
-    DiskPressure, EventSink, Frame, FrameBody, Health, RecentTransfers, TransportEvent,
+use balsa_raft_core::{NodeId, Raft, Random, Status};
+use balsa_raft_driver::diagnosis::{
+    Diagnosis, Measurements, Member, diagnose, fitness, hangs_beside_a_healthy_quorum,
 };
+use balsa_raft_driver::disk_pressure::find_disk_pressure;
+use balsa_raft_net::{DiskPressure, EventSink, Frame, FrameBody, Health, TransportEvent};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
@@ -35,6 +34,8 @@ use crate::environment::watch;
 /// The range of the time between two reports, in milliseconds. It varies, so that the reports do
 /// not fall into step with the period of a CPU quota.
 const INTERVAL_MS: (u64, u64) = (200, 300);
+/// A member is out of reach once its last report is this old.
+const MAX_REPORT_AGE: Duration = Duration::from_millis(1500);
 /// How many of the latest measurements make up a delay.
 const SAMPLES: usize = 12;
 
@@ -61,7 +62,6 @@ struct Known {
     sync_times: Samples,
     /// How late this node's reports were.
     scheduling_delays: Samples,
-    transfers: RecentTransfers,
 }
 
 /// What another member has reported.
@@ -121,6 +121,15 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         diagnose(&own, &others)
     }
 
+    /// Whether this node's disk hangs, and the others can serve without it. Its readiness probe
+    /// should then fail, so that no further member is restarted. It still serves what it can.
+    pub fn hangs_beside_a_healthy_quorum(&self) -> bool {
+        let known = lock(&self.health.known);
+        let status = self.status();
+        let others = |id| self.current_peer(&known, id).map(|peer| &peer.health);
+        hangs_beside_a_healthy_quorum(&self.own_health(&status, &known), &status.membership, others)
+    }
+
     /// Decides again whether there is disk pressure, or follows the leader's decision.
     pub(crate) fn update_disk_pressure(&self) {
         let mut known = lock(&self.health.known);
@@ -160,6 +169,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let mut causes = Vec::new();
         while !self.has_ended() {
             self.update_disk_pressure();
+            self.update_fitness();
             let diagnosis = self.diagnosis();
             if diagnosis.causes != causes {
                 log_diagnosis(&diagnosis);
@@ -199,28 +209,19 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         })
     }
 
-    /// Transfers the leadership whenever another member should have it, until the node has ended.
-    pub(crate) async fn transfer_leadership_when_due(
-        self: Arc<Self>,
-        mut policy: LeaderTransferPolicy,
-    ) {
-        while !self.has_ended() {
-            self.sleep(CHECK_INTERVAL).await;
-            let decision = {
-                let mut known = lock(&self.health.known);
-                let status = self.status();
-                let decision = policy.check(&status, &self.connected_members(&status, &known));
-                known.transfers = policy.recent();
-                decision
-            };
-            let Some((to, why)) = decision else { continue };
-
-            let next = format!("{to:x}");
-            match self.workers.transfer_leadership(Some(to), self.timeout).await {
-                Ok(_) => tracing::info!(next, %why, "leadership transferred"),
-                Err(error) => tracing::warn!(next, %why, %error, "leader transfer failed"),
-            }
+    /// Tells the core of a leader what the voters have reported.
+    fn update_fitness(&self) {
+        let status = self.status();
+        if status.leader == Some(self.member) {
+            let members = self.connected_members(&status, &lock(&self.health.known));
+            self.workers.report_fitness(fitness(&status.membership, &members));
         }
+    }
+
+    /// A peer whose reports still arrive.
+    fn current_peer<'a>(&self, known: &'a Known, id: NodeId) -> Option<&'a Peer> {
+        let now = self.health.start.elapsed();
+        known.peers.get(&id).filter(|peer| now < peer.received_at + MAX_REPORT_AGE)
     }
 
     /// The report for each other member to which there is a connection. It is stamped with the time
@@ -231,14 +232,19 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let now = self.health.start.elapsed();
         known.scheduling_delays.add(due.elapsed());
         if let Some(took) = lock(&self.health.longest_sync).take() {
-            known.sync_delays.add(took);
-            known.sync_times.add(now);
+            // A write that outlasts several reports counts for each, or the slowest disks would take
+            // longest to find. But no single one decides the median.
+            let reports = (took.as_millis() / u128::from(INTERVAL_MS.1)) as usize;
+            for _ in 0..reports.clamp(1, SAMPLES / 4) {
+                known.sync_delays.add(took);
+                known.sync_times.add(now);
+            }
         }
 
         let status = self.status();
         let own = Health { sent_at: due - self.health.start, ..self.own_health(&status, &known) };
         let report = |member: &NodeId| {
-            let peer = known.peers.get(member);
+            let peer = self.current_peer(&known, *member);
             let echo = peer.map(|peer| peer.health.sent_at + now.saturating_sub(peer.received_at));
             (*member, Health { echo, ..own.clone() })
         };
@@ -264,13 +270,17 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     fn own_health(&self, status: &Status, known: &Known) -> Health {
         let space = self.space();
         let leads = status.leader == Some(self.member);
+        let is_reached = |id: &NodeId| {
+            self.current_peer(known, *id).is_some_and(|peer| peer.health.echo.is_some())
+        };
         Health {
             is_low_on_disk: space.needs_space(),
             spare_bytes: space.spare_bytes,
             disk_pressure: self.disk_pressure().filter(|_| leads),
             sync_delay: known.sync_delays.percentile(50),
             quorum_delay: self.quorum_delay(status, known),
-            transfers: known.transfers,
+            reached_voters: status.membership.all_voters().filter(is_reached).count() as u32,
+            pending_sync: self.workers.with_core(Raft::pending_work).sync,
             ..Health::default()
         }
     }

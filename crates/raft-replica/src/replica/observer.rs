@@ -171,6 +171,9 @@ impl Observer for NodeObserver {
                 let other = other.map(|other| self.label(other));
                 tracing::warn!(%reason, other, "leader stepping down");
             }
+            Notice::TransferFailed { to, reason } => {
+                tracing::warn!(%reason, next = self.label(*to), "leader transfer failed");
+            }
             Notice::MembershipChanged { index, membership } => {
                 let peers = self.peers(membership);
                 let voters = self.labels(membership.voters.iter().copied());

@@ -28,7 +28,6 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 
 use balsa_raft_core::{Index, LogId, NodeId, Random, SnapshotMeta};
-use balsa_raft_driver::leader_transfer::LeaderTransferPolicy;
 use balsa_raft_driver::recovery::{Stores, install_newest_snapshot};
 use balsa_raft_driver::{DriverConfig, RecoveryReport};
 use balsa_raft_net::{ApplicationService, Identity, Lineage, PeerService};
@@ -250,8 +249,6 @@ impl<R: Send + 'static> StartedNode<R> {
                 let runtime = node.runtime.handle();
                 let random = Random::new(settings.random()?);
                 runtime.spawn(Arc::clone(&node.handle).report_health(random));
-                let policy = LeaderTransferPolicy::new(settings.raft.transfer_slow_leader);
-                runtime.spawn(Arc::clone(&node.handle).transfer_leadership_when_due(policy));
                 let membership = node.handle.workers.status().membership;
                 if let Some(check) =
                     SoleVoterCheck::new(&settings, &record, &membership, owner.node)

@@ -109,7 +109,9 @@ impl EventMetrics {
             Notice::RoleChanged { role, leader, .. } => self.count_leader_change(*role, *leader),
             Notice::SteppedDown { reason, .. } => self.step_downs[*reason as usize].increment(1),
             Notice::MembershipChanged { membership, .. } => self.count_promotions(membership),
-            Notice::SnapshotOffered { .. } | Notice::NeedsAnotherSnapshot(_) => {}
+            Notice::SnapshotOffered { .. }
+            | Notice::TransferFailed { .. }
+            | Notice::NeedsAnotherSnapshot(_) => {}
             Notice::RoundBegun(_) => self.read_rounds.increment(1),
             Notice::Ignored { .. } => self.ignored.increment(1),
             Notice::PeerRejected { .. } => self.rejected_peers.increment(1),

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use balsa_panics::lock;
-use balsa_raft_core::{NodeId, RoleName};
+use balsa_raft_core::{NodeId, PendingWork, Raft, RoleName};
 use balsa_raft_driver::diagnosis::{Cause, Diagnosis};
 use balsa_raft_net::PeerCounts;
 
@@ -69,6 +69,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         set("raft_applied_index", "The applied index of this member.", status.applied.0);
         set("raft_pending_requests", "Requests waiting for a response.", self.pending_calls());
         set_diagnosis(registry, &self.diagnosis());
+        set_pending_work(registry, self.workers.with_core(Raft::pending_work));
 
         let members = status.membership.members;
         earlier.members.extend(members.keys().chain([&self.member]));
@@ -117,22 +118,32 @@ fn set_leadership(registry: &Registry, has_leader: bool, is_leader: bool) {
 fn set_diagnosis(registry: &Registry, diagnosis: &Diagnosis) {
     for (cause, name, delay) in [
         (Cause::Space, "space", None),
+        (Cause::HungDisk, "hung_disk", None),
         (Cause::Disk, "disk", diagnosis.sync_delay),
         (Cause::Cpu, "cpu", diagnosis.scheduling_delay),
         (Cause::Network, "network", diagnosis.quorum_delay),
     ] {
         let labels = [("cause", name.to_owned())];
-        let help = "1 while this member lacks space, or its disk, CPU or network is much slower \
-                    than those of the others.";
+        let help = "1 while this member lacks space, its disk hangs, or its disk, CPU or network is \
+                    much slower than those of the others.";
         let is_sick = diagnosis.causes.contains(&cause);
         registry.gauge("raft_member_degraded", help, &labels).set(u8::from(is_sick));
 
-        if cause != Cause::Space {
+        if !matches!(cause, Cause::Space | Cause::HungDisk) {
             let help = "How long this member takes to sync its log (disk), to be scheduled (cpu) \
                         and to hear from a majority (network); NaN if unknown.";
             let seconds = delay.map_or(f64::NAN, |delay| delay.as_secs_f64());
             registry.gauge("raft_member_delay_seconds", help, &labels).set(seconds);
         }
+    }
+}
+
+fn set_pending_work(registry: &Registry, PendingWork { sync, apply, delivery }: PendingWork) {
+    let help = "The age of the oldest unsynced write (sync), unapplied batch (apply), and message of \
+                a leader that no majority has received (delivery).";
+    for (stage, age) in [("sync", sync), ("apply", apply), ("delivery", delivery)] {
+        let labels = [("stage", stage.to_owned())];
+        registry.gauge("raft_pending_work_seconds", help, &labels).set(age.as_secs_f64());
     }
 }
 

@@ -288,9 +288,9 @@ impl<R> WorkerContext<R> {
         }
     }
 
-    /// Tells the protocol that disk space is needed. Returns after the Raft worker has handled it.
-    pub(crate) fn reclaim_space(&self, is_low_on_disk: bool) {
-        lock(&self.inboxes).raft.completions.push_back(Event::ReclaimSpace { is_low_on_disk });
+    /// Passes an event to the protocol. Returns after the Raft worker has handled it.
+    pub(crate) fn notify(&self, event: Event) {
+        lock(&self.inboxes).raft.completions.push_back(event);
         self.wait_and_run_raft();
     }
 

@@ -17,13 +17,14 @@ mod context;
 mod observer;
 mod traces;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use balsa_raft_core::{Change, Index, LogId, NodeId, Raft, Rejection, Status};
+use balsa_raft_core::{Change, Event, Fitness, Index, LogId, NodeId, Raft, Rejection, Status};
 use balsa_raft_driver::recovery::Stores;
 use balsa_raft_driver::request::{
     Completion, IndeterminateReason, LogTail, RejectReason, RequestBody, RequestError,
@@ -322,7 +323,17 @@ impl<R: Send + 'static> WorkerHandle<R> {
     /// of data that the state machine has deleted since the last snapshot. If `is_low_on_disk`,
     /// entries that are kept for members that are catching up are purged too.
     pub fn reclaim_space(&self, is_low_on_disk: bool) {
-        self.context.reclaim_space(is_low_on_disk);
+        self.context.notify(Event::ReclaimSpace { is_low_on_disk });
+    }
+
+    /// Whether the snapshot for [`WorkerHandle::reclaim_space`] is unfinished.
+    pub fn is_reclaiming_space(&self) -> bool {
+        self.with_core(Raft::is_reclaiming_space)
+    }
+
+    /// See [`Event::Fitness`].
+    pub(crate) fn report_fitness(&self, fitness: BTreeMap<NodeId, Fitness>) {
+        self.context.notify(Event::Fitness(fitness));
     }
 
     /// Handles an event of the transport; see [`balsa_raft_net::Transport`].

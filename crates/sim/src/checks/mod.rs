@@ -215,7 +215,7 @@ fn leader_in(fact: &Fact<'_>) -> Option<(Term, NodeId)> {
             Some((status.hard_state.term, status.id))
         }
         Fact::Sent { message } => match message.body {
-            Body::Append { .. } | Body::Heartbeat { .. } | Body::TimeoutNow => {
+            Body::Append { .. } | Body::Heartbeat { .. } | Body::TimeoutNow { .. } => {
                 Some((message.term, message.from))
             }
             _ => None,

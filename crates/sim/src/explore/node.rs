@@ -412,6 +412,7 @@ impl EventHandler<'_> {
             | Effect::SteppedDown { .. }
             | Effect::MembershipChanged { .. }
             | Effect::Probe(_)
+            | Effect::TransferFailed { .. }
             | Effect::NeedsAnotherSnapshot(_)
             | Effect::Ignored { .. } => {}
         }

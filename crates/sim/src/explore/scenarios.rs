@@ -197,8 +197,11 @@ fn fetches() -> Scenario {
     Scenario::new("fetches", about, bounds)
         .with_small_cache()
         .with_opening(opening.as_flattened())
-        .with_opening(&[DropAll])
+        .with_opening(&PROBE_SUCCEEDS)
 }
+
+/// Node 3 accepts an empty probe, after which node 1 reads the entries for it.
+const PROBE_SUCCEEDS: [OpeningStep; 3] = [Deliver(1, 3), Deliver(3, 1), DropAll];
 
 /// The core keeps uncommitted entries in memory, so it never fetches them, and a fetched entry is
 /// never replaced. Here it fetches them anyway, to test the checks of fetched entries alone.
@@ -208,12 +211,10 @@ fn uncommitted_fetches() -> Scenario {
     let about = "entries are being read from the disk while others replace them";
     let bounds = Bounds { slow_fetches: PerNode::new([1]), ..terms_to(3, budget) };
     // Node 1 has two entries that no other node has, and node 3 needs them.
-    let opening = [
-        [Campaign(1), DeliverAll, Propose(1), Propose(1), DropAll],
-        [Break(1, 3), Heartbeat(1), Deliver(1, 3), Deliver(3, 1), DropAll],
-    ];
-    let scenario =
-        Scenario::new("uncommitted-fetches", about, bounds).with_opening(opening.as_flattened());
+    let scenario = Scenario::new("uncommitted-fetches", about, bounds)
+        .with_opening(&[Campaign(1), DeliverAll, Propose(1), Propose(1), DropAll])
+        .with_opening(&[Break(1, 3), Heartbeat(1), Deliver(1, 3), Deliver(3, 1)])
+        .with_opening(&PROBE_SUCCEEDS);
     Scenario { fetches_durable: true, ..scenario }
 }
 

@@ -19,6 +19,8 @@ use std::fmt;
 
 use balsa_raft_core::{NodeId, Random};
 
+use crate::network::Bottleneck;
+
 pub use plan::{FaultKind, FaultRates, Plan, PlannedFault};
 pub use script::Script;
 
@@ -64,6 +66,10 @@ pub enum Fault {
     /// The link between two nodes is slow. The numbers are the fault's duration and the extra
     /// latency, both in microseconds.
     SlowLink(NodeId, NodeId, u64, u64),
+    /// The links of a node have a bottleneck for this many microseconds.
+    Bottleneck(NodeId, Bottleneck, u64),
+    /// All disks are slow for this many microseconds.
+    SlowDisks(u64),
     /// The first node is falsely notified that the second node's process has exited.
     FalsePeerGone(NodeId, NodeId),
     /// All nodes except the leader and some of its followers are falsely notified that the leader's
@@ -129,6 +135,10 @@ impl fmt::Display for Fault {
                 write!(f, "clock of {node} jumps by {} ms", us / 1000)
             }
             Fault::Clog(from, to, us) => write!(f, "clog {from}→{to} for {} ms", us / 1000),
+            Fault::Bottleneck(node, kind, us) => {
+                write!(f, "{kind:?} at {node} for {} ms", us / 1000)
+            }
+            Fault::SlowDisks(us) => write!(f, "all disks are slow for {} ms", us / 1000),
             Fault::SlowLink(one, other, us, slower_us) => {
                 let ms = us / 1000;
                 let slower_ms = slower_us / 1000;

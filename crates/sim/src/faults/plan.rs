@@ -5,6 +5,7 @@ use std::time::Duration;
 use balsa_raft_core::{NodeId, Random, Time};
 
 use super::{Fault, Script, TriggeredFault};
+use crate::network::Bottleneck;
 
 /// The minimum and maximum length of a period, in microseconds. A period is either a storm (many
 /// faults) or a lull (few faults).
@@ -164,6 +165,10 @@ impl PlannedFault {
             FaultKind::DiskError => Fault::DiskError(node, rng.between(1, 15)),
             FaultKind::Pause => Fault::Pause(node, rng.between(10_000, 2_000_000)),
             FaultKind::SlowDisk => Fault::SlowDisk(node, rng.between(100_000, 3_000_000)),
+            FaultKind::SlowDisks => Fault::SlowDisks(rng.between(1_000_000, 8_000_000)),
+            FaultKind::Bottleneck => {
+                Fault::Bottleneck(node, Bottleneck::draw(rng), rng.between(500_000, 10_000_000))
+            }
             FaultKind::SlowReads => Fault::SlowReads(node, rng.between(300_000, 5_000_000)),
             FaultKind::HangState => Fault::HangState(node, rng.between(300_000, 8_000_000)),
             FaultKind::CorruptDisk if rng.one_in(2) => {
@@ -278,6 +283,8 @@ fault_kinds! {
     JumpClock 4,
     Clog 4,
     SlowLink 4,
+    Bottleneck 4,
+    SlowDisks 2,
     FalsePeerGone 3,
     Depose 6,
     DeposeAndCut 6,

@@ -4,10 +4,12 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use balsa_raft_core::Random;
 use balsa_raft_storage::testing::Outage;
 
 use super::machine::{ComplaintKind, Machine, State};
 use super::world::World;
+use crate::network::Bottleneck;
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +23,7 @@ pub enum Fault {
     /// Cuts a random set of links, each in one direction.
     CutLinks,
     SlowNetwork,
+    Bottleneck,
     SlowWorkers,
     /// Syncs of the log take long, at times longer than a leader may wait for them (rule 12). The
     /// machine may lose power during one.
@@ -31,7 +34,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    pub const ALL: [Fault; 11] = [
+    pub const ALL: [Fault; 12] = [
         Fault::Crash,
         Fault::CrashAll,
         Fault::CrashInDiskOperation,
@@ -39,6 +42,7 @@ impl Fault {
         Fault::Isolate,
         Fault::CutLinks,
         Fault::SlowNetwork,
+        Fault::Bottleneck,
         Fault::SlowWorkers,
         Fault::SlowDisk,
         Fault::Pause,
@@ -74,6 +78,11 @@ impl Fault {
                 }
             }
             Fault::SlowNetwork => world.set_latency(20 + world.below(300)),
+            Fault::Bottleneck => {
+                world.count("bottlenecks");
+                let bottleneck = Bottleneck::draw(&mut Random::new(world.bits()));
+                world.set_bottlenecks(vec![(target.url(), bottleneck)]);
+            }
             Fault::SlowWorkers => target.max_delay_ms.store(world.below(800), Ordering::Relaxed),
             Fault::SlowDisk => {
                 world.count("slow disks");

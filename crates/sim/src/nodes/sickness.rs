@@ -10,20 +10,23 @@
 //! ```
 //!
 //! A new term excuses a failed put and a late expiry. Nothing else does.
+//!
+//! In some runs all disks are slow instead, and the leader dies. The others must replace it.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use balsa_raft_core::{NodeId, Term};
+use balsa_raft_core::{NodeId, Random, Term};
 use balsa_raft_storage::testing::Outage;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::machine::Machine;
 use super::operator::Operator;
 use super::process::Node;
 use super::world::{HEALTHY_LATENCY_MS, World};
 use super::{clients, faults, property};
+use crate::network::Bottleneck;
 
 /// A stable period must begin within this time.
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -38,6 +41,8 @@ const TTL: Duration = Duration::from_secs(2);
 const EXPIRY_MARGIN: Duration = Duration::from_secs(1);
 /// The time between two rounds of puts.
 const PUT_INTERVAL: Duration = Duration::from_millis(200);
+/// The size of a value that a bottleneck holds up.
+const LARGE_VALUE_BYTES: usize = 10_000;
 
 /// What is wrong with a member. The numbers are milliseconds.
 #[derive(Clone, Copy, Debug)]
@@ -50,6 +55,8 @@ pub enum Sickness {
     Mute,
     /// Each message from or to it takes this long.
     SlowLinks(u64),
+    /// Its links hold up large messages.
+    Bottleneck(Bottleneck),
     /// Each sync of its log takes this long.
     SlowDisk(u64),
     /// Each run of a worker takes up to this long.
@@ -68,6 +75,10 @@ pub async fn check_sick_minority(operator: &Operator<'_>) {
     }
     faults::end_all(world);
 
+    if world.percent(15) {
+        return check_failover_on_slow_disks(operator, 500 + world.below(1500)).await;
+    }
+
     let mut sick: Vec<(&Machine, Sickness)> = Vec::new();
     for _ in 0..cluster.len() / 2 {
         let leader = operator.leader().filter(|_| world.percent(50));
@@ -77,6 +88,35 @@ pub async fn check_sick_minority(operator: &Operator<'_>) {
         }
     }
     check_majority(operator, &sick).await;
+}
+
+/// Makes every sync take this long, kills the leader, and checks that the others accept a put.
+pub async fn check_failover_on_slow_disks(operator: &Operator<'_>, sync_ms: u64) {
+    let Operator { world, cluster, .. } = *operator;
+    operator.recover().await;
+    world.announce("fault", format!("all syncs take {sync_ms} ms, and the leader dies"));
+    cluster.iter().for_each(|machine| Sickness::SlowDisk(sync_ms).begin(world, machine));
+    let leader = operator.leader().unwrap_or(&cluster[0]);
+    Sickness::Dead.begin(world, leader);
+
+    let other = cluster.iter().find(|other| other.id != leader.id).expect("there are several");
+    let put = async {
+        loop {
+            if let Some(node) = other.ready_node()
+                && clients::put(world, &node, clients::key(0)).await.is_ok()
+            {
+                return;
+            }
+            sleep(PUT_INTERVAL).await;
+        }
+    };
+    if timeout(DEADLINE, put).await.is_ok() {
+        world.count("failovers on slow disks");
+    } else {
+        let what = format!("no put succeeds with syncs of {sync_ms} ms: {}", other.describe());
+        world.fail(other.id, property::MAJORITY_SERVES, what);
+    }
+    faults::end_all(world);
 }
 
 /// Checks that the other members serve while these are sick, and heals them.
@@ -108,7 +148,7 @@ pub async fn check_majority(operator: &Operator<'_>, sick: &[(&Machine, Sickness
 impl Sickness {
     fn random(world: &World) -> Sickness {
         let delay_ms = 20 + world.below(400);
-        match world.below(12) {
+        match world.below(15) {
             0 => Sickness::Dead,
             1 => Sickness::CrashLoop,
             2 => Sickness::Deaf,
@@ -120,7 +160,8 @@ impl Sickness {
             8 => Sickness::Pauses(delay_ms),
             9 => Sickness::Pauses(10 * delay_ms),
             10 => Sickness::FullDisk(0),
-            _ => Sickness::FullDisk(world.below(1 << 20)),
+            11 => Sickness::FullDisk(world.below(1 << 20)),
+            _ => Sickness::Bottleneck(Bottleneck::draw(&mut Random::new(world.bits()))),
         }
     }
 
@@ -133,7 +174,10 @@ impl Sickness {
             Sickness::SlowDisk(delay_ms) => machine.sync_ms.store(delay_ms, Ordering::Relaxed),
             Sickness::SlowWorkers(max_ms) => machine.max_delay_ms.store(max_ms, Ordering::Relaxed),
             Sickness::FullDisk(free_bytes) => machine.leave_free(free_bytes),
-            Sickness::CrashLoop | Sickness::Pauses(_) | Sickness::SlowLinks(_) => {}
+            Sickness::CrashLoop
+            | Sickness::Pauses(_)
+            | Sickness::SlowLinks(_)
+            | Sickness::Bottleneck(_) => {}
         }
     }
 
@@ -146,6 +190,9 @@ impl Sickness {
             Sickness::SlowLinks(delay_ms)
             | Sickness::SlowDisk(delay_ms)
             | Sickness::Pauses(delay_ms) => 4 * delay_ms,
+            Sickness::Bottleneck(Bottleneck::Bandwidth(rate)) => {
+                4_000 * LARGE_VALUE_BYTES as u64 / rate
+            }
             _ => 0,
         })
     }
@@ -172,9 +219,15 @@ impl Majority<'_> {
             };
             let result = self.serve(leadership).await;
             if result.is_err() {
-                // The members may have yet to notice that the leader is gone.
+                // The members may have yet to notice that the leader is gone. One with a bottleneck
+                // may have to wait for the backoff of transfers in the chaos phase.
+                let limit = if self.has_bottleneck(leadership.1) {
+                    DEADLINE / 2
+                } else {
+                    3 * ELECTION_TIMEOUT
+                };
                 let has_changed = || self.leadership() != Some(leadership);
-                world.wait_for(3 * ELECTION_TIMEOUT, has_changed).await;
+                world.wait_for(limit, has_changed).await;
             }
             if self.leadership() == Some(leadership) {
                 return result;
@@ -200,6 +253,10 @@ impl Majority<'_> {
             for node in nodes {
                 let put = clients::put(self.world, node, clients::key(0)).await;
                 put.map_err(|error| format!("a put at {} fails: {error}", node.machine))?;
+            }
+            if self.has_bottleneck(leadership.1) {
+                let put = nodes[0].client.put("large", vec![0; LARGE_VALUE_BYTES]);
+                nodes[0].call(put).await.map_err(|error| format!("a large put fails: {error}"))?;
             }
             sleep(PUT_INTERVAL).await;
         }
@@ -229,6 +286,12 @@ impl Majority<'_> {
         }
     }
 
+    fn has_bottleneck(&self, member: NodeId) -> bool {
+        self.sick.iter().any(|(machine, sickness)| {
+            machine.member.get() == Some(member) && matches!(sickness, Sickness::Bottleneck(_))
+        })
+    }
+
     /// The term and the leader, if all healthy members are ready and agree on them.
     fn leadership(&self) -> Option<(Term, NodeId)> {
         let known = |node: &Rc<Node>| Some((node.status().hard_state.term, node.leader()?));
@@ -247,6 +310,12 @@ fn slow_down_links(world: &World, sick: &[(&Machine, Sickness)]) {
         _ => None,
     };
     world.set_latency_with(HEALTHY_LATENCY_MS, sick.iter().filter_map(slow).collect());
+
+    let narrow = |(machine, sickness): &(&Machine, Sickness)| match sickness {
+        Sickness::Bottleneck(bottleneck) => Some((machine.url(), *bottleneck)),
+        _ => None,
+    };
+    world.set_bottlenecks(sick.iter().filter_map(narrow).collect());
 }
 
 /// Repeats the crashes and the pauses, for as long as it is polled.

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use balsa_raft_core::{NodeId, Random};
+use balsa_raft_net::codec;
 use balsa_raft_net::local::LocalNetwork;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -19,6 +20,7 @@ use super::process::Node;
 use super::recorder::{Detail, Events};
 use super::{Counts, property};
 use crate::checks::Violation;
+use crate::network::Bottleneck;
 
 /// The maximum latency of a healthy network, in milliseconds.
 pub const HEALTHY_LATENCY_MS: u64 = 3;
@@ -137,9 +139,20 @@ impl World {
         });
     }
 
+    /// Gives the machines with these URLs a bottleneck, and takes it from all others.
+    pub fn set_bottlenecks(&self, bottlenecks: Vec<(String, Bottleneck)>) {
+        self.network.set_transmission_time(move |from, to, frame| {
+            match bottlenecks.iter().find(|(url, _)| url == from || url == to) {
+                Some((_, bottleneck)) => bottleneck.transmission_time(codec::encode(frame).len()),
+                None => Some(Duration::ZERO),
+            }
+        });
+    }
+
     /// Restores all links, and their usual latency.
     pub fn heal_network(&self) {
         self.network.heal();
+        self.set_bottlenecks(Vec::new());
         self.set_latency(HEALTHY_LATENCY_MS);
         self.machines.iter().for_each(|machine| machine.is_partitioned.set(false));
         self.announce("healed", "restored all links".to_owned());

@@ -70,6 +70,15 @@ impl World {
             }
             Fault::Pause(id, us) => self.pause(*id, until(us)),
             Fault::SlowDisk(id, us) => self.slow_disk(*id, until(us)),
+            Fault::SlowDisks(us) => {
+                for id in self.node_ids() {
+                    self.slow_disk(id, until(us));
+                }
+            }
+            Fault::Bottleneck(id, bottleneck, us) => {
+                self.network.restrict(*id, *bottleneck, until(us));
+                self.counts.add(Counter::Bottleneck);
+            }
             Fault::SlowReads(id, us) => {
                 let until = until(us);
                 self.apply_to_running(*id, Counter::SlowReads, |node| {

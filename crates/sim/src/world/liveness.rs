@@ -33,6 +33,9 @@ const RECOVERY_US: u64 = 80_000_000;
 const CHECK_US: u64 = 50_000;
 /// A leader that lasts this many election timeouts is stable.
 const STABLE_TIMEOUTS: u32 = 6;
+/// The same beside a healed node that cannot hear the leader. That one would need two campaigns to
+/// exceed the leader's term, and may wait for twelve election timeouts before each.
+const STABLE_TIMEOUTS_IN_PARTITION: u32 = 26;
 /// The client id reserved for the final requests.
 const FINAL_CLIENT: u64 = 999;
 
@@ -204,10 +207,12 @@ impl World {
             return false;
         };
 
+        let reaches_all = self.healed.iter().all(|id| self.can_reach(leadership.0, *id));
+        let timeouts = if reaches_all { STABLE_TIMEOUTS } else { STABLE_TIMEOUTS_IN_PARTITION };
         let now = self.now;
         match self.recovery.leadership {
             Some((same, since)) if same == leadership => {
-                now.since(since) >= self.setup.election_timeout * STABLE_TIMEOUTS
+                now.since(since) >= self.setup.election_timeout * timeouts
             }
             _ => {
                 self.recovery.leadership = Some((leadership, now));

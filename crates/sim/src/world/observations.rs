@@ -106,7 +106,7 @@ impl World {
         let is_late = |status: &Status| {
             status.hard_state.term > message.term || status.leader != Some(message.from)
         };
-        if matches!(message.body, Body::TimeoutNow) && status.is_some_and(is_late) {
+        if matches!(message.body, Body::TimeoutNow { .. }) && status.is_some_and(is_late) {
             self.counts.add(Counter::LateTimeoutNow);
         }
     }

@@ -302,16 +302,16 @@ pub const INTERRUPTED_INSTALLS: Scenario = Scenario {
     ..BASE
 };
 
-/// A follower applies nothing and its responses are lost, so it gets snapshots of entries that
+/// A follower applies nothing and its responses are late, so it gets snapshots of entries that
 /// it already has.
 pub const NEEDLESS_SNAPSHOTS: Scenario = Scenario {
     name: "needless-snapshots",
     configure: purge_early,
     round: |script| {
         script.make_leader(N1).inject(Fault::HangState(N3, 2_000_000));
-        script.inject(Fault::CutOneWay(N3, N1)).wait_ms(500);
-        for _ in 0..3 {
-            script.inject(Fault::Isolate(N3)).wait_ms(100).inject(Fault::Heal).wait_ms(400);
+        for _ in 0..2 {
+            script.inject(Fault::Clog(N3, N1, 700_000)).wait_ms(650);
+            script.inject(Fault::FalsePeerGone(N1, N3)).wait_ms(350);
         }
     },
     ..BASE

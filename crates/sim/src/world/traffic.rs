@@ -28,7 +28,7 @@ impl World {
         }
 
         match &frame.body {
-            FrameBody::Raft(Message { body: Body::TimeoutNow, .. }) => {
+            FrameBody::Raft(Message { body: Body::TimeoutNow { .. }, .. }) => {
                 let node = if self.delays.between(0, 1) == 0 { from } else { to };
                 self.fire_trigger(Trigger::Transferring, node);
             }
@@ -41,7 +41,13 @@ impl World {
         self.trace.record_value(self.now, from, "send", &(to, &bytes), text);
 
         let lane = lane_of(&frame.body);
-        match self.network.send(self.now, from, to, lane) {
+        let departure = if frame.lane() == balsa_raft_net::Lane::Urgent {
+            Some(self.now)
+        } else {
+            self.network.pass_bottleneck(self.now, from, to, bytes.len())
+        };
+        let delivery = departure.map(|at| self.network.send(at, from, to, lane));
+        match delivery.unwrap_or(Delivery::Lost { cut: false }) {
             Delivery::Lost { cut } => self.handle_lost(from, to, lane, cut),
             Delivery::Arrives { at, overtakes, duplicate_at } => {
                 let sender_incarnation = self.nodes[&from].incarnation;

@@ -141,6 +141,7 @@ impl Cluster {
             | Effect::SteppedDown { .. }
             | Effect::MembershipChanged { .. }
             | Effect::Probe(_)
+            | Effect::TransferFailed { .. }
             | Effect::NeedsAnotherSnapshot(_)
             | Effect::Ignored { .. } => {}
         }
@@ -155,7 +156,7 @@ impl Cluster {
     }
 
     fn enqueue(&mut self, link: Link, packet: Packet) -> Outcome {
-        if !self.network.is_cut(link) && self.nodes.contains_key(&link.1) {
+        if !self.network.loses(link, &packet) && self.nodes.contains_key(&link.1) {
             self.network.push(link, packet);
             return Ok(());
         }
@@ -176,7 +177,7 @@ impl Cluster {
     pub(crate) fn deliver(&mut self, link: Link, packet: Packet) -> Outcome {
         let (from, to) = link;
         let is_up = self.nodes.get(&to).is_some_and(|node| node.raft.is_some());
-        if self.network.is_cut(link) || !is_up {
+        if self.network.loses(link, &packet) || !is_up {
             return self.lose(link, packet);
         }
         match packet {

@@ -32,13 +32,21 @@ impl fmt::Display for Packet {
 pub(crate) struct Network {
     queues: BTreeMap<Link, VecDeque<Packet>>,
     cut: BTreeSet<Link>,
+    /// The links that carry only urgent messages.
+    clogged: BTreeSet<Link>,
     held: BTreeMap<String, Vec<(Link, Packet)>>,
 }
 
 impl Network {
-    /// Whether this link drops packets.
-    pub(crate) fn is_cut(&self, link: Link) -> bool {
-        self.cut.contains(&link)
+    /// Whether this link drops this packet.
+    pub(crate) fn loses(&self, link: Link, packet: &Packet) -> bool {
+        let is_urgent =
+            matches!(packet, Packet::Message { message, .. } if message.body.is_urgent());
+        self.cut.contains(&link) || (self.clogged.contains(&link) && !is_urgent)
+    }
+
+    pub(crate) fn clog(&mut self, link: Link) {
+        self.clogged.insert(link);
     }
 
     pub(crate) fn push(&mut self, link: Link, packet: Packet) {
@@ -52,6 +60,7 @@ impl Network {
 
     pub(crate) fn heal(&mut self) {
         self.cut.clear();
+        self.clogged.clear();
     }
 
     /// Removes up to `count` packets from each matching link.

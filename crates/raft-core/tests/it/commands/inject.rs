@@ -49,6 +49,7 @@ fn body(kind: &str, args: &mut Args, incarnation: Incarnation) -> Parsed<Body> {
             round: Round(args.required("round")?),
             verified: index(args, "verified")?,
             health: Health::Healthy,
+            write_time: Default::default(),
             applied: Index(args.optional("applied")?.unwrap_or(0)),
         },
         "pre-vote" => {
@@ -64,7 +65,7 @@ fn body(kind: &str, args: &mut Args, incarnation: Incarnation) -> Parsed<Body> {
         },
         "vote-reply" => Body::VoteReply { granted: args.required("granted")? },
         "higher-term" => Body::HigherTerm,
-        "timeout-now" => Body::TimeoutNow,
+        "timeout-now" => Body::TimeoutNow { recent: Default::default() },
         "read-index" => Body::ReadIndex {
             id: RequestId {
                 node: balsa_raft_core::NodeId(args.required("node")?),

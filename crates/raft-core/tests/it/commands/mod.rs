@@ -16,6 +16,7 @@
 //! elect 1              wait until no node rejects votes, then let node 1 win an election
 //! advance 500          advance the time by milliseconds, without any event
 //! elapse 3000          advance the time by milliseconds; timers fire and messages are delivered
+//! next-leader          the same until the leader changes, or for 12 s (within=MILLISECONDS)
 //!
 //! deliver 1 2 count=1  deliver messages from 1 to 2 (one or both numbers are optional)
 //! deliver to=2
@@ -24,6 +25,7 @@
 //! release x            deliver messages that were held back
 //! partition 1 2        separate the nodes 1 and 2 from all others
 //! cut 1 2              no messages between 1 and 2 (oneway=true: none from 1 to 2)
+//! clog 1 2             only urgent messages from 1 to 2, such as heartbeats
 //! heal                 repair all links
 //! stabilize            deliver messages until there are none
 //!
@@ -42,6 +44,7 @@
 //! gone 2 1             report to node 2 that a process of node 1 has ended (the last one that did)
 //! unreachable 1 2      report to node 1 that the stream to node 2 broke
 //! reclaim-space 1      ask node 1 to free disk space (short=true: there is very little)
+//! fitness 1 low=1/0/0 reach=2/2/1              tell node 1 about all (also priority, delay, slow)
 //! inject 1 2 term=3 append prev=1@1 commit=1 2@3=x     deliver a message that no node sent
 //! inject 1 2 term=3 snapshot at=2@1                    or a snapshot (with node 2's membership)
 //!
@@ -56,8 +59,8 @@ use std::error::Error;
 use std::time::Duration;
 
 use balsa_raft_core::{
-    Change, Config, Event, Incarnation, LeaveMode, Limits, Membership, NodeId, Proposal, RoleName,
-    SnapshotMeta, Step, Time, WriteSeq,
+    Change, Config, Event, Fitness, Incarnation, LeaveMode, Limits, Membership, NodeId, Proposal,
+    RoleName, SnapshotMeta, Step, Time, WriteSeq,
 };
 use bytes::Bytes;
 use goldenscript::{Argument, Command, Context};
@@ -92,6 +95,12 @@ impl Runner {
             "timeout" | "wake" | "elect" | "advance" | "elapse" => self.time_command(name, args),
             "deliver" | "drop" | "delay" | "release" => self.message_command(name, args),
             "partition" | "cut" | "heal" => self.link_command(name, args),
+            "clog" => {
+                self.cluster.network.clog((args.node()?, args.node()?));
+                Ok(())
+            }
+            "fitness" => self.report_fitness(args),
+            "next-leader" => self.await_next_leader(args),
             "stabilize" => self.cluster.stabilize(),
             "manual" => self.set_auto(args, false),
             "auto" => self.set_auto(args, true),
@@ -109,6 +118,56 @@ impl Runner {
             "status" | "log" | "disk" | "network" | "clock" => self.show_command(name, args),
             other => Err(format!("there is no command {other}")),
         }
+    }
+
+    fn report_fitness(&mut self, args: &mut Args) -> Outcome {
+        let id = args.node()?;
+        let mut all = vec![Fitness::default(); self.cluster.nodes.len()];
+        for key in ["slow", "low", "reach", "priority", "delay"] {
+            let Some(values) = args.optional::<String>(key)? else { continue };
+            for (fitness, value) in all.iter_mut().zip(values.split('/')) {
+                let value: u32 = value.parse().map_err(|error| format!("{key}: {error}"))?;
+                match key {
+                    "slow" => fitness.has_slow_disk = value > 0,
+                    "low" => fitness.is_low_on_disk = value > 0,
+                    "reach" => fitness.reached_voters = value,
+                    "priority" => fitness.priority = value,
+                    _ => {
+                        fitness.quorum_delay =
+                            (value > 0).then(|| Duration::from_millis(value.into()))
+                    }
+                }
+            }
+        }
+        self.cluster.step(id, Event::Fitness((1..).map(NodeId).zip(all).collect()))
+    }
+
+    /// Advances the time until another term has a leader, and prints it with the time that took.
+    fn await_next_leader(&mut self, args: &mut Args) -> Outcome {
+        let leader = |cluster: &Cluster| {
+            let statuses = cluster.nodes.values().filter_map(|node| node.status());
+            let leaders = statuses.filter(|status| status.role == RoleName::Leader);
+            leaders.map(|status| (status.hard_state.term, status.id)).max()
+        };
+        let before = leader(&self.cluster);
+        let start = self.cluster.now;
+        let end = start.after(Duration::from_millis(args.optional("within")?.unwrap_or(12_000)));
+        while leader(&self.cluster) <= before && self.cluster.now < end {
+            self.cluster.elapse_until(self.cluster.now.after(Duration::from_millis(100)))?;
+        }
+
+        let output = self.cluster.take_output();
+        for line in
+            output.lines().filter(|line| line.contains("Stepped") || line.contains("Failed"))
+        {
+            self.cluster.print(line.trim());
+        }
+        let elapsed = self.cluster.now.since(start);
+        self.cluster.print(match leader(&self.cluster) {
+            Some((term, id)) => format!("{id} leads term {term} after {elapsed:?}"),
+            None => format!("nobody leads after {elapsed:?}"),
+        });
+        Ok(())
     }
 
     fn make_cluster(&mut self, args: &mut Args) -> Outcome {

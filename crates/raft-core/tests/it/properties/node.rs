@@ -8,8 +8,8 @@ use std::time::Duration;
 use balsa_raft_core::{
     Body, Change, Config, Delivery, Effect, Effects, Entry, EntryKind, Event, Health, IgnoreReason,
     Incarnation, Index, LeaveMode, LogId, LogSummary, Membership, Message, NodeId, PersistentState,
-    Proposal, Raft, RequestId, Round, SnapshotMeta, Step, Term, Ticket, Time, TransferId, Write,
-    WriteOp, WriteSeq,
+    Proposal, Raft, RecentTransfers, RequestId, Round, SnapshotMeta, Step, Term, Ticket, Time,
+    TransferId, Write, WriteOp, WriteSeq,
 };
 use bytes::Bytes;
 use proptest::collection::vec;
@@ -119,6 +119,7 @@ impl NodeHarness {
             | Effect::Probe(_)
             | Effect::Ignored { .. }
             | Effect::Stop(_)
+            | Effect::TransferFailed { .. }
             | Effect::NeedsAnotherSnapshot(_) => {}
         }
     }
@@ -315,9 +316,10 @@ impl NodeHarness {
                 let health = health[(d % 3) as usize];
                 Body::HeartbeatAck {
                     round: Round(b % 8),
-                    verified: index(c),
+                    verified: if g % 2 == 0 { index(c) } else { Index::ZERO },
                     health,
                     applied: index(e),
+                    write_time: Duration::from_millis(f),
                 }
             }
             7 => Body::PreVote { next: Term(b), last: self.position(c, d) },
@@ -328,7 +330,17 @@ impl NodeHarness {
             9 => Body::Vote { last: self.position(b, c), transfer: d % 2 == 0 },
             10 | 11 => Body::VoteReply { granted: b % 4 != 0 },
             12 => Body::HigherTerm,
-            13 => Body::TimeoutNow,
+            13 if b % 4 == 0 => Body::Ping { number: c, sent: index(d), is_padded: false },
+            13 if b % 4 == 1 => Body::Pong { number: c, is_padded: false },
+            13 => {
+                let recent = RecentTransfers {
+                    links: c as u32,
+                    storage: d as u32,
+                    space: 0,
+                    preferences: 0,
+                };
+                Body::TimeoutNow { recent }
+            }
             14 => {
                 let id = RequestId { node: NodeId(b % 4), incarnation: Incarnation(7), counter: c };
                 if d % 2 == 0 {

@@ -220,7 +220,7 @@ fn an_invalid_frame_ends_the_stream_and_is_not_delivered() {
 fn messages_with_the_id_of_another_sender_are_rejected() {
     let node = TestNode::start(listen(), identity(1, 101), test_options());
     let mut raw = RawPeer::connected(&node, wire::Lane::Urgent);
-    let body = Some(wire::raft_message::Body::TimeoutNow(wire::TimeoutNow {}));
+    let body = Some(wire::raft_message::Body::TimeoutNow(wire::TimeoutNow::default()));
     let forged = wire::RaftMessage { from: 3, to: 1, term: 1, body };
     let body = Some(wire::frame::Body::Raft(forged));
     raw.send(Message::Frame(wire::Frame { body, ..Default::default() }));

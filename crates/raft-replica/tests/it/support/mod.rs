@@ -59,7 +59,7 @@ impl TestNode {
     /// New disks; node 1 is one of `voters` voters.
     pub(crate) fn with_voters(voters: u64) -> TestNode {
         let mut raft = Config::new(NodeId(1), Incarnation(0));
-        // A leader steps down if its disk hangs for two election timeouts (docs/rules.md, rule 12).
+        // A leader hands over if its disk hangs for two election timeouts (docs/rules.md, rule 12).
         // The tests let disks hang, so the timeout is long. A single voter does not wait for it.
         raft.election_timeout = Duration::from_secs(50);
         TestNode {

@@ -13,11 +13,12 @@ use balsa_raft_core::Random;
 use balsa_raft_storage::testing::Outage;
 use tokio::time::sleep;
 
+use balsa_sim::network::Bottleneck;
 use balsa_sim::nodes::history::Origin;
 use balsa_sim::nodes::machine::{Machine, Settings, Standing};
 use balsa_sim::nodes::operator::{Operator, Style, url};
 use balsa_sim::nodes::process::{Backup, Node, restore};
-use balsa_sim::nodes::sickness::{Sickness, check_majority};
+use balsa_sim::nodes::sickness::{Sickness, check_failover_on_slow_disks, check_majority};
 use balsa_sim::nodes::world::World;
 use balsa_sim::nodes::{Options, Report, clients, faults, property, simulate};
 use balsa_sim::trace::Trace;
@@ -533,6 +534,87 @@ fn a_leader_that_is_short_of_space_does_not_hand_over_to_a_slow_disk() {
 }
 
 #[test]
+fn a_put_that_does_not_fit_through_the_links_of_the_leader_succeeds_under_the_next() {
+    for bottleneck in [Bottleneck::MaxFrame(1450), Bottleneck::Bandwidth(5_000)] {
+        scenario(listed(3), async |scene| {
+            let leader = scene.start_cluster().await;
+            let follower = scene.ready(leader % 3 + 1).await;
+            scene.world.set_bottlenecks(vec![(url(leader), bottleneck)]);
+            follower.client.put("large", vec![0; 50_000]).await.expect("put");
+            assert_ne!(scene.leader(), leader);
+        });
+    }
+}
+
+#[test]
+fn the_member_that_reaches_both_others_takes_over() {
+    scenario(listed(3), async |scene| {
+        let leader = scene.start_cluster().await;
+        let cut_off = leader % 3 + 1;
+        scene.world.network.cut(&url(leader), &url(cut_off));
+        scene.world.network.cut(&url(cut_off), &url(leader));
+        sleep(A_WHILE).await;
+
+        assert_eq!(scene.leader(), cut_off % 3 + 1);
+        scene.put(cut_off).await;
+        scene.put(leader).await;
+    });
+}
+
+#[test]
+fn on_slow_disks_a_working_leader_stays_and_a_dead_one_is_replaced() {
+    for sync_ms in [800, 2000] {
+        scenario(listed(3), async |scene| {
+            let node = scene.ready(scene.start_cluster().await).await;
+            let term = node.status().hard_state.term;
+            for number in 1..=3 {
+                scene.machine(number).sync_ms.store(sync_ms, Ordering::Relaxed);
+            }
+            for _ in 0..8 {
+                node.client.put("slow", "").await.expect("put");
+            }
+            assert_eq!(node.status().hard_state.term, term);
+
+            check_failover_on_slow_disks(&scene.operator(3), sync_ms).await;
+        });
+    }
+}
+
+#[test]
+fn a_defragmentation_waits_only_for_its_own_snapshot() {
+    scenario(listed(1), async |scene| {
+        scene.settings(1).snapshot_entries = 1;
+        scene.start(&[1]);
+        let node = scene.ready(1).await;
+        scene.machine(1).max_delay_ms.store(50, Ordering::Relaxed);
+        for _ in 0..20 {
+            let node = Rc::clone(&node);
+            tokio::task::spawn_local(
+                async move { while node.client.put("busy", "").await.is_ok() {} },
+            );
+            sleep(Duration::from_millis(10)).await;
+        }
+
+        let defragment = tokio::time::timeout(A_WHILE / 10, node.client.maintenance().defragment());
+        defragment.await.expect("finish while snapshots follow each other").expect("defragment");
+    });
+}
+
+#[test]
+fn a_renewal_over_slow_links_succeeds_and_promises_less() {
+    scenario(listed(3), async |scene| {
+        let leader = scene.start_cluster().await;
+        let client = &scene.ready(leader % 3 + 1).await.client;
+        let lease = client.grant_lease(A_WHILE).await.expect("grant").lease;
+        assert_eq!(client.renew_lease(lease).await.expect("renew"), Some(A_WHILE));
+
+        scene.world.set_latency_with(0, (1..=3).map(|number| (url(number), 300)).collect());
+        let rest = A_WHILE - Duration::from_secs(1);
+        assert_eq!(client.renew_lease(lease).await.expect("renew"), Some(rest));
+    });
+}
+
+#[test]
 fn a_paused_leader_does_nothing_and_is_replaced() {
     scenario(listed(3), async |scene| {
         let leader = scene.start_cluster().await;
@@ -659,7 +741,7 @@ fn a_slow_link_that_moves_causes_one_transfer_for_each_move() {
             assert_eq!(scene.leader(), slow);
             sleep(Duration::from_secs(6)).await;
             assert_ne!(scene.leader(), slow);
-            sleep(LIMIT).await;
+            sleep(LIMIT * 3 / 4).await;
             assert_eq!(term().await, first_term + moves);
         }
     });

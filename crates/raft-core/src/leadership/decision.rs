@@ -1,0 +1,160 @@
+//! Decides whether another voter would lead better. This depends only on the voters' figures.
+
+use std::cmp::{Ordering, Reverse};
+use std::time::Duration;
+
+use super::{Fitness, is_much_longer};
+use crate::config::Config;
+use crate::effect::StepDownReason;
+use crate::membership::Membership;
+use crate::message::Health;
+use crate::types::{Index, NodeId};
+
+/// What the leader knows about itself, or about a voter that responds to its heartbeats.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Voter {
+    pub(super) id: NodeId,
+    /// For how long the leader's messages have been on their way to it, or its own to the leader.
+    pub(super) in_transit: Duration,
+    /// How long a write to its log takes, including an unfinished one.
+    pub(super) write_time: Duration,
+    pub(super) health: Health,
+    pub(super) needs_snapshot: bool,
+    /// The last entry that it has received.
+    pub(super) received: Index,
+    /// The last entry that it has applied. For the leader: the last that it may be working on.
+    pub(super) applied: Index,
+    pub(super) fitness: Option<Fitness>,
+}
+
+/// The input of the decision.
+pub(super) struct Voters<'a> {
+    pub(super) config: &'a Config,
+    pub(super) membership: &'a Membership,
+    pub(super) leader: Voter,
+    pub(super) peers: Vec<Voter>,
+}
+
+impl Voters<'_> {
+    /// The peers that would lead better, the best one first, each with the reason.
+    pub(super) fn better_than_leader(&self) -> Vec<(NodeId, StepDownReason)> {
+        let candidates = self.peers.iter().filter(|peer| self.can_lead(peer));
+        let mut better: Vec<_> =
+            candidates.filter_map(|peer| Some((peer, self.advantage(peer)?))).collect();
+
+        better.sort_by_key(|(peer, reason)| {
+            // If the leader cannot complete their logs, the longest one wins the election. Among equal
+            // ones the voters take turns, or two with bad links could keep choosing each other.
+            let turn = peer.id.0.wrapping_sub(self.leader.id.0);
+            let without_links = (Reverse(peer.received), turn);
+            let fitness = peer.fitness.unwrap_or_default();
+            (
+                (*reason == StepDownReason::LinksStalled).then_some(without_links),
+                peer.health,
+                fitness.is_low_on_disk,
+                Reverse(fitness.reached_voters),
+                fitness.has_slow_disk,
+                Reverse(fitness.priority),
+                fitness.quorum_delay.unwrap_or(Duration::MAX),
+            )
+        });
+        better.into_iter().map(|(peer, reason)| (peer.id, reason)).collect()
+    }
+
+    /// Whether the entries for a peer are late, although it responds to heartbeats.
+    pub(super) fn has_late_link(&self) -> bool {
+        self.peers.iter().any(|peer| !peer.needs_snapshot && self.is_stall(peer.in_transit))
+    }
+
+    /// The first criterion by which the peer differs from the leader, if the peer is better by it.
+    fn advantage(&self, peer: &Voter) -> Option<StepDownReason> {
+        let leader = &self.leader;
+        let syncs = |other: &Voter| !self.is_log_stalled(other, leader);
+        if self.are_links_stalled() && self.has_fast_links(peer) && self.has_quorum(peer, syncs) {
+            return Some(StepDownReason::LinksStalled);
+        }
+        if self.is_stall(peer.in_transit) {
+            return None;
+        }
+
+        if self.is_log_stalled(leader, peer)
+            && self.has_quorum(peer, |other| self.is_log_stalled(leader, other))
+        {
+            return Some(StepDownReason::DiskHangs);
+        }
+
+        match (peer.health.cmp(&leader.health), leader.health) {
+            (Ordering::Greater, _) => None,
+            // The same command may be slow on every member.
+            (Ordering::Less, Health::StateHangs) => {
+                (peer.applied >= leader.applied).then_some(StepDownReason::StateHangs)
+            }
+            (Ordering::Less, _) => Some(StepDownReason::SnapshotUnreadable),
+            (Ordering::Equal, _) => self.preference(&leader.fitness?, &peer.fitness?),
+        }
+    }
+
+    /// Like [`Voters::advantage`], for two members that make the same progress.
+    fn preference(&self, leader: &Fitness, peer: &Fitness) -> Option<StepDownReason> {
+        let delays = leader.quorum_delay.zip(peer.quorum_delay);
+        let is_faster = self.config.transfer_slow_leader
+            && delays.is_some_and(|(own, other)| is_much_longer(own, other));
+        let criteria = [
+            (StepDownReason::LowOnDisk, leader.is_low_on_disk.cmp(&peer.is_low_on_disk)),
+            (StepDownReason::ReachesFewer, peer.reached_voters.cmp(&leader.reached_voters)),
+            (StepDownReason::LowerPriority, peer.priority.cmp(&leader.priority)),
+            (StepDownReason::Slower, is_faster.cmp(&false)),
+        ];
+        let (reason, order) = criteria.into_iter().find(|(_, order)| order.is_ne())?;
+        let is_needed = matches!(reason, StepDownReason::LowOnDisk | StepDownReason::ReachesFewer);
+        (order.is_gt() && (is_needed || !peer.has_slow_disk)).then_some(reason)
+    }
+
+    fn can_lead(&self, peer: &Voter) -> bool {
+        self.membership.voters.contains(&peer.id)
+            && peer.health < Health::StateHangs
+            && !peer.needs_snapshot
+            && !self.is_log_stalled(peer, &self.leader)
+    }
+
+    /// Whether late links keep the entries from the voters that a commit needs.
+    fn are_links_stalled(&self) -> bool {
+        planted!(LeaderIgnoresLinks, return false);
+        let acknowledges = |peer: &Voter| {
+            !peer.needs_snapshot
+                && !self.is_stall(peer.in_transit)
+                && !self.is_log_stalled(peer, &self.leader)
+        };
+        let syncs = !self.peers.iter().all(|peer| self.is_log_stalled(&self.leader, peer));
+        let counts = |id| self.peer(id).map_or(id == self.leader.id && syncs, acknowledges);
+        self.has_late_link() && !self.membership.has_quorum(counts)
+    }
+
+    /// Whether nothing is known against the peer's links. Only small messages have tested them.
+    fn has_fast_links(&self, peer: &Voter) -> bool {
+        let delay = peer.fitness.and_then(|fitness| fitness.quorum_delay);
+        delay.is_none_or(|delay| delay < self.config.election_timeout / 2)
+    }
+
+    /// A log counts as stalled only beside a much faster one, since all disks may be slow at once.
+    fn is_log_stalled(&self, voter: &Voter, other: &Voter) -> bool {
+        self.is_stall(voter.write_time) && is_much_longer(voter.write_time, other.write_time)
+    }
+
+    fn is_stall(&self, delay: Duration) -> bool {
+        delay >= self.config.election_timeout
+    }
+
+    /// Whether a successor would have a quorum of voters that count, without the leader. Those that
+    /// the leader does not hear are assumed to count if the successor reaches more than it does.
+    fn has_quorum(&self, successor: &Voter, counts: impl Fn(&Voter) -> bool) -> bool {
+        let reached = successor.fitness.map_or(0, |fitness| fitness.reached_voters);
+        let reaches_more = reached as usize > self.peers.len();
+        self.membership
+            .has_quorum(|id| id != self.leader.id && self.peer(id).map_or(reaches_more, &counts))
+    }
+
+    fn peer(&self, id: NodeId) -> Option<&Voter> {
+        self.peers.iter().find(|peer| peer.id == id)
+    }
+}
