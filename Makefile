@@ -83,7 +83,7 @@ NODE_SEEDS ?= 2000
 # What `make bench` runs: the number of rounds, the loads (see `kvbench compare --help`), a factor
 # for their sizes, and the program that it compares with etcd.
 ROUNDS ?= 3
-LOADS ?= kubernetes,small,everyday,large,sick
+LOADS ?= kubernetes,small,everyday,large
 SCALE ?= 1
 BALSA ?= $(TARGET_DIR)/release/balsa
 # Where it writes the page and the charts, and how the page describes the program. Cargo names a
@@ -91,6 +91,10 @@ BALSA ?= $(TARGET_DIR)/release/balsa
 REPORT ?= $(if $(filter 1,$(SCALE)),docs,$(TARGET_DIR)/bench)
 UNCOMMITTED = $(if $(shell git status --porcelain -- crates proto Cargo.*), with changes)
 BUILD_NAME ?= commit $(shell git rev-parse --short HEAD)$(UNCOMMITTED), profile $(notdir $(abspath $(dir $(BALSA))))
+
+# What `make faults` runs: these rows, or all fixed ones, and how many at once.
+ROWS ?=
+JOBS ?= 1
 
 # What `make compat` runs: these suites, or all, against one program or both; without TLS, with
 # TLS, with mutual TLS and with authentication.
@@ -106,7 +110,7 @@ MOVE_FLAGS = --build "$(TARGET_DIR)/compat" --binaries "$(TARGET_DIR)/release" -
 # What `make test-long` runs: these parts, or all.
 PARTS ?=
 LONG_PARTS := lints release libraries nodes stress timings sim instructions console kubebench \
-	platforms fuzz compat move deploy dist
+	platforms fuzz faults compat move deploy dist
 # What its part `deploy` runs: these sections of deploy/test, or all.
 DEPLOYMENTS ?=
 
@@ -123,7 +127,7 @@ FUZZ_SECONDS ?= 60
 
 .PHONY: help run test deps build install dist test-extras test-serde test-full test-stores test-long compat check sim sim-nodes
 .PHONY: quick-rocksdb console test-console screenshots simulator proto proto-check $(LONG_PARTS:%=long-%)
-.PHONY: instructions fuzz bench fmt doc docs references test-docs clean announce fmt-check clippy doc-check deny
+.PHONY: instructions fuzz faults bench fmt doc docs references test-docs clean announce fmt-check clippy doc-check deny
 
 help:
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  make %-12s %s\n", $$1, $$2 }'
@@ -164,6 +168,12 @@ bench: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench) ## Compar
 	$(WITH_ROCKSDB) $(TARGET_DIR)/release/kvbench compare --balsa $(BALSA) --build "$(BUILD_NAME)" \
 		--etcd $(TARGET_DIR)/etcd/etcd --clients $(TARGET_DIR)/etcd \
 		--loads $(LOADS) --rounds $(ROUNDS) --scale $(SCALE) --report $(REPORT)
+
+faults: build $(addprefix $(TARGET_DIR)/etcd/,etcd kubebench) ## Compare Balsa with etcd on faulty disks and networks, as root, and update docs/faults.md; ROWS=mtu-leader runs one row
+	@scripts/deps faults
+	cargo test --locked --package balsa-faults
+	cargo run --locked --package balsa-faults -- --balsa $(BALSA) --tools $(TARGET_DIR)/etcd \
+		--logs $(TARGET_DIR)/faults --page docs/faults.md --jobs $(JOBS) $(ROWS)
 
 $(TARGET_DIR)/etcd/etcd:
 	scripts/etcd "$(abspath $(@D))"
@@ -326,7 +336,7 @@ long-lints:
 	@scripts/deps lints
 	cargo clippy $(BINARIES) -- -D warnings
 	cargo clippy --locked --package balsa-examples -- -D warnings
-	cargo clippy --locked --package balsa-compat --package balsa-proto-codegen --all-targets -- -D warnings
+	cargo clippy --locked --package balsa-compat --package balsa-faults --package balsa-proto-codegen --all-targets -- -D warnings
 
 long-release: build $(TARGET_DIR)/etcd/etcd
 	$(call test-server,$(TARGET_DIR)/release/balsa)
@@ -334,7 +344,7 @@ long-release: build $(TARGET_DIR)/etcd/etcd
 
 long-libraries: deps announce
 	$(WITH_ROCKSDB) cargo test --locked --release --features balsa-raft-storage/rocksdb --tests \
-		--workspace $(addprefix --exclude balsa-,node cli bench compat proto-codegen) $(ONE_AT_A_TIME) --ignored
+		--workspace $(addprefix --exclude balsa-,node cli bench compat faults proto-codegen) $(ONE_AT_A_TIME) --ignored
 	PROPTEST_CASES=10000 cargo test --locked --test fuzz
 
 long-nodes long-stress long-timings: export PROCESS_TESTS_ON := $(abspath $(TARGET_DIR))/release/balsa
@@ -399,7 +409,7 @@ long-dist:
 
 long-sim: sim sim-nodes
 
-long-instructions long-fuzz long-compat: long-%: %
+long-instructions long-fuzz long-faults long-compat: long-%: %
 
 long-console: build simulator
 	@scripts/deps console

@@ -153,15 +153,13 @@ func TestInvalidFlagsAreNamed(t *testing.T) {
 	}
 }
 
-func TestAnOpenLoopDoesNotWaitForCallsAndSkipsTheWarmUp(t *testing.T) {
+func TestAnOpenLoopDoesNotWaitForCalls(t *testing.T) {
 	// No call returns before the last one has begun, which a closed loop would never reach.
 	last := make(chan struct{})
-	var once sync.Once
-	from := time.Now().Add(time.Second)
-	until := from.Add(100 * time.Millisecond)
-	calls := openLoop(context.Background(), 100, from, until, func(ctx context.Context, _ int) error {
-		if deadline, _ := ctx.Deadline(); until.Sub(deadline.Add(-sickTimeout)) <= 10*time.Millisecond {
-			once.Do(func() { close(last) })
+	o := operation{load: &load{config: config{duration: 100 * time.Millisecond}, servers: make([]apiServer, 3)}}
+	calls := o.openLoop(context.Background(), "put", 100, func(_ context.Context, _ apiServer, number int) error {
+		if number == 9 {
+			close(last)
 		}
 		<-last
 		return nil
@@ -172,14 +170,13 @@ func TestAnOpenLoopDoesNotWaitForCallsAndSkipsTheWarmUp(t *testing.T) {
 }
 
 func TestAnAcknowledgedPutWithoutATimelyEventFails(t *testing.T) {
-	due := time.Now().Add(-time.Minute)
 	var arrivals sync.Map
-	arrivals.Store("0", due.Add(time.Second))
-	arrivals.Store("1", due.Add(2*sickTimeout))
-	puts := []timedCall{{number: 0, due: due}, {number: 1, due: due}, {number: 2, due: due}, {number: 3, due: due, err: context.Canceled}}
+	arrivals.Store(pacedKey(0), time.UnixMilli(1000))
+	arrivals.Store(pacedKey(1), time.UnixMilli(0).Add(2*callTimeout))
+	puts := []timedCall{{number: 0}, {number: 1}, {number: 2}, {number: 3, Failed: true}}
 
-	events := awaitEvents(puts, &arrivals)
-	if len(events) != 3 || events[0].took != time.Second || events[0].err != nil || events[1].err == nil || events[2].err == nil {
+	events := awaitEvents(puts, 0, &arrivals)
+	if len(events) != 3 || events[0].TookMs != 1000 || events[0].Failed || !events[1].Failed || !events[2].Failed {
 		t.Errorf("got %v, want one event after 1s and two failures", events)
 	}
 }

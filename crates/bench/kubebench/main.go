@@ -59,7 +59,7 @@ type config struct {
 	compressibility   float64
 	nodes, writers    int
 	rate              int
-	duration, warmUp  time.Duration
+	duration          time.Duration
 	compactInterval   time.Duration
 	listPages         int
 	pids              []int
@@ -123,7 +123,6 @@ func parseFlags(args []string) (config, error) {
 	flags.IntVar(&cfg.writers, "writers", 96, "the number of concurrent writers")
 	flags.IntVar(&cfg.rate, "rate", 0, "writes per second, with latency counted from when each write was due; 0 runs a closed loop")
 	flags.DurationVar(&cfg.duration, "duration", 30*time.Second, "the duration of the load, without the fill")
-	flags.DurationVar(&cfg.warmUp, "warm-up", 10*time.Second, "the time from the start of the program until sick-member measures for --duration")
 	flags.DurationVar(&cfg.compactInterval, "compact-interval", 10*time.Second, "the time between compactions, and the history that they keep; 0 disables them")
 	flags.IntVar(&cfg.listPages, "list-pages", 20, "the maximum number of pages in a list; 0 disables lists")
 	pids := flags.String("pids", "", "report the CPU time and memory of these local processes, separated by commas (Linux only)")
@@ -167,7 +166,7 @@ func (cfg config) validate() error {
 	if cfg.operation != "" && operations[cfg.operation] == nil {
 		return fmt.Errorf("--operation is %q, but must be one of %s", cfg.operation, operationNames())
 	}
-	if (cfg.operation == "compact-under-load" || cfg.operation == "sick-member") && cfg.rate == 0 {
+	if (cfg.operation == "compact-under-load" || cfg.operation == "paced-calls") && cfg.rate == 0 {
 		return fmt.Errorf("%s needs a --rate", cfg.operation)
 	}
 	if _, err := cpuTime(cfg.pids); err != nil {
@@ -181,7 +180,6 @@ func (cfg config) validate() error {
 		inRange("compressibility", cfg.compressibility, 0, 1),
 		inRange("rate", cfg.rate, 0, maxRate),
 		inRange("duration", cfg.duration, time.Millisecond, maxDuration),
-		inRange("warm-up", cfg.warmUp, 0, maxDuration),
 		inRange("compact-interval", cfg.compactInterval, 0, maxDuration),
 		inRange("list-pages", cfg.listPages, 0, maxObjects),
 		inRange("keys", cfg.keys, 1, maxObjects),

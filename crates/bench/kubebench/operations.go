@@ -47,11 +47,11 @@ var operations = map[string]func(*operation, context.Context) error{
 	"start-backup":       (*operation).startBackup,
 	"compact":            (*operation).compact,
 	"compact-under-load": (*operation).compactUnderLoad,
-	"sick-member":        (*operation).sickMember,
+	"paced-calls":        (*operation).pacedCalls,
 }
 
 // operation is the state of a single operation. It uses the first endpoint, except for the fills
-// and sick-member.
+// and paced-calls.
 type operation struct {
 	*load
 	server apiServer
@@ -64,8 +64,10 @@ type operationReport struct {
 	// Only compact-under-load has these: the latency of writes before and during the compaction.
 	WriteBefore latency `json:"write_before,omitzero"`
 	WriteDuring latency `json:"write_during,omitzero"`
-	// Only sick-member has this. Its failed calls are a result, not a problem.
-	Sick sickReport `json:"sick,omitzero"`
+	// Only paced-calls has these, and prints them only with --json. Its failed calls are a result, not a problem.
+	Calls []timedCall `json:"calls,omitzero"`
+	// LeaseEnded is whether the dead client's lease ended before those calls did.
+	LeaseEnded bool `json:"lease_ended,omitzero"`
 	// Problems is empty if no request failed and the operation ended.
 	Problems []string `json:"problems"`
 }
@@ -76,9 +78,6 @@ func (r operationReport) String() string {
 	fmt.Fprintf(&out, "%.3f s\n", r.Seconds)
 	if r.WriteBefore.Count > 0 {
 		fmt.Fprintf(&out, "p99 of writes: %.1f ms before the compaction, %.1f ms during it\n", r.WriteBefore.P99Ms, r.WriteDuring.P99Ms)
-	}
-	if r.Sick.Renewal.Count > 0 {
-		out.WriteString(r.Sick.String())
 	}
 	for _, problem := range r.Problems {
 		fmt.Fprintf(&out, "FAILED: %s\n", problem)

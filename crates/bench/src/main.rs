@@ -49,7 +49,7 @@ struct CompareArgs {
     clients: PathBuf,
     /// The groups or single loads to run, separated by commas
     #[arg(long, value_enum, value_delimiter = ',')]
-    #[arg(default_value = "kubernetes,small,everyday,large,sick")]
+    #[arg(default_value = "kubernetes,small,everyday,large")]
     loads: Vec<Selection>,
     /// The number of rounds; each runs every load once on Balsa and once on etcd
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=100))]
@@ -208,13 +208,7 @@ mod tests {
         };
         assert_eq!(
             loads(""),
-            [
-                Selection::Kubernetes,
-                Selection::Small,
-                Selection::Everyday,
-                Selection::Large,
-                Selection::Sick
-            ]
+            [Selection::Kubernetes, Selection::Small, Selection::Everyday, Selection::Large,]
         );
         assert_eq!(loads("--loads 1gb,fixed-rate"), [Selection::Gigabyte, Selection::FixedRate]);
     }

@@ -64,22 +64,7 @@ pub(crate) struct OperationReport {
     /// The writes during that compaction.
     #[serde(default)]
     pub write_during: Latency,
-    /// The calls of `sick-member`.
-    #[serde(default)]
-    pub sick: SickReport,
     pub problems: Vec<String>,
-}
-
-/// What clients notice of a slow member. Only that member has a watch and gets renewals.
-#[derive(Debug, Default, Deserialize)]
-pub(crate) struct SickReport {
-    pub put_at_others: Latency,
-    pub get_at_others: Latency,
-    pub put_at_slow: Latency,
-    pub get_at_slow: Latency,
-    pub watch_lag: Latency,
-    pub renewal: Latency,
-    pub failed_calls: u32,
 }
 
 /// The latency of a kind of request, in a report of `kubebench`.

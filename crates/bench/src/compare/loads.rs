@@ -6,7 +6,6 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
 use super::results::{BALSA, Metric, Row};
-use super::sick::{Case, Fault, Level};
 
 /// The row of `HashKV`, which has a separate bound.
 pub(crate) const HASH_ROW: &str = "1 GB, HashKV";
@@ -41,36 +40,6 @@ pub enum Selection {
     ManyKeys,
     /// Writes during a compaction of 8 GB, and the start of a backup; needs 24 GB of disk space
     Large,
-    /// The next twelve loads: one of three members is slow; needs strace
-    Sick,
-    /// The leader's syncs take 100 ms longer
-    LeaderDisk,
-    /// The same with 400 ms
-    #[value(name = "leader-disk-400")]
-    LeaderDisk400,
-    /// The same with 100 ms, at 1,000 puts per second
-    LeaderDiskBusy,
-    /// A follower's syncs take 100 ms longer
-    FollowerDisk,
-    /// The same with 400 ms
-    #[value(name = "follower-disk-400")]
-    FollowerDisk400,
-    /// The same with 100 ms, at 1,000 puts per second
-    FollowerDiskBusy,
-    /// The leader runs for a fifth of every 100 ms
-    LeaderCpu,
-    /// The same with 400 ms
-    #[value(name = "leader-cpu-400")]
-    LeaderCpu400,
-    /// The same with 100 ms, at 1,000 puts per second
-    LeaderCpuBusy,
-    /// The leader's round trips take 100 ms longer
-    LeaderNetwork,
-    /// The same with 400 ms
-    #[value(name = "leader-network-400")]
-    LeaderNetwork400,
-    /// The same with 100 ms, at 1,000 puts per second
-    LeaderNetworkBusy,
 }
 
 /// What runs on one fresh cluster. Loads run, and are reported, in this order.
@@ -85,7 +54,6 @@ pub(crate) enum Load {
     Gigabyte,
     ManyKeys,
     Large,
-    Sick(Case),
 }
 
 /// The loads that share a table and a chart.
@@ -95,7 +63,6 @@ pub(crate) enum Group {
     Small,
     Everyday,
     Large,
-    Sick,
 }
 
 /// A limit for a row of the results.
@@ -119,7 +86,6 @@ pub(crate) fn selected(selections: &[Selection]) -> Vec<Load> {
 
 impl Selection {
     fn loads(self) -> Vec<Load> {
-        let sick = |fault, level| vec![Load::Sick(Case { fault, level })];
         match self {
             Self::Kubernetes => vec![Load::Pods8Kb, Load::FixedRate, Load::Pods100Kb],
             Self::Pods8Kb => vec![Load::Pods8Kb],
@@ -132,19 +98,6 @@ impl Selection {
             Self::Gigabyte => vec![Load::Gigabyte],
             Self::ManyKeys => vec![Load::ManyKeys],
             Self::Large => vec![Load::Large],
-            Self::Sick => Case::all().map(Load::Sick).collect(),
-            Self::LeaderDisk => sick(Fault::LeaderDisk, Level::Mild),
-            Self::LeaderDisk400 => sick(Fault::LeaderDisk, Level::Severe),
-            Self::LeaderDiskBusy => sick(Fault::LeaderDisk, Level::Busy),
-            Self::FollowerDisk => sick(Fault::FollowerDisk, Level::Mild),
-            Self::FollowerDisk400 => sick(Fault::FollowerDisk, Level::Severe),
-            Self::FollowerDiskBusy => sick(Fault::FollowerDisk, Level::Busy),
-            Self::LeaderCpu => sick(Fault::LeaderCpu, Level::Mild),
-            Self::LeaderCpu400 => sick(Fault::LeaderCpu, Level::Severe),
-            Self::LeaderCpuBusy => sick(Fault::LeaderCpu, Level::Busy),
-            Self::LeaderNetwork => sick(Fault::LeaderNetwork, Level::Mild),
-            Self::LeaderNetwork400 => sick(Fault::LeaderNetwork, Level::Severe),
-            Self::LeaderNetworkBusy => sick(Fault::LeaderNetwork, Level::Busy),
         }
     }
 }
@@ -156,7 +109,6 @@ impl Load {
             Self::Small => Group::Small,
             Self::Idle | Self::Mixed | Self::Gigabyte | Self::ManyKeys => Group::Everyday,
             Self::Large => Group::Large,
-            Self::Sick(_) => Group::Sick,
         }
     }
 
@@ -173,7 +125,6 @@ impl Load {
     /// What `--check` requires of one of the load's rows.
     pub(crate) fn bound(self, row: &Row) -> Option<Bound> {
         let bound = match (self, row.metric) {
-            (Self::Sick(case), metric) => return sick_bound(case, metric),
             (_, Metric::CancelledWatchers) => Bound::MaxValue(0.0),
             (Self::Pods8Kb, Metric::Rate) => Bound::MinRatio(1.7),
             (Self::Pods8Kb, Metric::CpuPerRequest) => Bound::MaxRatio(0.5),
@@ -192,17 +143,6 @@ impl Load {
     }
 }
 
-/// Clients of the other members must not notice a slow one, and its own must not notice its disk.
-fn sick_bound(case: Case, metric: Metric) -> Option<Bound> {
-    let is_masked =
-        case.slows_disk() || matches!(metric, Metric::PutAtOthers | Metric::GetAtOthers);
-    match metric {
-        _ if case.level == Level::Busy => None,
-        Metric::FailedCalls => Some(Bound::MaxValue(0.0)),
-        _ => is_masked.then_some(Bound::MaxValue(20.0)),
-    }
-}
-
 /// The name that selects the load on the command line.
 impl fmt::Display for Load {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -213,8 +153,7 @@ impl fmt::Display for Load {
 }
 
 impl Group {
-    pub(crate) const ALL: [Self; 5] =
-        [Self::Kubernetes, Self::Small, Self::Everyday, Self::Large, Self::Sick];
+    pub(crate) const ALL: [Self; 4] = [Self::Kubernetes, Self::Small, Self::Everyday, Self::Large];
 
     pub(crate) fn title(self) -> &'static str {
         match self {
@@ -222,7 +161,6 @@ impl Group {
             Self::Small => "Small requests",
             Self::Everyday => "Everyday operations",
             Self::Large => "A large store",
-            Self::Sick => "One slow member",
         }
     }
 
@@ -235,7 +173,6 @@ impl Group {
                 "one member for 1 GB and for 500,000 keys; otherwise three, with clients at all"
             }
             Self::Large => "one member",
-            Self::Sick => "three members, with clients at all",
         }
     }
 
@@ -245,7 +182,6 @@ impl Group {
             Self::Small => "small-requests.svg",
             Self::Everyday => "everyday.svg",
             Self::Large => "large-store.svg",
-            Self::Sick => "slow-member.svg",
         }
     }
 
@@ -257,7 +193,6 @@ impl Group {
             Self::Small => &[Rate, CpuPerRequest, P99],
             Self::Everyday => &[Time, CpuTime],
             Self::Large => &[P99, Time],
-            Self::Sick => &[Metric::PutAtOthers, Metric::PutAtSlow, Metric::GetAtSlow],
         }
     }
 }
@@ -309,22 +244,6 @@ mod tests {
     fn each_load_has_a_name_on_the_command_line() {
         let loads = selected(Selection::value_variants());
         let names: Vec<String> = loads.iter().map(Load::to_string).collect();
-        let (healthy, sick) = names.split_at(9);
-        assert_eq!(healthy.join(" "), "8kb fixed-rate 100kb small idle mixed 1gb many-keys large");
-
-        let faults = ["leader-disk", "follower-disk", "leader-cpu", "leader-network"];
-        let levels = |fault| ["", "-400", "-busy"].map(|level| format!("{fault}{level}"));
-        assert_eq!(sick, faults.map(levels).concat());
-    }
-
-    #[test]
-    fn a_slow_member_is_bounded_where_its_fault_can_be_masked() {
-        let has_bound = |fault, level, metric| sick_bound(Case { fault, level }, metric).is_some();
-
-        assert!(has_bound(Fault::FollowerDisk, Level::Severe, Metric::WatchLag));
-        assert!(has_bound(Fault::LeaderCpu, Level::Mild, Metric::GetAtOthers));
-        assert!(has_bound(Fault::LeaderCpu, Level::Mild, Metric::FailedCalls));
-        assert!(!has_bound(Fault::LeaderCpu, Level::Mild, Metric::GetAtSlow));
-        assert!(!has_bound(Fault::LeaderDisk, Level::Busy, Metric::PutAtOthers));
+        assert_eq!(names.join(" "), "8kb fixed-rate 100kb small idle mixed 1gb many-keys large");
     }
 }

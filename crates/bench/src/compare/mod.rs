@@ -17,15 +17,13 @@
 //! work of the previous load, in which the faster server wrote more.
 //!
 //! `loads` names the loads, `steps` defines what they do, and `generators` runs the clients.
-//! `sick` makes a member slow. `results` computes medians and ratios, which `report` and `chart`
-//! turn into a page.
+//! `results` computes medians and ratios, which `report` and `chart` turn into a page.
 
 mod chart;
 mod generators;
 mod loads;
 mod report;
 mod results;
-mod sick;
 mod steps;
 
 use std::fmt::Display;
@@ -124,19 +122,6 @@ pub enum CompareError {
         /// What is wrong.
         reason: String,
     },
-    /// `strace` is missing, or may not trace.
-    #[error(
-        "cannot run strace, which slows down the disks: {0}; install it, or leave out the load `sick`"
-    )]
-    NoStrace(String),
-    /// The relay that slows down a member's network cannot start.
-    #[error("cannot listen at {url}: {reason}")]
-    NoRelay {
-        /// The member's peer URL.
-        url: String,
-        /// The OS error.
-        reason: String,
-    },
     /// A node process failed.
     #[error(transparent)]
     Process(#[from] ProcessError),
@@ -168,9 +153,6 @@ pub async fn run(
     check_free_space(&comparison.directory, disk_gb * comparison.scale)?;
     for name in CLIENT_PROGRAMS {
         check_program(&comparison.clients.join(name))?;
-    }
-    if loads.iter().any(|load| matches!(load, Load::Sick(case) if case.slows_disk())) {
-        sick::check_strace()?;
     }
     if loads.contains(&Load::Small) {
         check_program(&comparison.bare_server)?;

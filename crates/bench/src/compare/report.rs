@@ -139,8 +139,7 @@ fn section(group: Group, records: &[&Record]) -> Vec<String> {
         format!("Endpoints: {}", group.endpoints()),
     ];
     let rows: Vec<&Row> = records.iter().flat_map(|record| &record.rows).collect();
-    let table = if group == Group::Sick { wide_table(records) } else { table(&rows) };
-    let mut blocks = vec![format!("## {}", group.title()), list(&setup), table];
+    let mut blocks = vec![format!("## {}", group.title()), list(&setup), table(&rows)];
 
     let problems: Vec<String> = records.iter().flat_map(|record| record.problems.clone()).collect();
     if !problems.is_empty() {
@@ -203,27 +202,6 @@ fn table(rows: &[&Row]) -> String {
     lines.join("\n")
 }
 
-/// A Markdown table with a line for each record and a column for each metric, for records that all
-/// have the same metrics. A cell is bold where etcd wins.
-fn wide_table(records: &[&Record]) -> String {
-    let cell = |row: &Row| {
-        let [balsa, etcd] = row.values().map(|value| row.metric.format(value));
-        let emphasis = if row.is_won_by_etcd() { "**" } else { "" };
-        format!(" {emphasis}{balsa} / {etcd}{emphasis} |")
-    };
-
-    let columns = &records[0].rows;
-    let headings: String = columns.iter().map(|row| format!(" {} |", row.metric.name())).collect();
-    let mut lines = vec![
-        format!("| Balsa / etcd |{headings}"),
-        format!("|---|{}", "--:|".repeat(columns.len())),
-    ];
-    for Record { rows, .. } in records {
-        lines.push(format!("| {} |{}", rows[0].name, rows.iter().map(cell).collect::<String>()));
-    }
-    lines.join("\n")
-}
-
 fn list(items: &[String]) -> String {
     format!("- {}", items.join("\n- "))
 }
@@ -249,7 +227,6 @@ mod tests {
     use super::*;
     use crate::compare::loads::Load;
     use crate::compare::results::Metric;
-    use crate::compare::sick::Case;
 
     /// The results of a load with one step, which took these times.
     fn timed(load: Load, name: &str, rounds: &[[f64; 2]]) -> Results {
@@ -292,29 +269,6 @@ The clients reported these problems:
 
 - etcd, round 1: pods: a watcher ended";
         assert_eq!(section(Group::Kubernetes, &[&record]).join("\n\n"), expected);
-    }
-
-    #[test]
-    fn each_case_of_a_slow_member_takes_one_line_and_keeps_its_results() {
-        let directory = tempfile::tempdir().expect("create temp dir");
-        let mut page = String::new();
-        for (case, put_ms) in Case::all().zip([4.0, 600.0]) {
-            let rows = vec![
-                Row::example(&case.to_string(), Metric::PutAtSlow, &[[put_ms, 500.0]]),
-                Row::example(&case.to_string(), Metric::FailedCalls, &[[0.0, 2.0]]),
-            ];
-            let mut results = Results::default();
-            results.insert(Record::example(Load::Sick(case), rows));
-            page = update(directory.path(), &results);
-        }
-
-        let expected = "\
-| Balsa / etcd | p99 put, slow member (ms) | Failed calls (total) |
-|---|--:|--:|
-| leader's disk, 100 ms | 4.00 / 500 | 0 / 2 |
-| leader's disk, 400 ms | **600 / 500** | 0 / 2 |
-";
-        assert!(page.contains(expected), "{page}");
     }
 
     #[test]

@@ -99,12 +99,6 @@ pub(crate) enum Metric {
     ResidentMemory,
     /// The p99 during a compaction, divided by the p99 before it.
     Slowdown,
-    PutAtOthers,
-    GetAtOthers,
-    PutAtSlow,
-    GetAtSlow,
-    Renewal,
-    FailedCalls,
 }
 
 #[derive(Debug)]
@@ -255,12 +249,6 @@ impl Metric {
             Self::IdleCpu => "CPU per second (ms)",
             Self::ResidentMemory => "Resident memory (MB)",
             Self::Slowdown => "p99 relative to that before",
-            Self::PutAtOthers => "p99 put, others (ms)",
-            Self::GetAtOthers => "p99 get, others (ms)",
-            Self::PutAtSlow => "p99 put, slow member (ms)",
-            Self::GetAtSlow => "p99 get, slow member (ms)",
-            Self::Renewal => "p99 lease renewal (ms)",
-            Self::FailedCalls => "Failed calls (total)",
         }
     }
 
@@ -273,7 +261,7 @@ impl Metric {
     }
 
     fn is_count(self) -> bool {
-        matches!(self, Self::CancelledWatchers | Self::FailedCalls)
+        self == Self::CancelledWatchers
     }
 }
 

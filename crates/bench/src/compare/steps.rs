@@ -11,13 +11,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use balsa_testkit::process::{CALL_TIMEOUT, Cluster, Options, Process, Spec, memory};
+use balsa_testkit::process::{Cluster, Options, Process, Spec, memory};
 
 use super::generators::total_cpu;
 use super::generators::{BenchmarkReport, Run, Target};
 use super::loads::{FIRST_BYTE_ROW, HASH_ROW, Load};
 use super::results::{ETCD, Metric, Sample};
-use super::sick::{Case, Fault, Relay, SLOW_MEMBER};
 use super::{CompareError, Comparison};
 
 /// The timeout for starting a cluster and for finding its leader.
@@ -67,7 +66,6 @@ pub(crate) async fn run(
         Load::Gigabyte => runner.gigabyte(),
         Load::ManyKeys => runner.many_keys(),
         Load::Large => runner.large_store(),
-        Load::Sick(case) => runner.sick_member(case).await,
     };
 
     // The log of a member that crashed explains more than the error of its client.
@@ -80,8 +78,6 @@ struct Runner<'a> {
     comparison: &'a Comparison,
     side: usize,
     cluster: Cluster,
-    /// In front of a member whose network will be slow.
-    relay: Option<Relay>,
     target: Target,
     sample: Sample,
 }
@@ -99,7 +95,6 @@ impl<'a> Runner<'a> {
             args: vec![format!("--quota-backend-bytes={QUOTA_BYTES}")],
             env: vec![],
         })?;
-        let relay = if let Load::Sick(case) = load { case.prepare(&mut cluster)? } else { None };
         cluster.spawn()?;
         cluster.ready(START_TIMEOUT).await?;
 
@@ -109,7 +104,7 @@ impl<'a> Runner<'a> {
             clients: comparison.clients.clone(),
             directory: cluster.directory().to_owned(),
         };
-        Ok(Self { comparison, side, cluster, relay, target, sample: Sample::default() })
+        Ok(Self { comparison, side, cluster, target, sample: Sample::default() })
     }
 
     /// The load of Kubernetes, at `rate` writes per second or else in a closed loop.
@@ -356,44 +351,6 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    /// Puts and gets at all members while one is slow, measured from 10 s after the fault begins.
-    async fn sick_member(&mut self, case: Case) -> Result<(), CompareError> {
-        let leader = if case.fault == Fault::FollowerDisk { SLOW_MEMBER + 1 } else { SLOW_MEMBER };
-        move_leader(&mut self.cluster, leader).await?;
-        self.target.endpoints = self.cluster.endpoints();
-        self.target.endpoints.swap(0, SLOW_MEMBER);
-
-        let flags = format!(
-            "--rate={} --warm-up={}ms --duration={}ms",
-            case.puts_per_second(),
-            self.seconds(10).as_millis(),
-            // At a small scale, connecting to the slow member takes longer than the warm-up.
-            self.seconds(8).max(Duration::from_secs(5)).as_millis(),
-        );
-        if let Some(relay) = &self.relay {
-            relay.begin_delay(case.delay());
-        }
-        let slow = &*self.cluster.process(SLOW_MEMBER);
-        let run = with_threads(
-            usize::from(case.fault == Fault::LeaderCpu),
-            || case.throttle_once(slow),
-            || self.target.operation("sick-member", &flags),
-        )?;
-
-        let report = run.report.sick;
-        let figures = [
-            (Metric::PutAtOthers, report.put_at_others.p99_ms),
-            (Metric::GetAtOthers, report.get_at_others.p99_ms),
-            (Metric::PutAtSlow, report.put_at_slow.p99_ms),
-            (Metric::GetAtSlow, report.get_at_slow.p99_ms),
-            (Metric::WatchLag, report.watch_lag.p99_ms),
-            (Metric::Renewal, report.renewal.p99_ms),
-            (Metric::FailedCalls, f64::from(report.failed_calls)),
-        ];
-        self.sample.add(&case.to_string(), &figures, &run.report.problems);
-        Ok(())
-    }
-
     fn time_operation(
         &mut self,
         name: &str,
@@ -463,36 +420,9 @@ async fn leader_first(cluster: &mut Cluster) -> Result<Vec<String>, CompareError
     Ok(endpoints)
 }
 
-/// Makes a member the leader. A transfer to one with a slow disk may take several attempts.
-async fn move_leader(cluster: &mut Cluster, to: usize) -> Result<(), CompareError> {
-    let moved = cluster.until("the transfer of the leadership", START_TIMEOUT, async |cluster| {
-        let status = cluster.status(to).await?;
-        let id = status.header.map_or(0, |header| header.member_id);
-        if status.leader == id {
-            return Ok(Some(()));
-        }
-
-        for other in cluster.others(to) {
-            // etcd accepts this only at its leader.
-            if cluster.connection(other).move_leader(id, CALL_TIMEOUT).await.is_ok() {
-                break;
-            }
-        }
-        Ok(None)
-    });
-    Ok(moved.await?)
-}
-
 /// Does the work while one thread per core spins at the normal priority, as other programs on a
 /// busy machine would.
 fn with_busy_cores<T>(work: impl FnOnce() -> T) -> T {
-    let cores = thread::available_parallelism().map_or(1, usize::from);
-    // Not `spin_loop`, at which a hypervisor may deschedule the core.
-    with_threads(cores, || black_box(()), work)
-}
-
-/// Does the work while this many threads repeat an action.
-fn with_threads<T>(threads: usize, action: impl Fn() + Sync, work: impl FnOnce() -> T) -> T {
     /// Stops the threads on drop. Otherwise a panic would wait for them forever.
     struct StopGuard<'a>(&'a AtomicBool);
 
@@ -502,14 +432,16 @@ fn with_threads<T>(threads: usize, action: impl Fn() + Sync, work: impl FnOnce()
         }
     }
 
+    let cores = thread::available_parallelism().map_or(1, usize::from);
     let is_done = AtomicBool::new(false);
 
     thread::scope(|scope| {
         let _guard = StopGuard(&is_done);
-        for _ in 0..threads {
+        for _ in 0..cores {
             scope.spawn(|| {
                 while !is_done.load(Ordering::Relaxed) {
-                    action();
+                    // Not `spin_loop`, at which a hypervisor may deschedule the core.
+                    black_box(());
                 }
             });
         }

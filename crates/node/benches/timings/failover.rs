@@ -2,10 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use balsa_testkit::process::syncs::preload_sync_hooks;
 use balsa_testkit::process::{Cluster, Load, Network, STEP_TIMEOUT};
 use balsa_testkit::wait::until;
-use tempfile::TempDir;
 
 /// How many leaders are killed in one test, and how many are stopped in another.
 const KILLS: usize = 50;
@@ -21,11 +19,10 @@ const WRITE_TIMEOUT: Duration = Duration::from_millis(300);
 const MAX_AFTER_KILL: Duration = Duration::from_millis(500);
 const MEDIAN_AFTER_KILL: Duration = Duration::from_millis(200);
 
-/// Limits for the longest write gap after a graceful stop, after the leader is paused or cut off,
-/// and when its disk hangs.
+/// Limits for the longest write gap after a graceful stop, and after the leader is paused or cut
+/// off.
 const MAX_AFTER_STOP: Duration = Duration::from_millis(100);
 const MAX_AFTER_PAUSE_OR_CUT: Duration = Duration::from_secs(2);
-const MAX_WITH_HUNG_DISK: Duration = Duration::from_secs(3);
 
 /// The limit for the longest write gap while members are added and removed.
 const MAX_WHILE_MEMBERS_CHANGE: Duration = Duration::from_millis(500);
@@ -152,32 +149,6 @@ async fn a_follower_that_cannot_connect_for_a_minute_causes_no_election() {
     network.accept(leader).await;
     let record = load.stop().await;
     cluster.verify(&record).await;
-}
-
-/// The leader's disk hangs. Another node must take over.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_leader_with_a_hanging_disk_is_replaced_soon() {
-    let hanging = TempDir::with_prefix("balsa-hanging-").expect("create temp dir");
-    let env = [preload_sync_hooks(), ("SYNC_HANG", hanging.path().as_os_str().to_owned())];
-    let mut cluster = Cluster::start_with_env(3, &[], &env).await;
-    let load = Load::start_with_timeout("hanging", &cluster.endpoints(), 8, WRITE_TIMEOUT);
-    load.wait_for_writes(1_000).await;
-    let leader = cluster.wait_leader().await;
-    let pid = cluster.process(leader).pid().expect("node is running").to_string();
-    let start = Instant::now();
-    std::fs::write(hanging.path().join(&pid), "").expect("create file");
-    cluster.wait_other_leader(leader).await;
-    load.wait_for_more_writes(500).await;
-    let gap = load.longest_gap(start);
-    println!(
-        "the leader's disk hangs; without a write for {gap:?}, all else took {:?}",
-        start.elapsed()
-    );
-    std::fs::remove_file(hanging.path().join(&pid)).expect("remove hang marker");
-    load.wait_for_more_writes(500).await;
-    let record = load.stop().await;
-    cluster.verify(&record).await;
-    assert!(gap < MAX_WITH_HUNG_DISK, "no write succeeded for {gap:?}");
 }
 
 /// The leader and one follower are cut off from three other nodes, and miss 3,000 writes.

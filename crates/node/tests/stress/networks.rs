@@ -1,6 +1,6 @@
 //! Tests with links that are slow or flap for many election timeouts.
 //!
-//! The leader can always reach a quorum, so there must be no election, except when it hands over.
+//! The leader can always reach a quorum, so there must be no election.
 
 use std::time::{Duration, Instant};
 
@@ -44,56 +44,6 @@ async fn a_follower_with_slow_links_causes_no_election_and_no_failed_write() {
     }
     println!("{} writes in {:?}", load.acknowledged() - before, start.elapsed());
     network.heal();
-    assert_eq!(load.failed(), 0, "writes failed");
-    let record = load.stop().await;
-    cluster.verify(&record).await;
-}
-
-/// Only the leader's links are slow. It must hand over to another member, which then stays.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_leader_with_slow_links_hands_over_once() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let network = Network::between(&mut cluster).await;
-    let leader = cluster.wait_leader().await;
-    let load = Load::start("far", &cluster.endpoints(), 8);
-    load.wait_for_writes(1_000).await;
-    let term = cluster.term().await;
-
-    for other in cluster.others(leader) {
-        network.set_both(leader, other, Link { delay: DELAY, ..Link::default() });
-    }
-    cluster.wait_for_log(leader, &["leadership transferred"]).await;
-
-    let start = Instant::now();
-    while start.elapsed() < FAULT_LASTS {
-        load.wait_for_more_writes(500).await;
-        assert_eq!(cluster.term().await, term + 1, "another election after {:?}", start.elapsed());
-    }
-    network.heal();
-    assert_eq!(load.failed(), 0, "writes failed");
-    let record = load.stop().await;
-    cluster.verify(&record).await;
-}
-
-/// All links are slow. Writes are slow too, but no other leader would be better.
-#[tokio::test(flavor = "multi_thread")]
-async fn the_leader_stays_when_all_links_are_slow() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let network = Network::between(&mut cluster).await;
-    cluster.wait_leader().await;
-    let load = Load::start("far", &cluster.endpoints(), 8);
-    load.wait_for_writes(1_000).await;
-    let term = cluster.term().await;
-    for (one, other) in [(0, 1), (0, 2), (1, 2)] {
-        network.set_both(one, other, Link { delay: DELAY, ..Link::default() });
-    }
-    let start = Instant::now();
-    while start.elapsed() < FAULT_LASTS {
-        load.wait_for_more_writes(20).await;
-        assert_eq!(cluster.term().await, term, "there was an election after {:?}", start.elapsed());
-    }
-    network.heal();
-    load.wait_for_more_writes(1_000).await;
     assert_eq!(load.failed(), 0, "writes failed");
     let record = load.stop().await;
     cluster.verify(&record).await;

@@ -34,6 +34,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("sim", &["node", "raft", "kv-model"]),
     ("testkit", &["etcd-api", "raft", "standby"]),
     ("bench", &["testkit"]),
+    ("faults", &["testkit"]),
     ("compat", &[]),
 ];
 
@@ -110,7 +111,8 @@ fn released_binaries_have_no_test_util() {
 fn tests_change_no_features() {
     let all = tree("--edges build,dev");
     let without_extras = "--edges build,dev --workspace --exclude balsa-examples \
-        --exclude balsa-bench --exclude balsa-compat --exclude balsa-proto-codegen";
+        --exclude balsa-bench --exclude balsa-compat --exclude balsa-faults \
+        --exclude balsa-proto-codegen";
     for arguments in ["--edges build", without_extras] {
         let rebuilt = &tree(arguments) - &all;
         assert!(

@@ -1,0 +1,302 @@
+//! The rows of the matrix: which faults hit which members, and what Balsa must achieve.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use balsa_testkit::Random;
+
+pub(crate) const MEMBERS: usize = 3;
+/// The members, by their role when the faults begin.
+pub(crate) const LEADER: usize = 0;
+pub(crate) const FOLLOWER: usize = 1;
+
+/// One experiment. Its faults begin and end together.
+#[derive(Clone, Debug)]
+pub(crate) struct Row {
+    pub name: String,
+    pub faults: Vec<(Fault, Target)>,
+    /// The member that is killed after a third of the duration.
+    pub kill: Option<Kill>,
+    pub duration: Duration,
+    pub puts_per_second: u64,
+    pub value_bytes: u64,
+    /// What Balsa must achieve, besides doing about as well as etcd.
+    pub goals: Vec<Goal>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fault {
+    Disk(DiskFault),
+    Link(LinkFault),
+    /// A quota, in percent of one core.
+    Cpu(u64),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DiskFault {
+    Throttle {
+        iops: u64,
+        mb_per_second: u64,
+    },
+    SlowFlush {
+        ms: u64,
+    },
+    /// It hangs for this long, again and again.
+    Stalls {
+        ms: u64,
+    },
+    Hang,
+    WriteErrors,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LinkFault {
+    /// In each direction.
+    Delay {
+        ms: u64,
+    },
+    Bandwidth {
+        kbit_per_second: u64,
+    },
+    Loss {
+        percent: u64,
+    },
+    /// Larger packets vanish.
+    Mtu {
+        bytes: usize,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Target {
+    Member(usize),
+    All,
+    /// Only the packets to a member.
+    Inbound(usize),
+    /// Only the packets from a member.
+    Outbound(usize),
+    /// Only the link between the leader and one follower.
+    OneLink,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Kill {
+    pub member: usize,
+    /// Whether it starts again at once, instead of when the faults end.
+    pub restarts: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Goal {
+    /// No call fails once the cluster has had time to react, and the dead client's lease ends soon.
+    Serves,
+    /// Nor are the calls at the healthy members slow.
+    Masked,
+    /// Not even those at the faulty member.
+    MaskedEverywhere,
+    LeaderStays,
+    /// Another member leads before the faults end.
+    LeaderIsReplaced,
+    /// At all members together, no call fails, and the p99 is no worse than etcd's.
+    KeepsUp,
+    /// Only the faulty member fails `/readyz`.
+    Unready,
+    /// Only its metrics call it degraded.
+    Degraded,
+}
+
+/// The rows of the table in the documents.
+pub(crate) fn fixed() -> Vec<Row> {
+    use {Fault::*, Goal::*};
+    const CUT: Fault = Link(LinkFault::Loss { percent: 100 });
+    const MTU: Fault = Link(LinkFault::Mtu { bytes: 1450 });
+    let flush = |ms| Disk(DiskFault::SlowFlush { ms });
+
+    let mut rows = Vec::new();
+    for (place, target) in [
+        ("leader", Target::Member(LEADER)),
+        ("follower", Target::Member(FOLLOWER)),
+        ("all", Target::All),
+    ] {
+        let row = |name: &str, fault, if_one: &[Goal], if_all: &[Goal]| {
+            let mut row = Row::new(format!("{name}-{place}"), vec![(fault, target)], None);
+            row.goals.extend(if target == Target::All { if_all } else { if_one });
+            row
+        };
+
+        let volume = Disk(DiskFault::Throttle { iops: 150, mb_per_second: 12 });
+        let volume = row("volume", volume, &[LeaderStays, KeepsUp], &[LeaderStays, KeepsUp]);
+        let narrow = row("narrow", Link(LinkFault::Bandwidth { kbit_per_second: 2000 }), &[], &[]);
+        rows.extend([
+            // Long enough for the flush of a whole memtable.
+            Row { duration: Duration::from_secs(80), value_bytes: 40_000, ..volume },
+            row("sync-100ms", flush(100), &[MaskedEverywhere], &[LeaderStays, Serves]),
+            row("sync-800ms", flush(800), &[], &[LeaderStays]),
+            row("sync-2s", flush(2000), &[], &[LeaderStays]),
+            row("stalls", Disk(DiskFault::Stalls { ms: 3000 }), &[], &[LeaderStays]),
+            Row {
+                puts_per_second: 2,
+                ..row("hang", Disk(DiskFault::Hang), &[Unready, Degraded], &[])
+            },
+            row("errors", Disk(DiskFault::WriteErrors), &[Unready], &[]),
+            row("delay", Link(LinkFault::Delay { ms: 200 }), &[Masked], &[LeaderStays, Serves]),
+            Row { value_bytes: 10_000, ..narrow },
+            row("loss", Link(LinkFault::Loss { percent: 10 }), &[], &[]),
+            row("mtu", MTU, &[], &[]),
+            row("cut", CUT, &[Unready], &[]),
+            row("cpu", Cpu(2), &[Masked], &[]),
+        ]);
+    }
+
+    for (name, fault, target) in [
+        ("mtu-to-leader", MTU, Target::Inbound(LEADER)),
+        ("mtu-from-leader", MTU, Target::Outbound(LEADER)),
+        ("cut-to-leader", CUT, Target::Inbound(LEADER)),
+        ("cut-one-link", CUT, Target::OneLink),
+    ] {
+        rows.push(Row::new(name.to_owned(), vec![(fault, target)], None));
+    }
+    for (name, faults) in [
+        ("kill", vec![]),
+        ("kill-sync-800ms", vec![(flush(800), Target::All)]),
+        ("kill-sync-2s", vec![(flush(2000), Target::All)]),
+    ] {
+        let kill = Some(Kill { member: LEADER, restarts: false });
+        rows.push(Row { goals: vec![LeaderIsReplaced], ..Row::new(name.to_owned(), faults, kill) });
+    }
+
+    rows.sort_by(|one, other| one.name.cmp(&other.name));
+    rows
+}
+
+impl Row {
+    /// A fixed row, or `seed-N`.
+    pub(crate) fn by_name(name: &str) -> Result<Row, String> {
+        if let Some(seed) = name.strip_prefix("seed-").and_then(|seed| seed.parse().ok()) {
+            return Ok(Row::random(seed));
+        }
+        fixed().into_iter().find(|row| row.name == name).ok_or_else(|| {
+            let names: Vec<String> = fixed().into_iter().map(|row| row.name).collect();
+            format!("expected seed-N, or one of: {}", names.join(" "))
+        })
+    }
+
+    /// The members that a fault hits, or that are killed.
+    pub(crate) fn faulty(&self) -> BTreeSet<usize> {
+        let hit = self.faults.iter().flat_map(|(_, target)| target.members());
+        hit.chain(self.kill.map(|kill| kill.member)).collect()
+    }
+
+    /// The members whose clients count: the healthy ones, or else all that are not killed.
+    pub(crate) fn counted(&self) -> BTreeSet<usize> {
+        let all: BTreeSet<usize> = (0..MEMBERS).collect();
+        let healthy = &all - &self.faulty();
+        let killed = self.kill.iter().map(|kill| kill.member).collect();
+        if healthy.is_empty() { &all - &killed } else { healthy }
+    }
+
+    fn new(name: String, faults: Vec<(Fault, Target)>, kill: Option<Kill>) -> Row {
+        let duration = Duration::from_secs(24);
+        let mut row = Row {
+            name,
+            faults,
+            kill,
+            duration,
+            puts_per_second: 45,
+            value_bytes: 2000,
+            goals: Vec::new(),
+        };
+        // Writes in flight fail when a leader is killed.
+        if row.faulty().len() <= 1 && kill.is_none() {
+            row.goals.push(Goal::Serves);
+        }
+        row
+    }
+
+    fn random(seed: u64) -> Row {
+        let mut random = Random::new(seed);
+        let member = |random: &mut Random| if random.one_in(2) { LEADER } else { FOLLOWER };
+
+        // A member has at most one fault of each kind.
+        let mut kinds = [0, 0, 1, 1, 2];
+        random.shuffle(&mut kinds);
+        let mut faults = Vec::new();
+        for kind in BTreeSet::from([kinds[0], kinds[1]]) {
+            let fault = match kind {
+                0 => Fault::Disk(DiskFault::random(&mut random)),
+                1 => Fault::Link(LinkFault::random(&mut random)),
+                _ => Fault::Cpu(random.between(1, 3)),
+            };
+            let target = match (random.below(5), fault) {
+                (0, _) => Target::All,
+                (1, Fault::Link(_)) => Target::Inbound(member(&mut random)),
+                (2, Fault::Link(_)) => Target::Outbound(member(&mut random)),
+                _ => Target::Member(member(&mut random)),
+            };
+            faults.push((fault, target));
+        }
+
+        let kill = random.one_in(3).then(|| Kill { member: member(&mut random), restarts: true });
+        let value_bytes = random.between(1500, 12_000);
+        Row { value_bytes, ..Row::new(format!("seed-{seed}"), faults, kill) }
+    }
+}
+
+impl DiskFault {
+    fn random(random: &mut Random) -> DiskFault {
+        match random.below(7) {
+            0 | 1 => DiskFault::Throttle {
+                iops: random.between(20, 200),
+                mb_per_second: random.between(1, 12),
+            },
+            2 | 3 => DiskFault::SlowFlush { ms: random.between(50, 1500) },
+            4 => DiskFault::Stalls { ms: random.between(500, 6000) },
+            5 => DiskFault::Hang,
+            _ => DiskFault::WriteErrors,
+        }
+    }
+}
+
+impl LinkFault {
+    fn random(random: &mut Random) -> LinkFault {
+        match random.below(4) {
+            0 => LinkFault::Delay { ms: random.between(20, 700) },
+            1 => LinkFault::Bandwidth { kbit_per_second: random.between(300, 5000) },
+            2 => LinkFault::Loss { percent: random.between(1, 40) },
+            _ => LinkFault::Mtu { bytes: random.between(600, 1480) as usize },
+        }
+    }
+}
+
+impl Target {
+    /// The members at fault. Neither end of a single link is.
+    pub(crate) fn members(self) -> Vec<usize> {
+        match self {
+            Target::Member(member) | Target::Inbound(member) | Target::Outbound(member) => {
+                vec![member]
+            }
+            Target::All => (0..MEMBERS).collect(),
+            Target::OneLink => Vec::new(),
+        }
+    }
+
+    /// Whether it includes the packets from one member to another.
+    pub(crate) fn has_link(self, from: usize, to: usize) -> bool {
+        match self {
+            Target::Member(member) => from == member || to == member,
+            Target::All => true,
+            Target::Inbound(member) => to == member,
+            Target::Outbound(member) => from == member,
+            Target::OneLink => [(LEADER, FOLLOWER), (FOLLOWER, LEADER)].contains(&(from, to)),
+        }
+    }
+}
+
+#[test]
+fn the_clients_of_the_healthy_members_count() {
+    let counted = |name| Vec::from_iter(Row::by_name(name).expect("find row").counted());
+    assert_eq!(counted("mtu-leader"), [1, 2]);
+    assert_eq!(counted("mtu-all"), [0, 1, 2]);
+    assert_eq!(counted("cut-one-link"), [0, 1, 2]);
+    assert_eq!(counted("kill-sync-2s"), [1, 2]);
+}
