@@ -176,6 +176,21 @@ impl NodeHarness {
             .expect("restore core from disk");
     }
 
+    /// A peer returns without any entries. By chance, a leader rarely gets both events in a row.
+    fn reconnect_empty_peer(&mut self, from: NodeId) {
+        self.step(Event::PeerUnreachable(from));
+        let body = Body::HeartbeatAck {
+            round: Round(0),
+            verified: Index::ZERO,
+            health: Health::Healthy,
+            applied: Index::ZERO,
+            write_time: Duration::ZERO,
+        };
+        let term = self.raft.status().hard_state.term;
+        let message = Message { from, to: self.config.id, term, body };
+        self.step(Event::Message { incarnation: Incarnation(1), message });
+    }
+
     /// Performs one event.
     fn perform_event(&mut self, dice: Dice) {
         let [kind, a, b, ..] = dice;
@@ -228,6 +243,7 @@ impl NodeHarness {
                 let incarnation = Incarnation(b % 3);
                 self.step(Event::PeerGone { peer: NodeId(a % 5), incarnation });
             }
+            17 if b % 2 == 0 => self.reconnect_empty_peer(NodeId(2)),
             17 => self.step(Event::PeerUnreachable(NodeId(a % 5))),
             18 if a % 4 == 0 => self.restart(),
             _ => {
@@ -316,7 +332,7 @@ impl NodeHarness {
                 let health = health[(d % 3) as usize];
                 Body::HeartbeatAck {
                     round: Round(b % 8),
-                    verified: if g % 2 == 0 { index(c) } else { Index::ZERO },
+                    verified: index(c),
                     health,
                     applied: index(e),
                     write_time: Duration::from_millis(f),
