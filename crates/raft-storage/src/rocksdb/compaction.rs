@@ -19,10 +19,6 @@ use super::database::{Database, TAILS_FAMILY, failed, invalid_input};
 use crate::error::StorageError;
 use crate::state_store::Keyspace;
 
-/// A smaller keyspace is not compacted manually. RocksDB would first flush all keyspaces, which takes
-/// a dozen syncs, and adds about as many bytes of files as the compaction can free.
-const MIN_KEYSPACE_BYTES: usize = 16 << 10;
-
 /// An inclusive key range within one keyspace. The first one has no lower bound.
 #[derive(Debug, PartialEq, Eq)]
 struct KeyRange {
@@ -55,12 +51,7 @@ pub(super) fn compact(
     let mut is_complete = true;
     for name in database.family_names() {
         let Some(family) = database.rocks().cf_handle(name) else { continue };
-        let files = files_of(database, name)?;
-        if files.iter().map(|file| file.size).sum::<usize>() < MIN_KEYSPACE_BYTES {
-            continue;
-        }
-
-        for KeyRange { from, to } in key_ranges(&files, min_bytes) {
+        for KeyRange { from, to } in key_ranges(&files_of(database, name)?, min_bytes) {
             let base = database.property(name, "rocksdb.base-level")?;
             let bound = database.setup.compaction_bytes();
             let needed = step_bytes(&files_of(database, name)?, base, bound);
