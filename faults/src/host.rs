@@ -55,7 +55,7 @@ impl Host {
         holder.start()?;
         wait::until_blocking("the namespaces", || holder.log_end() == "ready");
 
-        let pid = holder.pid().expect("it was started");
+        let pid = holder.pid().expect("process is running");
         let mut args: Vec<OsString> =
             vec!["--net".into(), "--mount".into(), format!("--target={pid}").into()];
         args.extend([
@@ -86,7 +86,7 @@ impl Host {
     /// Starts the member, unless it is running.
     pub(crate) fn start(&mut self) -> Result<()> {
         self.process.start()?;
-        let pid = self.process.pid().expect("it was started");
+        let pid = self.process.pid().expect("process is running");
         self.quota.as_ref().map_or(Ok(()), |quota| quota.add(pid))
     }
 
@@ -103,7 +103,7 @@ impl Host {
     }
 
     fn shell(&self, script: &str) -> Result<()> {
-        let pid = self.holder.pid().expect("it was started");
+        let pid = self.holder.pid().expect("process is running");
         shell(&format!("nsenter --net --mount --target={pid} sh -ec '{script}'"))
     }
 }

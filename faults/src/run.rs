@@ -132,7 +132,7 @@ impl<'a> Cluster<'a> {
         if let Some(kill) = self.row.kill {
             sleep_until(start + self.row.duration / 3).await;
             let host = &mut self.hosts[kill.member];
-            shell(&format!("kill -KILL {}", host.process.pid().expect("it was started")))?;
+            shell(&format!("kill -KILL {}", host.process.pid().expect("process is running")))?;
             // It cannot end while its disk hangs.
             while Instant::now() < end && host.process.check().is_ok() {
                 sleep(wait::POLL_INTERVAL).await;
