@@ -120,6 +120,10 @@ pub trait SnapshotSink: Send {
     /// stored in real directories.
     fn directory(&self) -> Option<PathBuf>;
 
+    /// Declares that the contents of a file in [`directory`](Self::directory) are durable already.
+    /// The sink syncs all other files, and the directory itself.
+    fn mark_synced(&mut self, _name: &str) {}
+
     /// Computes checksums, syncs the files and the directory, and makes this the newest snapshot.
     /// Older snapshots are removed.
     ///

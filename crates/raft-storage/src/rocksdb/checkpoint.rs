@@ -268,8 +268,8 @@ impl Checkpoint for RocksCheckpoint {
             Some(target) => {
                 for name in &files {
                     directory::relocate(&captured.path().join(name), &target.join(name))?;
+                    sink.mark_synced(name);
                 }
-                directory::sync(&target)?;
                 Directory::new(target)
             }
             None => {

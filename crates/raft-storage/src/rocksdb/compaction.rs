@@ -19,6 +19,10 @@ use super::database::{Database, TAILS_FAMILY, failed, invalid_input};
 use crate::error::StorageError;
 use crate::state_store::Keyspace;
 
+/// RocksDB flushes all keyspaces before it compacts one. That takes a dozen syncs, and adds about as
+/// many bytes of files as it can free in a keyspace of this size.
+const TINY_KEYSPACE_BYTES: usize = 64 << 10;
+
 /// An inclusive key range within one keyspace. The first one has no lower bound.
 #[derive(Debug, PartialEq, Eq)]
 struct KeyRange {
@@ -28,8 +32,7 @@ struct KeyRange {
 
 /// Compacts all keyspaces, in steps. Before each step, `has_room` is called with an upper bound on
 /// the disk space that the step needs, and the rest of a keyspace is left out if it returns false.
-/// The other keyspaces may free that space. Returns
-/// whether everything was compacted.
+/// The other keyspaces may free that space. Returns whether everything was compacted.
 pub(super) fn compact(
     database: &Database,
     has_room: &mut dyn FnMut(u64) -> bool,
@@ -51,7 +54,12 @@ pub(super) fn compact(
     let mut is_complete = true;
     for name in database.family_names() {
         let Some(family) = database.rocks().cf_handle(name) else { continue };
-        for KeyRange { from, to } in key_ranges(&files_of(database, name)?, min_bytes) {
+        let files = files_of(database, name)?;
+        if !is_worth_compacting(&files) {
+            continue;
+        }
+
+        for KeyRange { from, to } in key_ranges(&files, min_bytes) {
             let base = database.property(name, "rocksdb.base-level")?;
             let bound = database.setup.compaction_bytes();
             let needed = step_bytes(&files_of(database, name)?, base, bound);
@@ -77,6 +85,14 @@ fn files_of(database: &Database, keyspace: &str) -> Result<Vec<LiveFile>, Storag
     let mut files = database.files()?;
     files.retain(|file| file.column_family_name == keyspace);
     Ok(files)
+}
+
+/// Deleted rows always leave the disk. Overwritten ones stay in a keyspace that is tiny anyway.
+fn is_worth_compacting(files: &[LiveFile]) -> bool {
+    let bytes: usize = files.iter().map(|file| file.size).sum();
+    // After a start, RocksDB reports no rows for the files that it has not looked at yet.
+    let may_have_deletes = |file: &LiveFile| file.num_deletions > 0 || file.num_entries == 0;
+    bytes > TINY_KEYSPACE_BYTES || files.iter().any(may_have_deletes)
 }
 
 /// Splits the keys of these files into ranges of about one file each. Files of less than

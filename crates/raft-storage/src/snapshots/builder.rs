@@ -1,6 +1,6 @@
 //! Writes the directory of a new snapshot.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
@@ -25,6 +25,8 @@ const BYTES_PER_SYNC: u64 = 4 << 20;
 pub(super) struct SnapshotBuilder {
     registry: Arc<Registry>,
     pub(super) directory: String,
+    /// The files that the state machine has placed in the directory, and has synced itself.
+    pub(super) synced: BTreeSet<String>,
     finished: Vec<FileRecord>,
     current: Option<OpenFile>,
     closed: bool,
@@ -44,6 +46,7 @@ impl SnapshotBuilder {
         Ok(SnapshotBuilder {
             registry,
             directory,
+            synced: BTreeSet::new(),
             finished: Vec::new(),
             current: None,
             closed: false,
@@ -178,7 +181,9 @@ impl SnapshotBuilder {
             offset += part.len() as u64;
         }
 
-        file.sync()?;
+        if !self.synced.contains(name) {
+            file.sync()?;
+        }
         Ok(FileRecord { name: name.to_owned(), length, checksum })
     }
 

@@ -214,6 +214,10 @@ impl SnapshotSink for FileSink {
         self.builder.write(bytes)
     }
 
+    fn mark_synced(&mut self, name: &str) {
+        self.builder.synced.insert(name.to_owned());
+    }
+
     fn directory(&self) -> Option<PathBuf> {
         self.registry.real_path(&self.builder.directory)
     }

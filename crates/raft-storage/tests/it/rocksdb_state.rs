@@ -157,6 +157,26 @@ fn reclaim_frees_the_space_of_deleted_values() {
     assert_eq!(read(&*store.view()), 1_999);
 }
 
+#[test]
+fn a_tiny_keyspace_is_compacted_only_for_its_deleted_rows() {
+    let directory = temp_dir();
+    let store = open(directory.path());
+    let steps_after = |mutation| {
+        store.commit(vec![mutation]).unwrap();
+        let mut steps = 0;
+        let count = &mut |_| {
+            steps += 1;
+            true
+        };
+        assert!(store.reclaim(count).unwrap());
+        steps
+    };
+
+    // The first step is the flush.
+    assert_eq!(steps_after(Mutation::Put(Keyspace(1), "key".into(), "value".into())), 1);
+    assert_eq!(steps_after(Mutation::Delete(Keyspace(1), "key".into())), 2);
+}
+
 /// Neither the number of rows nor their uncompressed size tells what is left after a compaction.
 #[test]
 fn the_bytes_in_use_are_those_that_a_compaction_leaves() {
