@@ -124,7 +124,7 @@ impl Raft {
             return;
         }
 
-        self.transfer_backoff.record(recent, self.now);
+        self.transfer_backoff.record(recent, self.end_of_quiet_period());
         // There is no pre-vote, since the leader itself requested the election.
         self.campaign(true, fx);
     }

@@ -36,9 +36,12 @@ use decision::{Voter, Voters};
 const PREFERENCE_WAIT: Duration = Duration::from_secs(5);
 /// How many times the wait doubles at most.
 const MAX_DOUBLINGS: u32 = 6;
-/// Earlier transfers are forgotten if the next reason to leave arises this much later. Every
-/// lease that a new leader restarts has then had the time to expire (docs/rules.md, rule 6).
-const QUIET_PERIOD: Duration = Duration::from_secs(65);
+/// Earlier transfers are forgotten if the next reason to leave arises this much later, plus
+/// [`QUIET_TIMEOUTS`]. Every lease that a new leader restarts has then had the time to expire
+/// (docs/rules.md, rule 6).
+const QUIET_PERIOD: Duration = Duration::from_secs(60);
+/// The election timeouts that it takes to elect that leader, and to notice that it stalls too.
+const QUIET_TIMEOUTS: u32 = 5;
 
 /// What the caller knows about a voter, beyond its progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -91,7 +94,7 @@ pub fn is_much_longer(delay: Duration, other: Duration) -> bool {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct TransferBackoff {
     recent: RecentTransfers,
-    last_at: Time,
+    expires_at: Time,
 }
 
 /// What a leader keeps about a peer, to compare itself with it.
@@ -297,10 +300,11 @@ impl Raft {
         fx: &mut Effects,
     ) {
         let now = self.now;
+        let expires_at = self.end_of_quiet_period();
         let Some((_, Progress { standing, .. })) = self.peer(to) else { return };
         let since = standing.advantage.take().map_or(now, |(_, since)| since);
         let failed = standing.failed_transfers.recent_at(since).and_one_for(reason);
-        standing.failed_transfers.record(failed, now);
+        standing.failed_transfers.record(failed, expires_at);
         fx.push(Effect::TransferFailed { to, reason });
 
         let stalls_commits = match reason {
@@ -325,8 +329,13 @@ impl Raft {
         fx: &mut Effects,
     ) {
         let recent = self.transfer_backoff.recent.and_one_for(reason);
-        self.transfer_backoff.record(recent, self.now);
+        self.transfer_backoff.record(recent, self.end_of_quiet_period());
         self.send(to, Body::TimeoutNow { recent }, fx);
+    }
+
+    /// Until when a transfer that happens now delays the next one.
+    pub(crate) fn end_of_quiet_period(&self) -> Time {
+        self.now.after(QUIET_PERIOD + self.config.election_timeout * QUIET_TIMEOUTS)
     }
 
     fn better_voters(&self) -> Vec<(NodeId, StepDownReason)> {
@@ -364,20 +373,16 @@ impl Standing {
 }
 
 impl TransferBackoff {
-    /// Records the counts of a transfer that happens now. One that an operator requested has none.
-    pub(crate) fn record(&mut self, recent: RecentTransfers, now: Time) {
+    /// Records the counts of a transfer. One that an operator requested has none.
+    pub(crate) fn record(&mut self, recent: RecentTransfers, expires_at: Time) {
         if recent != RecentTransfers::default() {
-            *self = TransferBackoff { recent, last_at: now };
+            *self = TransferBackoff { recent, expires_at };
         }
     }
 
     /// The transfers that count for a reason which arose at this time.
     fn recent_at(&self, time: Time) -> RecentTransfers {
-        if time < self.last_at.after(QUIET_PERIOD) {
-            self.recent
-        } else {
-            RecentTransfers::default()
-        }
+        if time < self.expires_at { self.recent } else { RecentTransfers::default() }
     }
 }
 
