@@ -95,6 +95,9 @@ struct DirectoryCopy {
     disk: SimFiles,
     history: HistoryId,
     log_end: Index,
+    member: Option<NodeId>,
+    /// The addresses of the other machines at that time.
+    peer_urls: BTreeSet<String>,
     /// Whether its files are from different moments.
     is_live: bool,
 }
@@ -224,10 +227,14 @@ impl<'a> CarelessOperator<'a> {
         }
 
         let has_reacted = || target.complaint().is_some() || target.ready_node().is_some();
-        if !world.wait_for(DETECTION_TIMEOUT, has_reacted).await {
+        // Nobody contacts a removed member. If all others have moved, it cannot ask them either, and
+        // can only report that it reaches no majority.
+        let is_stranded = copy.member != member
+            && copy.peer_urls.is_disjoint(&urls_of_others(operator.cluster, target));
+        if !world.wait_for(DETECTION_TIMEOUT, has_reacted).await && !is_stranded {
             operator.give_up("a rolled-back node neither serves nor reports an error").await;
         }
-        if target.complaint().is_some() && world.percent(50) {
+        if is_stranded || target.complaint().is_some() && world.percent(50) {
             world.trace(target.id, "operator", "puts the current volume back".to_owned());
             target.replace_disk(world, volume, world.current.get());
             target.member.set(member);
@@ -489,9 +496,16 @@ impl DirectoryCopy {
             disk,
             history: node.history,
             log_end: node.status().last.index,
+            member: machine.member.get(),
+            peer_urls: urls_of_others(&world.machines, machine),
             is_live,
         })
     }
+}
+
+fn urls_of_others(machines: &[Machine], machine: &Machine) -> BTreeSet<String> {
+    let others = machines.iter().filter(|other| other.id != machine.id);
+    others.map(|other| other.settings.borrow().url.clone()).collect()
 }
 
 /// The point of the current history up to which all writes are acknowledged.
