@@ -268,3 +268,11 @@ tests:
       - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaDiskHangs", alertstate="firing"})
         eval_time: 2m
         exp_samples: [{labels: '{job="balsa", instance="bad", cause="hung_disk"}', value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'balsa_peer_dials_failing{job="balsa", instance="bad"}', values: 1x10}
+      - {series: 'balsa_peer_dials_failing{job="balsa", instance="good"}', values: 0x5 1x2}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaPeerConnectionsBlocked", alertstate="firing"})
+        eval_time: 7m
+        exp_samples: [{labels: '{job="balsa", instance="bad"}', value: 1}]

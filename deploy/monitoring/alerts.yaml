@@ -85,6 +85,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot sync its log, and does not count towards the quorum."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-failures.md#a-stalled-disk
+      - alert: BalsaPeerConnectionsBlocked
+        expr: balsa_peer_dials_failing{job=~".*balsa.*"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot open connections to a running member. Check the firewall, DNS and certificates before you restart either."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/networks.md#connections-in-one-direction-only
       # For what a comparison cannot find: occasional stalls, and disks that are all slow.
       - alert: BalsaDiskSlow
         expr: histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*balsa.*"}[5m])) > 0.25 unless ignoring (cause) avg_over_time(balsa_member_degraded{cause="disk"}[5m]) > 0.5

@@ -49,6 +49,7 @@ export interface Status {
   free_disk_bytes?: string;
   clients?: ClientLoad[];
   diagnosis?: Diagnosis;
+  dial_errors?: { member: string; error?: string }[];
 }
 
 export type Cause =

@@ -181,7 +181,7 @@ function problemsOf(member: Member, cluster: Cluster): Problem[] {
       );
     return problems;
   }
-  problems.push(...slowness(member, cluster));
+  problems.push(...slowness(member, cluster), ...blockedConnections(member, cluster));
   const [lag, used, quota] = [
     lagOf(status, cluster),
     int(status.state_bytes),
@@ -267,6 +267,21 @@ function slowness(member: Member, { members }: Cluster): Problem[] {
       "Its process runs on time, so check its links to the other members.",
     ),
   ];
+}
+
+/** The running members that this one hears, but cannot dial. */
+function blockedConnections(member: Member, { members }: Cluster): Problem[] {
+  return (member.status?.dial_errors ?? []).flatMap((dial) => {
+    const other = members.find(({ id, status }) => id === dial.member && status);
+    if (!other) return [];
+    return {
+      tone: "warn" as const,
+      state: "Connections blocked",
+      title: `${nameOf(member)} cannot open connections to ${nameOf(other)}: ${dial.error}`,
+      advice: "Check the firewall, the DNS record and the certificates before you restart either.",
+      remedy: "operations/networks.md#connections-in-one-direction-only",
+    };
+  });
 }
 
 function hasCause({ status }: Member, cause: Cause) {

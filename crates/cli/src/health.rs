@@ -185,6 +185,14 @@ fn member_problems(member: &Member, cluster: &MembersResponse) -> Vec<Problem> {
     if has_cause(Cause::Network) {
         problems.push(warning("Slow network", "slow network", "has slow links to the others"));
     }
+    for dial in &status.dial_errors {
+        // A member that has just stopped still counts as heard.
+        if let Some((other, _)) = statuses(cluster).find(|(other, _)| other.id == dial.member) {
+            let other = display_name(other.id, &other.name);
+            let details = format!("cannot open connections to {other}: {}", dial.error);
+            problems.push(warning("Connections blocked", "cannot connect", &details));
+        }
+    }
     let lag = lag(status, cluster);
     if lag > MAX_LAG {
         problems.push(warning("Degraded", "lagging", &format!("is {lag} entries behind")));

@@ -135,7 +135,7 @@ impl PeerCaller {
     ) -> Result<DataHash, PeerError> {
         let request = wire::HashRequest { revision: request.revision, applied: request.applied.0 };
         let call = self.prepare(HASH, &request, timeout);
-        hash_from(peer.id, self.client.call_at(&peer.addresses, call).await?)
+        hash_from(peer.id, self.client.call_or_dial(peer, call).await?)
     }
 
     /// Fetches a member's encoded status.

@@ -41,6 +41,12 @@ impl PeerAddress {
     }
 }
 
+/// Whether a node with these addresses must never be reached without TLS.
+#[cfg(feature = "grpc")]
+pub(crate) fn need_tls(addresses: &[PeerAddress]) -> bool {
+    !addresses.is_empty() && addresses.iter().all(PeerAddress::is_tls)
+}
+
 impl FromStr for PeerAddress {
     type Err = InvalidAddress;
 

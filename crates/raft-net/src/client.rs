@@ -102,8 +102,7 @@ impl PeerClient {
         Err(failure.unwrap_or_else(no_address))
     }
 
-    /// Sends a join request to the node at an address. Returns its response, with the members that
-    /// it knows.
+    /// Sends a join request to a node. Returns its response, with the members that it knows.
     ///
     /// # Errors
     ///
@@ -111,12 +110,12 @@ impl PeerClient {
     /// no node responds. [`PeerError::Rejected`] if it has another lineage.
     pub async fn join(
         &self,
-        address: &PeerAddress,
+        to: Target<'_>,
         request: JoinRequest,
         timeout: Duration,
     ) -> Result<(JoinStatus, Vec<MemberStatus>), PeerError> {
         let request = encode(&calls::join_to_wire(request));
-        let reply = self.send(Target::Address(address), JOIN, request, timeout).await?;
+        let reply = self.send(to, JOIN, request, timeout).await?;
         let reply: wire::JoinReply = decode(reply)?;
         if let Some(rejection) = &reply.rejection {
             let error = calls::rejection_from_wire(rejection)?;
@@ -128,10 +127,6 @@ impl PeerClient {
     }
 
     /// Sends a membership change to the leader, which has `timeout` to make it.
-    ///
-    /// A new connection is tried first, since a failure to open it shows that nothing was sent. But
-    /// the leader's addresses may have been updated ahead of its move, and then only the
-    /// transport's existing connection reaches it.
     ///
     /// # Errors
     ///
@@ -152,13 +147,7 @@ impl PeerClient {
         });
         let timeout = timeout.saturating_add(EXTRA_WAIT);
 
-        let mut reply =
-            self.send_to_any(&leader.addresses, CHANGE_MEMBERS, request.clone(), timeout).await;
-        if matches!(reply, Err(PeerError::ConnectionRefused | PeerError::Unreachable(_))) {
-            reply = self.send(Target::Member(leader.id), CHANGE_MEMBERS, request, timeout).await;
-        }
-
-        match reply {
+        match self.send_or_dial(leader, CHANGE_MEMBERS, request, timeout).await {
             Ok(reply) => {
                 let outcome = decode(reply).and_then(calls::outcome_from_wire);
                 outcome.unwrap_or(Err(ChangeFailure::Unknown))
@@ -188,20 +177,20 @@ impl PeerClient {
         self.send(Target::Member(member), call.method, call.encode(), call.timeout).await
     }
 
-    /// Calls the application at the first of the addresses that can be reached. This works before
-    /// the node runs, and keeps a slow call off the connections that carry frames.
+    /// Like [`PeerClient::call`], but dials the peer's addresses if there is no connection. So this
+    /// also works before the node runs.
     ///
     /// # Errors
     ///
     /// [`PeerError::ConnectionRefused`] or [`PeerError::Unreachable`] if the member cannot be
     /// reached, and [`PeerError::InvalidRequest`] if it belongs to another cluster. After
     /// [`PeerError::Failed`] or [`PeerError::TimedOut`], the call may have been executed.
-    pub async fn call_at(
+    pub async fn call_or_dial(
         &self,
-        addresses: &[PeerAddress],
+        peer: &Peer,
         call: ApplicationCall,
     ) -> Result<Bytes, PeerError> {
-        self.send_to_any(addresses, call.method, call.encode(), call.timeout).await
+        self.send_or_dial(peer, call.method, call.encode(), call.timeout).await
     }
 
     async fn inquire_at(
@@ -220,17 +209,20 @@ impl PeerClient {
         Ok(MemberRecord { storage_id: reply.storage_id, is_removed: reply.removed })
     }
 
-    /// Tries the addresses until one gets the request. From then on it may have been executed.
-    async fn send_to_any(
+    /// Tries the open connection and then the addresses, until one gets the request. From then on it
+    /// may have been executed.
+    async fn send_or_dial(
         &self,
-        addresses: &[PeerAddress],
+        peer: &Peer,
         method: &str,
         request: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, PeerError> {
         let mut failure = no_address();
-        for address in addresses {
-            match self.send(Target::Address(address), method, request.clone(), timeout).await {
+        let addresses = peer.addresses.iter().map(Target::Address);
+        let targets: Vec<_> = [Target::Member(peer.id)].into_iter().chain(addresses).collect();
+        for target in targets {
+            match self.send(target, method, request.clone(), timeout).await {
                 Err(error @ (PeerError::ConnectionRefused | PeerError::Unreachable(_))) => {
                     failure = error;
                 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use balsa_proto::balsa::raft::v1 as wire;
-use balsa_raft_core::NodeId;
+use balsa_raft_core::{Incarnation, NodeId};
 
 use crate::codec::micros;
 
@@ -31,6 +31,10 @@ pub struct Health {
     /// `sent_at` of the receiver's last report, plus the time since that has arrived. The receiver's
     /// clock is ahead of this by one round trip, as in NTP. `None` if no report has arrived lately.
     pub echo: Option<Duration>,
+    /// The URLs that its process was started with.
+    pub peer_urls: Vec<String>,
+    /// The processes whose reports it receives.
+    pub heard: Vec<(NodeId, Incarnation)>,
 }
 
 /// No majority of the voters has room for more data.
@@ -49,6 +53,10 @@ impl Health {
                 voters: disk_pressure.voters.iter().map(|voter| voter.0).collect(),
                 spare_bytes: disk_pressure.spare_bytes,
             });
+        let heard = self.heard.iter().map(|(node, incarnation)| wire::health::Process {
+            node: node.0,
+            incarnation: incarnation.0,
+        });
         wire::Health {
             is_low_on_disk: self.is_low_on_disk,
             spare_bytes: self.spare_bytes,
@@ -59,12 +67,15 @@ impl Health {
             pending_sync_us: micros(self.pending_sync),
             sent_at_us: micros(self.sent_at),
             echo_us: self.echo.map(micros),
+            peer_urls: self.peer_urls.clone(),
+            heard: heard.collect(),
         }
     }
 
     pub(crate) fn from_wire(health: wire::Health) -> Health {
         let disk_pressure =
             health.disk_pressure.filter(|disk_pressure| !disk_pressure.voters.is_empty());
+        let heard = health.heard.iter();
         Health {
             is_low_on_disk: health.is_low_on_disk,
             spare_bytes: health.spare_bytes,
@@ -78,6 +89,10 @@ impl Health {
             pending_sync: Duration::from_micros(health.pending_sync_us),
             sent_at: Duration::from_micros(health.sent_at_us),
             echo: health.echo_us.map(Duration::from_micros),
+            peer_urls: health.peer_urls,
+            heard: heard
+                .map(|heard| (NodeId(heard.node), Incarnation(heard.incarnation)))
+                .collect(),
         }
     }
 }

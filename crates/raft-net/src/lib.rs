@@ -51,6 +51,8 @@ mod backoff;
 #[cfg(feature = "tokio")]
 mod client;
 pub mod codec;
+#[cfg(feature = "grpc")]
+mod dns;
 pub mod endpoint;
 mod frame;
 #[cfg(feature = "grpc")]

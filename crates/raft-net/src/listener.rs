@@ -118,6 +118,10 @@ impl Listener {
         Listener { prefers_http1_until: Some(end), ..self }
     }
 
+    pub(crate) fn requires_tls(&self) -> bool {
+        matches!(self.tls, Some((_, Encryption::Required)))
+    }
+
     /// Its address.
     ///
     /// # Errors

@@ -71,6 +71,8 @@ struct Hosts {
     ports: BTreeMap<String, (Arc<Process>, Option<Arc<PeerService>>)>,
     /// The sending and the receiving host of each route that is cut.
     cut: BTreeSet<(String, String)>,
+    /// The dialling and the listening host of each route on which a firewall refuses connections.
+    refused: BTreeSet<(String, String)>,
 }
 
 impl LocalNetwork {
@@ -81,6 +83,7 @@ impl LocalNetwork {
             host: canonical(url),
             node: OnceLock::new(),
             links: Mutex::default(),
+            allowed_tunnels: Mutex::default(),
             is_recorded: AtomicBool::new(false),
             paused_until: Mutex::new(None),
             ended: CancellationToken::new(),
@@ -115,6 +118,13 @@ impl LocalNetwork {
         self.0.changed.notify_waiters();
     }
 
+    /// Ends and refuses the connections that one host opens to another, as a firewall does. Those
+    /// that the other opens still work in both directions.
+    pub fn refuse(&self, from: &str, to: &str) {
+        self.hosts().refused.insert((canonical(from), canonical(to)));
+        self.0.changed.notify_waiters();
+    }
+
     /// Undoes one [`LocalNetwork::cut`].
     pub fn restore(&self, from: &str, to: &str) {
         self.hosts().cut.remove(&(canonical(from), canonical(to)));
@@ -124,6 +134,7 @@ impl LocalNetwork {
     /// Restores all routes.
     pub fn heal(&self) {
         self.hosts().cut.clear();
+        self.hosts().refused.clear();
         self.0.changed.notify_waiters();
     }
 
@@ -157,6 +168,10 @@ impl LocalNetwork {
         self.hosts().cut.iter().any(|route| route.0 == from && route.1 == to)
     }
 
+    fn is_refused(&self, from: &str, to: &str) -> bool {
+        self.hosts().refused.iter().any(|route| route.0 == from && route.1 == to)
+    }
+
     fn latency(&self, from: &str, to: &str) -> Option<Duration> {
         let latency = self.0.latency.read().unwrap_or_else(recover);
         latency.as_ref().map(|latency| latency(from, to))
@@ -184,8 +199,14 @@ impl LocalNetwork {
         }
     }
 
-    /// Reaches the process that listens at `to`.
+    /// Opens a connection to the process that listens at `to`.
     async fn dial(&self, from: &str, to: &str) -> Result<Listener, PeerError> {
+        let listener = self.reach(from, to).await?;
+        if self.is_refused(from, to) { Err(PeerError::ConnectionRefused) } else { Ok(listener) }
+    }
+
+    /// Reaches that process on a connection that is open.
+    async fn reach(&self, from: &str, to: &str) -> Result<Listener, PeerError> {
         self.travel(from, to).await;
         let owner = self.hosts().ports.get(to).map(|(owner, _)| Arc::clone(owner));
         if let Some(owner) = owner {
@@ -232,6 +253,7 @@ impl Transport for LocalTransport {
 
     async fn call(&self, to: Target<'_>, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
         let Process { network, host, ended, .. } = &*self.0;
+        let is_open = matches!(to, Target::Member(_));
         let to = match to {
             Target::Address(address) => Some(address.url()),
             Target::Member(peer) => {
@@ -243,7 +265,8 @@ impl Transport for LocalTransport {
             return Err(no_route());
         }
 
-        let (remote, service) = network.dial(host, &to).await?;
+        let (remote, service) =
+            if is_open { network.reach(host, &to).await? } else { network.dial(host, &to).await? };
         let response = remote.ended.run_until_cancelled(service.call(method, request)).await;
         remote.wait_while_paused().await;
         network.travel(&to, host).await;
@@ -313,6 +336,17 @@ impl Transport for LocalTransport {
     fn handshake(&self, peer: NodeId) -> Option<HandshakeResponse> {
         self.0.connection(peer).map(|connection| connection.handshake)
     }
+
+    fn allow_tunnels(&self, processes: BTreeMap<NodeId, Incarnation>) {
+        let before = std::mem::replace(&mut *lock(&self.0.allowed_tunnels), processes.clone());
+        if before != processes {
+            self.0.network.0.changed.notify_waiters();
+        }
+    }
+
+    fn dial_error(&self, peer: NodeId) -> Option<PeerError> {
+        lock(&self.0.links).get(&peer)?.dial_error.clone()
+    }
 }
 
 impl Drop for LocalTransport {
@@ -333,6 +367,7 @@ struct Process {
     host: String,
     node: OnceLock<LocalNode>,
     links: Mutex<BTreeMap<NodeId, Link>>,
+    allowed_tunnels: Mutex<BTreeMap<NodeId, Incarnation>>,
     /// Whether the membership has a storage id for this node.
     is_recorded: AtomicBool,
     paused_until: Mutex<Option<Instant>>,
@@ -358,6 +393,8 @@ struct Link {
     /// The id of its data directory in the membership.
     storage_id: Option<u64>,
     connection: Option<Arc<Connection>>,
+    /// Why the last dial has failed. While this is set, a connection is a tunnel.
+    dial_error: Option<PeerError>,
     /// The process of the peer that was last reported as connected, and not yet as gone.
     incarnation: Option<Incarnation>,
     /// The last reported rejection by this node, and by the peer.
@@ -465,17 +502,20 @@ impl Process {
     async fn run_link(self: Arc<Process>, peer: NodeId) {
         loop {
             let changed = self.network.0.changed.notified();
-            match self.dial(peer).await {
+            let accepted = match self.dial(peer).await {
+                Ok(accepted) => Ok(accepted),
+                Err(error) => {
+                    self.report_failure(peer, error);
+                    self.open_tunnel(peer).await
+                }
+            };
+            match accepted {
                 Ok((remote, handshake)) => {
                     self.serve(remote, handshake).await;
                     self.emit(TransportEvent::PeerUnreachable(peer));
                     continue;
                 }
-                Err(PeerError::ConnectionRefused) => self.report_process(peer, None),
-                Err(PeerError::Rejected { by_peer, error }) => {
-                    self.report_rejection(peer, by_peer, error);
-                }
-                Err(_) => {}
+                Err(error) => self.report_failure(peer, error),
             }
 
             if self.with_link(peer, |link| std::mem::take(&mut link.has_lost_frames)) {
@@ -504,22 +544,59 @@ impl Process {
 
         let mut failures = Vec::new();
         for host in hosts {
-            match self.handshake(peer, &host).await {
-                Ok(accepted) => return Ok(accepted),
+            let attempt =
+                async { self.handshake(peer, self.network.dial(&self.host, &host).await?).await };
+            match attempt.await {
+                Ok(accepted) => {
+                    self.with_link(peer, |link| link.dial_error = None);
+                    return Ok(accepted);
+                }
                 Err(error) => failures.push(error),
             }
         }
 
-        Err(failures.into_iter().reduce(PeerError::or).unwrap_or_else(no_address))
+        let error = failures.into_iter().reduce(PeerError::or).unwrap_or_else(no_address);
+        self.with_link(peer, |link| link.dial_error = Some(error.clone()));
+        Err(error)
+    }
+
+    async fn open_tunnel(
+        &self,
+        peer: NodeId,
+    ) -> Result<(Arc<Process>, HandshakeResponse), PeerError> {
+        let processes = self.network.hosts().processes.clone();
+        let carrier = processes.iter().find(|remote| self.may_tunnel(peer, remote));
+        let host = &carrier.ok_or_else(no_route)?.host;
+        self.handshake(peer, self.network.reach(&self.host, host).await?).await
+    }
+
+    /// Whether the node allows a tunnel to this process, which has dialled this one.
+    fn may_tunnel(&self, peer: NodeId, remote: &Process) -> bool {
+        let Some(LocalNode { identity, .. }) = remote.node.get() else { return false };
+        let has_dialled = |link: &Link| {
+            let leads_here = |connection: &Connection| std::ptr::eq(&*connection.remote, self);
+            link.dial_error.is_none() && link.connection.as_deref().is_some_and(leads_here)
+        };
+        let is_allowed = lock(&self.allowed_tunnels).get(&peer) == Some(&identity.incarnation);
+        is_allowed
+            && !self.network.is_cut(&remote.host, &self.host)
+            && !self.network.is_refused(&remote.host, &self.host)
+            && lock(&remote.links).get(&self.node().identity.node).is_some_and(has_dialled)
+    }
+
+    /// Ends when a dial succeeds, so that it can replace a tunnel.
+    async fn wait_until_dialled(&self, peer: NodeId) {
+        while self.dial(peer).await.is_err() {
+            let _ = timeout(REDIAL_INTERVAL, self.network.0.changed.notified()).await;
+        }
     }
 
     async fn handshake(
         &self,
         peer: NodeId,
-        host: &str,
+        (remote, service): Listener,
     ) -> Result<(Arc<Process>, HandshakeResponse), PeerError> {
         let own = self.node().identity;
-        let (remote, service) = self.network.dial(&self.host, host).await?;
         let records = StorageRecords {
             receiver: self.with_link(peer, |link| link.storage_id),
             has_sender: self.is_recorded.load(Ordering::Relaxed),
@@ -538,7 +615,7 @@ impl Process {
             Err(error) => Err(error),
         };
 
-        self.network.travel(host, &self.host).await;
+        self.network.travel(&remote.host, &self.host).await;
         let handshake = reply?;
         let recorded = self.with_link(peer, |link| link.storage_id);
         let checked = own.check_response(&handshake, peer, recorded);
@@ -562,9 +639,11 @@ impl Process {
             self.emit(TransportEvent::PeerUnreachable(peer));
         }
 
+        let is_tunnel = self.with_link(peer, |link| link.dial_error.is_some());
         tokio::select! {
             biased;
-            () = self.wait_until_broken(&remote) => {}
+            () = self.wait_until_broken(&remote, is_tunnel) => {}
+            () = self.wait_until_dialled(peer), if is_tunnel => {}
             () = self.carry(&remote, urgent.1) => {}
             () = self.carry(&remote, bulk.1) => {}
             () = self.carry(&remote, snapshot.1) => {}
@@ -584,7 +663,7 @@ impl Process {
 
     /// Waits until the route is cut, one side has ended, or the membership has another data
     /// directory for one of them.
-    async fn wait_until_broken(&self, remote: &Process) {
+    async fn wait_until_broken(&self, remote: &Process, is_tunnel: bool) {
         let disowns = |judge: &Process, other: &Process| {
             let Identity { node, storage_id, .. } = other.node().identity;
             let recorded = lock(&judge.links).get(&node).and_then(|link| link.storage_id);
@@ -593,7 +672,13 @@ impl Process {
 
         loop {
             let changed = self.network.0.changed.notified();
-            if remote.ended.is_cancelled()
+            let has_route = if is_tunnel {
+                self.may_tunnel(remote.node().identity.node, remote)
+            } else {
+                !self.network.is_refused(&self.host, &remote.host)
+            };
+            if !has_route
+                || remote.ended.is_cancelled()
                 || self.network.is_cut(&self.host, &remote.host)
                 || disowns(self, remote)
                 || disowns(remote, self)
@@ -628,6 +713,14 @@ impl Process {
         }
         if let Some(Identity { incarnation, storage_id, .. }) = running {
             self.emit(TransportEvent::PeerConnected { peer, incarnation, storage_id });
+        }
+    }
+
+    fn report_failure(&self, peer: NodeId, error: PeerError) {
+        match error {
+            PeerError::ConnectionRefused => self.report_process(peer, None),
+            PeerError::Rejected { by_peer, error } => self.report_rejection(peer, by_peer, error),
+            _ => {}
         }
     }
 

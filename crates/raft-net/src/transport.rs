@@ -93,6 +93,18 @@ pub trait Transport: Send + Sync {
     /// A peer's reply to the handshake; `None` while there is no connection to it.
     fn handshake(&self, peer: NodeId) -> Option<HandshakeResponse>;
 
+    /// Sets the processes that the transport may reach through their own connections to this node,
+    /// while it cannot dial them. Such a *tunnel* needs the usual handshake. It ends once its process
+    /// is no longer listed, or a dial succeeds. By default there are no tunnels, and two members talk
+    /// only if each can dial the other.
+    fn allow_tunnels(&self, _processes: BTreeMap<NodeId, Incarnation>) {}
+
+    /// Why the last attempt to dial a peer has failed, if it has. A tunnel or an older connection may
+    /// still work.
+    fn dial_error(&self, _peer: NodeId) -> Option<PeerError> {
+        None
+    }
+
     /// How long a peer may take for a handshake, or for another response that needs no third node.
     /// 2 s by default.
     fn handshake_timeout(&self) -> Duration {

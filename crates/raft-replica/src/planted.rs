@@ -13,6 +13,8 @@ pub enum Bug {
     ForceKeepsEpoch,
     /// The bootstrap member begins as the only voter, and the others join it later.
     BootstrapsAsOnlyVoter,
+    /// A node uses the connections of a process although its member has a second one.
+    TunnelsToClone,
 }
 
 impl Bug {
@@ -22,6 +24,7 @@ impl Bug {
             Bug::ServesBeforeReady => "serves-before-ready",
             Bug::ForceKeepsEpoch => "force-keeps-epoch",
             Bug::BootstrapsAsOnlyVoter => "bootstraps-as-only-voter",
+            Bug::TunnelsToClone => "tunnels-to-clone",
         }
     }
 
@@ -31,6 +34,7 @@ impl Bug {
             Bug::ServesBeforeReady => 68,
             Bug::ForceKeepsEpoch => 72,
             Bug::BootstrapsAsOnlyVoter => 73,
+            Bug::TunnelsToClone => 79,
         }
     }
 }

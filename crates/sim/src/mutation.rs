@@ -205,7 +205,8 @@ pub const IN_WHOLE_NODES: &[&str] = &[
     "failed-lock-call-unlocks",
     "election-ignores-syncs",
     "leader-ignores-links",
-    // With a script: tests/it/nodes/scenarios/safeguards.rs.
+    // With a script: tests/it/nodes/scenarios.
+    "tunnels-to-clone",
     "obeys-expiry-of-earlier-term",
     "obeys-expiry-of-earlier-grant",
     "renews-unconfirmed",

@@ -322,6 +322,8 @@ pub struct MemberStatus {
     pub clients: ::prost::alloc::vec::Vec<ClientLoad>,
     #[prost(message, optional, tag = "20")]
     pub diagnosis: ::core::option::Option<Diagnosis>,
+    #[prost(message, repeated, tag = "21")]
+    pub dial_errors: ::prost::alloc::vec::Vec<DialError>,
 }
 /// Nested message and enum types in `MemberStatus`.
 pub mod member_status {
@@ -370,6 +372,15 @@ pub mod member_status {
             }
         }
     }
+}
+/// A member hears another one, but cannot open a new connection to it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DialError {
+    /// The other member.
+    #[prost(uint64, tag = "1")]
+    pub member: u64,
+    #[prost(string, tag = "2")]
+    pub error: ::prost::alloc::string::String,
 }
 /// Whether a member is sick, compared with the other voters. A delay is unset if it is unknown.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -16,7 +16,7 @@ pub mod lane_request {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LaneReply {
-    #[prost(oneof = "lane_reply::Message", tags = "1, 2")]
+    #[prost(oneof = "lane_reply::Message", tags = "1, 2, 3")]
     pub message: ::core::option::Option<lane_reply::Message>,
 }
 /// Nested message and enum types in `LaneReply`.
@@ -27,6 +27,10 @@ pub mod lane_reply {
         Handshake(super::HandshakeResponse),
         #[prost(message, tag = "2")]
         Rejection(super::Rejection),
+        /// The accepting node cannot dial the other, and asks it to POST to `/tunnel/ID` on this
+        /// connection. The two bodies then stand for a connection to the other's peer port.
+        #[prost(fixed64, tag = "3")]
+        OpenTunnel(u64),
     }
 }
 /// The history that a node's log belongs to. Only nodes of the same lineage exchange entries.
@@ -529,7 +533,7 @@ pub struct ApplicationRequest {
     pub body: ::prost::bytes::Bytes,
 }
 /// The condition of a member, which it sends to every other member several times a second.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Health {
     /// Whether its disk is too full for more data.
     #[prost(bool, tag = "1")]
@@ -558,6 +562,12 @@ pub struct Health {
     /// `sent_at_us` of the receiver's last report, plus the time since that has arrived.
     #[prost(uint64, optional, tag = "9")]
     pub echo_us: ::core::option::Option<u64>,
+    /// The URLs that its process was started with.
+    #[prost(string, repeated, tag = "10")]
+    pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The processes whose reports it receives.
+    #[prost(message, repeated, tag = "11")]
+    pub heard: ::prost::alloc::vec::Vec<health::Process>,
 }
 /// Nested message and enum types in `Health`.
 pub mod health {
@@ -570,6 +580,14 @@ pub mod health {
         /// How much the states of a majority may still write.
         #[prost(uint64, tag = "2")]
         pub spare_bytes: u64,
+    }
+    /// One run of a node.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Process {
+        #[prost(fixed64, tag = "1")]
+        pub node: u64,
+        #[prost(fixed64, tag = "2")]
+        pub incarnation: u64,
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]

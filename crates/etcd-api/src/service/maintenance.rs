@@ -258,6 +258,7 @@ mod tests {
             disk_limit: None,
             quota_limit: None,
             diagnosis: balsa_kv_service::Diagnosis::default(),
+            dial_errors: Vec::new(),
             alarms: vec![Alarm { kind: AlarmKind::NO_SPACE, member: NodeId(2) }],
             waiting: 8,
             leases: LeaseCounts::default(),

@@ -342,6 +342,10 @@ pub(crate) fn member_status(status: &NodeStatus, metrics: &Metrics) -> wire::Mem
         RoleName::Learner => Role::Learner,
     };
 
+    let dial_errors = status.dial_errors.iter();
+    let dial_errors = dial_errors
+        .map(|(member, error)| wire::DialError { member: member.0, error: error.to_string() });
+
     wire::MemberStatus {
         version: BALSA_VERSION.to_owned(),
         uptime_us: micros(metrics.age()),
@@ -363,6 +367,7 @@ pub(crate) fn member_status(status: &NodeStatus, metrics: &Metrics) -> wire::Mem
         log_syncs: Some(durations(metrics.log_syncs())),
         clients: metrics.clients().busiest().into_iter().map(client_load).collect(),
         diagnosis: Some(diagnosis(&status.diagnosis)),
+        dial_errors: dial_errors.collect(),
     }
 }
 

@@ -52,6 +52,7 @@ use balsa_kv_statemachine::{
 };
 use balsa_raft_core::{Index, NodeId, RoleName, Term};
 use balsa_raft_driver::diagnosis::Diagnosis;
+use balsa_raft_net::PeerError;
 use balsa_raft_replica::environment::{Environment, Executor};
 use balsa_raft_replica::{NotReady, Replica, ReplicaHandle};
 use balsa_raft_storage::StateStore;
@@ -169,6 +170,8 @@ pub struct NodeStatus {
     pub quota_limit: Option<SpaceLimit>,
     /// Whether this node is sick, and why.
     pub diagnosis: Diagnosis,
+    /// The members that this node hears but cannot open a connection to, each with the reason.
+    pub dial_errors: Vec<(NodeId, PeerError)>,
     /// The raised alarms that this node knows of.
     pub alarms: Vec<Alarm>,
     /// The number of requests in flight.
@@ -913,6 +916,7 @@ impl Maintenance<'_> {
             disk_limit: inner.disk_limit(),
             quota_limit: inner.quota_limit(),
             diagnosis: inner.replica.diagnosis(),
+            dial_errors: inner.replica.dial_errors().into_iter().collect(),
             alarms: inner.alarms(&view),
             waiting: inner.replica.pending_calls(),
             leases: self.backend.lease_counts(),

@@ -2,7 +2,9 @@
 //! peer, called lanes, for different kinds of frames.
 
 use std::error::Error;
+use std::future::ready;
 use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -13,6 +15,7 @@ use balsa_proto::balsa::raft::v1 as wire;
 use balsa_proto::balsa::raft::v1::peer_client::PeerClient;
 use balsa_raft_core::{Incarnation, NodeId};
 use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::rt::TokioIo;
 use prost::Message as _;
 use tokio::net::UnixStream;
@@ -28,28 +31,27 @@ use tower_service::Service;
 use super::calls::from_status;
 use super::counters::PeerCounters;
 use super::lane::LaneQueue;
+use super::tunnel::{ByteStream, Route};
 use super::{ContainedExecutor, GrpcConfig};
 use crate::address::PeerAddress;
 use crate::client::no_address;
-use crate::codec;
 use crate::endpoint::Address;
 use crate::frame::Lane;
 use crate::handshake::{
     HandshakeError, HandshakeResponse, Identity, PROTOCOL_VERSION, StorageRecords,
 };
-use crate::socket::Socket;
-use crate::tls::ClientStream;
 use crate::transport::PeerError;
+use crate::{codec, dns};
 
 /// An open lane.
 pub(crate) struct LaneSession {
     /// The peer's handshake response.
     pub handshake: HandshakeResponse,
-    /// The peer's replies. After the handshake no more messages follow. When this stream ends, the
-    /// lane ends.
+    /// The peer's further replies. When this stream ends, the lane ends.
     pub replies: Streaming<wire::LaneReply>,
-    /// Starts the sending of frames.
-    pub start: oneshot::Sender<()>,
+    /// Starts the sending of frames, given the number of this connection in the queue.
+    pub start: Option<oneshot::Sender<u64>>,
+    pub route: Route,
     /// Makes requests on the same connection.
     pub client: PeerClient<Channel>,
     /// The connection itself, for the calls of the node.
@@ -87,7 +89,12 @@ impl Dialer<'_> {
     ) -> Result<LaneSession, PeerError> {
         let mut failures = Vec::new();
         for address in addresses {
-            match self.open_lane_at(address, lane, queue, counters).await {
+            let route = if address.is_tls() { Route::Tls } else { Route::Plaintext };
+            let opening = async {
+                let channel = open_channel(address, self.options).await?;
+                self.open_lane_on(channel, route, lane, queue, counters).await
+            };
+            match opening.await {
                 Ok(session) => return Ok(session),
                 Err(error) => failures.push(error),
             }
@@ -95,14 +102,15 @@ impl Dialer<'_> {
         Err(failures.into_iter().reduce(PeerError::or).unwrap_or_else(no_address))
     }
 
-    async fn open_lane_at(
+    /// Like [`Dialer::open_lane`], on a connection that is open.
+    pub(crate) async fn open_lane_on(
         &self,
-        address: &PeerAddress,
+        channel: Channel,
+        route: Route,
         lane: Lane,
         queue: &Arc<LaneQueue>,
         counters: &Arc<PeerCounters>,
     ) -> Result<LaneSession, PeerError> {
-        let channel = open_channel(address, self.options).await?;
         let mut client = peer_client(channel.clone(), self.options);
         let (start, started) = oneshot::channel();
         let mut hello =
@@ -112,7 +120,7 @@ impl Dialer<'_> {
         let outgoing = OutboundStream {
             hello: Some(hello),
             started: Some(started),
-            connection: queue.next_connection(),
+            connection: 0,
             queue: Arc::clone(queue),
             counters: Arc::clone(counters),
         };
@@ -126,6 +134,9 @@ impl Dialer<'_> {
 
         let (first, replies) = self.with_timeout(handshake).await?;
         match first {
+            wire::lane_reply::Message::OpenTunnel(_) => {
+                Err(codec::DecodeError::Missing("the response to the hello message").into())
+            }
             wire::lane_reply::Message::Rejection(rejection) => {
                 let error = codec::calls::rejection_from_wire(&rejection)?;
                 Err(PeerError::Rejected { by_peer: true, error })
@@ -133,7 +144,14 @@ impl Dialer<'_> {
             wire::lane_reply::Message::Handshake(handshake) => {
                 let handshake = codec::calls::handshake_response_from_wire(&handshake)?;
                 match self.identity.check_response(&handshake, self.peer, self.records.receiver) {
-                    Ok(()) => Ok(LaneSession { handshake, replies, start, client, channel }),
+                    Ok(()) => Ok(LaneSession {
+                        handshake,
+                        replies,
+                        start: Some(start),
+                        route,
+                        client,
+                        channel,
+                    }),
                     Err(error) => Err(PeerError::Rejected { by_peer: false, error }),
                 }
             }
@@ -207,7 +225,7 @@ impl Dialer<'_> {
         Ok(Incarnation(reply.incarnation))
     }
 
-    async fn with_timeout<T>(
+    pub(crate) async fn with_timeout<T>(
         &self,
         response: impl Future<Output = Result<T, PeerError>>,
     ) -> Result<T, PeerError> {
@@ -231,7 +249,7 @@ pub async fn connect_as_client(
     if let (Address::Tcp { .. }, Ok(origin)) = (&address.address, address.url().parse()) {
         endpoint = endpoint.origin(origin);
     }
-    connect_endpoint(endpoint, address, options).await
+    connect_endpoint(endpoint, Connector::new(address, options)).await
 }
 
 async fn connect(
@@ -245,22 +263,27 @@ pub(super) async fn open_channel(
     address: &PeerAddress,
     options: &GrpcConfig,
 ) -> Result<Channel, PeerError> {
+    connect_endpoint(peer_endpoint(options), Connector::new(address, options)).await
+}
+
+pub(super) async fn channel_through(
+    tunnel: Box<dyn ByteStream>,
+    options: &GrpcConfig,
+) -> Result<Channel, PeerError> {
+    connect_endpoint(peer_endpoint(options), Connector::Tunnel(Some(tunnel))).await
+}
+
+fn peer_endpoint(options: &GrpcConfig) -> Endpoint {
     // The connector ignores this URL.
-    let endpoint = Endpoint::from_static("http://peer")
+    Endpoint::from_static("http://peer")
         .initial_stream_window_size(options.window_bytes)
         .initial_connection_window_size(options.window_bytes)
         .http2_keep_alive_interval(options.keepalive_interval)
         .keep_alive_timeout(options.keepalive_timeout)
-        .keep_alive_while_idle(true);
-    connect_endpoint(endpoint, address, options).await
+        .keep_alive_while_idle(true)
 }
 
-async fn connect_endpoint(
-    endpoint: Endpoint,
-    address: &PeerAddress,
-    options: &GrpcConfig,
-) -> Result<Channel, PeerError> {
-    let connector = Connector { address: address.clone(), options: options.clone() };
+async fn connect_endpoint(endpoint: Endpoint, connector: Connector) -> Result<Channel, PeerError> {
     let endpoint = endpoint.executor(ContainedExecutor(Scope::Dial));
     let channel = endpoint.connect_with_connector(connector).await;
     channel.map(Channel::from).map_err(|error| why_unreachable(&error))
@@ -272,42 +295,44 @@ fn peer_client(channel: Channel, options: &GrpcConfig) -> PeerClient<Channel> {
         .max_encoding_message_size(super::message_limit(options))
 }
 
-/// Opens connections to one address, for tonic.
-#[derive(Clone)]
-struct Connector {
-    address: PeerAddress,
-    options: GrpcConfig,
+/// Opens connections for tonic, which asks for another one if the first breaks.
+enum Connector {
+    Address(PeerAddress, Arc<GrpcConfig>),
+    Tunnel(Option<Box<dyn ByteStream>>),
 }
 
-type PeerStream = TokioIo<Either<Socket, ClientStream>>;
+type PeerStream = TokioIo<Box<dyn ByteStream>>;
 
 impl Connector {
-    async fn open(self) -> io::Result<PeerStream> {
-        let GrpcConfig { local_address, connect_timeout, handshake_timeout, tls, .. } =
-            self.options;
-        let host = self.address.address.host();
-        let socket = match &self.address.address {
+    fn new(address: &PeerAddress, options: &GrpcConfig) -> Connector {
+        Connector::Address(address.clone(), Arc::new(options.clone()))
+    }
+
+    async fn open(address: PeerAddress, options: Arc<GrpcConfig>) -> io::Result<PeerStream> {
+        let GrpcConfig { local_address, connect_timeout, handshake_timeout, .. } = *options;
+        let host = address.address.host();
+        let socket = match &address.address {
             Address::Tcp { .. } => {
                 // The connector tries all addresses of a host name within the timeout.
-                let mut tcp = HttpConnector::new();
+                let mut tcp = HttpConnector::new_with_resolver(Resolver);
                 tcp.set_connect_timeout(Some(connect_timeout));
                 tcp.set_nodelay(true);
                 tcp.set_local_address(local_address);
-                let uri = format!("http://{}", self.address).parse().map_err(io::Error::other)?;
+                let uri = format!("http://{address}").parse().map_err(io::Error::other)?;
                 let stream = tcp.call(uri).await.map_err(io::Error::other)?;
                 Either::Left(stream.into_inner())
             }
             Address::Unix(path) => Either::Right(UnixStream::connect(path).await?),
         };
 
-        if !self.address.is_tls() {
-            return Ok(TokioIo::new(Either::Left(socket)));
+        if !address.is_tls() {
+            return Ok(TokioIo::new(Box::new(socket)));
         }
 
         let no_tls = "the address needs TLS, and this node has no certificate for peers";
-        let tls = tls.ok_or_else(|| io::Error::other(no_tls))?;
-        let stream = timeout(handshake_timeout, tls.connect(socket, host, "h2")).await??;
-        Ok(TokioIo::new(Either::Right(stream)))
+        let tls = options.tls.as_ref().ok_or_else(|| io::Error::other(no_tls))?;
+        let stream = timeout(handshake_timeout, tls.connect_revocable(socket, host)).await??;
+        Ok(TokioIo::new(Box::new(stream)))
     }
 }
 
@@ -321,7 +346,33 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        Box::pin(self.clone().open())
+        match self {
+            Connector::Address(address, options) => {
+                Box::pin(Connector::open(address.clone(), Arc::clone(options)))
+            }
+            Connector::Tunnel(tunnel) => {
+                let tunnel = tunnel.take().ok_or_else(|| io::Error::other("the tunnel has ended"));
+                Box::pin(ready(tunnel.map(TokioIo::new)))
+            }
+        }
+    }
+}
+
+/// Looks up host names for hyper.
+#[derive(Clone)]
+struct Resolver;
+
+impl Service<Name> for Resolver {
+    type Response = std::vec::IntoIter<SocketAddr>;
+    type Error = io::Error;
+    type Future = BoxFuture<Self::Response, io::Error>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, name: Name) -> Self::Future {
+        Box::pin(async move { Ok(dns::addresses(name.to_string()).await?.into_iter()) })
     }
 }
 
@@ -349,8 +400,8 @@ struct OutboundStream {
     /// `None` after it was sent.
     hello: Option<wire::Hello>,
     /// Gets a message when frames may be sent, and is `None` after that.
-    started: Option<oneshot::Receiver<()>>,
-    /// The number of the connection in the queue.
+    started: Option<oneshot::Receiver<u64>>,
+    /// The number of the connection in the queue, which that message brings.
     connection: u64,
     queue: Arc<LaneQueue>,
     counters: Arc<PeerCounters>,
@@ -374,8 +425,9 @@ impl Stream for OutboundStream {
             match Pin::new(started).poll(context) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Err(_)) => return Poll::Ready(None),
-                Poll::Ready(Ok(())) => self.started = None,
+                Poll::Ready(Ok(connection)) => self.connection = connection,
             }
+            self.started = None;
         }
 
         self.queue.poll_pop(self.connection, context).map(|frame| {

@@ -1,9 +1,17 @@
 //! A lane, one of the connections to a peer: its queue, and the task that dials, performs the
 //! handshake, sends frames, and reconnects when the lane breaks.
+//!
+//! ```text
+//!               a dial or a tunnel succeeds
+//!   connecting ────────────────────────────▶ serving ──┐ a dial succeeds, while the connection is a
+//!        ▲                                    │   ▲    │ tunnel, or older than the peer's addresses
+//!        └─────── the connection ends ────────┘   └────┘ or this node's TLS files
+//! ```
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::pending;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -12,16 +20,17 @@ use balsa_panics::{Scope, contain, lock};
 use balsa_proto::Channel;
 use balsa_proto::balsa::raft::v1 as wire;
 use balsa_proto::balsa::raft::v1::peer_client::PeerClient;
-use balsa_raft_core::NodeId;
-use tokio::sync::watch;
+use balsa_raft_core::{Incarnation, NodeId};
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::counters::PeerCounters;
-use super::dial::LaneSession;
-use super::shared::TransportState;
+use super::dial::{LaneSession, channel_through};
+use super::shared::{OpenStream, TransportState};
+use super::tunnel::Route;
 use crate::Backoff;
-use crate::address::PeerAddress;
+use crate::address::{PeerAddress, need_tls};
 use crate::frame::Lane;
 use crate::handshake::HandshakeResponse;
 use crate::tls::Tls;
@@ -29,10 +38,27 @@ use crate::transport::{PeerError, TransportEvent};
 
 /// The interval of round-trip measurements.
 const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(5);
+/// How many tunnels a peer may have on one connection. It needs two, and may replace each.
+const MAX_TUNNELS: usize = 4;
 
-/// The connection of the urgent lane, for calls to the peer, and the peer's response to
-/// its handshake. `None` while that lane is not open.
-pub(crate) type OpenChannel = Arc<Mutex<Option<(Channel, HandshakeResponse)>>>;
+/// What the task of a lane tells its link.
+#[derive(Default)]
+pub(crate) struct LaneStatus {
+    /// The connection, for calls, and the peer's response to its handshake.
+    pub open: Option<(Channel, HandshakeResponse)>,
+    /// Why the last dial has failed, if it has.
+    pub dial_error: Option<PeerError>,
+}
+
+/// A connection that the peer has accepted.
+struct Connection {
+    session: LaneSession,
+    stream: OpenStream,
+    /// Completes when the lane should dial a replacement.
+    outdated: Signal,
+}
+
+type Signal = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// The task of a lane.
 pub(crate) struct LaneTask {
@@ -54,8 +80,8 @@ pub(crate) struct LaneTask {
     pub stop: CancellationToken,
     /// The peer's counters.
     pub counters: Arc<PeerCounters>,
-    /// Set by the task of the urgent lane.
-    pub channel: OpenChannel,
+    /// Set by this task.
+    pub status: watch::Sender<LaneStatus>,
 }
 
 impl LaneTask {
@@ -68,6 +94,7 @@ impl LaneTask {
         }
         // This ends the last connection, since it gets no more frames.
         self.queue.next_connection();
+        self.status.send_replace(LaneStatus::default());
     }
 
     async fn dial_despite_panics(&self) {
@@ -78,62 +105,133 @@ impl LaneTask {
     }
 
     async fn dial_forever(&self) {
-        let options = &self.shared.options;
-        let seed = self.shared.identity.incarnation.0 ^ self.peer.0 ^ self.lane as u64;
-        let mut backoff = RedialBackoff::new(options.backoff_min, options.backoff_max, seed);
-        let mut redial_requests = self.redial_requests.clone();
-        let mut last_request = None;
-        let mut outage = Outage::default();
-
+        let mut redial = self.new_redial();
         loop {
             if self.lane == Lane::Snapshot {
                 self.queue.wait_until_filled().await;
             }
 
-            self.wait(backoff.next(), &mut redial_requests, &mut last_request).await;
+            let connection = tokio::select! {
+                biased;
+                dialled = self.keep_dialling(&mut redial) => dialled,
+                tunnel = self.keep_requesting_tunnel() => Some(tunnel),
+            };
+            let Some(mut connection) = connection else { return };
+
+            let since = Instant::now();
+            while let Some(replacement) = self.serve(connection).await {
+                connection = replacement;
+            }
+            // A peer that closes the connection immediately must not cause a busy loop.
+            if since.elapsed() >= self.shared.options.backoff_max {
+                redial.backoff.reset();
+            }
+        }
+    }
+
+    fn new_redial(&self) -> Redial {
+        let options = &self.shared.options;
+        let seed = self.shared.identity.incarnation.0 ^ self.peer.0 ^ self.lane as u64;
+        let backoff = RedialBackoff::new(options.backoff_min, options.backoff_max, seed);
+        Redial { backoff, requests: self.redial_requests.clone(), last_request: None }
+    }
+
+    /// Dials until the peer accepts. `None` if the queue is closed first.
+    async fn keep_dialling(&self, redial: &mut Redial) -> Option<Connection> {
+        let mut outage = Outage::default();
+        loop {
+            self.wait(redial).await;
             if self.queue.is_closed() {
-                return;
+                return None;
             }
 
             // This attempt satisfies all redial requests so far.
-            redial_requests.mark_unchanged();
-            let outdated = self.next_change();
+            redial.requests.mark_unchanged();
+            let outdated = Box::pin(self.next_change());
+            let error = match self.dial().await {
+                Ok(session) => return Some(self.register(session, outdated)),
+                Err(error) => error,
+            };
 
-            match self.dial().await {
-                Ok(session) => {
-                    outage = Outage::default();
-                    let since = Instant::now();
-                    self.serve(session, outdated).await;
-                    // A peer that closes the connection immediately must not cause a busy loop.
-                    if since.elapsed() >= options.backoff_max {
-                        backoff.reset();
-                    }
-                }
-                Err(error) => {
-                    self.drop_queue();
-                    if self.lane == Lane::Urgent && outage.should_log(&error, Instant::now()) {
-                        let urls: Vec<String> =
-                            self.addresses.borrow().iter().map(PeerAddress::url).collect();
-                        tracing::warn!(peer = self.label, ?urls, %error, "peer cannot be reached");
-                    }
-                    if let PeerError::Rejected { by_peer, error } = error {
-                        backoff.slow_down();
-                        self.shared.report_rejection(self.peer, by_peer, error);
-                    }
-                }
+            let still_connected = self.status.borrow().open.is_some();
+            if !still_connected {
+                self.drop_queue();
+            }
+            if self.lane == Lane::Urgent && outage.should_log(&error, Instant::now()) {
+                let urls: Vec<_> = self.addresses.borrow().iter().map(PeerAddress::url).collect();
+                let peer = &self.label;
+                tracing::warn!(peer, ?urls, %error, still_connected, "peer cannot be reached");
+            }
+            if let PeerError::Rejected { by_peer, error } = error {
+                redial.backoff.slow_down();
+                self.shared.report_rejection(self.peer, by_peer, error);
             }
         }
+    }
+
+    /// Once a dial has failed or is slow, asks for a tunnel whenever the node allows one.
+    async fn keep_requesting_tunnel(&self) -> Connection {
+        let mut status = self.status.subscribe();
+        let failure = status.wait_for(|status| status.dial_error.is_some());
+        let _ = timeout(self.shared.options.connect_timeout, failure).await;
+
+        let options = &self.shared.options;
+        let mut backoff = Backoff::new(options.backoff_min, options.backoff_max);
+        loop {
+            sleep(backoff.next_delay()).await;
+            let allowed = self.wait_for_allowed(|allowed| allowed.is_some()).await;
+            match self.open_tunnel(allowed.expect("a process is allowed")).await {
+                Ok(session) => return self.register(session, Box::pin(async {})),
+                Err(PeerError::Rejected { by_peer, error }) => {
+                    self.shared.report_rejection(self.peer, by_peer, error);
+                }
+                Err(error) => tracing::debug!(peer = self.label, %error, "tunnel failed"),
+            }
+        }
+    }
+
+    async fn open_tunnel(&self, incarnation: Incarnation) -> Result<LaneSession, PeerError> {
+        let call = self.shared.call(self.peer);
+        let needs_tls = need_tls(&self.addresses.borrow());
+        let tunnel = self.shared.tunnels.request((self.peer, incarnation), self.lane, needs_tls);
+        let channel = channel_through(call.with_timeout(tunnel).await?, call.options).await?;
+
+        let opening =
+            call.open_lane_on(channel, Route::Tunnel, self.lane, &self.queue, &self.counters);
+        let session = opening.await?;
+        self.shared.processes.tunnelled(self.peer, incarnation);
+        Ok(session)
+    }
+
+    /// Waits until the process to which a tunnel may lead meets a condition, and returns it.
+    async fn wait_for_allowed(
+        &self,
+        is_met: impl Fn(Option<Incarnation>) -> bool,
+    ) -> Option<Incarnation> {
+        let mut allowed = self.shared.tunnels.allowed.subscribe();
+        let allowed = allowed.wait_for(|allowed| is_met(allowed.get(&self.peer).copied())).await;
+        allowed.expect("the shared state has the sender").get(&self.peer).copied()
+    }
+
+    fn register(&self, session: LaneSession, outdated: Signal) -> Connection {
+        self.counters.lanes_opened.increment();
+        tracing::info!(
+            peer = self.label,
+            lane = %self.lane,
+            incarnation = %session.handshake.sender.incarnation,
+            format_version = session.handshake.format_version,
+            route = ?session.route,
+            "lane opened"
+        );
+        Connection { stream: self.shared.opened(&session.handshake.sender), session, outdated }
     }
 
     /// Backs off before the next dial. A redial request cuts the backoff short: it means that the
     /// peer has connected to this node, or that its last stream has ended. If redial requests come
     /// in quick succession, the minimum backoff still applies.
-    async fn wait(
-        &self,
-        delay: Duration,
-        redial_requests: &mut watch::Receiver<()>,
-        last_request: &mut Option<Instant>,
-    ) {
+    async fn wait(&self, redial: &mut Redial) {
+        let Redial { backoff, requests, last_request } = redial;
+        let delay = backoff.next();
         let options = &self.shared.options;
         if delay.is_zero() {
             return;
@@ -141,7 +239,7 @@ impl LaneTask {
 
         tokio::select! {
             () = sleep(delay) => {}
-            _ = redial_requests.changed() => {
+            _ = requests.changed() => {
                 let recent = last_request.is_some_and(|last| last.elapsed() < options.backoff_max);
                 *last_request = Some(Instant::now());
                 if recent {
@@ -159,13 +257,10 @@ impl LaneTask {
             self.shared.reported_addresses.with_reported(self.peer, &self.addresses.borrow());
 
         let result = call.open_lane(&addresses, self.lane, &self.queue, &self.counters).await;
+        self.status.send_modify(|status| status.dial_error = result.as_ref().err().cloned());
         match &result {
             Ok(session) => {
-                self.counters.lanes_opened.increment();
                 let incarnation = session.handshake.sender.incarnation;
-                let peer = &self.label;
-                let format_version = session.handshake.format_version;
-                tracing::info!(peer, lane = %self.lane, %incarnation, format_version, "lane opened");
                 self.shared
                     .report_gone(self.peer, processes.reached(self.peer, incarnation, start));
             }
@@ -184,7 +279,7 @@ impl LaneTask {
 
     /// The returned future is ready once the peer's addresses or this node's TLS files have
     /// changed.
-    fn next_change(&self) -> impl Future<Output = ()> {
+    fn next_change(&self) -> impl Future<Output = ()> + use<> {
         let mut addresses = self.addresses.clone();
         addresses.mark_unchanged();
         let reload = self.shared.options.tls.as_ref().map(Tls::next_reload);
@@ -203,45 +298,76 @@ impl LaneTask {
         }
     }
 
-    /// Sends frames until the lane ends, or until `outdated` asks for a new connection.
-    async fn serve(&self, mut session: LaneSession, outdated: impl Future<Output = ()>) {
-        let stream = self.shared.opened(&session.handshake.sender);
+    /// Sends frames until the connection ends, or until there is a replacement, which it returns.
+    async fn serve(&self, connection: Connection) -> Option<Connection> {
+        let Connection { mut session, stream, outdated } = connection;
         // This fails only if the connection broke. Then the replies end too.
-        let _ = session.start.send(());
-        self.set_channel(Some((session.channel.clone(), session.handshake)));
+        let _ = session.start.take().map(|start| start.send(self.queue.next_connection()));
+        let open = Some((session.channel.clone(), session.handshake));
+        self.status.send_modify(|status| status.open = open);
+
+        let mut client = session.client.clone();
+        let is_tunnel = session.route == Route::Tunnel;
+        let process = Some(session.handshake.sender.incarnation);
+        let replace = async {
+            outdated.await;
+            self.keep_dialling(&mut self.new_redial()).await
+        };
 
         let why = tokio::select! {
-            reply = session.replies.message() => match reply {
-                Ok(_) => "closed by the peer".to_owned(),
-                Err(status) => {
-                    if balsa_proto::checksum_error(&status).is_some() {
-                        self.counters.messages_damaged.increment();
-                    }
-                    status.message().to_owned()
-                }
-            },
+            ended = self.read_replies(&mut session) => {
+                ended.err().unwrap_or_else(|| "closed by the peer".to_owned())
+            }
             () = stream.wait_until_cut() => {
                 "the peer's process has ended or was rejected".to_owned()
             }
-            () = outdated => {
-                // This ends the stream of frames. The peer ends its replies when it has read them
-                // all. Further frames wait in the queue, so they stay in order.
-                self.queue.next_connection();
-                let limit = self.shared.options.drain_timeout;
-                if let Ok(Ok(None)) = timeout(limit, session.replies.message()).await {
-                    return self.set_channel(None);
-                }
-                "its addresses or certificates have changed".to_owned()
+            _ = self.wait_for_allowed(|allowed| allowed != process), if is_tunnel => {
+                "the member has another process, or other URLs".to_owned()
             }
-            never = self.measure(&mut session.client), if self.lane == Lane::Urgent => {
-                match never {}
+            Some(replacement) = replace => {
+                self.drain(&mut session).await;
+                return Some(replacement);
             }
+            never = self.measure(&mut client), if self.lane == Lane::Urgent => match never {},
         };
         self.end_connection(&why);
+        None
+    }
+
+    /// Ends the stream of frames. The peer ends its replies when it has read them all. Further
+    /// frames wait in the queue, so they stay in order.
+    async fn drain(&self, session: &mut LaneSession) {
+        self.queue.next_connection();
+        let limit = self.shared.options.drain_timeout;
+        if timeout(limit, self.read_replies(session)).await != Ok(Ok(())) {
+            self.end_connection("it was replaced before the peer had read all frames");
+        }
+    }
+
+    /// Opens the tunnels that the peer asks for, until the replies end.
+    async fn read_replies(&self, session: &mut LaneSession) -> Result<(), String> {
+        let permits = Arc::new(Semaphore::new(MAX_TUNNELS));
+        loop {
+            let reply = session.replies.message().await.map_err(|status| {
+                if balsa_proto::checksum_error(&status).is_some() {
+                    self.counters.messages_damaged.increment();
+                }
+                status.message().to_owned()
+            })?;
+            let Some(reply) = reply else { return Ok(()) };
+            let Some(wire::lane_reply::Message::OpenTunnel(id)) = reply.message else {
+                return Err("the peer has sent an unexpected reply".to_owned());
+            };
+
+            let port = lock(&self.shared.port).clone();
+            if let (Some(port), Ok(permit)) = (port, Arc::clone(&permits).try_acquire_owned()) {
+                port.serve_tunnel(session.channel.clone(), session.route, id, permit);
+            }
+        }
     }
 
     fn end_connection(&self, why: &str) {
-        self.set_channel(None);
+        self.status.send_modify(|status| status.open = None);
         // The old connection gets no more frames from here on.
         self.queue.next_connection();
         if !self.queue.is_closed() {
@@ -249,12 +375,6 @@ impl LaneTask {
             tracing::info!(peer = self.label, lane = %self.lane, why, "lane broken");
             self.counters.frames_dropped.add(self.queue.clear());
             self.shared.emit(TransportEvent::PeerUnreachable(self.peer));
-        }
-    }
-
-    fn set_channel(&self, channel: Option<(Channel, HandshakeResponse)>) {
-        if self.lane == Lane::Urgent {
-            *lock(&self.channel) = channel;
         }
     }
 
@@ -283,6 +403,13 @@ impl LaneTask {
             self.shared.emit(TransportEvent::PeerUnreachable(self.peer));
         }
     }
+}
+
+/// When a lane dials next.
+struct Redial {
+    backoff: RedialBackoff,
+    requests: watch::Receiver<()>,
+    last_request: Option<Instant>,
 }
 
 /// Since when a peer has been unreachable, and when this was last logged.

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::counters::PeerCounters;
-use super::lane::{LaneQueue, LaneTask, OpenChannel, PushOutcome};
+use super::lane::{LaneQueue, LaneStatus, LaneTask, PushOutcome};
 use super::shared::TransportState;
 use crate::address::PeerAddress;
 use crate::codec;
@@ -31,8 +31,6 @@ pub(crate) struct Link {
     recorded_storage_id: Mutex<Option<u64>>,
     /// In the order of [`Lane::ALL`].
     lanes: [LaneHandle; 3],
-    /// The urgent lane's connection while it is open, for unary calls.
-    channel: OpenChannel,
     /// Ends all tasks of the link.
     stop: CancellationToken,
     tasks: TaskTracker,
@@ -49,6 +47,7 @@ pub(crate) struct Link {
 struct LaneHandle {
     queue: Arc<LaneQueue>,
     redial_requests: watch::Sender<()>,
+    status: watch::Sender<LaneStatus>,
 }
 
 impl Link {
@@ -64,12 +63,12 @@ impl Link {
         let lanes = Lane::ALL.map(|_| LaneHandle {
             queue: Arc::new(LaneQueue::new(options.queue_frames, options.queue_bytes)),
             redial_requests: watch::Sender::new(()),
+            status: watch::Sender::default(),
         });
 
         let counters = shared.counters.peer(peer.id);
         let addresses = watch::Sender::new(peer.addresses.clone());
         let own_tasks = TaskTracker::new();
-        let channel = OpenChannel::default();
         for (lane, handle) in Lane::ALL.into_iter().zip(&lanes) {
             let task = LaneTask {
                 shared: Arc::clone(shared),
@@ -81,7 +80,7 @@ impl Link {
                 redial_requests: handle.redial_requests.subscribe(),
                 stop: stop.clone(),
                 counters: Arc::clone(&counters),
-                channel: Arc::clone(&channel),
+                status: handle.status.clone(),
             };
             tasks.spawn_on(own_tasks.track_future(task.run()), runtime);
         }
@@ -92,7 +91,6 @@ impl Link {
             addresses,
             recorded_storage_id: Mutex::new(peer.storage_id),
             lanes,
-            channel,
             stop,
             tasks: own_tasks,
             counters,
@@ -154,15 +152,22 @@ impl Link {
     }
 
     /// An open connection to the peer, for unary calls; `None` if there is none.
-    pub(crate) fn channel(&self) -> Option<Channel> {
-        let open = lock(&self.channel);
-        open.as_ref().map(|(channel, _)| channel.clone())
+    pub(crate) fn channel(&self, lane: Lane) -> Option<Channel> {
+        self.status(lane).open.as_ref().map(|(channel, _)| channel.clone())
     }
 
     /// The peer's response to the handshake. `None` if there is no open connection.
     pub(crate) fn handshake(&self) -> Option<HandshakeResponse> {
-        let open = lock(&self.channel);
-        open.as_ref().map(|(_, handshake)| *handshake)
+        self.status(Lane::Urgent).open.as_ref().map(|(_, handshake)| *handshake)
+    }
+
+    /// Why the last dial of a lane has failed, if it has.
+    pub(crate) fn dial_error(&self) -> Option<PeerError> {
+        Lane::ALL.into_iter().find_map(|lane| self.status(lane).dial_error.clone())
+    }
+
+    fn status(&self, lane: Lane) -> watch::Ref<'_, LaneStatus> {
+        self.lanes[lane as usize].status.borrow()
     }
 
     /// Cuts the backoff short for all lanes that are waiting to reconnect.

@@ -1,8 +1,8 @@
 //! The gRPC transport.
 //!
 //! Each node opens three connections to each peer, called lanes, and sends its frames on them. The
-//! peer responds only with the result of the handshake and, at the end, the reason why the stream
-//! ended.
+//! peer responds only with the result of the handshake, requests for tunnels and, at the end, the
+//! reason why the stream ended.
 //!
 //! ```text
 //!          node 1                                    node 2
@@ -20,8 +20,10 @@
 //! append delays a heartbeat. The snapshot lane is opened on first use. Frames are pipelined: none
 //! waits for a response.
 //!
-//! When the peer's addresses or this node's TLS files change, a lane gets a new connection. No
-//! frame is lost if the peer reads those in flight within [`GrpcConfig::drain_timeout`].
+//! A lane whose dials fail uses a tunnel through one of the peer's connections (`tunnel.rs`), and
+//! keeps dialling. It also dials when the peer's addresses or this node's TLS files change. In both
+//! cases it leaves the old connection only once the peer has accepted the new one. No frame is lost
+//! if the peer reads those in flight within [`GrpcConfig::drain_timeout`].
 //!
 //! When a lane breaks, it reconnects immediately, then with exponential backoff. Its queued frames
 //! are dropped and the node is notified, so the core resends what is still needed. `processes.rs`
@@ -36,6 +38,7 @@ mod link;
 mod processes;
 mod server;
 mod shared;
+mod tunnel;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -46,7 +49,7 @@ use std::{fmt, io};
 
 use async_trait::async_trait;
 use balsa_panics::{Scope, contain, lock};
-use balsa_raft_core::NodeId;
+use balsa_raft_core::{Incarnation, NodeId};
 use bytes::Bytes;
 use tokio::net::lookup_host;
 use tokio::runtime::Handle;
@@ -56,7 +59,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::address::PeerAddress;
 use crate::endpoint::Address;
-use crate::frame::Frame;
+use crate::frame::{Frame, Lane};
 use crate::handshake::{HandshakeResponse, Identity};
 use crate::listener::{Backlog, BacklogEntry, Encryption, Incoming, Listener};
 use crate::service::PeerService;
@@ -80,6 +83,9 @@ const ENVELOPE_BYTES: usize = 64;
 /// The maximum number of unfinished TLS handshakes on one socket for peers.
 const MAX_HANDSHAKES: usize = 64;
 
+/// A larger request takes the connection of the bulk lane, so that it delays no heartbeat.
+const MAX_URGENT_CALL_BYTES: usize = 64 << 10;
+
 /// The settings of a [`GrpcTransport`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GrpcConfig {
@@ -100,7 +106,8 @@ pub struct GrpcConfig {
     pub port_sharing: PortSharing,
     /// The source address of outgoing TCP connections. With `None`, the system chooses it.
     pub local_address: Option<IpAddr>,
-    /// The timeout of a TCP connect.
+    /// The timeout of a TCP connect. A lane waits at most this long for a dial before it also tries
+    /// a tunnel.
     pub connect_timeout: Duration,
     /// The timeout of each handshake after that: TLS, then the nodes' own.
     pub handshake_timeout: Duration,
@@ -213,6 +220,10 @@ impl GrpcTransport {
         let counters = Arc::clone(&self.counters);
         let Port { tasks, stop, .. } = &*self.port();
         let port = PeerPort::new(&self.options, service, shared, counters, tasks, stop);
+        let listener = listener.into();
+        if let Some(links) = self.links.get() {
+            lock(&links.shared.port).get_or_insert_with(|| port.clone()).listens_on(&listener);
+        }
 
         // The limit of the client port leaves enough file descriptors for peers. Anybody can begin
         // a handshake, though, and a node that has no descriptor for its log must stop.
@@ -225,7 +236,7 @@ impl GrpcTransport {
                 }
             }
         };
-        listener.into().serve(&Handle::current(), tasks, stop, &handshakes, serve)
+        listener.serve(&Handle::current(), tasks, stop, &handshakes, serve)
     }
 
     fn port(&self) -> MutexGuard<'_, Port> {
@@ -302,7 +313,7 @@ impl Transport for GrpcTransport {
         if let Some(links) = links {
             // Frames that are not sent by then are lost, as if the network had lost them.
             let _ = timeout(limit, links.drain()).await;
-            links.stop.cancel();
+            links.stop();
             links.tasks.close();
         }
 
@@ -322,13 +333,15 @@ impl Transport for GrpcTransport {
         }
     }
 
-    /// A call to a member uses the connection of the urgent lane, and any other a new connection.
+    /// A call to a member uses the connection of a lane, and any other a new connection.
     async fn call(&self, to: Target<'_>, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
         let call = contain(Scope::Dial, async {
             let channel = match to {
                 Target::Address(address) => dial::open_channel(address, &self.options).await?,
                 Target::Member(peer) => {
-                    let channel = self.link(peer).and_then(|link| link.channel());
+                    let is_large = request.len() > MAX_URGENT_CALL_BYTES;
+                    let lane = if is_large { Lane::Bulk } else { Lane::Urgent };
+                    let channel = self.link(peer).and_then(|link| link.channel(lane));
                     let why = "there is no connection to it";
                     channel.ok_or_else(|| PeerError::Unreachable(why.to_owned()))?
                 }
@@ -364,6 +377,17 @@ impl Transport for GrpcTransport {
         self.link(peer)?.handshake()
     }
 
+    fn allow_tunnels(&self, processes: BTreeMap<NodeId, Incarnation>) {
+        if let Some(links) = self.links.get() {
+            let replace = |allowed: &mut _| std::mem::replace(allowed, processes) != *allowed;
+            links.shared.tunnels.allowed.send_if_modified(replace);
+        }
+    }
+
+    fn dial_error(&self, peer: NodeId) -> Option<PeerError> {
+        self.link(peer)?.dial_error()
+    }
+
     fn handshake_timeout(&self) -> Duration {
         self.options.handshake_timeout
     }
@@ -392,7 +416,7 @@ impl Drop for GrpcTransport {
     fn drop(&mut self) {
         self.port().stop.cancel();
         if let Some(links) = self.links.get() {
-            links.stop.cancel();
+            links.stop();
         }
     }
 }
@@ -404,6 +428,12 @@ impl fmt::Debug for GrpcTransport {
 }
 
 impl Links {
+    fn stop(&self) {
+        self.stop.cancel();
+        let port = lock(&self.shared.port).take();
+        drop(port);
+    }
+
     /// Accepts no more frames, and waits until those in the queues are sent.
     async fn drain(&self) {
         let links: Vec<_> = self.shared.links().values().cloned().collect();

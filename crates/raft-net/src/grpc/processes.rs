@@ -9,7 +9,8 @@
 //!    incarnation, a random id.
 //!
 //! The second condition is not met while the network is broken, the process is paused, or the
-//! machine has no power.
+//! machine has no power. A refusal proves nothing about a process that needed a tunnel, since it
+//! comes from a firewall or an outdated address.
 //!
 //! Dials and streams run concurrently, so it matters when a dial began. A logical clock orders the
 //! events.
@@ -49,6 +50,8 @@ struct Process {
     last_closed: u64,
     /// An attempt to connect reached a later incarnation.
     has_successor: bool,
+    /// It was last reached through a tunnel.
+    needs_tunnel: bool,
     /// Closes its streams.
     cut: CancellationToken,
 }
@@ -103,6 +106,7 @@ impl PeerProcesses {
             open: 0,
             last_closed: 0,
             has_successor: false,
+            needs_tunnel: false,
             cut: CancellationToken::new(),
         });
 
@@ -135,7 +139,17 @@ impl PeerProcesses {
     pub(crate) fn connection_refused(&self, peer: NodeId, start: DialStart) -> Vec<Incarnation> {
         let mut state = self.lock();
         let Some(processes) = state.peers.get_mut(&peer) else { return Vec::new() };
-        remove_ended(processes, |process| process.open == 0 && process.last_closed < start.0)
+        remove_ended(processes, |process| {
+            process.open == 0 && process.last_closed < start.0 && !process.needs_tunnel
+        })
+    }
+
+    /// Records that this process was reached through a tunnel.
+    pub(crate) fn tunnelled(&self, peer: NodeId, incarnation: Incarnation) {
+        let mut state = self.lock();
+        if let Some(process) = state.peers.entry(peer).or_default().get_mut(&incarnation) {
+            process.needs_tunnel = true;
+        }
     }
 
     /// Handles an attempt that reached this incarnation of the peer. Returns the earlier ones that
@@ -149,7 +163,9 @@ impl PeerProcesses {
         let mut state = self.lock();
         let Some(processes) = state.peers.get_mut(&peer) else { return Vec::new() };
         for (other, process) in processes.iter_mut() {
-            if *other != incarnation && process.first_seen < start.0 {
+            if *other == incarnation {
+                process.needs_tunnel = false;
+            } else if process.first_seen < start.0 {
                 process.has_successor = true;
                 process.cut.cancel();
             }

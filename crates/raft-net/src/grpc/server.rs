@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use balsa_panics::{Scope, contain};
-use balsa_proto::ChecksumCodec;
 use balsa_proto::balsa::raft::v1 as wire;
 use balsa_proto::balsa::raft::v1::peer_server::SERVICE_NAME;
+use balsa_proto::{Channel, ChecksumCodec};
 use balsa_raft_core::NodeId;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -21,7 +21,7 @@ use hyper::{StatusCode, Version, header};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use prost::Message as _;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -35,11 +35,12 @@ use super::calls::{Method, to_status};
 use super::counters::{Counters, PeerCounters};
 use super::headers::CheckedHeaders;
 use super::shared::{OpenStream, TransportState};
+use super::tunnel::{self, ByteStream, Carrier, Route};
 use super::{ContainedExecutor, GrpcConfig, message_limit};
 use crate::codec::{self, DecodeError};
 use crate::frame::{Frame, FrameBody, Lane};
 use crate::handshake::Identity;
-use crate::listener::{Connection, remote_address, socket_of};
+use crate::listener::{Connection, Listener, remote_address, socket_of};
 use crate::service::{Page, PeerService};
 use crate::transport::{PeerError, TransportEvent};
 
@@ -59,6 +60,8 @@ struct LaneAcceptor {
     /// Closes all streams.
     stop: CancellationToken,
     tasks: TaskTracker,
+    /// That of the connection.
+    route: Route,
 }
 
 impl StreamingService<wire::LaneRequest> for LaneAcceptor {
@@ -92,7 +95,8 @@ impl LaneAcceptor {
 
         let peer = hello.sender;
 
-        let (replies, stream) = mpsc::channel(2);
+        // For the handshake, a tunnel for each lane, and an error.
+        let (replies, stream) = mpsc::channel(2 + Lane::ALL.len());
         let response = match self.service.accept(&hello) {
             Ok(handshake) => {
                 self.shared.reported_addresses.record(peer.node, &addresses);
@@ -117,8 +121,17 @@ impl LaneAcceptor {
             Err(error) => return Err(to_status(error)),
         };
 
+        let is_accepted = matches!(response, wire::lane_reply::Message::Handshake(_));
         let response = wire::LaneReply { message: Some(response) };
         replies.try_send(Ok(response)).expect("the channel is new and has room");
+        if is_accepted {
+            self.shared.tunnels.add_carrier(Carrier {
+                process: (peer.node, peer.incarnation),
+                lane: hello.lane,
+                route: self.route,
+                replies: replies.downgrade(),
+            });
+        }
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 
@@ -225,7 +238,10 @@ pub(crate) struct PeerPort {
     builder: Builder<ContainedExecutor>,
     service: Arc<PeerService>,
     /// `None` while the node has no identity.
-    lanes: Option<LaneAcceptor>,
+    shared: Option<Arc<TransportState>>,
+    /// Whether a socket requires TLS. A tunnel must not offer a way around that.
+    requires_tls: bool,
+    tasks: TaskTracker,
     counters: Arc<Counters>,
     message_limit: usize,
     handshake_timeout: Duration,
@@ -242,13 +258,6 @@ impl PeerPort {
         tasks: &TaskTracker,
         stop: &CancellationToken,
     ) -> PeerPort {
-        let lanes = shared.map(|shared| LaneAcceptor {
-            shared,
-            service: Arc::clone(&service),
-            stop: stop.clone(),
-            tasks: tasks.clone(),
-        });
-
         let mut builder = Builder::new(ContainedExecutor(Scope::Request));
         // HTTP/1 has no pings, so an idle connection could stay open forever.
         builder.http1().keep_alive(false).max_buf_size(MAX_HEAD_BYTES);
@@ -263,7 +272,9 @@ impl PeerPort {
         PeerPort {
             builder,
             service,
-            lanes,
+            shared,
+            requires_tls: false,
+            tasks: tasks.clone(),
             counters,
             message_limit: message_limit(options),
             handshake_timeout: options.handshake_timeout,
@@ -271,19 +282,50 @@ impl PeerPort {
         }
     }
 
+    /// Records one of the node's sockets.
+    pub(crate) fn listens_on(&mut self, listener: &Listener) {
+        self.requires_tls |= listener.requires_tls();
+    }
+
+    /// Opens the tunnel that a peer has asked for on this connection, and serves it in a task.
+    pub(crate) fn serve_tunnel(
+        self,
+        carrier: Channel,
+        route: Route,
+        id: u64,
+        permit: OwnedSemaphorePermit,
+    ) {
+        if !route.may_carry_tunnel(self.requires_tls) {
+            return;
+        }
+
+        let tasks = self.tasks.clone();
+        tasks.spawn(contain(Scope::Connection, async move {
+            // The peer notices any failure, and asks again.
+            if let Ok(Ok(stream)) = timeout(self.handshake_timeout, tunnel::open(carrier, id)).await
+            {
+                let _ = self.serve_http(stream, Route::Tunnel).await;
+            }
+            drop(permit);
+        }));
+    }
+
     /// Serves a connection until it ends, or soon after the transport is stopped.
     pub(crate) async fn serve(self, stream: Connection) {
         let from = remote_address(socket_of(&stream));
-        if let Err(why) = self.serve_http(stream).await {
+        let route =
+            if matches!(stream, Connection::Left(_)) { Route::Plaintext } else { Route::Tls };
+        if let Err(why) = self.serve_http(Box::new(stream), route).await {
             self.counters.connections_broken.increment();
             // This is common. Important events are logged with the peer's lanes.
             tracing::debug!(?from, why, "peer connection broken");
         }
     }
 
-    /// A gRPC request opens a lane, or is a call. Any other request is for a page.
-    fn route(
+    /// An HTTP/2 `POST` opens a lane or a tunnel, or is a call. Any other request is for a page.
+    fn respond(
         &self,
+        route: Route,
         request: hyper::Request<Incoming>,
     ) -> BoxFuture<hyper::Response<Body>, Infallible> {
         if request.version() != Version::HTTP_2 || request.method() != hyper::Method::POST {
@@ -292,10 +334,23 @@ impl PeerPort {
         }
 
         let path = request.uri().path().trim_start_matches('/').to_owned();
-        let request = request.map(CheckedHeaders::new);
         let limit = Some(self.message_limit);
-        let error = match (path.split_once('/'), self.lanes.clone()) {
-            (Some((SERVICE_NAME, OPEN_LANE)), Some(lanes)) => {
+        let error = match (path.split_once('/'), self.shared.clone()) {
+            (Some((tunnel::PATH, id)), Some(shared)) => {
+                match shared.tunnels.accept(id, Body::new(request.into_body())) {
+                    Some(body) => return Box::pin(ready(Ok(hyper::Response::new(body)))),
+                    None => PeerError::UnknownMethod,
+                }
+            }
+            (Some((SERVICE_NAME, OPEN_LANE)), Some(shared)) => {
+                let lanes = LaneAcceptor {
+                    shared,
+                    service: Arc::clone(&self.service),
+                    stop: self.stop.clone(),
+                    tasks: self.tasks.clone(),
+                    route,
+                };
+                let request = request.map(CheckedHeaders::new);
                 let mut server =
                     Grpc::new(ChecksumCodec::default()).apply_max_message_size_config(limit, limit);
                 return Box::pin(async move { Ok(server.streaming(lanes, request).await) });
@@ -303,6 +358,7 @@ impl PeerPort {
             (Some((SERVICE_NAME, OPEN_LANE)), None) => PeerError::NotStarted,
             (Some((SERVICE_NAME, name)), _) => {
                 let method = Method { service: Arc::clone(&self.service), name: name.to_owned() };
+                let request = request.map(CheckedHeaders::new);
                 let mut server =
                     Grpc::new(ChecksumCodec::default()).apply_max_message_size_config(limit, limit);
                 return Box::pin(async move { Ok(server.unary(method, request).await) });
@@ -324,13 +380,13 @@ impl PeerPort {
         failure.body(String::new()).expect("the status and the header are valid")
     }
 
-    async fn serve_http(&self, stream: Connection) -> Result<(), String> {
+    async fn serve_http(&self, stream: Box<dyn ByteStream>, route: Route) -> Result<(), String> {
         let has_request = Arc::new(AtomicBool::new(false));
         let service = {
             let has_request = Arc::clone(&has_request);
             service_fn(move |request: hyper::Request<Incoming>| {
                 has_request.store(true, Ordering::Relaxed);
-                self.route(request)
+                self.respond(route, request)
             })
         };
 
@@ -345,7 +401,7 @@ impl PeerPort {
             }
             () = self.stop.cancelled() => {
                 // The callers of a waiting node ask again, and must not delay its start.
-                if self.lanes.is_none() {
+                if self.shared.is_none() {
                     return Ok(());
                 }
                 connection.as_mut().graceful_shutdown();

@@ -13,7 +13,9 @@ use super::counters::{Counters, MAX_PEERS};
 use super::dial::Dialer;
 use super::link::Link;
 use super::processes::{CloseOutcome, PeerProcesses};
-use crate::address::PeerAddress;
+use super::server::PeerPort;
+use super::tunnel::Tunnels;
+use crate::address::{PeerAddress, need_tls};
 use crate::handshake::{HandshakeError, Identity, StorageRecords};
 use crate::members::member_label;
 use crate::transport::{EventSink, TransportEvent};
@@ -38,6 +40,11 @@ pub(crate) struct TransportState {
     pub reported_addresses: ReportedAddresses,
     /// Whether the membership has a storage id for this node.
     pub is_recorded: AtomicBool,
+    /// The tunnels that this node asks for.
+    pub tunnels: Tunnels,
+    /// Serves the tunnels that peers ask for, once the node listens. It refers to this state, so the
+    /// transport removes it at its end.
+    pub port: Mutex<Option<PeerPort>>,
     events: EventSink,
     links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
     /// The last reported rejection for each peer, separately for those by the peer (`true`) and
@@ -59,6 +66,8 @@ impl TransportState {
             counters,
             reported_addresses: ReportedAddresses::default(),
             is_recorded: AtomicBool::new(false),
+            tunnels: Tunnels::default(),
+            port: Mutex::default(),
             events,
             links: Mutex::default(),
             rejections: Mutex::default(),
@@ -231,7 +240,7 @@ impl ReportedAddresses {
     /// respond at the latter.
     pub(crate) fn with_reported(&self, node: NodeId, known: &[PeerAddress]) -> Vec<PeerAddress> {
         let mut addresses = known.to_vec();
-        let allows_plain = known.is_empty() || !known.iter().all(PeerAddress::is_tls);
+        let allows_plain = !need_tls(known);
         let others = self.get(node).into_iter().filter(|reported| !known.contains(reported));
         addresses.extend(others.filter(|other| other.is_tls() || allows_plain));
         addresses

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! Changed files are used within about a second, for new connections. If one of them is invalid,
-//! the error is logged and its previous contents stay in use. An accepted connection is closed
-//! if the changed files no longer allow the certificate of its client.
+//! the error is logged and its previous contents stay in use. An accepted connection, or one to a
+//! peer, is closed only if the changed files revoke the other side's certificate or remove its CA.
 //!
 //! Each [`Tls`] has a thread for incoming handshakes. Anyone can start a handshake, and each costs
 //! a signature. On that thread they delay neither requests nor heartbeats, and addresses take
@@ -59,6 +59,7 @@ use crate::socket::Socket;
 use crate::turns::Turns;
 use certificate::Certificate;
 use config::{FileContents, HandshakeConfig};
+use path::Purpose;
 use verify::Verifier;
 
 /// How often the files are polled.
@@ -166,6 +167,22 @@ impl Tls {
         connecting.await.map_err(explained)
     }
 
+    /// Like [`Tls::connect`] for HTTP/2, but the connection lasts only while the server is trusted.
+    pub(crate) async fn connect_revocable(
+        &self,
+        socket: Socket,
+        host: &str,
+    ) -> io::Result<Revocable<ClientStream>> {
+        let mut reloads = self.0.loaded.clone();
+        let verifier = Arc::clone(&reloads.borrow_and_update().verifier);
+        let stream = self.connect(socket, host, "h2").await?;
+
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        let rejection =
+            wait_until_rejected(chain, Purpose::Server, UnixTime::now(), verifier, reloads);
+        Ok(Revocable { stream, rejection: Some(Box::pin(rejection)) })
+    }
+
     /// Performs the handshake as a server, without a timeout. See
     /// [`Incoming::handshake`](crate::listener::Incoming::handshake) for `reserve`.
     pub(crate) async fn accept(
@@ -196,7 +213,8 @@ impl Tls {
             }
 
             let verifier = Arc::clone(&loaded.verifier);
-            let rejection = wait_until_rejected(chain, UnixTime::now(), verifier, reloads);
+            let rejection =
+                wait_until_rejected(chain, Purpose::Client, UnixTime::now(), verifier, reloads);
             Ok(Box::new(ServerStream { stream, rejection: Some(Box::pin(rejection)) }))
         };
 
@@ -222,7 +240,7 @@ impl Tls {
     }
 
     /// Returns a future that completes after the next reload.
-    pub(crate) fn next_reload(&self) -> impl Future<Output = ()> {
+    pub(crate) fn next_reload(&self) -> impl Future<Output = ()> + use<> {
         let mut reloads = self.0.loaded.clone();
         reloads.mark_unchanged();
         async move {
@@ -340,24 +358,28 @@ async fn follow_files(
     }
 }
 
-/// Returns when changed files no longer allow a client's certificates. Their dates are compared
-/// with the time of the handshake, so expiry alone does not close a connection.
+/// Returns when changed files no longer allow the other side's certificates.
 async fn wait_until_rejected(
     chain: Vec<CertificateDer<'static>>,
+    purpose: Purpose,
     accepted_at: UnixTime,
     mut verifier: Arc<Verifier>,
     mut reloads: watch::Receiver<Arc<HandshakeConfig>>,
 ) {
-    while let Some((cert, intermediates)) = chain.split_first()
+    while let Some(cert) = chain.first()
         && reloads.changed().await.is_ok()
     {
         let current = Arc::clone(&reloads.borrow_and_update().verifier);
         if !current.trusts_the_same(&verifier)
-            && let Err(error) = current.check_client(cert, intermediates, accepted_at)
+            && let Err(error) = current.recheck(&chain, purpose, accepted_at)
         {
             let subject = verify::subject(cert);
             let error = verify::reason(&error);
-            tracing::warn!(subject, error, "connection closed: the client is no longer accepted");
+            tracing::warn!(
+                subject,
+                error,
+                "connection closed: the certificate is no longer accepted"
+            );
             return;
         }
         verifier = current;
@@ -365,9 +387,13 @@ async fn wait_until_rejected(
     pending().await
 }
 
-/// A TLS connection from a client. Reads and writes fail once its certificate is no longer allowed.
-pub struct ServerStream {
-    stream: server::TlsStream<CountedSocket>,
+/// A TLS connection from a client.
+pub type ServerStream = Revocable<server::TlsStream<CountedSocket>>;
+
+/// A TLS connection whose reads and writes fail once the other side's certificate is no longer
+/// allowed.
+pub struct Revocable<S> {
+    stream: S,
     /// See [`wait_until_rejected`]. `None` after it has returned.
     rejection: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
@@ -390,12 +416,11 @@ impl ServerStream {
     pub(crate) async fn has_data(&mut self) -> bool {
         self.stream.fill_buf().await.is_ok_and(|data| !data.is_empty())
     }
+}
 
-    /// The stream, if the client is still allowed.
-    fn if_allowed(
-        &mut self,
-        context: &mut Context<'_>,
-    ) -> io::Result<Pin<&mut server::TlsStream<CountedSocket>>> {
+impl<S: Unpin> Revocable<S> {
+    /// The stream, if the other side is still allowed.
+    fn if_allowed(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut S>> {
         self.rejection.take_if(|rejection| rejection.as_mut().poll(context).is_ready());
         match self.rejection {
             Some(_) => Ok(Pin::new(&mut self.stream)),
@@ -404,15 +429,15 @@ impl ServerStream {
     }
 }
 
-impl fmt::Debug for ServerStream {
+impl<S> fmt::Debug for Revocable<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ServerStream")
+        f.debug_struct("Revocable")
             .field("is_rejected", &self.rejection.is_some())
             .finish_non_exhaustive()
     }
 }
 
-impl AsyncRead for ServerStream {
+impl<S: AsyncRead + Unpin> AsyncRead for Revocable<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -426,7 +451,7 @@ impl AsyncRead for ServerStream {
     }
 }
 
-impl AsyncWrite for ServerStream {
+impl<S: AsyncWrite + Unpin> AsyncWrite for Revocable<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

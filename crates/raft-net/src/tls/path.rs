@@ -118,13 +118,13 @@ pub(crate) fn check_key_size(cert: &Certificate<'_>) -> Result<(), PathError> {
 }
 
 /// Checks a path whose signatures are valid. It leads from the presented certificate to the trusted
-/// one, and has only one element if those are the same.
+/// one, and has only one element if those are the same. Without `now`, dates are not checked.
 pub(crate) fn check_path(
     path: &[Certificate<'_>],
     purpose: Purpose,
-    now: UnixTime,
+    now: Option<UnixTime>,
 ) -> Result<(), PathError> {
-    let now = now.as_secs().cast_signed();
+    let now = now.map(|now| now.as_secs().cast_signed());
 
     for (position, cert) in path.iter().enumerate() {
         let require = |holds, flaw: Flaw| if holds { Ok(()) } else { Err(flaw.of(cert)) };
@@ -135,7 +135,7 @@ pub(crate) fn check_path(
 
         // Sections 6.1.3 (a), 6.1.4 (o) and 6.1.5 (f).
         let valid_times = dates.not_before.timestamp()..=dates.not_after.timestamp();
-        require(valid_times.contains(&now), Flaw::Dates)?;
+        require(now.is_none_or(|now| valid_times.contains(&now)), Flaw::Dates)?;
         require(!extensions.has_unknown_critical, Flaw::UnknownExtension)?;
         require(cert.has_known_key, Flaw::UnknownKey)?;
         require(purpose.is_allowed_by(&extensions.purposes), Flaw::Purpose)?;

@@ -23,14 +23,14 @@ use rustls::{
     AlertDescription, CertificateError, DigitallySignedStruct, DistinguishedName, Error,
     OtherError, SignatureScheme,
 };
-use tokio::net::lookup_host;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use webpki::VerifiedPath;
 
 use super::certificate::{Certificate, Name};
 use super::config::TlsConfig;
 use super::leaf::{certificate_error, find_path, normalize};
 use super::path::{Purpose, check_key_size, check_path, possible_issuers};
+use crate::dns;
 
 /// The CAs of the operating system. They are read when they are first needed.
 static SYSTEM_CAS: LazyLock<TrustStore> = LazyLock::new(|| {
@@ -126,17 +126,36 @@ impl Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        self.check_chain(cert, intermediates, Purpose::Client, now)?;
+        self.check_chain(cert, intermediates, Purpose::Client, now, Some(now))?;
         self.check_allowed_names(cert)
     }
 
-    /// Checks that a certificate is trusted for a purpose, and not revoked.
+    /// Checks that the trust in the certificates of an open connection has not been withdrawn. They
+    /// may have expired since the handshake, and a renewed CA may not have been valid then.
+    pub(crate) fn recheck(
+        &self,
+        chain: &[CertificateDer<'_>],
+        purpose: Purpose,
+        handshake: UnixTime,
+    ) -> Result<(), Error> {
+        let is_skipped = purpose == Purpose::Server && self.config.skips_server_verification;
+        match chain.split_first() {
+            Some((cert, cas)) if !is_skipped => {
+                self.check_chain(cert, cas, purpose, handshake, None)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that a certificate is trusted for a purpose, and not revoked. The presented certificates
+    /// must be valid `now`, and the trusted one at `trusted_at`.
     fn check_chain(
         &self,
         cert: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         purpose: Purpose,
         now: UnixTime,
+        trusted_at: Option<UnixTime>,
     ) -> Result<(), Error> {
         // As in etcd, this includes the certificates that the path does not need, and a serial
         // number alone revokes one.
@@ -151,7 +170,7 @@ impl Verifier {
 
         let check = |path: &[CertificateDer<'_>]| {
             let path: Vec<_> = path.iter().map(parse).collect::<Result<_, _>>()?;
-            check_path(&path, purpose, now).map_err(invalid)
+            check_path(&path, purpose, trusted_at).map_err(invalid)
         };
 
         let has_own_cas = self.config.trusted_ca_file.is_some();
@@ -245,7 +264,7 @@ impl ServerCertVerifier for Verifier {
         if self.config.skips_server_verification {
             return Ok(ServerCertVerified::assertion());
         }
-        self.check_chain(cert, intermediates, Purpose::Server, now)?;
+        self.check_chain(cert, intermediates, Purpose::Server, now, Some(now))?;
         check_host(cert, host)?;
         self.check_allowed_names(cert).map(|()| ServerCertVerified::assertion())
     }
@@ -320,7 +339,7 @@ pub(super) async fn check_address(cert: &CertificateDer<'static>, ip: IpAddr) ->
 
 /// Whether a host name resolves to this address.
 async fn resolves_to(host: String, ip: IpAddr) -> bool {
-    lookup_host((host, 0)).await.is_ok_and(|mut found| found.any(|address| address.ip() == ip))
+    dns::addresses(host).await.is_ok_and(|found| found.iter().any(|address| address.ip() == ip))
 }
 
 /// Whether one of the reverse names of an address ends with one of the domains. The owner of an
@@ -339,8 +358,7 @@ async fn has_name_in(domains: Vec<String>, names: Vec<String>, ip: IpAddr) -> bo
 /// The reverse name from the system's resolver. It knows sources other than DNS, but reports only
 /// the first name.
 async fn first_reverse_name(ip: IpAddr) -> Vec<String> {
-    let found = spawn_blocking(move || dns_lookup::lookup_addr(&ip)).await;
-    found.into_iter().flatten().collect()
+    dns::reverse_name(ip).await.into_iter().collect()
 }
 
 /// Describes common TLS errors in a way that tells the operator what to fix.

@@ -70,6 +70,8 @@ fn health_report() -> impl Strategy<Value = balsa_raft_net::Health> {
                 pending_sync,
                 sent_at,
                 echo,
+                peer_urls: vec![format!("http://n{reached_voters}:2380")],
+                heard: vec![(NodeId(3), Incarnation(reached_voters.into()))],
             }
         },
     )

@@ -24,7 +24,7 @@ use balsa_raft_driver::request::{RejectReason, RequestError};
 use balsa_raft_net::async_trait::async_trait;
 use balsa_raft_net::{
     ChangeFailure, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, JoinRequest,
-    JoinStatus, MemberChange, MemberRecord, MemberService,
+    JoinStatus, MemberChange, MemberRecord, MemberService, Target,
 };
 use tokio::time::Instant;
 
@@ -232,7 +232,6 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             }
 
             let storage_id = membership.members.get(&self.member).and_then(|own| own.storage_id);
-            let leader = peers(&membership).into_iter().find(|peer| Some(peer.id) == leader);
             if let (Some(storage_id), Some(leader)) = (storage_id, leader) {
                 let request = JoinRequest {
                     lineage: self.lineage,
@@ -245,10 +244,12 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                     wants_vote: false,
                     is_relocated: false,
                 };
-                for address in &leader.addresses {
-                    // The membership will show whether this has succeeded.
+                // The membership will show whether this has succeeded.
+                if leader == self.member {
+                    self.join_as_leader(request).await;
+                } else {
                     let timeout = self.election_timeout * 5;
-                    let _ = self.peers.join(address, request.clone(), timeout).await;
+                    let _ = self.peers.join(Target::Member(leader), request, timeout).await;
                 }
             }
 

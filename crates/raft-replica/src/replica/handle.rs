@@ -47,6 +47,8 @@ pub struct ReplicaHandle<R> {
     pub lineage: Lineage,
     /// The entries that the log had lost when this node started, as the only member.
     pub lost_tail: Option<LostTail>,
+    /// The peer URLs in the settings.
+    pub(crate) advertised_urls: Vec<String>,
     /// The cluster token.
     pub(crate) token: String,
     /// Which membership changes this node accepts as the leader.
@@ -114,6 +116,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             known_versions: settings.known_versions.clone(),
             lineage: identity.lineage,
             lost_tail: None,
+            advertised_urls: settings.cluster.addresses.clone(),
             token: String::new(),
             policy: settings.cluster.change_policy,
             change_lock: tokio::sync::Mutex::new(()),

@@ -5,7 +5,8 @@
 //!
 //!   the reports of all ──▶ the leader ──┬─▶ find_disk_pressure     goes out with its own report
 //!                                       └─▶ fitness                tells the core who would lead better
-//!                      ──▶ each member ───▶ diagnose               for its metrics, probes and status
+//!                      ──▶ each member ─┬─▶ diagnose               for its metrics, probes and status
+//!                                       └─▶ incarnations           tells the transport where to tunnel
 //! ```
 //!
 //! A report is a frame on the lane of the heartbeats. So a round trip, which is timed with two
@@ -14,28 +15,33 @@
 //! Nothing of this is replicated or stored. So disk pressure ends by itself, whether its member has
 //! space again or has died.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use balsa_panics::lock;
-use balsa_raft_core::{NodeId, Raft, Random, Status};
+use balsa_raft_core::{Incarnation, NodeId, Raft, Random, Status};
 use balsa_raft_driver::diagnosis::{
     Diagnosis, Measurements, Member, diagnose, fitness, hangs_beside_a_healthy_quorum,
 };
 use balsa_raft_driver::disk_pressure::find_disk_pressure;
-use balsa_raft_net::{DiskPressure, EventSink, Frame, FrameBody, Health, TransportEvent};
+use balsa_raft_net::{
+    DiskPressure, EventSink, Frame, FrameBody, Health, Peer as PeerRecord, PeerError,
+    TransportEvent,
+};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use super::ReplicaHandle;
+use super::incarnations::Incarnations;
 use crate::environment::watch;
+use crate::membership;
 
 /// The range of the time between two reports, in milliseconds. It varies, so that the reports do
 /// not fall into step with the period of a CPU quota.
 const INTERVAL_MS: (u64, u64) = (200, 300);
 /// A member is out of reach once its last report is this old.
-const MAX_REPORT_AGE: Duration = Duration::from_millis(1500);
+pub(super) const MAX_REPORT_AGE: Duration = Duration::from_millis(1500);
 /// How many of the latest measurements make up a delay.
 const SAMPLES: usize = 12;
 
@@ -49,12 +55,15 @@ pub(crate) struct HealthMonitor {
     disk_pressure: watch::Sender<Option<DiskPressure>>,
     /// Makes the next report due at once.
     has_news: Notify,
+    /// The members that this node contacts although its log does not name them yet.
+    pub contacts: Mutex<Vec<PeerRecord>>,
 }
 
 #[derive(Default)]
 struct Known {
     /// The other members that have reported.
     peers: BTreeMap<NodeId, Peer>,
+    incarnations: Incarnations,
     /// Whether this node was short of space at the last update.
     was_short: bool,
     sync_delays: Samples,
@@ -85,6 +94,7 @@ impl HealthMonitor {
             longest_sync: Mutex::new(None),
             disk_pressure: watch::Sender::new(None),
             has_news: Notify::new(),
+            contacts: Mutex::default(),
         }
     }
 
@@ -130,6 +140,15 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         hangs_beside_a_healthy_quorum(&self.own_health(&status, &known), &status.membership, others)
     }
 
+    /// The members that this node hears but cannot dial, each with the reason. The two then depend on
+    /// a tunnel, or on a connection from before a change of addresses or certificates.
+    pub fn dial_errors(&self) -> BTreeMap<NodeId, PeerError> {
+        let known = lock(&self.health.known);
+        let heard = known.incarnations.settled(self.health.start.elapsed());
+        let members = heard.filter(|id| known.peers.contains_key(id));
+        members.filter_map(|id| Some((id, self.peers.transport().dial_error(id)?))).collect()
+    }
+
     /// Decides again whether there is disk pressure, or follows the leader's decision.
     pub(crate) fn update_disk_pressure(&self) {
         let mut known = lock(&self.health.known);
@@ -170,6 +189,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         while !self.has_ended() {
             self.update_disk_pressure();
             self.update_fitness();
+            self.update_tunnels();
             let diagnosis = self.diagnosis();
             if diagnosis.causes != causes {
                 log_diagnosis(&diagnosis);
@@ -198,11 +218,11 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         Box::new(move |event| match event {
             TransportEvent::Frame {
                 from,
+                incarnation,
                 frame: Frame { body: FrameBody::Health(health), .. },
-                ..
             } => {
                 if let Some(node) = node.upgrade() {
-                    node.receive_report(from, health);
+                    node.receive_report(from, incarnation, health);
                 }
             }
             event => workers(event),
@@ -216,6 +236,26 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             let members = self.connected_members(&status, &lock(&self.health.known));
             self.workers.report_fitness(fitness(&status.membership, &members));
         }
+    }
+
+    fn update_tunnels(&self) {
+        let members = membership::peers(&self.status().membership);
+        let undisputed = {
+            let incarnations = &mut lock(&self.health.known).incarnations;
+            let now = self.health.start.elapsed();
+            incarnations.forget_silent(&members, now);
+            incarnations.undisputed(&members, now)
+        };
+        self.peers.transport().allow_tunnels(undisputed);
+    }
+
+    /// A node that was started without an address listens at its recorded ones.
+    fn own_urls(&self, status: &Status) -> Vec<String> {
+        if !self.advertised_urls.is_empty() {
+            return self.advertised_urls.clone();
+        }
+        let own = membership::members(&status.membership).remove(&self.member);
+        own.map(|own| own.peer_urls).unwrap_or_default()
     }
 
     /// A peer whose reports still arrive.
@@ -242,14 +282,21 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         }
 
         let status = self.status();
-        let own = Health { sent_at: due - self.health.start, ..self.own_health(&status, &known) };
+        let own = Health {
+            sent_at: due - self.health.start,
+            peer_urls: self.own_urls(&status),
+            heard: known.incarnations.heard(now),
+            ..self.own_health(&status, &known)
+        };
         let report = |member: &NodeId| {
             let peer = self.current_peer(&known, *member);
             let echo = peer.map(|peer| peer.health.sent_at + now.saturating_sub(peer.received_at));
             (*member, Health { echo, ..own.clone() })
         };
-        let others = status.membership.members.keys().filter(|id| **id != self.member);
-        others.filter(|id| self.handshake(**id).is_some()).map(report).collect()
+        let mut others: BTreeSet<_> = status.membership.members.keys().copied().collect();
+        others.extend(lock(&self.health.contacts).iter().map(|contact| contact.id));
+        others.remove(&self.member);
+        others.iter().filter(|id| self.handshake(**id).is_some()).map(report).collect()
     }
 
     /// The round trip within which this node reaches a majority; `None` if that is unknown.
@@ -299,11 +346,12 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         status.membership.members.keys().filter_map(member).collect()
     }
 
-    fn receive_report(&self, sender: NodeId, health: Health) {
+    fn receive_report(&self, sender: NodeId, incarnation: Incarnation, health: Health) {
         let members = self.status().membership.members;
         {
-            let peers = &mut lock(&self.health.known).peers;
+            let Known { peers, incarnations, .. } = &mut *lock(&self.health.known);
             let now = self.health.start.elapsed();
+            incarnations.record((sender, incarnation), &health, now);
             let peer = peers.entry(sender).or_default();
             // An echo from the future is meant for an earlier run of this process.
             if let Some(round_trip) = health.echo.and_then(|echo| now.checked_sub(echo)) {

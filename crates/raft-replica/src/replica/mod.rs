@@ -6,6 +6,7 @@
 mod changes;
 mod handle;
 mod health;
+mod incarnations;
 mod observer;
 mod readiness;
 mod versions;

@@ -50,7 +50,8 @@ pub struct NodeObserver {
 enum Link {
     /// There is no transport yet. Holds the last membership that was reported.
     Awaited(Option<Membership>),
-    Connected(Arc<dyn Transport>),
+    /// The transport, and the members in the log.
+    Connected(Arc<dyn Transport>, Vec<Peer>),
 }
 
 impl NodeObserver {
@@ -82,8 +83,9 @@ impl NodeObserver {
     pub(crate) fn connect(&self, transport: Arc<dyn Transport>, found: &Membership) {
         let mut link = lock(&self.link);
         let Link::Awaited(last_reported) = &*link else { panic!("a node has one transport") };
-        transport.set_peers(self.peers(last_reported.as_ref().unwrap_or(found)));
-        *link = Link::Connected(transport);
+        let members = self.peers(last_reported.as_ref().unwrap_or(found));
+        transport.set_peers(members.clone());
+        *link = Link::Connected(transport, members);
         let names = lock(&self.names);
         for InitialMember { name, peer_urls } in &self.relocated {
             if names.values().any(|known| known == name) {
@@ -96,6 +98,21 @@ impl NodeObserver {
                 )
             }
         }
+    }
+
+    /// Sets the peers that the transport has in addition to the members in the log.
+    pub(crate) fn set_contacts(&self, contacts: Vec<Peer>) {
+        *lock(&self.health.contacts) = contacts;
+        if let Link::Connected(transport, members) = &*lock(&self.link) {
+            transport.set_peers(self.with_contacts(members));
+        }
+    }
+
+    /// A contact is more recent than the same member in the log.
+    fn with_contacts(&self, members: &[Peer]) -> Vec<Peer> {
+        let contacts = lock(&self.health.contacts);
+        let is_missing = |member: &&Peer| contacts.iter().all(|contact| contact.id != member.id);
+        members.iter().filter(is_missing).chain(&*contacts).cloned().collect()
     }
 
     /// The members as peers, with the names that are known.
@@ -181,7 +198,10 @@ impl Observer for NodeObserver {
                 tracing::info!(index = index.0, voters, learners, "membership changed");
                 match &mut *lock(&self.link) {
                     Link::Awaited(last_reported) => *last_reported = Some(membership.clone()),
-                    Link::Connected(transport) => transport.set_peers(peers),
+                    Link::Connected(transport, members) => {
+                        *members = peers;
+                        transport.set_peers(self.with_contacts(members));
+                    }
                 }
             }
             Notice::Ignored { from, reason } => {

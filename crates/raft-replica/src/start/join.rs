@@ -15,7 +15,7 @@ use balsa_raft_core::{Index, NodeId, RoleName, SnapshotMeta, StopReason, Time};
 use balsa_raft_driver::join::{AddressError, Discovery, JoinAction, Joiner, find_cluster};
 use balsa_raft_net::{
     ClusterView, EmptyNode, Epoch, HandshakeError, JoinRequest, JoinStatus, MemberStatus,
-    NodeReport, PeerAddress, PeerClient, PeerError, member_label,
+    NodeReport, PeerAddress, PeerClient, PeerError, Target, member_label,
 };
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -260,7 +260,10 @@ impl JoinTask {
                     let own = JoinRequest { token, is_relocated: true, ..self.request.clone() };
                     Some(node.join_as_leader(own).await)
                 }
-                _ => self.ask(&node.runtime).await,
+                _ => match self.ask_leader(&node).await {
+                    None | Some(JoinStatus::NotLeader) => self.ask(&node.runtime).await,
+                    response => response,
+                },
             };
             match self.on_response(response) {
                 JoinAction::Done => return,
@@ -280,16 +283,32 @@ impl JoinTask {
         }
     }
 
+    /// Sends the request on the connection to the leader, if there is one.
+    async fn ask_leader<R: Send + 'static>(
+        &mut self,
+        node: &ReplicaHandle<R>,
+    ) -> Option<JoinStatus> {
+        let leader = Target::Member(node.leadership().borrow().leader?);
+        let response = self.peers.join(leader, self.request.clone(), self.timeout()).await;
+        let (status, members) = response.ok()?;
+        members.iter().for_each(|member| self.learn_urls(member));
+        Some(status)
+    }
+
+    fn timeout(&self) -> Duration {
+        self.peers.transport().handshake_timeout() + self.election_timeout
+    }
+
     /// Sends the request to all known addresses, and returns the leader's response. `None` if no
     /// member of the cluster responds.
     async fn ask(&mut self, runtime: &Executor) -> Option<JoinStatus> {
-        let limit = self.peers.transport().handshake_timeout() + self.election_timeout;
+        let limit = self.timeout();
         let mut responses = JoinSet::new();
         for address in self.urls.iter().filter_map(|url| url.parse::<PeerAddress>().ok()) {
             let peers = self.peers.clone();
             let request = self.request.clone();
             let ask = async move {
-                let response = peers.join(&address, request, limit).await;
+                let response = peers.join(Target::Address(&address), request, limit).await;
                 response.map_err(|error| (address, error))
             };
             runtime.spawn_in(&mut responses, ask);

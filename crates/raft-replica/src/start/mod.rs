@@ -249,6 +249,13 @@ impl<R: Send + 'static> StartedNode<R> {
                 let runtime = node.runtime.handle();
                 let random = Random::new(settings.random()?);
                 runtime.spawn(Arc::clone(&node.handle).report_health(random));
+
+                let listed =
+                    settings.cluster.initial_members.iter().flat_map(|member| &member.peer_urls);
+                let urls = listed.chain(&settings.cluster.join).cloned().collect();
+                let observer = Arc::clone(&node.observer);
+                runtime.spawn(survey::contact_members(Arc::clone(&node.handle), observer, urls));
+
                 let membership = node.handle.workers.status().membership;
                 if let Some(check) =
                     SoleVoterCheck::new(&settings, &record, &membership, owner.node)

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
+use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_raft_driver::join::Probe;
@@ -11,6 +12,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::environment::Executor;
+use crate::membership;
+use crate::replica::{NodeObserver, ReplicaHandle};
 use crate::settings::Settings;
 
 /// How often a node logs that it is still waiting for the same reason.
@@ -68,6 +71,33 @@ fn describe(response: &Result<NodeReport, PeerError>) -> String {
         Err(PeerError::UnknownMethod) => "this is not a peer port (2380 by default)".to_owned(),
         Err(error) => error.to_string(),
     }
+}
+
+/// Lets a new member dial the others, if no leader has reached it. Its log does not name them yet, so
+/// it asks the nodes at `urls`. Without this, a member that accepts no connections could not join.
+pub(crate) async fn contact_members<R: Send + 'static>(
+    node: Arc<ReplicaHandle<R>>,
+    observer: Arc<NodeObserver>,
+    urls: Vec<String>,
+) {
+    let is_new = || !node.status().membership.members.contains_key(&node.member);
+    while is_new() && !node.has_ended() {
+        node.sleep(node.election_timeout).await;
+        if node.status().leader.is_some() {
+            continue;
+        }
+
+        let survey = Survey::take(&node.runtime, &node.peers, &urls).await;
+        let views = survey.reports().filter_map(|report| match report {
+            NodeReport::Running(view) if view.lineage == node.lineage => Some(view),
+            _ => None,
+        });
+        let views = views.filter(|view| view.membership.members.contains_key(&node.member));
+        if let Some(newest) = views.max_by_key(|view| view.membership_index) {
+            observer.set_contacts(membership::peers(&newest.membership));
+        }
+    }
+    observer.set_contacts(Vec::new());
 }
 
 /// Whether the only URL for joining may be a DNS name for all members, this one included.

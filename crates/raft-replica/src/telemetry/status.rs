@@ -71,6 +71,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         set_diagnosis(registry, &self.diagnosis());
         set_pending_work(registry, self.workers.with_core(Raft::pending_work));
 
+        let dial_errors = self.dial_errors();
         let members = status.membership.members;
         earlier.members.extend(members.keys().chain([&self.member]));
         for &peer in &earlier.members {
@@ -81,6 +82,9 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             if peer != self.member {
                 let help = "1 for each member to which this member is connected.";
                 set("raft_peer_connected", help, is_known && self.handshake(peer).is_some());
+                let help =
+                    "1 for each member that this member hears, but cannot open a connection to.";
+                set("raft_peer_dials_failing", help, dial_errors.contains_key(&peer));
             }
         }
 

@@ -291,7 +291,7 @@ impl Participant {
         let lineage = self.node.lineage;
         let sender = self.node.member;
         let call = ApplicationCall { lineage, sender, method, request, timeout: self.timeout() };
-        DigestProgress::decode(self.node.peers.call_at(&self.peer.addresses, call).await?)
+        DigestProgress::decode(self.node.peers.call_or_dial(&self.peer, call).await?)
     }
 
     fn timeout(&self) -> Duration {

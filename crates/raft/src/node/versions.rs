@@ -205,7 +205,7 @@ impl Inner {
             request,
             timeout,
         };
-        let verdict = node.peers.call_at(&peer.addresses, call).await.and_then(Verdict::decode);
+        let verdict = node.peers.call_or_dial(&peer, call).await.and_then(Verdict::decode);
 
         // A silent member counts as the version that it announces, so that another can speak for it.
         let version = verdict.as_ref().map_or(handshake.format_version, |verdict| verdict.version);

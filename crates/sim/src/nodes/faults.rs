@@ -22,6 +22,8 @@ pub enum Fault {
     Isolate,
     /// Cuts a random set of links, each in one direction.
     CutLinks,
+    /// Refuses a random set of connections, each in one direction.
+    Firewall,
     SlowNetwork,
     Bottleneck,
     SlowWorkers,
@@ -34,13 +36,14 @@ pub enum Fault {
 }
 
 impl Fault {
-    pub const ALL: [Fault; 12] = [
+    pub const ALL: [Fault; 13] = [
         Fault::Crash,
         Fault::CrashAll,
         Fault::CrashInDiskOperation,
         Fault::GracefulStop,
         Fault::Isolate,
         Fault::CutLinks,
+        Fault::Firewall,
         Fault::SlowNetwork,
         Fault::Bottleneck,
         Fault::SlowWorkers,
@@ -74,6 +77,15 @@ impl Fault {
                     for to in cluster.iter().filter(|to| to.id != from.id && world.percent(35)) {
                         world.network.cut(&from.url(), &to.url());
                         world.trace(from.id, "cut", format!("the link to {}", to.id));
+                    }
+                }
+            }
+            Fault::Firewall => {
+                world.count("firewalls");
+                for from in cluster {
+                    for to in cluster.iter().filter(|to| to.id != from.id && world.percent(40)) {
+                        world.network.refuse(&from.url(), &to.url());
+                        world.trace(from.id, "cut", format!("its connections to {}", to.id));
                     }
                 }
             }

@@ -36,6 +36,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 pub struct Settings {
     pub name: String,
     pub url: String,
+    /// The URL that the node advertises, if that is not its own.
+    pub advertised_url: Option<String>,
     /// Whether the node belongs to the second cluster, which has its own token.
     pub is_second_cluster: bool,
     /// Names and URLs.

@@ -230,7 +230,8 @@ fn builder(machine: &Machine, settings: &Settings) -> NodeBuilder {
         .quota_bytes(None)
         .cluster(|cluster| {
             let relocated = settings.relocated.iter();
-            cluster.addresses = vec![settings.url.clone()];
+            cluster.addresses =
+                vec![settings.advertised_url.as_ref().unwrap_or(&settings.url).clone()];
             cluster.token = if settings.is_second_cluster { "second" } else { "first" }.to_owned();
             cluster.join = settings.join.clone();
             cluster.bootstrap_member = settings.bootstrap_member.clone();

@@ -87,6 +87,17 @@ pub async fn check_sick_minority(operator: &Operator<'_>) {
             sick.push((machine, Sickness::random(world)));
         }
     }
+
+    // Members are healthy if either of two can connect to the other.
+    if world.percent(25) {
+        world.announce("fault", "all connections work in one direction only".to_owned());
+        for (position, one) in cluster.iter().enumerate() {
+            for other in &cluster[..position] {
+                let (from, to) = if world.percent(50) { (one, other) } else { (other, one) };
+                world.network.refuse(&from.url(), &to.url());
+            }
+        }
+    }
     check_majority(operator, &sick).await;
 }
 

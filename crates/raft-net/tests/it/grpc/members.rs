@@ -82,7 +82,8 @@ fn an_application_is_called_on_a_new_connection() {
     let runtime = Runtime::new().expect("build a runtime");
     let dial = |addresses: &[PeerAddress], cluster, method| {
         let call = ApplicationCall { lineage: lineage(cluster), ..call_to(method) };
-        let response = runtime.block_on(outsider().call_at(addresses, call));
+        let peer = Peer { addresses: addresses.to_vec(), ..one.as_peer() };
+        let response = runtime.block_on(outsider().call_or_dial(&peer, call));
         response.map_err(|error| error.to_string())
     };
     let mut addresses = one.as_peer().addresses;

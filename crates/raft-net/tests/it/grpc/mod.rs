@@ -9,3 +9,4 @@ mod processes;
 mod slow_peer;
 mod snapshots;
 mod support;
+mod tunnels;

@@ -177,7 +177,7 @@ fn a_long_lease_lasts_from_its_renewal_and_ends_although_leaders_change() {
 
 /// Checks that a script passes, and that it fails with the `expected` text once `bug` is planted.
 #[cfg_attr(not(feature = "planted-bugs"), expect(unused_variables, reason = "no bug to plant"))]
-fn catches(
+pub(super) fn catches(
     bug: &'static str,
     expected: &str,
     machines: Vec<Settings>,

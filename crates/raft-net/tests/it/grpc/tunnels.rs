@@ -1,0 +1,102 @@
+//! Peers that cannot be dialled, and addresses that change.
+
+use std::collections::BTreeMap;
+
+use balsa_raft_core::Incarnation;
+use balsa_raft_net::grpc::GrpcConfig;
+use balsa_raft_net::{Peer, PeerError, Transport, TransportEvent};
+use balsa_testkit::ports;
+use balsa_testkit::wait::{STEP_TIMEOUT, until_blocking};
+
+use super::support::{TestNode, append, appended, heartbeat, identity, listen, pair, test_options};
+
+#[test]
+fn a_dial_replaces_a_tunnel_without_losing_a_frame() {
+    let (one, two) = tunnelled_pair();
+    assert_eq!(one.transport.dial_error(two.id()), Some(PeerError::ConnectionRefused));
+
+    // More than the windows of the tunnel and of its carrier.
+    (1..=200).for_each(|index| one.send(&two, append(index, 100_000)));
+    (1..=100).for_each(|index| assert_eq!(appended(&two.wait_for_message()), index));
+    one.knows(&[&two]);
+    until_blocking("the dials", || one.counts_of(&two).lanes_opened == 4);
+
+    one.send(&two, append(201, 10));
+    (101..=201).for_each(|index| assert_eq!(appended(&two.wait_for_message()), index));
+    assert_eq!(one.transport.dial_error(two.id()), None);
+    assert_eq!(one.counts_of(&two).lanes_broken, 0);
+}
+
+#[test]
+fn a_tunnel_leads_only_to_the_allowed_process() {
+    let (one, two) = tunnelled_pair();
+    one.transport.allow_tunnels(BTreeMap::from([(two.id(), Incarnation(7))]));
+    until_blocking("the tunnels to end", || one.counts_of(&two).lanes_broken == 2);
+
+    wait_for_failed_dials(&one, &two.as_peer());
+    assert_eq!(one.counts_of(&two).lanes_opened, 2);
+}
+
+#[test]
+fn a_member_with_tls_gets_no_tunnel_through_a_plaintext_connection() {
+    let (one, two) = start_two();
+    let address = format!("https://{}", ports::address()).parse().unwrap();
+    one.set_peers(vec![Peer { addresses: vec![address], ..two.as_peer() }]);
+    one.wait_until_connected_to(&two);
+
+    wait_for_failed_dials(&one, &two.as_peer());
+    assert_eq!(one.counts_of(&two).lanes_opened, 0);
+}
+
+#[test]
+fn a_refused_dial_does_not_prove_the_end_of_a_process_that_needed_a_tunnel() {
+    let (one, two) = tunnelled_pair();
+    let peer = two.as_peer();
+    two.kill();
+    until_blocking("the streams to end", || {
+        one.transport.stats().peers[&peer.id].streams_open == 0
+    });
+
+    wait_for_failed_dials(&one, &peer);
+    let is_gone = |event: &TransportEvent| matches!(event, TransportEvent::PeerGone { .. });
+    assert!(!one.events_so_far().iter().any(is_gone));
+}
+
+#[test]
+fn a_connection_stays_until_the_new_address_works() {
+    let (one, two) = pair(&test_options());
+    one.set_peers(vec![at_wrong_address(&two)]);
+    wait_for_failed_dials(&one, &two.as_peer());
+
+    one.send(&two, heartbeat(1));
+    assert_eq!(two.wait_for_message(), heartbeat(1));
+    assert_eq!(one.transport.dial_error(two.id()), Some(PeerError::ConnectionRefused));
+}
+
+/// The second node dials the first, which allows a tunnel back.
+fn start_two() -> (TestNode, TestNode) {
+    let options = GrpcConfig { drain_timeout: STEP_TIMEOUT, ..test_options() };
+    let one = TestNode::start(listen(), identity(1, 101), options.clone());
+    let two = TestNode::start(listen(), identity(2, 102), options);
+    two.knows(&[&one]);
+    one.transport.allow_tunnels(BTreeMap::from([(two.id(), two.identity.incarnation)]));
+    (one, two)
+}
+
+fn tunnelled_pair() -> (TestNode, TestNode) {
+    let (one, two) = start_two();
+    one.set_peers(vec![at_wrong_address(&two)]);
+    until_blocking("the tunnels", || one.counts_of(&two).lanes_opened == 2);
+    (one, two)
+}
+
+fn at_wrong_address(node: &TestNode) -> Peer {
+    Peer { addresses: vec![ports::address().into()], ..node.as_peer() }
+}
+
+/// Waits for several rounds of dials, between which the node also tries tunnels.
+fn wait_for_failed_dials(node: &TestNode, peer: &Peer) {
+    let failed = || node.transport.stats().peers[&peer.id].dials_failed;
+    let before = failed();
+    until_blocking("dials to fail", || failed() > before + 12);
+}

@@ -1,0 +1,174 @@
+//! Decides which process is a member, for a node that cannot dial it (docs/adr/0010-identity.md).
+//!
+//! An address leads everybody to the same process. A connection from a peer proves less: a clone of
+//! its machine has the same ids and certificates. If one node used the clone and another the
+//! original, that member would vote twice. So a node sends through a peer's connections only if
+//!
+//! - the process advertises the member's recorded URLs,
+//! - it has reported for long enough that an objection could have arrived, and
+//! - neither this node nor any other hears a second process of that member.
+//!
+//! This module is pure. Its times are those of this node's clock.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use balsa_raft_core::{Incarnation, NodeId};
+use balsa_raft_net::{Health, Peer, PeerAddress};
+
+use super::health::MAX_REPORT_AGE;
+
+/// How long a process must have reported. Every member reports several times within this time.
+const PROBATION: Duration = Duration::from_secs(1);
+
+/// The processes that send health reports to this node.
+#[derive(Default)]
+pub(super) struct Incarnations(BTreeMap<(NodeId, Incarnation), Process>);
+
+#[derive(Default)]
+struct Process {
+    first_report: Duration,
+    last_report: Duration,
+    addresses: BTreeSet<PeerAddress>,
+    /// The processes that it heard at its last report.
+    heard: Vec<(NodeId, Incarnation)>,
+}
+
+impl Incarnations {
+    pub(super) fn record(&mut self, sender: (NodeId, Incarnation), health: &Health, now: Duration) {
+        let new = || Process { first_report: now, ..Process::default() };
+        let process = self.0.entry(sender).or_insert_with(new);
+        process.last_report = now;
+        process.addresses = health.peer_urls.iter().filter_map(|url| url.parse().ok()).collect();
+        process.heard.clone_from(&health.heard);
+    }
+
+    /// The processes whose reports still arrive.
+    pub(super) fn heard(&self, now: Duration) -> Vec<(NodeId, Incarnation)> {
+        self.0.iter().filter(|(_, process)| process.is_heard(now)).map(|(id, _)| *id).collect()
+    }
+
+    /// The nodes with a process that is heard, and has not just started.
+    pub(super) fn settled(&self, now: Duration) -> impl Iterator<Item = NodeId> {
+        let heard = self.0.iter().filter(move |(_, process)| process.is_heard(now));
+        heard.filter(|(_, process)| process.is_settled()).map(|((node, _), _)| *node)
+    }
+
+    /// Forgets the silent processes, except for a member that has no other. It may only be paused.
+    pub(super) fn forget_silent(&mut self, members: &[Peer], now: Duration) {
+        let heard = self.heard(now);
+        self.0.retain(|(node, _), process| {
+            let is_member = members.iter().any(|member| member.id == *node);
+            process.is_heard(now) || is_member && heard.iter().all(|(other, _)| other != node)
+        });
+    }
+
+    /// The processes that may be reached through their own connections.
+    pub(super) fn undisputed(
+        &self,
+        members: &[Peer],
+        now: Duration,
+    ) -> BTreeMap<NodeId, Incarnation> {
+        let mut undisputed = BTreeMap::new();
+        for (&(node, incarnation), process) in &self.0 {
+            let is_rival =
+                |other: &(NodeId, Incarnation)| other.0 == node && other.1 != incarnation;
+            let witnesses = self
+                .0
+                .iter()
+                .filter(|(id, witness)| is_rival(id) || witness.heard.iter().any(is_rival));
+            let last_objection = witnesses.map(|(_, witness)| witness.last_report).max();
+            balsa_raft_core::planted!(TunnelsToClone, let last_objection = None);
+
+            // After a restart, the previous process counts as heard for a moment. A later objection
+            // proves that both run, and stands even if a partition then hides its witness.
+            let is_proven = last_objection > Some(process.first_report + 2 * MAX_REPORT_AGE);
+            let is_suspected = last_objection.is_some_and(|at| now < at + MAX_REPORT_AGE);
+
+            // A lagging node must respond to a leader that was added in its absence.
+            let recorded = members.iter().find(|member| member.id == node);
+            let has_recorded_urls = recorded.is_none_or(|member| {
+                BTreeSet::from_iter(member.addresses.iter().cloned()) == process.addresses
+            });
+
+            if has_recorded_urls && process.is_settled() && !is_proven && !is_suspected {
+                undisputed.insert(node, incarnation);
+            }
+        }
+        undisputed
+    }
+}
+
+impl Process {
+    fn is_settled(&self) -> bool {
+        self.last_report >= self.first_report + PROBATION
+    }
+
+    fn is_heard(&self, now: Duration) -> bool {
+        now < self.last_report + MAX_REPORT_AGE
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const URL: &str = "http://member:2380";
+    const FIRST: (NodeId, Incarnation) = (NodeId(2), Incarnation(1));
+    const SECOND: (NodeId, Incarnation) = (NodeId(2), Incarnation(2));
+    const WITNESS: (NodeId, Incarnation) = (NodeId(3), Incarnation(3));
+
+    type Id = (NodeId, Incarnation);
+
+    #[derive(Default)]
+    struct Node {
+        incarnations: Incarnations,
+        now: Duration,
+    }
+
+    impl Node {
+        /// Takes these reports four times a second, and returns the allowed process of member 2.
+        fn hears(&mut self, seconds: u32, reports: &[(Id, &str, &[Id])]) -> Option<Id> {
+            let addresses = vec![URL.parse().unwrap()];
+            let member = Peer { id: FIRST.0, name: String::new(), addresses, storage_id: None };
+            let members = [Peer { id: WITNESS.0, ..member.clone() }, member];
+            for _ in 0..4 * seconds {
+                self.now += Duration::from_millis(250);
+                for &(sender, url, heard) in reports {
+                    let peer_urls = vec![url.to_owned()];
+                    let health = Health { peer_urls, heard: heard.to_vec(), ..Health::default() };
+                    self.incarnations.record(sender, &health, self.now);
+                }
+                self.incarnations.forget_silent(&members, self.now);
+            }
+            self.incarnations.undisputed(&members, self.now).remove_entry(&FIRST.0)
+        }
+    }
+
+    #[test]
+    fn a_process_needs_the_recorded_urls_and_some_time() {
+        assert_eq!(Node::default().hears(9, &[(FIRST, "http://other:2380", &[])]), None);
+        assert_eq!(Node::default().hears(1, &[(FIRST, URL, &[])]), None);
+        assert_eq!(Node::default().hears(2, &[(FIRST, URL, &[])]), Some(FIRST));
+    }
+
+    #[test]
+    fn a_silent_process_yields_only_to_another() {
+        let mut node = Node::default();
+        node.hears(2, &[(FIRST, URL, &[])]);
+        assert_eq!(node.hears(60, &[]), Some(FIRST));
+        assert_eq!(node.hears(9, &[(FIRST, URL, &[]), (SECOND, URL, &[])]), None);
+        assert_eq!(node.hears(2, &[(SECOND, URL, &[])]), Some(SECOND));
+    }
+
+    #[test]
+    fn an_objection_outlasts_its_witness_unless_a_restart_explains_it() {
+        for (overlap_seconds, expected) in [(2, Some(SECOND)), (4, None)] {
+            let mut node = Node::default();
+            let both = [(SECOND, URL, &[][..]), (WITNESS, URL, &[FIRST])];
+            assert_eq!(node.hears(overlap_seconds, &both), None);
+            assert_eq!(node.hears(60, &both[..1]), expected);
+            assert_eq!(node.hears(1, &[both[0], (WITNESS, URL, &[SECOND])]), Some(SECOND));
+        }
+    }
+}
