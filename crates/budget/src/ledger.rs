@@ -68,6 +68,8 @@ struct AccountState {
     queue: BTreeMap<Ticket, (u64, Waker)>,
     /// Whether the account is in [`Ledger::turns`]. It is not while it holds its share.
     has_turn: bool,
+    /// See [`Pool::weighted_account`](crate::Pool::weighted_account).
+    weight: u64,
 }
 
 impl Balance {
@@ -93,11 +95,13 @@ impl Ledger {
         }
     }
 
-    pub(crate) fn open(&mut self) -> usize {
-        self.vacant.pop().unwrap_or_else(|| {
+    pub(crate) fn open(&mut self, weight: u64) -> usize {
+        let id = self.vacant.pop().unwrap_or_else(|| {
             self.accounts.push(AccountState::default());
             self.accounts.len() - 1
-        })
+        });
+        self.accounts[id].weight = weight;
+        id
     }
 
     /// Closes an account without permits and requests. It may still have a turn, which passes.
@@ -230,7 +234,8 @@ impl Ledger {
     fn fits_without_waiting(&self, id: usize, amount: u64) -> bool {
         let account = &self.accounts[id];
         let is_next = account.queue.is_empty() && self.may_overtake();
-        is_next && amount <= self.free() && account.held.common < self.limits.share.min(self.free())
+        let threshold = self.limits.share.min(self.free().saturating_mul(account.weight));
+        is_next && amount <= self.free() && account.held.common < threshold
     }
 
     fn first_id(&self) -> Ticket {

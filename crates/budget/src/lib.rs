@@ -117,7 +117,14 @@ impl Pool {
 
     /// Opens an account, which is closed when it and its permits are dropped.
     pub fn account(&self) -> Account {
-        Account(Arc::new(OpenAccount { id: self.with(Ledger::open), pool: self.clone() }))
+        self.weighted_account(1)
+    }
+
+    /// Opens an account that may hold `weight` times as much as is still free; see
+    /// [`Permit::try_resize`].
+    pub fn weighted_account(&self, weight: u64) -> Account {
+        let id = self.with(|ledger| ledger.open(weight));
+        Account(Arc::new(OpenAccount { id, pool: self.clone() }))
     }
 
     /// The current usage.

@@ -6,13 +6,19 @@ use crate::{Account, Pool};
 /// call covers them.
 pub const SMALL_BYTES: u64 = 4 << 10;
 
+/// The watchers of one client may take four fifths of what the others leave.
+const WATCHER_WEIGHT: u64 = 4;
+
 /// One value for each resource that clients compete for: a [`Pool`], or an [`Account`] with it.
 #[derive(Clone, Debug)]
 pub struct Resources<T> {
-    /// Bytes of connections, open calls, streams and watchers, and of requests that wait to be
+    /// Bytes of connections, open calls and streams, and of requests that wait to be
     /// read. These may stay forever, so nothing queues for this pool: a call for which there is no
     /// room is rejected.
     pub calls: T,
+    /// Bytes of watchers. A node has one pool for these and for calls. The separate account keeps
+    /// room for a client's streams when it has too many watchers.
+    pub watchers: T,
     /// Bytes of the requests that are being received or served.
     pub requests: T,
     /// Bytes of responses, from before they are built until they are sent.
@@ -40,6 +46,7 @@ impl Pools {
     pub fn accounts(&self) -> Accounts {
         Accounts {
             calls: self.calls.account(),
+            watchers: self.watchers.weighted_account(WATCHER_WEIGHT),
             requests: self.requests.account(),
             responses: self.responses.account(),
             proposals: self.proposals.account(),
@@ -56,6 +63,7 @@ impl<T> Resources<T> {
     pub fn from_fn(mut new: impl FnMut() -> T) -> Resources<T> {
         Resources {
             calls: new(),
+            watchers: new(),
             requests: new(),
             responses: new(),
             proposals: new(),

@@ -137,6 +137,7 @@ impl MemoryLimit {
         let events = self.0 / 32;
 
         Pools {
+            watchers: calls.clone(),
             calls,
             requests,
             responses,

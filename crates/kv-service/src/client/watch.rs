@@ -90,7 +90,7 @@ impl Client {
 impl Backend {
     /// A stream without watchers.
     pub fn watch_stream(&self) -> NodeWatchStream {
-        let watchers = self.accounts.calls.clone();
+        let watchers = self.accounts.watchers.clone();
         let events = self.accounts.events.clone();
         let memory = WatchMemory { watchers, events, copies: self.copies };
 

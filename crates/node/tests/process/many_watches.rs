@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use balsa_proto::etcdserverpb::watch_request::RequestUnion;
-use balsa_proto::etcdserverpb::{PutRequest, WatchProgressRequest};
+use balsa_proto::etcdserverpb::{PutRequest, WatchCreateRequest, WatchProgressRequest};
 use balsa_testkit::client::Connection;
 use balsa_testkit::process::{Cluster, NO_ELECTIONS, STEP_TIMEOUT, Watches};
 use futures_util::{StreamExt as _, stream};
@@ -28,6 +28,28 @@ async fn many_watches_get_each_event_once_and_in_order() {
 #[ignore = "opens 10,000 streams; run by `make test-long`"]
 async fn ten_thousand_watches_get_each_event_once_and_in_order() {
     write_and_watch(Cluster::start(3, &[]).await, 10_000, 1_000).await;
+}
+
+/// A third of the memory in which 200,000 watches must fit.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_that_does_not_fit_fails_without_its_stream() {
+    let cluster = Cluster::start(1, &[NO_ELECTIONS, "--memory-limit=128MiB"]).await;
+    let endpoint = &cluster.endpoints()[0];
+    let mut stream = Watches::open_many(endpoint, 67_000, 1).await.swap_remove(0);
+
+    let request = WatchCreateRequest { key: vec![b'x'; 1000].into(), ..Default::default() };
+    (0..3000).for_each(|_| stream.send(RequestUnion::CreateRequest(request.clone())));
+    let mut reason = String::new();
+    for _ in 0..3000 {
+        reason = stream.next().await.expect("the stream stays open").cancel_reason;
+    }
+    assert!(reason.contains("too many watchers"), "{reason:?}");
+
+    let mut other = Watches::open_many(endpoint, 1000, 1).await.swap_remove(0);
+    write(&cluster.connection(0), 1).await;
+    for stream in [&mut stream, &mut other] {
+        assert_eq!(stream.next().await.expect("receive an event").events.len(), 1);
+    }
 }
 
 /// The watches first share two streams, as with etcd's Go client, and then have one stream each.
