@@ -257,7 +257,7 @@ fn sync_path(path: &Path) -> io::Result<()> {
 /// The space on a file system as seen by an unprivileged process, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// The free space.
+    /// What this process may still write. For root, that can be more than `df` shows.
     pub free_bytes: u64,
     /// The size of the file system.
     pub total_bytes: u64,
@@ -272,8 +272,33 @@ impl DiskSpace {
     pub fn at(path: &Path) -> io::Result<DiskSpace> {
         let found = rustix::fs::statvfs(path)?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-        Ok(DiskSpace { free_bytes: bytes(found.f_bavail), total_bytes: bytes(found.f_blocks) })
+        let mut free = found.f_bavail;
+        if may_use_reserved_blocks(path) {
+            // ext4 keeps some of them from root too: `reserved_clusters` in its documentation.
+            free = free.max(found.f_bfree.saturating_sub(4096));
+        }
+        Ok(DiskSpace { free_bytes: bytes(free), total_bytes: bytes(found.f_blocks) })
     }
+}
+
+/// ext4 reserves 5 % of its blocks for root, but not for the root of a user namespace. What other
+/// file systems hold back may be of no use to anybody.
+#[cfg(target_os = "linux")]
+fn may_use_reserved_blocks(path: &Path) -> bool {
+    const EXT4_MAGIC: rustix::fs::FsWord = 0xef53;
+    static HAS_REAL_IDS: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
+        let map = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
+        map.split_whitespace().eq(["0", "0", "4294967295"])
+    });
+
+    rustix::process::geteuid().is_root()
+        && *HAS_REAL_IDS
+        && rustix::fs::statfs(path).is_ok_and(|found| found.f_type == EXT4_MAGIC)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn may_use_reserved_blocks(_path: &Path) -> bool {
+    false
 }
 
 /// How much is freed in one step, in bytes.
