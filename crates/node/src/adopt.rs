@@ -100,7 +100,7 @@ impl NodeBuilder {
             leases = restored.leases,
             users = restored.users,
             keys_of_missing_leases = restored.keys_of_missing_leases,
-            "adopted etcd's data. Its files in {} and {} get no further writes: delete them once \
+            "adopted etcd's data. Its files {}/* and {}/*.wal get no further writes: delete them once \
              you no longer need them to go back",
             to.display(),
             wal_dir.display()

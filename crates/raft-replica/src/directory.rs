@@ -151,10 +151,11 @@ impl DataDir {
     ///
     /// # Errors
     ///
-    /// [`StorageError::Rejected`] if it holds an unfinished restore or conversion; other variants if
-    /// it cannot be read.
+    /// [`StorageError::Rejected`] if it holds an unfinished restore or conversion, or links to a log
+    /// that is missing; other variants if it cannot be read.
     pub fn identify(&self) -> Result<Option<DirectoryId>, StorageError> {
         self.check_is_no_member_dir()?;
+        self.check_log_is_mounted()?;
         match self.pending_operation()? {
             Some(operation @ (PendingOperation::Restore | PendingOperation::Conversion)) => {
                 Err(self.unfinished_error(operation))
@@ -329,6 +330,18 @@ impl DataDir {
             ));
         }
         Ok(())
+    }
+
+    /// Rejects a symlink to a log that is missing, with which the member would be taken for a new one.
+    fn check_log_is_mounted(&self) -> Result<(), StorageError> {
+        let target = self.files.real_path(&member(LOG)).and_then(|link| link.read_link().ok());
+        match target {
+            Some(target) if !self.has(LOG)? => Err(self.rejected(&format!(
+                "its log, {}, is missing: mount its disk. If that is lost, replace the member",
+                target.display()
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// The error for using a directory with unfinished work.

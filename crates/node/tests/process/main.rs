@@ -64,4 +64,5 @@ mod revision_bump;
 mod sick_members;
 mod traces;
 mod versions;
+mod wal_dir;
 mod watches;

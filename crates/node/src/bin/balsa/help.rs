@@ -141,6 +141,6 @@ mod tests {
         let usage = usage();
         let expected = "  --heartbeat-interval\n        ms between heartbeats (100)\n";
         assert!(usage.contains(expected), "{usage}");
-        assert!(!usage.contains("--wal-dir"), "it is not implemented");
+        assert!(!usage.contains("--max-wals"), "it is not implemented");
     }
 }

@@ -33,6 +33,7 @@ mod panic_injection;
 mod pid_file;
 mod restore;
 mod serve;
+mod wal_dir;
 
 use std::panic::PanicHookInfo;
 use std::path::Path;

@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::flags::{FLAGS, Settings, Sockets};
 use crate::pid_file::PidFile;
-use crate::{discovery, help, ignored, log};
+use crate::{discovery, help, ignored, log, wal_dir};
 
 /// The log message when the node serves reads and writes.
 pub(crate) const READY: &str = "ready to serve client requests";
@@ -74,6 +74,8 @@ enum RunError {
     Serve(#[from] ServeError),
     #[error(transparent)]
     Tls(#[from] TlsError),
+    #[error(transparent)]
+    WalDir(#[from] wal_dir::WalDirError),
 }
 
 impl RunError {
@@ -142,7 +144,8 @@ async fn serve(mut config: Settings) -> Result<ExitCode, RunError> {
 
     choose_data_dir(&mut config)?;
     // No signal is handled yet, so one ends the process at once. The next start begins again.
-    config.node().adopt_etcd_data(config.etcd_wal_dir.as_deref())?;
+    wal_dir::place_log(&config.data_dir, config.wal_dir.as_deref())?;
+    config.node().adopt_etcd_data(config.wal_dir.as_deref())?;
 
     let mut stop = StopRequests::new(config.stop_with_stdin).map_err(RunError::Signals)?;
 

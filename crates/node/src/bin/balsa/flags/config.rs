@@ -37,7 +37,7 @@ pub(crate) struct Settings {
     pub data_dir: PathBuf,
     /// The directory that etcd would use without `--data-dir`.
     pub etcd_data_dir: Option<PathBuf>,
-    pub etcd_wal_dir: Option<PathBuf>,
+    pub wal_dir: Option<PathBuf>,
     pub cluster: ClusterConfig,
     pub raft: RaftConfig,
     pub storage: StorageConfig,
@@ -94,7 +94,6 @@ impl Settings {
             config.data_dir = format!("{}.balsa", config.name).into();
             config.etcd_data_dir = Some(format!("{}.etcd", config.name).into());
         }
-        config.etcd_wal_dir = values.get(WAL_DIR).path();
 
         config.bootstrap_flags =
             BOOTSTRAP_FLAGS.into_iter().filter(|flag| values.is_given(*flag)).collect();

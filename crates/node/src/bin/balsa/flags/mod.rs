@@ -267,10 +267,7 @@ tls-max-version: 'TLS1.3'
     #[test]
     fn harmless_flags_cause_warnings_and_missing_protection_is_rejected() {
         let (_, warnings) = serve_config("--max-wals 9 --max-snapshots 5 --wal-dir w --cors=", &[]);
-        let expected = [
-            "--wal-dir has no effect: the log is always in --data-dir",
-            "--max-wals has no effect",
-        ];
+        let expected = ["--max-wals has no effect"];
         assert_eq!(warnings, expected);
         let (_, warnings) = serve_config("--client-cert-auth", &[]);
         assert!(warnings[0].contains("anyone can connect"), "{warnings:?}");

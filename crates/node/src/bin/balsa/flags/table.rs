@@ -135,6 +135,9 @@ flags! {
     /// the data directory; NAME.balsa if not set
     DATA_DIR: Text("data-dir", ""),
         given => config.data_dir = value.text.into();
+    /// a directory for the log, on a disk of its own; an existing log is moved there
+    WAL_DIR: Text("wal-dir", ""),
+        given => config.wal_dir = value.path();
     /// URLs to listen on for peer traffic
     LISTEN_PEER_URLS: Text("listen-peer-urls", "http://localhost:2380"),
         always => config.grpc.listen = parse::peer_sockets(value)?;
@@ -451,7 +454,6 @@ flags! {
 
     // The flags that are not implemented.
     [
-        WAL_DIR,
         flag("max-snapshots", Number, "5", NoEffect),
         flag("max-wals", Number, "5", NoEffect),
         flag("initial-election-tick-advance", Bool, "true", NoEffect),
@@ -495,8 +497,6 @@ flags! {
     ]
 }
 
-pub(crate) const WAL_DIR: Flag =
-    flag("wal-dir", Text, "", Ignored("the log is always in --data-dir"));
 pub(crate) const DISCOVERY: Flag = flag("discovery", Text, "", Removed);
 
 /// etcd's feature gates, and whether each has an effect here. All that have one are alpha features.
