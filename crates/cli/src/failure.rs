@@ -12,7 +12,7 @@ pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
 /// Returned for a put while a member is low on space.
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 /// Returned for a request over the server's size limit.
-const TOO_LARGE: &str = "etcdserver: request is too large";
+pub(crate) const TOO_LARGE: &str = "etcdserver: request is too large";
 /// Returned by a learner, and by a standby.
 const NOT_SERVED: &str = "etcdserver: rpc not supported for learner";
 /// Returned for a write while the alarm CORRUPT is raised.
@@ -161,7 +161,7 @@ impl Failure {
                     "`kvctl alarm list` shows the member that is low on disk space or over its quota, and its log shows which; delete keys and compact",
                 ),
                 TOO_LARGE => failure.with_hint(
-                    "send smaller writes; for a deletion, compact first, or delete in batches and compact after each",
+                    "send smaller writes; `kvctl del --compact` deletes in batches, and compacts the history after each",
                 ),
                 NOT_SERVED => failure.with_hint(
                     "the member is a learner, or its cluster is a standby: see `kvctl member list` and `kvctl standby status`",

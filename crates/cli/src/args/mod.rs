@@ -351,6 +351,10 @@ pub(crate) struct DelArgs {
     /// Delete a range immediately, without the delay for canceling.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub range: bool,
+
+    /// Free a full store: delete in batches that fit on the disks, and compact the whole history after each. This is not atomic.
+    #[arg(long, conflicts_with = "prev_kv")]
+    pub compact: bool,
 }
 
 /// `txn`

@@ -3,18 +3,28 @@
 use std::time::Duration;
 
 use balsa_go_syntax::quote;
-use balsa_proto::etcdserverpb::DeleteRangeRequest;
+use balsa_proto::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, RangeRequest,
+};
+use tokio::time::{Instant, sleep};
+use tonic::Code;
 
 use super::{bad_arguments, parse_range, print_response};
 use crate::args::{DelArgs, GlobalFlags};
-use crate::connection::{RequestKind, run_request};
-use crate::failure::Failure;
+use crate::connection::{RequestKind, Servers, run_request};
+use crate::failure::{Failure, TOO_LARGE};
 use crate::print::Response;
 use crate::settings::Settings;
 use crate::terminal;
 
 /// How long the user has to cancel a range deletion.
 const CANCEL_DELAY: Duration = Duration::from_secs(2);
+
+/// With `--compact`, the number of keys in a batch doubles up to this, and halves if it is rejected.
+const MAX_BATCH_KEYS: i64 = 1 << 14;
+/// For how long the members may take to compact a batch, or to reclaim its space.
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(120);
+const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Deletes keys, and prints the response.
 ///
@@ -23,6 +33,11 @@ const CANCEL_DELAY: Duration = Duration::from_secs(2);
 pub(crate) async fn run(globals: &GlobalFlags, args: &DelArgs) -> Result<(), Failure> {
     let request = request(args)?;
     let settings = Settings::resolve(globals)?;
+    if args.compact {
+        let response = delete_and_compact(&settings, request).await?;
+        return print_response(&Response::Del(response), settings.output);
+    }
+
     let response =
         run_request(&settings, &settings.endpoints, RequestKind::Write, async |connection| {
             Ok(connection.kv().delete_range(request.clone()).await?.into_inner())
@@ -46,6 +61,76 @@ pub(crate) fn request(args: &DelArgs) -> Result<DeleteRangeRequest, Failure> {
         warn(&key, &range_end);
     }
     Ok(DeleteRangeRequest { key, range_end, prev_kv: args.prev_kv })
+}
+
+/// Deletes a range from its first key on. After a failure, the same command continues the work.
+async fn delete_and_compact(
+    settings: &Settings,
+    mut rest: DeleteRangeRequest,
+) -> Result<DeleteRangeResponse, Failure> {
+    let command_timeout = settings.command_timeout.max(RECLAIM_TIMEOUT);
+    let settings = Settings { command_timeout, ..settings.clone() };
+    let mut servers = Servers::new(&settings, &settings.endpoints)?;
+    let mut deleted = 0;
+    let mut batch_keys = 16;
+    let mut last_progress = Instant::now();
+
+    loop {
+        let list = RangeRequest {
+            key: rest.key.clone(),
+            range_end: rest.range_end.clone(),
+            limit: batch_keys,
+            keys_only: true,
+            ..RangeRequest::default()
+        };
+        let page = servers.request(RequestKind::Read, async |connection| {
+            Ok(connection.kv().range(list.clone()).await?.into_inner())
+        });
+        let page = page.await?;
+
+        // The first time, this frees what earlier deletes have left.
+        compact(&mut servers, page.header.map_or(0, |header| header.revision)).await?;
+
+        let mut batch = rest.clone();
+        if let Some(last) = page.kvs.last().filter(|_| page.more) {
+            batch.range_end = [&last.key[..], &[0]].concat().into();
+        }
+        let response = servers.request(RequestKind::Idempotent, async |connection| {
+            Ok(connection.kv().delete_range(batch.clone()).await?.into_inner())
+        });
+
+        match response.await {
+            Ok(response) if !page.more => {
+                compact(&mut servers, response.header.map_or(0, |header| header.revision)).await?;
+                return Ok(DeleteRangeResponse { deleted: deleted + response.deleted, ..response });
+            }
+            Ok(response) => {
+                deleted += response.deleted;
+                rest.key = batch.range_end;
+                batch_keys = (batch_keys * 2).min(MAX_BATCH_KEYS);
+                last_progress = Instant::now();
+            }
+            Err(failure) if !failure.message().starts_with(TOO_LARGE) => return Err(failure),
+            Err(_) if batch_keys > 1 => batch_keys /= 2,
+            Err(_) if last_progress.elapsed() < command_timeout => {
+                sleep(RECLAIM_POLL_INTERVAL).await
+            }
+            Err(failure) => {
+                return Err(failure.with_hint("no majority has room for a delete: free some disk space, and repeat the command"));
+            }
+        }
+    }
+}
+
+async fn compact(servers: &mut Servers, revision: i64) -> Result<(), Failure> {
+    let compacted = servers.request(RequestKind::Idempotent, async |connection| {
+        match connection.kv().compact(CompactionRequest { revision, physical: true }).await {
+            // That code means that the revision is compacted already.
+            Err(status) if status.code() != Code::OutOfRange => Err(status.into()),
+            _ => Ok(()),
+        }
+    });
+    compacted.await
 }
 
 fn warn(key: &[u8], end: &[u8]) {

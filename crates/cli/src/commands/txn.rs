@@ -152,6 +152,9 @@ fn operation(line: &str) -> Result<RequestOp, Failure> {
         }
         Some(_) => {
             let args = DelArgs::try_parse_from(&words).map_err(|error| invalid(Some(error)))?;
+            if args.compact {
+                return Err(invalid(None));
+            }
             Ok(txn_op(Request::RequestDeleteRange(del::request(&args)?)))
         }
         None => Err(invalid(None)),

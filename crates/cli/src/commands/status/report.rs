@@ -125,6 +125,9 @@ impl Row {
             role => role.map(health::role_name),
         };
         let labels = verdict.problems.iter().filter_map(|problem| problem.member);
+        let mut problems: Vec<_> =
+            labels.filter(|(id, _)| *id == member.id).map(|(_, label)| label).collect();
+        problems.dedup();
 
         Row {
             id: Some(format!("{:x}", member.id)),
@@ -133,7 +136,7 @@ impl Row {
             endpoint: member.client_urls.first().cloned(),
             lag: status.map(|status| health::lag(status, cluster)),
             state_bytes: status.map(|status| status.state_bytes),
-            problems: labels.filter(|(id, _)| *id == member.id).map(|(_, label)| label).collect(),
+            problems,
         }
     }
 
