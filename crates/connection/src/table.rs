@@ -12,7 +12,8 @@
 //!    behind the unread bytes, on the client's machine.
 //!
 //! In each group, the address with the most connections loses its least recently used one. So a
-//! flood displaces its own connections. All other connections stay open.
+//! flood displaces its own connections. All other connections stay open, unless the node itself
+//! needs their descriptors.
 //!
 //! A connection is spared during its first second, so a flood soon has to wait for itself. An
 //! address with fewer connections does not wait for that.
@@ -20,7 +21,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -62,7 +63,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The connections of the sockets that share a limit.
 pub struct ConnectionTable {
-    max_connections: usize,
+    max_connections: AtomicUsize,
     /// Whether only the call of a user protects a connection.
     requires_user: Box<dyn Fn() -> bool + Send + Sync>,
     state: Mutex<TableState>,
@@ -135,12 +136,32 @@ impl ConnectionTable {
             sorted_at: None,
         };
         Arc::new(ConnectionTable {
-            max_connections,
+            max_connections: max_connections.into(),
             requires_user: Box::new(requires_user),
             state: Mutex::new(state),
             vacancy: Notify::new(),
             log: LogLimit::default(),
         })
+    }
+
+    /// Changes the limit for new connections.
+    pub fn set_max_connections(&self, max_connections: usize) {
+        self.max_connections.store(max_connections, Ordering::Relaxed);
+    }
+
+    /// Evicts all connections beyond this number. If the usual candidates are too few, the newest
+    /// of those in use follow.
+    pub fn shrink_to(&self, count: usize) {
+        let requires_user = (self.requires_user)();
+        let mut state = lock(&self.state);
+        let stays = |open: &&OpenConnection| !open.connection.evicted.is_cancelled();
+        if state.open.len() <= count {
+            return;
+        }
+        for _ in count..state.open.values().filter(stays).count() {
+            let victim = state.next_victim(requires_user, Some(0));
+            victim.as_ref().or(state.open.values().rfind(stays)).inspect(|victim| victim.evict());
+        }
     }
 
     /// Waits until there is room for a connection. From then on, the connection must close as soon
@@ -187,11 +208,12 @@ impl ConnectionTable {
         let requires_user = (self.requires_user)();
         let mut state = lock(&self.state);
         let open = state.open.len();
+        let max_connections = self.max_connections.load(Ordering::Relaxed);
 
         let mut victims = Vec::new();
-        if open >= self.max_connections || !state.reserve(bytes, ADMISSION_HEADROOM_DIVISOR) {
+        if open >= max_connections || !state.reserve(bytes, ADMISSION_HEADROOM_DIVISOR) {
             if let Some(times) = self.log.count(std::time::Instant::now()) {
-                let resource = if open < self.max_connections { "memory" } else { "connections" };
+                let resource = if open < max_connections { "memory" } else { "connections" };
                 tracing::warn!(open, resource, times, "the limit of client connections is reached");
             }
 
@@ -427,6 +449,20 @@ mod tests {
 
     fn begin_call(connection: &Arc<ClientConnection>) -> Arc<Call> {
         Call::begin(connection, &HeaderMap::new()).expect("there is room for a call")
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_table_that_shrinks_loses_idle_connections_and_then_the_newest() {
+        let port = Port::new(5, false);
+        let idle = port.connect(1).await;
+        let busy = [port.connect_busy(1).await, port.connect_busy(1).await];
+        sleep(MINUTE).await;
+
+        let all = [&idle, &busy[0].connection, &busy[1].connection];
+        for (count, evicted) in [(2, [true, false, false]), (1, [true, false, true])] {
+            port.table.shrink_to(count);
+            assert_eq!(all.map(|connection| connection.evicted.is_cancelled()), evicted);
+        }
     }
 
     #[tokio::test(start_paused = true)]

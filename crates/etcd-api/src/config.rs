@@ -6,13 +6,9 @@ use std::time::Duration;
 use balsa_raft_net::listener::Listener;
 
 use crate::auth::Jwt;
+use crate::open_files::FileLimit;
 use crate::otlp::Collector;
 use crate::slow::SlowThresholds;
-
-/// The file descriptors reserved for the node, whatever the size of its state: 512 for the state,
-/// 512 for a state that replaces it, and the rest for the log, snapshots and peers. If the
-/// process's limit is less than twice this number, half of the limit is reserved.
-const FILES_OF_NODE: usize = 1536;
 
 /// Listening sockets.
 #[derive(Debug, Default)]
@@ -37,7 +33,7 @@ pub struct ServerConfig {
     /// When a request is logged as slow.
     pub slow_requests: SlowThresholds,
     /// The maximum number of client connections, not counting the metrics listeners. `None` allows
-    /// as many as the process's file descriptor limit does, minus a reserve for the node. At this
+    /// as many as the process's file descriptor limit does, minus what the node needs. At this
     /// limit, or when the memory budget is used up, a new connection evicts an idle one or waits.
     pub connections: Option<usize>,
     /// The maximum number of concurrent requests per connection, or 0 for no limit. The memory
@@ -84,14 +80,6 @@ impl ServerConfig {
     /// oversized request gets a specific error.
     pub const MESSAGE_OVERHEAD: usize = 512 * 1024;
 
-    /// The maximum number of client connections.
-    pub(super) fn max_connections(&self) -> usize {
-        let limit = open_files_limit();
-        let files =
-            limit - FILES_OF_NODE.min(limit / 2) - max_duplicated_sockets() - 2 * max_backlog();
-        self.connections.unwrap_or(files)
-    }
-
     /// What the connections need of these options.
     pub(crate) fn connection_config(&self) -> balsa_connection::ConnectionConfig {
         balsa_connection::ConnectionConfig {
@@ -102,7 +90,7 @@ impl ServerConfig {
             keepalive_min_time: self.keepalive_min_time,
             head_timeout: self.head_timeout,
             reads_common_name: self.has_cert_users,
-            duplicated_sockets: max_duplicated_sockets(),
+            duplicated_sockets: FileLimit::of_process().duplicated_sockets(),
             rejection: crate::router::no_memory,
             observer: None,
         }
@@ -112,21 +100,6 @@ impl ServerConfig {
     pub fn message_bytes(&self) -> usize {
         self.request_bytes.saturating_add(ServerConfig::MESSAGE_OVERHEAD)
     }
-}
-
-fn open_files_limit() -> usize {
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
-}
-
-/// How many client connections may wait for room.
-pub(super) fn max_backlog() -> usize {
-    (open_files_limit() / 32).min(1024)
-}
-
-/// How many HTTP/1 connections may have a second file descriptor.
-fn max_duplicated_sockets() -> usize {
-    open_files_limit() / 8
 }
 
 impl Default for ServerConfig {

@@ -83,6 +83,7 @@ mod gateway;
 mod go_grpc;
 mod messages;
 mod metrics;
+mod open_files;
 mod otlp;
 mod pages;
 mod peers;
@@ -120,7 +121,7 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use auth::Authenticator;
-use config::max_backlog;
+use open_files::FileLimit;
 use router::{ApiRouter, Routers};
 use slow::SlowCalls;
 
@@ -143,8 +144,6 @@ pub use {balsa_kv_service as kv_service, balsa_raft_net as raft_net};
 
 /// How often to call [`Metrics::upkeep`].
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// The maximum number of connections to the metrics listeners, and of those that wait for room.
-const METRICS_CONNECTIONS: usize = 64;
 /// The memory for those connections and their calls, in bytes. Each has its part of the reserve, so
 /// the requests of others leave room for a probe.
 const METRICS_CALLS: Limits =
@@ -279,13 +278,18 @@ impl Server {
         let auth = backend.clone();
         let is_auth_enabled = move || auth.auth().status().is_enabled;
         let pools = backend.pools().clone();
-        let for_clients =
-            server.add_port(options.max_connections(), max_backlog(), pools, is_auth_enabled);
+        let files = FileLimit::of_process();
+        let connections = options.connections.unwrap_or(files.connections());
+        let for_clients = server.add_port(connections, files.backlog(), pools, is_auth_enabled);
+        if options.connections.is_none() {
+            server.spawn(files.follow_node(Arc::clone(&for_clients.table)));
+        }
 
         // Separate limits, so that probes and scrapes succeed whatever clients hold. Nobody there is
         // a user, so no open request protects a connection.
         let pools = Pools { calls: Pool::new(METRICS_CALLS), ..backend.pools().clone() };
-        let for_metrics = server.add_port(METRICS_CONNECTIONS, METRICS_CONNECTIONS, pools, || true);
+        let connections = files.metrics_connections();
+        let for_metrics = server.add_port(connections, connections, pools, || true);
 
         // gRPC needs HTTP/2. A reverse proxy would otherwise lend its certificate to any request.
         let (http1, http2) = if listeners.http.is_empty() {

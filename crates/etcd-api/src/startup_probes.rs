@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-use crate::METRICS_CONNECTIONS;
+use crate::open_files::FileLimit;
 use crate::pages::failure;
 use crate::redirect;
 
@@ -46,7 +46,7 @@ impl StartupProbes {
     pub fn serve(listeners: Vec<Listener>, runtime: &Handle) -> io::Result<StartupProbes> {
         let stop = CancellationToken::new();
         let probes = StartupProbes { tasks: TaskTracker::new(), stop: stop.clone().drop_guard() };
-        let backlog = Backlog::new("client", METRICS_CONNECTIONS);
+        let backlog = Backlog::new("client", FileLimit::of_process().metrics_connections());
 
         // Connections never leave the backlog, so a new one always displaces an old one.
         let serve = |incoming, entry: BacklogEntry| async move {

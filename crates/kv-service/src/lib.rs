@@ -58,6 +58,7 @@ mod background;
 mod bump;
 mod calls;
 mod client;
+mod deletes;
 mod error;
 mod memory;
 mod peer_service;

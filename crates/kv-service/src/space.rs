@@ -8,8 +8,8 @@
 //! - **A put would exceed the quota.** As in etcd, its member raises the alarm in the log. If that
 //!   is a [`Quota::Memory`], which nobody has set, the error explains it.
 //!
-//! A delete writes the deleted keys again, as history, which a history compaction removes later.
-//! The headroom includes that, or nobody could delete the data that fills the disk.
+//! The headroom includes a small [delete](crate::deletes), or nobody could remove the data that
+//! fills the disk.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,11 +20,13 @@ use balsa_kv_statemachine::{
     Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, KvError, KvReader, KvView, Operation,
     codec,
 };
-use balsa_raft_replica::DiskPressure;
+use balsa_panics::lock;
 use balsa_raft_storage::{SpaceNeeds, StateStore};
 use tokio::sync::{Mutex, OwnedRwLockReadGuard, RwLock};
+use tokio::time::Instant;
 
 use crate::client::Inner;
+use crate::deletes::{DeleteBudget, DeleteGuard};
 use crate::error::Error;
 use crate::memory::MemoryLimit;
 
@@ -41,7 +43,7 @@ pub enum Quota {
     Memory,
 }
 
-/// The disk space that the store needs, including that for the largest possible delete.
+/// The disk space that the store needs, including that for a small delete or the largest lease.
 pub(crate) fn space_needs(store: &dyn StateStore, reader: &KvReader) -> SpaceNeeds {
     let needs = store.space_needs();
     SpaceNeeds { headroom_bytes: needs.headroom_bytes + reader.view().cleanup_bytes(), ..needs }
@@ -64,8 +66,7 @@ pub(crate) struct WriteLimits {
     is_memory_quota: bool,
     /// The bytes that certainly fit into the quota. Each put subtracts its uncompressed size.
     puttable: AtomicU64,
-    /// During disk pressure, the bytes that deletes may write until the next check of the disk.
-    deletable: AtomicU64,
+    pub deletes: std::sync::Mutex<DeleteBudget>,
     /// Whether the last expiry of a lease did not fit.
     delays_expiry: AtomicBool,
     /// With a quota, each put holds a read lock until it is applied.
@@ -87,45 +88,11 @@ impl WriteLimits {
             },
             is_memory_quota: quota == Quota::Memory,
             puttable: AtomicU64::new(0),
-            deletable: AtomicU64::new(u64::MAX),
+            deletes: DeleteBudget::unlimited().into(),
             delays_expiry: AtomicBool::new(false),
             puts_in_flight: Arc::default(),
             measuring: Mutex::new(()),
         }
-    }
-
-    /// Takes in a check of the disk, and what other members have written.
-    pub(crate) fn update(
-        &self,
-        disk_pressure: Option<&DiskPressure>,
-        state_bytes: u64,
-        needs: SpaceNeeds,
-    ) {
-        if let Some(quota) = self.quota {
-            let left = quota.saturating_sub(state_bytes + needs.flush_bytes);
-            self.puttable.fetch_min(left, Ordering::Relaxed);
-        }
-
-        // Deletes must leave room for the compaction that frees their data. It rewrites one
-        // keyspace at a time, so it does not need the store's whole headroom.
-        let deletable = disk_pressure.map_or(u64::MAX, |disk_pressure| {
-            disk_pressure.spare_bytes.saturating_sub(needs.headroom_bytes / 2)
-        });
-        self.deletable.store(deletable, Ordering::Relaxed);
-    }
-
-    /// Admits the deletes of an operation during disk pressure. This reads the keys of its ranges.
-    ///
-    /// # Errors
-    ///
-    /// [`KvError::TooLarge`]; a smaller delete may be admitted.
-    pub(crate) fn admit_deletion(
-        &self,
-        view: &KvView,
-        operation: &Operation,
-    ) -> Result<(), KvError> {
-        let bytes = view.deletion_bytes(operation, self.deletable.load(Ordering::Relaxed));
-        if take(&self.deletable, bytes) { Ok(()) } else { Err(KvError::TooLarge) }
     }
 
     /// Admits a put if it certainly fits into the quota.
@@ -136,6 +103,26 @@ impl WriteLimits {
 }
 
 impl Inner {
+    /// Takes in a check of the disk, and what other members have written.
+    pub(crate) fn update_write_limits(&self, state_bytes: u64, needs: SpaceNeeds) {
+        if let Some(quota) = self.space.quota {
+            let left = quota.saturating_sub(state_bytes + needs.flush_bytes);
+            self.space.puttable.fetch_min(left, Ordering::Relaxed);
+        }
+
+        // Deletes must leave room for the compaction that frees their data. It rewrites one
+        // keyspace at a time, so it does not need the store's whole headroom.
+        let room = self.replica.spare_bytes_of_majority().saturating_sub(needs.headroom_bytes / 2);
+        let voters = self.replica.status().membership.voters.len();
+        lock(&self.space.deletes).update(room, voters, Instant::now());
+    }
+
+    /// Whether the disks could take the deletion of all keys.
+    pub(crate) fn has_room_for_any_delete(&self) -> bool {
+        let bytes = self.reader.view().full_deletion_bytes();
+        lock(&self.space.deletes).has_room_for(bytes)
+    }
+
     /// The size of the state that counts toward the quota. Small keys take ten times their size in
     /// memory, so a [`Quota::Memory`] would not protect the process without their overhead.
     pub(crate) fn state_bytes(&self) -> u64 {
@@ -168,11 +155,17 @@ impl Inner {
     }
 
     /// Drops the expiries of leases that would overflow the disks. The keeper proposes them again.
-    pub(crate) fn keep_expiries_that_fit(&self, operations: &mut Vec<Operation>) {
+    pub(crate) fn keep_expiries_that_fit(&self, operations: &mut Vec<Operation>) -> DeleteGuard {
+        let guard = DeleteGuard::default();
         let count = operations.len();
-        if self.replica.disk_pressure().is_some() {
+        if !self.has_room_for_any_delete() {
             let view = self.reader.view();
-            operations.retain(|operation| self.space.admit_deletion(&view, operation).is_ok());
+            operations.retain(|operation| {
+                let bytes = view.deletion_bytes(operation, u64::MAX);
+                let mut budget = lock(&self.space.deletes);
+                let limit = budget.room_bytes();
+                budget.admit(bytes, limit, &guard)
+            });
         }
 
         let leases = count - operations.len();
@@ -184,6 +177,7 @@ impl Inner {
                  free space, or compact the history"
             );
         }
+        guard
     }
 
     /// Admits a put of this size into the quota.

@@ -542,6 +542,10 @@ fn open_rocksdb(
     config.options.block_cache_bytes = cache as usize;
     let buffer = memory.write_buffer_bytes().min(config.options.write_buffer_bytes as u64);
     config.options.write_buffer_bytes = scaled(&*files, buffer, STATE_BUFFER_DIVISOR) as usize;
+    // Clients need most of a low limit.
+    let open_files = u32::try_from(balsa_raft_net::listener::open_files_limit() / 8);
+    config.options.max_open_files =
+        config.options.max_open_files.min(open_files.unwrap_or(u32::MAX));
 
     // `latest` holds the current version of each key: every write and every read looks there. Each
     // large value is looked up in `values`.

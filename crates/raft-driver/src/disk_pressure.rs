@@ -3,7 +3,7 @@
 //! A member whose disk fills up is no worse than a dead one, so writes go on for as long as a
 //! majority has room. They stop before the next member fails, which would cost the quorum.
 
-use balsa_raft_core::{NodeId, Status, planted};
+use balsa_raft_core::{Membership, NodeId, Status, planted};
 use balsa_raft_net::{DiskPressure, Health};
 
 /// Returns the disk pressure that the leader with this status must announce, if there is one. `health`
@@ -29,7 +29,19 @@ pub fn find_disk_pressure<'a>(
     let is_low_on_disk = |id: &NodeId| live(*id).is_some_and(|health| health.is_low_on_disk);
     let voters: Vec<_> =
         membership.voters.union(&membership.outgoing).copied().filter(is_low_on_disk).collect();
-    let spare_bytes = |id| live(id).map_or(0, |health| health.spare_bytes.unwrap_or(u64::MAX));
-    (!voters.is_empty())
-        .then(|| DiskPressure { voters, spare_bytes: membership.reached(spare_bytes) })
+    (!voters.is_empty()).then_some(DiskPressure { voters })
+}
+
+/// How much the states of a majority may still write, in bytes; `u64::MAX` if there is no limit.
+/// `spare_bytes` is that figure for each voter that reports. Without a quorum of those, the result is
+/// `own`, since silence says nothing about space.
+pub fn spare_bytes_of_majority(
+    membership: &Membership,
+    own: u64,
+    spare_bytes: impl Fn(NodeId) -> Option<u64>,
+) -> u64 {
+    if !membership.has_quorum(|id| spare_bytes(id).is_some()) {
+        return own;
+    }
+    membership.reached(|id| spare_bytes(id).unwrap_or(0))
 }

@@ -218,11 +218,14 @@ impl PeerClient {
         request: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, PeerError> {
+        match self.send(Target::Member(peer.id), method, request.clone(), timeout).await {
+            Err(PeerError::ConnectionRefused | PeerError::Unreachable(_)) => {}
+            result => return result,
+        }
+
         let mut failure = no_address();
-        let addresses = peer.addresses.iter().map(Target::Address);
-        let targets: Vec<_> = [Target::Member(peer.id)].into_iter().chain(addresses).collect();
-        for target in targets {
-            match self.send(target, method, request.clone(), timeout).await {
+        for address in &peer.addresses {
+            match self.send(Target::Address(address), method, request.clone(), timeout).await {
                 Err(error @ (PeerError::ConnectionRefused | PeerError::Unreachable(_))) => {
                     failure = error;
                 }

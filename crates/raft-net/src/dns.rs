@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use balsa_panics::lock;
@@ -16,6 +16,8 @@ use tokio::time::timeout;
 
 /// After this time, a caller takes the result of the previous lookup, if that has succeeded.
 const SLOW_LOOKUP: Duration = Duration::from_millis(250);
+/// An older result is not used, since it also decides from where a certificate is accepted.
+const MAX_AGE: Duration = Duration::from_secs(60);
 /// How many queries of one kind are remembered. Each has at most one thread.
 const MAX_QUERIES: usize = 256;
 
@@ -37,6 +39,7 @@ struct Lookup<T> {
     is_running: bool,
     /// Of the last lookup that has ended.
     result: Result<T, String>,
+    ended_at: Instant,
 }
 
 impl<Q: Ord, T: Clone + Send + Sync + 'static> Lookups<Q, T> {
@@ -72,7 +75,7 @@ impl<Q: Ord, T: Clone + Send + Sync + 'static> Lookups<Q, T> {
             }
         }
 
-        let unused = Lookup { is_running: false, result: Err(String::new()) };
+        let unused = Lookup::ended(Err(io::ErrorKind::NotFound.into()));
         let lookup = lookups.entry(query).or_insert_with(|| watch::Sender::new(unused));
         if lookup.send_if_modified(|lookup| !std::mem::replace(&mut lookup.is_running, true)) {
             let sender = lookup.clone();
@@ -89,12 +92,16 @@ impl<Q: Ord, T: Clone + Send + Sync + 'static> Lookups<Q, T> {
 
 impl<T> Lookup<T> {
     fn ended(result: io::Result<T>) -> Lookup<T> {
-        Lookup { is_running: false, result: result.map_err(|error| error.to_string()) }
+        Lookup {
+            is_running: false,
+            result: result.map_err(|error| error.to_string()),
+            ended_at: Instant::now(),
+        }
     }
 
     /// Whether a caller has nothing to use until this lookup ends.
     fn is_awaited(&self) -> bool {
-        self.is_running && self.result.is_err()
+        self.is_running && (self.result.is_err() || self.ended_at.elapsed() > MAX_AGE)
     }
 }
 

@@ -42,8 +42,6 @@ pub struct Health {
 pub struct DiskPressure {
     /// The voters that are up and short of space. There is at least one.
     pub voters: Vec<NodeId>,
-    /// How much the states of a majority may still write, in bytes.
-    pub spare_bytes: u64,
 }
 
 impl Health {
@@ -51,7 +49,6 @@ impl Health {
         let disk_pressure =
             self.disk_pressure.as_ref().map(|disk_pressure| wire::health::DiskPressure {
                 voters: disk_pressure.voters.iter().map(|voter| voter.0).collect(),
-                spare_bytes: disk_pressure.spare_bytes,
             });
         let heard = self.heard.iter().map(|(node, incarnation)| wire::health::Process {
             node: node.0,
@@ -81,7 +78,6 @@ impl Health {
             spare_bytes: health.spare_bytes,
             disk_pressure: disk_pressure.map(|disk_pressure| DiskPressure {
                 voters: disk_pressure.voters.into_iter().map(NodeId).collect(),
-                spare_bytes: disk_pressure.spare_bytes,
             }),
             sync_delay: health.sync_delay_us.map(Duration::from_micros),
             quorum_delay: health.quorum_delay_us.map(Duration::from_micros),

@@ -98,7 +98,7 @@ pub use members::{
 pub use service::{ApplicationService, MemberService, Page, PeerService};
 pub use transport::{
     EventSink, ListenError, Peer, PeerCounts, PeerError, Target, Transport, TransportEvent,
-    TransportStats,
+    TransportStats, Trust,
 };
 
 // The crates whose types appear in this crate's signatures.

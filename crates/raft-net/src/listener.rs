@@ -274,6 +274,17 @@ impl Incoming {
     }
 }
 
+/// The process's limit of open files.
+pub fn open_files_limit() -> usize {
+    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+    limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
+}
+
+/// The size of the [`Backlog`] of a socket for peers, which has all connections but the lanes.
+pub fn max_peer_handshakes() -> usize {
+    (open_files_limit() / 64).clamp(8, 64)
+}
+
 /// Waits until the other side sends data; `false` if it disconnects instead.
 pub async fn has_data(connection: &mut Connection) -> bool {
     match connection {

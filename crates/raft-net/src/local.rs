@@ -36,7 +36,7 @@ use crate::frame::{Frame, Lane};
 use crate::handshake::{HandshakeError, HandshakeResponse, Identity, StorageRecords};
 use crate::service::PeerService;
 use crate::transport::{
-    EventSink, ListenError, Peer, PeerError, Target, Transport, TransportEvent,
+    EventSink, ListenError, Peer, PeerError, Target, Transport, TransportEvent, Trust,
 };
 
 /// The longest time between two attempts to connect. A change of the network ends the wait.
@@ -83,7 +83,7 @@ impl LocalNetwork {
             host: canonical(url),
             node: OnceLock::new(),
             links: Mutex::default(),
-            allowed_tunnels: Mutex::default(),
+            trust: Mutex::default(),
             is_recorded: AtomicBool::new(false),
             paused_until: Mutex::new(None),
             ended: CancellationToken::new(),
@@ -337,9 +337,9 @@ impl Transport for LocalTransport {
         self.0.connection(peer).map(|connection| connection.handshake)
     }
 
-    fn allow_tunnels(&self, processes: BTreeMap<NodeId, Incarnation>) {
-        let before = std::mem::replace(&mut *lock(&self.0.allowed_tunnels), processes.clone());
-        if before != processes {
+    fn set_trust(&self, peers: BTreeMap<NodeId, Trust>) {
+        let before = std::mem::replace(&mut *lock(&self.0.trust), peers.clone());
+        if before != peers {
             self.0.network.0.changed.notify_waiters();
         }
     }
@@ -367,7 +367,7 @@ struct Process {
     host: String,
     node: OnceLock<LocalNode>,
     links: Mutex<BTreeMap<NodeId, Link>>,
-    allowed_tunnels: Mutex<BTreeMap<NodeId, Incarnation>>,
+    trust: Mutex<BTreeMap<NodeId, Trust>>,
     /// Whether the membership has a storage id for this node.
     is_recorded: AtomicBool,
     paused_until: Mutex<Option<Instant>>,
@@ -577,7 +577,7 @@ impl Process {
             let leads_here = |connection: &Connection| std::ptr::eq(&*connection.remote, self);
             link.dial_error.is_none() && link.connection.as_deref().is_some_and(leads_here)
         };
-        let is_allowed = lock(&self.allowed_tunnels).get(&peer) == Some(&identity.incarnation);
+        let is_allowed = lock(&self.trust).get(&peer) == Some(&Trust::Only(identity.incarnation));
         is_allowed
             && !self.network.is_cut(&remote.host, &self.host)
             && !self.network.is_refused(&remote.host, &self.host)
@@ -664,6 +664,7 @@ impl Process {
     /// Waits until the route is cut, one side has ended, or the membership has another data
     /// directory for one of them.
     async fn wait_until_broken(&self, remote: &Process, is_tunnel: bool) {
+        let peer = remote.node().identity.node;
         let disowns = |judge: &Process, other: &Process| {
             let Identity { node, storage_id, .. } = other.node().identity;
             let recorded = lock(&judge.links).get(&node).and_then(|link| link.storage_id);
@@ -673,9 +674,13 @@ impl Process {
         loop {
             let changed = self.network.0.changed.notified();
             let has_route = if is_tunnel {
-                self.may_tunnel(remote.node().identity.node, remote)
+                self.may_tunnel(peer, remote)
             } else {
-                !self.network.is_refused(&self.host, &remote.host)
+                let is_undisputed = lock(&self.trust).get(&peer) != Some(&Trust::Disputed);
+                let is_current = self.with_link(peer, |link| {
+                    link.hosts.iter().chain(&link.reported_host).any(|host| *host == remote.host)
+                });
+                (is_current || is_undisputed) && !self.network.is_refused(&self.host, &remote.host)
             };
             if !has_route
                 || remote.ended.is_cancelled()

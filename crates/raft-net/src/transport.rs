@@ -93,11 +93,9 @@ pub trait Transport: Send + Sync {
     /// A peer's reply to the handshake; `None` while there is no connection to it.
     fn handshake(&self, peer: NodeId) -> Option<HandshakeResponse>;
 
-    /// Sets the processes that the transport may reach through their own connections to this node,
-    /// while it cannot dial them. Such a *tunnel* needs the usual handshake. It ends once its process
-    /// is no longer listed, or a dial succeeds. By default there are no tunnels, and two members talk
-    /// only if each can dial the other.
-    fn allow_tunnels(&self, _processes: BTreeMap<NodeId, Incarnation>) {}
+    /// Sets what the members' reports show about each peer. A transport that ignores this must use
+    /// only connections to the current addresses, so two members talk only if each can dial the other.
+    fn set_trust(&self, _peers: BTreeMap<NodeId, Trust>) {}
 
     /// Why the last attempt to dial a peer has failed, if it has. A tunnel or an older connection may
     /// still work.
@@ -136,6 +134,16 @@ pub trait Transport: Send + Sync {
 /// may call the transport's synchronous methods, so the transport must not hold a lock that they
 /// need.
 pub type EventSink = Box<dyn Fn(TransportEvent) + Send + Sync>;
+
+/// Whether a transport may reach a peer in other ways than by dialling its current addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Trust {
+    /// This is its only process. While dials fail, it may be reached through its own connections to
+    /// this node. Such a *tunnel* needs the usual handshake, and ends with this trust.
+    Only(Incarnation),
+    /// It may run twice. An older connection must end if a new one cannot be dialled.
+    Disputed,
+}
 
 /// The receiver of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

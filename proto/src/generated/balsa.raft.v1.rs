@@ -577,9 +577,6 @@ pub mod health {
         /// The voters that are up and short of space.
         #[prost(fixed64, repeated, tag = "1")]
         pub voters: ::prost::alloc::vec::Vec<u64>,
-        /// How much the states of a majority may still write.
-        #[prost(uint64, tag = "2")]
-        pub spare_bytes: u64,
     }
     /// One run of a node.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

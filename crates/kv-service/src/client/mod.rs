@@ -50,6 +50,7 @@ use balsa_kv_statemachine::{
     PutRequest, PutResponse, Reply, Response, Revision, TxnRequest, TxnResponse,
     check_delete_range, check_put, check_txn, codec, cost_bytes,
 };
+use balsa_panics::lock;
 use balsa_raft_core::{Index, NodeId, RoleName, Term};
 use balsa_raft_driver::diagnosis::Diagnosis;
 use balsa_raft_net::PeerError;
@@ -62,6 +63,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::reads::{QUICK_READ_BYTES, is_point_read};
 use crate::calls::PeerCaller;
+use crate::deletes::DeleteGuard;
 use crate::error::Error;
 use crate::memory::MemoryLimit;
 use crate::space::{Quota, QuotaGuard, SpaceLimit, WriteLimits};
@@ -652,6 +654,12 @@ impl Backend {
     async fn admit_write(&self, operation: &Operation) -> Result<AdmittedWrite, Error> {
         self.authorize_write(operation).await?;
 
+        // A member that lags would measure a delete without the newest keys.
+        let deletes_in_bulk = operation.deletes_in_bulk();
+        if deletes_in_bulk && !lock(&self.inner.space.deletes).is_ample() {
+            Box::pin(self.inner.replica.read_index()).await?;
+        }
+
         let rewritten_bytes = self.measure(operation).await?;
         let payload = codec::encode_as(&self.identity.caller, operation);
         // A replayed revision cannot be split, and may be a deletion of many keys.
@@ -673,11 +681,17 @@ impl Backend {
         let bytes = payload.len() as u64 + rewritten_bytes + operation.steps() * STEP_BYTES;
         let in_flight = self.accounts.proposals.acquire(bytes.max(SMALL_BYTES)).await;
 
-        if self.inner.replica.disk_pressure().is_some() {
-            Box::pin(self.admit_during_disk_pressure(operation, put_bytes)).await?;
+        let is_short = self.inner.replica.disk_pressure().is_some();
+        if is_short && put_bytes > 0 {
+            return Err(KvError::NoSpace.into());
         }
+        let mut delete = None;
+        if (is_short || deletes_in_bulk) && !self.inner.has_room_for_any_delete() {
+            delete = Some(Box::pin(self.admit_delete(operation)).await?);
+        }
+
         self.admit(operation).map_err(|error| self.inner.explain_no_space(error))?;
-        Ok(AdmittedWrite { payload, in_flight, quota })
+        Ok(AdmittedWrite { payload, in_flight, quota, delete })
     }
 
     async fn replicate(
@@ -685,8 +699,9 @@ impl Backend {
         operation: &Operation,
         admitted: AdmittedWrite,
     ) -> Result<MeteredResponse<Response>, Error> {
-        let AdmittedWrite { payload, in_flight, quota } = admitted;
-        let written = self.inner.replica.write(codec::FORMAT, payload, Some(Arc::new(in_flight)));
+        let AdmittedWrite { payload, in_flight, quota, delete } = admitted;
+        let written =
+            self.inner.replica.write(codec::FORMAT, payload, Some(Arc::new((in_flight, delete))));
         let Reply { outcome, took, view } = written.await?;
         drop(quota);
 
@@ -752,21 +767,33 @@ impl Backend {
         Ok(Box::pin(self.scan(measure)).await?.response)
     }
 
-    /// Rejects a put, and a delete that would overflow the disks.
-    async fn admit_during_disk_pressure(
-        &self,
-        operation: &Operation,
-        put_bytes: u64,
-    ) -> Result<(), Error> {
-        if put_bytes > 0 {
-            return Err(KvError::NoSpace.into());
-        }
+    /// Rejects a delete that would overflow the disks. If it fits only without the deletes in flight,
+    /// it waits to see what they leave. This reads the keys of its ranges.
+    async fn admit_delete(&self, operation: &Operation) -> Result<DeleteGuard, Error> {
+        let budget = || lock(&self.inner.space.deletes);
+        let is_lease = matches!(operation, Operation::RevokeLease { .. });
+        let current_limit =
+            || if is_lease { budget().room_bytes() } else { budget().share_bytes() };
 
-        let inner = Arc::clone(&self.inner);
-        let operation = operation.clone();
-        let admit =
-            move |view: &KvView, _: &mut Meter| Ok(inner.space.admit_deletion(view, &operation)?);
-        self.scan(admit).await.map(drop)
+        let mut limit = current_limit();
+        let measured = operation.clone();
+        let measure = move |view: &KvView, _: &mut Meter| Ok(view.deletion_bytes(&measured, limit));
+        let bytes = self.scan(measure).await?.response;
+
+        let guard = DeleteGuard::default();
+        let mut reports = self.inner.replica.space_reports();
+        let mut timeout = std::pin::pin!(self.inner.replica.sleep(self.inner.replica.timeout));
+        while bytes <= limit {
+            if budget().admit(bytes, limit, &guard) {
+                return Ok(guard);
+            }
+            tokio::select! {
+                biased;
+                () = &mut timeout => break,
+                Ok(()) = reports.changed() => limit = current_limit(),
+            }
+        }
+        Err(KvError::TooLarge.into())
     }
 
     /// Checks a write against format versions, alarms and a standby.
@@ -787,6 +814,7 @@ struct AdmittedWrite {
     /// Its permit for the time in Raft.
     in_flight: Permit,
     quota: Option<QuotaGuard>,
+    delete: Option<DeleteGuard>,
 }
 
 /// Readiness.

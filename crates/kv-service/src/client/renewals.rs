@@ -474,7 +474,7 @@ async fn run_keeper(inner: &Arc<Inner>) -> Result<Vec<Operation>, Error> {
 async fn propose(backend: &Backend, mut operations: Vec<Operation>) {
     let inner = &backend.inner;
     operations.retain(|operation| backend.admit(operation).is_ok());
-    inner.keep_expiries_that_fit(&mut operations);
+    let _guard = inner.keep_expiries_that_fit(&mut operations);
     let Some(position) = inner.commit(&operations).await else { return };
 
     while inner.reader.view().applied().index < position.index && !inner.replica.has_ended() {

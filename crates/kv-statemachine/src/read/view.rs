@@ -28,7 +28,8 @@ use crate::types::auth::Caller;
 use crate::types::error::ReadError;
 use crate::types::ids::LeaseId;
 use crate::types::limits::{
-    CHANGED_ROW_OVERHEAD, MAX_TOUCHED_BYTES, READ_ROW_OVERHEAD, UNMEASURED_BYTES,
+    CHANGED_ROW_OVERHEAD, MAX_TOUCHED_BYTES, READ_ROW_OVERHEAD, SMALL_DELETION_BYTES,
+    UNMEASURED_BYTES,
 };
 use crate::types::permissions::RequiredPermission;
 use crate::types::request::{
@@ -164,19 +165,22 @@ impl KvView {
             | Operation::Auth(_)
             | Operation::Login { .. } => 0,
         };
-        bytes.min(self.largest_deletion_bytes())
+        bytes.min(self.full_deletion_bytes())
     }
 
-    /// The most that the largest possible delete and the next history compaction write before they
-    /// free any space, in bytes. This is cheap.
+    /// The most that deleting all keys would write, in bytes. This is cheap.
+    pub fn full_deletion_bytes(&self) -> u64 {
+        written_by_delete(self.applied.live.of(LATEST), self.key_count())
+    }
+
+    /// The most that a small delete or the end of any one lease, and then a history compaction,
+    /// write before they free any space, in bytes. This reads one row for each large lease.
     pub fn cleanup_bytes(&self) -> u64 {
+        let lease = leases::largest_bytes(self.view.as_ref()).unwrap_or(MAX_TOUCHED_BYTES);
+        let deletion = written_by_delete(lease, 0).max(SMALL_DELETION_BYTES);
         // The marks of earlier deletes are removed with tombstones that repeat their keys.
-        self.largest_deletion_bytes() + self.applied.live.of(MARKS).min(MAX_TOUCHED_BYTES)
-    }
-
-    fn largest_deletion_bytes(&self) -> u64 {
-        let all = written_by_delete(self.applied.live.of(LATEST), self.key_count());
-        all.min(written_by_delete(MAX_TOUCHED_BYTES, 0))
+        deletion.min(self.full_deletion_bytes())
+            + self.applied.live.of(MARKS).min(MAX_TOUCHED_BYTES)
     }
 
     fn range_bytes(&self, range: &KeyRange, limit: u64) -> u64 {

@@ -23,10 +23,11 @@
 //! | `l`, id u64 | TTL i64, `granted_at` u64, `renewed_at` u64, `tick` u64, `bytes` u64 |
 //! | `r`, `renewed_at` u64 | id u64 |
 //! | `k`, id u64, key | nothing |
+//! | `s`, id u64 | nothing |
 //!
 //! All numbers are big-endian. The `r` rows let the leader find the leases granted or renewed since
-//! it last checked. The `k` rows list a lease's keys. None of these rows is kept in memory. The
-//! [`LeaseTotals`] are in the `meta` keyspace.
+//! it last checked. The `k` rows list a lease's keys, and the `s` rows the leases whose size matters
+//! for the disk. None of these rows is kept in memory. The [`LeaseTotals`] are in the `meta` keyspace.
 
 use std::collections::BTreeMap;
 
@@ -117,6 +118,10 @@ impl LeaseTotals {
 const LEASE: &[u8] = b"l";
 const RENEWED: &[u8] = b"r";
 const KEY: &[u8] = b"k";
+const LARGE: &[u8] = b"s";
+
+/// A lease of at least this size has an `s` row. Deleting any other is a small deletion.
+const LARGE_BYTES: u64 = 1 << 20;
 
 /// The lengths of the two rows that each lease has, `l` and `r`, with their keys.
 pub(crate) const ROW_LENGTHS: [usize; 2] = [9 + 40, 9 + 8];
@@ -137,6 +142,15 @@ pub(crate) fn renewed_row(renewed_at: Index) -> Bytes {
 pub(crate) fn find(view: &dyn StateView, id: LeaseId) -> Result<Option<Lease>, StorageError> {
     let key = lease_row(id);
     view.get(LEASES, &key)?.map(|row| Lease::decode(&key, &row)).transpose()
+}
+
+/// The size of the largest lease, or 0 if none is large.
+pub(crate) fn largest_bytes(view: &dyn StateView) -> Result<u64, StorageError> {
+    view.scan(LEASES, LARGE, Some(b"t"), Order::Ascending).try_fold(0, |largest, row| {
+        let (key, _) = row?;
+        let id = (&key[LARGE.len()..]).try_get_i64().map_err(|_| corrupt("leases", &key))?;
+        Ok(find(view, LeaseId(id))?.map_or(0, |lease| lease.bytes).max(largest))
+    })
 }
 
 /// All leases, ordered by id. Negative ids come last.
@@ -222,9 +236,17 @@ pub(crate) fn move_key(
 
         let corrupted = || corrupt("leases", &lease_row(id));
         let mut lease = find(overlay, id)?.ok_or_else(corrupted)?;
+        let was_large = lease.bytes >= LARGE_BYTES;
         lease.bytes =
             lease.bytes.checked_add_signed(sign * key_bytes(key) as i64).ok_or_else(corrupted)?;
         lease.write(overlay);
+
+        let large_row = || row_key(LARGE, id.0.cast_unsigned(), &[]);
+        match (was_large, lease.bytes >= LARGE_BYTES) {
+            (false, true) => overlay.add(LEASES, large_row(), Bytes::new()),
+            (true, false) => overlay.remove(LEASES, large_row(), 0),
+            _ => {}
+        }
     }
     Ok(())
 }

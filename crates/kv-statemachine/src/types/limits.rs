@@ -33,6 +33,13 @@
 /// holds no more keys than that, since they are deleted in one revision.
 pub const MAX_TOUCHED_BYTES: u64 = 384 << 20;
 
+/// What the largest delete writes, in bytes: each of its keys four times.
+pub const MAX_DELETION_BYTES: u64 = 4 * MAX_TOUCHED_BYTES;
+
+/// A store keeps disk space for a delete that writes this many bytes, or for its largest lease. That
+/// is enough for thousands of usual keys, or for the longest key of a request of the default size.
+pub const SMALL_DELETION_BYTES: u64 = 8 << 20;
+
 /// How many scans of the latest keys one request may run to find what it touches, and again to
 /// build its response. A scan may have to skip any number of tombstones before it finds a key. A
 /// range takes one scan, or three if it has a limit.

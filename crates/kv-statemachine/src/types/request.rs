@@ -73,6 +73,16 @@ pub enum Operation {
 }
 
 impl Operation {
+    /// Whether it may delete keys that it does not name one by one.
+    pub fn deletes_in_bulk(&self) -> bool {
+        let ranges = |step: &RequestOp| {
+            u64::from(matches!(step, RequestOp::DeleteRange(delete) if !delete.range.is_single()))
+        };
+        matches!(self, Operation::RevokeLease { .. })
+            || matches!(self, Operation::DeleteRange(delete) if !delete.range.is_single())
+            || matches!(self, Operation::Txn(txn) if txn.max_branch_cost(&ranges) > 0)
+    }
+
     /// The number of steps in the longer branch of a transaction, at all depths; otherwise 1.
     pub fn steps(&self) -> u64 {
         match self {

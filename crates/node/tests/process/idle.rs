@@ -3,7 +3,7 @@
 use std::fs;
 
 use balsa_proto::etcdserverpb::{PutRequest, WatchCreateRequest};
-use balsa_testkit::client::Connection;
+use balsa_testkit::client::{Connection, http_get};
 use balsa_testkit::process::{
     Cluster, Load, NO_ELECTIONS, STEP_TIMEOUT, Watches, anonymous_memory, connect,
 };
@@ -47,6 +47,37 @@ async fn watches_are_served_while_the_member_has_memory_for_them() {
 async fn five_thousand_watches_are_served_within_512_mib() {
     serve_watches(512, 5000, 1).await;
     serve_watches(512, 1, 5000).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_get_most_of_a_low_limit_of_files_and_a_flood_does_not_end_the_member() {
+    let mut cluster = Cluster::unstarted(1, &[NO_ELECTIONS, "--snapshot-count=5"], &[]);
+    let spec = cluster.process(0).spec_mut();
+    let server = std::mem::replace(&mut spec.program, "sh".into());
+    spec.args.splice(..0, ["-c".into(), r#"ulimit -n 1024; exec "$0" "$@""#.into(), server.into()]);
+    cluster.start_all().await;
+    let endpoint = cluster.endpoints().swap_remove(0);
+
+    let mut watches = Vec::new();
+    for _ in 0..800 {
+        let request = WatchCreateRequest { key: "a".into(), ..WatchCreateRequest::default() };
+        let opened = timeout(STEP_TIMEOUT, Watches::open(connect(&endpoint).await, request)).await;
+        watches.push(opened.expect("the connection is admitted").expect("open stream"));
+    }
+    http_get(&endpoint, "/readyz", STEP_TIMEOUT).await.expect("probe");
+
+    let mut flood = Vec::new();
+    for address in [&endpoint, &cluster.peer_url(0).replace("http://", "")].repeat(500) {
+        flood.push(TcpStream::connect(address).await.expect("connect to node"));
+    }
+    cluster.write_past_snapshots(&[0]).await;
+
+    let put = PutRequest { key: "a".into(), ..PutRequest::default() };
+    until("a put", async || Connection::new(&endpoint).put(put.clone(), STEP_TIMEOUT).await).await;
+    for watch in &mut watches {
+        assert!(watch.next().await.expect("create watch").created);
+        assert!(!watch.next().await.expect("receive event").events.is_empty());
+    }
 }
 
 /// Every stream must get an event, and the budget must know what connections and streams cost.

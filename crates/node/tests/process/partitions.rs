@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use balsa_proto::etcdserverpb::{PutRequest, RangeRequest};
-use balsa_testkit::process::{Cluster, FAST_ELECTIONS, Load, Network, STEP_TIMEOUT};
+use balsa_testkit::process::leases::{grant, lazy, renew};
+use balsa_testkit::process::snapshots::INSTALLED;
+use balsa_testkit::process::{Cluster, FAST_ELECTIONS, Load, Network, STEP_TIMEOUT, cli};
+use balsa_testkit::wait::until;
 use futures_util::future::join_all;
 use tonic::Code;
 
@@ -89,4 +92,42 @@ async fn writes_continue_with_links_cut_in_one_direction() {
     }
     let record = load.stop().await;
     cluster.verify(&record).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_accepts_no_connections_takes_full_part() {
+    serve_behind_firewall([(0, 2), (1, 2)], "n1 cannot open connections to n3").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_can_open_no_connections_takes_full_part() {
+    serve_behind_firewall([(2, 0), (2, 1)], "n3 cannot open connections to n1").await;
+}
+
+/// The third node must receive a snapshot, renew a lease, lead and vote.
+async fn serve_behind_firewall(blocked: [(usize, usize); 2], warning: &str) {
+    let mut cluster = Cluster::unstarted(3, &["--snapshot-count=5"], &[]);
+    let network = Network::new(&mut cluster).await;
+    blocked.into_iter().for_each(|(from, to)| network.block_dials(from, to));
+    cluster.start_all().await;
+    let endpoints = cluster.endpoints();
+    let renew_at = async |node: usize| {
+        let ttls = until("a renewal", async || renew(lazy(&endpoints[node]), 1..2).await).await;
+        assert!(ttls[0] > 0, "the lease is gone");
+    };
+
+    cluster.kill_node(2);
+    cluster.write_past_snapshots(&[0, 1]).await;
+    grant(&lazy(&endpoints[0]), 1, Duration::from_secs(60)).await;
+    cluster.add_flags(2, "--leader-priority=1");
+    cluster.start_node(2).await;
+    assert!(cluster.metric(2, INSTALLED).await > 0.0);
+    renew_at(2).await;
+
+    cluster.wait_for_metric(2, "etcd_server_is_leader", 1.0).await;
+    renew_at(0).await;
+    until(warning, async || cli::run(&endpoints[0], "status -w json").contains(warning)).await;
+
+    cluster.kill_node(1);
+    cluster.write_large_values(0, 1).await;
 }

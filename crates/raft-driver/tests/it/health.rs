@@ -8,7 +8,7 @@ use balsa_raft_core::{NodeId, Status};
 use balsa_raft_driver::diagnosis::{
     Cause, Measurements, Member, diagnose, fitness, hangs_beside_a_healthy_quorum,
 };
-use balsa_raft_driver::disk_pressure::find_disk_pressure;
+use balsa_raft_driver::disk_pressure::{find_disk_pressure, spare_bytes_of_majority};
 use balsa_raft_net::{DiskPressure, Health};
 
 use super::join::leader;
@@ -58,11 +58,13 @@ fn a_silent_voter_is_down_and_a_learner_does_not_count() {
 
 #[test]
 fn deletes_may_use_the_space_that_a_majority_has() {
-    let report =
-        |(is_low_on_disk, spare_bytes)| Health { is_low_on_disk, spare_bytes, ..Health::default() };
-    let reports = [(false, None), (true, Some(10)), (true, Some(500))].map(report);
-    let disk_pressure = find_disk_pressure(&leader(&[0, 0]), |id| reports.get(id.0 as usize - 1));
-    assert_eq!(disk_pressure.map(|disk_pressure| disk_pressure.spare_bytes), Some(500));
+    let membership = leader(&[0, 0]).membership;
+    let spare = |reports: [Option<u64>; 3]| {
+        spare_bytes_of_majority(&membership, 900, |id| reports[id.0 as usize - 1])
+    };
+    assert_eq!(spare([Some(900), Some(10), Some(500)]), 500);
+    assert_eq!(spare([Some(900), Some(10), None]), 10);
+    assert_eq!(spare([Some(900), None, None]), 900);
 }
 
 /// Three healthy members, after `change` has changed them.
@@ -90,7 +92,7 @@ fn a_disk_is_unfit_for_a_leader_only_if_most_are_faster() {
 
 #[test]
 fn a_leader_is_low_on_disk_only_while_the_writes_go_on() {
-    let pressure = DiskPressure { voters: vec![NodeId(1), NodeId(2)], spare_bytes: 0 };
+    let pressure = DiskPressure { voters: vec![NodeId(1), NodeId(2)] };
     for (disk_pressure, is_low) in [(None, true), (Some(pressure), false)] {
         let members = members(|[own, ..]| {
             own.health = Health { is_low_on_disk: true, disk_pressure, ..Health::default() };

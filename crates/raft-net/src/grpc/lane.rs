@@ -34,7 +34,7 @@ use crate::address::{PeerAddress, need_tls};
 use crate::frame::Lane;
 use crate::handshake::HandshakeResponse;
 use crate::tls::Tls;
-use crate::transport::{PeerError, TransportEvent};
+use crate::transport::{PeerError, TransportEvent, Trust};
 
 /// The interval of round-trip measurements.
 const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(5);
@@ -108,6 +108,8 @@ impl LaneTask {
         let mut redial = self.new_redial();
         loop {
             if self.lane == Lane::Snapshot {
+                // No dial would correct it while the lane is not needed.
+                self.status.send_modify(|status| status.dial_error = None);
                 self.queue.wait_until_filled().await;
             }
 
@@ -160,7 +162,9 @@ impl LaneTask {
             if self.lane == Lane::Urgent && outage.should_log(&error, Instant::now()) {
                 let urls: Vec<_> = self.addresses.borrow().iter().map(PeerAddress::url).collect();
                 let peer = &self.label;
-                tracing::warn!(peer, ?urls, %error, still_connected, "peer cannot be reached");
+                let runs_twice =
+                    self.shared.trust.borrow().get(&self.peer) == Some(&Trust::Disputed);
+                tracing::warn!(peer, ?urls, %error, still_connected, runs_twice, "peer cannot be reached");
             }
             if let PeerError::Rejected { by_peer, error } = error {
                 redial.backoff.slow_down();
@@ -179,8 +183,9 @@ impl LaneTask {
         let mut backoff = Backoff::new(options.backoff_min, options.backoff_max);
         loop {
             sleep(backoff.next_delay()).await;
-            let allowed = self.wait_for_allowed(|allowed| allowed.is_some()).await;
-            match self.open_tunnel(allowed.expect("a process is allowed")).await {
+            let trust = self.wait_for_trust(|trust| matches!(trust, Some(Trust::Only(_)))).await;
+            let Some(Trust::Only(incarnation)) = trust else { continue };
+            match self.open_tunnel(incarnation).await {
                 Ok(session) => return self.register(session, Box::pin(async {})),
                 Err(PeerError::Rejected { by_peer, error }) => {
                     self.shared.report_rejection(self.peer, by_peer, error);
@@ -203,14 +208,25 @@ impl LaneTask {
         Ok(session)
     }
 
-    /// Waits until the process to which a tunnel may lead meets a condition, and returns it.
-    async fn wait_for_allowed(
-        &self,
-        is_met: impl Fn(Option<Incarnation>) -> bool,
-    ) -> Option<Incarnation> {
-        let mut allowed = self.shared.tunnels.allowed.subscribe();
-        let allowed = allowed.wait_for(|allowed| is_met(allowed.get(&self.peer).copied())).await;
-        allowed.expect("the shared state has the sender").get(&self.peer).copied()
+    /// Waits until the trust in the peer meets a condition, and returns it.
+    async fn wait_for_trust(&self, is_met: impl Fn(Option<Trust>) -> bool) -> Option<Trust> {
+        let mut trust = self.shared.trust.subscribe();
+        let trust = trust.wait_for(|trust| is_met(trust.get(&self.peer).copied())).await;
+        trust.expect("the shared state has the sender").get(&self.peer).copied()
+    }
+
+    /// Waits until the other members may be using another process than this one.
+    async fn wait_until_doubted(&self, route: Route, incarnation: Incarnation) {
+        let trusted = Trust::Only(incarnation);
+        if route == Route::Tunnel {
+            self.wait_for_trust(|trust| trust != Some(trusted)).await;
+            return;
+        }
+
+        // The lane dials beside an open connection only if that is outdated.
+        let mut status = self.status.subscribe();
+        let _ = status.wait_for(|status| status.dial_error.is_some()).await;
+        self.wait_for_trust(|trust| trust.is_some_and(|trust| trust != trusted)).await;
     }
 
     fn register(&self, session: LaneSession, outdated: Signal) -> Connection {
@@ -307,8 +323,7 @@ impl LaneTask {
         self.status.send_modify(|status| status.open = open);
 
         let mut client = session.client.clone();
-        let is_tunnel = session.route == Route::Tunnel;
-        let process = Some(session.handshake.sender.incarnation);
+        let doubted = self.wait_until_doubted(session.route, session.handshake.sender.incarnation);
         let replace = async {
             outdated.await;
             self.keep_dialling(&mut self.new_redial()).await
@@ -321,7 +336,7 @@ impl LaneTask {
             () = stream.wait_until_cut() => {
                 "the peer's process has ended or was rejected".to_owned()
             }
-            _ = self.wait_for_allowed(|allowed| allowed != process), if is_tunnel => {
+            () = doubted => {
                 "the member has another process, or other URLs".to_owned()
             }
             Some(replacement) = replace => {

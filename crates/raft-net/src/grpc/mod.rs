@@ -49,7 +49,7 @@ use std::{fmt, io};
 
 use async_trait::async_trait;
 use balsa_panics::{Scope, contain, lock};
-use balsa_raft_core::{Incarnation, NodeId};
+use balsa_raft_core::NodeId;
 use bytes::Bytes;
 use tokio::net::lookup_host;
 use tokio::runtime::Handle;
@@ -61,12 +61,13 @@ use crate::address::PeerAddress;
 use crate::endpoint::Address;
 use crate::frame::{Frame, Lane};
 use crate::handshake::{HandshakeResponse, Identity};
-use crate::listener::{Backlog, BacklogEntry, Encryption, Incoming, Listener};
+use crate::listener::{Backlog, Encryption, Listener, max_peer_handshakes};
 use crate::service::PeerService;
 use crate::socket::{BoundSocket, ListenAddress, PortSharing};
 use crate::tls::Tls;
 use crate::transport::{
     EventSink, HANDSHAKE_TIMEOUT, ListenError, Peer, PeerError, Target, Transport, TransportStats,
+    Trust,
 };
 
 pub use dial::connect_as_client;
@@ -80,9 +81,6 @@ use shared::TransportState;
 const BACKLOG: u32 = 128;
 /// The maximum overhead of the gRPC message around a frame, in bytes.
 const ENVELOPE_BYTES: usize = 64;
-/// The maximum number of unfinished TLS handshakes on one socket for peers.
-const MAX_HANDSHAKES: usize = 64;
-
 /// A larger request takes the connection of the bulk lane, so that it delays no heartbeat.
 const MAX_URGENT_CALL_BYTES: usize = 64 << 10;
 
@@ -143,7 +141,7 @@ impl Default for GrpcConfig {
             handshake_timeout: HANDSHAKE_TIMEOUT,
             backoff_min: Duration::from_millis(20),
             backoff_max: Duration::from_secs(1),
-            keepalive_interval: Duration::from_secs(5),
+            keepalive_interval: Duration::from_secs(2),
             keepalive_timeout: Duration::from_secs(5),
             linger: Duration::from_secs(10),
             drain_timeout: Duration::from_millis(500),
@@ -225,17 +223,8 @@ impl GrpcTransport {
             lock(&links.shared.port).get_or_insert_with(|| port.clone()).listens_on(&listener);
         }
 
-        // The limit of the client port leaves enough file descriptors for peers. Anybody can begin
-        // a handshake, though, and a node that has no descriptor for its log must stop.
-        let handshakes = Backlog::new("peer", MAX_HANDSHAKES);
-        let serve = move |incoming: Incoming, entry: BacklogEntry| {
-            let port = port.clone();
-            async move {
-                if let Some(Some(connection)) = entry.wait_for(incoming.handshake(|_| true)).await {
-                    port.serve(connection).await;
-                }
-            }
-        };
+        let handshakes = Backlog::new("peer", max_peer_handshakes());
+        let serve = move |incoming, entry| port.clone().serve(incoming, entry);
         listener.serve(&Handle::current(), tasks, stop, &handshakes, serve)
     }
 
@@ -377,10 +366,10 @@ impl Transport for GrpcTransport {
         self.link(peer)?.handshake()
     }
 
-    fn allow_tunnels(&self, processes: BTreeMap<NodeId, Incarnation>) {
+    fn set_trust(&self, peers: BTreeMap<NodeId, Trust>) {
         if let Some(links) = self.links.get() {
-            let replace = |allowed: &mut _| std::mem::replace(allowed, processes) != *allowed;
-            links.shared.tunnels.allowed.send_if_modified(replace);
+            let replace = |trust: &mut _| std::mem::replace(trust, peers) != *trust;
+            links.shared.trust.send_if_modified(replace);
         }
     }
 

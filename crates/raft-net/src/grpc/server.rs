@@ -40,7 +40,7 @@ use super::{ContainedExecutor, GrpcConfig, message_limit};
 use crate::codec::{self, DecodeError};
 use crate::frame::{Frame, FrameBody, Lane};
 use crate::handshake::Identity;
-use crate::listener::{Connection, Listener, remote_address, socket_of};
+use crate::listener::{self, BacklogEntry, Connection, Listener, remote_address, socket_of};
 use crate::service::{Page, PeerService};
 use crate::transport::{PeerError, TransportEvent};
 
@@ -60,8 +60,15 @@ struct LaneAcceptor {
     /// Closes all streams.
     stop: CancellationToken,
     tasks: TaskTracker,
-    /// That of the connection.
+    connection: PeerConnection,
+}
+
+/// A connection to the peer port.
+#[derive(Clone)]
+struct PeerConnection {
     route: Route,
+    /// Cancelled once a lane is accepted on it.
+    has_lane: CancellationToken,
 }
 
 impl StreamingService<wire::LaneRequest> for LaneAcceptor {
@@ -125,10 +132,11 @@ impl LaneAcceptor {
         let response = wire::LaneReply { message: Some(response) };
         replies.try_send(Ok(response)).expect("the channel is new and has room");
         if is_accepted {
+            self.connection.has_lane.cancel();
             self.shared.tunnels.add_carrier(Carrier {
                 process: (peer.node, peer.incarnation),
                 lane: hello.lane,
-                route: self.route,
+                route: self.connection.route,
                 replies: replies.downgrade(),
             });
         }
@@ -304,18 +312,41 @@ impl PeerPort {
             // The peer notices any failure, and asks again.
             if let Ok(Ok(stream)) = timeout(self.handshake_timeout, tunnel::open(carrier, id)).await
             {
-                let _ = self.serve_http(stream, Route::Tunnel).await;
+                let has_lane = CancellationToken::new();
+                let _ = self
+                    .serve_http(stream, PeerConnection { route: Route::Tunnel, has_lane })
+                    .await;
             }
             drop(permit);
         }));
     }
 
     /// Serves a connection until it ends, or soon after the transport is stopped.
-    pub(crate) async fn serve(self, stream: Connection) {
+    ///
+    /// Anybody can connect, and a node that has no descriptor for its log must stop. So a connection
+    /// stays in the backlog until it has a lane.
+    pub(crate) async fn serve(self, incoming: listener::Incoming, entry: BacklogEntry) {
+        let has_lane = CancellationToken::new();
+        let is_displaced = async {
+            entry.wait_for(has_lane.cancelled()).await.is_none() && !self.stop.is_cancelled()
+        };
+        tokio::select! {
+            biased;
+            () = self.serve_socket(incoming, has_lane.clone()) => {}
+            true = is_displaced => self.counters.connections_broken.increment(),
+        }
+    }
+
+    async fn serve_socket(&self, incoming: listener::Incoming, has_lane: CancellationToken) {
+        let handshake = self.stop.run_until_cancelled(incoming.handshake(|_| true));
+        let Some(Some(stream)) = handshake.await else { return };
+
         let from = remote_address(socket_of(&stream));
         let route =
             if matches!(stream, Connection::Left(_)) { Route::Plaintext } else { Route::Tls };
-        if let Err(why) = self.serve_http(Box::new(stream), route).await {
+        if let Err(why) =
+            self.serve_http(Box::new(stream), PeerConnection { route, has_lane }).await
+        {
             self.counters.connections_broken.increment();
             // This is common. Important events are logged with the peer's lanes.
             tracing::debug!(?from, why, "peer connection broken");
@@ -325,7 +356,7 @@ impl PeerPort {
     /// An HTTP/2 `POST` opens a lane or a tunnel, or is a call. Any other request is for a page.
     fn respond(
         &self,
-        route: Route,
+        connection: &PeerConnection,
         request: hyper::Request<Incoming>,
     ) -> BoxFuture<hyper::Response<Body>, Infallible> {
         if request.version() != Version::HTTP_2 || request.method() != hyper::Method::POST {
@@ -348,7 +379,7 @@ impl PeerPort {
                     service: Arc::clone(&self.service),
                     stop: self.stop.clone(),
                     tasks: self.tasks.clone(),
-                    route,
+                    connection: connection.clone(),
                 };
                 let request = request.map(CheckedHeaders::new);
                 let mut server =
@@ -380,13 +411,17 @@ impl PeerPort {
         failure.body(String::new()).expect("the status and the header are valid")
     }
 
-    async fn serve_http(&self, stream: Box<dyn ByteStream>, route: Route) -> Result<(), String> {
+    async fn serve_http(
+        &self,
+        stream: Box<dyn ByteStream>,
+        peer: PeerConnection,
+    ) -> Result<(), String> {
         let has_request = Arc::new(AtomicBool::new(false));
         let service = {
             let has_request = Arc::clone(&has_request);
             service_fn(move |request: hyper::Request<Incoming>| {
                 has_request.store(true, Ordering::Relaxed);
-                self.respond(route, request)
+                self.respond(&peer, request)
             })
         };
 

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use balsa_panics::lock;
 use balsa_raft_core::{Incarnation, NodeId};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::GrpcConfig;
@@ -18,7 +19,7 @@ use super::tunnel::Tunnels;
 use crate::address::{PeerAddress, need_tls};
 use crate::handshake::{HandshakeError, Identity, StorageRecords};
 use crate::members::member_label;
-use crate::transport::{EventSink, TransportEvent};
+use crate::transport::{EventSink, TransportEvent, Trust};
 
 /// How many reported addresses of one node are kept. A member has one or two.
 const MAX_ADDRESSES: usize = 16;
@@ -40,6 +41,8 @@ pub(crate) struct TransportState {
     pub reported_addresses: ReportedAddresses,
     /// Whether the membership has a storage id for this node.
     pub is_recorded: AtomicBool,
+    /// See [`Transport::set_trust`](crate::Transport::set_trust).
+    pub trust: watch::Sender<BTreeMap<NodeId, Trust>>,
     /// The tunnels that this node asks for.
     pub tunnels: Tunnels,
     /// Serves the tunnels that peers ask for, once the node listens. It refers to this state, so the
@@ -66,6 +69,7 @@ impl TransportState {
             counters,
             reported_addresses: ReportedAddresses::default(),
             is_recorded: AtomicBool::new(false),
+            trust: watch::Sender::default(),
             tunnels: Tunnels::default(),
             port: Mutex::default(),
             events,

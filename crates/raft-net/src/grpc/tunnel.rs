@@ -24,7 +24,7 @@ use balsa_proto::balsa::raft::v1 as wire;
 use balsa_raft_core::{Incarnation, NodeId};
 use http_body_util::{BodyDataStream, StreamBody};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt as _;
 use tokio_util::io::{ReaderStream, StreamReader};
 use tonic::Status;
@@ -71,8 +71,6 @@ pub(crate) struct Carrier {
 /// The side that asks for tunnels.
 #[derive(Default)]
 pub(crate) struct Tunnels {
-    /// See [`Transport::allow_tunnels`](crate::Transport::allow_tunnels).
-    pub allowed: watch::Sender<BTreeMap<NodeId, Incarnation>>,
     /// The newest comes last.
     carriers: Mutex<Vec<Carrier>>,
     requested: Mutex<BTreeMap<u64, oneshot::Sender<Box<dyn ByteStream>>>>,

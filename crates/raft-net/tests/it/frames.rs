@@ -46,8 +46,7 @@ fn health_report() -> impl Strategy<Value = balsa_raft_net::Health> {
     let time = || any::<u64>().prop_map(Duration::from_micros);
     let delay = || proptest::option::of(time());
     let voters = proptest::collection::vec(any::<u64>().prop_map(NodeId), 1..4);
-    let disk_pressure = (voters, any::<u64>())
-        .prop_map(|(voters, spare_bytes)| DiskPressure { voters, spare_bytes });
+    let disk_pressure = voters.prop_map(|voters| DiskPressure { voters });
 
     let space = (any::<bool>(), any::<Option<u64>>(), proptest::option::of(disk_pressure));
     (space, delay(), delay(), any::<u32>(), time(), time(), delay()).prop_map(

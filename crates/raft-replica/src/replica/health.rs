@@ -24,7 +24,7 @@ use balsa_raft_core::{Incarnation, NodeId, Raft, Random, Status};
 use balsa_raft_driver::diagnosis::{
     Diagnosis, Measurements, Member, diagnose, fitness, hangs_beside_a_healthy_quorum,
 };
-use balsa_raft_driver::disk_pressure::find_disk_pressure;
+use balsa_raft_driver::disk_pressure::{find_disk_pressure, spare_bytes_of_majority};
 use balsa_raft_net::{
     DiskPressure, EventSink, Frame, FrameBody, Health, Peer as PeerRecord, PeerError,
     TransportEvent,
@@ -114,6 +114,18 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         self.health.disk_pressure.borrow().clone()
     }
 
+    /// How much the states of a majority may still write, in bytes; `u64::MAX` if there is no limit.
+    pub fn spare_bytes_of_majority(&self) -> u64 {
+        let known = lock(&self.health.known);
+        let own = self.space().spare_bytes.unwrap_or(u64::MAX);
+        spare_bytes_of_majority(&self.status().membership, own, |id| {
+            if id == self.member {
+                return Some(own);
+            }
+            Some(self.current_peer(&known, id)?.health.spare_bytes.unwrap_or(u64::MAX))
+        })
+    }
+
     /// Whether this node is sick, compared with the other voters, and why.
     pub fn diagnosis(&self) -> Diagnosis {
         let known = lock(&self.health.known);
@@ -189,7 +201,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         while !self.has_ended() {
             self.update_disk_pressure();
             self.update_fitness();
-            self.update_tunnels();
+            self.update_trust();
             let diagnosis = self.diagnosis();
             if diagnosis.causes != causes {
                 log_diagnosis(&diagnosis);
@@ -238,15 +250,15 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         }
     }
 
-    fn update_tunnels(&self) {
+    fn update_trust(&self) {
         let members = membership::peers(&self.status().membership);
-        let undisputed = {
+        let trust = {
             let incarnations = &mut lock(&self.health.known).incarnations;
             let now = self.health.start.elapsed();
             incarnations.forget_silent(&members, now);
-            incarnations.undisputed(&members, now)
+            incarnations.trust(&members, now)
         };
-        self.peers.transport().allow_tunnels(undisputed);
+        self.peers.transport().set_trust(trust);
     }
 
     /// A node that was started without an address listens at its recorded ones.
@@ -400,7 +412,7 @@ fn log_diagnosis(diagnosis: &Diagnosis) {
 
 fn log_disk_pressure(disk_pressure: Option<&DiskPressure>) {
     match disk_pressure {
-        Some(DiskPressure { voters, .. }) => {
+        Some(DiskPressure { voters }) => {
             let ids: Vec<_> = voters.iter().map(|id| format!("{id:x}")).collect();
             tracing::warn!(
                 short_members = ids.join(","),

@@ -5,8 +5,10 @@
 //! original, that member would vote twice. So a node sends through a peer's connections only if
 //!
 //! - the process advertises the member's recorded URLs,
-//! - it has reported for long enough that an objection could have arrived, and
-//! - neither this node nor any other hears a second process of that member.
+//! - it has reported for long enough that an objection could have arrived,
+//! - neither this node nor any other hears a second process of that member, and
+//! - it has not run beside an earlier process for long. A clone must not step in when its original
+//!   reboots.
 //!
 //! This module is pure. Its times are those of this node's clock.
 
@@ -14,12 +16,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use balsa_raft_core::{Incarnation, NodeId};
-use balsa_raft_net::{Health, Peer, PeerAddress};
+use balsa_raft_net::{Health, Peer, PeerAddress, Trust};
 
 use super::health::MAX_REPORT_AGE;
 
 /// How long a process must have reported. Every member reports several times within this time.
 const PROBATION: Duration = Duration::from_secs(1);
+/// A process that runs beside an earlier one for this long is a clone. No late report explains that.
+const CLONE_OVERLAP: Duration = Duration::from_secs(10);
+/// The limit on the processes that are tracked, and on each list in their reports.
+const MAX_PROCESSES: usize = 128;
 
 /// The processes that send health reports to this node.
 #[derive(Default)]
@@ -32,15 +38,38 @@ struct Process {
     addresses: BTreeSet<PeerAddress>,
     /// The processes that it heard at its last report.
     heard: Vec<(NodeId, Incarnation)>,
+    /// The processes of the same member that anybody heard at its first report.
+    predecessors: BTreeSet<Incarnation>,
+    /// For how long one of those has been heard since.
+    overlap: Duration,
 }
 
 impl Incarnations {
     pub(super) fn record(&mut self, sender: (NodeId, Incarnation), health: &Health, now: Duration) {
-        let new = || Process { first_report: now, ..Process::default() };
-        let process = self.0.entry(sender).or_insert_with(new);
+        if self.0.len() == MAX_PROCESSES && !self.0.contains_key(&sender) {
+            return;
+        }
+
+        let live = self.0.iter().filter(|(_, process)| process.is_heard(now));
+        let rivals: BTreeSet<_> = live
+            .flat_map(|(id, process)| process.heard.iter().chain([id]))
+            .filter(|other| other.0 == sender.0 && **other != sender)
+            .map(|(_, incarnation)| *incarnation)
+            .collect();
+        let process = self.0.entry(sender).or_insert_with(|| Process {
+            first_report: now,
+            last_report: now,
+            predecessors: rivals.clone(),
+            ..Process::default()
+        });
+        if process.is_heard(now) && !process.predecessors.is_disjoint(&rivals) {
+            process.overlap += now - process.last_report;
+        }
+
+        let urls = health.peer_urls.iter().take(MAX_PROCESSES);
         process.last_report = now;
-        process.addresses = health.peer_urls.iter().filter_map(|url| url.parse().ok()).collect();
-        process.heard.clone_from(&health.heard);
+        process.addresses = urls.filter_map(|url| url.parse().ok()).collect();
+        process.heard = health.heard.iter().take(MAX_PROCESSES).copied().collect();
     }
 
     /// The processes whose reports still arrive.
@@ -63,13 +92,9 @@ impl Incarnations {
         });
     }
 
-    /// The processes that may be reached through their own connections.
-    pub(super) fn undisputed(
-        &self,
-        members: &[Peer],
-        now: Duration,
-    ) -> BTreeMap<NodeId, Incarnation> {
-        let mut undisputed = BTreeMap::new();
+    /// Decides on each node. Those that have just started, or have other URLs, are left out.
+    pub(super) fn trust(&self, members: &[Peer], now: Duration) -> BTreeMap<NodeId, Trust> {
+        let mut trust = BTreeMap::new();
         for (&(node, incarnation), process) in &self.0 {
             let is_rival =
                 |other: &(NodeId, Incarnation)| other.0 == node && other.1 != incarnation;
@@ -78,7 +103,6 @@ impl Incarnations {
                 .iter()
                 .filter(|(id, witness)| is_rival(id) || witness.heard.iter().any(is_rival));
             let last_objection = witnesses.map(|(_, witness)| witness.last_report).max();
-            balsa_raft_core::planted!(TunnelsToClone, let last_objection = None);
 
             // After a restart, the previous process counts as heard for a moment. A later objection
             // proves that both run, and stands even if a partition then hides its witness.
@@ -91,11 +115,15 @@ impl Incarnations {
                 BTreeSet::from_iter(member.addresses.iter().cloned()) == process.addresses
             });
 
-            if has_recorded_urls && process.is_settled() && !is_proven && !is_suspected {
-                undisputed.insert(node, incarnation);
+            let is_disputed = is_proven || is_suspected || process.overlap >= CLONE_OVERLAP;
+            balsa_raft_core::planted!(TunnelsToClone, let is_disputed = false);
+            if is_disputed {
+                trust.insert(node, Trust::Disputed);
+            } else if has_recorded_urls && process.is_settled() {
+                trust.entry(node).or_insert(Trust::Only(incarnation));
             }
         }
-        undisputed
+        trust
     }
 }
 
@@ -141,7 +169,10 @@ mod tests {
                 }
                 self.incarnations.forget_silent(&members, self.now);
             }
-            self.incarnations.undisputed(&members, self.now).remove_entry(&FIRST.0)
+            match self.incarnations.trust(&members, self.now).get(&FIRST.0)? {
+                Trust::Only(incarnation) => Some((FIRST.0, *incarnation)),
+                Trust::Disputed => None,
+            }
         }
     }
 
@@ -157,8 +188,17 @@ mod tests {
         let mut node = Node::default();
         node.hears(2, &[(FIRST, URL, &[])]);
         assert_eq!(node.hears(60, &[]), Some(FIRST));
-        assert_eq!(node.hears(9, &[(FIRST, URL, &[]), (SECOND, URL, &[])]), None);
+        assert_eq!(node.hears(5, &[(FIRST, URL, &[]), (SECOND, URL, &[])]), None);
         assert_eq!(node.hears(2, &[(SECOND, URL, &[])]), Some(SECOND));
+    }
+
+    #[test]
+    fn of_two_processes_that_have_run_side_by_side_only_the_first_is_trusted_again() {
+        for (survivor, expected) in [(FIRST, Some(FIRST)), (SECOND, None)] {
+            let mut node = Node::default();
+            node.hears(11, &[(FIRST, URL, &[]), (SECOND, URL, &[])]);
+            assert_eq!(node.hears(60, &[(survivor, URL, &[])]), expected);
+        }
     }
 
     #[test]

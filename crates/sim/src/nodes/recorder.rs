@@ -39,7 +39,7 @@ pub enum Detail {
     Frame {
         from: String,
         to: String,
-        frame: Frame,
+        frame: Box<Frame>,
     },
 }
 
@@ -57,7 +57,11 @@ impl Events {
     pub fn observe(&self, network: &LocalNetwork) {
         let events = self.clone();
         network.observe(move |from, to, frame| {
-            events.send(Detail::Frame { from: from.into(), to: to.into(), frame: frame.clone() });
+            events.send(Detail::Frame {
+                from: from.into(),
+                to: to.into(),
+                frame: Box::new(frame.clone()),
+            });
         });
     }
 

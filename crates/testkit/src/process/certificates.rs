@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
@@ -54,6 +55,15 @@ impl Ca {
         let issuer =
             CertifiedIssuer::signed_by(params, key, &self.issuer).expect("sign certificate");
         Ca { issuer, directory: self.directory.clone() }
+    }
+
+    /// Writes a new certificate for the same key of the CA with this name, valid from now on.
+    pub fn renew(&self, name: &str) {
+        let mut params = params(name, &[]);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.not_before = SystemTime::now().into();
+        let cert = params.self_signed(self.issuer.key()).expect("sign certificate");
+        self.write(&format!("{name}.pem"), cert.pem());
     }
 
     /// The CA's certificate.
@@ -115,6 +125,11 @@ fn params(name: &str, hosts: &[&str]) -> CertificateParams {
 /// Makes a certificate expired.
 pub fn expire(params: &mut CertificateParams) {
     params.not_after = date_time_ymd(2020, 1, 1);
+}
+
+/// Makes a certificate expire soon.
+pub fn expire_in<const SECONDS: u64>(params: &mut CertificateParams) {
+    params.not_after = (SystemTime::now() + Duration::from_secs(SECONDS)).into();
 }
 
 /// Restricts a certificate to server authentication.

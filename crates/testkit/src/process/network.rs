@@ -11,7 +11,7 @@
 //!
 //! A relay learns which node has dialled from the handshake of the lane, so the nodes must not use
 //! TLS. Lanes carry all of Raft's messages, forwarded requests and snapshots. A connection for a
-//! single call, such as a join or a membership change, is anonymous and has no faults.
+//! single call, such as a join, is anonymous and has no faults.
 
 use std::ffi::OsString;
 use std::io;
@@ -46,6 +46,8 @@ struct NetworkState {
     links: watch::Sender<Links>,
     random: Mutex<Random>,
     connections: Mutex<Vec<Connection>>,
+    /// The dialling and the listening node of the connections that are closed at once.
+    blocked: watch::Sender<Vec<(usize, usize)>>,
 }
 
 /// A connection from one node to another.
@@ -74,6 +76,7 @@ impl Network {
             links: watch::Sender::new(Links::new()),
             random: Mutex::new(Random::new(SEED)),
             connections: Mutex::default(),
+            blocked: watch::Sender::default(),
         });
         let relays = addresses.iter().map(|_| None).collect();
         let mut network = Network { addresses, relays, shared };
@@ -120,6 +123,12 @@ impl Network {
                 self.cut(*outer, inner);
             }
         }
+    }
+
+    /// Closes each new connection from one node to another, and each anonymous one, as a firewall
+    /// would.
+    pub fn block_dials(&self, from: usize, to: usize) {
+        self.shared.blocked.send_modify(|blocked| blocked.extend([(from, to), (to, to)]));
     }
 
     /// Removes all faults from all links.
@@ -172,6 +181,9 @@ impl NetworkState {
             let sender = self.peer_urls.iter().position(|url| hello.addresses.contains(url));
             sender.unwrap_or_else(|| panic!("a lane from an unknown node: {hello:?}"))
         });
+        if self.blocked.borrow().contains(&(from, to)) {
+            return;
+        }
 
         let shared = self.clone();
         let task = tokio::spawn(async move {

@@ -5,6 +5,7 @@
 mod chains;
 mod generator;
 mod migration;
+mod peers;
 
 use std::path::Path;
 use std::process::Command;

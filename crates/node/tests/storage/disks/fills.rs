@@ -8,7 +8,7 @@ use balsa_proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use balsa_testkit::Random;
 use balsa_testkit::client::Connection;
 use balsa_testkit::process::snapshots::random_value;
-use balsa_testkit::process::{Cluster, STEP_TIMEOUT};
+use balsa_testkit::process::{Cluster, STEP_TIMEOUT, cli};
 use tokio::task::JoinSet;
 
 use super::small::SmallDisk;
@@ -84,8 +84,7 @@ async fn fill_and_delete(Size { fills, disk_bytes, puts }: Size) {
         for node in 0..3 {
             cluster.process(node).check().expect("member is still running");
         }
-        let leader = cluster.wait_leader().await;
-        delete_and_compact(&mut cluster.connection(leader)).await;
+        delete_and_compact(&cluster).await;
         for node in 0..3 {
             until_put_error_is(&cluster, node, None).await;
             cluster.process(node).check().expect("member is still running");
@@ -153,14 +152,24 @@ async fn defragment_repeatedly(mut connection: Connection) {
     }
 }
 
-async fn delete_and_compact(connection: &mut Connection) {
+/// Tries to delete everything at once, through all members. Then it follows the runbook.
+async fn delete_and_compact(cluster: &Cluster) {
     let delete = DeleteRangeRequest {
         key: "fill/".into(),
         range_end: "fill0".into(),
         ..DeleteRangeRequest::default()
     };
-    let deleted =
-        connection.delete_range(delete, FILL_TIMEOUT).await.expect("delete on a full disk");
-    let revision = deleted.header.expect("response header").revision;
-    connection.compact(revision, FILL_TIMEOUT).await.expect("compact on a full disk");
+    let mut attempts = JoinSet::new();
+    for node in 0..3 {
+        let mut connection = cluster.connection(node);
+        let delete = delete.clone();
+        attempts.spawn(async move { connection.delete_range(delete, FILL_TIMEOUT).await });
+    }
+    for status in attempts.join_all().await.into_iter().filter_map(Result::err) {
+        assert_eq!(status.message(), "etcdserver: request is too large");
+    }
+
+    let endpoints = cluster.endpoints().join(",");
+    cli::run(&endpoints, "del --prefix fill/ --compact");
+    assert_eq!(cli::run(&endpoints, "get --prefix fill/ --keys-only --limit 1").trim(), "");
 }

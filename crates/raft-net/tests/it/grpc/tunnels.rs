@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use balsa_raft_core::Incarnation;
 use balsa_raft_net::grpc::GrpcConfig;
-use balsa_raft_net::{Peer, PeerError, Transport, TransportEvent};
+use balsa_raft_net::{Peer, PeerError, Transport, TransportEvent, Trust};
 use balsa_testkit::ports;
 use balsa_testkit::wait::{STEP_TIMEOUT, until_blocking};
 
@@ -30,7 +30,7 @@ fn a_dial_replaces_a_tunnel_without_losing_a_frame() {
 #[test]
 fn a_tunnel_leads_only_to_the_allowed_process() {
     let (one, two) = tunnelled_pair();
-    one.transport.allow_tunnels(BTreeMap::from([(two.id(), Incarnation(7))]));
+    one.transport.set_trust(BTreeMap::from([(two.id(), Trust::Only(Incarnation(7)))]));
     until_blocking("the tunnels to end", || one.counts_of(&two).lanes_broken == 2);
 
     wait_for_failed_dials(&one, &two.as_peer());
@@ -63,7 +63,7 @@ fn a_refused_dial_does_not_prove_the_end_of_a_process_that_needed_a_tunnel() {
 }
 
 #[test]
-fn a_connection_stays_until_the_new_address_works() {
+fn a_connection_stays_until_the_new_address_works_or_a_second_process_appears() {
     let (one, two) = pair(&test_options());
     one.set_peers(vec![at_wrong_address(&two)]);
     wait_for_failed_dials(&one, &two.as_peer());
@@ -71,6 +71,9 @@ fn a_connection_stays_until_the_new_address_works() {
     one.send(&two, heartbeat(1));
     assert_eq!(two.wait_for_message(), heartbeat(1));
     assert_eq!(one.transport.dial_error(two.id()), Some(PeerError::ConnectionRefused));
+
+    one.transport.set_trust(BTreeMap::from([(two.id(), Trust::Disputed)]));
+    until_blocking("the lanes to end", || one.counts_of(&two).lanes_broken == 2);
 }
 
 /// The second node dials the first, which allows a tunnel back.
@@ -79,7 +82,7 @@ fn start_two() -> (TestNode, TestNode) {
     let one = TestNode::start(listen(), identity(1, 101), options.clone());
     let two = TestNode::start(listen(), identity(2, 102), options);
     two.knows(&[&one]);
-    one.transport.allow_tunnels(BTreeMap::from([(two.id(), two.identity.incarnation)]));
+    one.transport.set_trust(BTreeMap::from([(two.id(), Trust::Only(two.identity.incarnation))]));
     (one, two)
 }
 

@@ -664,6 +664,40 @@ fn whatever_has_filled_the_disks_can_be_deleted_long() {
     fill_and_delete(8, 12);
 }
 
+#[test]
+fn space_is_kept_for_the_largest_lease_but_not_for_deleting_all_keys() {
+    scenario(listed(1), async |scene| {
+        scene.machine(1).leave_free(300 << 20);
+        scene.start_cluster().await;
+        let node = scene.ready(1).await;
+        let client = &node.client;
+        let key = |number: u64| format!("{number:02}{}", "k".repeat(1 << 19));
+        let kept_mib = || node.reader.view().cleanup_bytes() >> 20;
+
+        let lease = client.grant_lease(LIMIT).await.expect("grant a lease").lease;
+        for number in 0..6 {
+            let put = PutRequest { lease, ..PutRequest::new(key(number), "") };
+            client.put_with(put).await.expect("put with the lease");
+        }
+        for number in 6..30 {
+            client.put(key(number), "").await.expect("put");
+            sleep(Duration::from_secs(1)).await;
+        }
+        assert_eq!(kept_mib(), 12);
+
+        let headroom = client.cluster().replica().space().headroom_bytes;
+        scene.machine(1).leave_free(headroom + (10 << 20));
+        sleep(A_WHILE).await;
+        assert_eq!(client.cluster().replica().disk_pressure(), None);
+        let range = KeyRange::between(key(0), key(99));
+        let all = client.delete_range(DeleteRangeRequest { range, prev_kv: false }).await;
+        assert_eq!(all.err(), Some(KvError::TooLarge.into()));
+
+        scene.until("the expiry", || node.reader.view().lease_count() == 0).await;
+        assert!(kept_mib() < 12);
+    });
+}
+
 /// Fills and empties one and three voters in each round, with puts of `2^min_exponent` bytes or more.
 fn fill_and_delete(rounds: usize, min_exponent: u64) {
     let mut random = Random::new(1);
