@@ -2,15 +2,16 @@
 
 use std::env;
 use std::ffi::OsString;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use balsa_testkit::process::{Process, Spec};
 use balsa_testkit::wait;
 
 use crate::quota::Quota;
-use crate::rows::{DiskFault, Fault, MEMBERS, Row};
+use crate::rows::{DiskFault, Fault, MEMBERS, Operation, Row};
 use crate::volume::Volume;
-use crate::{Result, shell};
+use crate::{Result, dns, shell};
 
 /// The fields are dropped in this order.
 pub(crate) struct Host {
@@ -20,6 +21,8 @@ pub(crate) struct Host {
     holder: Process,
     pub volume: Volume,
     mount_point: PathBuf,
+    /// Whether it has its second address.
+    pub has_moved: bool,
 }
 
 /// Where a member's clients reach it. That path has no faults.
@@ -32,7 +35,19 @@ impl Host {
     pub(crate) fn new(member: usize, row: &Row, server: &Path, logs: &Path) -> Result<Host> {
         let name = format!("n{member}");
         let has = |kind: fn(&Fault) -> bool| row.faults.iter().any(|(fault, _)| kind(fault));
-        let quota = has(|fault| matches!(fault, Fault::Cpu(_))).then(Quota::new).transpose()?;
+        let mut quota = None;
+        if has(|fault| matches!(fault, Fault::Cpu(_))) {
+            quota = Some(Quota::new("cpu")?);
+        } else if row.operation == Some(Operation::LittleMemory) {
+            quota.insert(Quota::new("memory")?).limit_memory(256)?;
+        }
+
+        // A server reads its limits when it starts.
+        let mut script: Vec<_> = quota.iter().map(Quota::command_to_enter).collect();
+        if row.operation == Some(Operation::FewFiles) {
+            script.push("ulimit -n 1024".to_owned());
+        }
+        script.push(r#"exec "$0" "$@""#.to_owned());
 
         // With a journal, a sync takes either one flush or two.
         let has_journal = !has(|fault| matches!(fault, Fault::Disk(DiskFault::SlowFlush { .. })));
@@ -58,12 +73,13 @@ impl Host {
         let pid = holder.pid().expect("process is running");
         let mut args: Vec<OsString> =
             vec!["--net".into(), "--mount".into(), format!("--target={pid}").into()];
+        args.extend(["sh", "-ec", &script.join("; ")].map(Into::into));
         args.extend([
             server.canonicalize()?.into(),
             "--data-dir".into(),
             mount_point.join("data").into(),
         ]);
-        args.extend(flags(member).map(Into::into));
+        args.extend(flags(member, row.operation.is_some()).into_iter().map(Into::into));
         let process = Process::new(spec("nsenter", args, logs.join(format!("{name}.log"))));
 
         shell(&format!(
@@ -71,23 +87,40 @@ impl Host {
              ip link add clients{member} up type veth peer name clients netns {pid}
              ip address add 10.8.{member}.1/24 dev clients{member}"
         ))?;
-        let host = Host { process, quota, holder, volume, mount_point };
+        let mut host = Host { process, quota, holder, volume, mount_point, has_moved: false };
         host.shell(&format!(
-            "ip address add 10.8.{member}.2/24 dev clients
-             ip address add {}/24 dev peers{member}
+            r#"ip address add 10.8.{member}.2/16 dev clients
              ip link set lo up; ip link set clients up; ip link set peers{member} up txqueuelen 10000
-             ip route replace 10.9.0.0/24 dev peers{member} congctl cubic",
-            peer_ip(member)
+             printf "nameserver %s\n" {} >"$TMPDIR/resolv.conf"
+             mount --bind "$TMPDIR/resolv.conf" /etc/resolv.conf"#,
+            dns::SERVERS.join(" ")
         ))?;
+        host.take_address(member, false)?;
         host.mount_after("mkdir")?;
         Ok(host)
     }
 
     /// Starts the member, unless it is running.
     pub(crate) fn start(&mut self) -> Result<()> {
-        self.process.start()?;
-        let pid = self.process.pid().expect("process is running");
-        self.quota.as_ref().map_or(Ok(()), |quota| quota.add(pid))
+        Ok(self.process.start()?)
+    }
+
+    /// Gives the host its first or its second address on the network of the members.
+    pub(crate) fn take_address(&mut self, member: usize, has_moved: bool) -> Result<()> {
+        self.has_moved = has_moved;
+        self.shell(&format!(
+            "ip address flush dev peers{member}
+             ip address add {}/16 dev peers{member}
+             ip route replace 10.9.0.0/16 dev peers{member} congctl cubic
+             echo 0 >/proc/sys/net/ipv4/ip_forward",
+            peer_ip(member, has_moved)
+        ))
+    }
+
+    /// Fills the volume until only the blocks that are reserved for root are left.
+    pub(crate) fn fill_volume(&self) -> Result<()> {
+        let path = self.mount_point.display();
+        self.shell(&format!(r#"cd "{path}"; fallocate -l $(($(stat -fc "%a * %S" .))) other"#))
     }
 
     /// Kills the member and mounts its volume again, as is needed after errors. Whatever has not
@@ -102,7 +135,7 @@ impl Host {
         self.shell(&format!(r#"{command} "{path}"; mount -t ext4 -o loop,noatime,noinit_itable "{path}.img" "{path}""#))
     }
 
-    fn shell(&self, script: &str) -> Result<()> {
+    pub(crate) fn shell(&self, script: &str) -> Result<()> {
         let pid = self.holder.pid().expect("process is running");
         shell(&format!("nsenter --net --mount --target={pid} sh -ec '{script}'"))
     }
@@ -115,20 +148,39 @@ impl Drop for Host {
     }
 }
 
-fn peer_ip(member: usize) -> String {
-    format!("10.9.0.{}", member + 1)
+/// The router looks only at the last byte.
+pub(crate) fn peer_ip(member: usize, has_moved: bool) -> Ipv4Addr {
+    Ipv4Addr::new(10, 9, has_moved.into(), member as u8 + 1)
 }
 
-fn flags(member: usize) -> [String; 6] {
-    let peer_url = |member| format!("http://{}:2380", peer_ip(member));
+pub(crate) fn host_name(member: usize) -> String {
+    format!("n{member}.test")
+}
+
+fn flags(member: usize, has_tls_and_names: bool) -> Vec<String> {
+    let scheme = if has_tls_and_names { "https" } else { "http" };
+    let host = |member| {
+        if has_tls_and_names { host_name(member) } else { peer_ip(member, false).to_string() }
+    };
+    let peer_url = |member| format!("{scheme}://{}:2380", host(member));
     let members: Vec<_> =
         (0..MEMBERS).map(|member| format!("n{member}={}", peer_url(member))).collect();
-    [
+    let mut flags = vec![
         format!("--name=n{member}"),
         format!("--listen-client-urls=http://{}", endpoint(member)),
         format!("--advertise-client-urls=http://{}", endpoint(member)),
-        format!("--listen-peer-urls={}", peer_url(member)),
+        format!("--listen-peer-urls={scheme}://0.0.0.0:2380"),
         format!("--initial-advertise-peer-urls={}", peer_url(member)),
         format!("--initial-cluster={}", members.join(",")),
-    ]
+    ];
+    if has_tls_and_names {
+        let directory = env::temp_dir().display().to_string();
+        flags.extend([
+            format!("--peer-cert-file={directory}/n{member}.pem"),
+            format!("--peer-key-file={directory}/n{member}.key"),
+            format!("--peer-trusted-ca-file={directory}/ca.pem"),
+            "--peer-client-cert-auth".to_owned(),
+        ]);
+    }
+    flags
 }

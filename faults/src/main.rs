@@ -1,5 +1,5 @@
 //! The fault matrix: runs Balsa and etcd through the same faults of disks, links and CPUs, and
-//! compares what their clients notice (docs/faults.md). It needs Linux and root.
+//! through routine operations. It compares what their clients notice (docs/faults.md). It needs Linux and root.
 //!
 //! ```text
 //!                ┌─ host: a network and a mount namespace ─┐
@@ -12,7 +12,9 @@
 //! namespaces, so that the kernel removes everything when the copy ends. The copy performs a `run`,
 //! and prints its `outcome`. `report` judges the two outcomes, and writes the table.
 
+mod dns;
 mod host;
+mod operator;
 mod outcome;
 mod quota;
 mod report;
@@ -145,7 +147,7 @@ impl Cli {
         Ok(serde_json::from_slice(&output)?)
     }
 
-    #[tokio::main(flavor = "current_thread")]
+    #[tokio::main(worker_threads = 1)]
     async fn run_here(&self, server: &Path) -> Result<ExitCode> {
         let row = self.rows.first().ok_or("no row is named")?;
         let outcome = run::run(row, server, &self.tools.join("kubebench"), &self.logs).await?;

@@ -1,4 +1,4 @@
-//! A CPU quota, as a container has it: a control group of version 1 or 2.
+//! A limit on CPU or memory, as a container has it: a control group of version 1 or 2.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,15 +15,22 @@ pub(crate) struct Quota {
 }
 
 impl Quota {
-    pub(crate) fn new() -> Result<Quota> {
+    /// `controller` is `cpu` or `memory`.
+    pub(crate) fn new(controller: &str) -> Result<Quota> {
         let is_version_2 = Path::new("/sys/fs/cgroup/cgroup.controllers").exists();
-        let parent = if is_version_2 { "/sys/fs/cgroup" } else { "/sys/fs/cgroup/cpu" };
+        let parent = Path::new("/sys/fs/cgroup").join(if is_version_2 { "" } else { controller });
         let directory = tempfile::TempDir::with_prefix_in("balsa-faults-", parent)?.keep();
         Ok(Quota { directory, is_version_2 })
     }
 
-    pub(crate) fn add(&self, pid: u32) -> Result<()> {
-        self.write("cgroup.procs", &pid.to_string())
+    /// The command with which a shell enters the group.
+    pub(crate) fn command_to_enter(&self) -> String {
+        format!("echo $$ >{}/cgroup.procs", self.directory.display())
+    }
+
+    pub(crate) fn limit_memory(&self, mib: u64) -> Result<()> {
+        let file = if self.is_version_2 { "memory.max" } else { "memory.limit_in_bytes" };
+        self.write(file, &format!("{mib}M"))
     }
 
     /// Sets the quota in percent of one core, or lifts it.

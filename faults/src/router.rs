@@ -16,6 +16,8 @@ use crate::rows::{LinkFault, MEMBERS, Target};
 const MAX_QUEUE: Duration = Duration::from_millis(50);
 /// The offset of the last byte of the destination in an IPv4 header. It counts the members from 1.
 const DESTINATION_OFFSET: usize = 19;
+/// The offset of the source port of a TCP segment, after an IPv4 header without options.
+const SOURCE_PORT_OFFSET: usize = 20;
 
 /// Runs until the process ends.
 pub(crate) struct Router {
@@ -67,7 +69,11 @@ impl Router {
             let Some(link) = links.get_mut(to).filter(|_| is_ipv4) else { continue };
 
             let fault = *self.fault.lock().expect("no panic under this lock");
+            let is_response = buffer[SOURCE_PORT_OFFSET..].starts_with(&2380_u16.to_be_bytes());
             let delay = match fault {
+                Some((LinkFault::Firewall, target)) if is_response => {
+                    (!target.has_link(to, from)).then_some(Duration::ZERO)
+                }
                 Some((fault, target)) if target.has_link(from, to) => {
                     link.delay(fault, length, &mut random)
                 }
@@ -107,6 +113,7 @@ impl Link {
     /// How long a packet takes; `None` if it is lost.
     fn delay(&mut self, fault: LinkFault, length: usize, random: &mut Random) -> Option<Duration> {
         match fault {
+            LinkFault::Firewall => None,
             LinkFault::Delay { ms } => Some(Duration::from_millis(ms)),
             LinkFault::Loss { percent } => (!random.percent(percent)).then_some(Duration::ZERO),
             LinkFault::Mtu { bytes } => (length <= bytes).then_some(Duration::ZERO),

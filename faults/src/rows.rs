@@ -17,6 +17,7 @@ pub(crate) struct Row {
     pub faults: Vec<(Fault, Target)>,
     /// The member that is killed after a third of the duration.
     pub kill: Option<Kill>,
+    pub operation: Option<Operation>,
     pub duration: Duration,
     pub puts_per_second: u64,
     pub value_bytes: u64,
@@ -65,6 +66,37 @@ pub(crate) enum LinkFault {
     Mtu {
         bytes: usize,
     },
+    /// All packets vanish on the connections that were opened in this direction.
+    Firewall,
+}
+
+/// Something that happens to clusters routinely. No member is at fault, so all clients count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Operation {
+    /// A rolling restart to new addresses.
+    Move,
+    /// The followers restart at new addresses, and their records stay.
+    StaleDns,
+    /// The first name server dies, and a follower restarts.
+    SlowDns,
+    /// Both name servers die, and the certificates are renewed.
+    DeadDns,
+    RenewedCertificates,
+    /// They all expire, and only one is renewed.
+    ExpiredCertificates,
+    /// All get one for the host of the leader.
+    WrongCertificates,
+    /// The CA gets a new certificate for its key.
+    RenewedCa,
+    ReplacedCa,
+    /// A [`LinkFault::Firewall`].
+    Firewall,
+    /// 800 watchers connect to a member with 1,024 open files.
+    FewFiles,
+    /// A client creates 50,000 watches at a member with 256 MiB.
+    LittleMemory,
+    /// Other files take all the space that is not reserved for root.
+    SharedDisk,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,7 +165,7 @@ pub(crate) fn fixed() -> Vec<Row> {
             row("sync-100ms", flush(100), &[MaskedEverywhere], &[LeaderStays, Serves]),
             row("sync-800ms", flush(800), &[], &[LeaderStays]),
             row("sync-2s", flush(2000), &[], &[LeaderStays]),
-            row("stalls", Disk(DiskFault::Stalls { ms: 3000 }), &[], &[LeaderStays]),
+            row("stalls", Disk(DiskFault::Stalls { ms: 3000 }), &[Masked], &[LeaderStays]),
             Row {
                 puts_per_second: 2,
                 ..row("hang", Disk(DiskFault::Hang), &[Unready, Degraded], &[])
@@ -165,8 +197,40 @@ pub(crate) fn fixed() -> Vec<Row> {
         rows.push(Row { goals: vec![LeaderIsReplaced], ..Row::new(name.to_owned(), faults, kill) });
     }
 
+    rows.extend(operations());
     rows.sort_by(|one, other| one.name.cmp(&other.name));
     rows
+}
+
+fn operations() -> Vec<Row> {
+    use {Goal::*, Operation::*};
+    let row = |name: &str, operation, faults, goals: &[Goal]| Row {
+        operation: Some(operation),
+        goals: goals.to_vec(),
+        ..Row::new(name.to_owned(), faults, None)
+    };
+    let unnoticed = |name, operation| row(name, operation, vec![], &[Serves, LeaderStays]);
+    let firewall = |name, target| {
+        row(name, Firewall, vec![(Fault::Link(LinkFault::Firewall), target)], &[Serves])
+    };
+
+    vec![
+        // etcd takes 7 s to stop while it has watchers.
+        Row { duration: Duration::from_secs(40), ..row("move", Move, vec![], &[]) },
+        row("dns-stale", StaleDns, vec![], &[Serves]),
+        row("dns-slow", SlowDns, vec![], &[LeaderStays]),
+        unnoticed("dns-dead", DeadDns),
+        unnoticed("cert-renewed", RenewedCertificates),
+        unnoticed("cert-expired", ExpiredCertificates),
+        unnoticed("cert-wrong", WrongCertificates),
+        unnoticed("ca-renewed", RenewedCa),
+        unnoticed("ca-replaced", ReplacedCa),
+        firewall("firewall-to-leader", Target::Inbound(LEADER)),
+        firewall("firewall-from-follower", Target::Outbound(FOLLOWER)),
+        unnoticed("low-files", FewFiles),
+        unnoticed("low-memory", LittleMemory),
+        unnoticed("low-space", SharedDisk),
+    ]
 }
 
 impl Row {
@@ -192,7 +256,7 @@ impl Row {
         let all: BTreeSet<usize> = (0..MEMBERS).collect();
         let healthy = &all - &self.faulty();
         let killed = self.kill.iter().map(|kill| kill.member).collect();
-        if healthy.is_empty() { &all - &killed } else { healthy }
+        if healthy.is_empty() || self.operation.is_some() { &all - &killed } else { healthy }
     }
 
     fn new(name: String, faults: Vec<(Fault, Target)>, kill: Option<Kill>) -> Row {
@@ -201,6 +265,7 @@ impl Row {
             name,
             faults,
             kill,
+            operation: None,
             duration,
             puts_per_second: 45,
             value_bytes: 2000,

@@ -17,6 +17,7 @@ use balsa_testkit::wait;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::host::{Host, endpoint};
+use crate::operator::Operator;
 use crate::outcome::{LoadReport, Outcome};
 use crate::router::Router;
 use crate::rows::{DiskFault, Fault, LEADER, MEMBERS, Row};
@@ -56,6 +57,9 @@ pub(crate) async fn run(
 
     let exits = cluster.supervise(start).await?;
     cluster.end_faults()?;
+    if let Some(operator) = &cluster.operator {
+        operator.repair(&cluster.hosts).await;
+    }
 
     sleep(RECOVERY).await;
     let status = load.wait(VERIFY_TIMEOUT)?;
@@ -78,6 +82,7 @@ struct Cluster<'a> {
     row: &'a Row,
     router: Arc<Router>,
     hosts: Vec<Host>,
+    operator: Option<Operator>,
 }
 
 impl<'a> Cluster<'a> {
@@ -86,6 +91,7 @@ impl<'a> Cluster<'a> {
         let router = Router::start()?;
         let hosts = (0..MEMBERS).map(|member| Host::new(member, row, server, logs));
         let mut hosts = hosts.collect::<Result<Vec<_>>>()?;
+        let operator = row.operation.map(Operator::new).transpose()?;
         hosts.iter_mut().try_for_each(Host::start)?;
 
         for (member, host) in hosts.iter_mut().enumerate() {
@@ -105,7 +111,7 @@ impl<'a> Cluster<'a> {
             (status.leader == id).then_some(())
         })
         .await;
-        Ok(Cluster { row, router, hosts })
+        Ok(Cluster { row, router, hosts, operator })
     }
 
     fn set_faults(&self, are_active: bool) -> Result<()> {
@@ -125,10 +131,13 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Performs the row's kill, and waits until the faults should end. Returns the exits of members
+    /// Performs the row's operation or kill, and waits until the faults should end. Returns the exits of members
     /// that nothing excuses.
     async fn supervise(&mut self, start: Instant) -> Result<Vec<String>> {
         let end = start + self.row.duration;
+        if let Some(operator) = &mut self.operator {
+            operator.perform(&mut self.hosts).await?;
+        }
         if let Some(kill) = self.row.kill {
             sleep_until(start + self.row.duration / 3).await;
             let host = &mut self.hosts[kill.member];
