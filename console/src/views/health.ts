@@ -277,8 +277,8 @@ function blockedConnections(member: Member, { members }: Cluster): Problem[] {
     return {
       tone: "warn" as const,
       state: "Connections blocked",
-      title: `${nameOf(member)} cannot open connections to ${nameOf(other)}: ${dial.error}`,
-      advice: "Check the firewall, the DNS record and the certificates before you restart either.",
+      title: `${nameOf(member)} cannot open connections to ${nameOf(other)} at ${other.peer_urls}: ${dial.error}`,
+      advice: "Check its listen URLs, the firewall, DNS and the certificates before a restart.",
       remedy: "operations/networks.md#connections-in-one-direction-only",
     };
   });

@@ -188,9 +188,10 @@ fn member_problems(member: &Member, cluster: &MembersResponse) -> Vec<Problem> {
     for dial in &status.dial_errors {
         // A member that has just stopped still counts as heard.
         if let Some((other, _)) = statuses(cluster).find(|(other, _)| other.id == dial.member) {
+            let urls = other.peer_urls.join(",");
             let other = display_name(other.id, &other.name);
-            let details = format!("cannot open connections to {other}: {}", dial.error);
-            problems.push(warning("Connections blocked", "cannot connect", &details));
+            let details = format!("cannot open connections to {other} at {urls}: {}", dial.error);
+            problems.push(warning("Connections blocked", "one-way link", &details));
         }
     }
     let lag = lag(status, cluster);

@@ -333,7 +333,7 @@ impl DataDir {
     }
 
     /// Rejects a symlink to a log that is missing, with which the member would be taken for a new one.
-    fn check_log_is_mounted(&self) -> Result<(), StorageError> {
+    pub(crate) fn check_log_is_mounted(&self) -> Result<(), StorageError> {
         let target = self.files.real_path(&member(LOG)).and_then(|link| link.read_link().ok());
         match target {
             Some(target) if !self.has(LOG)? => Err(self.rejected(&format!(

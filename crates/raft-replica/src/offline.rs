@@ -131,6 +131,7 @@ impl StoppedMember {
     /// Keeps the member from starting; `None` if the directory has no log.
     fn lock_log(data_dir: &DataDir) -> Result<Option<LogDirectory>, StorageError> {
         data_dir.check_is_no_member_dir()?;
+        data_dir.check_log_is_mounted()?;
         // The data may be intact although the record is not.
         if let Ok(Some(work)) = data_dir.pending_operation() {
             return Err(data_dir.unfinished_error(work));
