@@ -22,7 +22,7 @@ use std::time::Duration;
 use balsa_panics::lock;
 use balsa_raft_core::{Incarnation, NodeId, Raft, Random, Status};
 use balsa_raft_driver::diagnosis::{
-    Diagnosis, Measurements, Member, diagnose, fitness, hangs_beside_a_healthy_quorum,
+    Cause, Diagnosis, Measurements, Member, diagnose, fitness, hangs_beside_a_healthy_quorum,
 };
 use balsa_raft_driver::disk_pressure::{find_disk_pressure, spare_bytes_of_majority};
 use balsa_raft_net::{
@@ -66,6 +66,8 @@ struct Known {
     incarnations: Incarnations,
     /// Whether this node was short of space at the last update.
     was_short: bool,
+    /// Whether its last diagnosis has found [`Cause::Network`].
+    has_slow_links: bool,
     sync_delays: Samples,
     /// When each of those was added, on this node's clock.
     sync_times: Samples,
@@ -206,6 +208,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             if diagnosis.causes != causes {
                 log_diagnosis(&diagnosis);
                 causes = diagnosis.causes;
+                lock(&self.health.known).has_slow_links = causes.contains(&Cause::Network);
             }
 
             for (member, report) in self.reports(due) {
@@ -313,11 +316,14 @@ impl<R: Send + 'static> ReplicaHandle<R> {
 
     /// The round trip within which this node reaches a majority; `None` if that is unknown.
     fn quorum_delay(&self, status: &Status, known: &Known) -> Option<Duration> {
+        // Packet loss delays only some round trips. Without this hysteresis, such a leader would
+        // seem healthy every few seconds, and would never hand over.
+        let percent = if known.has_slow_links { 99 } else { 75 };
         let round_trip = |id: NodeId| {
             if id == self.member {
                 return Some(Duration::ZERO);
             }
-            self.handshake(id).and(known.peers.get(&id))?.round_trips.percentile(75)
+            self.handshake(id).and(known.peers.get(&id))?.round_trips.percentile(percent)
         };
         let delays = status.membership.members.keys().filter_map(|id| round_trip(*id));
         let suffices = |limit: &Duration| {

@@ -753,6 +753,23 @@ fn fill_and_delete(rounds: usize, min_exponent: u64) {
     }
 }
 
+/// As with packet loss, the delays come and go.
+#[test]
+fn a_leader_whose_links_are_often_late_hands_over() {
+    scenario(listed(3), async |scene| {
+        let leader = scene.start_cluster().await;
+        sleep(A_WHILE).await;
+
+        for (late_ms, prompt_ms) in [(1000, 2400), (300, 2400), (300, 2400)] {
+            scene.world.set_latency_with(1, vec![(url(leader), 150)]);
+            sleep(Duration::from_millis(late_ms)).await;
+            scene.world.set_latency(1);
+            sleep(Duration::from_millis(prompt_ms)).await;
+        }
+        assert_ne!(scene.leader(), leader);
+    });
+}
+
 #[test]
 fn a_slow_link_that_moves_causes_one_transfer_for_each_move() {
     scenario(listed(3), async |scene| {
