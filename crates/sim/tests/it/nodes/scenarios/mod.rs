@@ -685,9 +685,12 @@ fn space_is_kept_for_the_largest_lease_but_not_for_deleting_all_keys() {
         }
         assert_eq!(kept_mib(), 12);
 
-        let headroom = client.cluster().replica().space().headroom_bytes;
-        scene.machine(1).leave_free(headroom + (10 << 20));
-        sleep(A_WHILE).await;
+        // The first time, the node reacts with a snapshot, which takes some of that space.
+        for _ in 0..2 {
+            let headroom = client.cluster().replica().space().headroom_bytes;
+            scene.machine(1).leave_free(headroom + (20 << 20));
+            sleep(A_WHILE).await;
+        }
         assert_eq!(client.cluster().replica().disk_pressure(), None);
         let range = KeyRange::between(key(0), key(99));
         let all = client.delete_range(DeleteRangeRequest { range, prev_kv: false }).await;
