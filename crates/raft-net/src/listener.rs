@@ -41,7 +41,7 @@ const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first byte of a TLS handshake (RFC 8446, 5.1). No HTTP request begins with it.
-const TLS_HANDSHAKE: u8 = 22;
+pub(crate) const TLS_HANDSHAKE: u8 = 22;
 
 /// A connection that was accepted, without or with TLS.
 pub type Connection = Either<Socket, Box<ServerStream>>;

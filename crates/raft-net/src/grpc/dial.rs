@@ -266,10 +266,13 @@ pub(super) async fn open_channel(
     connect_endpoint(peer_endpoint(options), Connector::new(address, options)).await
 }
 
+/// Treats a tunnel like a socket that was connected to `address`.
 pub(super) async fn channel_through(
+    address: &PeerAddress,
     tunnel: Box<dyn ByteStream>,
     options: &GrpcConfig,
 ) -> Result<Channel, PeerError> {
+    let tunnel = secure(tunnel, address, options).await.map_err(|error| why_unreachable(&error))?;
     connect_endpoint(peer_endpoint(options), Connector::Tunnel(Some(tunnel))).await
 }
 
@@ -309,8 +312,7 @@ impl Connector {
     }
 
     async fn open(address: PeerAddress, options: Arc<GrpcConfig>) -> io::Result<PeerStream> {
-        let GrpcConfig { local_address, connect_timeout, handshake_timeout, .. } = *options;
-        let host = address.address.host();
+        let GrpcConfig { local_address, connect_timeout, .. } = *options;
         let socket = match &address.address {
             Address::Tcp { .. } => {
                 // The connector tries all addresses of a host name within the timeout.
@@ -325,15 +327,24 @@ impl Connector {
             Address::Unix(path) => Either::Right(UnixStream::connect(path).await?),
         };
 
-        if !address.is_tls() {
-            return Ok(TokioIo::new(Box::new(socket)));
-        }
-
-        let no_tls = "the address needs TLS, and this node has no certificate for peers";
-        let tls = options.tls.as_ref().ok_or_else(|| io::Error::other(no_tls))?;
-        let stream = timeout(handshake_timeout, tls.connect_revocable(socket, host)).await??;
-        Ok(TokioIo::new(Box::new(stream)))
+        secure(socket, &address, &options).await.map(TokioIo::new)
     }
+}
+
+/// Performs the TLS handshake, if the address has TLS.
+async fn secure(
+    socket: impl ByteStream + 'static,
+    address: &PeerAddress,
+    options: &GrpcConfig,
+) -> io::Result<Box<dyn ByteStream>> {
+    if !address.is_tls() {
+        return Ok(Box::new(socket));
+    }
+
+    let no_tls = "the address needs TLS, and this node has no certificate for peers";
+    let tls = options.tls.as_ref().ok_or_else(|| io::Error::other(no_tls))?;
+    let handshake = tls.connect_revocable(socket, address.address.host());
+    Ok(Box::new(timeout(options.handshake_timeout, handshake).await??))
 }
 
 impl Service<Uri> for Connector {

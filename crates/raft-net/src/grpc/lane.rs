@@ -31,6 +31,7 @@ use super::shared::{OpenStream, TransportState};
 use super::tunnel::Route;
 use crate::Backoff;
 use crate::address::{PeerAddress, need_tls};
+use crate::client::no_address;
 use crate::frame::Lane;
 use crate::handshake::HandshakeResponse;
 use crate::tls::Tls;
@@ -197,12 +198,22 @@ impl LaneTask {
 
     async fn open_tunnel(&self, incarnation: Incarnation) -> Result<LaneSession, PeerError> {
         let call = self.shared.call(self.peer);
-        let needs_tls = need_tls(&self.addresses.borrow());
-        let tunnel = self.shared.tunnels.request((self.peer, incarnation), self.lane, needs_tls);
-        let channel = channel_through(call.with_timeout(tunnel).await?, call.options).await?;
+        let addresses = self.addresses.borrow().clone();
+        let process = (self.peer, incarnation);
+
+        // As for a dial, the certificate must fit one of the addresses.
+        let mut channel = Err(no_address());
+        for address in &addresses {
+            let tunnel = self.shared.tunnels.request(process, self.lane, need_tls(&addresses));
+            channel =
+                channel_through(address, call.with_timeout(tunnel).await?, call.options).await;
+            if channel.is_ok() {
+                break;
+            }
+        }
 
         let opening =
-            call.open_lane_on(channel, Route::Tunnel, self.lane, &self.queue, &self.counters);
+            call.open_lane_on(channel?, Route::Tunnel, self.lane, &self.queue, &self.counters);
         let session = opening.await?;
         self.shared.processes.tunnelled(self.peer, incarnation);
         Ok(session)

@@ -309,9 +309,10 @@ impl PeerPort {
 
         let tasks = self.tasks.clone();
         tasks.spawn(contain(Scope::Connection, async move {
+            let tls = self.shared.as_ref().and_then(|shared| shared.options.tls.as_ref());
+            let opening = tunnel::open(carrier, id, tls);
             // The peer notices any failure, and asks again.
-            if let Ok(Ok(stream)) = timeout(self.handshake_timeout, tunnel::open(carrier, id)).await
-            {
+            if let Ok(Ok(stream)) = timeout(self.handshake_timeout, opening).await {
                 let has_lane = CancellationToken::new();
                 let _ = self
                     .serve_http(stream, PeerConnection { route: Route::Tunnel, has_lane })

@@ -9,7 +9,8 @@
 //!
 //! The bodies of that request and of its response are a byte stream. Both sides use it like a
 //! socket that this node has dialled, so the handshake, the checksums, the calls and the flow
-//! control are the usual ones. Encryption and certificates are those of the carrier.
+//! control are the usual ones. That includes TLS: the carrier does not show that the peer has a
+//! certificate for its recorded host.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -23,7 +24,7 @@ use balsa_proto::Channel;
 use balsa_proto::balsa::raft::v1 as wire;
 use balsa_raft_core::{Incarnation, NodeId};
 use http_body_util::{BodyDataStream, StreamBody};
-use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, BufReader, DuplexStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt as _;
 use tokio_util::io::{ReaderStream, StreamReader};
@@ -32,6 +33,8 @@ use tonic::body::Body;
 use tower_service::Service as _;
 
 use crate::frame::Lane;
+use crate::listener::TLS_HANDSHAKE;
+use crate::tls::Tls;
 use crate::transport::PeerError;
 
 /// The first segment of the path that opens a tunnel. The second is its id.
@@ -125,14 +128,24 @@ impl Tunnels {
 }
 
 /// Opens the tunnel that the other side of a connection has asked for.
-pub(crate) async fn open(mut channel: Channel, id: u64) -> io::Result<Box<dyn ByteStream>> {
+pub(crate) async fn open(
+    mut channel: Channel,
+    id: u64,
+    tls: Option<&Tls>,
+) -> io::Result<Box<dyn ByteStream>> {
     let (writer, sent) = writable_body();
     let request = http::Request::post(format!("/{PATH}/{id}")).version(http::Version::HTTP_2);
     let request = request.body(sent).expect("the path is valid");
 
     poll_fn(|context| channel.poll_ready(context)).await.map_err(io::Error::other)?;
     let response = channel.call(request).await.map_err(io::Error::other)?;
-    Ok(byte_stream(response.into_body(), writer))
+
+    let mut stream = BufReader::new(byte_stream(response.into_body(), writer));
+    let begins_with_tls = stream.fill_buf().await?.starts_with(&[TLS_HANDSHAKE]);
+    match tls {
+        Some(tls) if begins_with_tls => Ok(Box::new(tls.accept_nested(stream).await?)),
+        _ => Ok(Box::new(stream)),
+    }
 }
 
 fn writable_body() -> (DuplexStream, Body) {

@@ -160,6 +160,15 @@ impl Tls {
         host: &str,
         protocol: &str,
     ) -> io::Result<ClientStream> {
+        self.connect_on(socket, host, protocol).await
+    }
+
+    async fn connect_on<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        socket: S,
+        host: &str,
+        protocol: &str,
+    ) -> io::Result<client::TlsStream<S>> {
         let host = self.0.config.server_name.as_deref().unwrap_or(host);
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let connector = TlsConnector::from(Arc::clone(&self.0.loaded.borrow().client));
@@ -168,14 +177,14 @@ impl Tls {
     }
 
     /// Like [`Tls::connect`] for HTTP/2, but the connection lasts only while the server is trusted.
-    pub(crate) async fn connect_revocable(
+    pub(crate) async fn connect_revocable<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
-        socket: Socket,
+        socket: S,
         host: &str,
-    ) -> io::Result<Revocable<ClientStream>> {
+    ) -> io::Result<Revocable<client::TlsStream<S>>> {
         let mut reloads = self.0.loaded.clone();
         let verifier = Arc::clone(&reloads.borrow_and_update().verifier);
-        let stream = self.connect(socket, host, "h2").await?;
+        let stream = self.connect_on(socket, host, "h2").await?;
 
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let rejection =
@@ -221,6 +230,16 @@ impl Tls {
         let runtime = self.0.runtime.as_ref().expect("only `drop` takes the runtime");
         let task = runtime.spawn(contain(Scope::Connection, Box::pin(handshake)));
         AbortOnDropHandle::new(task).await?.map_err(io::Error::other)?
+    }
+
+    /// Performs the handshake as a server, within a connection that this side has opened and verified.
+    pub(crate) async fn accept_nested<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        stream: S,
+    ) -> io::Result<server::TlsStream<S>> {
+        let config = self.0.loaded.borrow().server.clone();
+        let config = config.ok_or_else(|| io::Error::other("there is no certificate"))?;
+        TlsAcceptor::from(config).accept(stream).await
     }
 
     /// Whether a client with these certificates in DER, its own first, would be accepted now.

@@ -1,5 +1,6 @@
-//! Tests of the connections between members, while their certificates change.
+//! Tests of the connections between members, with mutual TLS.
 
+use balsa_testkit::ports;
 use balsa_testkit::process::{Cluster, cli};
 use balsa_testkit::wait::until;
 
@@ -35,4 +36,15 @@ async fn only_withdrawn_trust_closes_the_connections_between_members() {
     ca.revoke(&["node1"]);
     let peers = async || cluster.metric(0, "etcd_network_active_peers").await;
     until("the end of the connections", async || peers().await == 0.0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_listens_at_another_port_is_reached_through_its_own_connections() {
+    let mut cluster = Cluster::unstarted(2, &[], &[]);
+    cluster.use_mutual_tls();
+    cluster.add_flags(1, &format!("--listen-peer-urls=https://{}", ports::address()));
+    cluster.start_all().await;
+
+    cluster.write_large_values(0, 3).await;
+    cluster.wait_for_metric(0, FAILING, 1.0).await;
 }
