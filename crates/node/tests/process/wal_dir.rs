@@ -1,4 +1,4 @@
-//! Tests of a log in a directory of its own.
+//! Tests of a log in a separate directory (`--wal-dir`).
 
 use std::fs;
 

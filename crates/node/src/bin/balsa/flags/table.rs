@@ -135,7 +135,7 @@ flags! {
     /// the data directory; NAME.balsa if not set
     DATA_DIR: Text("data-dir", ""),
         given => config.data_dir = value.text.into();
-    /// a directory for the log, on a disk of its own; an existing log is moved there
+    /// a directory for the log, on a dedicated disk; an existing log is moved there
     WAL_DIR: Text("wal-dir", ""),
         given => config.wal_dir = value.path();
     /// URLs to listen on for peer traffic
