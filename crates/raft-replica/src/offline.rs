@@ -121,6 +121,7 @@ impl StoppedMember {
         log_store: Option<Arc<dyn LogFactory>>,
     ) -> Result<StoppedMember, StorageError> {
         let log_directory = StoppedMember::lock_log(&data_dir)?;
+        data_dir.check_log_is_mounted()?;
         let log_directory = log_directory.ok_or_else(|| data_dir.rejected(NO_LOG))?;
         let log_store = data_dir.log_factory(&*log_directory.files, log_store)?;
         let log = log_store.open_read_only(&log_directory)?;
@@ -131,7 +132,6 @@ impl StoppedMember {
     /// Keeps the member from starting; `None` if the directory has no log.
     fn lock_log(data_dir: &DataDir) -> Result<Option<LogDirectory>, StorageError> {
         data_dir.check_is_no_member_dir()?;
-        data_dir.check_log_is_mounted()?;
         // The data may be intact although the record is not.
         if let Ok(Some(work)) = data_dir.pending_operation() {
             return Err(data_dir.unfinished_error(work));
