@@ -12,7 +12,7 @@
 //!
 //! This module is pure. Its times are those of this node's clock.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use balsa_raft_core::{Incarnation, NodeId};
@@ -29,7 +29,11 @@ const MAX_PROCESSES: usize = 128;
 
 /// The processes that send health reports to this node.
 #[derive(Default)]
-pub(super) struct Incarnations(BTreeMap<(NodeId, Incarnation), Process>);
+pub(super) struct Incarnations {
+    processes: BTreeMap<(NodeId, Incarnation), Process>,
+    /// The latest ones that turned out to be clones. They stay so through any silence.
+    clones: VecDeque<(NodeId, Incarnation)>,
+}
 
 #[derive(Default)]
 struct Process {
@@ -46,17 +50,17 @@ struct Process {
 
 impl Incarnations {
     pub(super) fn record(&mut self, sender: (NodeId, Incarnation), health: &Health, now: Duration) {
-        if self.0.len() == MAX_PROCESSES && !self.0.contains_key(&sender) {
+        if self.processes.len() == MAX_PROCESSES && !self.processes.contains_key(&sender) {
             return;
         }
 
-        let live = self.0.iter().filter(|(_, process)| process.is_heard(now));
+        let live = self.processes.iter().filter(|(_, process)| process.is_heard(now));
         let rivals: BTreeSet<_> = live
             .flat_map(|(id, process)| process.heard.iter().chain([id]))
             .filter(|other| other.0 == sender.0 && **other != sender)
             .map(|(_, incarnation)| *incarnation)
             .collect();
-        let process = self.0.entry(sender).or_insert_with(|| Process {
+        let process = self.processes.entry(sender).or_insert_with(|| Process {
             first_report: now,
             last_report: now,
             predecessors: rivals.clone(),
@@ -64,6 +68,10 @@ impl Incarnations {
         });
         if process.is_heard(now) && !process.predecessors.is_disjoint(&rivals) {
             process.overlap += now - process.last_report;
+        }
+        if process.overlap >= CLONE_OVERLAP && !self.clones.contains(&sender) {
+            self.clones.push_front(sender);
+            self.clones.truncate(MAX_PROCESSES);
         }
 
         let urls = health.peer_urls.iter().take(MAX_PROCESSES);
@@ -74,19 +82,23 @@ impl Incarnations {
 
     /// The processes whose reports still arrive.
     pub(super) fn heard(&self, now: Duration) -> Vec<(NodeId, Incarnation)> {
-        self.0.iter().filter(|(_, process)| process.is_heard(now)).map(|(id, _)| *id).collect()
+        self.processes
+            .iter()
+            .filter(|(_, process)| process.is_heard(now))
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     /// The nodes with a process that is heard, and has not just started.
     pub(super) fn settled(&self, now: Duration) -> impl Iterator<Item = NodeId> {
-        let heard = self.0.iter().filter(move |(_, process)| process.is_heard(now));
+        let heard = self.processes.iter().filter(move |(_, process)| process.is_heard(now));
         heard.filter(|(_, process)| process.is_settled()).map(|((node, _), _)| *node)
     }
 
     /// Forgets the silent processes, except for a member that has no other. It may only be paused.
     pub(super) fn forget_silent(&mut self, members: &[Peer], now: Duration) {
         let heard = self.heard(now);
-        self.0.retain(|(node, _), process| {
+        self.processes.retain(|(node, _), process| {
             let is_member = members.iter().any(|member| member.id == *node);
             process.is_heard(now) || is_member && heard.iter().all(|(other, _)| other != node)
         });
@@ -95,11 +107,11 @@ impl Incarnations {
     /// Decides on each node. Those that have just started, or have other URLs, are left out.
     pub(super) fn trust(&self, members: &[Peer], now: Duration) -> BTreeMap<NodeId, Trust> {
         let mut trust = BTreeMap::new();
-        for (&(node, incarnation), process) in &self.0 {
+        for (&(node, incarnation), process) in &self.processes {
             let is_rival =
                 |other: &(NodeId, Incarnation)| other.0 == node && other.1 != incarnation;
             let witnesses = self
-                .0
+                .processes
                 .iter()
                 .filter(|(id, witness)| is_rival(id) || witness.heard.iter().any(is_rival));
             let last_objection = witnesses.map(|(_, witness)| witness.last_report).max();
@@ -115,7 +127,8 @@ impl Incarnations {
                 BTreeSet::from_iter(member.addresses.iter().cloned()) == process.addresses
             });
 
-            let is_disputed = is_proven || is_suspected || process.overlap >= CLONE_OVERLAP;
+            let is_clone = self.clones.contains(&(node, incarnation));
+            let is_disputed = is_proven || is_suspected || is_clone;
             balsa_raft_core::planted!(TunnelsToClone, let is_disputed = false);
             if is_disputed {
                 trust.insert(node, Trust::Disputed);
@@ -199,6 +212,14 @@ mod tests {
             node.hears(11, &[(FIRST, URL, &[]), (SECOND, URL, &[])]);
             assert_eq!(node.hears(60, &[(survivor, URL, &[])]), expected);
         }
+    }
+
+    #[test]
+    fn a_clone_that_returns_while_its_original_reboots_is_not_trusted() {
+        let mut node = Node::default();
+        node.hears(11, &[(FIRST, URL, &[]), (SECOND, URL, &[])]);
+        assert_eq!(node.hears(60, &[(FIRST, URL, &[])]), Some(FIRST));
+        assert_eq!(node.hears(60, &[(SECOND, URL, &[])]), None);
     }
 
     #[test]
