@@ -44,6 +44,9 @@ const INTERVAL_MS: (u64, u64) = (200, 300);
 pub(super) const MAX_REPORT_AGE: Duration = Duration::from_millis(1500);
 /// How many of the latest measurements make up a delay.
 const SAMPLES: usize = 12;
+/// The percentile of round trips and of scheduling delays. It leaves out one outlier, and no more:
+/// packet loss that makes calls fail delays only a fifth of the reports.
+const DELAY_PERCENTILE: usize = 90;
 
 /// Tracks the health of this node and of its peers.
 pub(crate) struct HealthMonitor {
@@ -136,7 +139,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let own = Measurements {
             health: self.own_health(&status, &known),
             sync_age: self.health.start.elapsed().saturating_sub(oldest_sync),
-            scheduling_delay: known.scheduling_delays.percentile(75),
+            scheduling_delay: known.scheduling_delays.percentile(DELAY_PERCENTILE),
         };
 
         let members = self.connected_members(&status, &known);
@@ -318,7 +321,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     fn quorum_delay(&self, status: &Status, known: &Known) -> Option<Duration> {
         // Packet loss delays only some round trips. Without this hysteresis, such a leader would
         // seem healthy every few seconds, and would never hand over.
-        let percent = if known.has_slow_links { 99 } else { 75 };
+        let percent = if known.has_slow_links { 99 } else { DELAY_PERCENTILE };
         let round_trip = |id: NodeId| {
             if id == self.member {
                 return Some(Duration::ZERO);
