@@ -1,0 +1,211 @@
+//! The path of every write, from its admission to its response.
+//!
+//! ```text
+//!   put ─▶ serve_write ─────────────────────────────▶ ReplicaHandle::write ─▶ WorkerHandle::write
+//!          authorizes and measures it, waits for      retries while there
+//!          memory, checks alarms and disk space       is no leader
+//! ```
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use balsa_budget::{Meter, Permit, SMALL_BYTES};
+use balsa_kv_statemachine::limits::CHANGED_ROW_OVERHEAD;
+use balsa_kv_statemachine::standby::StandbyError;
+use balsa_kv_statemachine::{KvError, KvView, Operation, Reply, Response, codec, cost_bytes};
+use balsa_panics::lock;
+use bytes::Bytes;
+
+use super::{Backend, MeteredResponse};
+use crate::deletes::DeleteGuard;
+use crate::error::Error;
+use crate::space::QuotaGuard;
+
+/// The memory that each step of a write takes while it is applied, in bytes.
+const STEP_BYTES: u64 = 3 * CHANGED_ROW_OVERHEAD;
+/// How long the response to an applied write may wait to be read. Meanwhile its view keeps old data
+/// on disk.
+const DEFERRED_READ_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Backend {
+    pub(crate) async fn write(&self, operation: Operation) -> Result<Response, Error> {
+        Ok(self.serve_write(operation).await?.response)
+    }
+
+    /// Replicates a write, once there is memory for it.
+    pub(super) async fn serve_write(
+        &self,
+        operation: Operation,
+    ) -> Result<MeteredResponse<Response>, Error> {
+        let admitted = self.admit_write(&operation).await?;
+        self.replicate(&operation, admitted).await
+    }
+
+    /// Checks a write, and waits for its turn.
+    pub(super) async fn admit_write(&self, operation: &Operation) -> Result<AdmittedWrite, Error> {
+        self.authorize_write(operation).await?;
+
+        // A member that lags would measure a delete without the newest keys.
+        let deletes_in_bulk = operation.deletes_in_bulk();
+        if deletes_in_bulk && !lock(&self.inner.space.deletes).is_ample() {
+            Box::pin(self.inner.replica.read_index()).await?;
+        }
+
+        let rewritten_bytes = self.measure(operation).await?;
+        let payload = codec::encode_as(&self.identity.caller, operation);
+        // A replayed revision cannot be split, and may be a deletion of many keys.
+        let is_standby_command = matches!(operation, Operation::Standby(_));
+        if payload.len() > self.inner.limits.request_bytes && !is_standby_command {
+            return Err(Error::TooLarge);
+        }
+
+        let put_bytes = cost_bytes(operation) + rewritten_bytes;
+
+        // Both waits for space come before the permits, which other writes may need meanwhile.
+        let is_short = || self.inner.replica.disk_pressure().is_some();
+        let must_fit = deletes_in_bulk || put_bytes == 0 && is_short();
+        let mut delete = None;
+        if must_fit && !self.inner.has_room_for_any_delete() {
+            delete = Some(Box::pin(self.admit_delete(operation)).await?);
+        }
+        let mut quota = None;
+        if put_bytes > 0 {
+            let admitted = self.inner.admit_put(put_bytes).await;
+            quota = admitted.map_err(|error| self.inner.explain_no_space(error))?;
+        }
+
+        // A small entry can write a lot (`ignore_value`), and the free disk space reflects that
+        // only once it is applied. So this limit protects the disk too.
+        let bytes = payload.len() as u64 + rewritten_bytes + operation.steps() * STEP_BYTES;
+        let in_flight = self.accounts.proposals.acquire(bytes.max(SMALL_BYTES)).await;
+
+        if put_bytes > 0 && is_short() {
+            return Err(KvError::NoSpace.into());
+        }
+
+        self.admit(operation).map_err(|error| self.inner.explain_no_space(error))?;
+        Ok(AdmittedWrite { payload, in_flight, quota, delete })
+    }
+
+    pub(super) async fn replicate(
+        &self,
+        operation: &Operation,
+        admitted: AdmittedWrite,
+    ) -> Result<MeteredResponse<Response>, Error> {
+        let AdmittedWrite { payload, in_flight, quota, delete } = admitted;
+        let written =
+            self.inner.replica.write(codec::FORMAT, payload, Some(Arc::new((in_flight, delete))));
+        let Reply { outcome, took, view } = written.await?;
+        drop(quota);
+
+        let outcome = outcome.map_err(|error| self.inner.explain_no_space(error.into()));
+
+        match outcome.inspect_err(|error| self.record_rejection(operation, error))? {
+            Response::Deferred(outline) => {
+                let view = view.expect("a deferred response comes with a view");
+                let deferred = Box::pin(self.read_deferred(&view, operation, *outline)).await?;
+                Ok(MeteredResponse { took: took + deferred.took, ..deferred })
+            }
+            response => {
+                // Apply has read little for it, but each step of a transaction adds some.
+                let bytes = response.memory_bytes() * self.copies;
+                let mut memory = Permit::default();
+                if bytes > SMALL_BYTES {
+                    memory = self.accounts.responses.empty_permit();
+                    memory.force_resize(bytes);
+                }
+                Ok(MeteredResponse { response, memory, took })
+            }
+        }
+    }
+
+    /// Reads the large response to a write that has been applied, once there is memory for it.
+    async fn read_deferred(
+        &self,
+        view: &KvView,
+        operation: &Operation,
+        outline: Response,
+    ) -> Result<MeteredResponse<Response>, Error> {
+        let revision = outline.revision().expect("the response to a write has a revision");
+        let operation = operation.clone();
+        let read = move |view: &KvView, meter: &mut Meter| {
+            Ok(view.read_deferred(&operation, &outline, meter)?)
+        };
+
+        let result = tokio::select! {
+            biased;
+            result = self.scan_view(Some(view), 0, read) => result,
+            () = self.inner.replica.sleep(DEFERRED_READ_TIMEOUT) => Err(Error::TimedOut),
+        };
+
+        result.map_err(|error| match error {
+            Error::ReadTooLarge { .. } | Error::Request(KvError::TooLarge) => {
+                Error::ResponseTooLarge { revision }
+            }
+            error => error,
+        })
+    }
+
+    /// Rejects a write if it costs too much or its response is too large. Once it is in the log,
+    /// every replica would do that much reading just to reject it. Returns the size of the values
+    /// that it rewrites, in bytes.
+    async fn measure(&self, operation: &Operation) -> Result<u64, Error> {
+        if !self.inner.reader.must_measure(operation) {
+            return Ok(0);
+        }
+
+        let operation = operation.clone();
+        let limit = self.accounts.responses.largest() / self.copies;
+        let measure = move |view: &KvView, _: &mut Meter| Ok(view.measure(&operation, limit)?);
+        Ok(Box::pin(self.scan(measure)).await?.response)
+    }
+
+    /// Rejects a delete that would overflow the disks. If it fits only without the deletes in flight,
+    /// it waits to see what they leave. This reads the keys of its ranges.
+    async fn admit_delete(&self, operation: &Operation) -> Result<DeleteGuard, Error> {
+        let budget = || lock(&self.inner.space.deletes);
+        let is_lease = matches!(operation, Operation::RevokeLease { .. });
+        let current_limit =
+            || if is_lease { budget().room_bytes() } else { budget().share_bytes() };
+
+        let mut limit = current_limit();
+        let measured = operation.clone();
+        let measure = move |view: &KvView, _: &mut Meter| Ok(view.deletion_bytes(&measured, limit));
+        let bytes = self.scan(measure).await?.response;
+
+        let guard = DeleteGuard::default();
+        let mut reports = self.inner.replica.space_reports();
+        let mut timeout = std::pin::pin!(self.inner.replica.sleep(self.inner.replica.timeout));
+        while bytes <= limit {
+            if budget().admit(bytes, limit, &guard) {
+                return Ok(guard);
+            }
+            tokio::select! {
+                biased;
+                () = &mut timeout => break,
+                Ok(()) = reports.changed() => limit = current_limit(),
+            }
+        }
+        Err(KvError::TooLarge.into())
+    }
+
+    /// Checks a write against format versions, alarms and a standby.
+    pub(super) fn admit(&self, operation: &Operation) -> Result<(), Error> {
+        self.check_format_version(operation.format_version())?;
+        // The state machine checks the alarms too, but only after the write is in the log.
+        self.inner.reader.alarms().permit(operation)?;
+        if !operation.is_allowed_on_standby() && self.inner.reader.is_standby() {
+            return Err(KvError::from(StandbyError::ReadOnly).into());
+        }
+        Ok(())
+    }
+}
+
+/// A write that may be proposed.
+pub(super) struct AdmittedWrite {
+    payload: Bytes,
+    /// Its permit for the time in Raft.
+    in_flight: Permit,
+    quota: Option<QuotaGuard>,
+    delete: Option<DeleteGuard>,
+}
