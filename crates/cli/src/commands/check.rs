@@ -15,6 +15,7 @@ use bytes::Bytes;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep_until};
 
+use super::del::{History, delete_in_batches};
 use super::print_help;
 use super::process::ShutdownSignals;
 use super::queue::interrupted;
@@ -57,9 +58,6 @@ const NAMES: [[&str; 2]; 4] = [["s", "small"], ["m", "medium"], ["l", "large"], 
 
 /// The command timeout for deletions, compactions and defragmentations.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The number of keys deleted per request, since servers limit the cost of a request.
-const DELETE_BATCH_KEYS: i64 = 10_000;
 
 /// Runs one of the checks.
 ///
@@ -192,29 +190,10 @@ async fn reject_existing(settings: &Settings, prefix: &str, mark: &str) -> Resul
 /// Deletes a check's keys in batches. Returns the last revision.
 async fn delete_keys(settings: &Settings, prefix: &str) -> Result<i64, Failure> {
     let settings = Settings { command_timeout: CLEANUP_TIMEOUT, ..settings.clone() };
-    let mut servers = Servers::new(&settings, &settings.endpoints)?;
-    let list =
-        RangeRequest { limit: DELETE_BATCH_KEYS, keys_only: true, ..get_prefix(prefix.as_bytes()) };
-
-    loop {
-        let page = servers.request(RequestKind::Read, async |connection| {
-            Ok(connection.kv().range(list.clone()).await?.into_inner())
-        });
-        let page = page.await?;
-        let Some(last) = page.kvs.last() else {
-            return Ok(page.header.map_or(0, |header| header.revision));
-        };
-
-        let delete = DeleteRangeRequest {
-            key: prefix.to_owned().into(),
-            range_end: [&last.key[..], b"\0"].concat().into(),
-            prev_kv: false,
-        };
-        let deleted = servers.request(RequestKind::Idempotent, async |connection| {
-            Ok(connection.kv().delete_range(delete.clone()).await?)
-        });
-        deleted.await?;
-    }
+    let RangeRequest { key, range_end, .. } = get_prefix(prefix.as_bytes());
+    let request = DeleteRangeRequest { key, range_end, prev_kv: false };
+    let response = delete_in_batches(&settings, request, History::Keep).await?;
+    Ok(response.header.map_or(0, |header| header.revision))
 }
 
 async fn compact(settings: &Settings, revision: i64) -> Result<(), Failure> {

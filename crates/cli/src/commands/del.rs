@@ -34,7 +34,7 @@ pub(crate) async fn run(globals: &GlobalFlags, args: &DelArgs) -> Result<(), Fai
     let request = request(args)?;
     let settings = Settings::resolve(globals)?;
     if args.compact {
-        let response = delete_and_compact(&settings, request).await?;
+        let response = delete_in_batches(&settings, request, History::Compact).await?;
         return print_response(&Response::Del(response), settings.output);
     }
 
@@ -63,10 +63,19 @@ pub(crate) fn request(args: &DelArgs) -> Result<DeleteRangeRequest, Failure> {
     Ok(DeleteRangeRequest { key, range_end, prev_kv: args.prev_kv })
 }
 
+/// What happens to the history that a deletion in batches writes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum History {
+    Keep,
+    /// It is compacted around each batch, which frees the space for the next one.
+    Compact,
+}
+
 /// Deletes a range from its first key on. After a failure, the same command continues the work.
-async fn delete_and_compact(
+pub(super) async fn delete_in_batches(
     settings: &Settings,
     mut rest: DeleteRangeRequest,
+    history: History,
 ) -> Result<DeleteRangeResponse, Failure> {
     let command_timeout = settings.command_timeout.max(RECLAIM_TIMEOUT);
     let settings = Settings { command_timeout, ..settings.clone() };
@@ -89,7 +98,9 @@ async fn delete_and_compact(
         let page = page.await?;
 
         // The first time, this frees what earlier deletes have left.
-        compact(&mut servers, page.header.map_or(0, |header| header.revision)).await?;
+        if history == History::Compact {
+            compact(&mut servers, page.header.map_or(0, |header| header.revision)).await?;
+        }
 
         let mut batch = rest.clone();
         if let Some(last) = page.kvs.last().filter(|_| page.more) {
@@ -101,7 +112,10 @@ async fn delete_and_compact(
 
         match response.await {
             Ok(response) if !page.more => {
-                compact(&mut servers, response.header.map_or(0, |header| header.revision)).await?;
+                if history == History::Compact {
+                    compact(&mut servers, response.header.map_or(0, |header| header.revision))
+                        .await?;
+                }
                 return Ok(DeleteRangeResponse { deleted: deleted + response.deleted, ..response });
             }
             Ok(response) => {
