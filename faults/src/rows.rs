@@ -218,7 +218,7 @@ fn operations() -> Vec<Row> {
         // etcd takes 7 s to stop while it has watchers.
         Row { duration: Duration::from_secs(40), ..row("move", Move, vec![], &[]) },
         row("dns-stale", StaleDns, vec![], &[Serves]),
-        row("dns-slow", SlowDns, vec![], &[LeaderStays]),
+        unnoticed("dns-slow", SlowDns),
         unnoticed("dns-dead", DeadDns),
         unnoticed("cert-renewed", RenewedCertificates),
         unnoticed("cert-expired", ExpiredCertificates),
