@@ -198,7 +198,9 @@ impl LaneTask {
 
     async fn open_tunnel(&self, incarnation: Incarnation) -> Result<LaneSession, PeerError> {
         let call = self.shared.call(self.peer);
-        let addresses = self.addresses.borrow().clone();
+        // A peer that has a port with TLS refuses tunnels without.
+        let mut addresses = self.addresses.borrow().clone();
+        addresses.sort_by_key(|address| !address.is_tls());
         let process = (self.peer, incarnation);
 
         // As for a dial, the certificate must fit one of the addresses.

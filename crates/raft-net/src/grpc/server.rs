@@ -310,7 +310,7 @@ impl PeerPort {
         let tasks = self.tasks.clone();
         tasks.spawn(contain(Scope::Connection, async move {
             let tls = self.shared.as_ref().and_then(|shared| shared.options.tls.as_ref());
-            let opening = tunnel::open(carrier, id, tls);
+            let opening = tunnel::open(carrier, id, tls, self.requires_tls);
             // The peer notices any failure, and asks again.
             if let Ok(Ok(stream)) = timeout(self.handshake_timeout, opening).await {
                 let has_lane = CancellationToken::new();

@@ -127,11 +127,13 @@ impl Tunnels {
     }
 }
 
-/// Opens the tunnel that the other side of a connection has asked for.
+/// Opens the tunnel that the other side of a connection has asked for. With `requires_tls`, that
+/// side must authenticate as a client: on the carrier, it has only been checked as a server.
 pub(crate) async fn open(
     mut channel: Channel,
     id: u64,
     tls: Option<&Tls>,
+    requires_tls: bool,
 ) -> io::Result<Box<dyn ByteStream>> {
     let (writer, sent) = writable_body();
     let request = http::Request::post(format!("/{PATH}/{id}")).version(http::Version::HTTP_2);
@@ -144,6 +146,7 @@ pub(crate) async fn open(
     let begins_with_tls = stream.fill_buf().await?.starts_with(&[TLS_HANDSHAKE]);
     match tls {
         Some(tls) if begins_with_tls => Ok(Box::new(tls.accept_nested(stream).await?)),
+        _ if requires_tls => Err(io::Error::other("the peer port requires TLS")),
         _ => Ok(Box::new(stream)),
     }
 }

@@ -11,6 +11,7 @@ use balsa_raft_core::{
 };
 use balsa_raft_net::async_trait::async_trait;
 use balsa_raft_net::grpc::{GrpcConfig, GrpcTransport};
+use balsa_raft_net::listener::Listener;
 use balsa_raft_net::{
     ApplicationService, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, Frame,
     FrameBody, Identity, JoinRequest, JoinStatus, Lineage, MemberChange, MemberRecord,
@@ -165,7 +166,7 @@ impl TestNode {
 
     pub(crate) fn serve(
         &self,
-        listener: TcpListener,
+        listener: impl Into<Listener>,
         application: Option<Arc<dyn ApplicationService>>,
     ) {
         let members = Arc::clone(&self.members);

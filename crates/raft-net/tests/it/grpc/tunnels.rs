@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use balsa_raft_core::Incarnation;
 use balsa_raft_net::grpc::GrpcConfig;
+use balsa_raft_net::listener::{Encryption, Listener};
+use balsa_raft_net::tls::{Tls, TlsConfig};
 use balsa_raft_net::{Peer, PeerError, Transport, TransportEvent, Trust};
 use balsa_testkit::ports;
 use balsa_testkit::wait::{STEP_TIMEOUT, until_blocking};
@@ -46,6 +48,40 @@ fn a_member_with_tls_gets_no_tunnel_through_a_plaintext_connection() {
 
     wait_for_failed_dials(&one, &two.as_peer());
     assert_eq!(one.counts_of(&two).lanes_opened, 0);
+}
+
+#[test]
+fn a_port_that_requires_tls_serves_no_plaintext_within_a_tunnel() {
+    let directory = tempfile::tempdir().unwrap();
+    let [cert, key] = ["cert.pem", "key.pem"].map(|name| directory.path().join(name));
+    let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    std::fs::write(&cert, issued.cert.pem()).unwrap();
+    std::fs::write(&key, issued.signing_key.serialize_pem()).unwrap();
+    let tls = Tls::load(TlsConfig::mutual(&cert, &key, &cert)).unwrap();
+
+    let [one, two] = [1, 2].map(|id| {
+        let socket = listen();
+        let options = GrpcConfig { tls: Some(tls.clone()), ..test_options() };
+        let node = TestNode::at(&socket, identity(id, 100 + id), options);
+        node.serve(
+            Listener::from(socket).with_tls(Some(&tls), Encryption::Required).unwrap(),
+            None,
+        );
+        node
+    });
+    let https = |port: u16| format!("https://127.0.0.1:{port}").parse().unwrap();
+    two.set_peers(vec![Peer { addresses: vec![https(one.address.port())], ..one.as_peer() }]);
+    one.transport.set_trust(BTreeMap::from([(two.id(), Trust::Only(two.identity.incarnation))]));
+
+    let mut peer = at_wrong_address(&two);
+    one.set_peers(vec![peer.clone()]);
+    one.wait_until_connected_to(&two);
+    wait_for_failed_dials(&one, &peer);
+    assert_eq!(one.counts_of(&two).lanes_opened, 0);
+
+    peer.addresses.push(https(ports::address().port()));
+    one.set_peers(vec![peer]);
+    until_blocking("the tunnels with TLS", || one.counts_of(&two).lanes_opened == 2);
 }
 
 #[test]
