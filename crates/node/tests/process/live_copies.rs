@@ -145,9 +145,14 @@ async fn a_copy_that_raced_with_a_snapshot_is_exported() {
     assert_exports_everything(&home, older);
     assert_exports_everything(&home, "rm -rf state snapshots");
 
-    // Without a log, a snapshot is left.
-    let exported = export_after(&home, "rm -rf state log").expect("export");
-    assert!(exported.contains(WARNING) && exported.contains("the log is missing"), "{exported}");
+    // Without a log, a snapshot is left. A lost `--wal-dir` leaves a dangling link.
+    for script in ["rm -rf state log", "rm -rf state log; ln -s ../../lost-disk log"] {
+        let exported = export_after(&home, script).expect("export");
+        assert!(
+            exported.contains(WARNING) && exported.contains("the log is missing"),
+            "{exported}"
+        );
+    }
     let error = export_after(&home, "rm -rf state log/*.log snapshots").expect_err("export");
     assert!(error.contains("nothing can be rescued"), "{error}");
 

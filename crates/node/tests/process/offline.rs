@@ -242,7 +242,7 @@ async fn save_backup(cluster: &Cluster, file: &str) -> u64 {
 
 /// Describes a file or a directory tree. Any change, even a new hard link, updates a `ctime`.
 pub(crate) fn fingerprint(path: &Path) -> Vec<String> {
-    let file = fs::metadata(path).expect("read the metadata");
+    let file = fs::symlink_metadata(path).expect("read the metadata");
     let mut lines = vec![format!("{path:?} {} {}.{}", file.len(), file.ctime(), file.ctime_nsec())];
     if file.is_dir() {
         for entry in fs::read_dir(path).expect("list the directory") {
