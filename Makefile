@@ -109,7 +109,7 @@ MOVE_FLAGS = --build "$(TARGET_DIR)/compat" --binaries "$(TARGET_DIR)/release" -
 
 # What `make test-long` runs: these parts, or all.
 PARTS ?=
-LONG_PARTS := lints release libraries nodes stress timings sim instructions console kubebench \
+LONG_PARTS := lints release types libraries nodes stress timings sim instructions console kubebench \
 	platforms fuzz faults compat move deploy dist
 # What its part `deploy` runs: these sections of deploy/test, or all.
 DEPLOYMENTS ?=
@@ -336,15 +336,18 @@ long-lints:
 	@scripts/deps lints
 	cargo clippy $(BINARIES) -- -D warnings
 	cargo clippy --locked --package balsa-examples -- -D warnings
-	cargo clippy --locked --package balsa-compat --package balsa-faults --package balsa-proto-codegen --all-targets -- -D warnings
+	cargo clippy --locked --package balsa-compat --package balsa-compat-types --package balsa-faults --package balsa-proto-codegen --all-targets -- -D warnings
 
 long-release: build $(TARGET_DIR)/etcd/etcd
 	$(call test-server,$(TARGET_DIR)/release/balsa)
 	cargo test $(FULL) --no-fail-fast --test api --test embedded
 
+long-types:
+	cargo test --locked --package balsa-compat-types
+
 long-libraries: deps announce
 	$(WITH_ROCKSDB) cargo test --locked --release --features balsa-raft-storage/rocksdb --tests \
-		--workspace $(addprefix --exclude balsa-,node cli bench compat faults proto-codegen) $(ONE_AT_A_TIME) --ignored
+		--workspace $(addprefix --exclude balsa-,node cli bench compat compat-types faults proto-codegen) $(ONE_AT_A_TIME) --ignored
 	PROPTEST_CASES=10000 cargo test --locked --test fuzz
 
 long-nodes long-stress long-timings: export PROCESS_TESTS_ON := $(abspath $(TARGET_DIR))/release/balsa

@@ -58,6 +58,7 @@
 //! | choose the encoding of commands | [`Replicated::codec`], [`Codec`] |
 //! | run a task on one node | [`while_leader`](ReplicatedNode::while_leader) |
 //! | begin with existing data | [`Builder::start_with`] |
+//! | give the state a cache or a channel | [`Transient`] |
 //! | back up and restore | [`backup`](ReplicatedNode::backup), [`backup_to_file`](ReplicatedNode::backup_to_file), [`Builder::restore_from`] |
 //! | check that the replicas are equal | [`compare_replicas`](ReplicatedNode::compare_replicas) |
 //! | test with crashes and partitions | `testing::TestCluster`, with the feature `testing` |
@@ -120,6 +121,7 @@
 //! | `raft_write_retries_total`, `raft_write_duplicates_total` | repeated attempts; those that had already been applied |
 //! | `raft_write_duration_seconds`, `raft_read_duration_seconds` | latency; concurrent writes may share an entry, and count once |
 //! | `raft_replicas_diverged` | 1 from a [comparison](ReplicatedNode::compare_replicas) by this node that finds a difference, until one finds all replicas equal |
+//! | `raft_snapshot_invalid` | 1 while the state [does not survive a snapshot](Replicated#snapshots), so that the log grows |
 //! | `raft_reply_table_bytes` | see [`Builder::reply_table_bytes`] |
 //!
 //! The node logs through [`tracing`]. At the level `debug` it has the spans `write` and `read`, as
@@ -150,7 +152,7 @@ pub use balsa_raft_replica::{
 };
 pub use machine::{
     Batch, BoxError, Codec, MessagePack, Migration, Postcard, Replicated, Resolution, Row,
-    RowChanges, SnapshotWriter, StateMachine, UnresolvedWrite,
+    RowChanges, SnapshotWriter, StateMachine, Transient, UnresolvedWrite,
 };
 pub use node::{BackupError, Builder, CompareError, ErrorSource, ReplicatedNode, ReplicationError};
 #[cfg(feature = "planted-bugs")]
@@ -162,6 +164,11 @@ pub mod error {
     pub use balsa_raft_net::ChangeRejection;
     pub use balsa_raft_replica::{AdmissionError, ConfigError, ForceError, JoinError};
 }
+
+/// Compiles the example of the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
 
 // For a transport or a store of your own.
 pub use {

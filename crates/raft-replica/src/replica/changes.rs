@@ -227,7 +227,10 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             if members.get(&self.member).is_some_and(|own| !own.name.is_empty()) {
                 return;
             }
-            if members.iter().any(|(id, other)| *id != self.member && other.name == name) {
+            // A node that replaces a member first sees the memberships with its predecessor.
+            let is_taken =
+                members.iter().any(|(id, other)| *id != self.member && other.name == name);
+            if is_taken && members.contains_key(&self.member) {
                 return tracing::warn!(name, "another member has this node's name");
             }
 

@@ -108,7 +108,8 @@ impl<R: Send + 'static> Replica<R> {
         error
     }
 
-    async fn transfer_leadership(&self) {
+    /// The first step of [`Replica::stop`]. A failure is only logged.
+    pub async fn transfer_leadership(&self) {
         let replica = self.workers.handle();
         let status = replica.status();
         if status.role != RoleName::Leader || status.membership.voters.len() < 2 {

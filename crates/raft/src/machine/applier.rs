@@ -13,9 +13,10 @@ use balsa_raft_storage::{
 };
 use bytes::{Buf, Bytes};
 
+use super::checks::{SnapshotHealth, StateChecks};
 use super::reply_table::{Outcome, ReplyTable};
 use super::session::{FORMAT, Header, MARK_FORMAT};
-use super::snapshot::{InvalidSnapshot, SnapshotHealth, StateCheck};
+use super::snapshot::InvalidState;
 use super::{AnyProgram, AnyState, BoxError, Release, Row, SnapshotWriter, decode};
 
 const STATE_FILE: &str = "replicated-state";
@@ -28,7 +29,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 pub(crate) struct Applier {
     state: Box<dyn AnyState>,
     program: Arc<dyn AnyProgram>,
-    check: StateCheck,
+    pub(crate) checks: StateChecks,
     /// Held while a snapshot is written.
     snapshot_turn: Arc<Mutex<()>>,
     table: ReplyTable,
@@ -68,7 +69,7 @@ impl Applier {
         let mut applier = Applier {
             state,
             program,
-            check: StateCheck::default(),
+            checks: StateChecks::default(),
             snapshot_turn: Arc::default(),
             flushed: table.applied.position.index,
             table,
@@ -98,17 +99,12 @@ impl Applier {
         self.table.version()
     }
 
-    /// Tells whether the last snapshot has restored the state.
-    pub(crate) fn snapshot_health(&self) -> Arc<SnapshotHealth> {
-        Arc::clone(&self.check.health)
-    }
-
     /// Captures the state for a snapshot.
     pub(crate) fn snapshot(
         &self,
         purpose: SnapshotPurpose,
     ) -> Result<Box<dyn SnapshotJob>, StorageError> {
-        let prepared = self.check.check_not_shared();
+        let prepared = self.checks.allow_snapshot();
         let prepared = prepared.and_then(|()| self.state.prepare_snapshot_in(self.data_version()));
         let rows = self.table.rows();
         planted!(SnapshotOmitsReplies, let rows = ReplyTable::new(self.applied()).rows());
@@ -118,7 +114,7 @@ impl Applier {
             applied: self.applied(),
             purpose,
             turn: Arc::clone(&self.snapshot_turn),
-            health: self.snapshot_health(),
+            health: Arc::clone(&self.checks.health),
         }))
     }
 
@@ -175,7 +171,15 @@ impl RawStateMachine for Applier {
         outcomes: &mut Vec<Option<Self::Reply>>,
     ) -> Result<(), StorageError> {
         let expected = outcomes.len() + entries.len();
-        self.state.apply(entries, &mut self.table, &mut self.check, outcomes)?;
+        let checkpoint =
+            self.checks.expected.map_or(Index::LAST, |expected| expected.position.index);
+        let (first, rest) =
+            entries.split_at(entries.partition_point(|entry| entry.index <= checkpoint));
+        self.state.apply(first, &mut self.table, &mut self.checks, outcomes)?;
+        if !rest.is_empty() {
+            self.state.apply(rest, &mut self.table, &mut self.checks, outcomes)?;
+        }
+
         if outcomes.len() < expected {
             let why = "`apply_batch` must call `Batch::apply`, and return its error";
             return Err(failed("apply a batch to")(why.into()));
@@ -206,14 +210,13 @@ impl RawStateMachine for Applier {
     fn install(&mut self, source: &mut dyn SnapshotSource) -> Result<(), StorageError> {
         let place = format!("the snapshot at {}", source.meta().position);
         let restore_failed = |error: BoxError| {
-            if error.is::<InvalidSnapshot>() {
+            if error.is::<InvalidState>() {
                 rejected(&place)(error)
             } else {
                 failed("restore a snapshot into")(error)
             }
         };
 
-        self.check.snapshot_bytes = source.size_bytes();
         let mut stream = StateStream { source, chunk: Bytes::new(), rows: Vec::new() };
         stream.fill().map_err(|error| restore_failed(error.into()))?;
         let mut table = read_table(&stream.rows, self.release()).map_err(rejected(&place))?;
@@ -222,6 +225,9 @@ impl RawStateMachine for Applier {
 
         self.state.restore_snapshot(&mut stream).map_err(restore_failed)?;
         io::copy(&mut stream, &mut io::sink()).map_err(|error| restore_failed(error.into()))?;
+        self.checks
+            .expected
+            .take_if(|expected| expected.position.index <= table.applied.position.index);
         self.table = table;
         self.install_unfinished = true;
         // After a crash before this, the machine has the snapshot's rows, or older ones or none. In

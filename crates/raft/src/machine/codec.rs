@@ -34,6 +34,10 @@ pub trait Codec {
     /// The name of the encoding. A cluster records it, and rejects a program with another one.
     const NAME: &str;
 
+    /// Whether the encoding has the names of fields. Otherwise a command must decode to exactly the
+    /// same text on every host, since a difference could mean that two fields were swapped.
+    const HAS_FIELD_NAMES: bool = false;
+
     /// Appends the encoding of a value to `out`.
     ///
     /// # Errors
@@ -104,12 +108,16 @@ impl MessagePack {
 
 impl Codec for MessagePack {
     const NAME: &str = "messagepack";
+    const HAS_FIELD_NAMES: bool = true;
 
     fn encode<T: Serialize + ?Sized>(&self, value: &T, out: &mut Vec<u8>) -> Result<(), BoxError> {
         self.write(value, out)
     }
 
     fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, BoxError> {
-        Ok(T::deserialize(&mut Deserializer::from_read_ref(bytes).with_human_readable())?)
+        let deserializer = || Deserializer::from_read_ref(bytes).with_human_readable();
+        // Only a second attempt pays for tracking the path to the field.
+        T::deserialize(&mut deserializer())
+            .or_else(|_| Ok(serde_path_to_error::deserialize(&mut deserializer())?))
     }
 }

@@ -12,9 +12,10 @@ use balsa_raft_core::{Entry, EntryKind};
 use balsa_raft_storage::StorageError;
 
 use super::applier::rejected;
+use super::checks::StateChecks;
 use super::reply_table::{Outcome, ReplyTable};
 use super::session::{Header, MARK_FORMAT, Proposal};
-use super::snapshot::StateCheck;
+use super::snapshot::InvalidState;
 use super::{Batch, BoxError, Program, Release, Row, SnapshotWriter, StateMachine};
 
 const SAME_TYPES: &str = "a node is used with the types that it was started with";
@@ -57,7 +58,7 @@ pub(crate) trait AnyState: Any + Send + Sync {
         &mut self,
         entries: &[Entry],
         table: &mut ReplyTable,
-        check: &mut StateCheck,
+        checks: &mut StateChecks,
         outcomes: &mut Vec<Option<Outcome>>,
     ) -> Result<(), StorageError>;
 
@@ -106,7 +107,7 @@ impl<S: StateMachine> AnyState for TypedState<S> {
         &mut self,
         entries: &[Entry],
         table: &mut ReplyTable,
-        check: &mut StateCheck,
+        checks: &mut StateChecks,
         outcomes: &mut Vec<Option<Outcome>>,
     ) -> Result<(), StorageError> {
         // All commands are decoded first, so that a batch with an unknown command changes nothing.
@@ -118,19 +119,23 @@ impl<S: StateMachine> AnyState for TypedState<S> {
             proposals.push(proposal.map_err(|why| rejected(&place())(why))?);
         }
 
-        let mut writes = 0;
         for Proposal { header, .. } in proposals.iter().flatten() {
-            writes += 1;
             if header.version > table.version() {
                 table.set_data_version(Release::of::<S>().data_version(header.version));
             }
         }
 
-        let check = check.is_due(writes).then_some(check);
-        let batch = Batch { table, entries, proposals, outcomes, check };
+        let batch = Batch { table, entries, proposals, outcomes, checks: Some(checks) };
         self.state.apply_batch(batch).map_err(|error| {
-            let what = format!("log entry {} to the state machine", table.applied.position.index);
-            StorageError::io("apply", what, io::Error::other(error))
+            let entry = format!("log entry {}", table.applied.position.index);
+            if error.is::<InvalidState>() {
+                return rejected(&entry)(error);
+            }
+            StorageError::io(
+                "apply",
+                format!("{entry} to the state machine"),
+                io::Error::other(error),
+            )
         })
     }
 

@@ -9,31 +9,132 @@
 //!
 //! - the names of types, the order of fields and variants, and the width of numbers;
 //! - fields that are *empty*: 0, `false`, `None`, an empty string or collection, or a struct or
-//!   tuple of such values. Their hash is 0.
+//!   tuple of such values. Their hash is 0;
+//! - the UTC offset of a timestamp. A local time decodes in the time zone of its reader.
+
+use std::any::type_name;
+use std::num::NonZeroU32;
 
 use serde::de::value::Error;
 use serde::ser::{self, Serialize, Serializer};
 use twox_hash::XxHash3_128;
+
+use super::BoxError;
+use super::text::{is_identifier, parse_instant};
 
 /// How deeply collections, structs, variants and options may be nested. Decoding is recursive, so a
 /// deeper value could overflow the stack of every replica, again at each restart.
 const MAX_DEPTH: u32 = 256;
 
 /// The hash of an empty value.
-const EMPTY: u64 = 0;
+const EMPTY: Hash = Hash::exact(0);
 /// Stands in for the name of a field in an option, a list or a set.
-const UNNAMED: u64 = u64::MAX;
+const UNNAMED: Hash = Hash::exact(u64::MAX);
 
-/// The fingerprint of a value. It ignores the order of sequences, since serde does not tell a list
-/// from a `HashSet`, whose order changes when it is decoded.
-pub(crate) fn fingerprint(value: &(impl Serialize + ?Sized)) -> Result<u32, Error> {
-    let hash = value.serialize(Hasher { depth: 0, is_ordered: false })?;
-    Ok(mix(UNNAMED, hash) as u32)
+/// What is stored beside an encoded value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Fingerprint {
+    pub(crate) full: u32,
+    /// Leaves out formatted scalars, but not whether they are empty. `None` if that is not enough.
+    names: Option<NonZeroU32>,
 }
 
-/// Like [`fingerprint`], but the order of sequences is significant. That of maps is not.
+/// How closely a decoded value matches the one that was written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Match {
+    Exact,
+    /// A scalar has another representation, such as `1.50` for `1.5`.
+    NamesOnly,
+}
+
+impl Fingerprint {
+    pub(crate) const BYTES: usize = 8;
+
+    /// Compares this stored fingerprint with that of the decoded value.
+    ///
+    /// A reader of the writer's version is tolerant: the writer has found the decoded value equal, so
+    /// another representation is taken for the same value. The names still count, since a release
+    /// may forget to raise its version.
+    #[inline]
+    pub(crate) fn check(self, decoded: Fingerprint, is_tolerant: bool) -> Result<Match, BoxError> {
+        if self.full == decoded.full {
+            Ok(Match::Exact)
+        } else if self.names != decoded.names {
+            Err("it decodes to another value than was written: a field is dropped or renamed, a \
+                 variant is taken for another, a number is rounded, or a new field's default is not empty"
+                .into())
+        } else if is_tolerant {
+            Ok(Match::NamesOnly)
+        } else {
+            Err("it decodes to another value than was written: a text has changed".into())
+        }
+    }
+
+    /// Makes readers require an exact match.
+    pub(crate) fn exact(self) -> Fingerprint {
+        Fingerprint { names: None, ..self }
+    }
+
+    #[inline]
+    pub(crate) fn to_bits(self) -> u64 {
+        let names = self.names.map_or(0, NonZeroU32::get);
+        u64::from(names) << 32 | u64::from(self.full)
+    }
+
+    #[inline]
+    pub(crate) fn from_bits(both: u64) -> Fingerprint {
+        Fingerprint { full: both as u32, names: NonZeroU32::new((both >> 32) as u32) }
+    }
+}
+
+/// The fingerprint of a value. It ignores the order of sequences, since serde does not tell a list
+/// from a set, whose order may change when it is decoded.
+pub(crate) fn fingerprint(value: &(impl Serialize + ?Sized)) -> Result<Fingerprint, Error> {
+    let hash = UNNAMED.with(value.serialize(Hasher { depth: 0, is_ordered: false, probe: () })?);
+    Ok(Fingerprint { full: hash.full as u32, names: Some(NonZeroU32::MIN | hash.names as u32) })
+}
+
+/// Like [`fingerprint`], but the order of sequences is significant, unless they are hash sets.
 pub(crate) fn digest(value: &(impl Serialize + ?Sized)) -> Result<u64, Error> {
-    value.serialize(Hasher { depth: 0, is_ordered: true })
+    Ok(value.serialize(Hasher { depth: 0, is_ordered: true, probe: () })?.full)
+}
+
+/// Hashes a value, and tells `probe` about its parts.
+pub(super) fn inspect(value: &impl Serialize, probe: impl Probe) -> Result<(), Error> {
+    value.serialize(Hasher { depth: 0, is_ordered: false, probe }).map(drop)
+}
+
+/// Both halves of a [`Fingerprint`], which one pass computes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Hash {
+    full: u64,
+    names: u64,
+}
+
+impl Hash {
+    /// For a name or a number, which has one representation.
+    #[inline]
+    const fn exact(hash: u64) -> Hash {
+        Hash { full: hash, names: hash }
+    }
+
+    /// For the text or the bytes into which a type has formatted itself.
+    #[inline]
+    fn loose(hash: u64) -> Hash {
+        Hash { full: hash, names: u64::from(hash != 0) }
+    }
+
+    /// The hash of this key with its value.
+    #[inline]
+    fn with(self, value: Hash) -> Hash {
+        Hash { full: mix(self.full, value.full), names: mix(self.names, value.names) }
+    }
+
+    #[inline]
+    fn add(&mut self, other: Hash) {
+        self.full = self.full.wrapping_add(other.full);
+        self.names = self.names.wrapping_add(other.names);
+    }
 }
 
 /// Combines a key and a value, with the finalizer of SplitMix64.
@@ -46,130 +147,190 @@ fn mix(key: u64, value: u64) -> u64 {
 }
 
 fn hash_bytes(bytes: &[u8]) -> u64 {
-    if bytes.is_empty() { EMPTY } else { XxHash3_128::oneshot(bytes) as u64 }
+    if bytes.is_empty() { 0 } else { XxHash3_128::oneshot(bytes) as u64 }
 }
 
 #[derive(Clone, Copy)]
-struct Hasher {
+struct Hasher<P> {
     depth: u32,
     is_ordered: bool,
+    probe: P,
 }
 
 /// A value with parts. Their hashes are added, so their order matters only through their keys.
-struct Compound {
-    hasher: Hasher,
+struct Compound<P> {
+    hasher: Hasher<P>,
     variant: Option<&'static str>,
-    sum: u64,
-    /// The position of the next item, or the hash of the current key of a map.
-    key: u64,
+    is_ordered: bool,
+    sum: Hash,
+    /// The number of parts so far.
+    parts: u64,
+    /// The current key of a map.
+    key: Hash,
 }
 
-impl Hasher {
+impl<P: Probe> Hasher<P> {
     #[inline]
-    fn enter(self, variant: Option<&'static str>) -> Result<Compound, Error> {
+    fn enter(self, variant: Option<&'static str>) -> Result<Compound<P>, Error> {
         if self.depth == MAX_DEPTH {
             return Err(ser::Error::custom(format!("it is nested more than {MAX_DEPTH} deep")));
         }
         let hasher = Hasher { depth: self.depth + 1, ..self };
-        Ok(Compound { hasher, variant, sum: EMPTY, key: 0 })
+        Ok(Compound {
+            hasher,
+            variant,
+            is_ordered: self.is_ordered,
+            sum: EMPTY,
+            parts: 0,
+            key: EMPTY,
+        })
     }
 }
 
-impl Compound {
-    /// Adds an item of a collection, which counts even if it is empty.
-    fn item(&mut self, key: u64, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
-        self.sum = self.sum.wrapping_add(mix(key, value.serialize(self.hasher)?));
-        Ok(())
+/// Observes the parts of a value while it is hashed. `()` does not, and costs nothing.
+pub(super) trait Probe: Copy {
+    /// The probe for the parts of this part.
+    fn within(self, _place: Place) -> Self {
+        self
     }
 
-    fn field(&mut self, key: u64, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
-        let hash = value.serialize(self.hasher)?;
-        if hash != EMPTY {
-            self.sum = self.sum.wrapping_add(mix(key, hash));
+    /// Precedes each [`Part::MapValue`].
+    fn set_key(self, _key: &(impl Serialize + ?Sized), _hash: u64) {}
+
+    fn record(self, _place: Place, _hash: u64) {}
+}
+
+impl Probe for () {}
+
+/// Where a part is within its parent.
+#[derive(Clone, Copy)]
+pub(super) struct Place {
+    pub(super) variant: Option<&'static str>,
+    pub(super) part: Part,
+    pub(super) position: u64,
+}
+
+/// How a value is a part of another.
+#[derive(Clone, Copy)]
+pub(super) enum Part {
+    Field(&'static str),
+    TupleField,
+    NewtypeField,
+    /// The value in an option.
+    Present,
+    Item,
+    MapValue,
+}
+
+impl<P: Probe> Compound<P> {
+    #[inline]
+    fn add(&mut self, part: Part, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
+        let place = Place { variant: self.variant, part, position: self.parts };
+        let probe = self.hasher.probe;
+        let hash = value.serialize(Hasher { probe: probe.within(place), ..self.hasher })?;
+
+        // The item of a collection counts even if it is empty.
+        if hash != EMPTY || matches!(part, Part::Present | Part::Item | Part::MapValue) {
+            let hash = self.key(part).with(hash);
+            self.sum.add(hash);
+            probe.record(place, hash.full);
         }
+        self.parts += 1;
         Ok(())
     }
 
     #[inline]
-    fn next_position(&mut self) -> u64 {
-        self.key += 1;
-        self.key
+    fn key(&self, part: Part) -> Hash {
+        match part {
+            Part::Field(name) => Hash::exact(hash_bytes(name.as_bytes())),
+            Part::Item if !self.is_ordered => UNNAMED,
+            Part::Item | Part::TupleField => Hash::exact(self.parts + 1),
+            Part::NewtypeField | Part::Present => UNNAMED,
+            Part::MapValue => self.key,
+        }
     }
 
     #[inline]
-    fn finish(self) -> Result<u64, Error> {
-        Ok(self.variant.map_or(self.sum, |name| mix(hash_bytes(name.as_bytes()), self.sum)))
+    fn finish(self) -> Result<Hash, Error> {
+        Ok(self.variant.map_or(self.sum, |name| self.key(Part::Field(name)).with(self.sum)))
     }
 }
 
 macro_rules! serialize_integers {
     ($($method:ident: $integer:ty),*) => {
         $(#[inline]
-        fn $method(self, value: $integer) -> Result<u64, Error> {
-            Ok(value as u64)
+        fn $method(self, value: $integer) -> Result<Hash, Error> {
+            Ok(Hash::exact(value as u64))
         })*
     };
 }
 
-impl Serializer for Hasher {
-    type Ok = u64;
+impl<P: Probe> Serializer for Hasher<P> {
+    type Ok = Hash;
     type Error = Error;
-    type SerializeSeq = Compound;
-    type SerializeTuple = Compound;
-    type SerializeTupleStruct = Compound;
-    type SerializeTupleVariant = Compound;
-    type SerializeMap = Compound;
-    type SerializeStruct = Compound;
-    type SerializeStructVariant = Compound;
+    type SerializeSeq = Compound<P>;
+    type SerializeTuple = Compound<P>;
+    type SerializeTupleStruct = Compound<P>;
+    type SerializeTupleVariant = Compound<P>;
+    type SerializeMap = Compound<P>;
+    type SerializeStruct = Compound<P>;
+    type SerializeStructVariant = Compound<P>;
 
     serialize_integers!(serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64);
     serialize_integers!(serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64);
     serialize_integers!(serialize_bool: bool, serialize_char: char);
 
-    fn serialize_i128(self, value: i128) -> Result<u64, Error> {
-        i64::try_from(value).map_or(self.serialize_u128(value as u128), |low| Ok(low as u64))
+    fn serialize_i128(self, value: i128) -> Result<Hash, Error> {
+        i64::try_from(value)
+            .map_or(self.serialize_u128(value as u128), |low| self.serialize_i64(low))
     }
 
-    fn serialize_u128(self, value: u128) -> Result<u64, Error> {
-        Ok(u64::try_from(value).unwrap_or(mix((value >> 64) as u64, value as u64)))
+    fn serialize_u128(self, value: u128) -> Result<Hash, Error> {
+        self.serialize_u64(u64::try_from(value).unwrap_or(mix((value >> 64) as u64, value as u64)))
     }
 
-    fn serialize_f32(self, value: f32) -> Result<u64, Error> {
+    fn serialize_f32(self, value: f32) -> Result<Hash, Error> {
         self.serialize_f64(value.into())
     }
 
     /// The bits of a NaN depend on the processor.
-    fn serialize_f64(self, value: f64) -> Result<u64, Error> {
-        Ok(if value.is_nan() { u64::MAX } else { value.to_bits() })
+    fn serialize_f64(self, value: f64) -> Result<Hash, Error> {
+        self.serialize_u64(if value.is_nan() { u64::MAX } else { value.to_bits() })
     }
 
-    fn serialize_str(self, text: &str) -> Result<u64, Error> {
-        Ok(hash_bytes(text.as_bytes()))
+    fn serialize_str(self, text: &str) -> Result<Hash, Error> {
+        if let Some(nanoseconds) = parse_instant(text) {
+            return Ok(Hash::loose(hash_bytes(&nanoseconds.to_le_bytes())));
+        }
+
+        // Serde shows the tag of an enum, and the name of a flattened field, as a string.
+        let hash = hash_bytes(text.as_bytes());
+        Ok(if is_identifier(text) { Hash::exact(hash) } else { Hash::loose(hash) })
     }
 
-    fn serialize_bytes(self, bytes: &[u8]) -> Result<u64, Error> {
-        Ok(hash_bytes(bytes))
+    fn serialize_bytes(self, bytes: &[u8]) -> Result<Hash, Error> {
+        Ok(Hash::loose(hash_bytes(bytes)))
     }
 
-    fn serialize_none(self) -> Result<u64, Error> {
+    fn serialize_none(self) -> Result<Hash, Error> {
         Ok(EMPTY)
     }
 
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<u64, Error> {
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<Hash, Error> {
         let mut option = self.enter(None)?;
-        option.item(UNNAMED, value)?;
+        option.add(Part::Present, value)?;
         option.finish()
     }
 
-    fn serialize_unit(self) -> Result<u64, Error> {
+    fn serialize_unit(self) -> Result<Hash, Error> {
         Ok(EMPTY)
     }
 
-    fn serialize_unit_struct(self, _name: &str) -> Result<u64, Error> {
+    fn serialize_unit_struct(self, _name: &str) -> Result<Hash, Error> {
         Ok(EMPTY)
     }
 
-    fn serialize_unit_variant(self, _: &str, _: u32, variant: &'static str) -> Result<u64, Error> {
+    fn serialize_unit_variant(self, _: &str, _: u32, variant: &'static str) -> Result<Hash, Error> {
         self.enter(Some(variant))?.finish()
     }
 
@@ -177,7 +338,7 @@ impl Serializer for Hasher {
         self,
         _name: &str,
         value: &T,
-    ) -> Result<u64, Error> {
+    ) -> Result<Hash, Error> {
         value.serialize(self)
     }
 
@@ -187,23 +348,39 @@ impl Serializer for Hasher {
         _index: u32,
         variant: &'static str,
         value: &T,
-    ) -> Result<u64, Error> {
+    ) -> Result<Hash, Error> {
         let mut variant = self.enter(Some(variant))?;
-        variant.field(UNNAMED, value)?;
+        variant.add(Part::NewtypeField, value)?;
         variant.finish()
     }
 
     #[inline]
-    fn serialize_seq(self, _length: Option<usize>) -> Result<Compound, Error> {
+    fn serialize_seq(self, _length: Option<usize>) -> Result<Compound<P>, Error> {
         self.enter(None)
+    }
+
+    /// The standard collections come this way, and only their types tell a set from a list.
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<Hash, Error> {
+        let is_hash_set = || {
+            type_name::<I>()
+                .split('<')
+                .next()
+                .is_some_and(|name| name.ends_with("HashSet") || name.contains("::hash::"))
+        };
+        let mut sequence = self.enter(None)?;
+        sequence.is_ordered = self.is_ordered && !is_hash_set();
+        for item in items {
+            sequence.add(Part::Item, &item)?;
+        }
+        sequence.finish()
     }
 
     #[inline]
-    fn serialize_tuple(self, _length: usize) -> Result<Compound, Error> {
+    fn serialize_tuple(self, _length: usize) -> Result<Compound<P>, Error> {
         self.enter(None)
     }
 
-    fn serialize_tuple_struct(self, _name: &str, _length: usize) -> Result<Compound, Error> {
+    fn serialize_tuple_struct(self, _name: &str, _length: usize) -> Result<Compound<P>, Error> {
         self.enter(None)
     }
 
@@ -213,15 +390,15 @@ impl Serializer for Hasher {
         _index: u32,
         variant: &'static str,
         _length: usize,
-    ) -> Result<Compound, Error> {
+    ) -> Result<Compound<P>, Error> {
         self.enter(Some(variant))
     }
 
-    fn serialize_map(self, _length: Option<usize>) -> Result<Compound, Error> {
+    fn serialize_map(self, _length: Option<usize>) -> Result<Compound<P>, Error> {
         self.enter(None)
     }
 
-    fn serialize_struct(self, _name: &str, _length: usize) -> Result<Compound, Error> {
+    fn serialize_struct(self, _name: &str, _length: usize) -> Result<Compound<P>, Error> {
         self.enter(None)
     }
 
@@ -231,7 +408,7 @@ impl Serializer for Hasher {
         _index: u32,
         variant: &'static str,
         _length: usize,
-    ) -> Result<Compound, Error> {
+    ) -> Result<Compound<P>, Error> {
         self.enter(Some(variant))
     }
 
@@ -240,34 +417,35 @@ impl Serializer for Hasher {
     }
 }
 
-impl ser::SerializeSeq for Compound {
-    type Ok = u64;
+impl<P: Probe> ser::SerializeSeq for Compound<P> {
+    type Ok = Hash;
     type Error = Error;
 
     fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        let key = if self.hasher.is_ordered { self.next_position() } else { UNNAMED };
-        self.item(key, value)
+        self.add(Part::Item, value)
     }
 
-    fn end(self) -> Result<u64, Error> {
+    fn end(self) -> Result<Hash, Error> {
         self.finish()
     }
 }
 
-impl ser::SerializeMap for Compound {
-    type Ok = u64;
+impl<P: Probe> ser::SerializeMap for Compound<P> {
+    type Ok = Hash;
     type Error = Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
-        self.key = key.serialize(self.hasher)?;
+        let Hasher { depth, is_ordered, probe } = self.hasher;
+        self.key = key.serialize(Hasher { depth, is_ordered, probe: () })?;
+        probe.set_key(key, self.key.full);
         Ok(())
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        self.item(self.key, value)
+        self.add(Part::MapValue, value)
     }
 
-    fn end(self) -> Result<u64, Error> {
+    fn end(self) -> Result<Hash, Error> {
         self.finish()
     }
 }
@@ -275,17 +453,17 @@ impl ser::SerializeMap for Compound {
 /// Implements the traits for values whose fields are identified by their positions.
 macro_rules! serialize_tuples {
     ($($tuple:ident::$method:ident),*) => {
-        $(impl ser::$tuple for Compound {
-            type Ok = u64;
+        $(impl<P: Probe> ser::$tuple for Compound<P> {
+            type Ok = Hash;
             type Error = Error;
 
+            #[inline]
             fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-                let position = self.next_position();
-                self.field(position, value)
+                self.add(Part::TupleField, value)
             }
 
             #[inline]
-            fn end(self) -> Result<u64, Error> {
+            fn end(self) -> Result<Hash, Error> {
                 self.finish()
             }
         })*
@@ -301,8 +479,8 @@ serialize_tuples!(
 /// Implements the traits for values whose fields are identified by their names.
 macro_rules! serialize_structs {
     ($($struct:ident),*) => {
-        $(impl ser::$struct for Compound {
-            type Ok = u64;
+        $(impl<P: Probe> ser::$struct for Compound<P> {
+            type Ok = Hash;
             type Error = Error;
 
             fn serialize_field<T: Serialize + ?Sized>(
@@ -310,10 +488,10 @@ macro_rules! serialize_structs {
                 name: &'static str,
                 value: &T,
             ) -> Result<(), Error> {
-                self.field(hash_bytes(name.as_bytes()), value)
+                self.add(Part::Field(name), value)
             }
 
-            fn end(self) -> Result<u64, Error> {
+            fn end(self) -> Result<Hash, Error> {
                 self.finish()
             }
         })*
@@ -349,7 +527,9 @@ mod tests {
     #[test]
     fn golden_value() {
         let value = (pay(Some(1), 2), [-1.5], BTreeMap::from([("key", vec![u128::MAX])]));
-        assert_eq!(fingerprint(&value), Ok(2_091_076_367));
+        let expected = Fingerprint { full: 2_091_076_367, names: NonZeroU32::new(2_091_076_367) };
+        assert_eq!(fingerprint(&value), Ok(expected));
+        assert_eq!(fingerprint("2025-01-01T00:00:00Z").unwrap().to_bits(), 0x1b65_2c21_edc5_339f);
     }
 
     #[test]
@@ -375,8 +555,19 @@ mod tests {
             fingerprint(&BTreeMap::from([(1, 4), (3, 2)])),
             fingerprint(&None::<u8>),
         ];
-        let distinct = BTreeSet::from_iter(fingerprints.iter().flatten());
+        let distinct = BTreeSet::from_iter(fingerprints.iter().flatten().map(|one| one.full));
         assert_eq!(distinct.len(), fingerprints.len());
+    }
+
+    #[test]
+    fn only_the_own_version_may_decode_a_scalar_differently() {
+        let [written, decoded, empty, pay, other] =
+            ["1.5", "1.50", "", "Pay", "Other"].map(|text| fingerprint(text).unwrap());
+        assert_eq!(written.check(decoded, true).ok(), Some(Match::NamesOnly));
+        assert!(written.check(decoded, false).is_err());
+        assert!(written.exact().check(decoded, true).is_err());
+        assert!(written.check(empty, true).is_err());
+        assert!(pay.check(other, true).is_err(), "it may be the tag of an enum");
     }
 
     #[test]

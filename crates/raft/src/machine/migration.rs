@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::codec::{Codec, MessagePack};
-use super::program::check_fingerprint;
+use super::fingerprint::Fingerprint;
 use super::{BoxError, Replicated, StateMachine, fingerprint};
 
 /// Lets a release change the type of its commands or of its state.
@@ -185,17 +185,21 @@ impl<S: StateMachine> Migrations<S> {
 /// Encodes and decodes commands in an old type.
 pub(crate) trait OldCommands<S: StateMachine>: Send + Sync {
     /// Appends the command and returns its fingerprint, unless the old type lacks it.
-    fn encode(&self, command: &S::Command, out: &mut Vec<u8>) -> Result<Option<u32>, BoxError>;
+    fn encode(
+        &self,
+        command: &S::Command,
+        out: &mut Vec<u8>,
+    ) -> Result<Option<Fingerprint>, BoxError>;
 
-    fn decode(&self, bytes: &[u8], fingerprint: u32) -> Result<S::Command, BoxError>;
+    fn decode(&self, bytes: &[u8]) -> Result<(Fingerprint, S::Command), BoxError>;
 }
 
 /// Encodes and decodes a state in an old type.
 pub(crate) trait OldState<S>: Send + Sync {
-    /// Writes the state's fingerprint, and then the state.
-    fn encode(&self, state: &S, out: &mut dyn Write) -> Result<(), BoxError>;
+    /// Writes the state, and returns its fingerprint.
+    fn encode(&self, state: &S, out: &mut dyn Write) -> Result<Fingerprint, BoxError>;
 
-    fn decode(&self, snapshot: &mut dyn Read, fingerprint: u32) -> Result<S, BoxError>;
+    fn decode(&self, snapshot: &mut dyn Read) -> Result<(Fingerprint, S), BoxError>;
 }
 
 struct Functions<Old, New, Downgraded> {
@@ -208,26 +212,33 @@ where
     S: StateMachine,
     Old: Serialize + DeserializeOwned,
 {
-    fn encode(&self, command: &S::Command, out: &mut Vec<u8>) -> Result<Option<u32>, BoxError> {
+    fn encode(
+        &self,
+        command: &S::Command,
+        out: &mut Vec<u8>,
+    ) -> Result<Option<Fingerprint>, BoxError> {
         let Some(old) = (self.downgrade)(command) else { return Ok(None) };
         let fingerprint = fingerprint(&old)?;
         S::codec().encode(&old, out)?;
         Ok(Some(fingerprint))
     }
 
-    fn decode(&self, bytes: &[u8], fingerprint: u32) -> Result<S::Command, BoxError> {
-        check_fingerprint(S::codec().decode(bytes)?, fingerprint).map(self.upgrade)
+    fn decode(&self, bytes: &[u8]) -> Result<(Fingerprint, S::Command), BoxError> {
+        let old = S::codec().decode(bytes)?;
+        Ok((fingerprint(&old)?, (self.upgrade)(old)))
     }
 }
 
 impl<S, Old: Serialize + DeserializeOwned> OldState<S> for Functions<Old, S, Old> {
-    fn encode(&self, state: &S, out: &mut dyn Write) -> Result<(), BoxError> {
+    fn encode(&self, state: &S, out: &mut dyn Write) -> Result<Fingerprint, BoxError> {
         let old = (self.downgrade)(state);
-        out.write_all(&fingerprint(&old)?.to_le_bytes())?;
-        MessagePack.write(&old, out)
+        let fingerprint = fingerprint(&old)?;
+        MessagePack.write(&old, out)?;
+        Ok(fingerprint)
     }
 
-    fn decode(&self, snapshot: &mut dyn Read, fingerprint: u32) -> Result<S, BoxError> {
-        check_fingerprint(MessagePack.read(snapshot)?, fingerprint).map(self.upgrade)
+    fn decode(&self, snapshot: &mut dyn Read) -> Result<(Fingerprint, S), BoxError> {
+        let old = MessagePack.read(snapshot)?;
+        Ok((fingerprint(&old)?, (self.upgrade)(old)))
     }
 }

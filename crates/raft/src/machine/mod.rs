@@ -14,7 +14,9 @@
 //! carries a [`mod@fingerprint`] by which each reader checks its own result.
 
 mod applier;
+mod checks;
 mod codec;
+mod difference;
 mod erased;
 mod fingerprint;
 mod migration;
@@ -26,18 +28,23 @@ pub(crate) mod snapshot;
 mod state_machine;
 #[cfg(test)]
 mod tests;
+mod text;
+mod transient;
 
 pub use codec::{Codec, MessagePack, Postcard};
 pub use migration::Migration;
 pub use replicated::Replicated;
 pub use session::{Resolution, UnresolvedWrite};
 pub use state_machine::{Batch, BoxError, Row, RowChanges, SnapshotWriter, StateMachine};
+pub use transient::Transient;
 
 pub(crate) use applier::{Applier, SnapshotCheck, SnapshotPurpose};
-pub(crate) use erased::{AnyProgram, AnyReplies, AnyState, TypedState};
-use fingerprint::{digest, fingerprint};
+pub(crate) use checks::{Checkpoint, SnapshotHealth};
 #[cfg(feature = "testing")]
-pub(crate) use program::is_equal;
+pub(crate) use difference::{is_equal, locate};
+pub(crate) use erased::{AnyProgram, AnyReplies, AnyState, TypedState};
+pub(crate) use fingerprint::Fingerprint;
+use fingerprint::{digest, fingerprint};
 pub(crate) use program::{Commands, DataVersion, FIRST_VERSION, Program, Release};
 pub(crate) use reply_table::Outcome;
 pub(crate) use session::{FORMAT, MARK_FORMAT, PendingWrite, Session};

@@ -3,20 +3,24 @@
 //! Each command in the log has this form, with little-endian numbers:
 //!
 //! ```text
-//!   length (4)   the version of its type (4)   its fingerprint (4)   its encoding in the codec
+//!   length (4)   the version of its type (4)   its fingerprint (8)   its encoding in the codec
 //! ```
 //!
 //! The version of the type is the writer's [`VERSION`](StateMachine::VERSION), unless a migration
 //! has downgraded the command. It tells the reader whether to use a migration.
 
-use bytes::Buf;
+use std::sync::Once;
+
+use bytes::{Buf, BufMut};
 use serde::{Deserialize, Serialize};
 
+use super::difference::check_round_trip;
+use super::fingerprint::{Fingerprint, Match};
 use super::migration::Migrations;
 use super::{BoxError, Codec, StateMachine, fingerprint};
 
 /// The size of the numbers before a command.
-const PREFIX_BYTES: usize = 12;
+const PREFIX_BYTES: usize = 8 + Fingerprint::BYTES;
 
 /// The version that every program knows.
 pub(crate) const FIRST_VERSION: u32 = 1;
@@ -85,6 +89,8 @@ impl Commands {
 /// Encodes and decodes the commands of one release of a state machine.
 pub(crate) struct Program<S: StateMachine> {
     migrations: Migrations<S>,
+    /// Keeps [`report_other_representation`] from flooding the log.
+    report: Once,
 }
 
 impl<S: StateMachine> Program<S> {
@@ -96,7 +102,7 @@ impl<S: StateMachine> Program<S> {
 
         let migrations = Migrations::new();
         migrations.check()?;
-        Ok(Program { migrations })
+        Ok(Program { migrations, report: Once::new() })
     }
 
     /// Appends a command, in the oldest type that `data_version` and the command allow. Fails unless
@@ -128,16 +134,14 @@ impl<S: StateMachine> Program<S> {
             }
         };
 
-        let decoded = self.decode_one(&bytes[start..], type_version, fingerprint)?;
-        if !is_equal(command, &decoded) {
-            return Err("it decodes to another command: look for a skipped field, a nested \
-                        `Option`, untagged variants that look alike, or a migration that loses data"
-                .into());
-        }
+        let (decoded, copy) = self.decode_one(&bytes[start..], type_version)?;
+        let stored = check_round_trip((command, fingerprint), (&copy, decoded))?;
 
-        let prefix = [u32::try_from(bytes.len() - start)?, type_version, fingerprint];
-        bytes[start - PREFIX_BYTES..start]
-            .copy_from_slice(prefix.map(u32::to_le_bytes).as_flattened());
+        let length = u32::try_from(bytes.len() - start)?;
+        let mut prefix = &mut bytes[start - PREFIX_BYTES..start];
+        prefix.put_u32_le(length);
+        prefix.put_u32_le(type_version);
+        prefix.put_u64_le(stored.to_bits());
         out.version = out.version.max(needed);
         Ok(())
     }
@@ -148,10 +152,16 @@ impl<S: StateMachine> Program<S> {
         while !bytes.is_empty() {
             let length = bytes.try_get_u32_le()?;
             let type_version = bytes.try_get_u32_le()?;
-            let fingerprint = bytes.try_get_u32_le()?;
+            let stored = Fingerprint::from_bits(bytes.try_get_u64_le()?);
             let (command, rest) =
                 bytes.split_at_checked(length as usize).ok_or("it is truncated")?;
-            let decoded = self.decode_one(command, type_version, fingerprint);
+            let decoded = self.decode_one(command, type_version).and_then(|(decoded, command)| {
+                let is_tolerant = type_version == S::VERSION && has_field_names(&S::codec());
+                if stored.check(decoded, is_tolerant)? == Match::NamesOnly {
+                    self.report.call_once(|| report_other_representation("command"));
+                }
+                Ok(command)
+            });
             commands
                 .push(decoded.map_err(|why| format!("version {type_version} wrote it: {why}"))?);
             bytes = rest;
@@ -163,43 +173,38 @@ impl<S: StateMachine> Program<S> {
         &self,
         bytes: &[u8],
         type_version: u32,
-        fingerprint: u32,
-    ) -> Result<S::Command, BoxError> {
+    ) -> Result<(Fingerprint, S::Command), BoxError> {
         self.migrations.check_is_kept(type_version)?;
         if let Some((_, old)) = self.migrations.commands_of(type_version) {
-            return old.decode(bytes, fingerprint);
+            return old.decode(bytes);
         }
 
         // An untagged variant has no name in the fingerprint.
-        let command = check_fingerprint(S::codec().decode(bytes)?, fingerprint)?;
+        let command = S::codec().decode(bytes)?;
         let version = S::command_version(&command);
         if version > type_version {
             return Err(
                 format!("it decodes to a command whose `command_version` is {version}").into()
             );
         }
-        Ok(command)
+        Ok((fingerprint(&command)?, command))
     }
 }
 
-/// Returns a decoded value if it has the fingerprint that its writer has computed.
-pub(super) fn check_fingerprint<T: Serialize>(value: T, expected: u32) -> Result<T, BoxError> {
-    if fingerprint(&value)? == expected {
-        Ok(value)
-    } else {
-        Err("it decodes to another value than was written: a field is dropped or renamed, a \
-             variant is taken for another, or a new field's default is not empty"
-            .into())
-    }
-}
-
-/// Compares a value with its decoded copy. A value that contains a NaN is not even equal to itself,
-/// and only its fingerprint protects it.
-#[expect(clippy::eq_op, reason = "this finds a NaN")]
-pub(crate) fn is_equal<T: PartialEq>(value: &T, copy: &T) -> bool {
-    value == copy || value != value
+/// Logs a [`Match::NamesOnly`].
+pub(super) fn report_other_representation(within: &str) {
+    tracing::warn!(
+        within,
+        "a value is formatted differently here than where it was written; it is accepted, but \
+         another `VERSION` would reject it: look for a type that depends on the host, or that has \
+         changed without a new `VERSION`"
+    );
 }
 
 fn name_of<C: Codec>(_: &C) -> &'static str {
     C::NAME
+}
+
+fn has_field_names<C: Codec>(_: &C) -> bool {
+    C::HAS_FIELD_NAMES
 }

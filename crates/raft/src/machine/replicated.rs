@@ -6,8 +6,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{
-    Batch, BoxError, Codec, MessagePack, Migration, Row, SnapshotWriter, StateMachine, digest,
-    snapshot,
+    Batch, BoxError, Codec, MessagePack, Migration, Row, SnapshotWriter, StateMachine, checks,
+    digest, snapshot,
 };
 
 /// A replicated state that fits in memory. Every type that implements this is a [`StateMachine`].
@@ -43,9 +43,12 @@ use super::{
 ///
 /// The log and snapshots are on disk, so nothing is lost in a crash. For each snapshot the state is
 /// cloned, which blocks writes. Another thread encodes the clone, decodes the result and compares
-/// the two, so leave memory for three copies of the state. If they differ, the node keeps its log
-/// and rejects writes with [`InvalidState`](crate::ReplicationError::InvalidState). A state below
-/// 1 MiB is also checked after its first few writes, so a mistake shows in your first test.
+/// the two, so leave memory for three copies of the state. The node also takes a snapshot when it
+/// [stops](crate::ReplicatedNode::stop).
+///
+/// If the two differ, the snapshot is discarded and the log is kept. The node logs an error, sets the
+/// metric `raft_snapshot_invalid` and tries again later. Writes continue until the disk is full, so
+/// a command can delete the offending value. `TestCluster` fails at the first such state.
 ///
 /// An allocator with an arena for each thread, such as glibc's, may keep the memory of a freed copy
 /// while another thread makes the next. The process then holds more than three copies' worth.
@@ -54,7 +57,8 @@ use super::{
 ///
 /// - **Derive `PartialEq`.** It is what sees a field that serde skips, and it rules out a `Mutex` or
 ///   an atomic, through which a clone would see later writes. With your own implementation, a field
-///   that it ignores may be lost, and shared data is found only while the state is small.
+///   that it ignores may be lost, and shared data is found only while the state is small. Put a cache
+///   or a channel into a [`Transient`](crate::Transient).
 /// - A value with a NaN is not equal to itself, so only the fields that serde sees are checked.
 /// - `#[serde(deny_unknown_fields)]` is rejected on the state itself, but not found on the types
 ///   within it or on commands. There it prevents the rollback of a release that adds a field.
@@ -107,12 +111,12 @@ pub trait Replicated:
     }
 
     /// What is hashed to [compare replicas](crate::ReplicatedNode::compare_replicas); by default the
-    /// whole state. The order of a map is ignored, but that of a sequence is not. Serde treats a
-    /// `HashSet` as a sequence, so return its items in a `BTreeSet`:
+    /// whole state. The order of a map or of a `HashSet` is ignored, but that of any other sequence is
+    /// not. If the order of a collection is arbitrary, return its items in a `BTreeSet`:
     ///
     /// ```
-    /// # use std::collections::{BTreeSet, HashSet};
-    /// # struct Users { count: u64, names: HashSet<String> }
+    /// # use std::collections::BTreeSet;
+    /// # struct Users { count: u64, names: Vec<String> }
     /// # impl Users {
     /// fn digest(&self) -> impl serde::Serialize {
     ///     (self.count, BTreeSet::from_iter(&self.names))
@@ -156,6 +160,13 @@ pub trait Replicated:
     fn restore(snapshot: &mut impl Read) -> Result<Self, BoxError> {
         MessagePack.read(snapshot)
     }
+
+    /// Copies the [`Transient`](crate::Transient) fields that must outlive the previous state, such as
+    /// a channel, and no others. It follows each [`restore`](Replicated::restore), so it must have no
+    /// side effects either.
+    fn inherit(&mut self, previous: &Self) {
+        let _ = previous;
+    }
 }
 
 impl<S: Replicated> StateMachine for S {
@@ -170,13 +181,11 @@ impl<S: Replicated> StateMachine for S {
     }
 
     fn apply_batch(&mut self, mut batch: Batch<'_, S>) -> Result<(), BoxError> {
-        let check = batch.check.take();
-        let data_version = batch.table.version();
-        let apply = |state: &mut S| batch.apply(|command| Ok(state.apply(command))).map(drop);
-        match check {
-            Some(check) => check.run(self, data_version, apply),
-            None => apply(self),
-        }
+        batch.checks.take().expect("a batch comes with its checks").apply(self, batch)
+    }
+
+    fn check_initial_state(&self) -> Result<(), BoxError> {
+        checks::check_initial_state(self)
     }
 
     fn frees_space(command: &Self::Command) -> bool {
@@ -206,22 +215,38 @@ impl<S: Replicated> StateMachine for S {
 
     fn prepare_digest(&self) -> Result<Option<SnapshotWriter>, BoxError> {
         let state = self.clone();
-        Ok(Some(Box::new(move |out| {
-            let hash = digest(&state.digest())?;
-
-            // A hash that depends on the process would report equal replicas as diverged.
-            let copy = snapshot::write(&state, <S as Replicated>::VERSION, &mut io::sink())?;
-            if digest(&copy.digest())? != hash {
-                let why = "two equal states have different digests: use a `BTreeSet` instead of a \
-                           hash set, or implement `Replicated::digest`";
-                return Err(why.into());
-            }
-            Ok(out.write_all(&hash.to_le_bytes())?)
-        })))
+        Ok(Some(Box::new(move |out| Ok(out.write_all(&stable_digest(state)?.to_le_bytes())?))))
     }
 
     fn restore_snapshot(&mut self, snapshot: &mut dyn Read) -> Result<(), BoxError> {
-        *self = snapshot::read(snapshot)?;
+        let mut restored: S = snapshot::read(snapshot)?;
+        restored.inherit(self);
+        *self = restored;
         Ok(())
     }
+}
+
+/// The digest that a state has after a snapshot, since other replicas may have restored one. Fails
+/// if further round trips change it: equal replicas would look different.
+fn stable_digest<S: Replicated>(state: S) -> Result<u64, BoxError> {
+    /// A small set often comes back in the same order.
+    const SMALL_STATE_ROUND_TRIPS: u32 = 8;
+
+    let round_trip =
+        |state: S| snapshot::write(&state, <S as Replicated>::VERSION, &mut io::sink());
+    let original = digest(&state.digest())?;
+    let mut copy = round_trip(state)?;
+    let hash = digest(&copy.digest())?;
+
+    let repeats =
+        if checks::is_small(&copy) { SMALL_STATE_ROUND_TRIPS } else { u32::from(hash != original) };
+    for _ in 0..repeats {
+        copy = round_trip(copy)?;
+        if digest(&copy.digest())? != hash {
+            let why = "this type cannot be compared, since two equal states have different digests: \
+                       implement `Replicated::digest`";
+            return Err(why.into());
+        }
+    }
+    Ok(hash)
 }

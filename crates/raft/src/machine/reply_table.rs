@@ -29,7 +29,6 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::program::check_fingerprint;
 use super::session::{Header, Proposal, WriteId};
 use super::{AnyReplies, BoxError, Codec, DataVersion, Row, decode, fingerprint};
 
@@ -304,8 +303,9 @@ impl ReplyTable {
             if stored == NO_REPLIES {
                 return Some(Outcome::Duplicate(Vec::new()));
             }
-            let replies = stored.split_first_chunk().and_then(|(fingerprint, bytes)| {
-                check_fingerprint(codec.decode(bytes).ok()?, u32::from_le_bytes(*fingerprint)).ok()
+            let replies = stored.split_first_chunk().and_then(|(expected, bytes)| {
+                let replies = codec.decode(bytes).ok()?;
+                (fingerprint(&replies).ok()?.full.to_le_bytes() == *expected).then_some(replies)
             });
             return Some(replies.map_or(Outcome::ReplyUnavailable, Outcome::Duplicate));
         }
@@ -347,7 +347,7 @@ impl ReplyTable {
                 row.extend(NO_REPLIES);
                 return Ok(());
             }
-            row.extend(fingerprint.to_le_bytes());
+            row.extend(fingerprint.full.to_le_bytes());
             codec.encode(replies, &mut row)
         });
         if encoded.is_err() {

@@ -1,34 +1,32 @@
 //! The snapshots of a [`Replicated`] state, and the checks that they restore it (ADR 14).
 //!
 //! ```text
-//!   the version of the state's type (4)   its fingerprint (4)   its encoding
+//!   the version of the state's type (4)   its encoding   its fingerprint (8)
 //! ```
 //!
 //! A snapshot replaces the log, so each is decoded and compared with the state before it counts.
-//! While the last check has failed, the log cannot be purged, and the node rejects writes.
+//! Otherwise the log is kept, and nothing is lost.
 
+use std::collections::VecDeque;
 use std::error::Error;
 use std::io::{self, BufReader, BufWriter, Read, Write};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::{fmt, iter};
 
-use balsa_panics::lock;
 use serde::de::value::MapDeserializer;
 
+use super::difference::check_round_trip;
+use super::fingerprint::{Fingerprint, Match};
 use super::migration::Migrations;
-use super::program::{check_fingerprint, is_equal};
+use super::program::report_other_representation;
 use super::{BoxError, Replicated, fingerprint};
 use crate::pipe;
 
-/// A state is [checked early](StateCheck) while its snapshot is smaller than this.
-const SMALL_STATE_BYTES: u64 = 1 << 20;
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// Writes a snapshot in the type that `data_version` has, and checks that it decodes to an equal
 /// state. Returns that state. The stream is decoded while it is written, so it is never in memory.
 ///
-/// The error is an [`InvalidSnapshot`], unless `out` has failed.
+/// The error is an [`InvalidState`], unless `out` has failed.
 pub(crate) fn write<S: Replicated>(
     state: &S,
     data_version: u32,
@@ -36,42 +34,52 @@ pub(crate) fn write<S: Replicated>(
 ) -> Result<S, BoxError> {
     let encode = |out: &mut dyn Write| {
         let mut out = BufWriter::with_capacity(BUFFER_BYTES, out);
-        encode(state, data_version, &mut out)?;
-        Ok::<_, BoxError>(out.flush()?)
+        let written = encode(state, data_version, &mut out)?;
+        out.flush()?;
+        Ok::<_, BoxError>(written)
     };
-    let mut encoded = Ok(());
+    let mut encoded = None;
     let mut decoded = None;
     let mut decode = |stream: &mut dyn Read| decoded = Some(decode::<S>(stream));
-    pipe::tee(out, &mut |out| encoded = encode(out), &mut decode)?;
-    let decoded = decoded.expect("the reader has run");
+    pipe::tee(out, &mut |out| encoded = Some(encode(out)), &mut decode)?;
+    let (encoded, decoded) = encoded.zip(decoded).expect("both sides have run");
 
-    let invalid = |what: &str, why| InvalidSnapshot(format!("{what} ({why})"));
-    encoded.map_err(|why| invalid("the state cannot be encoded", why))?;
-    let (copy, _) =
-        decoded.map_err(|why| invalid("the state's snapshot cannot be decoded", why))?;
-    if !is_equal(state, &copy) {
-        let why = "the state's snapshot decodes to another state: look for a field with \
-                   `#[serde(skip)]` that `Replicated::restore` or a migration does not rebuild, a \
-                   nested `Option`, untagged variants that look alike, or a migration that loses data";
-        return Err(InvalidSnapshot(why.to_owned()).into());
-    }
-    Ok(copy)
+    let invalid = |what: &str, why| InvalidState(format!("{what} ({why})"));
+    let written = encoded.map_err(|why| invalid("the state cannot be encoded", why))?;
+    let mut copy = decoded.map_err(|why| invalid("the state's snapshot cannot be decoded", why))?;
+    copy.state.inherit(state);
+    let stored = check_round_trip((state, written), (&copy.state, copy.fingerprint))
+        .map_err(|why| invalid("the state does not survive a snapshot", why))?;
+
+    out.write_all(&stored.to_bits().to_le_bytes())?;
+    Ok(copy.state)
 }
 
 /// Decodes a snapshot. Fails if this program would lose or change any part of the state.
 ///
-/// The error is an [`InvalidSnapshot`], unless the stream has failed.
+/// The error is an [`InvalidState`], unless the stream has failed.
 pub(crate) fn read<S: Replicated>(snapshot: &mut dyn Read) -> Result<S, BoxError> {
-    let decoded = decode(snapshot);
+    let mut body = WithoutTrailer { stream: snapshot, held: VecDeque::new() };
+    let decoded = decode::<S>(&mut body);
     // The stream's checksum is at its end, and damage is the better explanation.
-    io::copy(snapshot, &mut io::sink())?;
+    let stored = body.finish()?;
 
-    let (state, type_version) = decoded.map_err(|why| {
+    let checked = decoded.and_then(|Decoded { state, type_version, fingerprint }| {
+        let found = stored.check(fingerprint, type_version == <S as Replicated>::VERSION);
+        if found.map_err(|why| format!("version {type_version} wrote it: {why}"))?
+            == Match::NamesOnly
+        {
+            report_other_representation("snapshot");
+        }
+        Ok((state, type_version))
+    });
+    let (state, type_version) = checked.map_err(|why| {
         let what = format!(
             "this program cannot decode it ({why}). The data is intact. Give each new field of the \
-             state `#[serde(default)]` with an empty value, or add a `Migration::state`"
+             state `#[serde(default)]` with an empty value or `skip_serializing_if`, or add a \
+             `Migration::state`"
         );
-        InvalidSnapshot(what)
+        InvalidState(what)
     })?;
 
     // No snapshot has been made of this state yet, and it must not serve reads without its indexes.
@@ -81,7 +89,22 @@ pub(crate) fn read<S: Replicated>(snapshot: &mut dyn Read) -> Result<S, BoxError
     Ok(state)
 }
 
-fn encode<S: Replicated>(state: &S, version: u32, out: &mut impl Write) -> Result<(), BoxError> {
+/// The fingerprint of a state in the type that `version` has.
+pub(super) fn fingerprint_in<S: Replicated>(
+    state: &S,
+    version: u32,
+) -> Result<Fingerprint, BoxError> {
+    match Migrations::<S>::new().state_of(version) {
+        Some((_, old)) => old.encode(state, &mut io::sink()),
+        None => Ok(fingerprint(state)?),
+    }
+}
+
+fn encode<S: Replicated>(
+    state: &S,
+    version: u32,
+    out: &mut impl Write,
+) -> Result<Fingerprint, BoxError> {
     // This comes first, since it also rejects a state that is too deep for any recursion.
     let fingerprint = fingerprint(state)?;
     if let Some((last, old)) = Migrations::<S>::new().state_of(version) {
@@ -90,12 +113,19 @@ fn encode<S: Replicated>(state: &S, version: u32, out: &mut impl Write) -> Resul
     }
 
     out.write_all(&<S as Replicated>::VERSION.to_le_bytes())?;
-    out.write_all(&fingerprint.to_le_bytes())?;
-    state.snapshot(out)
+    state.snapshot(out)?;
+    Ok(fingerprint)
 }
 
-/// Returns the state, and the version of the type in the snapshot.
-fn decode<S: Replicated>(snapshot: &mut dyn Read) -> Result<(S, u32), BoxError> {
+struct Decoded<S> {
+    state: S,
+    /// The version of the type in the snapshot.
+    type_version: u32,
+    /// That of the decoded value in this type.
+    fingerprint: Fingerprint,
+}
+
+fn decode<S: Replicated>(snapshot: &mut dyn Read) -> Result<Decoded<S>, BoxError> {
     if denies_unknown_fields::<S>() {
         return Err("remove `#[serde(deny_unknown_fields)]` from the state, or no release that adds \
                     a field could be rolled back; a snapshot that would lose data is rejected anyway"
@@ -103,16 +133,19 @@ fn decode<S: Replicated>(snapshot: &mut dyn Read) -> Result<(S, u32), BoxError> 
     }
 
     let mut snapshot = BufReader::with_capacity(BUFFER_BYTES, snapshot);
-    let mut header = [[0; 4]; 2];
-    snapshot.read_exact(header.as_flattened_mut())?;
-    let [type_version, fingerprint] = header.map(u32::from_le_bytes);
+    let mut header = [0; 4];
+    snapshot.read_exact(&mut header)?;
+    let type_version = u32::from_le_bytes(header);
     let migrations = Migrations::<S>::new();
     migrations.check_is_kept(type_version)?;
-    let state = match migrations.state_of(type_version) {
-        Some((_, old)) => old.decode(&mut snapshot, fingerprint),
-        None => check_fingerprint(S::restore(&mut snapshot)?, fingerprint),
+    let decoded = match migrations.state_of(type_version) {
+        Some((_, old)) => old.decode(&mut snapshot),
+        None => S::restore(&mut snapshot).and_then(|state| Ok((fingerprint(&state)?, state))),
     };
-    Ok((state.map_err(|why| format!("version {type_version} wrote it: {why}"))?, type_version))
+
+    let (fingerprint, state) =
+        decoded.map_err(|why| format!("version {type_version} wrote it: {why}"))?;
+    Ok(Decoded { state, type_version, fingerprint })
 }
 
 /// Whether the state's own struct rejects a field that it does not know. No data of this release
@@ -122,115 +155,43 @@ fn denies_unknown_fields<S: Replicated>() -> bool {
     S::deserialize(fields).is_err_and(|error| error.to_string().starts_with("unknown field `\0`"))
 }
 
-/// A state and its snapshot do not match, although the disk is sound.
+/// A state does not match its snapshot or its checkpoint, although the disk is sound.
 #[derive(Clone, Debug)]
-pub(crate) struct InvalidSnapshot(String);
+pub(crate) struct InvalidState(pub(super) String);
 
-impl fmt::Display for InvalidSnapshot {
+impl fmt::Display for InvalidState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl Error for InvalidSnapshot {}
+impl Error for InvalidState {}
 
-/// The result of the last check of the state, which every write reads.
-#[derive(Debug, Default)]
-pub(crate) struct SnapshotHealth {
-    has_failed: AtomicBool,
-    failure: Mutex<Option<InvalidSnapshot>>,
+/// Reads a stream, except for the fingerprint at its end.
+struct WithoutTrailer<'a> {
+    stream: &'a mut dyn Read,
+    /// What has been read, but not returned.
+    held: VecDeque<u8>,
 }
 
-impl SnapshotHealth {
-    pub(crate) fn check(&self) -> Result<(), InvalidSnapshot> {
-        if !self.has_failed.load(Ordering::Acquire) {
-            return Ok(());
+impl WithoutTrailer<'_> {
+    fn finish(mut self) -> io::Result<Fingerprint> {
+        io::copy(&mut self, &mut io::sink())?;
+        let mut trailer = [0; Fingerprint::BYTES];
+        self.held.read_exact(&mut trailer)?;
+        Ok(Fingerprint::from_bits(u64::from_le_bytes(trailer)))
+    }
+}
+
+impl Read for WithoutTrailer<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.held.len() <= Fingerprint::BYTES {
+            match self.stream.read(buffer)? {
+                0 => return Ok(0),
+                bytes => self.held.extend(&buffer[..bytes]),
+            }
         }
-        lock(&self.failure).clone().map_or(Ok(()), Err)
-    }
-
-    /// Records the result of writing a snapshot. An error of the disk says nothing about the state.
-    pub(crate) fn record(&self, written: Result<(), &BoxError>) {
-        let failure = match written.map_err(|error| error.downcast_ref::<InvalidSnapshot>()) {
-            Ok(()) => None,
-            Err(Some(invalid)) => Some(invalid.clone()),
-            Err(None) => return,
-        };
-        if let Some(error) = &failure {
-            tracing::error!(%error, "the state cannot be saved; writes are rejected");
-        }
-
-        let mut last = lock(&self.failure);
-        self.has_failed.store(failure.is_some(), Ordering::Release);
-        *last = failure;
-    }
-}
-
-/// Checks a small state long before its first snapshot is due, so that a mistake in its type shows
-/// in the first test: after the first write since the start, the second, the fourth, and so on.
-/// After a failure it checks every write, since one that frees space may remove the cause.
-#[derive(Debug, Default)]
-pub(crate) struct StateCheck {
-    pub(crate) health: Arc<SnapshotHealth>,
-    /// The size of the snapshot that was last restored or checked.
-    pub(crate) snapshot_bytes: u64,
-    writes: u64,
-    /// The number of writes at the last check.
-    checked: u64,
-    /// Set once a clone has changed with the state. No snapshot can be trusted then.
-    pub(crate) is_shared: bool,
-}
-
-impl StateCheck {
-    /// Counts the writes of a batch, and returns whether to check the state around it.
-    pub(crate) fn is_due(&mut self, writes: usize) -> bool {
-        self.writes += writes as u64;
-        writes > 0
-            && (self.writes >= 2 * self.checked || self.health.check().is_err())
-            && self.snapshot_bytes < SMALL_STATE_BYTES
-            && !self.is_shared
-    }
-
-    /// Runs `apply`. Checks that it leaves a clone of the state alone, and that a snapshot restores
-    /// the new state.
-    pub(super) fn run<S: Replicated>(
-        &mut self,
-        state: &mut S,
-        data_version: u32,
-        apply: impl FnOnce(&mut S) -> Result<(), BoxError>,
-    ) -> Result<(), BoxError> {
-        self.checked = self.writes;
-        let clone = state.clone();
-        let before = fingerprint(&clone);
-        apply(state)?;
-
-        self.is_shared = fingerprint(&clone) != before;
-        let mut size = ByteCounter(0);
-        let written = self.check_not_shared().and_then(|()| write(state, data_version, &mut size));
-        self.snapshot_bytes = size.0;
-        self.health.record(written.as_ref().map(drop));
-        Ok(())
-    }
-
-    pub(crate) fn check_not_shared(&self) -> Result<(), BoxError> {
-        if !self.is_shared {
-            return Ok(());
-        }
-        let why = "a clone of the state changes with the state, so a snapshot would include later \
-                   writes: remove the `Arc<Mutex<_>>` or the atomic";
-        Err(InvalidSnapshot(why.to_owned()).into())
-    }
-}
-
-struct ByteCounter(u64);
-
-impl Write for ByteCounter {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0 += bytes.len() as u64;
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        let bytes = buffer.len().min(self.held.len() - Fingerprint::BYTES);
+        self.held.read(&mut buffer[..bytes])
     }
 }

@@ -8,9 +8,9 @@ use balsa_raft_core::{Entry, EntryKind, Index};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::checks::StateChecks;
 use super::reply_table::{Outcome, ReplyTable};
 use super::session::{MARK_FORMAT, Proposal};
-use super::snapshot::StateCheck;
 use super::{AnyReplies, Codec, MessagePack, Migration};
 
 /// Any error of a state machine.
@@ -95,7 +95,7 @@ pub type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), BoxError>
 /// | To | Do this |
 /// |---|---|
 /// | add a command | add a variant, and return the new version from [`command_version`](StateMachine::command_version) |
-/// | add a field | give it `#[serde(default)]` and an *empty* default: 0, `false`, `None`, or an empty string or collection. A command that fills it has the new version. Beside or within `#[serde(flatten)]`, it also needs `skip_serializing_if` |
+/// | add a field | give it `#[serde(default)]` and an *empty* default: 0, `false`, `None`, or an empty string or collection. A command that fills it has the new version. With any other default, such as a variant of an enum, and beside or within `#[serde(flatten)]`, it also needs `skip_serializing_if` |
 /// | rename a field or a variant | keep the old name in `#[serde(rename)]` |
 /// | widen a number up to 64 bits, reorder fields or variants, rename a type | nothing; but a command that needs the new range has the new version |
 /// | change anything else | add a [`Migration`] |
@@ -107,20 +107,23 @@ pub type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), BoxError>
 /// Mistakes are caught on the data itself. While older members are connected, a node writes a
 /// command only after one of each version has decoded it without loss. And a node stops rather than
 /// apply a command, or restore a [`Replicated`](crate::Replicated) state, of which it would lose or
-/// misread any part.
+/// misread any part. An older member that is silent for an election timeout is not waited for, as
+/// long as the others are a quorum.
 ///
 /// A running cluster cannot check these rules in advance. The `Samples` of the feature `testing`
 /// check them in your tests:
 ///
 /// - **The effect of a command must never change**, since nodes apply the same entry with different
-///   releases. Otherwise the replicas diverge. Add a new command instead.
+///   releases. Otherwise the replicas diverge, which they
+///   [report](crate::Builder::compare_at_start) only afterwards. Add a new command instead.
 /// - Nor may its meaning, where the new type decodes the same data: a `Vec` that becomes a set, an
 ///   untagged variant that looks like an older one, or a field with `skip_serializing_if` whose
 ///   default is not empty. Those need a [`Migration`].
 /// - Only new commands may put something new into the state, or older programs cannot restore its
 ///   snapshots. Migrate a database in a command, not when you open it.
 /// - A release that changes a type must raise `VERSION`. Otherwise it does not ask the other members,
-///   and they stop at its first new command.
+///   and they stop at its first new command. A formatted value that they decode with a loss, such as
+///   a decimal that they round, is then only logged.
 pub trait StateMachine: Send + Sync + Sized + 'static {
     /// A change of the state. A write is rejected unless its command decodes to an equal one, and is
     /// nested at most 256 deep. Derive `PartialEq`, so that the comparison sees every field. The
@@ -204,6 +207,12 @@ pub trait StateMachine: Send + Sync + Sized + 'static {
         self.prepare_snapshot()
     }
 
+    /// Checks a [`Replicated`](crate::Replicated) state that has just been opened.
+    #[doc(hidden)]
+    fn check_initial_state(&self) -> Result<(), BoxError> {
+        Ok(())
+    }
+
     /// Replaces the state by a snapshot, usually of another node. A crash must leave the old state
     /// or the new one: use one transaction, or rename a new file. Read the stream to its end before
     /// you commit, since its checksum is verified there.
@@ -251,8 +260,8 @@ pub struct Batch<'a, S: StateMachine> {
     /// One item for each entry.
     pub(crate) proposals: Vec<Option<Proposal<S::Command>>>,
     pub(crate) outcomes: &'a mut Vec<Option<Outcome>>,
-    /// Set if a [`Replicated`](crate::Replicated) state is to be checked around this batch.
-    pub(crate) check: Option<&'a mut StateCheck>,
+    /// A [`Replicated`](crate::Replicated) state takes them out, to run them around this batch.
+    pub(crate) checks: Option<&'a mut StateChecks>,
 }
 
 impl<S: StateMachine> fmt::Debug for Batch<'_, S> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -17,16 +18,17 @@ use balsa_raft_replica::environment::{BoxFuture, Executor};
 use balsa_raft_replica::{Settings, StartError};
 use bytes::Bytes;
 
-use super::compare::{self, Digests};
+use super::checkpoint_file::CheckpointFile;
+use super::compare::{self, Comparer, Digests};
 use super::initial_state::{LazyState, Open};
+use super::older_members::{CHECK_COMMANDS, OlderMembers, Verdict};
 use super::shared_state::Machine;
 use super::telemetry::Metrics;
-use super::versions::{CHECK_COMMANDS, ProgramVersions, Verdict};
 use super::waiters::Waiters;
 use super::writes::Groups;
-use super::{Inner, ReplicatedNode, checks};
+use super::{Inner, ReplicatedNode, checks, snapshots};
 use crate::machine::{
-    AnyProgram, BoxError, FIRST_VERSION, Program, Session, StateMachine, TypedState,
+    AnyProgram, BoxError, FIRST_VERSION, Program, Release, Session, StateMachine, TypedState,
 };
 
 /// Configures a [`ReplicatedNode`]. By default it is a cluster of one, without a peer port.
@@ -57,6 +59,9 @@ pub(crate) struct MachineConfig {
     pub key_window: Duration,
     pub state_dir: Option<PathBuf>,
     pub backup: Option<PathBuf>,
+    pub verify_replay: bool,
+    pub compare_at_start: bool,
+    pub is_strict: bool,
 }
 
 impl<S> fmt::Debug for Builder<S> {
@@ -78,6 +83,9 @@ impl<S: StateMachine> Default for Builder<S> {
             key_window: Duration::from_secs(300),
             state_dir: None,
             backup: None,
+            verify_replay: true,
+            compare_at_start: true,
+            is_strict: false,
         };
 
         let type_name = std::any::type_name::<S>();
@@ -228,6 +236,34 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
+    /// Whether a new release must build the same state from the log as the previous one did; true by
+    /// default. If it does not, the replicas would differ and a rollback could fail. So the start is
+    /// refused, or the node ends before it is ready, and the data stays as it was. If `VERSION` is
+    /// unchanged, a difference is only logged.
+    ///
+    /// This concerns a [`Replicated`](crate::Replicated) state after a crash: a clean stop leaves a
+    /// snapshot, which is always verified. The previous release records a fingerprint each time the
+    /// number of its writes doubles, until the state has 1 MiB. Later entries are not verified.
+    pub fn verify_replay(mut self, verify: bool) -> Self {
+        self.config.verify_replay = verify;
+        self
+    }
+
+    /// Whether the node [compares the replicas](ReplicatedNode::compare_replicas) in the background
+    /// after each start; true by default. That reveals a release whose `apply` has changed, but makes
+    /// every member read its whole state.
+    pub fn compare_at_start(mut self, compare: bool) -> Self {
+        self.config.compare_at_start = compare;
+        self
+    }
+
+    /// Checks the state after each batch, for a test.
+    #[cfg(feature = "testing")]
+    pub(super) fn strict(mut self, is_strict: bool) -> Self {
+        self.config.is_strict = is_strict;
+        self
+    }
+
     /// Keeps the data directory in memory, for tests of a state machine that is in memory too. Such
     /// a member must not be restarted, since its votes are lost; the other members reject it.
     pub fn in_memory(self) -> Self {
@@ -277,6 +313,9 @@ impl<S: StateMachine> Builder<S> {
     /// node that finds a difference fails with [`StartError::NotAdmitted`], or ends if it has started
     /// already.
     ///
+    /// A [`Replicated`](crate::Replicated) state is replaced by its snapshot at every start. To give
+    /// it a channel or another handle, use a [`Transient`](crate::Transient).
+    ///
     /// # Errors
     ///
     /// Those of [`Builder::start`], and [`StartError::StateMachine`] if `open` fails.
@@ -287,8 +326,11 @@ impl<S: StateMachine> Builder<S> {
         let program = Arc::new(Program::<S>::new().map_err(StartError::StateMachine)?);
 
         let decoder = Arc::clone(&program);
-        let open: Open =
-            Box::new(|path| Ok(Box::new(TypedState { state: open(path)?, program: decoder })));
+        let open: Open = Box::new(|path| {
+            let state = open(path)?;
+            state.check_initial_state()?;
+            Ok(Box::new(TypedState { state, program: decoder }))
+        });
         let inner = start(self.settings, self.config, Arc::clone(&program) as _, open).await?;
         let groups = Arc::new(Groups::new(Arc::clone(&inner)));
         Ok(ReplicatedNode { inner, program, groups })
@@ -310,7 +352,7 @@ async fn open_and_run(
     program: Arc<dyn AnyProgram>,
     open: Open,
 ) -> Result<Arc<Inner>, StartError> {
-    let version = program.release().version;
+    let Release { version, is_in_memory, .. } = program.release();
     settings.known_versions = FIRST_VERSION..=version;
     checks::check_settings(&settings, &config)?;
     let metrics = Arc::new(Metrics::register(&settings.name));
@@ -322,11 +364,21 @@ async fn open_and_run(
     let bootstrap = opened.bootstrap();
     let snapshot = opened.newest_snapshot();
     let snapshots = opened.snapshots();
-    let applier = opened.runtime.blocking(move || lazy_state.take(bootstrap, snapshot)).await?;
+    let data_dir = opened.settings.data_dir.clone();
+    let open = move || {
+        Ok::<_, StartError>((lazy_state.take(bootstrap, snapshot)?, CheckpointFile::open(data_dir)))
+    };
+    let (mut applier, checkpoint_file) = opened.runtime.blocking(open).await?;
+    applier.checks.is_strict = config.is_strict;
+    if config.verify_replay && is_in_memory {
+        applier.checks.expected = checkpoint_file.stored.filter(|stored| stored.version <= version);
+    }
+
     let digests = Arc::new(Digests::new(&opened.runtime));
     let environment = opened.settings.runtime.environment.clone();
     let (machine, state) = Machine::new(
         applier,
+        checkpoint_file,
         config.key_window,
         environment,
         Arc::clone(&digests),
@@ -359,17 +411,31 @@ async fn open_and_run(
         return Err(running.abandon(error).await);
     }
 
-    running.handle.runtime.spawn(Arc::clone(&running.handle).publish_name(name));
-    let waiters = Waiters::spawn(&running.handle.runtime, state.applied.clone());
+    let node = || Arc::clone(&running.handle);
+    let runtime = &running.handle.runtime;
+    runtime.spawn(node().publish_name(name));
+    let health = Arc::clone(&state.snapshot_health);
+    runtime.spawn(snapshots::retry_invalid(node(), health, metrics.snapshot_invalid.clone()));
+
+    let alarm = metrics.replicas_diverged.clone();
+    let comparer = Arc::new(Comparer { node: node(), digests, version, alarm });
+    if config.compare_at_start {
+        runtime.spawn(Arc::clone(&comparer).compare_after_start(Arc::clone(&state)));
+    }
+
+    let older_members = OlderMembers::spawn(node(), version);
+    let waiters = Waiters::spawn(runtime, state.applied.clone());
     Ok(Arc::new(Inner {
         running,
         state,
         version,
-        program_versions: ProgramVersions::default(),
+        is_in_memory,
+        is_stopping: AtomicBool::new(false),
+        older_members,
         session: Mutex::new(session),
         waiters,
         metrics,
-        digests,
+        comparer,
         snapshots,
         max_command_bytes: config.max_command_bytes,
         requires_tls,

@@ -22,11 +22,13 @@ use balsa_panics::lock;
 use balsa_raft_core::{Entry, Index, NodeId};
 use balsa_raft_net::{ApplicationCall, Peer, PeerError};
 use bytes::{Buf, Bytes};
+use metrics::Gauge;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use twox_hash::XxHash3_128;
 
-use super::{Inner, ReplicatedNode, ReplicationError};
+use super::shared_state::SharedState;
+use super::{ReplicatedNode, ReplicationError, with_timeout};
 use balsa_raft_replica::NodeRuntime;
 use balsa_raft_replica::ReplicaHandle;
 use balsa_raft_replica::environment::Executor;
@@ -42,6 +44,12 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A member counts as unreachable after the request timeout, or else after this time.
 const MAX_SILENCE: Duration = Duration::from_secs(30);
+/// How often the comparison after a start may be incomplete. A member that stays down, or runs
+/// another version, compares after its next start.
+const MAX_INCOMPLETE: u32 = 3;
+/// The pause before that comparison is repeated doubles from the first of these to the second.
+const MIN_REPEAT_PAUSE: Duration = Duration::from_secs(2);
+const MAX_REPEAT_PAUSE: Duration = Duration::from_secs(600);
 
 /// Why [`ReplicatedNode::compare_replicas`] has not found all replicas equal.
 #[derive(Debug, thiserror::Error)]
@@ -49,9 +57,6 @@ const MAX_SILENCE: Duration = Duration::from_secs(30);
 pub enum CompareError {
     /// Replicas differ. Find the command that is not deterministic, or the part of the state that
     /// snapshots lose. Then let the members with the wrong state join again, with empty directories.
-    ///
-    /// A small `HashSet` can cause a false alarm, unless the state has a
-    /// [digest](crate::Replicated::digest).
     #[error("replicas differ at log index {index}; these members agree: {groups:x?}")]
     Diverged {
         /// The last entry that all of them had applied.
@@ -59,8 +64,8 @@ pub enum CompareError {
         /// The members with each of the states, the largest group first.
         groups: Vec<Vec<NodeId>>,
     },
-    /// Some members were not compared, such as one that is down or runs another version. The
-    /// others are equal.
+    /// Some members were not compared, such as one that is down or runs another version, or all
+    /// if their type cannot be compared. The others are equal.
     #[error("some replicas were not compared: {skipped:x?}")]
     Incomplete {
         /// The reason for each of them.
@@ -78,25 +83,73 @@ impl<S: StateMachine> ReplicatedNode<S> {
     /// for example every hour in [`ReplicatedNode::while_leader`].
     ///
     /// A difference is also logged, and sets this node's metric `raft_replicas_diverged`. The nodes
-    /// keep running. A [`StateMachine`] must implement [`StateMachine::prepare_digest`]; a
-    /// [`Replicated`](crate::Replicated) state needs a [digest](crate::Replicated::digest) only if it
-    /// has a `HashSet`.
+    /// keep running. A [`StateMachine`] must implement [`StateMachine::prepare_digest`].
     ///
     /// # Errors
     ///
     /// [`CompareError::Diverged`] if two replicas differ. After the other variants, try again later.
     pub async fn compare_replicas(&self) -> Result<Index, CompareError> {
-        self.inner.compare_replicas().await
+        self.inner.catch_up().await?;
+        self.inner.comparer.compare().await
     }
 }
 
-impl Inner {
-    async fn compare_replicas(&self) -> Result<Index, CompareError> {
+/// The side that asks. It does not keep a dropped node running.
+pub(super) struct Comparer {
+    pub node: Arc<ReplicaHandle<Outcome>>,
+    pub digests: Arc<Digests>,
+    /// The version of this program.
+    pub version: u32,
+    pub alarm: Gauge,
+}
+
+impl Comparer {
+    /// Compares the replicas once the node is ready, since its program may have replayed the log with
+    /// another `apply`. While they differ, this repeats, so that the alarm ends with its cause.
+    pub(super) async fn compare_after_start(self: Arc<Self>, state: Arc<SharedState>) {
+        let node = &self.node;
+        if node.wait_until_ready().await.is_err() {
+            return;
+        }
+        let members = node.status().membership.members;
+        let has_writes = state.read(|applier| applier.table_bytes() > 0).await == Some(true);
+        if members.len() < 2 || !has_writes {
+            return;
+        }
+
+        // Each comparison copies the state, so nodes that start together take turns.
+        let rank = members.range(..node.member).count() as u32;
+        let mut pause = node.election_timeout.min(MIN_REPEAT_PAUSE) / 4 * rank;
+        let mut incomplete = 0;
+        let mut has_diverged = false;
+        while !node.has_ended() {
+            node.sleep(pause).await;
+            while self.digests.is_hashing() {
+                node.sleep(MAX_POLL_INTERVAL).await;
+            }
+
+            let start = Instant::now();
+            match self.compare().await {
+                Ok(index) => return tracing::info!(index = index.0, "the replicas are equal"),
+                Err(CompareError::Diverged { .. }) => has_diverged = true,
+                Err(CompareError::Incomplete { skipped }) if !has_diverged => {
+                    incomplete += 1;
+                    if incomplete == MAX_INCOMPLETE || skipped.contains_key(&node.member) {
+                        return tracing::warn!("{}", CompareError::Incomplete { skipped });
+                    }
+                }
+                Err(_) => {}
+            }
+            // The attempts on a large state take at most a tenth of the time.
+            pause = (pause * 2).clamp(MIN_REPEAT_PAUSE, MAX_REPEAT_PAUSE).max(start.elapsed() * 10);
+        }
+    }
+
+    async fn compare(&self) -> Result<Index, CompareError> {
         // A member expects one mark from each node.
         let _turn = self.digests.turn.lock().await;
-        self.catch_up().await?;
 
-        let node = &self.running.handle;
+        let node = &self.node;
         let nonce = node.runtime.environment().random().map_err(|_| ReplicationError::Stopped)?;
         let mark = Mark { sender: node.member, nonce };
         let participant = |peer| Participant {
@@ -121,7 +174,7 @@ impl Inner {
         peers.retain(|peer| !skipped.contains_key(&peer.id));
 
         let payload = Bytes::copy_from_slice(&mark.encode());
-        let written = self.with_timeout(node.write(MARK_FORMAT, payload, None)).await;
+        let written = with_timeout(node, node.write(MARK_FORMAT, payload, None)).await;
         written.ok_or(ReplicationError::TimedOut)?.map_err(ReplicationError::from)?;
 
         let mut polls = JoinSet::new();
@@ -146,10 +199,10 @@ impl Inner {
 
         let result = judge(&digests, skipped);
         match &result {
-            Ok(_) => self.metrics.replicas_diverged.set(0),
+            Ok(_) => self.alarm.set(0),
             Err(error @ CompareError::Diverged { .. }) => {
                 tracing::error!(%error, "replicas have diverged");
-                self.metrics.replicas_diverged.set(1);
+                self.alarm.set(1);
             }
             Err(_) => {}
         }
@@ -369,6 +422,11 @@ impl Digests {
             let progress = hash.map(|hash| DigestProgress::Done(Digest { index, version, hash }));
             digests.update(mark, progress.map_err(|error| error.to_string()));
         });
+    }
+
+    fn is_hashing(&self) -> bool {
+        let requests = lock(&self.requests);
+        requests.values().any(|request| matches!(request.progress, Ok(DigestProgress::Hashing)))
     }
 
     /// Records the progress with a mark. Returns whether the mark is expected.

@@ -77,12 +77,6 @@ pub enum ReplicationError {
         /// Its objection.
         why: String,
     },
-    /// A snapshot would not restore the state, so the log cannot be purged. No data is lost: correct
-    /// the program, and restart the nodes. Reads and commands that
-    /// [free space](crate::StateMachine::frees_space) still work, and a successful
-    /// [snapshot](super::ReplicatedNode::take_snapshot) ends the condition.
-    #[error("rejected: {0}")]
-    InvalidState(#[source] ErrorSource),
     /// The encoded commands are too large.
     #[error(
         "rejected: write of {bytes} bytes exceeds the limit of {limit}; write less at once, or \
@@ -119,7 +113,7 @@ pub enum ReplicationError {
     #[error("rejected: {0}")]
     InvalidAddress(String),
     /// [`take_snapshot`](super::ReplicatedNode::take_snapshot) has failed. The node keeps running.
-    #[error("cannot take a snapshot: {0}")]
+    #[error("snapshot failed: {0}")]
     Snapshot(#[source] ErrorSource),
 
     /// The cluster did not respond within the request timeout, or this node stopped. The request may

@@ -9,14 +9,17 @@
 
 mod backup;
 mod builder;
+mod checkpoint_file;
 mod checks;
 mod compare;
 mod error;
 mod initial_state;
 mod key_window;
+mod older_members;
 #[cfg(feature = "testing")]
 pub(crate) mod samples;
 mod shared_state;
+mod snapshots;
 mod state_lock;
 mod telemetry;
 #[cfg(feature = "testing")]
@@ -26,6 +29,7 @@ mod waiters;
 mod writes;
 
 use std::fmt::{self, Display};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -44,11 +48,11 @@ use balsa_raft_replica::{MemberRecords as _, NotReady, Replica, ReplicaHandle};
 pub use backup::BackupError;
 pub use builder::Builder;
 pub use compare::CompareError;
-use compare::Digests;
+use compare::Comparer;
 pub use error::{ErrorSource, ReplicationError};
+use older_members::OlderMembers;
 use shared_state::SharedState;
 use telemetry::Metrics;
-use versions::ProgramVersions;
 use waiters::Waiters;
 use writes::Groups;
 
@@ -76,11 +80,14 @@ struct Inner {
     state: Arc<SharedState>,
     /// The [version](StateMachine::VERSION) of this program.
     version: u32,
-    program_versions: ProgramVersions,
+    is_in_memory: bool,
+    /// Rejects new writes, which the last snapshot would miss.
+    is_stopping: AtomicBool,
+    older_members: OlderMembers,
     session: Mutex<Session>,
     waiters: Waiters,
     metrics: Arc<Metrics>,
-    digests: Arc<Digests>,
+    comparer: Arc<Comparer>,
     snapshots: Weak<dyn SnapshotStore>,
     max_command_bytes: usize,
     /// Whether the members accept only TLS.
@@ -107,18 +114,24 @@ impl<S: StateMachine> fmt::Debug for ReplicatedNode<S> {
     }
 }
 
+/// Gives up on a call after the request timeout. The workers have the same timeout, but the apply
+/// worker cannot act on it in the middle of a slow command.
+async fn with_timeout<T>(
+    node: &ReplicaHandle<Outcome>,
+    call: impl Future<Output = T>,
+) -> Option<T> {
+    // The timer is created only if the call has to wait.
+    let timeout = async { node.sleep(node.timeout.saturating_add(TIMEOUT_GRACE)).await };
+    tokio::select! {
+        biased;
+        output = call => Some(output),
+        () = timeout => None,
+    }
+}
+
 impl Inner {
-    /// Gives up on a call after the request timeout. The workers have the same timeout, but the apply
-    /// worker cannot act on it in the middle of a slow command.
-    async fn with_timeout<T>(&self, call: impl Future<Output = T>) -> Option<T> {
-        let node = &self.running.handle;
-        // The timer is created only if the call has to wait.
-        let timeout = async { node.sleep(node.timeout.saturating_add(TIMEOUT_GRACE)).await };
-        tokio::select! {
-            biased;
-            output = call => Some(output),
-            () = timeout => None,
-        }
+    fn with_timeout<T>(&self, call: impl Future<Output = T>) -> impl Future<Output = Option<T>> {
+        with_timeout(&self.running.handle, call)
     }
 
     /// Waits until the local state has all acknowledged writes.
@@ -134,28 +147,6 @@ impl Inner {
     /// Waits until the state includes all writes that were acknowledged before this call.
     async fn catch_up(&self) -> Result<(), ReplicationError> {
         self.with_timeout(self.read_index()).await.unwrap_or(Err(ReplicationError::TimedOut))
-    }
-
-    /// Takes a snapshot that includes the current state. If `purges_all`, the log is purged even
-    /// where a member that is catching up needs it.
-    async fn wait_for_snapshot(&self, purges_all: bool) -> Result<Index, ReplicationError> {
-        let wanted = *self.state.applied.borrow();
-        let mut last = self.running.handle.workers.snapshots();
-        self.running.handle.reclaim_space(purges_all);
-        loop {
-            tokio::select! {
-                biased;
-                _ = self.running.wait() => return Err(ReplicationError::Stopped),
-                _ = last.changed() => {}
-            }
-            // An older snapshot may have been in progress.
-            let result = last.borrow_and_update().clone();
-            let taken =
-                result.map_err(|error| ReplicationError::Snapshot(ErrorSource::new(error)))?;
-            if taken >= wanted {
-                return Ok(taken);
-            }
-        }
     }
 }
 
@@ -571,10 +562,15 @@ impl<S: StateMachine> ReplicatedNode<S> {
     /// Stops the node: transfers leadership if this node is the leader, completes all pending
     /// calls, closes the connections, drops the state machine and releases the data directory.
     ///
+    /// A state in memory gets a last snapshot, so that the next release does not apply old commands
+    /// with its new code. It is abandoned after 20 seconds. There is none while a member is older or
+    /// [limited](crate::config::ClusterConfig::max_format_version): a rollback then replays the log,
+    /// which undoes the mistakes of this release.
+    ///
     /// # Errors
     ///
     /// Why the node had already ended, or could not make its state durable.
     pub async fn stop(&self) -> Result<(), NodeError> {
-        self.inner.running.stop().await
+        self.inner.stop().await
     }
 }

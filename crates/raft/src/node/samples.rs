@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::machine::{
     BoxError, Codec, Commands, DataVersion, Postcard, Program, Release, Replicated, is_equal,
-    snapshot,
+    locate, snapshot,
 };
 
 /// Commands as a node writes them to its log, with a snapshot after each. They find the mistakes of
@@ -163,7 +163,11 @@ impl Samples {
         let expected = snapshot::read(&mut &step.snapshot[..])
             .map_err(|why| format!("the snapshot after it: {why}"))?;
         if !is_equal(state, &expected) {
-            return Err("it has another effect in this program: add a new command instead".into());
+            let place =
+                locate(state, &expected).map(|path| format!(" on `{path}`")).unwrap_or_default();
+            let why =
+                format!("it has another effect{place} in this program: add a new command instead");
+            return Err(why.into());
         }
         Ok(())
     }

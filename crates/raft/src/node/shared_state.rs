@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::machine::snapshot::SnapshotHealth;
-use crate::machine::{Applier, MARK_FORMAT, Outcome};
+use crate::machine::{Applier, MARK_FORMAT, Outcome, SnapshotHealth};
 use balsa_panics::lock;
 use balsa_raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta};
 use balsa_raft_net::MemberStatus;
 use balsa_raft_storage::{RawStateMachine, SnapshotJob, SnapshotSource, StorageError, Validator};
 
+use super::checkpoint_file::CheckpointFile;
 use super::compare::Digests;
 use super::key_window::KeyWindow;
 use super::state_lock::StateLock;
@@ -27,6 +27,7 @@ const NOT_CLOSED: &str = "a machine that has failed is not used again";
 pub(crate) struct Machine {
     shared: Arc<SharedState>,
     applied: watch::Sender<Index>,
+    checkpoint_file: CheckpointFile,
     digests: Arc<Digests>,
     metrics: Arc<Metrics>,
 }
@@ -51,6 +52,7 @@ pub(crate) struct SharedState {
 impl Machine {
     pub(crate) fn new(
         applier: Applier,
+        checkpoint_file: CheckpointFile,
         key_window: Duration,
         environment: Environment,
         digests: Arc<Digests>,
@@ -63,17 +65,48 @@ impl Machine {
         let shared = Arc::new(SharedState {
             membership: Mutex::new(applier.applied().membership),
             data_version: AtomicU32::new(applier.data_version()),
-            snapshot_health: applier.snapshot_health(),
+            snapshot_health: Arc::clone(&applier.checks.health),
             applier: StateLock::new(Some(applier)),
             applied,
             key_window: Mutex::new(key_window),
             environment,
         });
-        (Machine { shared: Arc::clone(&shared), applied: sender, digests, metrics }, shared)
+        let machine = Machine {
+            shared: Arc::clone(&shared),
+            applied: sender,
+            checkpoint_file,
+            digests,
+            metrics,
+        };
+        (machine, shared)
     }
 
     fn read<T>(&self, read: impl FnOnce(&Applier) -> T) -> T {
         self.shared.applier.read_blocking(|applier| read(applier.as_ref().expect(NOT_CLOSED)))
+    }
+
+    fn apply_entries(
+        &self,
+        entries: &[Entry],
+        is_awaited: &dyn Fn(&Entry) -> bool,
+        outcomes: &mut Vec<Option<Outcome>>,
+    ) -> Result<(), StorageError> {
+        let first = entries.first();
+        let last = entries.last();
+        let first = first.map(|entry| entry.index.0);
+        let last = last.map(|entry| entry.index.0);
+        let _span = tracing::debug_span!("apply", first, last).entered();
+
+        // A comparison needs the state right after its mark.
+        let is_mark =
+            |entry: &Entry| entry.kind == EntryKind::COMMAND && entry.format == MARK_FORMAT;
+        for batch in entries.split_inclusive(is_mark) {
+            self.apply_batch(batch, is_awaited, outcomes)?;
+            if let Some(mark) = batch.last().filter(|last| is_mark(last)) {
+                self.read(|applier| self.digests.reach_mark(mark, applier));
+            }
+        }
+        Ok(())
     }
 
     fn apply_batch(
@@ -148,20 +181,10 @@ impl RawStateMachine for Machine {
         is_awaited: &dyn Fn(&Entry) -> bool,
         outcomes: &mut Vec<Option<Self::Reply>>,
     ) -> Result<(), StorageError> {
-        let first = entries.first();
-        let last = entries.last();
-        let first = first.map(|entry| entry.index.0);
-        let last = last.map(|entry| entry.index.0);
-        let _span = tracing::debug_span!("apply", first, last).entered();
-
-        // A comparison needs the state right after its mark.
-        let is_mark =
-            |entry: &Entry| entry.kind == EntryKind::COMMAND && entry.format == MARK_FORMAT;
-        for batch in entries.split_inclusive(is_mark) {
-            self.apply_batch(batch, is_awaited, outcomes)?;
-            if let Some(mark) = batch.last().filter(|last| is_mark(last)) {
-                self.read(|applier| self.digests.reach_mark(mark, applier));
-            }
+        self.apply_entries(entries, is_awaited, outcomes)?;
+        // `apply_ahead` leaves this out, since it must not wait for the disk.
+        if let Some(checkpoint) = self.read(|applier| applier.checks.reached) {
+            self.checkpoint_file.update(checkpoint);
         }
         Ok(())
     }
@@ -173,7 +196,7 @@ impl RawStateMachine for Machine {
         outcomes: &mut Vec<Option<Self::Reply>>,
     ) -> Result<(), StorageError> {
         if self.read(Applier::release).is_in_memory {
-            self.apply(entries, is_awaited, outcomes)
+            self.apply_entries(entries, is_awaited, outcomes)
         } else {
             Ok(())
         }

@@ -11,6 +11,7 @@ pub(crate) struct Metrics {
     pub write_seconds: Histogram,
     pub read_seconds: Histogram,
     pub replicas_diverged: Gauge,
+    pub snapshot_invalid: Gauge,
     pub reply_table_bytes: Gauge,
 }
 
@@ -40,6 +41,10 @@ impl Metrics {
             replicas_diverged: gauge(
                 "raft_replicas_diverged",
                 "1 if a comparison found that replicas differ.",
+            ),
+            snapshot_invalid: gauge(
+                "raft_snapshot_invalid",
+                "1 while a snapshot would not restore the state.",
             ),
             reply_table_bytes: gauge("raft_reply_table_bytes", "The size of the reply table."),
         }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::machine::{BoxError, StateMachine};
+use crate::machine::{BoxError, SnapshotHealth, StateMachine};
 use balsa_raft_core::Index;
 use balsa_raft_net::local::LocalNetwork;
 use balsa_raft_storage::testing::{Outage, SimFiles};
@@ -30,6 +30,10 @@ type Configure<S> = Box<dyn Fn(Builder<S>) -> Builder<S> + Send + Sync>;
 /// A state machine with files gets a real, temporary directory.
 ///
 /// The methods panic if a node does not exist, is not in the state that they need, or fails.
+///
+/// Tests are stricter than production: after each batch of writes, a [`Replicated`](crate::Replicated)
+/// state must survive a snapshot. Otherwise the next access to a node panics, or else dropping the
+/// cluster does. Above 16 KiB, a state is checked less often, in proportion to its size.
 pub struct TestCluster<S: StateMachine> {
     hosts: Vec<Host>,
     /// How many nodes have bootstrapped the cluster. The others have joined it.
@@ -39,6 +43,9 @@ pub struct TestCluster<S: StateMachine> {
     configure: Configure<S>,
     /// Holds the files of the state machines.
     directory: TempDir,
+    /// That of every node that has run, with its number.
+    snapshot_health: Vec<(usize, Arc<SnapshotHealth>)>,
+    is_strict: bool,
 }
 
 struct Host {
@@ -87,11 +94,18 @@ impl<S: StateMachine> TestCluster<S> {
             open: Arc::new(open),
             configure: Box::new(configure),
             directory: TempDir::new().expect("create a temporary directory"),
+            snapshot_health: Vec::new(),
+            is_strict: true,
         };
         for number in 0..nodes {
             cluster.restart(number).await;
         }
         cluster
+    }
+
+    /// Lets a test continue with a state that does not survive a snapshot, as production does.
+    pub fn allow_invalid_snapshots(&mut self) {
+        self.is_strict = false;
     }
 
     /// A running node. After a crash, the calls of its clones fail.
@@ -101,6 +115,7 @@ impl<S: StateMachine> TestCluster<S> {
 
     /// A running node that was [restarted as](TestCluster::restart_as) a `T`.
     pub fn node_as<T: StateMachine>(&self, number: usize) -> &ReplicatedNode<T> {
+        self.assert_states_are_valid();
         let node = self.hosts[number].node.as_ref();
         let node = node.unwrap_or_else(|| panic!("node {number} is down"));
         node.typed
@@ -140,7 +155,7 @@ impl<S: StateMachine> TestCluster<S> {
         let host = &mut self.hosts[number];
         let node = host.node.take().unwrap_or_else(|| panic!("node {number} is down"));
 
-        node.inner.running.stop().await.unwrap_or_else(|error| panic!("node {number}: {error}"));
+        node.inner.stop().await.unwrap_or_else(|error| panic!("node {number}: {error}"));
         self.network.kill(&url(number));
         host.disk = host.disk.restart(Outage::Kill);
     }
@@ -172,7 +187,10 @@ impl<S: StateMachine> TestCluster<S> {
         let started = start(builder).await;
         let host = &mut self.hosts[number];
         match started {
-            Ok(node) => host.node = Some(AnyNode::new(node)),
+            Ok(node) => {
+                self.snapshot_health.push((number, Arc::clone(&node.inner.state.snapshot_health)));
+                host.node = Some(AnyNode::new(node));
+            }
             Err(error) => {
                 // The process exits, which releases its port and its locks.
                 self.network.kill(&url(number));
@@ -279,6 +297,7 @@ impl<S: StateMachine> TestCluster<S> {
                 });
             }
 
+            self.assert_states_are_valid();
             let (last, index, expected) = replicas.pop().expect("a node is running");
             if replicas.iter().all(|replica| replica.1 == index) {
                 let Some((other, _, found)) = replicas.iter().find(|replica| replica.2 != expected)
@@ -292,11 +311,22 @@ impl<S: StateMachine> TestCluster<S> {
         }
     }
 
+    fn assert_states_are_valid(&self) {
+        for (number, health) in &self.snapshot_health {
+            if self.is_strict
+                && let Some(error) = health.first_failure.get()
+            {
+                panic!("node {number}: {error}");
+            }
+        }
+    }
+
     fn builder(&self, number: usize) -> Builder<S> {
         let state_dir = self.directory.path().join(number.to_string());
         fs::create_dir_all(&state_dir).expect("create a temporary directory");
 
         let builder = ReplicatedNode::builder()
+            .strict(self.is_strict)
             .state_dir(&state_dir)
             .name(format!("n{number}"))
             .data_dir(DataDir::new(self.hosts[number].disk.clone()))
@@ -326,6 +356,14 @@ impl<S: StateMachine> Debug for TestCluster<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let running: Vec<usize> = self.running().map(|(number, _)| number).collect();
         f.debug_struct("TestCluster").field("running", &running).finish_non_exhaustive()
+    }
+}
+
+impl<S: StateMachine> Drop for TestCluster<S> {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            self.assert_states_are_valid();
+        }
     }
 }
 
@@ -380,11 +418,6 @@ async fn read<S: StateMachine, V>(
     value: impl Fn(&S) -> V,
 ) -> (usize, Index, V) {
     node.inner.catch_up().await.unwrap_or_else(|error| panic!("node {number}: {error}"));
-    node.inner
-        .state
-        .snapshot_health
-        .check()
-        .unwrap_or_else(|error| panic!("node {number}: {error}"));
     let read = node
         .inner
         .state

@@ -14,15 +14,16 @@
 //! callers on different runtimes do not share a group.
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::machine::{
-    AnyReplies, BoxError, Commands, FORMAT, Outcome, PendingWrite, Session, StateMachine,
-    UnresolvedWrite,
+    AnyReplies, Commands, FORMAT, Outcome, PendingWrite, Session, StateMachine, UnresolvedWrite,
 };
 use balsa_panics::lock;
 use balsa_raft_driver::request::{IndeterminateReason, RejectReason, RequestError};
+use bytes::Bytes;
 use tokio::runtime::{Handle, Id, RuntimeFlavor};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -40,7 +41,7 @@ const MAX_GROUP_DELAY: Duration = Duration::from_millis(5);
 /// When a write may be sent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// Only while a majority has enough disk space, and snapshots restore the state.
+    /// Only while a majority has enough disk space.
     IfSpace,
     /// Its commands free space.
     Always,
@@ -73,17 +74,23 @@ struct Group<R> {
 }
 
 impl<S: StateMachine> ReplicatedNode<S> {
-    /// Encodes commands, and checks that every member can apply them.
+    /// Encodes commands, and checks that every member has their version.
     pub(crate) async fn prepare(
         &self,
         commands: impl IntoIterator<Item = S::Command>,
     ) -> Result<Write, ReplicationError> {
-        if self.inner.state.data_version() == S::VERSION {
-            return self.encode(commands);
+        // A node that has just started may know neither the members nor the version of the data.
+        let inner = &self.inner;
+        let is_upgrading = inner.state.data_version() != S::VERSION;
+        if is_upgrading && self.check_ready().is_err() {
+            Box::pin(inner.catch_up()).await?;
         }
-        let commands = Vec::from_iter(commands);
-        let checks = self.inner.encode_during_upgrade(Box::new(|| self.encode(commands)));
-        Box::pin(self.inner.with_timeout(checks)).await.unwrap_or(Err(ReplicationError::TimedOut))
+
+        let write = self.encode(commands)?;
+        if is_upgrading {
+            inner.check_version(write.commands.version).await?;
+        }
+        Ok(write)
     }
 
     /// Encodes commands in the types of the data's version.
@@ -119,6 +126,9 @@ impl Inner {
         key: Option<Vec<u8>>,
     ) -> Result<AnyReplies, ReplicationError> {
         let start = Instant::now();
+        let is_mixed = self.state.data_version() < self.version && self.older_members.may_exist();
+        let unchecked = is_mixed.then(|| Bytes::copy_from_slice(&commands.bytes));
+
         let has_key = key.is_some();
         let mut write = lock(&self.session).begin(commands, key);
         if has_key {
@@ -126,7 +136,19 @@ impl Inner {
         }
         let mut guard = WriteGuard { session: &self.session, write };
 
-        let mut result = self.send_until_known(&mut guard.write, admission, start).await;
+        if self.is_stopping.load(Ordering::SeqCst) {
+            return Err(ReplicationError::Stopped);
+        }
+
+        // The write is in its session by now, so the next ones form a group meanwhile.
+        let mut sent_at = start;
+        if let Some(commands) = unchecked {
+            let checked = Box::pin(self.with_timeout(self.older_members.check(commands))).await;
+            checked.ok_or(ReplicationError::TimedOut)??;
+            sent_at = Instant::now();
+        }
+
+        let mut result = self.send_until_known(&mut guard.write, admission, sent_at).await;
         if let Err(ReplicationError::OutcomeUnknown(unresolved)) = &mut result {
             let cluster = self.running.handle.lineage.cluster;
             *unresolved = lock(&self.session).abandon(&guard.write, count, cluster);
@@ -186,13 +208,11 @@ impl Inner {
         loop {
             // Each attempt checks, since any number of writes may be waiting for their turn. A write
             // that may have been applied must still find out.
-            if admission == Admission::IfSpace && !write.is_in_doubt() {
-                if let Err(invalid) = self.state.snapshot_health.check() {
-                    return Err(ReplicationError::InvalidState(BoxError::from(invalid).into()));
-                }
-                if let Some(disk_pressure) = node.disk_pressure() {
-                    return Err(ReplicationError::DiskFull { member: disk_pressure.voters[0] });
-                }
+            if admission == Admission::IfSpace
+                && !write.is_in_doubt()
+                && let Some(disk_pressure) = node.disk_pressure()
+            {
+                return Err(ReplicationError::DiskFull { member: disk_pressure.voters[0] });
             }
 
             // A member may have been rolled back since the last attempt.
@@ -250,14 +270,17 @@ impl<R: Send + 'static> Groups<R> {
 
     /// Replicates a single command, in a group unless it is the only write.
     pub(crate) async fn write(self: &Arc<Self>, write: Write) -> Result<R, ReplicationError> {
-        let reply = match self.join_group(&write.commands, write.admission) {
+        if let Some(reply) = self.join_group(&write.commands, write.admission) {
             // The group's task is dropped if its runtime shuts down.
-            Some(reply) => {
-                return reply.await.unwrap_or(Err(ReplicationError::OutcomeUnknown(None)));
+            match reply.await.unwrap_or(Err(ReplicationError::OutcomeUnknown(None))) {
+                // Nothing was sent, and the objection may concern another command of the group.
+                Err(ReplicationError::Incompatible { .. }) => {}
+                result => return result,
             }
-            // Boxed, so that the future of a grouped write stays small.
-            None => Box::pin(self.node.replicate(write, None)).await?.downcast().pop(),
-        };
+        }
+
+        // Boxed, so that the future of a grouped write stays small.
+        let reply = Box::pin(self.node.replicate(write, None)).await?.downcast().pop();
         Ok(reply.expect("there is a reply for each command"))
     }
 

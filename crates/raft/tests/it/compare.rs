@@ -1,6 +1,6 @@
 //! Comparing the replicas of a running cluster.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use balsa_raft::testing::TestCluster;
@@ -29,10 +29,6 @@ impl<const BUG: bool> Replicated for Collections<BUG> {
         self.set.insert(number);
         self.list.insert(if BUG { 0 } else { self.list.len() }, number);
     }
-
-    fn digest(&self) -> impl Serialize {
-        (&self.map, BTreeSet::from_iter(&self.set), &self.list)
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -60,8 +56,9 @@ async fn replicas_with_hash_tables_are_equal_while_writes_continue() {
 async fn a_difference_is_reported_with_the_members() {
     let values = Values::default();
     let _installed = metrics::set_default_local_recorder(&values);
-    let is_reported = || values.get("raft_replicas_diverged").load(Ordering::Relaxed) != 0;
-    let mut cluster = stable_cluster::<Collections<false>>(|builder| builder).await;
+    let is_reported = || values.is_set("raft_replicas_diverged");
+    let mut cluster =
+        stable_cluster::<Collections<false>>(|node| node.compare_at_start(false)).await;
     cluster.crash(2).await;
     cluster.restart_as::<Collections<true>>(2, Builder::start).await.expect("restart");
 

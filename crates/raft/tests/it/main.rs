@@ -9,7 +9,9 @@ mod initial_state;
 #[cfg(target_os = "linux")]
 mod memory;
 mod migrations;
+mod older_members;
 mod readiness;
+mod recovery;
 mod replicated;
 mod serde_attributes;
 mod serde_faults;
@@ -17,5 +19,6 @@ mod settings;
 mod space;
 mod support;
 mod test_cluster;
+mod transient;
 mod unknown_outcomes;
 mod upgrades;

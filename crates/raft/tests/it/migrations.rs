@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io::Read;
 
 use balsa_raft::testing::{Samples, TestCluster};
-use balsa_raft::{BoxError, Builder, DataDir, MessagePack, Migration, ReplicationError};
+use balsa_raft::{BoxError, Builder, DataDir, MessagePack, Migration, NodeError, ReplicationError};
 use balsa_testkit::wait::until;
 
 use crate::support::hosts::single;
@@ -61,7 +61,9 @@ async fn a_restart_and_a_backup_both_lead_to_the_new_types() {
     old.write(Add(5)).await.expect("write");
     old.backup_to_file(&backup).await.expect("back up");
     old.write(Add(1)).await.expect("write");
-    old.stop().await.expect("stop");
+    // A clean stop would leave no command to migrate.
+    old.replica().workers.stop_because(NodeError::Crashed);
+    old.wait().await.expect_err("the node has crashed");
 
     let third = || single::<Third>().data_dir(data_dir.clone()).start();
     assert_fails(third().await, "removed too early");

@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::task::{Context, Waker};
 
 use balsa_raft::testing::TestCluster;
-use balsa_raft::{NodeError, NotReady, Replicated, ReplicatedNode, StartError};
+use balsa_raft::{Builder, NodeError, NotReady, Replicated, ReplicatedNode, StartError};
 use balsa_testkit::wait::STEP_TIMEOUT;
 use serde::{Deserialize, Serialize};
 
@@ -15,14 +15,21 @@ impl Replicated for Counter {
     type Command = u64;
     type Reply = ();
 
+    const VERSION: u32 = 2;
+
     fn apply(&mut self, amount: u64) {
         self.0 = self.0.checked_add(amount).expect("the counter overflows");
     }
 }
 
+/// A release on trial takes no snapshot when it stops, so its next start has a log to replay.
+fn on_trial(node: Builder<Counter>) -> Builder<Counter> {
+    node.cluster(|cluster| cluster.max_format_version = 1)
+}
+
 #[tokio::test]
 async fn a_node_recovers_alone_and_is_ready_with_a_quorum() {
-    let mut cluster = TestCluster::<Counter>::start(2).await;
+    let mut cluster = TestCluster::start_with(2, |_| Ok(Counter(0)), on_trial).await;
     for _ in 0..20 {
         cluster.node(0).write_batch([1; 1000]).await.expect("write");
     }
@@ -76,9 +83,7 @@ async fn a_failed_replay_fails_the_start_and_releases_the_directory() {
 
     let directory = tempfile::tempdir().expect("create temp dir");
     let builder = || {
-        ReplicatedNode::<Counter>::builder()
-            .data_dir(directory.path())
-            .request_timeout(STEP_TIMEOUT)
+        on_trial(ReplicatedNode::builder()).data_dir(directory.path()).request_timeout(STEP_TIMEOUT)
     };
     let node = builder().start().await.expect("start node");
     node.write(1).await.expect("write");

@@ -206,11 +206,12 @@ fn check_codec<C: Codec + Clone + Default + Send + Sync + 'static>() {
 
 async fn check_commands<C: Codec + Clone + Default + Send + Sync + 'static>(values: &[Value]) {
     let mut cluster = TestCluster::<CommandLog<C>>::start(3).await;
+    cluster.allow_invalid_snapshots();
     let mut accepted = Vec::new();
     for value in values {
         match cluster.node(0).write(value.clone()).await {
             Ok(()) => accepted.push(value.clone()),
-            Err(ReplicationError::Encoding(_) | ReplicationError::InvalidState(_)) => {}
+            Err(ReplicationError::Encoding(_)) => {}
             Err(error) => panic!("{value:?}: {error}"),
         }
     }

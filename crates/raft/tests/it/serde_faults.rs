@@ -106,20 +106,19 @@ async fn a_state_that_shares_data_with_its_clones_never_gets_a_snapshot() {
     });
 
     let data_dir = DataDir::in_memory();
-    for first_write_succeeds in [true, false] {
+    for total in 1..3 {
         let node = single::<Total>().data_dir(data_dir.clone()).start().await.expect("start");
         node.wait_until_ready().await.expect("the node runs");
-        assert_eq!(node.write(1).await.is_ok(), first_write_succeeds);
+        node.write(1).await.expect("write");
 
-        assert_fails(node.write(1).await, "a clone of the state changes with the state");
         assert_fails(node.take_snapshot().await, "a clone of the state changes with the state");
-        assert_eq!(node.read(|state| state.total.get()).await, Ok(1));
+        assert_eq!(node.read(|state| state.total.get()).await, Ok(total));
         node.stop().await.expect("stop");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_skipped_field_rejects_writes_until_a_release_rebuilds_it() {
+async fn a_skipped_field_keeps_the_log_until_a_release_rebuilds_it() {
     machine!(Lossy { names: Vec<String>, #[serde(skip)] index: BTreeSet<String> },
         |state, name: String| -> () {
             state.index.insert(name.clone());
@@ -138,12 +137,11 @@ async fn a_skipped_field_rejects_writes_until_a_release_rebuilds_it() {
     );
 
     let mut cluster = TestCluster::<Lossy>::start(3).await;
+    cluster.allow_invalid_snapshots();
     cluster.node(0).write("a".to_owned()).await.expect("write");
     for number in 0..3 {
         let node = cluster.node(number);
         assert_eq!(node.read(|users| users.index.len()).await, Ok(1));
-        let rejected = node.write("b".to_owned()).await;
-        assert!(matches!(rejected, Err(ReplicationError::InvalidState(_))), "{rejected:?}");
         assert_fails(node.take_snapshot().await, "`#[serde(skip)]`");
         assert_fails(node.backup(tokio::io::sink()).await, "`#[serde(skip)]`");
     }
@@ -158,28 +156,6 @@ async fn a_skipped_field_rejects_writes_until_a_release_rebuilds_it() {
     cluster.crash(0).await;
     cluster.restart_as::<Rebuilt>(0, Builder::start).await.expect("restart");
     assert_eq!(cluster.node_as::<Rebuilt>(0).read(|users| users.index.len()).await, Ok(2));
-}
-
-/// The early checks end at this size, so only the snapshot itself can find the loss.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_loss_in_a_large_state_rejects_writes_until_the_value_is_gone() {
-    machine!(Large { text: String, lossy: Option<Option<u8>> }, |state, is_lossy: bool| -> () {
-            state.lossy = is_lossy.then_some(None);
-        }
-        fn frees_space(is_lossy: &bool) -> bool { !is_lossy }
-    );
-
-    let large = Large { text: "x".repeat(2 << 20), lossy: None };
-    let node = single().start_with(|_| Ok(large)).await.expect("start");
-    for _ in 0..3 {
-        node.write(true).await.expect("no snapshot was due yet");
-    }
-    assert_fails(node.take_snapshot().await, "cannot be decoded");
-    assert_fails(node.write(true).await, "cannot be decoded");
-
-    node.write(false).await.expect("the command frees space");
-    node.take_snapshot().await.expect("take a snapshot");
-    node.write(true).await.expect("write");
 }
 
 data! {
@@ -350,38 +326,113 @@ async fn a_retry_never_gets_another_reply() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hash_set_needs_a_digest_to_be_compared() {
+async fn equal_sets_never_look_different() {
+    data! {
+        /// Serde sees a `Vec` in an arbitrary order.
+        #[derive(Default)]
+        #[serde(into = "Vec<u32>")]
+        struct Bag(HashSet<u32>);
+    }
+
+    impl From<Bag> for Vec<u32> {
+        fn from(bag: Bag) -> Vec<u32> {
+            Vec::from_iter(bag.0)
+        }
+    }
+
     machine!(Plain { tags: HashSet<u32> }, |state, tags: HashSet<u32>| -> () { state.tags = tags });
-    machine!(Sorted { tags: HashSet<u32> }, |state, tags: HashSet<u32>| -> () { state.tags = tags }
-        fn digest(&self) -> impl Serialize { BTreeSet::from_iter(&self.tags) }
+    machine!(Opaque { tags: Bag }, |state, tags: HashSet<u32>| -> () { state.tags.0 = tags });
+    machine!(Sorted { tags: Bag }, |state, tags: HashSet<u32>| -> () { state.tags.0 = tags }
+        fn digest(&self) -> impl Serialize { BTreeSet::from_iter(&self.tags.0) }
     );
 
-    async fn compare<S: Replicated<Command = HashSet<u32>> + Default>() -> Result<(), BoxError> {
-        let cluster = TestCluster::<S>::start(3).await;
+    async fn compare<S: Replicated<Command = HashSet<u32>>>(
+        open: fn() -> S,
+    ) -> Result<(), BoxError> {
+        let cluster = TestCluster::start_with(3, move |_| Ok(open()), |node| node).await;
         cluster.node(0).write((0..100).collect()).await.expect("write");
         cluster.snapshot().await;
         Ok(cluster.node(0).compare_replicas().await.map(drop)?)
     }
 
-    assert_fails(compare::<Plain>().await, "implement `Replicated::digest`");
-    compare::<Sorted>().await.expect("the replicas are equal");
+    compare(|| Plain { tags: (0..20).collect() }).await.expect("the replicas are equal");
+    assert_fails(compare(Opaque::default).await, "this type cannot be compared");
+    compare(Sorted::default).await.expect("the replicas are equal");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_resume_once_a_small_state_has_lost_its_lossy_value() {
-    machine!(Small { lossy: Option<Option<u8>> }, |state, is_lossy: bool| -> () {
-            state.lossy = is_lossy.then_some(None);
-        }
-        fn frees_space(is_lossy: &bool) -> bool { !is_lossy }
-    );
-
-    let node = single::<Small>().start().await.expect("start");
-    for is_lossy in [false, false, false, true] {
-        node.write(is_lossy).await.expect("write");
+async fn an_error_names_the_field() {
+    data! {
+        enum Command { Edit { rows: Vec<Row> } }
+        struct Row { note: Option<Option<u8>>, #[serde(serialize_with = "zero_as_text")] count: u8 }
     }
-    assert_fails(node.write(true).await, "cannot be decoded");
-    node.write(false).await.expect("the command frees space");
-    node.write(true).await.expect("write");
+    fn zero_as_text<S: serde::Serializer>(count: &u8, out: S) -> Result<S::Ok, S::Error> {
+        if *count == 0 { out.serialize_str("none") } else { out.serialize_u8(*count) }
+    }
+    machine!(Table {}, |_state, _: Command| -> () {});
+
+    let node = single::<Table>().start().await.expect("start");
+    let edit = |row| node.write(Command::Edit { rows: vec![Row { note: None, count: 1 }, row] });
+    assert_fails(edit(Row { note: Some(None), count: 2 }).await, "at `Edit.rows[1].note`");
+    assert_fails(edit(Row { note: None, count: 0 }).await, "Edit.rows[1].count: ");
+}
+
+/// The hosts format a value differently, as with two versions of a library.
+#[tokio::test(flavor = "multi_thread")]
+async fn another_representation_of_a_scalar_is_accepted_within_a_version() {
+    data! {
+        #[serde(try_from = "String", into = "String")]
+        struct Padded(u64);
+    }
+
+    impl TryFrom<String> for Padded {
+        type Error = std::num::ParseIntError;
+
+        fn try_from(text: String) -> Result<Padded, Self::Error> {
+            text.parse().map(Padded)
+        }
+    }
+
+    impl From<Padded> for String {
+        fn from(Padded(number): Padded) -> String {
+            format!("{number:04}")
+        }
+    }
+
+    machine!(Here { all: Vec<String> }, |state, one: String| -> () { state.all.push(one) });
+    machine!(There { all: Vec<Padded> }, |state, one: Padded| -> () { state.all.push(one) });
+
+    let mut cluster = TestCluster::<Here>::start(1).await;
+    cluster.node(0).write("1".to_owned()).await.expect("write");
+    cluster.snapshot().await;
+    cluster.node(0).write("2".to_owned()).await.expect("write");
+    cluster.crash(0).await;
+
+    cluster.restart_as::<There>(0, Builder::start).await.expect("restart");
+    let all = cluster.node_as::<There>(0).read(|state| state.all.clone()).await;
+    assert_eq!(all, Ok(vec![Padded(1), Padded(2)]));
+}
+
+/// The checks before a snapshot hold the state's lock.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_state_that_has_grown_large_is_not_copied_for_a_check() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Large(String);
+
+    impl Clone for Large {
+        fn clone(&self) -> Large {
+            panic!("no snapshot is due")
+        }
+    }
+
+    machine!(Rows { all: Vec<Large> }, |state, grows: bool| -> () {
+        state.all.extend(grows.then(|| Large("x".repeat(2 << 20))));
+    });
+
+    let node = single::<Rows>().start().await.expect("start");
+    for write in 1..20 {
+        node.write(write == 5).await.expect("write");
+    }
 }
 
 /// An address has two encodings, and a tagged enum expects the one for humans.

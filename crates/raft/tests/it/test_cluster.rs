@@ -5,6 +5,7 @@ use balsa_raft::{Builder, NodeError, Replicated, StartError};
 use serde::{Deserialize, Serialize};
 
 use crate::support::file_counter::FileCounter;
+use crate::support::machines::machine;
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Counter(u64);
@@ -84,4 +85,18 @@ async fn two_versions_run_side_by_side_and_are_compared() {
     cluster.crash(0).await;
     cluster.restart(0).await;
     assert_eq!(cluster.check_replicas(|counter| counter.0).await, Ok(106));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[should_panic = "does not survive a snapshot (it decodes to another value at `lossy`"]
+async fn a_test_fails_for_a_lossy_state_that_lasts_for_one_write() {
+    machine!(Flag { lossy: Option<()> }, |state, is_set: bool| -> () {
+        state.lossy = is_set.then_some(());
+    });
+
+    let cluster = TestCluster::<Flag>::start(1).await;
+    let node = cluster.node(0);
+    for write in 1..20 {
+        node.write(write == 13).await.expect("write");
+    }
 }

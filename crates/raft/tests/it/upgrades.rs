@@ -1,6 +1,6 @@
 //! Tests of clusters whose members run different versions of a program, and of its mistakes.
 
-use balsa_raft::testing::TestCluster;
+use balsa_raft::testing::{Samples, TestCluster};
 use balsa_raft::{
     BoxError, Builder, Codec, DataDir, FormatVersions, Postcard, Replicated, ReplicatedNode,
     ReplicationError, StartError,
@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use crate::support::hosts::{NAMES, host, members, single, url};
 use crate::support::in_time;
+use crate::support::machines::{assert_fails, data, machine};
 
 /// Defines a release of a bank account. Its commands add their amounts, except `Withdraw`.
 macro_rules! account {
@@ -176,7 +177,7 @@ async fn a_release_that_would_misread_the_data_does_not_start() {
     account!(Required { owner: String }, RequiredCommand [Deposit, Withdraw]);
 
     let mut cluster = cluster_with_balance_of_70().await;
-    cluster.stop(0).await;
+    cluster.crash(0).await;
     assert_contains(&rejection::<Recoded>(&mut cluster, 0).await, "from messagepack to json");
     assert_contains(&rejection::<Renamed>(&mut cluster, 0).await, "unknown variant `Deposit`");
     assert_contains(&rejection::<Required>(&mut cluster, 0).await, "missing field `owner`");
@@ -195,6 +196,71 @@ async fn a_variant_may_be_inserted_anywhere() {
     assert_eq!(cluster.node_as::<Inserted>(0).write(InsertedCommand::Withdraw(5)).await, Ok(65));
     let balances = cluster.check_versions(|old| old.balance, |new: &Inserted| new.balance);
     assert_eq!(balances.await, Ok(65));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_release_that_could_not_be_rolled_back_is_refused_even_without_a_snapshot() {
+    data! {
+        #[derive(Default)]
+        enum Priority { #[default] Normal }
+
+        struct OldJob { id: u64 }
+        struct NewJob { id: u64, #[serde(default)] priority: Priority }
+    }
+    machine!(Old { jobs: Vec<OldJob> }, |state, id: u64| -> () { state.jobs.push(OldJob { id }) });
+    machine!(New { jobs: Vec<NewJob> }, |state, id: u64| -> () {
+            state.jobs.push(NewJob { id, priority: Priority::Normal });
+        }
+        const VERSION: u32 = 2;
+    );
+
+    let mut cluster = TestCluster::<Old>::start(2).await;
+    for id in 0..3 {
+        cluster.node(0).write(id).await.expect("write");
+    }
+    cluster.crash(0).await;
+    for _ in 0..2 {
+        assert_contains(&rejection::<New>(&mut cluster, 0).await, "could not be rolled back");
+    }
+    cluster.restart(0).await;
+    assert_eq!(cluster.check_replicas(|state| state.jobs.len()).await, Ok(3));
+
+    cluster.crash(0).await;
+    let anyway = |node: Builder<New>| node.verify_replay(false).start();
+    cluster.restart_as(0, anyway).await.expect("the setting overrides the check");
+    assert_eq!(cluster.node_as::<New>(0).read(|state| state.jobs.len()).await, Ok(3));
+
+    cluster.stop(1).await;
+    assert_fails(cluster.restart_as::<New>(1, Builder::start).await, "default is not empty");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_clean_stop_does_not_preserve_the_mistake_of_a_release_on_trial() {
+    machine!(Old {}, |_state, _: u64| -> () {});
+    machine!(New { #[serde(default)] count: u64 }, |state, _: u64| -> () { state.count += 1 }
+        const VERSION: u32 = 2;
+    );
+
+    let data_dir = DataDir::in_memory();
+    let trial = single::<New>().cluster(|cluster| cluster.max_format_version = 1);
+    let node = trial.data_dir(data_dir.clone()).start().await.expect("start");
+    node.write(1).await.expect("write");
+    node.stop().await.expect("stop");
+    single::<Old>().data_dir(data_dir).start().await.expect("roll back");
+}
+
+#[test]
+fn swapped_fields_are_not_taken_for_another_representation() {
+    data! {
+        struct Transfer { from: String, to: String }
+        struct Swapped { to: String, from: String }
+    }
+    machine!(Old {}, |_state, _: Transfer| -> () {} fn codec() -> impl Codec { Postcard });
+    machine!(New {}, |_state, _: Swapped| -> () {} fn codec() -> impl Codec { Postcard });
+
+    let transfer = Transfer { from: "1".to_owned(), to: "2".to_owned() };
+    let samples = Samples::record(Old {}, [transfer], 1).expect("record");
+    assert_fails(samples.replay::<New>(), "decodes to another value");
 }
 
 /// Postcard writes only the position of a variant, so the withdrawal decodes as a refund.
@@ -355,7 +421,7 @@ async fn purge_logs<S: Replicated>(cluster: &TestCluster<First>, numbers: &[usiz
 
 /// Starts a program that must be rejected, at its start or as soon as it gets the data. Returns the
 /// error, and leaves the node down.
-async fn rejection<S>(cluster: &mut TestCluster<First>, number: usize) -> String
+async fn rejection<S>(cluster: &mut TestCluster<impl Replicated>, number: usize) -> String
 where
     S: Replicated + Default,
 {

@@ -36,6 +36,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("bench", &["testkit"]),
     ("faults", &["testkit"]),
     ("compat", &[]),
+    ("compat-types", &[]),
 ];
 
 /// The packages for threads, sockets, clocks and random numbers.
@@ -112,7 +113,7 @@ fn tests_change_no_features() {
     let all = tree("--edges build,dev");
     let without_extras = "--edges build,dev --workspace --exclude balsa-examples \
         --exclude balsa-bench --exclude balsa-compat --exclude balsa-faults \
-        --exclude balsa-proto-codegen";
+        --exclude balsa-compat-types --exclude balsa-proto-codegen";
     for arguments in ["--edges build", without_extras] {
         let rebuilt = &tree(arguments) - &all;
         assert!(

@@ -1,7 +1,7 @@
 //! A recorder for the metrics of nodes.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
@@ -11,6 +11,10 @@ use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, Share
 pub(crate) struct Values(pub Mutex<BTreeMap<String, Arc<AtomicU64>>>);
 
 impl Values {
+    pub(crate) fn is_set(&self, name: &str) -> bool {
+        self.get(name).load(Ordering::Relaxed) != 0
+    }
+
     pub(crate) fn get(&self, name: &str) -> Arc<AtomicU64> {
         Arc::clone(self.0.lock().expect("lock").entry(name.to_owned()).or_default())
     }

@@ -1,0 +1,145 @@
+//! Compares a value with its decoded copy, and names the field in which they differ.
+//!
+//! A state may be too large to turn into a tree. So the search hashes both values once for each
+//! level, and descends into a part whose hash only one of them has.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fmt::{self, Write as _};
+
+use serde::Serialize;
+
+use super::BoxError;
+use super::fingerprint::{Fingerprint, Part, Place, Probe, inspect};
+
+/// The search ends at this depth.
+const MAX_LEVELS: usize = 16;
+
+/// Checks that a value has survived its encoding. Each comes with the fingerprint of the type in
+/// which it was encoded. Returns the fingerprint to store, which is the one that readers will find.
+pub(super) fn check_round_trip<T: PartialEq + Serialize>(
+    (value, written): (&T, Fingerprint),
+    (copy, decoded): (&T, Fingerprint),
+) -> Result<Fingerprint, BoxError> {
+    if value == copy && written.check(decoded, true).is_ok() {
+        return Ok(decoded);
+    }
+    if written.full == decoded.full && is_equal(value, copy) {
+        return Ok(decoded.exact());
+    }
+    Err(explain(locate(value, copy), written.full == decoded.full))
+}
+
+#[cold]
+fn explain(path: Option<String>, is_hidden_from_serde: bool) -> BoxError {
+    let place = path.map(|path| format!(" at `{path}`")).unwrap_or_default();
+    let advice = if is_hidden_from_serde {
+        "look for a field with `#[serde(skip)]` that is not a `Transient` and that \
+         `Replicated::restore` or a migration does not rebuild, a `Transient` that \
+         `Replicated::inherit` does not copy, untagged variants that look alike, or a migration \
+         that loses data"
+    } else {
+        "a field is dropped, a variant is taken for another, or an `Option` holds a value that is \
+         encoded like `None`, such as JSON's `null`"
+    };
+    format!("it decodes to another value{place}: {advice}").into()
+}
+
+/// Compares a value with its decoded copy. A value that contains a NaN is not even equal to itself,
+/// and only its fingerprint protects it.
+#[expect(clippy::eq_op, reason = "this finds a NaN")]
+pub(crate) fn is_equal<T: PartialEq>(value: &T, copy: &T) -> bool {
+    value == copy || value != value
+}
+
+/// The path to a difference that serde can see, such as `jobs[150].result`.
+pub(crate) fn locate<T: Serialize>(value: &T, copy: &T) -> Option<String> {
+    descend(&|probe| inspect(value, probe).is_ok(), &|probe| inspect(copy, probe).is_ok())
+}
+
+type Inspect<'a> = &'a dyn Fn(Collector<'_>) -> bool;
+
+fn descend(value: Inspect<'_>, copy: Inspect<'_>) -> Option<String> {
+    let mut path = Vec::new();
+    while path.len() < MAX_LEVELS {
+        let parts = |inspect: Inspect<'_>| {
+            let found = RefCell::<Found>::default();
+            inspect(Collector { path: Some(&path), found: &found }).then(|| found.take().parts)
+        };
+        let (ours, theirs) = (parts(value)?, parts(copy)?);
+        let only_ours = ours.iter().filter(|(hash, _)| !theirs.contains_key(hash));
+        let only_theirs = theirs.iter().filter(|(hash, _)| !ours.contains_key(hash));
+        let Some((_, label)) = only_ours.chain(only_theirs).next() else { break };
+        path.push(label.clone());
+    }
+
+    let path = path.concat();
+    (!path.is_empty()).then(|| path.trim_start_matches('.').to_owned())
+}
+
+/// Collects the parts of the value at one path, while the whole is hashed.
+#[derive(Clone, Copy)]
+struct Collector<'a> {
+    /// The rest of the way there; `None` within any other part.
+    path: Option<&'a [String]>,
+    found: &'a RefCell<Found>,
+}
+
+#[derive(Default)]
+struct Found {
+    /// The label of each part, by its hash.
+    parts: BTreeMap<u64, String>,
+    /// The label of the last key on the path.
+    key: String,
+}
+
+impl Collector<'_> {
+    /// A place as a segment of a path.
+    fn label(self, Place { variant, part, position }: Place) -> String {
+        let variant = variant.map(|name| format!(".{name}")).unwrap_or_default();
+        match part {
+            Part::Field(name) => format!("{variant}.{name}"),
+            Part::TupleField => format!("{variant}.{position}"),
+            Part::NewtypeField | Part::Present => variant,
+            Part::Item => format!("[{position}]"),
+            Part::MapValue => format!("[{}]", self.found.borrow().key),
+        }
+    }
+}
+
+impl Probe for Collector<'_> {
+    fn within(self, place: Place) -> Self {
+        let path = match self.path {
+            Some([next, rest @ ..]) if *next == self.label(place) => Some(rest),
+            _ => None,
+        };
+        Collector { path, ..self }
+    }
+
+    fn set_key(self, key: &(impl Serialize + ?Sized), hash: u64) {
+        if self.path.is_some() {
+            self.found.borrow_mut().key = key_label(key, hash);
+        }
+    }
+
+    fn record(self, place: Place, hash: u64) {
+        if let Some([]) = self.path {
+            let label = self.label(place);
+            self.found.borrow_mut().parts.insert(hash, label);
+        }
+    }
+}
+
+/// The key of a map as text, or its hash if it is not a scalar.
+fn key_label(key: &(impl Serialize + ?Sized), hash: u64) -> String {
+    struct Text<K>(K);
+
+    impl<K: Serialize> fmt::Display for Text<K> {
+        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            self.0.serialize(f)
+        }
+    }
+
+    let mut label = String::new();
+    write!(label, "{}", Text(key)).map_or_else(|_| format!("#{hash:x}"), |()| label)
+}

@@ -1,0 +1,287 @@
+//! Lets the members with an older program check commands before they are written (ADR 14).
+//!
+//! A release may have forgotten to declare a change. Without this check, all older members would
+//! stop at the same entry.
+//!
+//! ```text
+//!   writes ──▶ queue ──▶ one task ── CheckCommands, for a batch ──▶ a member of each older version
+//! ```
+//!
+//! A member has at most one call in flight. While that call is older than an election timeout, the
+//! member is *silent*, and is skipped if the others are a quorum. If it cannot decode a command
+//! later, only that member stops.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use balsa_raft_core::{Incarnation, Membership, NodeId};
+use balsa_raft_net::{ApplicationCall, PeerError};
+use balsa_raft_replica::{RETRY_BACKOFF, ReplicaHandle};
+use bytes::{Buf, Bytes};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::ReplicationError;
+use crate::machine::{AnyProgram, Outcome};
+
+/// Asks a member to decode commands. The response is a [`Verdict`].
+pub(super) const CHECK_COMMANDS: &str = "CheckCommands";
+/// The longest time that one such call may take.
+const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// A batch takes no write that would make it larger than this.
+const BATCH_BYTES: usize = 256 << 10;
+
+type Node = Arc<ReplicaHandle<Outcome>>;
+
+/// A member's response to [`CHECK_COMMANDS`].
+pub(super) struct Verdict {
+    /// The version of its program.
+    version: u32,
+    /// Why it cannot decode the commands without loss; empty if it can.
+    objection: String,
+}
+
+impl Verdict {
+    pub(super) fn new(program: &dyn AnyProgram, commands: &[u8]) -> Verdict {
+        let error = program.check(commands).err();
+        let objection = error.map(|why| format!("cannot decode it ({why})")).unwrap_or_default();
+        Verdict { version: program.release().version, objection }
+    }
+
+    pub(super) fn encode(&self) -> Bytes {
+        [&self.version.to_be_bytes(), self.objection.as_bytes()].concat().into()
+    }
+
+    fn decode(mut bytes: Bytes) -> Result<Verdict, PeerError> {
+        let version = bytes.try_get_u32().map_err(|error| PeerError::Failed(error.to_string()))?;
+        Ok(Verdict { version, objection: String::from_utf8_lossy(&bytes).into_owned() })
+    }
+}
+
+/// The writers' side. The task ends when this is dropped.
+pub(super) struct OlderMembers {
+    node: Node,
+    version: u32,
+    /// Each caller waits for its request, which bounds the queue.
+    queue: mpsc::UnboundedSender<Request>,
+}
+
+struct Request {
+    commands: Bytes,
+    caller: oneshot::Sender<Result<(), ReplicationError>>,
+}
+
+impl OlderMembers {
+    /// `version` is that of this program.
+    pub(super) fn spawn(node: Node, version: u32) -> OlderMembers {
+        let (queue, requests) = mpsc::unbounded_channel();
+        let checker = Checker {
+            node: Arc::clone(&node),
+            version,
+            processes: BTreeMap::new(),
+            calls: JoinSet::new(),
+            batch: 0,
+        };
+        node.runtime.spawn(checker.run(requests));
+        OlderMembers { node, version, queue }
+    }
+
+    /// Whether a write must be checked, given that the data is older than this program.
+    pub(super) fn may_exist(&self) -> bool {
+        let membership = self.node.status().membership;
+        let is_current = |id| {
+            let handshake = self.node.handshake(id).filter(|_| id != self.node.member);
+            handshake.map(|handshake| handshake.format_version >= self.version)
+        };
+        membership.members.keys().any(|id| is_current(*id) == Some(false))
+            || !membership.has_quorum(|id| id == self.node.member || is_current(id) == Some(true))
+    }
+
+    /// Waits until the commands may be written. There is no timeout.
+    pub(super) async fn check(&self, commands: Bytes) -> Result<(), ReplicationError> {
+        let (caller, result) = oneshot::channel();
+        // If the task is gone, the request is dropped with its sender.
+        let _ = self.queue.send(Request { commands, caller });
+        result.await.unwrap_or(Err(ReplicationError::Stopped))
+    }
+}
+
+/// Where a connected member stands with the current batch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    /// It is not older, or a member of its version has decoded the batch.
+    Accepts,
+    Awaited,
+    Silent,
+}
+
+fn may_write(membership: &Membership, members: &BTreeMap<NodeId, Standing>) -> bool {
+    members.values().all(|standing| *standing != Standing::Awaited)
+        && membership.has_quorum(|id| members.get(&id) == Some(&Standing::Accepts))
+}
+
+/// The task's side.
+struct Checker {
+    node: Node,
+    version: u32,
+    processes: BTreeMap<(NodeId, Incarnation), Process>,
+    calls: JoinSet<Response>,
+    /// The number of the current batch.
+    batch: u64,
+}
+
+#[derive(Default)]
+struct Process {
+    /// The version of its program, once it has responded. The handshake tells only a lower bound,
+    /// since an operator may have limited what a member announces there.
+    version: Option<u32>,
+    /// When its call in flight began.
+    asked_at: Option<Instant>,
+}
+
+struct Response {
+    process: (NodeId, Incarnation),
+    batch: u64,
+    /// `None` if the process is no longer connected.
+    verdict: Option<Verdict>,
+}
+
+impl Checker {
+    async fn run(mut self, mut queue: mpsc::UnboundedReceiver<Request>) {
+        let mut waiting = Vec::new();
+        while !waiting.is_empty() || queue.recv_many(&mut waiting, usize::MAX).await > 0 {
+            let mut bytes = 0;
+            let fits = |request: &&Request| {
+                bytes += request.commands.len();
+                bytes <= BATCH_BYTES
+            };
+            let count = waiting.iter().take_while(fits).count().max(1);
+
+            let shared_result = self.check(&waiting[..count]).await;
+            for request in waiting.drain(..count) {
+                let result = match &shared_result {
+                    // The objection may concern another write.
+                    Err(_) if count > 1 => self.check(std::slice::from_ref(&request)).await,
+                    result => result.clone(),
+                };
+                let _ = request.caller.send(result);
+            }
+        }
+    }
+
+    async fn check(&mut self, requests: &[Request]) -> Result<(), ReplicationError> {
+        let commands = Vec::from_iter(requests.iter().map(|request| &request.commands[..]));
+        let commands = Bytes::from(commands.concat());
+        self.batch += 1;
+        while let Some(Ok(late)) = self.calls.try_join_next() {
+            self.record(late);
+        }
+
+        let mut accepting_versions = BTreeSet::new();
+        while !self.node.has_ended() && requests.iter().any(|request| !request.caller.is_closed()) {
+            let membership = self.node.status().membership;
+            let standing =
+                |id: &NodeId| Some((*id, self.ask(*id, &commands, &accepting_versions)?));
+            if may_write(&membership, &membership.members.keys().filter_map(standing).collect()) {
+                return Ok(());
+            }
+
+            let response = tokio::select! {
+                biased;
+                Some(Ok(response)) = self.calls.join_next() => response,
+                // Members fall silent, and connect.
+                () = self.node.sleep(RETRY_BACKOFF) => continue,
+            };
+            let member = response.process.0;
+            if let Some(Verdict { version, objection }) = self.record(response) {
+                if !objection.is_empty() {
+                    return Err(ReplicationError::Incompatible { member, version, why: objection });
+                }
+                accepting_versions.insert(version);
+            }
+        }
+        Err(ReplicationError::Stopped)
+    }
+
+    /// Sends the batch to a member, if that is needed and it has no call in flight. `None` if it is
+    /// not connected.
+    fn ask(
+        &mut self,
+        member: NodeId,
+        commands: &Bytes,
+        accepting_versions: &BTreeSet<u32>,
+    ) -> Option<Standing> {
+        if member == self.node.member {
+            return Some(Standing::Accepts);
+        }
+
+        let handshake = self.node.handshake(member)?;
+        let process = (member, handshake.sender.incarnation);
+        self.processes.retain(|other, _| other.0 != member || *other == process);
+        let version = self.processes.get(&process).and_then(|process| process.version);
+        if version.unwrap_or(handshake.format_version) >= self.version
+            || version.is_some_and(|version| accepting_versions.contains(&version))
+        {
+            return Some(Standing::Accepts);
+        }
+
+        // One member speaks for its version, unless it is slow to respond.
+        let is_just_asked = |other: &Process| {
+            other.version == version
+                && other.asked_at.is_some_and(|at| at.elapsed() < RETRY_BACKOFF)
+        };
+        if version.is_some() && self.processes.values().any(is_just_asked) {
+            return Some(Standing::Awaited);
+        }
+
+        let asked_at =
+            self.processes.entry(process).or_default().asked_at.get_or_insert_with(|| {
+                let batch = self.batch;
+                let verdict =
+                    call_while_connected(Arc::clone(&self.node), process, commands.clone());
+                let call = async move { Response { process, batch, verdict: verdict.await } };
+                self.node.runtime.spawn_in(&mut self.calls, call);
+                Instant::now()
+            });
+        let is_silent = asked_at.elapsed() >= self.node.election_timeout;
+        Some(if is_silent { Standing::Silent } else { Standing::Awaited })
+    }
+
+    /// Records the end of a call. Returns its verdict, if that is on the current batch.
+    fn record(&mut self, Response { process, batch, verdict }: Response) -> Option<Verdict> {
+        let version = verdict.as_ref().map(|verdict| verdict.version);
+        self.processes.insert(process, Process { version, asked_at: None });
+        verdict.filter(|_| batch == self.batch)
+    }
+}
+
+/// Repeats a call on the existing connection, until the process responds or is disconnected.
+async fn call_while_connected(
+    node: Node,
+    (member, incarnation): (NodeId, Incarnation),
+    commands: Bytes,
+) -> Option<Verdict> {
+    let mut timeout = node.election_timeout;
+    while !node.has_ended() && node.handshake(member)?.sender.incarnation == incarnation {
+        // A large command may need longer.
+        timeout = timeout.saturating_mul(2).min(MAX_CALL_TIMEOUT);
+        let call = ApplicationCall {
+            lineage: node.lineage,
+            sender: node.member,
+            method: CHECK_COMMANDS,
+            request: commands.clone(),
+            timeout,
+        };
+        match node.peers.call(member, call).await.and_then(Verdict::decode) {
+            Ok(verdict) => return Some(verdict),
+            Err(PeerError::TimedOut(_)) => {
+                tracing::warn!(member = format!("{member:x}"), "an older member is silent")
+            }
+            Err(error) => tracing::debug!(%error, "an older member has not checked the commands"),
+        }
+        node.sleep(RETRY_BACKOFF).await;
+    }
+    None
+}

@@ -1,0 +1,140 @@
+//! The snapshots that Raft does not schedule: on request, before a stop, and after a failed check.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use balsa_panics::lock;
+use balsa_raft_core::Index;
+use balsa_raft_replica::{NodeError, RETRY_BACKOFF, ReplicaHandle};
+use metrics::Gauge;
+use tokio::time::Instant;
+
+use super::{ErrorSource, Inner, ReplicationError};
+use crate::machine::{Outcome, SnapshotHealth};
+
+/// How long a stop waits for the writes in flight.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a stop waits for its snapshot. Kubernetes kills a pod after 30 seconds.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// The pause after a failed check doubles from the first of these to the second.
+const MIN_RETRY_PAUSE: Duration = Duration::from_secs(1);
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(60);
+
+impl Inner {
+    /// Takes a snapshot that includes the current state. If `purges_all`, the log is purged even
+    /// where a member that is catching up needs it.
+    pub(super) async fn wait_for_snapshot(
+        &self,
+        purges_all: bool,
+    ) -> Result<Index, ReplicationError> {
+        let node = &self.running.handle;
+        let wanted = *self.state.applied.borrow();
+        let mut last = node.workers.snapshots();
+        // The first result may be that of an older state.
+        let mut is_older_pending = node.status().takes_snapshot;
+        node.reclaim_space(purges_all);
+        loop {
+            tokio::select! {
+                biased;
+                _ = self.running.wait() => return Err(ReplicationError::Stopped),
+                _ = last.changed() => {}
+            }
+
+            let result = last.borrow_and_update().clone();
+            match result {
+                Ok(taken) if taken >= wanted => return Ok(taken),
+                Ok(_) => {}
+                Err(_) if is_older_pending => node.reclaim_space(purges_all),
+                Err(error) => return Err(ReplicationError::Snapshot(ErrorSource::new(error))),
+            }
+            is_older_pending = false;
+        }
+    }
+
+    pub(super) async fn stop(self: &Arc<Self>) -> Result<(), NodeError> {
+        // An older release may not understand this one's snapshot, but can always replay the log.
+        let may_be_rolled_back = self.check_no_member_is_older(self.version).is_err();
+        if !self.is_in_memory || may_be_rolled_back || self.running.handle.has_ended() {
+            return self.running.stop().await;
+        }
+
+        // A task completes the stop even if its caller gives up.
+        self.is_stopping.store(true, Ordering::SeqCst);
+        let node = Arc::clone(self);
+        let stopping = self.running.handle.runtime.spawn(async move {
+            node.drain_writes().await;
+            node.running.transfer_leadership().await;
+            if let Err(error) = node.take_last_snapshot().await {
+                tracing::warn!(%error, "stopping without a snapshot; the next start replays the log");
+            }
+            node.running.stop_without_transfer().await
+        });
+        match stopping.await {
+            Ok(outcome) => outcome,
+            Err(_) => self.running.stop().await,
+        }
+    }
+
+    async fn drain_writes(&self) {
+        let start = Instant::now();
+        while !lock(&self.session).is_idle() && start.elapsed() < DRAIN_TIMEOUT {
+            self.running.handle.sleep(RETRY_BACKOFF).await;
+        }
+    }
+
+    async fn take_last_snapshot(&self) -> Result<(), ReplicationError> {
+        let node = &self.running.handle;
+        let status = node.status();
+        if *self.state.applied.borrow() <= status.snapshot {
+            return Ok(());
+        }
+        // Raft takes none until the log from before the start is applied.
+        if node.check_ready().is_err() && status.applied < status.last.index {
+            return Err(ReplicationError::NoLeader);
+        }
+
+        tokio::select! {
+            biased;
+            taken = self.wait_for_snapshot(false) => taken.map(drop),
+            () = node.sleep(STOP_TIMEOUT) => Err(ReplicationError::TimedOut),
+        }
+    }
+}
+
+/// While snapshots fail their check, reports that and tries again. Raft would retry only after many
+/// more entries, so the alarm could outlive its cause.
+pub(super) async fn retry_invalid(
+    node: Arc<ReplicaHandle<Outcome>>,
+    health: Arc<SnapshotHealth>,
+    alarm: Gauge,
+) {
+    let mut failure = health.failure.subscribe();
+    while failure.wait_for(Option::is_some).await.is_ok() {
+        alarm.set(1);
+        tokio::select! {
+            biased;
+            _ = async { failure.wait_for(Option::is_none).await.is_ok() } => {}
+            () = retry_until_end(&node, &health) => return,
+        }
+        alarm.set(0);
+        tracing::info!("snapshots restore the state again");
+    }
+}
+
+async fn retry_until_end(node: &ReplicaHandle<Outcome>, health: &SnapshotHealth) {
+    let mut pause = MIN_RETRY_PAUSE;
+    while !node.has_ended() {
+        if let Some(error) = &*health.failure.borrow() {
+            tracing::error!(%error, "the state cannot be saved, so the log grows and backups fail");
+        }
+        node.sleep(pause).await;
+
+        let start = Instant::now();
+        let mut last = node.workers.snapshots();
+        node.reclaim_space(false);
+        let _ = last.changed().await;
+        // The attempts on a large state take at most a tenth of the time.
+        pause = (pause * 2).min(MAX_RETRY_PAUSE).max(start.elapsed() * 10);
+    }
+}
