@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use balsa_raft::raft_core::SnapshotMeta;
 use balsa_raft::raft_storage::memory::{MemoryLog, MemoryLogDisk};
 use balsa_raft::raft_storage::{LogDirectory, LogFactory, LogStore, StorageError};
-use balsa_raft::{Codec, MessagePack, Postcard, Replicated, ReplicatedNode};
+use balsa_raft::{Codec, MessagePack, Postcard, Replicated, ReplicatedNode, StartError};
 use balsa_raft_net::local::LocalNetwork;
 use balsa_testkit::ports;
 use serde::{Deserialize, Serialize};
@@ -37,17 +37,21 @@ pub enum Encoding {
 /// The number of applied commands, which are encoded with `C`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(bound = "")]
-struct Count<C>(u64, PhantomData<C>);
+struct Count<C, const VERSION: u32>(u64, PhantomData<C>);
 
-impl<C> PartialEq for Count<C> {
-    fn eq(&self, other: &Count<C>) -> bool {
+impl<C, const VERSION: u32> PartialEq for Count<C, VERSION> {
+    fn eq(&self, other: &Self) -> bool {
         self.0 == other.0
     }
 }
 
-impl<C: Codec + Clone + Default + Send + Sync + 'static> Replicated for Count<C> {
+impl<C: Codec + Clone + Default + Send + Sync + 'static, const VERSION: u32> Replicated
+    for Count<C, VERSION>
+{
     type Command = [u8; 16];
     type Reply = u64;
+
+    const VERSION: u32 = VERSION;
 
     fn apply(&mut self, _command: [u8; 16]) -> u64 {
         self.0 += 1;
@@ -80,7 +84,7 @@ impl LogFactory for MemoryLogFactory {
 
 /// Starts a cluster, lets `clients` write for `duration`, and returns the writes per second. Each of
 /// `waiters` tasks on the leader waits for a state that never comes. The data directories are in
-/// the system's temporary directory.
+/// the system's temporary directory. If `is_mixed`, the leader has a later version than the others.
 ///
 /// # Errors
 ///
@@ -90,41 +94,44 @@ pub async fn run(
     encoding: Encoding,
     clients: u32,
     waiters: u32,
+    is_mixed: bool,
     duration: Duration,
 ) -> Result<f64, Box<dyn Error>> {
-    match encoding {
-        Encoding::Messagepack => run_with::<MessagePack>(mode, clients, waiters, duration).await,
-        Encoding::Postcard => run_with::<Postcard>(mode, clients, waiters, duration).await,
+    match (encoding, is_mixed) {
+        (Encoding::Messagepack, false) => {
+            run_with::<MessagePack, 1>(mode, clients, waiters, duration).await
+        }
+        (Encoding::Messagepack, true) => {
+            run_with::<MessagePack, 2>(mode, clients, waiters, duration).await
+        }
+        (Encoding::Postcard, false) => {
+            run_with::<Postcard, 1>(mode, clients, waiters, duration).await
+        }
+        (Encoding::Postcard, true) => {
+            run_with::<Postcard, 2>(mode, clients, waiters, duration).await
+        }
     }
 }
 
-async fn run_with<C: Codec + Clone + Default + Send + Sync + 'static>(
+async fn run_with<C: Codec + Clone + Default + Send + Sync + 'static, const LEADER_VERSION: u32>(
     mode: Mode,
     clients: u32,
     waiters: u32,
     duration: Duration,
 ) -> Result<f64, Box<dyn Error>> {
-    let directory = tempfile::tempdir()?;
-    let network = LocalNetwork::default();
-    let members = ["a", "b", "c"].map(|name| (name, ports::address().to_string()));
-    let mut nodes = Vec::new();
-
-    for (name, address) in &members {
-        let node =
-            ReplicatedNode::<Count<C>>::builder().name(*name).initial_members(members.clone());
-        let node = match mode {
-            Mode::Durable => node.data_dir(directory.path().join(name)),
-            Mode::Memory => node
-                .in_memory()
-                .storage(|storage| storage.log_store = Some(Arc::new(MemoryLogFactory::default())))
-                .network(|config| config.transport = Some(network.transport(address))),
-        };
-        nodes.push(node.start().await?);
+    let hosts = Hosts {
+        mode,
+        directory: tempfile::tempdir()?,
+        network: LocalNetwork::default(),
+        members: ["a", "b", "c"].map(|name| (name, ports::address().to_string())),
+    };
+    let leader = hosts.start::<Count<C, LEADER_VERSION>>(0).await?;
+    let followers = [hosts.start::<Count<C, 1>>(1).await?, hosts.start(2).await?];
+    leader.read(|_| ()).await?;
+    if let Some(elected) = followers.iter().find(|node| leader.leader() == Some(node.id())) {
+        elected.transfer_leadership(Some(leader.id())).await?;
     }
-
-    nodes[0].read(|_| ()).await?;
-    let is_leader = |node: &&ReplicatedNode<Count<C>>| Some(node.id()) == nodes[0].leader();
-    let leader = nodes.iter().find(is_leader).ok_or("the cluster has lost its leader")?;
+    leader.read(|_| ()).await?;
 
     let mut idle = JoinSet::new();
     for _ in 0..waiters {
@@ -155,15 +162,48 @@ async fn run_with<C: Codec + Clone + Default + Send + Sync + 'static>(
     let writes = tasks.join_all().await.into_iter().sum::<Result<u64, _>>()?;
     let rate = writes as f64 / start.elapsed().as_secs_f64();
 
-    for node in &nodes {
-        let applied = node.read(|count| count.0).await?;
+    let mut counts = vec![leader.read(|count| count.0).await?];
+    for node in &followers {
+        counts.push(node.read(|count| count.0).await?);
+    }
+    for applied in counts {
         if applied != writes {
             return Err(format!("{writes} writes were acknowledged, but {applied} applied").into());
         }
     }
 
-    for node in nodes {
+    leader.stop().await?;
+    for node in followers {
         node.stop().await?;
     }
     Ok(rate)
+}
+
+/// Where the nodes run.
+struct Hosts {
+    mode: Mode,
+    directory: tempfile::TempDir,
+    network: LocalNetwork,
+    members: [(&'static str, String); 3],
+}
+
+impl Hosts {
+    async fn start<S: Replicated + Default>(
+        &self,
+        number: usize,
+    ) -> Result<ReplicatedNode<S>, StartError> {
+        let (name, address) = &self.members[number];
+        let node = ReplicatedNode::builder()
+            .name(*name)
+            .initial_members(self.members.clone())
+            .cluster(|cluster| cluster.max_format_version = 1);
+        let node = match self.mode {
+            Mode::Durable => node.data_dir(self.directory.path().join(name)),
+            Mode::Memory => node
+                .in_memory()
+                .storage(|storage| storage.log_store = Some(Arc::new(MemoryLogFactory::default())))
+                .network(|config| config.transport = Some(self.network.transport(address))),
+        };
+        node.start().await
+    }
 }

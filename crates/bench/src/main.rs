@@ -86,6 +86,9 @@ struct EngineArgs {
     /// The number of idle `wait_for` callers on the leader
     #[arg(long, default_value_t = 0)]
     waiters: u32,
+    /// Give the followers an older version of the program, as during an upgrade
+    #[arg(long)]
+    mixed: bool,
     /// The duration of each measurement in seconds
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "3")]
     duration: Duration,
@@ -116,7 +119,14 @@ impl EngineArgs {
         let mut table = "| mode | clients | writes/s |\n|---|---|---|".to_owned();
         for &mode in &self.modes {
             for &clients in &self.clients {
-                let run = engine::run(mode, self.encoding, clients, self.waiters, self.duration);
+                let run = engine::run(
+                    mode,
+                    self.encoding,
+                    clients,
+                    self.waiters,
+                    self.mixed,
+                    self.duration,
+                );
                 let rate = runtime.block_on(run)?;
                 table += &format!("\n| {mode:?} | {clients} | {rate:.0} |").to_lowercase();
             }
