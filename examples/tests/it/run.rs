@@ -38,6 +38,13 @@ fn the_upgrade_tutorial_quotes_the_job_queue() {
 }
 
 #[test]
+fn the_recovery_tutorial_quotes_its_test() {
+    let excerpts = blocks(include_str!("../../../docs/tutorials/recovery.md"), "rust,ignore");
+    let test = include_str!("../../../crates/raft/tests/it/recovery.rs");
+    assert!(!excerpts.is_empty() && excerpts.iter().all(|excerpt| test.contains(excerpt)));
+}
+
+#[test]
 fn three_nodes_run_in_one_process() {
     let lines = run(env!("CARGO_BIN_EXE_three_nodes"));
     let count = |text: &str| lines.iter().filter(|line| line.contains(text)).count();
