@@ -34,6 +34,9 @@ const DEADLINE: Duration = Duration::from_secs(30);
 const STABLE_FOR: Duration = Duration::from_secs(7);
 /// The nodes' election timeout.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// A process that has just started gets tunnels only once no other of its member is heard. Calls
+/// may fail until then, as on a link that is cut.
+const TUNNEL_DELAY: Duration = Duration::from_secs(3);
 /// The TTL of the lease that must expire.
 const TTL: Duration = Duration::from_secs(2);
 /// A lease may expire this much later than rule 6 says: the leader looks for new leases twice a
@@ -97,6 +100,7 @@ pub async fn check_sick_minority(operator: &Operator<'_>) {
                 world.network.refuse(&from.url(), &to.url());
             }
         }
+        sleep(TUNNEL_DELAY).await;
     }
     check_majority(operator, &sick).await;
 }
