@@ -57,6 +57,8 @@ fn a_port_that_requires_tls_serves_no_plaintext_within_a_tunnel() {
     let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     std::fs::write(&cert, issued.cert.pem()).unwrap();
     std::fs::write(&key, issued.signing_key.serialize_pem()).unwrap();
+    // This fails if a feature has already installed the same one.
+    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let tls = Tls::load(TlsConfig::mutual(&cert, &key, &cert)).unwrap();
 
     let [one, two] = [1, 2].map(|id| {
