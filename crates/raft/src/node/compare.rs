@@ -57,6 +57,9 @@ const MAX_REPEAT_PAUSE: Duration = Duration::from_secs(600);
 pub enum CompareError {
     /// Replicas differ. Find the command that is not deterministic, or the part of the state that
     /// snapshots lose. Then let the members with the wrong state join again, with empty directories.
+    ///
+    /// In a state above 1 MiB, a small set that serde sees as a list can cause a false alarm, unless
+    /// the state has a [digest](crate::Replicated::digest).
     #[error("replicas differ at log index {index}; these members agree: {groups:x?}")]
     Diverged {
         /// The last entry that all of them had applied.
