@@ -43,8 +43,9 @@ use super::{
 ///
 /// The log and snapshots are on disk, so nothing is lost in a crash. For each snapshot the state is
 /// cloned, which blocks writes. Another thread encodes the clone, decodes the result and compares
-/// the two, so leave memory for three copies of the state. The node also takes a snapshot when it
-/// [stops](crate::ReplicatedNode::stop).
+/// the two, so leave memory for three copies of the state. A
+/// [comparison](crate::ReplicatedNode::compare_replicas) at the same time takes two more. The node also
+/// takes a snapshot when it [stops](crate::ReplicatedNode::stop).
 ///
 /// If the two differ, the snapshot is discarded and the log is kept. The node logs an error, sets the
 /// metric `raft_snapshot_invalid` and tries again later. Writes continue until the disk is full, so

@@ -127,7 +127,7 @@ impl Comparer {
         let mut has_diverged = false;
         while !node.has_ended() {
             node.sleep(pause).await;
-            while self.digests.is_hashing() {
+            while !node.has_ended() && (self.digests.is_hashing() || node.status().takes_snapshot) {
                 node.sleep(MAX_POLL_INTERVAL).await;
             }
 
@@ -135,8 +135,8 @@ impl Comparer {
             match self.compare().await {
                 Ok(index) => return tracing::info!(index = index.0, "the replicas are equal"),
                 Err(CompareError::Diverged { .. }) => has_diverged = true,
-                Err(CompareError::Incomplete { skipped }) if !has_diverged => {
-                    incomplete += 1;
+                Err(CompareError::Incomplete { skipped }) => {
+                    incomplete += u32::from(!has_diverged);
                     if incomplete == MAX_INCOMPLETE || skipped.contains_key(&node.member) {
                         return tracing::warn!("{}", CompareError::Incomplete { skipped });
                     }

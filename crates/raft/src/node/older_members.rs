@@ -159,14 +159,26 @@ impl Checker {
             };
             let count = waiting.iter().take_while(fits).count().max(1);
 
-            let shared_result = self.check(&waiting[..count]).await;
-            for request in waiting.drain(..count) {
-                let result = match &shared_result {
-                    // The objection may concern another write.
-                    Err(_) if count > 1 => self.check(std::slice::from_ref(&request)).await,
-                    result => result.clone(),
-                };
-                let _ = request.caller.send(result);
+            let batch = waiting.drain(..count).collect();
+            tokio::select! {
+                biased;
+                () = self.respond_to(batch) => {}
+                () = receive_until_closed(&mut queue, &mut waiting) => return,
+            }
+        }
+    }
+
+    /// An objection may concern only one of the writes, so a rejected batch is halved.
+    async fn respond_to(&mut self, batch: Vec<Request>) {
+        let mut parts = vec![batch];
+        while let Some(mut part) = parts.pop() {
+            let result = self.check(&part).await;
+            if result.is_err() && part.len() > 1 {
+                parts.extend([part.split_off(part.len() / 2), part]);
+                continue;
+            }
+            for request in part {
+                let _ = request.caller.send(result.clone());
             }
         }
     }
@@ -257,6 +269,21 @@ impl Checker {
     }
 }
 
+/// Collects the next requests. A batch may wait for a quorum indefinitely, so those whose callers have
+/// given up are dropped, each time that their number may have doubled.
+async fn receive_until_closed(
+    queue: &mut mpsc::UnboundedReceiver<Request>,
+    waiting: &mut Vec<Request>,
+) {
+    let mut kept = waiting.len();
+    while queue.recv_many(waiting, usize::MAX).await > 0 {
+        if waiting.len() > 2 * kept {
+            waiting.retain(|request| !request.caller.is_closed());
+            kept = waiting.len();
+        }
+    }
+}
+
 /// Repeats a call on the existing connection, until the process responds or is disconnected.
 async fn call_while_connected(
     node: Node,
@@ -284,4 +311,25 @@ async fn call_while_connected(
         node.sleep(RETRY_BACKOFF).await;
     }
     None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn cancelled_requests_do_not_pile_up_behind_a_batch() {
+        let (sender, mut queue) = mpsc::unbounded_channel();
+        let mut _last_caller = None;
+        for _ in 0..1000 {
+            let (caller, result) = oneshot::channel();
+            assert!(sender.send(Request { commands: Bytes::new(), caller }).is_ok());
+            _last_caller = Some(result);
+        }
+        drop(sender);
+
+        let mut waiting = Vec::new();
+        receive_until_closed(&mut queue, &mut waiting).await;
+        assert_eq!(waiting.len(), 1);
+    }
 }
