@@ -66,6 +66,18 @@ impl DirectoryId {
         decode(&bytes, files.describe(""), name).map(Some)
     }
 
+    /// Checks that a directory in use still has an intact identity.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`DirectoryId::read`], and [`StorageError::Corrupt`] if it has none.
+    pub fn verify(files: &dyn Files) -> Result<(), StorageError> {
+        match DirectoryId::read(files)? {
+            Some(_) => Ok(()),
+            None => Err(StorageError::corrupt(files.describe(IDENTITY), "it is missing")),
+        }
+    }
+
     /// Rejects the directory unless it belongs to this node of this cluster.
     pub(crate) fn check(
         &self,
@@ -144,13 +156,7 @@ fn encode(id: &DirectoryId) -> Vec<u8> {
 }
 
 fn decode(bytes: &[u8], directory: String, file: String) -> Result<DirectoryId, StorageError> {
-    let corrupt = |what: &str| StorageError::Corrupt {
-        file: file.clone(),
-        offset: 0,
-        index: None,
-        what: what.to_owned(),
-        advice: StorageError::REPLACE_MEMBER,
-    };
+    let corrupt = |what: &str| StorageError::corrupt(&file, what);
 
     let Some((body, mut checksum)) = bytes.split_last_chunk::<4>().map(|(b, c)| (b, &c[..])) else {
         return Err(corrupt("it is truncated"));

@@ -22,8 +22,8 @@ pub enum StorageError {
         /// The underlying error.
         source: io::Error,
     },
-    /// A file does not contain what was written to it. The node must not start, because the missing
-    /// data may have been acknowledged.
+    /// A file does not contain what was written to it. The member counts as damaged from then on,
+    /// and may be replaced, so a store must not return this for an unknown format.
     #[error("{}; {advice}", fmt_damage(.file, .offset, .index, .what))]
     Corrupt {
         /// The file.
@@ -72,7 +72,35 @@ impl StorageError {
     /// Whether stored data is damaged or lost, as opposed to a disk or a directory that cannot be
     /// used.
     pub fn is_damage(&self) -> bool {
-        matches!(self, Self::Corrupt { .. } | Self::BrokenLog { .. } | Self::Missing { .. })
+        match self {
+            Self::BrokenLog { broken, .. } => !matches!(broken, BrokenLog::UnknownKind(_)),
+            Self::Corrupt { .. } | Self::Missing { .. } => true,
+            Self::Io { .. } | Self::Rejected { .. } => false,
+        }
+    }
+
+    /// The error for a file that is damaged as a whole, or at an unknown offset.
+    pub fn corrupt(file: impl Into<String>, what: &str) -> StorageError {
+        StorageError::Corrupt {
+            file: file.into(),
+            offset: 0,
+            index: None,
+            what: what.to_owned(),
+            advice: StorageError::REPLACE_MEMBER,
+        }
+    }
+
+    pub(crate) fn checksum_mismatch(file: String) -> StorageError {
+        StorageError::corrupt(file, "the file does not match its checksum")
+    }
+
+    /// The error for reading bytes that are known to have been written.
+    pub(crate) fn unreadable(file: String, error: io::Error) -> StorageError {
+        match error.kind() {
+            io::ErrorKind::NotFound => StorageError::corrupt(file, "it is missing"),
+            io::ErrorKind::UnexpectedEof => StorageError::corrupt(file, "it is truncated"),
+            _ => StorageError::io("read", file, error),
+        }
     }
 
     /// The message without the advice of [`StorageError::Corrupt`], for a caller that knows better.

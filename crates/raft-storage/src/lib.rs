@@ -95,7 +95,7 @@ pub use planted::Bug;
 pub use snapshot_store::{Chunk, ChunkSink, SnapshotSink, SnapshotSource, SnapshotStore};
 pub use state_machine::{AcceptAll, RawStateMachine, SnapshotJob, Validator, advance};
 pub use state_store::{
-    Checkpoint, Keyspace, Mutation, Order, Scan, SpaceNeeds, StateStore, StateView,
+    Checkpoint, DamageObserver, Keyspace, Mutation, Order, Scan, SpaceNeeds, StateStore, StateView,
 };
 
 // The crates whose types appear in this crate's signatures.

@@ -96,4 +96,14 @@ pub trait LogReader: Send + Sync {
     ///
     /// [`StorageError::Missing`] if `first` is purged or beyond the end.
     fn read(&self, first: Index, last: Index, max_bytes: u64) -> Result<Vec<Entry>, StorageError>;
+
+    /// Checks that the open files still have their names and headers, so that a write to them lasts. A
+    /// scrub calls this. The default checks nothing.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Corrupt`] if they do not.
+    fn verify_files(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
 }

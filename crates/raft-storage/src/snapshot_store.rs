@@ -10,6 +10,7 @@ use balsa_raft_core::{NodeId, SnapshotMeta, TransferId};
 use bytes::Bytes;
 
 use crate::error::StorageError;
+use crate::files::ChecksummedFile;
 
 /// Stores snapshots. Of the local snapshots, only the newest complete one and the one being written
 /// are kept.
@@ -31,6 +32,16 @@ pub trait SnapshotStore: Send + Sync {
     ///
     /// [`StorageError::Missing`] if there is none.
     fn open_newest(&self) -> Result<Box<dyn SnapshotSource>, StorageError>;
+
+    /// Verifies the metadata of the newest snapshot, and returns the files that a scrub must read to verify
+    /// the rest. The default has nothing to verify.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Corrupt`] if the metadata is damaged, or a file is missing.
+    fn checksummed_files(&self) -> Result<Vec<ChecksummedFile>, StorageError> {
+        Ok(Vec::new())
+    }
 
     /// Checks that the disk has room to receive a snapshot of `bytes`, on top of the reserve that
     /// must stay free.
@@ -124,12 +135,18 @@ pub trait SnapshotSink: Send {
     /// The sink syncs all other files, and the directory itself.
     fn mark_synced(&mut self, _name: &str) {}
 
+    /// Declares the CRC-32C that a file in [`directory`](Self::directory) had when it was written.
+    /// Without it, a file that is already damaged would get a valid checksum, and travel to other
+    /// members.
+    fn expect_checksum(&mut self, _name: &str, _checksum: u32) {}
+
     /// Computes checksums, syncs the files and the directory, and makes this the newest snapshot.
     /// Older snapshots are removed.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Io`] if an I/O operation fails, in which case the snapshot is not valid.
+    /// [`StorageError::Corrupt`] if a file lacks its expected checksum, and [`StorageError::Io`] if
+    /// an I/O operation fails. The snapshot is then not valid.
     fn finish(self: Box<Self>, meta: SnapshotMeta) -> Result<(), StorageError>;
 }
 

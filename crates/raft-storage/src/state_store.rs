@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::error::StorageError;
+use crate::files::ChecksummedFile;
 use crate::snapshot_store::{SnapshotSink, SnapshotSource};
 
 /// A keyspace of a store, identified by its index in the list of names that the store was opened
@@ -31,6 +32,9 @@ pub enum Order {
 
 /// An iterator over keys and values.
 pub type Scan<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StorageError>> + 'a>;
+
+/// See [`StateStore::observe_damage`]. It does not block.
+pub type DamageObserver = Box<dyn Fn(&StorageError) + Send>;
 
 /// A read-only, point-in-time view of the state. Later commits do not affect it.
 pub trait StateView: Send + Sync {
@@ -172,6 +176,20 @@ pub trait StateStore: Send + Sync {
     /// [`StorageError::Io`] if an I/O operation fails. The caller may retry, unless the error
     /// reports corruption.
     fn reclaim(&self, has_room: &mut dyn FnMut(u64) -> bool) -> Result<bool, StorageError>;
+
+    /// Verifies the metadata of the state, and returns the files that a scrub must read to verify
+    /// the rest. The default has nothing to verify.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Corrupt`] if the metadata is damaged, or a file is missing.
+    fn checksummed_files(&self) -> Result<Vec<ChecksummedFile>, StorageError> {
+        Ok(Vec::new())
+    }
+
+    /// Sets the function to call whenever the store or one of its views finds a damaged file. The
+    /// operation fails all the same. The default never calls it.
+    fn observe_damage(&self, _observer: DamageObserver) {}
 
     /// The size of the state's files, or its estimated size if it is in memory, in bytes. It does
     /// not include write buffers.

@@ -11,6 +11,7 @@
 //! [`Files::sync_dir`] for a directory's entries. Any other change may or may not survive a power
 //! loss, in any order.
 
+mod checksummed;
 mod os;
 mod partial;
 mod read_only;
@@ -20,6 +21,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 pub use crate::directory::replace_file;
+pub use checksummed::ChecksummedFile;
 pub use os::{DiskSpace, OsFiles};
 pub use partial::PartialFile;
 pub use read_only::ReadOnlyFiles;
@@ -213,6 +215,10 @@ pub trait File: Send + Sync {
     /// Linux reads ahead into pages of up to 2 MiB. Every later write into such a page, and every
     /// sync, then processes the whole page.
     fn disable_readahead(&self) {}
+
+    /// Advises the operating system to drop its cached copy of a range, so that the next read
+    /// reaches the disk.
+    fn drop_cache(&self, _offset: u64, _length: u64) {}
 }
 
 /// A lock that is released when it is dropped.

@@ -194,6 +194,12 @@ impl File for OsFile {
         // This is only advice, so a failure changes nothing.
         let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::Random);
     }
+
+    #[cfg(target_os = "linux")]
+    fn drop_cache(&self, offset: u64, length: u64) {
+        let length = std::num::NonZero::new(length);
+        let _ = rustix::fs::fadvise(&self.file, offset, length, rustix::fs::Advice::DontNeed);
+    }
 }
 
 /// The kernel releases the lock when the file is closed, even if the process is killed.

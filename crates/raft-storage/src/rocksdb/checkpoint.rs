@@ -29,6 +29,7 @@ use rocksdb::checkpoint::Checkpoint as RocksDbCheckpoint;
 
 use super::database::{self, Database, RocksView, invalid_input};
 use super::directory::{self, Directory, failed};
+use super::manifest::Manifest;
 use super::options::StoreOptions;
 use crate::error::StorageError;
 use crate::snapshot_store::SnapshotSink;
@@ -263,18 +264,26 @@ impl Checkpoint for RocksCheckpoint {
     ) -> Result<Arc<dyn StateView>, StorageError> {
         let captured = self.pin.take(sink)?;
         let files = files_of(captured.path())?;
+        let manifest = Manifest::read(captured.path())?;
 
         let written = match sink.directory() {
             Some(target) => {
                 for name in &files {
                     directory::relocate(&captured.path().join(name), &target.join(name))?;
                     sink.mark_synced(name);
+                    if let Some(checksum) = manifest.checksum(name) {
+                        sink.expect_checksum(name, checksum);
+                    }
                 }
                 Directory::new(target)
             }
             None => {
                 for name in &files {
-                    stream(&captured.path().join(name), name, sink)?;
+                    let checksum = stream(&captured.path().join(name), name, sink)?;
+                    if manifest.checksum(name).is_some_and(|expected| expected != checksum) {
+                        let file = format!("the state's file {name}");
+                        return Err(StorageError::checksum_mismatch(file));
+                    }
                 }
                 captured
             }
@@ -292,15 +301,18 @@ fn files_of(captured: &Path) -> Result<Vec<String>, StorageError> {
     Ok(names)
 }
 
-/// Copies a file into the sink.
-fn stream(path: &Path, name: &str, sink: &mut dyn SnapshotSink) -> Result<(), StorageError> {
+/// Copies a file into the sink, and returns its CRC-32C.
+fn stream(path: &Path, name: &str, sink: &mut dyn SnapshotSink) -> Result<u32, StorageError> {
     sink.begin_file(name)?;
     let mut file = File::open(path).map_err(|error| failed("open", path, error))?;
     let mut buffer = vec![0; BUFFER_BYTES];
+    let mut checksum = 0;
     loop {
-        match file.read(&mut buffer).map_err(|error| failed("read", path, error))? {
-            0 => return Ok(()),
-            length => sink.write(&buffer[..length])?,
+        let length = file.read(&mut buffer).map_err(|error| failed("read", path, error))?;
+        if length == 0 {
+            return Ok(checksum);
         }
+        checksum = crc32c::crc32c_append(checksum, &buffer[..length]);
+        sink.write(&buffer[..length])?;
     }
 }

@@ -72,6 +72,8 @@ pub(super) fn compact(
 
             // That call reports failures only through the background error count.
             if database.background_errors()? > errors_before {
+                // If damage is the reason, every write fails with it from now on.
+                database.flush(false)?;
                 let what = "the compaction failed; see RocksDB's LOG file there".to_owned();
                 return Err(invalid_input("compact", database.directory(), what));
             }

@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use balsa_panics::lock;
 use bytes::Bytes;
 use rocksdb::{
     ColumnFamily, ColumnFamilyDescriptor, DBWithThreadMode, ErrorKind, FlushOptions, IteratorMode,
@@ -15,9 +16,11 @@ use self_cell::self_cell;
 
 use super::directory::Directory;
 use super::long_keys::{self, KeyScan, LongWrites};
+use super::manifest::Manifest;
 use super::memtable_bytes_of;
 use super::options::StoreOptions;
 use crate::error::StorageError;
+use crate::files::{ChecksummedFile, Files, OsFiles};
 use crate::state_store::{Keyspace, Mutation, Order, Scan, StateView};
 
 /// RocksDB with a fixed set of column families.
@@ -126,6 +129,49 @@ impl Database {
         self.directory.path()
     }
 
+    /// Converts an error of this database, and reports it if it is damage.
+    fn failed(&self, operation: &'static str, error: &rocksdb::Error) -> StorageError {
+        let error = failed(operation, self.directory(), error);
+        if error.is_damage()
+            && let Some(observer) = &*lock(&self.setup.damage_observer)
+        {
+            observer(&error);
+        }
+        error
+    }
+
+    /// The tables, after checking that the manifest and the directory still have them.
+    pub(super) fn checksummed_tables(&self) -> Result<Vec<ChecksummedFile>, StorageError> {
+        let live = self.files()?;
+        let manifest = Manifest::read(self.directory())?;
+        let files: Arc<dyn Files> = Arc::new(OsFiles::at(self.directory()));
+
+        let mut tables = Vec::new();
+        for table in live {
+            let name = table.name.trim_start_matches('/').to_owned();
+            let length = table.size as u64;
+            let path = self.directory().join(&name);
+            let error = match path.metadata() {
+                Err(error) => StorageError::unreadable(files.describe(&name), error),
+                Ok(found) if found.len() != length => corrupt(&path, "its length has changed"),
+                Ok(_) if manifest.lacks(&name) => corrupt(&path, "the manifest has lost it"),
+                Ok(_) => {
+                    if let Some(checksum) = manifest.checksum(&name) {
+                        let files = Arc::clone(&files);
+                        tables.push(ChecksummedFile { files, name, length, checksum });
+                    }
+                    continue;
+                }
+            };
+
+            // A compaction may have replaced the table meanwhile.
+            if self.files()?.iter().any(|current| current.name == table.name) {
+                return Err(error);
+            }
+        }
+        Ok(tables)
+    }
+
     /// The column family of a keyspace.
     pub(super) fn family(&self, keyspace: Keyspace) -> Result<&ColumnFamily, StorageError> {
         let family =
@@ -200,9 +246,7 @@ impl Database {
 
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        self.rocks
-            .write_opt(writes, &options)
-            .map_err(|error| failed("commit to", self.directory(), &error))
+        self.rocks.write_opt(writes, &options).map_err(|error| self.failed("commit to", &error))
     }
 
     /// Atomically flushes the memtables of all column families. With `wait`, they are durable on
@@ -211,15 +255,13 @@ impl Database {
         let mut options = FlushOptions::default();
         options.set_wait(wait);
         let families: Vec<_> = self.families().collect();
-        self.rocks
-            .flush_cfs_opt(&families, &options)
-            .map_err(|error| failed("flush", self.directory(), &error))
+        self.rocks.flush_cfs_opt(&families, &options).map_err(|error| self.failed("flush", &error))
     }
 
     /// Waits until no compaction is pending.
     pub(super) fn wait_for_compactions(&self) -> Result<(), StorageError> {
         let done = self.rocks.wait_for_compact(&WaitForCompactOptions::default());
-        done.map_err(|error| failed("compact", self.directory(), &error))
+        done.map_err(|error| self.failed("compact", &error))
     }
 
     /// The value that a key would have if the node crashed now.
@@ -232,7 +274,7 @@ impl Database {
         options.set_read_tier(ReadTier::Persisted);
         let (family, key) = self.locate(keyspace, key)?;
         let found = self.rocks.get_pinned_cf_opt(family, key, &options);
-        let found = found.map_err(|error| failed("read", self.directory(), &error))?;
+        let found = found.map_err(|error| self.failed("read", &error))?;
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
 
@@ -275,7 +317,7 @@ impl Database {
 
     fn property_of(&self, family: &ColumnFamily, property: &str) -> Result<u64, StorageError> {
         let value = self.rocks.property_int_value_cf(family, property);
-        let value = value.map_err(|error| failed("query", self.directory(), &error))?;
+        let value = value.map_err(|error| self.failed("query", &error))?;
         value.ok_or_else(|| {
             invalid_input("query", self.directory(), format!("it has no property {property}"))
         })
@@ -309,6 +351,9 @@ pub(super) fn check_families(directory: &Path, names: &[String]) -> Result<(), S
     wanted.sort();
     if found.iter().eq(wanted.iter().copied()) {
         return Ok(());
+    }
+    if found.is_empty() || Manifest::read(directory)?.is_torn {
+        return Err(corrupt(directory, "its manifest is truncated"));
     }
 
     Err(StorageError::Rejected {
@@ -387,7 +432,7 @@ impl RocksView {
         let rows = self.snapshot.borrow_dependent().iterator_cf_opt(family, options, mode);
         Box::new(rows.map(|row| match row {
             Ok((key, value)) => Ok((Bytes::from(key), Bytes::from(value))),
-            Err(error) => Err(failed("read", database.directory(), &error)),
+            Err(error) => Err(database.failed("read", &error)),
         }))
     }
 
@@ -401,7 +446,7 @@ impl StateView for RocksView {
         let database = self.database();
         let (family, key) = database.locate(keyspace, key)?;
         let found = self.snapshot.borrow_dependent().get_pinned_cf(family, key);
-        let found = found.map_err(|error| failed("read", database.directory(), &error))?;
+        let found = found.map_err(|error| database.failed("read", &error))?;
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
 
@@ -429,7 +474,7 @@ impl StateView for RocksView {
             let others = batch[1..].iter().copied();
             for found in database.rocks().batched_multi_get_cf_opt(family, others, false, &options)
             {
-                let found = found.map_err(|error| failed("read", database.directory(), &error))?;
+                let found = found.map_err(|error| database.failed("read", &error))?;
                 values.push(found.map(|value| Bytes::copy_from_slice(&value)));
             }
         }
@@ -467,7 +512,12 @@ pub(super) fn failed(
     error: &rocksdb::Error,
 ) -> StorageError {
     match error.kind() {
-        ErrorKind::Corruption => corrupt(directory, error.as_ref()),
+        ErrorKind::Corruption if !is_refused_access(error.as_ref()) => {
+            corrupt(directory, error.as_ref())
+        }
+        ErrorKind::IOError if error.as_ref().contains(".sst: No such file") => {
+            corrupt(directory, error.as_ref())
+        }
         _ => StorageError::io(operation, directory.display().to_string(), other(error)),
     }
 }
@@ -482,12 +532,18 @@ pub(super) fn failed_to_open(directory: &Path, error: &rocksdb::Error) -> Storag
     }
 
     let missing = match error.kind() {
-        ErrorKind::InvalidArgument => true,
+        ErrorKind::InvalidArgument => !is_refused_access(error.as_ref()),
         ErrorKind::IOError => error.as_ref().contains("No such file"),
         _ => false,
     };
 
     if missing { corrupt(directory, error.as_ref()) } else { failed("open", directory, error) }
+}
+
+/// RocksDB may wrap any error of the operating system in one that suggests damage. A limit on open
+/// files or a wrong owner must not get a healthy member replaced.
+fn is_refused_access(message: &str) -> bool {
+    message.contains("IO error") && !message.contains("No such file")
 }
 
 /// Builds the error for a corrupt database.
@@ -532,5 +588,15 @@ mod tests {
         let error = corrupt(Path::new("/s"), message);
         assert!(matches!(error, StorageError::Corrupt { offset: 77, .. }), "{error}");
         assert_eq!(offset_in("bad table magic number"), None);
+    }
+
+    #[test]
+    fn only_a_missing_file_makes_an_error_of_the_system_damage() {
+        let wrapped =
+            |why| format!("Invalid argument: IO error: While open a file: CURRENT: {why}");
+        assert!(is_refused_access(&wrapped("Too many open files")));
+        assert!(is_refused_access(&wrapped("Permission denied")));
+        assert!(!is_refused_access(&wrapped("No such file or directory")));
+        assert!(!is_refused_access("Corruption: block checksum mismatch"));
     }
 }

@@ -32,9 +32,9 @@
 //! **Compactions** remove overwritten and deleted values from the SST files. RocksDB starts them
 //! automatically; [`StateStore::reclaim`] runs a manual compaction.
 //!
-//! Corruption is detected when the database is opened (missing files, wrong lengths) or when a
-//! block is read (checksums). Both return [`StorageError::Corrupt`]. After a failed write, the
-//! store rejects all further writes.
+//! Corruption is detected when the database is opened (missing files, wrong lengths), when a block
+//! is read, and when a table enters a snapshot (checksums; see the `manifest` module). All return
+//! [`StorageError::Corrupt`]. After a failed write, the store rejects all further writes.
 
 mod checkpoint;
 mod compaction;
@@ -43,6 +43,7 @@ mod directory;
 mod install;
 pub mod log;
 mod long_keys;
+mod manifest;
 mod options;
 mod pointer;
 mod stopped;
@@ -65,9 +66,11 @@ use self::options::{MAX_TOMBSTONES, StoreOptions};
 use self::pointer::{POINTER, POINTER_TEMPORARY, Pointer};
 use crate::directory::DirectoryId;
 use crate::error::StorageError;
-use crate::files::{Files, Lock, OsFiles};
+use crate::files::{ChecksummedFile, Files, Lock, OsFiles};
 use crate::snapshot_store::SnapshotSource;
-use crate::state_store::{Checkpoint, Keyspace, Mutation, SpaceNeeds, StateStore, StateView};
+use crate::state_store::{
+    Checkpoint, DamageObserver, Keyspace, Mutation, SpaceNeeds, StateStore, StateView,
+};
 
 pub(crate) use self::install::read_snapshot;
 pub use self::log::{RocksLog, RocksLogConfig, RocksLogFactory};
@@ -172,12 +175,7 @@ impl RocksState {
             None => create(&files, directory, &names, &setup, &config)?,
         };
 
-        let pointer = Pointer::read(&files)?.ok_or_else(|| {
-            corrupt(
-                &directory.join(POINTER),
-                "it is missing, although the directory has an identity",
-            )
-        })?;
+        let pointer = read_pointer(&files)?;
         remove_all_but(directory, pointer.database)?;
 
         let database = Database::open(database_dir(directory, pointer.database), &names, &setup)?;
@@ -408,6 +406,16 @@ impl StateStore for RocksState {
             .map(|is_done| is_done || !is_current())
     }
 
+    fn checksummed_files(&self) -> Result<Vec<ChecksummedFile>, StorageError> {
+        DirectoryId::verify(&self.files)?;
+        read_pointer(&self.files)?;
+        self.database().checksummed_tables()
+    }
+
+    fn observe_damage(&self, observer: DamageObserver) {
+        *lock(&self.setup.damage_observer) = Some(observer);
+    }
+
     fn size_bytes(&self) -> u64 {
         // This cannot fail: every database has the properties that it reads.
         self.database().sum("rocksdb.live-sst-files-size").unwrap_or(0)
@@ -477,6 +485,11 @@ fn create(
     let storage_id = Random::new(config.seed).bits();
     DirectoryId { storage_id, node: config.node, cluster: config.cluster }.write(files)?;
     Ok(storage_id)
+}
+
+fn read_pointer(files: &OsFiles) -> Result<Pointer, StorageError> {
+    let what = "it is missing, although the directory has an identity";
+    Pointer::read(files)?.ok_or_else(|| StorageError::corrupt(files.describe(POINTER), what))
 }
 
 fn database_dir(root: &Path, number: u64) -> PathBuf {

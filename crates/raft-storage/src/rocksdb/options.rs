@@ -1,11 +1,14 @@
 //! RocksDB options.
 
+use std::sync::{Arc, Mutex};
+
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, LogLevel, Options,
 };
 
 use super::long_keys::SEGMENT_BYTES;
 use crate::error::StorageError;
+use crate::state_store::DamageObserver;
 
 /// Tuning options for the memory, files and threads of a [`RocksState`].
 ///
@@ -75,6 +78,9 @@ const BOUNDED_INDEX: &str = "target_file_size_is_upper_bound=true";
 /// not help. At its default of 16 MB/s, one large commit sleeps for longer than a flush takes.
 const SLOWDOWN: &str = "delayed_write_rate=268435456";
 
+/// Records the CRC-32C of each whole table in the [manifest](super::manifest).
+const TABLE_CHECKSUMS: &str = "file_checksum_gen_factory=FileChecksumGenCrc32cFactory";
+
 /// The size of a partition of a file's index, in bytes. It holds 16 of the longest keys.
 const INDEX_PARTITION_BYTES: usize = 16 << 10;
 
@@ -110,23 +116,24 @@ const READ_ONLY_FILES: i32 = 64;
 const INFO_LOG_FILES: usize = 2;
 const INFO_LOG_BYTES: usize = 1024 * 1024;
 
-/// The options of a store, and the cache that all its databases share.
+/// The options of a store, and what all its databases share.
 #[derive(Clone)]
 pub(super) struct StoreOptions {
     options: RocksOptions,
     cache: Cache,
+    pub(super) damage_observer: Arc<Mutex<Option<DamageObserver>>>,
 }
 
 impl StoreOptions {
     pub(super) fn new(options: RocksOptions) -> StoreOptions {
         let cache = Cache::new_lru_cache(options.block_cache_bytes);
-        StoreOptions { options, cache }
+        StoreOptions { options, cache, damage_observer: Arc::default() }
     }
 
     /// The same setup, except that compactions do not wait for space.
     pub(super) fn with_compactions(&self) -> StoreOptions {
         let options = RocksOptions { compactions_wait_for_space: false, ..self.options.clone() };
-        StoreOptions { options, cache: self.cache.clone() }
+        StoreOptions { options, ..self.clone() }
     }
 
     /// How many bytes can be committed to a keyspace before RocksDB may flush its memtable: half
@@ -178,8 +185,9 @@ impl StoreOptions {
 
     /// The options of a database.
     pub(super) fn database(&self) -> Result<Options, StorageError> {
-        let mut options =
-            base_options()?.get_options_from_string(SLOWDOWN).expect("the option is valid");
+        let mut options = base_options()?
+            .get_options_from_string(format!("{SLOWDOWN};{TABLE_CHECKSUMS}"))
+            .expect("the options are valid");
         options.set_atomic_flush(true);
         options.set_enable_pipelined_write(false);
         options.set_unordered_write(false);

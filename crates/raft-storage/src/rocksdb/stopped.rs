@@ -21,6 +21,7 @@ use super::checkpoint::CURRENT;
 use super::database::{self, Database, RocksView, corrupt};
 use super::database_dir;
 use super::directory::{self, Directory, failed};
+use super::manifest::records;
 use super::options::{RocksOptions, StoreOptions};
 use super::pointer::Pointer;
 use crate::error::StorageError;
@@ -30,12 +31,6 @@ use crate::state_store::StateView;
 
 /// How many prefixes of the manifest are tried. A flush adds one record for each keyspace.
 const MAX_PREFIXES: usize = 512;
-
-/// A manifest consists of blocks of this size, which no record crosses.
-const BLOCK_BYTES: usize = 32 * 1024;
-
-/// The header of a record: checksum u32, length u16, type u8.
-const RECORD_HEADER_BYTES: usize = 7;
 
 /// The newest complete state in the directory of a [`RocksState`](super::RocksState) that is not in
 /// use.
@@ -89,7 +84,8 @@ impl StoppedState {
         let keyspaces = Arc::new(keyspaces.iter().map(|name| (*name).to_owned()).collect());
         let setup = StoreOptions::new(RocksOptions::default());
         let path = temporary.path().join(manifest_name);
-        for length in record_ends(&manifest).into_iter().rev().take(MAX_PREFIXES) {
+        for record in records(&manifest).into_iter().rev().take(MAX_PREFIXES) {
+            let length = record.end.min(manifest.len());
             fs::write(&path, &manifest[..length]).map_err(|error| failed("write", &path, error))?;
             let directory = Directory::new(temporary.path().to_owned());
             let database = match Database::open_read_only(directory, &keyspaces, &setup) {
@@ -177,19 +173,6 @@ fn files_in_snapshots(snapshots: &Path) -> BTreeMap<String, PathBuf> {
         }
     }
     files
-}
-
-/// The offsets at which the records of a manifest end, in order.
-fn record_ends(manifest: &[u8]) -> Vec<usize> {
-    let mut ends = Vec::new();
-    for (number, block) in manifest.chunks(BLOCK_BYTES).enumerate() {
-        let mut end = 0;
-        while let Some(header) = block.get(end..end + RECORD_HEADER_BYTES) {
-            end += RECORD_HEADER_BYTES + usize::from(u16::from_le_bytes([header[4], header[5]]));
-            ends.push(number * BLOCK_BYTES + end.min(block.len()));
-        }
-    }
-    ends
 }
 
 /// The names and lengths of a database's SST files; `None` if one is missing or partly copied.

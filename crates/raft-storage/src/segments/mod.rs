@@ -54,7 +54,7 @@ use std::sync::Arc;
 use balsa_raft_core::{HardState, Index, LogSummary, NodeId, SnapshotMeta, planted};
 
 use self::frame::{FrameHeader, MAX_ENTRY_BYTES, MAX_PAYLOAD_BYTES, WritePart, split_into_frames};
-use self::reader::{Location, LogIndex, SharedIndex};
+use self::reader::{LiveReader, Location, LogIndex, SharedIndex};
 use self::recovery::Recovery;
 use self::salvage::Salvage;
 use self::segment::{Chain, SegmentFile, SegmentHeader, SegmentName};
@@ -526,7 +526,11 @@ impl LogStore for SegmentLog {
     }
 
     fn reader(&self) -> Arc<dyn LogReader> {
-        Arc::new(self.index.clone())
+        Arc::new(LiveReader {
+            index: self.index.clone(),
+            files: Arc::clone(&self.directory.files),
+            storage_id: self.directory.id.storage_id,
+        })
     }
 
     fn size_bytes(&self) -> u64 {

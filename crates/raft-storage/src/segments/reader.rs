@@ -21,6 +21,7 @@ use super::buffered::BufferedFile;
 use super::frame::{self, DecodedWrite, RawEntry, Slot};
 use super::segment::SegmentFile;
 use crate::error::StorageError;
+use crate::files::Files;
 use crate::log_store::LogReader;
 
 /// How many bytes are read at a time.
@@ -62,6 +63,34 @@ impl LogReader for SharedIndex {
     }
 }
 
+/// The reader of a log that is open for writing.
+pub(super) struct LiveReader {
+    pub(super) index: SharedIndex,
+    pub(super) files: Arc<dyn Files>,
+    pub(super) storage_id: u64,
+}
+
+impl LogReader for LiveReader {
+    fn read(&self, first: Index, last: Index, max_bytes: u64) -> Result<Vec<Entry>, StorageError> {
+        self.index.read(first, last, max_bytes)
+    }
+
+    fn verify_files(&self) -> Result<(), StorageError> {
+        let names: Vec<_> = self.index.lock().segments.values().map(|open| open.name).collect();
+        for name in names {
+            let verified = SegmentFile::open(&*self.files, name).and_then(|segment| {
+                let header = segment.header(self.storage_id)?;
+                header.map_err(|what| segment.corrupt(0, None, what.to_owned()))
+            });
+            // A purged segment leaves the index before its file is removed.
+            if self.index.lock().segments.contains_key(&name.first_seq) {
+                verified?;
+            }
+        }
+        Ok(())
+    }
+}
+
 /// The entries read so far, and the limits of the read.
 struct Collector {
     next: Index,
@@ -92,7 +121,7 @@ impl Collector {
 /// Reads the entries of a span. Returns true if the span ended and more entries are wanted.
 fn read_span(located: &LocatedSpan, collector: &mut Collector) -> Result<bool, StorageError> {
     let segment = &located.segment;
-    let failed = |error| StorageError::io("read", segment.path.clone(), error);
+    let failed = |error| StorageError::unreadable(segment.path.clone(), error);
     let mut file = BufferedFile::with_buffer(segment.file.clone(), BUFFER_BYTES).map_err(failed)?;
     let mut location = located.span.location;
 

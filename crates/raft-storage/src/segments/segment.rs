@@ -181,7 +181,7 @@ pub(super) struct Remainder {
 impl SegmentFile {
     pub(super) fn open(files: &dyn Files, name: SegmentName) -> Result<SegmentFile, StorageError> {
         let path = files.describe(&name.file_name());
-        let failed = |error| StorageError::io("open", path.clone(), error);
+        let failed = |error| StorageError::unreadable(path.clone(), error);
         let file = files.open(&name.file_name()).map_err(failed)?;
         let length = file.length().map_err(failed)?;
         file.disable_readahead();

@@ -27,6 +27,8 @@ pub(super) struct SnapshotBuilder {
     pub(super) directory: String,
     /// The files that the state machine has placed in the directory, and has synced itself.
     pub(super) synced: BTreeSet<String>,
+    /// The checksums that such files had when they were written.
+    pub(super) expected: BTreeMap<String, u32>,
     finished: Vec<FileRecord>,
     current: Option<OpenFile>,
     closed: bool,
@@ -47,6 +49,7 @@ impl SnapshotBuilder {
             registry,
             directory,
             synced: BTreeSet::new(),
+            expected: BTreeMap::new(),
             finished: Vec::new(),
             current: None,
             closed: false,
@@ -139,6 +142,9 @@ impl SnapshotBuilder {
                     self.checksum_file(&name).map_err(|error| self.failed("read", &name, error))?
                 }
             };
+            if self.expected.get(&name).is_some_and(|expected| *expected != record.checksum) {
+                return Err(StorageError::checksum_mismatch(format!("the state's file {name}")));
+            }
             self.finished.push(record);
         }
 

@@ -11,8 +11,6 @@
 //!   checksum  u32      CRC-32C of everything before
 //! ```
 
-use std::io::{self, ErrorKind};
-
 use balsa_raft_core::SnapshotMeta;
 use bytes::BufMut;
 
@@ -46,17 +44,8 @@ impl Manifest {
     /// Reads the manifest of the snapshot in a directory. Checks that all files exist and have the
     /// recorded length.
     pub(super) fn read(files: &dyn Files, directory: &str) -> Result<Manifest, StorageError> {
-        let corrupt = |path: &str, what: &str| StorageError::Corrupt {
-            file: files.describe(path),
-            offset: 0,
-            index: None,
-            what: what.to_owned(),
-            advice: StorageError::REPLACE_MEMBER,
-        };
-        let failed = |path: &str, error: io::Error| match error.kind() {
-            ErrorKind::NotFound => corrupt(path, "it is missing"),
-            _ => StorageError::io("read", files.describe(path), error),
-        };
+        let corrupt = |path: &str, what: &str| StorageError::corrupt(files.describe(path), what);
+        let failed = |path: &str, error| StorageError::unreadable(files.describe(path), error);
 
         let path = format!("{directory}/{MANIFEST}");
         let file = files.open(&path).map_err(|error| failed(&path, error))?;

@@ -28,10 +28,11 @@ use balsa_raft_core::{NodeId, SnapshotMeta, TransferId};
 use bytes::Bytes;
 
 use self::builder::SnapshotBuilder;
+use self::manifest::Manifest;
 use self::registry::{Registry, StoredSnapshot, missing};
 use crate::directory;
 use crate::error::StorageError;
-use crate::files::{File, Files};
+use crate::files::{ChecksummedFile, File, Files};
 use crate::snapshot_store::{Chunk, ChunkSink, SnapshotSink, SnapshotSource, SnapshotStore};
 
 /// A local snapshot checks the free space each time it has grown by this many bytes. A smaller one
@@ -124,6 +125,20 @@ impl SnapshotStore for FileSnapshots {
         Ok(Box::new(FileSource::new(self.registry.clone(), newest)?))
     }
 
+    fn checksummed_files(&self) -> Result<Vec<ChecksummedFile>, StorageError> {
+        let _cleanup = CleanupGuard(Arc::clone(&self.registry));
+        let Some(newest) = self.registry.newest() else { return Ok(Vec::new()) };
+        let directory = newest.directory();
+        let records = Manifest::read(&*self.registry.files, &directory)?.files.into_iter();
+        let files = records.map(|record| ChecksummedFile {
+            files: Arc::clone(&self.registry.files),
+            name: format!("{directory}/{}", record.name),
+            length: record.length,
+            checksum: record.checksum,
+        });
+        Ok(files.collect())
+    }
+
     fn check_space(&self, bytes: u64) -> Result<(), StorageError> {
         let path = self.registry.files.describe("");
         let disk_space = self.registry.files.disk_space("");
@@ -212,6 +227,10 @@ impl SnapshotSink for FileSink {
     fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
         self.check_space(bytes.len() as u64)?;
         self.builder.write(bytes)
+    }
+
+    fn expect_checksum(&mut self, name: &str, checksum: u32) {
+        self.builder.expected.insert(name.to_owned(), checksum);
     }
 
     fn mark_synced(&mut self, name: &str) {
@@ -342,7 +361,7 @@ impl FileSource {
         let directory = stored.directory();
         let open = |name: &str| {
             let path = format!("{directory}/{name}");
-            let failed = |error| StorageError::io("open", registry.files.describe(&path), error);
+            let failed = |error| StorageError::unreadable(registry.files.describe(&path), error);
             registry.files.open(&path).map_err(failed)
         };
         let files: Result<_, _> =
@@ -373,7 +392,7 @@ impl SnapshotSource for FileSource {
         let mut bytes = vec![0; length as usize];
         self.files[self.file_index]
             .read_at(self.offset, &mut bytes)
-            .map_err(|error| StorageError::io("read", self.path(&record.name), error))?;
+            .map_err(|error| StorageError::unreadable(self.path(&record.name), error))?;
 
         self.checksum = crc32c::crc32c_append(self.checksum, &bytes);
         let offset = self.offset;
@@ -382,13 +401,7 @@ impl SnapshotSource for FileSource {
         let ends_file = self.offset == record.length;
         let ends_snapshot = ends_file && self.file_index + 1 == records.len();
         if ends_file && self.checksum != record.checksum {
-            return Err(StorageError::Corrupt {
-                file: self.path(&record.name),
-                offset: 0,
-                index: None,
-                what: "the file does not match its checksum".to_owned(),
-                advice: StorageError::REPLACE_MEMBER,
-            });
+            return Err(StorageError::checksum_mismatch(self.path(&record.name)));
         }
 
         let chunk = Chunk::new(&record.name, offset, Bytes::from(bytes), ends_file, ends_snapshot);

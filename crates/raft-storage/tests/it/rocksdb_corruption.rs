@@ -10,9 +10,10 @@ use balsa_raft_storage::files::OsFiles;
 use balsa_raft_storage::rocksdb::{
     RocksConfig, RocksLog, RocksLogConfig, RocksLogFactory, RocksState, StoppedState,
 };
+use balsa_raft_storage::snapshots::FileSnapshots;
 use balsa_raft_storage::{
-    Keyspace, LogDirectory, LogFactory, LogLoss, LogStore, LogWrite, Mutation, Order, StateStore,
-    StorageError,
+    Keyspace, LogDirectory, LogFactory, LogLoss, LogStore, LogWrite, Mutation, Order,
+    SnapshotStore, StateStore, StorageError,
 };
 use bytes::Bytes;
 
@@ -61,6 +62,50 @@ fn corrupt_a_state(flips: usize) {
         assert!(found.keys().all(|found| allowed.contains(found)), "{case:?}: {found:?}");
     }
     assert!(outcomes.contains_key(&(".sst".to_owned(), "flipped")));
+}
+
+/// This also notices a RocksDB whose manifest can no longer be read.
+#[test]
+fn every_byte_of_every_table_has_a_checksum_from_when_it_was_written() {
+    let home = temp_dir();
+    let directory = home.path().join("state");
+    flush_three_times(&directory);
+    let store = open_state(&directory).expect("open store");
+    let snapshots = Arc::new(OsFiles::new(home.path().join("snapshots")).expect("create"));
+    let snapshots = FileSnapshots::open(snapshots).expect("open the snapshots");
+    let take_snapshot = || {
+        let mut sink = snapshots.create()?;
+        store.checkpoint()?.write(&mut *sink)?;
+        sink.finish(SnapshotMeta::default())
+    };
+
+    // Long keys make records that span the blocks of the manifest, and compactions add other fields.
+    for round in 0..20 {
+        let put = Mutation::Put(Keyspace(0), vec![round; 1000].into(), Bytes::new());
+        store.commit(vec![put, Mutation::Delete(Keyspace(1), "none".into())]).expect("commit");
+        store.flush().expect("flush");
+    }
+    store.keep_compactions_within(0).expect("pause compactions");
+    store.commit(vec![Mutation::Delete(Keyspace(0), "none".into())]).expect("commit");
+    store.reclaim(&mut |_| true).expect("compact");
+
+    let tables = store.checksummed_files().expect("list the tables");
+    assert_eq!(tables.iter().map(|table| table.length).sum::<u64>(), store.size_bytes());
+    for table in tables {
+        let path = table.files.real_path(&table.name).expect("a real file");
+        let intact = fs::read(&path).expect("read the table");
+        assert_eq!(table.verify(0..table.length, 0).expect("verify"), Some(table.checksum));
+
+        for offset in [0, intact.len() / 2, intact.len() - 1] {
+            let mut damaged = intact.clone();
+            damaged[offset] ^= 1;
+            fs::write(&path, damaged).expect("damage the table");
+            assert!(table.verify(0..table.length, 0).is_err_and(|error| error.is_damage()));
+            assert!(take_snapshot().is_err_and(|error| error.is_damage()));
+        }
+        fs::write(&path, intact).expect("mend the table");
+    }
+    take_snapshot().expect("take a snapshot");
 }
 
 #[test]
