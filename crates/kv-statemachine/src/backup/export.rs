@@ -8,13 +8,16 @@ use balsa_raft_storage::StorageError;
 use bytes::Bytes;
 
 use super::bolt::{BoltWriter, Meta};
+use super::salvage::{LostKeys, SalvagedKeys};
 use super::{
     APPLIED_INDEX, AUTH, AUTH_ENABLED, AUTH_REVISION, BackupError, FINISHED_COMPACTION, KEYS,
     LEASES, META, ROLES, SCHEDULED_COMPACTION, STORAGE_VERSION, USERS, VERSION,
 };
 use crate::codec::backup as codec;
 use crate::mvcc::bulk::{ChangeScan, ScannedChange, ValueScan};
-use crate::mvcc::rows::{Change, ChangeRow, Value, Version, changes, corrupt, written_version};
+use crate::mvcc::rows::{
+    Change, ChangeRow, Value, Version, changes, corrupt, latest, written_version,
+};
 use crate::read::view::KvView;
 use crate::types::response::Lease;
 
@@ -28,6 +31,8 @@ type Row = Result<(Bytes, Bytes), BackupError>;
 pub struct Exporter {
     view: KvView,
     meta: Meta,
+    /// Set if the backup has only the current versions of these keys.
+    salvaged: Option<SalvagedKeys>,
 }
 
 impl fmt::Debug for Exporter {
@@ -64,8 +69,30 @@ impl Exporter {
             })
         });
 
-        let meta = write_buckets(&view, keys.filter_map(Result::transpose), None)?;
-        Ok(Exporter { view, meta })
+        let meta = write_history(&view, keys.filter_map(Result::transpose), None)?;
+        Ok(Exporter { view, meta, salvaged: None })
+    }
+
+    /// Measures a backup of the keys that can still be read in a damaged view. It has no history, and
+    /// the names of all keys are kept in memory.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails, or the leases are damaged.
+    pub fn salvage(view: KvView) -> Result<Exporter, BackupError> {
+        let salvaged = SalvagedKeys::find(view.view.as_ref())?;
+        let meta = write_salvaged(&view, &salvaged, None)?;
+        Ok(Exporter { view, meta, salvaged: Some(salvaged) })
+    }
+
+    /// The keys that a [salvage](Exporter::salvage) has left out; `None` for an ordinary backup.
+    pub fn lost_keys(&self) -> Option<&[LostKeys]> {
+        self.salvaged.as_ref().map(|salvaged| &salvaged.lost[..])
+    }
+
+    /// The number of keys in the backup.
+    pub fn key_count(&self) -> u64 {
+        self.salvaged.as_ref().map_or(self.view.key_count(), |keys| keys.intact.len() as u64)
     }
 
     /// The number of bytes that [`Exporter::write`] writes.
@@ -82,6 +109,10 @@ impl Exporter {
         self.meta.write(out)?;
 
         let view = &self.view;
+        if let Some(salvaged) = &self.salvaged {
+            return write_salvaged(view, salvaged, Some(out)).map(drop);
+        }
+
         let rows = view.view.as_ref();
         let revisions = 0..=view.revision();
         let mut values = ValueScan::new(rows, &revisions);
@@ -93,7 +124,7 @@ impl Exporter {
             })
         });
 
-        let meta = write_buckets(view, keys.filter_map(Result::transpose), Some(out))?;
+        let meta = write_history(view, keys.filter_map(Result::transpose), Some(out))?;
         if meta != self.meta {
             return Err(BackupError::Storage(StorageError::Corrupt {
                 file: "state keyspace changes".to_owned(),
@@ -107,10 +138,47 @@ impl Exporter {
     }
 }
 
-/// Writes all buckets. `keys` are the rows of the changes.
-fn write_buckets(
+/// Writes a backup with the view's history. `keys` are the rows of the changes.
+fn write_history(
     view: &KvView,
     keys: impl Iterator<Item = Row>,
+    out: Option<&mut dyn Write>,
+) -> Result<Meta, BackupError> {
+    // A bumped revision has no change.
+    let mut last = changes(view.view.as_ref(), Change::first_of(view.revision()), view.revision());
+    let is_bumped = view.revision() > 1 && last.next().transpose()?.is_none();
+    let mut rows = keys.chain(is_bumped.then(|| keyless_row(view)));
+    write_buckets(view, &mut rows, view.compact_revision(), out)
+}
+
+/// Writes a backup that is compacted at the view's revision.
+fn write_salvaged(
+    view: &KvView,
+    salvaged: &SalvagedKeys,
+    out: Option<&mut dyn Write>,
+) -> Result<Meta, BackupError> {
+    let state = view.view.as_ref();
+    let keys = salvaged.intact.iter().map(|(written, key)| {
+        let version = latest(state, key)?.ok_or_else(|| corrupt("latest", key))?;
+        Ok((codec::change(*written, false), codec::key_value(version.to_kv(state, key)?)))
+    });
+
+    let last = salvaged.intact.last_key_value().map_or(1, |(written, _)| written.main);
+    let mut rows = keys.chain((last < view.revision()).then(|| keyless_row(view)));
+    write_buckets(view, &mut rows, view.revision(), out)
+}
+
+/// `etcdutl` takes the revision from the last row. So if that revision has no change, a backup ends
+/// with a row without a key, as after a bump by `etcdutl`.
+fn keyless_row(view: &KvView) -> Row {
+    Ok((codec::change(Change::first_of(view.revision()), false), Bytes::new()))
+}
+
+/// Writes all buckets.
+fn write_buckets(
+    view: &KvView,
+    keys: &mut dyn Iterator<Item = Row>,
+    compact_revision: i64,
     out: Option<&mut dyn Write>,
 ) -> Result<Meta, BackupError> {
     let auth = view.auth();
@@ -129,12 +197,7 @@ fn write_buckets(
 
     writer.bucket("cluster", [])?;
 
-    // A bumped revision has no change. `etcdutl` takes the revision from the last row, so this
-    // adds a row without a key, as `etcdutl` does for a bump.
-    let mut last = changes(view.view.as_ref(), Change::first_of(view.revision()), view.revision());
-    let is_bumped = view.revision() > 1 && last.next().transpose()?.is_none();
-    let keyless = (codec::change(Change::first_of(view.revision()), false), Bytes::new());
-    writer.bucket(KEYS, keys.chain(is_bumped.then_some(Ok(keyless))))?;
+    writer.bucket(KEYS, keys)?;
 
     let lease_row = |lease: Lease| codec::lease(lease.id, lease.ttl_seconds);
     writer.bucket(LEASES, view.leases().map(|lease| Ok(lease_row(lease?))))?;
@@ -142,8 +205,8 @@ fn write_buckets(
     writer.bucket("members_removed", [])?;
 
     let mut meta = vec![named(APPLIED_INDEX, &view.applied().index.0.to_be_bytes())];
-    if view.compact_revision() >= 0 {
-        let compacted = codec::change(Change::first_of(view.compact_revision()), false);
+    if compact_revision >= 0 {
+        let compacted = codec::change(Change::first_of(compact_revision), false);
         meta.push(named(FINISHED_COMPACTION, &compacted));
         meta.push(named(SCHEDULED_COMPACTION, &compacted));
     }

@@ -31,6 +31,7 @@ mod bolt;
 mod export;
 mod import;
 mod replay;
+pub(crate) mod salvage;
 mod status;
 mod wal;
 
@@ -41,6 +42,7 @@ use balsa_raft_storage::StorageError;
 pub use export::Exporter;
 pub use import::{ImportedStore, import, import_standby};
 pub use replay::BackupReplay;
+pub use salvage::LostKeys;
 pub use status::BackupStatus;
 pub use wal::EtcdMember;
 

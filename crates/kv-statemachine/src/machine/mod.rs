@@ -17,6 +17,7 @@ use balsa_raft_storage::{
     StorageError, Validator, advance,
 };
 
+use crate::backup::salvage::key_names;
 use crate::codec;
 use crate::exec::Executor;
 use crate::exec::compaction::remove_compacted;
@@ -71,6 +72,8 @@ pub struct KvStateMachine {
     clock: Box<dyn Fn() -> Duration + Send>,
     /// The revision and start time of each compaction whose history is still being removed.
     compactions: VecDeque<(i64, Duration)>,
+    /// See [`KvStateMachine::avoid_damage`].
+    avoids_damage: bool,
 }
 
 impl fmt::Debug for KvStateMachine {
@@ -103,7 +106,7 @@ impl KvStateMachine {
             overlay.commit(store.as_ref())?;
         }
 
-        let (applied, current) = load(store.as_ref())?;
+        let (applied, current) = load(store.as_ref(), false)?;
 
         let reader = KvReader::new(current.clone());
         let removal_pace = REMOVAL_PACE as usize;
@@ -123,6 +126,7 @@ impl KvStateMachine {
             read_bytes: APPLY_READ_BYTES,
             clock,
             compactions,
+            avoids_damage: false,
         })
     }
 
@@ -161,6 +165,13 @@ impl KvStateMachine {
     /// different values.
     pub fn set_read_bytes(&mut self, bytes: u64) {
         self.read_bytes = bytes;
+    }
+
+    /// Lets the machine install a state with damaged keys, for a
+    /// [salvage](crate::backup::Exporter::salvage). It then removes no compacted history. An entry
+    /// that needs a damaged row still fails.
+    pub fn avoid_damage(&mut self) {
+        self.avoids_damage = true;
     }
 
     /// Returns a reader for use on other threads.
@@ -299,7 +310,7 @@ impl KvStateMachine {
     /// Commits the writer's changes and publishes the new state to readers. Also continues removing
     /// compacted history, examining at most `max_examined` changes.
     fn commit(&mut self, mut writer: Writer, max_examined: usize) -> Result<(), StorageError> {
-        if max_examined > 0 && self.may_remove(writer.compact_revision) {
+        if max_examined > 0 && !self.avoids_damage && self.may_remove(writer.compact_revision) {
             remove_compacted(&mut writer, max_examined)?;
         }
 
@@ -416,7 +427,7 @@ impl RawStateMachine for KvStateMachine {
         self.recent = RowCache::default();
         self.store.install(snapshot)?;
         self.compactions.clear();
-        (self.applied, self.current) = load(self.store.as_ref())?;
+        (self.applied, self.current) = load(self.store.as_ref(), self.avoids_damage)?;
         self.reader.publish(&self.current, Vec::new());
         Ok(())
     }
@@ -443,7 +454,10 @@ impl SnapshotJob for KvSnapshotJob {
 
 /// Loads the state from a store, without the parts of an unfinished entry. A crash may leave those,
 /// and so may a checkpoint that has captured more commits than it was asked to.
-fn load(store: &dyn StateStore) -> Result<(SnapshotMeta, KvView), StorageError> {
+fn load(
+    store: &dyn StateStore,
+    avoids_damage: bool,
+) -> Result<(SnapshotMeta, KvView), StorageError> {
     let view = store.view();
     meta::check_format(view.as_ref())?;
 
@@ -460,7 +474,11 @@ fn load(store: &dyn StateStore) -> Result<(SnapshotMeta, KvView), StorageError> 
         applied.live = LiveBytes::measure(view.as_ref())?;
     }
 
-    let counts = KeyCounts::build(view.as_ref())?;
+    let counts = if avoids_damage {
+        KeyCounts::of(&mut key_names(view.as_ref())?.0.into_iter().map(Ok))?
+    } else {
+        KeyCounts::build(view.as_ref())?
+    };
     let alarms = meta::alarms(view.as_ref())?;
     let leases = meta::leases(view.as_ref())?;
     let auth = AuthState::load(view.as_ref())?;

@@ -37,11 +37,18 @@ pub(crate) struct KeyCounts {
 impl KeyCounts {
     /// Builds the index by reading all keys once.
     pub(crate) fn build(view: &dyn StateView) -> Result<KeyCounts, StorageError> {
+        KeyCounts::of(&mut view.scan(LATEST, &[], None, Order::Ascending).map(|row| Ok(row?.0)))
+    }
+
+    /// Builds the index of these keys, which are in order.
+    pub(crate) fn of(
+        keys: &mut dyn Iterator<Item = Result<Bytes, StorageError>>,
+    ) -> Result<KeyCounts, StorageError> {
         let mut buckets = Vec::new();
         let mut keys_in_last = BUCKET_MAX;
 
-        for row in view.scan(LATEST, &[], None, Order::Ascending) {
-            let (key, _) = row?;
+        for key in keys {
+            let key = key?;
             if keys_in_last >= BUCKET_MAX / 2 {
                 buckets.push((key, 0));
                 keys_in_last = 0;
