@@ -270,6 +270,18 @@ tests:
         exp_samples: [{labels: '{job="balsa", instance="bad", cause="hung_disk"}', value: 1}]
   - interval: 1m
     input_series:
+      - {series: 'balsa_member_degraded{job="balsa", instance="bad", cause="damage"}', values: 1x5}
+      - {series: 'balsa_member_repaired{job="balsa", instance="repaired"}', values: 1x5}
+      - {series: 'balsa_member_repaired{job="balsa", instance="good"}', values: 1x5}
+      - {series: 'process_start_time_seconds{job="balsa", instance="repaired"}', values: 0x5}
+      - {series: 'process_start_time_seconds{job="balsa", instance="good"}', values: -4000x5}
+      - {series: 'balsa_member_degraded{job="balsa", instance="good", cause="damage"}', values: 0x5}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaMemberDamaged", alertstate="firing"})
+        eval_time: 4m
+        exp_samples: [{labels: '{job="balsa", instance="bad", cause="damage"}', value: 1}, {labels: '{job="balsa", instance="repaired"}', value: 1}]
+  - interval: 1m
+    input_series:
       - {series: 'balsa_peer_dials_failing{job="balsa", instance="bad"}', values: 1x10}
       - {series: 'balsa_peer_dials_failing{job="balsa", instance="good"}', values: 0x5 1x2}
     promql_expr_test:

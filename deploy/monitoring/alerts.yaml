@@ -78,6 +78,13 @@ groups:
         annotations:
           summary: "The {{ $labels.cause }} of {{ $labels.instance }} is much slower than that of the other members, with delays of up to {{ $value | humanizeDuration }}."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#a-sick-member
+      # A repair may be over before the next scrape, but its disk still needs a look.
+      - alert: BalsaMemberDamaged
+        expr: balsa_member_degraded{job=~".*balsa.*", cause="damage"} == 1 or (balsa_member_repaired{job=~".*balsa.*"} == 1 and time() - process_start_time_seconds < 3600)
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has found damage in its data."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-failures.md#damaged-data
       - alert: BalsaDiskHangs
         expr: balsa_member_degraded{job=~".*balsa.*", cause="hung_disk"} == 1
         for: 30s

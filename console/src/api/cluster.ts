@@ -53,7 +53,7 @@ export interface Status {
 }
 
 export type Cause =
-  "CAUSE_SPACE" | "CAUSE_HUNG_DISK" | "CAUSE_DISK" | "CAUSE_CPU" | "CAUSE_NETWORK";
+  "CAUSE_DAMAGE" | "CAUSE_SPACE" | "CAUSE_HUNG_DISK" | "CAUSE_DISK" | "CAUSE_CPU" | "CAUSE_NETWORK";
 
 export interface Diagnosis {
   causes?: Cause[];

@@ -236,6 +236,13 @@ function slowness(member: Member, { members }: Cluster): Problem[] {
     return [{ tone: "warn" as const, state, title, advice, remedy }];
   };
   const hearing = `takes ${time(diagnosis.quorum_delay_us)} to hear from a majority`;
+  const damage = {
+    tone: "warn" as const,
+    state: "Damaged",
+    title: `${name} has damaged data`,
+    advice: "With --join it replaces itself once the others are healthy. Otherwise, replace it.",
+    remedy: "operations/disk-failures.md#damaged-data",
+  };
   const hungDisk = {
     tone: "warn" as const,
     state: "Hung disk",
@@ -244,6 +251,7 @@ function slowness(member: Member, { members }: Cluster): Problem[] {
     remedy: "operations/disk-failures.md#a-stalled-disk",
   };
   return [
+    ...(hasCause(member, "CAUSE_DAMAGE") ? [damage] : []),
     ...(hasCause(member, "CAUSE_HUNG_DISK") ? [hungDisk] : []),
     ...problem(
       "CAUSE_DISK",

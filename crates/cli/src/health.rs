@@ -173,6 +173,9 @@ fn member_problems(member: &Member, cluster: &MembersResponse) -> Vec<Problem> {
     let has_cause = |cause: Cause| {
         status.diagnosis.as_ref().is_some_and(|found| found.causes.contains(&cause.into()))
     };
+    if has_cause(Cause::Damage) {
+        problems.push(warning("Damaged", "damaged", "has damaged data; its log says what to do"));
+    }
     if has_cause(Cause::HungDisk) {
         problems.push(warning("Hung disk", "hung disk", "cannot sync its log"));
     }

@@ -12,6 +12,7 @@ use axum::extract::{Extension, Path, Query, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::routing::any;
 use balsa_connection::Call;
+use balsa_kv_service::Cause;
 use balsa_kv_service::server::Backend;
 use balsa_kv_service::{Consistency, Error};
 use balsa_kv_statemachine::standby::StandbyError;
@@ -82,13 +83,14 @@ impl PageState {
         self.backend.check_ready().map_err(|reason| status::not_ready(reason).message().to_owned())
     }
 
-    /// Fails if clients should avoid this member because its disk hangs. etcd's linearizable reads
-    /// time out then. Ours go on, so they do not show it.
+    /// Fails if clients should avoid this member because it is damaged or its disk hangs. A
+    /// linearizable read of one key would show neither.
     fn check_disk(&self) -> Result<(), String> {
-        if self.backend.cluster().replica().hangs_beside_a_healthy_quorum() {
-            return Err(status::HUNG_DISK.to_owned());
+        match self.backend.cluster().replica().reason_to_avoid() {
+            Some(Cause::Damage) => Err(status::DAMAGE.to_owned()),
+            Some(_) => Err(status::HUNG_DISK.to_owned()),
+            None => Ok(()),
         }
-        Ok(())
     }
 
     /// The raised alarms that this member knows of. Before it is ready, they may have been cleared

@@ -14,6 +14,8 @@ use tonic::{Code, Status};
 
 /// What probes and the status say about a member that cannot sync its log.
 pub(crate) const HUNG_DISK: &str = "the log's disk hangs";
+/// Why the probes of a damaged member fail.
+pub(crate) const DAMAGE: &str = "the member's data is damaged";
 
 /// The status for a store error.
 pub(crate) fn from_error(error: Error) -> Status {

@@ -96,6 +96,11 @@ impl KvService {
             move || space_needs(&*store, &reader)
         });
 
+        opened.scrub_state_with({
+            let store = Arc::clone(&store);
+            move || store.checksummed_files()
+        });
+
         // Tools search logs for etcd's message.
         reader.observe_compactions(|FinishedCompaction { revision, took }| {
             tracing::info!(?took, "compact-revision" = revision, "finished scheduled compaction");
@@ -115,6 +120,7 @@ impl KvService {
         };
         let records = Arc::new(PublishedMembers(reader.clone()));
         let started = opened.run(Box::new(machine), records, &mut member_names).await?;
+        store.observe_damage(started.node.handle.damage_observer());
 
         log_start(&started, &client_urls, revision, keys, memory_limit);
 

@@ -18,7 +18,7 @@ use balsa_raft_replica::config::{
 };
 use balsa_raft_replica::directory::{DataDir, Owner, PendingOperation};
 use balsa_raft_replica::environment::BoxFuture;
-use balsa_raft_replica::{ConfigError, Settings, StartError};
+use balsa_raft_replica::{ConfigError, RepairOutcome, Settings, StartError};
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use balsa_raft_storage::{RawStateMachine, StateStore, StorageError};
 
@@ -413,6 +413,16 @@ impl NodeBuilder {
         Box::pin(self.open_and_run())
     }
 
+    /// Has a damaged member replaced, after its node has ended or has failed to start. See
+    /// [`Settings::repair`] and [`ClusterConfig::replace_if_damaged`].
+    ///
+    /// # Errors
+    ///
+    /// If the data directory cannot be read or changed, or the start is cancelled.
+    pub async fn repair(self, damage: Option<String>) -> Result<RepairOutcome, NodeStartError> {
+        Ok(self.settings.repair(damage).await?)
+    }
+
     async fn open_and_run(mut self) -> Result<Node, NodeStartError> {
         self.check_no_etcd_data()?;
 
@@ -500,6 +510,8 @@ pub(crate) enum StorePurpose {
     Node,
     /// A restore or an export. Compactions are always allowed.
     Temporary,
+    /// An export of a damaged state. A compaction could fail it, so there are none.
+    Salvage,
 }
 
 /// Opens the store on RocksDB, or an empty one in memory. RocksDB needs a real directory.
@@ -552,7 +564,7 @@ fn open_rocksdb(
     config.options.bloom_filter_keyspaces = vec!["latest".to_owned(), "values".to_owned()];
     config.options.scanned_keyspaces = vec!["latest".to_owned()];
     config.options.appended_keyspaces = vec!["values".to_owned()];
-    config.options.compactions_wait_for_space = used_by == StorePurpose::Node;
+    config.options.compactions_wait_for_space = used_by != StorePurpose::Temporary;
 
     Ok(Arc::new(RocksState::open(&state_dir(data_dir), &KvStateMachine::KEYSPACES, config)?))
 }

@@ -13,8 +13,8 @@ use std::path::{self, Path, PathBuf};
 
 use aws_lc_rs::digest::{self, SHA256};
 use balsa_kv_service::MemoryLimit;
-use balsa_kv_statemachine::backup::{BackupError, Exporter};
-use balsa_kv_statemachine::{KvStateMachine, KvView, Revision};
+use balsa_kv_statemachine::backup::{BackupError, Exporter, LostKeys};
+use balsa_kv_statemachine::{KvStateMachine, Revision};
 use balsa_raft_core::{Index, NodeId};
 use balsa_raft_net::Application;
 use balsa_raft_replica::directory::{DataDir, Owner, member_dir};
@@ -45,6 +45,18 @@ pub struct ExportReport {
     pub is_complete: bool,
     /// What was found to be damaged or missing, or was skipped. It need not affect the backup.
     pub damage: Vec<String>,
+    /// If damaged blocks were skipped, the keys that are missing. The backup then has no history.
+    pub lost_keys: Option<Vec<LostKeys>>,
+}
+
+/// What [`rescue`] exports.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RescueOptions {
+    /// The last entry to include; `None` for the whole log.
+    pub last: Option<Index>,
+    /// Whether to leave out the keys in damaged blocks of the state, rather than fall back to a
+    /// shorter history or fail. Users, roles and leases are never left out.
+    pub skip_damaged: bool,
 }
 
 /// Why an export failed.
@@ -105,7 +117,8 @@ pub fn export(
 ) -> Result<ExportReport, ExportError> {
     let is_store = check_application(member.data_dir(), member.cluster()?)?;
     let output = Output::new(member.data_dir(), file, is_store)?;
-    member.with_history(|history| output.write(history, last, progress))
+    let options = RescueOptions { last, skip_damaged: false };
+    member.with_history(|history| output.write(history, options, progress))
 }
 
 /// Like [`export`], for a directory that may be damaged, or a copy of a running member. Writes the
@@ -118,7 +131,7 @@ pub fn export(
 pub fn rescue(
     data_dir: impl Into<DataDir>,
     file: &Path,
-    last: Option<Index>,
+    options: RescueOptions,
     progress: &mut dyn FnMut(f64),
 ) -> Result<ExportReport, ExportError> {
     let data_dir = data_dir.into();
@@ -147,13 +160,19 @@ pub fn rescue(
     let mut best = None;
     for history in rescue.take_histories() {
         let (end, is_complete) = *best.get_or_insert((history.last().index, history.is_complete()));
-        match output.write(history, last, progress) {
+        match output.write(history, options, progress) {
             Ok(report) => {
                 let omitted_entries = end.0.saturating_sub(report.index.0);
                 return Ok(ExportReport { omitted_entries, is_complete, damage, ..report });
             }
             Err(ExportError::Replay(ReplayError::Storage(error))) if error.is_damage() => {
                 damage.push(error.without_advice());
+                best = None;
+            }
+            Err(error @ ExportError::Replay(ReplayError::NeedsDamagedData { .. }))
+                if !options.skip_damaged =>
+            {
+                damage.push(error.to_string());
                 best = None;
             }
             Err(error @ ExportError::Replay(ReplayError::OutOfRange { .. })) => {
@@ -190,7 +209,7 @@ impl Output<'_> {
     fn write(
         &self,
         history: ReplaySource,
-        last: Option<Index>,
+        RescueOptions { last, skip_damaged }: RescueOptions,
         progress: &mut dyn FnMut(f64),
     ) -> Result<ExportReport, ExportError> {
         let index = last.unwrap_or(history.last().index);
@@ -206,8 +225,14 @@ impl Output<'_> {
             // A backup does not record who owns the store.
             let owner = Owner { node: NodeId(1), cluster: 1, bootstrap };
             let directory = DataDir::from(&attempt.0);
-            let store = open_store(&directory, &owner, 0, memory, false, StorePurpose::Temporary)?;
-            KvStateMachine::open(store, owner.bootstrap)
+            let purpose =
+                if skip_damaged { StorePurpose::Salvage } else { StorePurpose::Temporary };
+            let store = open_store(&directory, &owner, 0, memory, false, purpose)?;
+            let mut machine = KvStateMachine::open(store, owner.bootstrap)?;
+            if skip_damaged {
+                machine.avoid_damage();
+            }
+            Ok(machine)
         })?;
 
         let view = machine.reader().view();
@@ -217,7 +242,15 @@ impl Output<'_> {
         }
 
         let unfinished = attempt.0.join("backup");
-        write_backup(view.clone(), &unfinished, progress).map_err(|error| match error {
+        let mut write =
+            |exporter| write_backup(&exporter, &unfinished, progress).map(|()| exporter);
+        let written = match Exporter::measure(view.clone()).and_then(&mut write) {
+            Err(BackupError::Storage(error)) if skip_damaged && error.is_damage() => {
+                Exporter::salvage(view.clone()).and_then(write)
+            }
+            written => written,
+        };
+        let exporter = written.map_err(|error| match error {
             BackupError::Storage(error) => error.into(),
             error => unwritable(io::Error::other(error)),
         })?;
@@ -230,7 +263,8 @@ impl Output<'_> {
             unconfirmed_entries,
             omitted_entries,
             revision: Revision(view.revision()),
-            keys: view.key_count(),
+            keys: exporter.key_count(),
+            lost_keys: exporter.lost_keys().map(Vec::from),
             is_complete: true,
             damage: Vec::new(),
         })
@@ -302,14 +336,13 @@ fn output_dir(data_dir: &DataDir, file: &Path) -> io::Result<PathBuf> {
     Ok(parent)
 }
 
-/// Durably writes a database and its SHA-256 to a new file that only its owner can read.
+/// Durably writes a database and its SHA-256 to a file that only its owner can read.
 fn write_backup(
-    view: KvView,
+    exporter: &Exporter,
     path: &Path,
     progress: &mut dyn FnMut(f64),
 ) -> Result<(), BackupError> {
-    let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-    let exporter = Exporter::measure(view)?;
+    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
     let mut written_bytes = 0;
     let on_write = &mut |bytes| {
         written_bytes += bytes;

@@ -81,9 +81,10 @@ pub mod auth {
 /// member, with [`backup::export`], and restoring one with [`NodeBuilder::restore`].
 pub mod backup {
     pub use balsa_kv_service::Backup;
+    pub use balsa_kv_statemachine::backup::LostKeys;
     pub use balsa_raft_replica::offline::StoppedMember;
 
-    pub use crate::export::{ExportError, ExportReport, export, rescue};
+    pub use crate::export::{ExportError, ExportReport, RescueOptions, export, rescue};
     pub use crate::restore::{RestoreError, RestoreReport, RestoreSource};
 }
 

@@ -206,6 +206,8 @@ pub enum StepDownReason {
     StateHangs,
     /// The snapshot cannot be read, and leadership was transferred to a healthier node.
     SnapshotUnreadable,
+    /// Some of its data is damaged.
+    Damaged,
     /// Its disk is nearly full.
     LowOnDisk,
     /// Another member reaches more voters.
@@ -300,12 +302,13 @@ impl fmt::Display for RoleName {
 
 impl StepDownReason {
     /// All reasons, in order.
-    pub const ALL: [StepDownReason; 12] = [
+    pub const ALL: [StepDownReason; 13] = [
         StepDownReason::QuorumLost,
         StepDownReason::LinksStalled,
         StepDownReason::DiskHangs,
         StepDownReason::StateHangs,
         StepDownReason::SnapshotUnreadable,
+        StepDownReason::Damaged,
         StepDownReason::LowOnDisk,
         StepDownReason::ReachesFewer,
         StepDownReason::LowerPriority,
@@ -324,6 +327,7 @@ impl fmt::Display for StepDownReason {
             StepDownReason::DiskHangs => "the log's disk hangs",
             StepDownReason::StateHangs => "the state machine hangs",
             StepDownReason::SnapshotUnreadable => "the snapshot cannot be read",
+            StepDownReason::Damaged => "its data is damaged",
             StepDownReason::LowOnDisk => "its disk is nearly full",
             StepDownReason::ReachesFewer => "another member reaches more voters",
             StepDownReason::LowerPriority => "another member has a higher priority",

@@ -1,7 +1,7 @@
 //! Tells whether a member is sick, and why (docs/adr/0008-sick-members.md).
 //!
 //! A member compares its own delays with those that the other voters report. If all members are
-//! equally slow, none is sick. Only a disk that hangs is reported regardless of the others.
+//! equally slow, none is sick. Damage and a disk that hangs are reported regardless of the others.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -56,6 +56,8 @@ pub struct Diagnosis {
 /// Why a member is sick.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
+    /// It has found damage in its data.
+    Damage,
     /// Its disk is too full for more data.
     Space,
     /// A write to its log has been pending for five seconds.
@@ -84,6 +86,7 @@ pub fn diagnose(own: &Measurements, others: &[&Health]) -> Diagnosis {
     let cpu_explains_sync = lacks_cpu && !is_much_longer(sync_delay, scheduling_delay);
 
     let checks = [
+        (Cause::Damage, own.health.is_damaged),
         (Cause::Space, own.health.is_low_on_disk),
         (Cause::HungDisk, own.health.pending_sync >= HUNG_AFTER),
         (Cause::Disk, is_much_longer(sync_delay, usual_sync_delay) && !cpu_explains_sync),
@@ -100,17 +103,26 @@ pub fn diagnose(own: &Measurements, others: &[&Health]) -> Diagnosis {
     }
 }
 
-/// Whether a member's disk hangs, while other members with working disks are a quorum. `others`
-/// returns the current report of each. Without that quorum, failing the member's probes would only
-/// take away the reads that the cluster still serves.
-pub fn hangs_beside_a_healthy_quorum<'a>(
+/// Why clients should avoid a member: it is damaged or its disk hangs, while healthier members are a
+/// quorum. `others` returns the current report of each. Without that quorum, failing the member's
+/// probes would only take away what the cluster still serves.
+pub fn reason_to_avoid<'a>(
     own: &Health,
     membership: &Membership,
     others: impl Fn(NodeId) -> Option<&'a Health>,
-) -> bool {
+) -> Option<Cause> {
+    if own.is_damaged && membership.has_quorum(|id| others(id).is_some_and(is_sound)) {
+        return Some(Cause::Damage);
+    }
+
     let works =
         |id| is_much_longer(Some(own.pending_sync), others(id).map(|other| other.pending_sync));
-    own.pending_sync >= HUNG_AFTER && membership.has_quorum(works)
+    (own.pending_sync >= HUNG_AFTER && membership.has_quorum(works)).then_some(Cause::HungDisk)
+}
+
+/// Whether a member can stand in for a damaged one.
+pub(crate) fn is_sound(health: &Health) -> bool {
+    !health.is_damaged && health.pending_sync < HUNG_AFTER
 }
 
 /// What the core must know about the voters to choose the best leader.
@@ -121,6 +133,7 @@ pub fn fitness(
     let voters = || members.iter().filter(|(id, _)| membership.is_voter(**id));
     let usual_sync_delay = median(voters().filter_map(|(_, member)| member.health.sync_delay));
     let fitness = |Member { priority, health }: &Member| Fitness {
+        is_damaged: health.is_damaged,
         has_slow_disk: is_much_longer(health.sync_delay, usual_sync_delay),
         // Equal disks fill up at slightly different times. Once a leader has stopped the writes, it
         // is in no danger.

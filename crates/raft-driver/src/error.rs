@@ -28,6 +28,16 @@ pub enum FatalError {
     Snapshots(#[source] StorageError),
 }
 
+impl FatalError {
+    /// What is damaged, if that is the reason.
+    pub fn damage(&self) -> Option<String> {
+        let (Self::Log(error) | Self::Unreadable(error) | Self::State(error)) = self else {
+            return None;
+        };
+        error.is_damage().then(|| error.without_advice())
+    }
+}
+
 /// Why a node cannot start from its stores.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -60,4 +70,16 @@ pub enum OpenError {
          removed or has not caught up since it was added; use another member's data directory"
     )]
     NotAMember(NodeId),
+}
+
+impl OpenError {
+    /// What is damaged, if that is the reason.
+    pub fn damage(&self) -> Option<String> {
+        match self {
+            Self::Storage(error) => error.is_damage().then(|| error.without_advice()),
+            Self::Restore(RestoreError::Config(_)) => None,
+            Self::Restore(_) | Self::StateOfAnotherLog { .. } => Some(self.to_string()),
+            Self::Limit(_) | Self::Thread(_) | Self::NotAMember(_) => None,
+        }
+    }
 }

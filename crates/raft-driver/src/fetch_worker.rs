@@ -116,6 +116,10 @@ impl FetchWorker {
                     // snapshot, or a snapshot was installed and they are no longer needed.
                     Err(StorageError::Missing { .. }) => None,
                     Err(error) if for_state => return Err(FatalError::Unreadable(error)),
+                    Err(error @ StorageError::Corrupt { .. }) => {
+                        out.outgoing.notices.push(Notice::LogDamaged(error));
+                        None
+                    }
                     Err(error) => {
                         out.outgoing
                             .notices
@@ -174,7 +178,7 @@ impl FetchWorker {
                 self.sending.insert(to, sending);
             }
             Err(error) => {
-                out.outgoing.notices.push(Notice::Failed { what: "open a snapshot", error });
+                out.outgoing.notices.push(unreadable_snapshot("open a snapshot", error));
                 let delivery = Delivery::Unreadable;
                 out.completions.push(Event::SnapshotSent { to, id, delivery });
             }
@@ -224,7 +228,7 @@ impl FetchWorker {
             match sending.next_frame(bytes) {
                 Ok(frame) => out.outgoing.frames.extend(frame),
                 Err(error) => {
-                    out.outgoing.notices.push(Notice::Failed { what: "read a snapshot", error });
+                    out.outgoing.notices.push(unreadable_snapshot("read a snapshot", error));
                     broken.push(*to);
                 }
             }
@@ -591,6 +595,13 @@ impl ReceivedSnapshots {
         let Some(IncomingSnapshot { from, id, sink, .. }) = self.current.take() else { return };
         drop(sink);
         discard_part(from, id, store, out);
+    }
+}
+
+fn unreadable_snapshot(what: &'static str, error: StorageError) -> Notice {
+    match error {
+        StorageError::Corrupt { .. } => Notice::SnapshotDamaged(error),
+        _ => Notice::Failed { what, error },
     }
 }
 

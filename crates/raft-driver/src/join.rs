@@ -1,5 +1,5 @@
-//! The decisions with which a node joins a cluster, replaces its former self after losing its disk,
-//! or moves to a new address (docs/adr/0009-joining.md). The caller does the I/O.
+//! The decisions with which a node joins a cluster, replaces its former self after losing or damaging
+//! its data, or moves to a new address (docs/adr/0009-joining.md). The caller does the I/O.
 //!
 //! ```text
 //!   empty directory ── find_cluster ──▶ a directory with a new, random member id
@@ -17,15 +17,17 @@
 //!
 //! A sole voter needs no leader's consent, so [`find_conflict`] compares it with the other nodes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use balsa_raft_core::{Index, NodeId, PeerState, RoleName, Status, Step, Time, planted};
 use balsa_raft_net::{
-    Application, ClusterView, EmptyNode, HandshakeError, JoinRequest, JoinStatus, MemberStatus,
-    NodeReport,
+    Application, ClusterView, EmptyNode, HandshakeError, Health, JoinRequest, JoinStatus,
+    MemberStatus, NodeReport,
 };
 use bytes::Bytes;
+
+use crate::diagnosis::is_sound;
 
 /// A member counts as gone after this many election timeouts without a response to the leader.
 pub const GONE_TIMEOUTS: u32 = 5;
@@ -203,6 +205,8 @@ pub struct LeaderView<'a> {
     pub is_unnamed: bool,
     /// How many learners may receive a snapshot at the same time.
     pub max_learners: u64,
+    /// Its own health, and that of the members whose reports arrive.
+    pub reports: &'a BTreeMap<NodeId, Health>,
 }
 
 /// The leader's response to a request.
@@ -230,9 +234,11 @@ pub fn decide(request: &JoinRequest, context: Bytes, cluster: LeaderView<'_>) ->
         return Decision::Respond(JoinStatus::Removed);
     }
 
-    let steps = match members.iter().find(|member| member.id == request.member) {
-        Some(known) => cluster.update(known, request, context),
-        None => cluster.add(request, context),
+    let known = members.iter().find(|member| member.id == request.member);
+    let steps = match (request.replaces, known) {
+        (Some(damaged), _) => cluster.repair(damaged, request, context),
+        (None, Some(known)) => cluster.update(known, request, context),
+        (None, None) => cluster.add(request, context),
     };
 
     steps.map_or_else(Decision::Respond, Decision::Change)
@@ -293,6 +299,60 @@ impl LeaderView<'_> {
         let storage_id = request.storage_id;
         steps.extend([Step::AddLearner { id, context }, Step::SetStorage { id, storage_id }]);
         Ok(steps)
+    }
+
+    /// Removes a damaged member and adds its successor, in one change. The successor proves to the
+    /// node that it was this request which has removed it, and not an operator.
+    fn repair(
+        &self,
+        damaged: NodeId,
+        request: &JoinRequest,
+        context: Bytes,
+    ) -> Result<Vec<Step>, JoinStatus> {
+        let membership = &self.status.membership;
+        self.check_token(request)?;
+        if let Some(successor) = membership.members.get(&request.member) {
+            let has_run = successor.storage_id.is_some();
+            return Err(if has_run { JoinStatus::OtherDirectory } else { JoinStatus::Learner });
+        }
+
+        // The request may come from a damaged copy of a healthy member's directory.
+        let member = self.members.iter().find(|member| member.id == damaged);
+        let member = member.ok_or(JoinStatus::Removed)?;
+        if member.name != request.name && !shares_url(member, request) {
+            return Err(JoinStatus::OtherDirectory);
+        }
+        let reports_damage = self.reports.get(&damaged).is_some_and(|health| health.is_damaged);
+        if !reports_damage || !shares_url(member, request) {
+            self.check_is_gone(damaged)?;
+            self.check_urls_are_free(request)?;
+        }
+
+        // The successor gets the leader's data.
+        let is_healthy = |id| id != damaged && self.is_healthy(id);
+        let can_repair = is_healthy(self.status.id) && membership.has_quorum(is_healthy);
+        planted!(RepairsWithoutQuorum, let can_repair = true);
+        if !can_repair {
+            return Err(JoinStatus::NoQuorum);
+        }
+
+        // A successor is silent until its node has restarted.
+        let may_be_repairing = |id| match self.reports.get(&id) {
+            Some(health) => health.is_repairing,
+            None => self.check_is_gone(id).is_err(),
+        };
+        if membership.learners().any(may_be_repairing) {
+            return Err(JoinStatus::OtherLearners);
+        }
+        Ok(vec![Step::Remove(damaged), Step::AddLearner { id: request.member, context }])
+    }
+
+    /// Whether a member has intact data, and accepts entries.
+    fn is_healthy(&self, id: NodeId) -> bool {
+        let peer = self.status.peers.iter().find(|peer| peer.id == id);
+        self.reports.get(&id).is_some_and(is_sound)
+            && peer
+                .is_none_or(|peer| peer.silent_timeouts == 0 && peer.state == PeerState::Replicate)
     }
 
     /// Moves, names or promotes a member.

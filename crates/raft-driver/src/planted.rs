@@ -31,6 +31,8 @@ pub enum Bug {
     /// When a peer is reported gone, the leader forgets which of its forwarded writes it has
     /// accepted, and then accepts a duplicate.
     ForgetsForwardsOfGonePeer,
+    /// The leader lets a damaged member replace itself, although the intact voters are no quorum.
+    RepairsWithoutQuorum,
 }
 
 impl Bug {
@@ -43,6 +45,7 @@ impl Bug {
         Bug::BootstrapsWhenAlone,
         Bug::WipedKeepsId,
         Bug::ForgetsForwardsOfGonePeer,
+        Bug::RepairsWithoutQuorum,
     ];
 
     /// The name that selects the bug.
@@ -55,6 +58,7 @@ impl Bug {
             Bug::BootstrapsWhenAlone => "bootstraps-when-alone",
             Bug::WipedKeepsId => "wiped-keeps-id",
             Bug::ForgetsForwardsOfGonePeer => "forgets-forwards-of-gone-peer",
+            Bug::RepairsWithoutQuorum => "repairs-without-quorum",
         }
     }
 
@@ -68,6 +72,7 @@ impl Bug {
             Bug::BootstrapsWhenAlone => 61,
             Bug::WipedKeepsId => 62,
             Bug::ForgetsForwardsOfGonePeer => 70,
+            Bug::RepairsWithoutQuorum => 80,
         }
     }
 }

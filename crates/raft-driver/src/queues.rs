@@ -494,6 +494,10 @@ pub enum Notice {
     NeedsAnotherSnapshot(NodeId),
     /// Taking a snapshot failed. The core tries again later.
     SnapshotFailed(StorageError),
+    /// Entries that a peer needs are corrupt in this node's log.
+    LogDamaged(StorageError),
+    /// The snapshot that a peer needs is corrupt.
+    SnapshotDamaged(StorageError),
     /// Another disk operation failed, and can be retried.
     Failed {
         /// What was attempted.

@@ -11,6 +11,10 @@ use crate::codec::micros;
 /// A health report. The default stands for a member that has not reported yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
+    /// Whether it has found damage in its data.
+    pub is_damaged: bool,
+    /// Whether it has replaced a damaged member, and is not a voter yet.
+    pub is_repairing: bool,
     /// Whether its disk is too full for more data.
     pub is_low_on_disk: bool,
     /// How much its state may still write, in bytes; `None` if there is no limit.
@@ -55,6 +59,8 @@ impl Health {
             incarnation: incarnation.0,
         });
         wire::Health {
+            is_damaged: self.is_damaged,
+            is_repairing: self.is_repairing,
             is_low_on_disk: self.is_low_on_disk,
             spare_bytes: self.spare_bytes,
             disk_pressure,
@@ -74,6 +80,8 @@ impl Health {
             health.disk_pressure.filter(|disk_pressure| !disk_pressure.voters.is_empty());
         let heard = health.heard.iter();
         Health {
+            is_damaged: health.is_damaged,
+            is_repairing: health.is_repairing,
             is_low_on_disk: health.is_low_on_disk,
             spare_bytes: health.spare_bytes,
             disk_pressure: disk_pressure.map(|disk_pressure| DiskPressure {

@@ -213,6 +213,9 @@ pub struct JoinRequest {
     pub wants_vote: bool,
     /// The operator has asserted that no copy of the directory runs at the member's old address.
     pub is_relocated: bool,
+    /// The node is this damaged member, and asks to be replaced by `member`, which has no directory
+    /// yet.
+    pub replaces: Option<NodeId>,
 }
 
 /// The response to a [`JoinRequest`].
@@ -260,7 +263,7 @@ impl fmt::Display for JoinStatus {
             JoinStatus::RecentlyInUse => {
                 "a member with this node's name, address or data directory was running recently"
             }
-            JoinStatus::NoQuorum => "too few other members are running to replace this one",
+            JoinStatus::NoQuorum => "too few other members are running and intact to replace this one",
             JoinStatus::InUse => {
                 "a member with this node's name, address or data directory is running; give this node \
                  its own name and address, and an empty directory instead of a copy"

@@ -67,6 +67,12 @@ pub struct ClusterConfig {
     /// The start waits for as long as there is no such cluster, or it has no quorum.
     pub join: Vec<String>,
 
+    /// Lets a member that [joins](Self::join) by itself ask to be replaced when its data is damaged.
+    /// The leader then removes it, if the other voters are a healthy quorum, and the node ends. So
+    /// set this only if the program then calls [`Settings::repair`](crate::Settings::repair), as
+    /// `balsa-node`'s builder can, and starts the node again. All data must be in the data directory.
+    pub replace_if_damaged: bool,
+
     /// Lets the node with this name bootstrap the cluster if the nodes at all addresses of
     /// [`join`](Self::join) report an empty directory. All of them are voters from the start, so
     /// that list needs one address for each node, including this one, and all nodes can share one
@@ -112,6 +118,7 @@ impl Default for ClusterConfig {
             initial_members: Vec::new(),
             omit_initial_names: false,
             join: Vec::new(),
+            replace_if_damaged: false,
             bootstrap_member: None,
             join_existing: false,
             relocate: Vec::new(),
@@ -190,7 +197,7 @@ impl Default for RaftConfig {
 }
 
 /// Where a node keeps its log and its snapshots.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 #[non_exhaustive]
 pub struct StorageConfig {
     /// The store of the log: [segments](SegmentLogFactory), RocksDB or your own. The members of a
@@ -204,6 +211,21 @@ pub struct StorageConfig {
     /// How much disk space stays free beyond what the state needs. With less on a majority of the
     /// voters, writes that need space are rejected.
     pub disk_reserve: DiskReserve,
+
+    /// How fast the node reads its data in the background, to find damage early; 0 turns that off.
+    /// The default, 64 KiB a second, covers over 30 GB in a week.
+    pub scrub_bytes_per_second: u64,
+}
+
+impl Default for StorageConfig {
+    fn default() -> StorageConfig {
+        StorageConfig {
+            log_store: None,
+            snapshot_store: None,
+            disk_reserve: DiskReserve::default(),
+            scrub_bytes_per_second: 64 << 10,
+        }
+    }
 }
 
 impl fmt::Debug for StorageConfig {

@@ -8,6 +8,7 @@
 //!       state/       the state machine, if it is on disk
 //!       record       how far the directory has come, and its place in a cluster
 //!       …            other metadata
+//!     member.damaged/  the previous member, until its repair is complete
 //! ```
 //!
 //! Everything that a node remembers is below `member`, so moving, deleting or replacing that one
@@ -38,13 +39,15 @@ use balsa_raft_storage::{
 };
 
 use crate::identity::{self, ClusterRecord, Record, Stage};
+use crate::membership::short_hash;
 use crate::settings::Settings;
 use crate::space::DiskReserve;
 
-const MEMBER: &str = "member";
+pub(crate) const MEMBER: &str = "member";
+pub(crate) const SET_ASIDE: &str = "member.damaged";
 pub(crate) const LOG: &str = "log";
 pub(crate) const SNAPSHOTS: &str = "snapshots";
-const STATE: &str = "state";
+pub(crate) const STATE: &str = "state";
 /// The parts of a member's data. Each may be a symlink or a mount point.
 const PARTS: [&str; 3] = [LOG, SNAPSHOTS, STATE];
 /// This file in [`LOG`] has the name of the log's store.
@@ -57,6 +60,11 @@ const LOST_AND_FOUND: &str = "lost+found";
 /// The directory that holds all of a member's data.
 pub fn member_dir(data_dir: &Path) -> PathBuf {
     data_dir.join(MEMBER)
+}
+
+/// The directory of a damaged member that has been replaced, until its repair is complete.
+pub fn replaced_member_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join(SET_ASIDE)
 }
 
 /// The directory in which an on-disk state machine keeps its files.
@@ -131,7 +139,7 @@ impl DataDir {
         DataDir::new(MemoryFiles::new())
     }
 
-    /// The files, of which the node uses only the subdirectory `member`.
+    /// The files, of which the node uses only those whose names begin with `member`.
     pub fn files(&self) -> &dyn Files {
         &*self.files
     }
@@ -216,7 +224,7 @@ impl DataDir {
         let files = self.part(LOG)?;
         let factory = self.log_factory(&*files, chosen)?;
         let directory = LogDirectory::open(files, owner.node, owner.cluster, seed, |directory| {
-            let text = format!("{}\n", factory.name());
+            let text = with_checksum(factory.name());
             replace_file(&*directory.files, STORE, &format!("{STORE}.part"), text.as_bytes())?;
             factory.create(directory, &owner.bootstrap)
         })?;
@@ -404,14 +412,19 @@ impl DataDir {
         log: &dyn Files,
         chosen: Option<Arc<dyn LogFactory>>,
     ) -> Result<Arc<dyn LogFactory>, StorageError> {
-        let recorded = match read_text(log, STORE)? {
-            Some(text) => text.trim_end().to_owned(),
+        let text = read_text(log, STORE)?;
+        let recorded = match &text {
+            Some(text) => text.lines().next().unwrap_or_default().to_owned(),
             // A program that uses the log without a node does not write the file.
             None if DirectoryId::read(log)?.is_some() => SegmentLogFactory::NAME.to_owned(),
             None => return Ok(chosen.unwrap_or_else(|| Arc::new(SegmentLogFactory::default()))),
         };
+        let is_intact = text.is_some_and(|text| checked_text(&text).is_some());
         match chosen {
             Some(chosen) if chosen.name() == recorded => Ok(chosen),
+            _ if !is_intact && built_in_log_store(&recorded).is_none() => {
+                Err(StorageError::corrupt(log.describe(STORE), "its checksum does not match"))
+            }
             Some(chosen) => Err(self.rejected(&format!(
                 "its log store is {recorded:?}, not {:?}: keep the recorded one. To change it, \
                  replace this member by one with an empty directory, or restore a backup",
@@ -450,7 +463,7 @@ impl DataDir {
     }
 
     /// Locks the directory `member` against restores, and creates it if necessary.
-    fn lock_member(&self) -> Result<Box<dyn Lock>, StorageError> {
+    pub(crate) fn lock_member(&self) -> Result<Box<dyn Lock>, StorageError> {
         self.member_files()?;
         self.files.lock(MEMBER).map_err(|error| match error.kind() {
             ErrorKind::WouldBlock => self.rejected("another restore or start is using it"),
@@ -504,11 +517,15 @@ impl DataDir {
         self.sync(path)
     }
 
-    fn sync(&self, path: &str) -> Result<(), StorageError> {
+    pub(crate) fn sync(&self, path: &str) -> Result<(), StorageError> {
         self.files.sync_dir(path).map_err(self.failed("sync", path))
     }
 
-    fn failed(&self, operation: &'static str, path: &str) -> impl Fn(io::Error) -> StorageError {
+    pub(crate) fn failed(
+        &self,
+        operation: &'static str,
+        path: &str,
+    ) -> impl Fn(io::Error) -> StorageError {
         move |error| StorageError::io(operation, self.files.describe(path), error)
     }
 }
@@ -530,6 +547,16 @@ fn member(name: &str) -> String {
 /// The name of a metadata file while it is being written.
 fn unfinished_metadata(name: &str) -> String {
     format!("{name}.part")
+}
+
+/// One line of text, and a second one with its checksum.
+pub(crate) fn with_checksum(line: &str) -> String {
+    format!("{line}\n{:016x}\n", short_hash([line.as_bytes()].into_iter()))
+}
+
+/// The line of [`with_checksum`], unless the text is damaged.
+pub(crate) fn checked_text(text: &str) -> Option<&str> {
+    text.lines().next().filter(|line| with_checksum(line) == text)
 }
 
 fn read_text(files: &dyn Files, path: &str) -> Result<Option<String>, StorageError> {
@@ -690,7 +717,7 @@ impl Restore {
         log.write(&[LogWrite::HardState(hard_state), LogWrite::Reset(covered)])?;
         drop(log);
 
-        identity::forget_dismissal(&self.data_dir)?;
+        identity::forget_previous_member(&self.data_dir)?;
         Record { stage: self.final_stage, announced: None, cluster: Some(self.record) }
             .write(&self.data_dir)
     }

@@ -160,6 +160,12 @@ impl ClusterRecord {
         Ok(Record::read(data_dir)?.cluster)
     }
 
+    /// Checks that the directory of a running member still has an intact record.
+    pub(crate) fn verify(data_dir: &DataDir) -> Result<(), StorageError> {
+        let record = ClusterRecord::read(data_dir)?;
+        record.map(drop).ok_or_else(|| corrupt(data_dir, RECORD, "it is missing"))
+    }
+
     /// The record of a new cluster.
     pub(crate) fn new(settings: &Settings) -> ClusterRecord {
         ClusterRecord {
@@ -308,12 +314,13 @@ pub(crate) fn announce_id(settings: &Settings) -> Result<NodeId, StartError> {
 /// Prepares an empty directory for the log of a new member.
 pub(crate) fn begin_member(data_dir: &DataDir, record: &ClusterRecord) -> Result<(), StorageError> {
     let _lock = data_dir.lock_empty()?;
-    forget_dismissal(data_dir)?;
+    forget_previous_member(data_dir)?;
     Record { cluster: Some(record.clone()), ..Record::read(data_dir)? }.write(data_dir)
 }
 
-/// Deletes the dismissal of the directory's previous member.
-pub(crate) fn forget_dismissal(data_dir: &DataDir) -> Result<(), StorageError> {
+/// Deletes the dismissal and the damage report of the directory's previous member.
+pub(crate) fn forget_previous_member(data_dir: &DataDir) -> Result<(), StorageError> {
+    remove_if_present(data_dir, crate::damage::DAMAGED)?;
     remove_if_present(data_dir, DISMISSED)
 }
 
@@ -325,13 +332,7 @@ fn remove_if_present(data_dir: &DataDir, name: &str) -> Result<(), StorageError>
 }
 
 fn corrupt(data_dir: &DataDir, name: &str, what: &str) -> StorageError {
-    StorageError::Corrupt {
-        file: data_dir.metadata_path(name).display().to_string(),
-        offset: 0,
-        index: None,
-        what: what.to_owned(),
-        advice: StorageError::REPLACE_MEMBER,
-    }
+    StorageError::corrupt(data_dir.metadata_path(name).display().to_string(), what)
 }
 
 #[cfg(test)]

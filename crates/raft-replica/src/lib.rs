@@ -25,6 +25,7 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod config;
+mod damage;
 pub mod directory;
 pub mod environment;
 mod error;
@@ -42,6 +43,7 @@ pub mod telemetry;
 mod workers;
 
 pub use balsa_raft_net::DiskPressure;
+pub use damage::RepairOutcome;
 pub use directory::DataDir;
 pub use error::{
     AdmissionError, ConfigError, ForceError, JoinError, MemberMismatch, NodeError, Rival,

@@ -87,6 +87,15 @@ pub enum ReplayError {
         /// The reason.
         why: String,
     },
+    /// The result of an entry depends on a damaged part of the state. All earlier entries can be
+    /// applied.
+    #[error("cannot apply entry {index}: {}", source.without_advice())]
+    NeedsDamagedData {
+        /// The index of the entry.
+        index: Index,
+        /// The damage.
+        source: StorageError,
+    },
     /// The directory cannot be read, or the new state cannot be written.
     #[error(transparent)]
     Storage(#[from] StorageError),
@@ -578,6 +587,9 @@ fn apply(machine: &mut impl RawStateMachine, entry: &Entry) -> Result<(), Replay
     // After a panic the machine is only dropped.
     let why = match catch_unwind(AssertUnwindSafe(apply)) {
         Ok(Err(StorageError::Rejected { why, .. })) => why,
+        Ok(Err(source)) if source.is_damage() => {
+            return Err(ReplayError::NeedsDamagedData { index: entry.index, source });
+        }
         Ok(result) => return Ok(result?),
         Err(_) => "the state machine panicked".to_owned(),
     };

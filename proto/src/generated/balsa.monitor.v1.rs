@@ -428,6 +428,8 @@ pub mod diagnosis {
         Network = 4,
         /// A write to its log has been pending for five seconds.
         HungDisk = 5,
+        /// It has found damage in its data.
+        Damage = 6,
     }
     impl Cause {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -442,6 +444,7 @@ pub mod diagnosis {
                 Self::Cpu => "CAUSE_CPU",
                 Self::Network => "CAUSE_NETWORK",
                 Self::HungDisk => "CAUSE_HUNG_DISK",
+                Self::Damage => "CAUSE_DAMAGE",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -453,6 +456,7 @@ pub mod diagnosis {
                 "CAUSE_CPU" => Some(Self::Cpu),
                 "CAUSE_NETWORK" => Some(Self::Network),
                 "CAUSE_HUNG_DISK" => Some(Self::HungDisk),
+                "CAUSE_DAMAGE" => Some(Self::Damage),
                 _ => None,
             }
         }

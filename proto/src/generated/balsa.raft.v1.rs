@@ -429,6 +429,9 @@ pub struct JoinRequest {
     /// The last index of the caller's log; absent while its replica is running.
     #[prost(uint64, optional, tag = "10")]
     pub log_end: ::core::option::Option<u64>,
+    /// The caller is this damaged member, and asks to be replaced by `member`.
+    #[prost(fixed64, optional, tag = "11")]
+    pub replaces: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinReply {
@@ -568,6 +571,12 @@ pub struct Health {
     /// The processes whose reports it receives.
     #[prost(message, repeated, tag = "11")]
     pub heard: ::prost::alloc::vec::Vec<health::Process>,
+    /// Whether it has found damage in its data.
+    #[prost(bool, tag = "12")]
+    pub is_damaged: bool,
+    /// Whether it has replaced a damaged member, and is not a voter yet.
+    #[prost(bool, tag = "13")]
+    pub is_repairing: bool,
 }
 /// Nested message and enum types in `Health`.
 pub mod health {

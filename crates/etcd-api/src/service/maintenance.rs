@@ -210,9 +210,12 @@ fn status_response(status: &NodeStatus, header: wire::ResponseHeader) -> wire::S
     let alarms = status.alarms.iter();
     let alarms = alarms.map(|alarm| format!("memberID:{:x} alarm:{} ", alarm.member, alarm.kind));
     let no_space = status.lacks_space_for_snapshot.then(|| NO_SPACE_FOR_SNAPSHOT.to_owned());
-    let hung_disk =
-        status.diagnosis.causes.contains(&Cause::HungDisk).then(|| status::HUNG_DISK.to_owned());
-    let errors = no_leader.into_iter().chain(alarms).chain(no_space).chain(hung_disk).collect();
+    let sickness = status.diagnosis.causes.iter().filter_map(|cause| match cause {
+        Cause::Damage => Some(status::DAMAGE.to_owned()),
+        Cause::HungDisk => Some(status::HUNG_DISK.to_owned()),
+        _ => None,
+    });
+    let errors = no_leader.into_iter().chain(alarms).chain(no_space).chain(sickness).collect();
 
     wire::StatusResponse {
         header: Some(header),

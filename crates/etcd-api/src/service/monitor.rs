@@ -373,6 +373,7 @@ pub(crate) fn member_status(status: &NodeStatus, metrics: &Metrics) -> wire::Mem
 
 fn diagnosis(diagnosis: &Diagnosis) -> wire::Diagnosis {
     let cause = |cause: &Cause| match cause {
+        Cause::Damage => wire::diagnosis::Cause::Damage,
         Cause::Space => wire::diagnosis::Cause::Space,
         Cause::HungDisk => wire::diagnosis::Cause::HungDisk,
         Cause::Disk => wire::diagnosis::Cause::Disk,

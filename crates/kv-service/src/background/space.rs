@@ -203,7 +203,9 @@ fn is_near_quota(bytes: u64, quota: Option<u64>) -> bool {
 }
 
 /// If another program has taken the headroom, a compaction would use up the space of the ballast.
+/// And one that meets a damaged block would end a node that can still serve the rest.
 async fn limit_compactions(inner: &Inner, spare_bytes: u64) {
+    let spare_bytes = if inner.replica.damage().is_some() { 0 } else { spare_bytes };
     let store = Arc::clone(&inner.store);
     let limit = move || store.keep_compactions_within(spare_bytes);
     if let Ok(Err(error)) = inner.runtime.spawn_blocking(limit).await {

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use balsa_raft_storage::StorageError;
+
 use super::{Backend, Maintenance};
 use crate::error::Error;
 
@@ -42,6 +44,12 @@ impl Maintenance<'_> {
 impl Backend {
     async fn defragment_state(&self) -> Result<(), Error> {
         let inner = &self.inner;
+        // A compaction that meets the damage would end the node.
+        if let Some(what) = inner.replica.damage() {
+            let why = format!("it is not defragmented while it is damaged: {what}");
+            return Err(StorageError::Rejected { directory: "the state".to_owned(), why }.into());
+        }
+
         // Deletes that were applied ahead of a slow log are not in the store yet.
         let applied = inner.replica.status().applied;
         self.wait_until(|| inner.replica.status().durable >= applied).await;

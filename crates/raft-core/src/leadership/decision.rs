@@ -51,6 +51,7 @@ impl Voters<'_> {
             (
                 (*reason == StepDownReason::LinksStalled).then_some(without_links),
                 peer.health,
+                fitness.is_damaged,
                 fitness.is_low_on_disk,
                 Reverse(fitness.reached_voters),
                 fitness.has_slow_disk,
@@ -100,13 +101,14 @@ impl Voters<'_> {
         let is_faster = self.config.transfer_slow_leader
             && delays.is_some_and(|(own, other)| is_much_longer(own, other));
         let criteria = [
+            (StepDownReason::Damaged, leader.is_damaged.cmp(&peer.is_damaged)),
             (StepDownReason::LowOnDisk, leader.is_low_on_disk.cmp(&peer.is_low_on_disk)),
             (StepDownReason::ReachesFewer, peer.reached_voters.cmp(&leader.reached_voters)),
             (StepDownReason::LowerPriority, peer.priority.cmp(&leader.priority)),
             (StepDownReason::Slower, is_faster.cmp(&false)),
         ];
         let (reason, order) = criteria.into_iter().find(|(_, order)| order.is_ne())?;
-        let is_needed = matches!(reason, StepDownReason::LowOnDisk | StepDownReason::ReachesFewer);
+        let is_needed = !matches!(reason, StepDownReason::LowerPriority | StepDownReason::Slower);
         (order.is_gt() && (is_needed || !peer.has_slow_disk)).then_some(reason)
     }
 

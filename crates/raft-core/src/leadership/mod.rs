@@ -6,7 +6,7 @@
 //! ```text
 //!   pending writes and applies, in heartbeat responses ─┐
 //!   pings that queue behind the appends ────────────────┼─▶ decision ─▶ wait ─▶ transfer
-//!   space, reach, priority and speed, from the caller ──┘                          │ times out,
+//!   damage, space, reach, priority and speed ───────────┘                          │ times out,
 //!                                                                   step down ◀────┘ no commits
 //! ```
 //!
@@ -49,6 +49,8 @@ pub struct Fitness {
     /// Whether it usually syncs much more slowly than the others. Its priority and its speed then
     /// do not count.
     pub has_slow_disk: bool,
+    /// Whether it has found damage in its data.
+    pub is_damaged: bool,
     /// Whether its disk will soon be full.
     pub is_low_on_disk: bool,
     /// With how many other voters it exchanges messages.
@@ -415,5 +417,6 @@ fn is_stall(reason: StepDownReason) -> bool {
             | StepDownReason::DiskHangs
             | StepDownReason::StateHangs
             | StepDownReason::SnapshotUnreadable
+            | StepDownReason::Damaged
     )
 }

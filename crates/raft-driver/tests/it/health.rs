@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use balsa_raft_core::{NodeId, Status};
 use balsa_raft_driver::diagnosis::{
-    Cause, Measurements, Member, diagnose, fitness, hangs_beside_a_healthy_quorum,
+    Cause, Measurements, Member, diagnose, fitness, reason_to_avoid,
 };
 use balsa_raft_driver::disk_pressure::{find_disk_pressure, spare_bytes_of_majority};
 use balsa_raft_net::{DiskPressure, Health};
@@ -116,7 +116,7 @@ fn a_hung_disk_is_always_reported_but_fails_probes_only_beside_a_healthy_quorum(
 
         let others: BTreeMap<_, _> = (2..).zip(others_ms.iter().copied().map(pending)).collect();
         let membership = leader(&[0, 0]).membership;
-        let fails = hangs_beside_a_healthy_quorum(&own.health, &membership, |id| others.get(&id.0));
+        let fails = reason_to_avoid(&own.health, &membership, |id| others.get(&id.0)).is_some();
         assert_eq!(fails, fails_probes, "{own_ms} beside {others_ms:?}");
     }
 }

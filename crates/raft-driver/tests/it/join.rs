@@ -62,6 +62,7 @@ fn request(id: u64, name: &str, url: &str) -> JoinRequest {
         peer_urls: vec![url.to_owned()],
         wants_vote: false,
         is_relocated: false,
+        replaces: None,
     }
 }
 
@@ -77,8 +78,14 @@ fn decided(status: &Status, request: &JoinRequest) -> Result<String, JoinStatus>
     let members: Vec<_> = status.membership.members.keys().map(member).collect();
     let recorded = status.membership.members.get(&request.member);
     let is_unnamed = recorded.is_some_and(|member| member.context == "unnamed");
-    let cluster =
-        LeaderView { status, token: TOKEN, members: &members, is_unnamed, max_learners: 1 };
+    let cluster = LeaderView {
+        status,
+        token: TOKEN,
+        members: &members,
+        is_unnamed,
+        max_learners: 1,
+        reports: &Default::default(),
+    };
     match decide(request, request.name.clone().into(), cluster) {
         Decision::Change(steps) => {
             Ok(steps.iter().map(Step::to_string).collect::<Vec<_>>().join(", "))

@@ -357,6 +357,7 @@ pub(crate) fn join_to_wire(request: JoinRequest) -> wire::JoinRequest {
         peer_urls: request.peer_urls,
         wants_vote: request.wants_vote,
         relocated: request.is_relocated,
+        replaces: request.replaces.map(|member| member.0),
     }
 }
 
@@ -371,6 +372,7 @@ pub(crate) fn join_from_wire(request: wire::JoinRequest) -> Result<JoinRequest, 
         peer_urls: request.peer_urls,
         wants_vote: request.wants_vote,
         is_relocated: request.relocated,
+        replaces: request.replaces.map(NodeId),
     })
 }
 

@@ -118,6 +118,25 @@ impl StartError {
         )
     }
 
+    /// What is damaged, if damaged data is the reason.
+    pub fn damage(&self) -> Option<String> {
+        match self {
+            StartError::Storage(error) => error.is_damage().then(|| error.without_advice()),
+            StartError::Open(error) => error.damage(),
+            StartError::Ended(error) => error.damage(),
+            _ => None,
+        }
+    }
+
+    /// Like [`NodeError::may_need_repair`].
+    pub fn may_need_repair(&self) -> bool {
+        match self {
+            StartError::Dismissed { reason, .. } => *reason == StopReason::Removed,
+            StartError::Ended(error) => error.may_need_repair(),
+            error => error.damage().is_some(),
+        }
+    }
+
     /// The message, with these names for the settings that the operator must change.
     pub fn explain(&self, names: &SettingNames) -> String {
         match self {
@@ -172,6 +191,9 @@ pub enum NodeError {
     /// A disk or the state machine has failed.
     #[error(transparent)]
     Failed(Arc<FatalError>),
+    /// The log is damaged, so the member must no longer vote or acknowledge entries.
+    #[error("{0}; {advice}", advice = StorageError::REPLACE_MEMBER)]
+    LogDamaged(String),
     /// The state machine has panicked, or an invariant is broken. This is the panic's message.
     #[error("a thread panicked: {0}")]
     Panicked(String),
@@ -181,6 +203,21 @@ pub enum NodeError {
 }
 
 impl NodeError {
+    /// What is damaged, if damaged data is the reason.
+    pub fn damage(&self) -> Option<String> {
+        match self {
+            NodeError::LogDamaged(what) => Some(what.clone()),
+            NodeError::Failed(error) => error.damage(),
+            _ => None,
+        }
+    }
+
+    /// Whether the member is damaged or removed, so that [a repair](crate::Settings::repair) may
+    /// have to begin or go on.
+    pub fn may_need_repair(&self) -> bool {
+        self.damage().is_some() || matches!(self, NodeError::Dismissed(StopReason::Removed))
+    }
+
     /// Like [`StartError::explain`].
     pub fn explain(&self, names: &SettingNames) -> String {
         match self {

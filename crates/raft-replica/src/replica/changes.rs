@@ -166,6 +166,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                 members: &members,
                 is_unnamed,
                 max_learners,
+                reports: &self.current_reports(&status),
             };
             let steps = match join::decide(&request, membership::encode(&own), cluster) {
                 Decision::Respond(status) => return status,
@@ -176,6 +177,9 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                 let (change, member) = match step {
                     Step::AddLearner { id, .. } => ("add as learner", id),
                     Step::Promote(id) => ("promote", id),
+                    Step::Remove(id) if request.replaces.is_some() => {
+                        ("remove, since it is damaged", id)
+                    }
                     Step::Remove(id) => ("remove, since it is gone and replaced", id),
                     Step::SetContext { id, .. } => ("set name and address", id),
                     _ => continue,
@@ -246,6 +250,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                     peer_urls: members[&self.member].peer_urls.clone(),
                     wants_vote: false,
                     is_relocated: false,
+                    replaces: None,
                 };
                 // The membership will show whether this has succeeded.
                 if leader == self.member {

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{HealthMonitor, NodeObserver, Readiness};
+use crate::damage::DamageMonitor;
 use crate::environment::{Executor, watch};
 use crate::membership::ChangePolicy;
 use crate::settings::Settings;
@@ -64,6 +65,7 @@ pub struct ReplicaHandle<R> {
     pub election_timeout: Duration,
     pub(crate) readiness: Readiness,
     pub(crate) space: Arc<SpaceMonitor>,
+    pub(crate) damage: Arc<DamageMonitor>,
     pub(crate) health: Arc<HealthMonitor>,
     pub(crate) metrics: Arc<StatusMetrics>,
 }
@@ -125,6 +127,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             records,
             election_timeout: settings.raft.election_timeout,
             space: Arc::clone(&observer.space),
+            damage: Arc::clone(&observer.damage),
             health: Arc::clone(&observer.health),
             metrics: Arc::clone(&observer.status_metrics),
         }

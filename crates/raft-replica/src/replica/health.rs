@@ -22,7 +22,7 @@ use std::time::Duration;
 use balsa_panics::lock;
 use balsa_raft_core::{Incarnation, NodeId, Raft, Random, Status};
 use balsa_raft_driver::diagnosis::{
-    Cause, Diagnosis, Measurements, Member, diagnose, fitness, hangs_beside_a_healthy_quorum,
+    Cause, Diagnosis, Measurements, Member, diagnose, fitness, reason_to_avoid,
 };
 use balsa_raft_driver::disk_pressure::{find_disk_pressure, spare_bytes_of_majority};
 use balsa_raft_net::{
@@ -148,13 +148,14 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         diagnose(&own, &others)
     }
 
-    /// Whether this node's disk hangs, and the others can serve without it. Its readiness probe
-    /// should then fail, so that no further member is restarted. It still serves what it can.
-    pub fn hangs_beside_a_healthy_quorum(&self) -> bool {
+    /// Whether this node is damaged or its disk hangs, while the others can serve without it. Its
+    /// readiness probe should then fail, so that no further member is restarted. It still serves what
+    /// it can.
+    pub fn reason_to_avoid(&self) -> Option<Cause> {
         let known = lock(&self.health.known);
         let status = self.status();
         let others = |id| self.current_peer(&known, id).map(|peer| &peer.health);
-        hangs_beside_a_healthy_quorum(&self.own_health(&status, &known), &status.membership, others)
+        reason_to_avoid(&self.own_health(&status, &known), &status.membership, others)
     }
 
     /// The members that this node hears but cannot dial, each with the reason. The two then depend on
@@ -164,6 +165,14 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let heard = known.incarnations.settled(self.health.start.elapsed());
         let members = heard.filter(|id| known.peers.contains_key(id));
         members.filter_map(|id| Some((id, self.peers.transport().dial_error(id)?))).collect()
+    }
+
+    /// The health of this node, and of the members whose reports still arrive.
+    pub(super) fn current_reports(&self, status: &Status) -> BTreeMap<NodeId, Health> {
+        let known = lock(&self.health.known);
+        let report = |id: &NodeId| Some((*id, self.current_peer(&known, *id)?.health.clone()));
+        let others = known.peers.keys().filter_map(report);
+        others.chain([(self.member, self.own_health(status, &known))]).collect()
     }
 
     /// Decides again whether there is disk pressure, or follows the leader's decision.
@@ -342,6 +351,9 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             self.current_peer(known, *id).is_some_and(|peer| peer.health.echo.is_some())
         };
         Health {
+            is_damaged: self.damage.is_damaged(),
+            is_repairing: self.damage.has_replaced_member
+                && !status.membership.is_voter(self.member),
             is_low_on_disk: space.needs_space(),
             spare_bytes: space.spare_bytes,
             disk_pressure: self.disk_pressure().filter(|_| leads),

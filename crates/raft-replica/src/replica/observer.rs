@@ -10,8 +10,10 @@ use balsa_raft_core::{Membership, NodeId};
 use balsa_raft_driver::Worker;
 use balsa_raft_driver::queues::Notice;
 use balsa_raft_net::{Epoch, HandshakeError, Peer, PeerAddress, Transport, member_label};
+use balsa_raft_storage::StorageError;
 
 use super::HealthMonitor;
+use crate::damage::{DamageMonitor, Part, Scrub};
 use crate::directory::DataDir;
 use crate::environment::watch;
 use crate::error::NodeError;
@@ -29,6 +31,9 @@ pub struct NodeObserver {
     /// Member names, from the state at startup and from memberships.
     names: Mutex<BTreeMap<NodeId, String>>,
     pub(crate) space: Arc<SpaceMonitor>,
+    pub(crate) damage: Arc<DamageMonitor>,
+    /// `None` once the node has ended, so that it releases the stores.
+    pub(crate) scrub: Mutex<Option<Scrub>>,
     pub(crate) health: Arc<HealthMonitor>,
     event_metrics: EventMetrics,
     pub(crate) status_metrics: Arc<StatusMetrics>,
@@ -60,12 +65,15 @@ impl NodeObserver {
         names: BTreeMap<NodeId, String>,
         settings: &Settings,
         space: Arc<SpaceMonitor>,
+        damage: DamageMonitor,
     ) -> NodeObserver {
         let registry = Arc::new(Registry::new(&settings.name));
         NodeObserver {
             link: Mutex::new(Link::Awaited(None)),
             names: Mutex::new(names),
             space,
+            damage: Arc::new(damage),
+            scrub: Mutex::new(None),
             health: Arc::new(HealthMonitor::new(settings.runtime.environment.now())),
             event_metrics: EventMetrics::new(Arc::clone(&registry)),
             status_metrics: Arc::new(StatusMetrics::new(registry)),
@@ -238,7 +246,16 @@ impl Observer for NodeObserver {
                     self.setting_names.catch_up_log_bytes
                 );
             }
+            Notice::LogDamaged(error) => {
+                self.damage.report(Part::LogEntries, &error.without_advice())
+            }
+            Notice::SnapshotDamaged(error) => {
+                self.damage.report(Part::Other, &error.without_advice())
+            }
             Notice::SnapshotFailed(error) => {
+                if matches!(error, StorageError::Corrupt { .. }) {
+                    self.damage.report(Part::Other, &error.without_advice());
+                }
                 tracing::warn!(what = "take a snapshot", %error, "operation failed, will retry");
             }
             Notice::Failed { what, error } => {
@@ -271,6 +288,14 @@ impl Observer for NodeObserver {
             && let Err(error) = record_dismissal(&self.data_dir, reason)
         {
             tracing::error!(%error, "cannot record that this member must not start again");
+        }
+
+        lock(&self.scrub).take();
+        if let Some(what) = error.and_then(NodeError::damage) {
+            self.damage.report(Part::Other, &what);
+        }
+        if let Err(error) = self.damage.save() {
+            tracing::error!(%error, "cannot record that this member is damaged");
         }
 
         self.space.close();

@@ -25,6 +25,7 @@ use super::open::Member;
 use super::port::PeerPort;
 use super::sole_voter::is_sole_voter;
 use super::survey::{Survey, WaitLog, may_share_join_url, poll_interval};
+use crate::damage::delete_replaced_member;
 use crate::directory::Owner;
 use crate::environment::Executor;
 use crate::error::{AdmissionError, JoinError, NodeError, StartError};
@@ -183,6 +184,7 @@ impl JoinTask {
                 peer_urls,
                 wants_vote: false,
                 is_relocated,
+                replaces: None,
             },
             joiner: Joiner::new(settings.raft.election_timeout, may_run_unconfirmed),
             joins: !settings.cluster.join.is_empty(),
@@ -266,7 +268,7 @@ impl JoinTask {
                 },
             };
             match self.on_response(response) {
-                JoinAction::Done => return,
+                JoinAction::Done => return delete_replaced_member(&node).await,
                 JoinAction::Run if !self.joins && response == Some(JoinStatus::Learner) => return,
                 // The transport learns of a removal too, and reports it.
                 JoinAction::Fail(JoinStatus::Removed) => return,

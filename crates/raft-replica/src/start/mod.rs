@@ -27,12 +27,15 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Weak};
 
+use balsa_panics::lock;
 use balsa_raft_core::{Index, LogId, NodeId, Random, SnapshotMeta};
 use balsa_raft_driver::recovery::{Stores, install_newest_snapshot};
 use balsa_raft_driver::{DriverConfig, RecoveryReport};
 use balsa_raft_net::{ApplicationService, Identity, Lineage, PeerService};
+use balsa_raft_storage::files::ChecksummedFile;
 use balsa_raft_storage::{LogStore, RawStateMachine, SnapshotStore, SpaceNeeds, StorageError};
 
+use crate::damage::{DamageMonitor, FileLister, Repair, Scrub};
 use crate::directory::Owner;
 use crate::error::StartError;
 use crate::identity::ClusterRecord;
@@ -50,6 +53,7 @@ pub use live_copy::LostTail;
 pub(crate) use open::open;
 use port::PeerPort;
 use sole_voter::SoleVoterCheck;
+pub(crate) use survey::{Survey, poll_interval};
 
 /// A node whose log and snapshots are open. Its state is not open yet.
 pub struct OpenedNode {
@@ -70,6 +74,8 @@ pub struct OpenedNode {
     log: Box<dyn LogStore>,
     snapshots: Arc<dyn SnapshotStore>,
     state_meter: StateMeter,
+    state_files: FileLister,
+    repair: Option<Repair>,
 }
 
 /// A node whose replica runs, and whose peer port is not open yet.
@@ -154,6 +160,15 @@ impl OpenedNode {
         self.state_meter = StateMeter::Application(Box::new(measure));
     }
 
+    /// Sets the function that lists the state's files for the scrub, as
+    /// [`StateStore::checksummed_files`](balsa_raft_storage::StateStore::checksummed_files) does.
+    pub fn scrub_state_with(
+        &mut self,
+        list: impl Fn() -> Result<Vec<ChecksummedFile>, StorageError> + Send + 'static,
+    ) {
+        self.state_files = Box::new(list);
+    }
+
     /// Starts the replica with its state machine, and dials the peers.
     ///
     /// `member_names` returns the member names stored in the state, for log messages. It is called
@@ -184,6 +199,10 @@ impl OpenedNode {
         let mut names = member_names()?;
         names.insert(identity.node, settings.name.clone());
         let observer = open_observer(&runtime, &settings, names, self.state_meter).await?;
+        let damage = Arc::clone(&observer.damage);
+        let snapshots = Arc::clone(&stores.snapshots);
+        *lock(&observer.scrub) =
+            Scrub::new(&settings, damage, stores.log.reader(), snapshots, self.state_files);
 
         let config = driver_config(&settings, &identity, force);
         let environment = settings.runtime.environment.clone();
@@ -210,7 +229,7 @@ impl OpenedNode {
             return Err(node.abandon(error).await);
         }
 
-        spawn_monitors(&node, &settings, &record, force);
+        spawn_monitors(&node, &settings, &record, force, self.repair);
         Ok(StartedNode { node, report, settings, port, owner, join_task: self.join_task, record })
     }
 }
@@ -315,7 +334,12 @@ async fn open_observer(
 ) -> Result<Arc<NodeObserver>, StartError> {
     let disk = Disk::new(settings.data_dir.clone(), settings.storage.disk_reserve, state_meter);
     let space = runtime.blocking::<_, StartError>(|| Ok(SpaceMonitor::open(disk))).await?;
-    Ok(Arc::new(NodeObserver::new(names, settings, Arc::new(space))))
+    Ok(Arc::new(NodeObserver::new(
+        names,
+        settings,
+        Arc::new(space),
+        DamageMonitor::open(settings)?,
+    )))
 }
 
 fn driver_config(settings: &Settings, identity: &Identity, force: ForceAction) -> DriverConfig {
@@ -344,12 +368,13 @@ async fn dial_peers<R: Send + 'static>(
     Ok(())
 }
 
-/// Spawns the tasks that watch the node's identity, disk, metrics and readiness.
+/// Spawns the tasks that watch the node's identity, data, disk, metrics and readiness.
 fn spawn_monitors<R: Send + 'static>(
     node: &Replica<R>,
     settings: &Settings,
     record: &ClusterRecord,
     force: ForceAction,
+    repair: Option<Repair>,
 ) {
     let Replica { handle, observer, .. } = node;
     if force == ForceAction::Ignore {
@@ -368,6 +393,9 @@ fn spawn_monitors<R: Send + 'static>(
         observer.other_directory.subscribe(),
         settings.data_dir.clone(),
     ));
+
+    handle.runtime.spawn(Arc::clone(handle).contain_damage(repair));
+    handle.runtime.spawn(Scrub::run(Arc::clone(handle), Arc::clone(observer)));
 
     handle.update_disk_pressure();
     handle.runtime.spawn(Arc::clone(handle).monitor_space());

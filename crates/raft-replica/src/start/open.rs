@@ -16,6 +16,7 @@ use super::join::JoinTask;
 use super::live_copy::{self, LostTail, OpenedLog};
 use super::port::PeerPort;
 use super::{OpenedNode, address, checks, force_new_cluster, initial_members, join, sole_voter};
+use crate::damage::Repair;
 use crate::directory::{Origin, Owner};
 use crate::error::{ConfigError, ForceError, StartError};
 use crate::identity::{self, ClusterRecord, Force, Record, Stage};
@@ -321,6 +322,7 @@ impl Start {
         // From now on the directory no longer counts as restored, or as a former application's.
         member.record.save(&settings.data_dir)?;
 
+        let repair = Repair::new(&settings);
         let snapshots = match settings.storage.snapshot_store.take() {
             Some(snapshots) => snapshots,
             None => {
@@ -341,7 +343,9 @@ impl Start {
             lost_tail,
             port,
             join_task,
+            repair,
             log,
+            state_files: Box::new(|| Ok(Vec::new())),
             state_meter: StateMeter::Snapshots { store: Arc::clone(&snapshots), measured: None },
             snapshots,
         })

@@ -126,7 +126,9 @@ impl EventMetrics {
                 self.snapshots_failed.increment(1);
                 self.disk_failures.increment(1);
             }
-            Notice::Failed { .. } => self.disk_failures.increment(1),
+            Notice::Failed { .. } | Notice::LogDamaged(_) | Notice::SnapshotDamaged(_) => {
+                self.disk_failures.increment(1)
+            }
             _ => {}
         }
     }

@@ -68,6 +68,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         set("raft_commit_index", "The commit index.", status.commit.0);
         set("raft_applied_index", "The applied index of this member.", status.applied.0);
         set("raft_pending_requests", "Requests waiting for a response.", self.pending_calls());
+        let help = "1 if this process has started in place of a damaged member.";
+        set("raft_member_repaired", help, self.damage.has_replaced_member.into());
         set_diagnosis(registry, &self.diagnosis());
         set_pending_work(registry, self.workers.with_core(Raft::pending_work));
 
@@ -121,6 +123,7 @@ fn set_leadership(registry: &Registry, has_leader: bool, is_leader: bool) {
 /// Sets the verdict on this member, and the delay that belongs to each cause.
 fn set_diagnosis(registry: &Registry, diagnosis: &Diagnosis) {
     for (cause, name, delay) in [
+        (Cause::Damage, "damage", None),
         (Cause::Space, "space", None),
         (Cause::HungDisk, "hung_disk", None),
         (Cause::Disk, "disk", diagnosis.sync_delay),
@@ -128,12 +131,12 @@ fn set_diagnosis(registry: &Registry, diagnosis: &Diagnosis) {
         (Cause::Network, "network", diagnosis.quorum_delay),
     ] {
         let labels = [("cause", name.to_owned())];
-        let help = "1 while this member lacks space, its disk hangs, or its disk, CPU or network is \
-                    much slower than those of the others.";
+        let help = "1 while this member is damaged or lacks space, its disk hangs, or its disk, CPU \
+                    or network is much slower than those of the others.";
         let is_sick = diagnosis.causes.contains(&cause);
         registry.gauge("raft_member_degraded", help, &labels).set(u8::from(is_sick));
 
-        if !matches!(cause, Cause::Space | Cause::HungDisk) {
+        if !matches!(cause, Cause::Damage | Cause::Space | Cause::HungDisk) {
             let help = "How long this member takes to sync its log (disk), to be scheduled (cpu) \
                         and to hear from a majority (network); NaN if unknown.";
             let seconds = delay.map_or(f64::NAN, |delay| delay.as_secs_f64());

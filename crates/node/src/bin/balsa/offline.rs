@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use balsa_node::backup::{self, ExportError, ExportReport};
+use balsa_node::backup::{self, ExportError, ExportReport, RescueOptions};
 use balsa_node::replica::membership::members;
 use balsa_node::replica::offline::{ReplayError, StoppedMember};
 use balsa_progress::ProgressBar;
@@ -20,9 +20,18 @@ const WRITE_OUT: Flag =
     implemented("write-out", Kind::Text, "simple", "the output format: simple or json");
 const TO_INDEX: Flag =
     implemented("to-index", Kind::Number, "", "the last log entry to include; all if not set");
+const SKIP_DAMAGED: Flag = implemented(
+    "skip-damaged",
+    Kind::Bool,
+    "false",
+    "leave out the keys in damaged blocks, and list them",
+);
+
+const SKIP_HINT: &str =
+    "If only some blocks of the state are damaged, --skip-damaged exports the other keys";
 
 pub(crate) const INSPECT_FLAGS: &[Flag] = &[DATA_DIR, WRITE_OUT];
-pub(crate) const EXPORT_FLAGS: &[Flag] = &[DATA_DIR, TO_INDEX];
+pub(crate) const EXPORT_FLAGS: &[Flag] = &[DATA_DIR, TO_INDEX, SKIP_DAMAGED];
 
 pub(crate) fn inspect(line: impl IntoIterator<Item = String>) -> Result<String, FlagError> {
     let line = parse_args(line, INSPECT_FLAGS, 0)?;
@@ -53,14 +62,26 @@ pub(crate) fn export(line: impl IntoIterator<Item = String>) -> Result<String, F
     };
 
     let last = values.given(TO_INDEX).map(|index| index.number()).transpose()?;
+    let skip_damaged = values.get(SKIP_DAMAGED).switch()?;
+    let options = RescueOptions { last: last.map(Index), skip_damaged };
 
     let mut bar = ProgressBar::new();
     // The state is rebuilt before the first byte is written.
     bar.show(0.0);
     let progress = &mut |fraction| bar.show(fraction);
-    match backup::rescue(data_dir(&values)?, Path::new(file), last.map(Index), progress) {
+    match backup::rescue(data_dir(&values)?, Path::new(file), options, progress) {
+        Ok(report) if !report.is_complete && !skip_damaged => {
+            Ok(format!("{}{SKIP_HINT}\n", describe_export(file, &report)))
+        }
         Ok(report) => Ok(describe_export(file, &report)),
-        Err(error @ ExportError::Replay(ReplayError::Entry { index, .. })) => {
+        Err(error @ ExportError::NoHistory { .. }) if !skip_damaged => {
+            Err(FlagError::Unavailable(format!("{error}\n{SKIP_HINT}")))
+        }
+        Err(
+            error @ ExportError::Replay(
+                ReplayError::Entry { index, .. } | ReplayError::NeedsDamagedData { index, .. },
+            ),
+        ) => {
             let before = index.prev();
             Err(FlagError::Unavailable(format!(
                 "{error}\nTo stop before it, use --to-index {before}"
@@ -90,6 +111,13 @@ fn describe_export(file: &str, report: &ExportReport) -> String {
         lines.push("The history reaches the end of the log, but the directory is damaged:".into());
     }
     lines.extend(report.damage.iter().map(|what| format!("  {what}")));
+
+    if let Some(lost) = &report.lost_keys {
+        let keys =
+            if lost.is_empty() { "but has all current keys" } else { "and lacks these keys:" };
+        lines.push(format!("Warning: the backup has no old revisions, {keys}"));
+        lines.extend(lost.iter().map(|keys| format!("  {keys}")));
+    }
     lines.join("\n") + "\n"
 }
 

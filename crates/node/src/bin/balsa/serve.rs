@@ -1,20 +1,24 @@
 //! Runs a node until a signal stops it.
+//!
+//! A repair ends the node, and begins another one. The program then executes itself again, under the
+//! same process id, so that nothing of the old node is left and no supervisor is needed.
 
 use std::future::pending;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::pin::pin;
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{env, io};
 
 use balsa_node::api::{Listener, Listeners, Metrics, ServeError, Server, StartupProbes, Traces};
 use balsa_node::config::{Encryption, ListenAddress, PortSharing, Tls, TlsError};
-use balsa_node::replica::{self, DataDir, NodeError};
+use balsa_node::replica::{self, DataDir, NodeError, RepairOutcome};
 use balsa_node::{Client, Node, NodeStartError};
-use balsa_raft_core::{RestoreError, StopReason};
-use balsa_raft_driver::{FatalError, OpenError};
+use balsa_raft_core::StopReason;
+use balsa_raft_driver::FatalError;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -76,57 +80,148 @@ enum RunError {
     Tls(#[from] TlsError),
     #[error(transparent)]
     WalDir(#[from] wal_dir::WalDirError),
+    #[error(transparent)]
+    Ended(NodeError),
 }
 
 impl RunError {
+    fn start_error(&self) -> Option<&replica::StartError> {
+        // The check for etcd's data is the first to read the directory's record.
+        match self {
+            RunError::Start(NodeStartError::Replica(error))
+            | RunError::Adoption(balsa_node::backup::RestoreError::Node(error)) => Some(error),
+            _ => None,
+        }
+    }
+
     /// What is wrong, if the reason is a damaged data directory.
     fn damage(&self) -> Option<String> {
-        // The check for etcd's data is the first to read the directory's record.
-        let (RunError::Start(NodeStartError::Replica(error))
-        | RunError::Adoption(balsa_node::backup::RestoreError::Node(error))) = self
-        else {
-            return None;
-        };
-        match error {
-            replica::StartError::Storage(error)
-            | replica::StartError::Open(OpenError::Storage(error)) => {
-                error.is_damage().then(|| error.without_advice())
-            }
-            replica::StartError::Open(OpenError::Restore(RestoreError::Config(_))) => None,
-            replica::StartError::Open(
-                OpenError::Restore(_) | OpenError::StateOfAnotherLog { .. },
-            ) => Some(error.to_string()),
-            _ => None,
+        match self {
+            RunError::Ended(error) => error.damage(),
+            error => error.start_error()?.damage(),
+        }
+    }
+
+    fn may_need_repair(&self) -> bool {
+        match self {
+            RunError::Ended(error) => error.may_need_repair(),
+            error => error.start_error().is_some_and(replica::StartError::may_need_repair),
+        }
+    }
+
+    /// Logs the error, and returns the exit code.
+    fn report(self) -> ExitCode {
+        if let RunError::Ended(error) = &self {
+            return failure_exit_code(error);
+        }
+
+        match self.damage() {
+            Some(error) => tracing::error!(error, remedy = REMEDY, "the node failed to start"),
+            None => tracing::error!(error = %self, "the node failed to start"),
+        }
+        match self {
+            RunError::Start(NodeStartError::Replica(error)) => start_exit_code(&error),
+            RunError::Tls(TlsError::Config(_)) => ExitCode::from(EXIT_USAGE),
+            _ => ExitCode::from(EXIT_FAILURE),
         }
     }
 }
 
 pub(crate) fn run(config: Settings) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let ended = match runtime {
-        Ok(runtime) => {
-            let ended = runtime.block_on(serve(config));
-            // A DNS lookup cannot be cancelled, and must not delay the exit.
-            runtime.shutdown_background();
-            ended
-        }
-        Err(error) => Err(RunError::Runtime(error)),
+    let ended = runtime.map_err(RunError::Runtime).and_then(|runtime| {
+        let ended = runtime.block_on(serve_and_repair(config));
+        // A DNS lookup cannot be cancelled, and must not delay the exit.
+        runtime.shutdown_background();
+        ended
+    });
+    ended.unwrap_or_else(RunError::report)
+}
+
+async fn serve_and_repair(mut config: Settings) -> Result<ExitCode, RunError> {
+    // An upgrade may replace the file, after which the path is no longer known.
+    let program = env::current_exe();
+    raise_file_limit();
+
+    // No signal is handled yet, so one ends the process at once. The next start begins again.
+    let prepared = prepare_data_dir(&mut config);
+    let mut stop = StopRequests::new(config.stop_with_stdin).map_err(RunError::Signals)?;
+    let served = match prepared {
+        Ok(()) => serve(&mut config, &mut stop).await,
+        Err(error) => Err(error),
+    };
+    let error = match served {
+        Err(error) if config.cluster.replace_if_damaged && error.may_need_repair() => error,
+        served => return served,
     };
 
-    match ended {
-        Ok(code) => code,
-        Err(error) => {
-            match error.damage() {
-                Some(error) => tracing::error!(error, remedy = REMEDY, "the node failed to start"),
-                None => tracing::error!(%error, "the node failed to start"),
-            }
-            match error {
-                RunError::Start(NodeStartError::Replica(error)) => start_exit_code(&error),
-                RunError::Tls(TlsError::Config(_)) => ExitCode::from(EXIT_USAGE),
-                _ => ExitCode::from(EXIT_FAILURE),
-            }
+    let repaired = async {
+        let outcome = repair(&mut config, error.damage()).await;
+        // This may take a while, and a signal that arrives after the last check is lost.
+        log::flush();
+        tokio::task::yield_now().await;
+        outcome
+    };
+    let outcome = tokio::select! {
+        biased;
+        why = stop.requested() => {
+            tracing::info!(why, "stopped during a repair");
+            return Ok(ExitCode::SUCCESS);
+        }
+        outcome = repaired => outcome,
+    };
+
+    match outcome {
+        Ok(RepairOutcome::Replaced | RepairOutcome::Postponed) => {
+            let exec = |program| Command::new(program).args(env::args_os().skip(1)).exec();
+            let error = program.map_or_else(|error| error, exec);
+            tracing::error!(%error, "cannot restart by itself: start this node again");
+            Ok(ExitCode::from(EXIT_FAILURE))
+        }
+        Ok(RepairOutcome::Declined) => Err(error),
+        Err(failure) => {
+            tracing::error!(error = %failure, "the repair has failed: start this node again");
+            Ok(ExitCode::from(EXIT_FAILURE))
         }
     }
+}
+
+fn prepare_data_dir(config: &mut Settings) -> Result<(), RunError> {
+    choose_data_dir(config)?;
+    config.cluster.replace_if_damaged =
+        !config.cluster.join.is_empty() && !wal_dir::has_foreign_link(&config.data_dir);
+
+    wal_dir::place_log(&config.data_dir, config.wal_dir.as_deref())?;
+    config.node().adopt_etcd_data(config.wal_dir.as_deref())?;
+    Ok(())
+}
+
+/// Has a damaged member replaced, and responds to probes meanwhile.
+async fn repair(config: &mut Settings, damage: Option<String>) -> Result<RepairOutcome, RunError> {
+    if let Some(error) = &damage {
+        tracing::error!(
+            error,
+            if_that_fails = REMEDY,
+            "this member is damaged, and asks to be replaced"
+        );
+        notify_systemd("STATUS=the data is damaged; asking to be replaced");
+    }
+
+    let client_tls = load_tls(config)?;
+    let sharing = config.grpc.port_sharing;
+    // The ports may not be free yet, which is no reason to give up.
+    let listeners = bind("metrics", &config.listen_metrics, client_tls.as_ref(), sharing);
+    let _probes = StartupProbes::serve(listeners.unwrap_or_default(), &Handle::current());
+    Ok(config.node().repair(damage).await?)
+}
+
+/// Loads the certificates of both ports, and returns those for clients.
+fn load_tls(config: &mut Settings) -> Result<Option<Tls>, TlsError> {
+    let [client_tls, peer_tls] = [&config.client_tls, &config.peer_tls]
+        .map(|port| port.as_ref().map(|port| port.load(&config.data_dir)).transpose());
+    let client_tls = client_tls?;
+    config.grpc.tls = peer_tls?;
+    Ok(client_tls)
 }
 
 async fn wait_until_unused(path: &Path) {
@@ -139,16 +234,7 @@ async fn wait_until_unused(path: &Path) {
     }
 }
 
-async fn serve(mut config: Settings) -> Result<ExitCode, RunError> {
-    raise_file_limit();
-
-    choose_data_dir(&mut config)?;
-    // No signal is handled yet, so one ends the process at once. The next start begins again.
-    wal_dir::place_log(&config.data_dir, config.wal_dir.as_deref())?;
-    config.node().adopt_etcd_data(config.wal_dir.as_deref())?;
-
-    let mut stop = StopRequests::new(config.stop_with_stdin).map_err(RunError::Signals)?;
-
+async fn serve(config: &mut Settings, stop: &mut StopRequests) -> Result<ExitCode, RunError> {
     // With shared ports, a successor may start before its predecessor stops, as with etcd. It must
     // not take a share of the connections while it waits.
     if config.grpc.port_sharing == PortSharing::Shared {
@@ -159,18 +245,14 @@ async fn serve(mut config: Settings) -> Result<ExitCode, RunError> {
     }
 
     tokio::select! {
-        found = discovery::find_initial_members(&mut config) => found?,
+        found = discovery::find_initial_members(config) => found?,
         why = stop.requested() => {
             tracing::info!(why, "stopped during discovery");
             return Ok(ExitCode::SUCCESS);
         }
     }
 
-    let [client_tls, peer_tls] = [&config.client_tls, &config.peer_tls]
-        .map(|port| port.as_ref().map(|port| port.load(&config.data_dir)).transpose());
-    let client_tls = client_tls?;
-    config.grpc.tls = peer_tls?;
-
+    let client_tls = load_tls(config)?;
     let sharing = config.grpc.port_sharing;
     let clients = bind("clients", &config.listen_client, client_tls.as_ref(), sharing)?;
     let http = bind("clients", &config.listen_http, client_tls.as_ref(), sharing)?;
@@ -179,7 +261,7 @@ async fn serve(mut config: Settings) -> Result<ExitCode, RunError> {
     let probes =
         StartupProbes::serve(bind_metrics()?, &Handle::current()).map_err(ServeError::Socket)?;
 
-    log_build(&config);
+    log_build(config);
     if let Some(address) = config.grpc.local_address {
         tracing::info!(%address, "setting member local address");
     }
@@ -204,11 +286,11 @@ async fn serve(mut config: Settings) -> Result<ExitCode, RunError> {
         why = stop.requested() => {
             tracing::info!(why, "stopping before the node is up");
             cancel.cancel();
-            return Ok(stop_in_time(stop_after_start(starting), &mut stop).await);
+            return Ok(stop_in_time(stop_after_start(starting), stop).await.unwrap_or(EXIT_FAILURE.into()));
         }
     };
 
-    ignored::warn(&config, &node.client()).await;
+    ignored::warn(config, &node.client()).await;
 
     probes.close().await;
     let started = bind_metrics().and_then(|for_metrics| {
@@ -244,7 +326,11 @@ async fn serve(mut config: Settings) -> Result<ExitCode, RunError> {
     let whole_cluster_stops = stop.has_lost_parent;
     announcing.abort();
     drop(pid_file);
-    notify_systemd("STOPPING=1");
+    // systemd would kill a process that stays for a repair.
+    let may_need_repair = matches!(&ended, Some(Err(error)) if error.may_need_repair());
+    if !may_need_repair {
+        notify_systemd("STOPPING=1");
+    }
 
     let stopping = async {
         server.shutdown().await;
@@ -256,9 +342,12 @@ async fn serve(mut config: Settings) -> Result<ExitCode, RunError> {
         if let Some(traces) = traces {
             traces.shutdown().await;
         }
-        exit_code(&ended.unwrap_or(stopped))
+        match ended.unwrap_or(stopped) {
+            Err(error) if may_need_repair => Err(RunError::Ended(error)),
+            result => Ok(exit_code(&result)),
+        }
     };
-    Ok(stop_in_time(stopping, &mut stop).await)
+    stop_in_time(stopping, stop).await.unwrap_or(Ok(EXIT_FAILURE.into()))
 }
 
 /// Without `--data-dir`, uses etcd's default directory if only that one exists, or if it holds
@@ -329,19 +418,16 @@ async fn stop_after_start(
 }
 
 /// Waits for shutdown to finish, unless it times out or a second signal arrives.
-async fn stop_in_time(
-    shutdown: impl Future<Output = ExitCode>,
-    stop: &mut StopRequests,
-) -> ExitCode {
+async fn stop_in_time<T>(shutdown: impl Future<Output = T>, stop: &mut StopRequests) -> Option<T> {
     tokio::select! {
-        code = shutdown => code,
+        outcome = shutdown => Some(outcome),
         () = tokio::time::sleep(STOP_TIMEOUT) => {
             tracing::error!("shutdown timed out, perhaps because a disk hangs; exiting");
-            ExitCode::from(EXIT_FAILURE)
+            None
         }
         why = stop.next_signal() => {
             tracing::warn!(why, "second signal received; exiting immediately");
-            ExitCode::from(EXIT_FAILURE)
+            None
         }
     }
 }
@@ -417,6 +503,11 @@ fn exit_code(result: &Result<(), NodeError>) -> ExitCode {
 }
 
 fn failure_exit_code(error: &NodeError) -> ExitCode {
+    if let Some(error) = error.damage() {
+        tracing::error!(error, remedy = REMEDY, "the node is exiting: its data is damaged");
+        return ExitCode::from(EXIT_DISK);
+    }
+
     match error {
         NodeError::Failed(error) if !matches!(**error, FatalError::Outdated(_)) => {
             tracing::error!(%error, "the node is exiting: writes can no longer be made durable");

@@ -22,7 +22,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::symlink;
 use std::path::{self, Path, PathBuf};
 
-use balsa_raft_replica::directory::member_dir;
+use balsa_raft_replica::directory::{member_dir, replaced_member_dir};
 use balsa_raft_storage::files::{Files as _, OsFiles};
 
 const PREFIX: &str = "balsa-log-";
@@ -77,8 +77,14 @@ pub(crate) fn place_log(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), W
     let wal_dir = path::absolute(wal_dir)?;
     match name {
         Some(name) => follow_log(&member, &wal_dir.join(name)),
-        None => move_log(&member, &wal_dir),
+        None => move_log(data_dir, &wal_dir),
     }
+}
+
+/// Whether `member/log` is a symlink that [`place_log`] has not made, and would not make again.
+pub(crate) fn has_foreign_link(data_dir: &Path) -> bool {
+    let name = linked_name(&member_dir(data_dir).join(LOG));
+    name.is_some_and(|name| !name.to_string_lossy().starts_with(PREFIX))
 }
 
 /// Corrects the link if the disk is mounted at a new path.
@@ -97,12 +103,15 @@ fn follow_log(member: &Path, wanted: &Path) -> Result<(), WalDirError> {
     }
 }
 
-fn move_log(member: &Path, wal_dir: &Path) -> Result<(), WalDirError> {
+fn move_log(data_dir: &Path, wal_dir: &Path) -> Result<(), WalDirError> {
+    let member = &member_dir(data_dir);
+    let replaced = linked_name(&replaced_member_dir(data_dir).join(LOG));
     let random = || format!("{PREFIX}{:016x}", RandomState::new().hash_one(member)).into();
     let target = wal_dir.join(linked_name(&member.join(NEW_LINK)).unwrap_or_else(random));
     for name in OsFiles::new(wal_dir)?.list("")? {
         let other = wal_dir.join(&name);
-        if name.starts_with(PREFIX) && other != target && other.join("identity").exists() {
+        let is_own = other == target || other.file_name() == replaced.as_deref();
+        if name.starts_with(PREFIX) && !is_own && other.join("identity").exists() {
             return Err(WalDirError::OtherLog(other));
         }
     }

@@ -430,6 +430,9 @@ flags! {
     /// MiB; 0: never
     DISK_RESERVE_BYTES: Text("disk-reserve-bytes", "auto"),
         given => config.storage.disk_reserve = parse::disk_reserve(value)?;
+    /// how fast the member reads its data in the background to find damage; 0: never
+    SCRUB_BYTES_PER_SECOND: Number("scrub-bytes-per-second", "65536"),
+        given => config.storage.scrub_bytes_per_second = value.number()?;
     /// newest format version the cluster may use, so that an upgrade can be rolled back; 0: no
     /// limit
     MAX_FORMAT_VERSION: Number("max-format-version", "0"),

@@ -1,0 +1,377 @@
+//! The scrub reads all of a member's data, slowly and again and again. It finds damage that no client
+//! has met yet, before a second member has some too.
+//!
+//! ```text
+//!   rest ──▶ the log's files ──▶ metadata ──▶ each checksummed file ──▶ the log's entries ──▶ rest
+//! ```
+//!
+//! A pass may take longer than a process runs, so its position is saved now and then. Files are taken
+//! in the order of their checksums: unlike a name, that survives the move into a new snapshot, and new
+//! files do not keep the end out of reach. The log needs no position, since every start verifies it.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use balsa_panics::lock;
+use balsa_raft_core::Index;
+use balsa_raft_driver::queues::Notice;
+use balsa_raft_storage::files::ChecksummedFile;
+use balsa_raft_storage::{DirectoryId, LogReader, SnapshotStore, StorageError};
+
+use super::{DamageMonitor, Part};
+use crate::directory::{LOG, checked_text, with_checksum};
+use crate::identity::ClusterRecord;
+use crate::replica::{NodeObserver, ReplicaHandle};
+use crate::settings::Settings;
+use crate::workers::Observer;
+
+/// How much one step reads, in bytes. A sync of the log waits for 10 ms behind it, on a slow volume.
+const STEP_BYTES: u64 = 128 << 10;
+/// The position is saved each time that this many bytes were read. The rest before a pass takes as
+/// long as reading them, so that a small store is not read constantly.
+const STRETCH_BYTES: u64 = 64 << 20;
+
+/// The number of this error on all Unix systems.
+const EIO: i32 = 5;
+
+/// The file with the [`Position`].
+const POSITION: &str = "scrub";
+
+/// Verifies a store's metadata, and lists its files.
+pub(crate) type FileLister = Box<dyn Fn() -> Result<Vec<ChecksummedFile>, StorageError> + Send>;
+
+type Verifier =
+    Box<dyn FnMut(&ChecksummedFile, Range<u64>, u32) -> Result<Option<u32>, StorageError> + Send>;
+
+/// The scrub of a running node. Its methods block.
+pub(crate) struct Scrub {
+    monitor: Arc<DamageMonitor>,
+    bytes_per_second: u64,
+    log: Arc<dyn LogReader>,
+    list: FileLister,
+    verify: Verifier,
+    /// What is left of the current pass.
+    tasks: VecDeque<Task>,
+    /// Whether this process has read all of the pass so far, without an error.
+    is_clean: bool,
+    unsaved_bytes: u64,
+}
+
+enum Task {
+    LogFiles,
+    Metadata,
+    File(ChecksummedFile, Position),
+    ForgetPosition,
+    Entries(Range<Index>),
+}
+
+/// How far a pass has come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Position {
+    /// The checksum and the length of the current file.
+    file: (u32, u64),
+    offset: u64,
+    /// The checksum of its bytes before the offset.
+    checksum: u32,
+}
+
+impl Scrub {
+    /// `None` if the settings turn it off.
+    pub(crate) fn new(
+        settings: &Settings,
+        monitor: Arc<DamageMonitor>,
+        log: Arc<dyn LogReader>,
+        snapshots: Arc<dyn SnapshotStore>,
+        state: FileLister,
+    ) -> Option<Scrub> {
+        let data_dir = settings.data_dir.clone();
+        let log_store = settings.storage.log_store.clone();
+        let list = move || {
+            ClusterRecord::verify(&data_dir)?;
+            if data_dir.has(LOG)? {
+                let log = data_dir.part(LOG)?;
+                DirectoryId::verify(&*log)?;
+                data_dir.log_factory(&*log, log_store.clone())?;
+            }
+            Ok([state()?, snapshots.checksummed_files()?].concat())
+        };
+
+        let bytes_per_second = settings.storage.scrub_bytes_per_second;
+        (bytes_per_second > 0).then(|| Scrub {
+            monitor,
+            bytes_per_second,
+            log,
+            list: Box::new(list),
+            verify: Box::new(ChecksummedFile::verify),
+            tasks: VecDeque::new(),
+            is_clean: false,
+            unsaved_bytes: 0,
+        })
+    }
+
+    /// Takes steps until the node has ended, and its observer has dropped the scrub.
+    pub(crate) async fn run<R: Send + 'static>(
+        node: Arc<ReplicaHandle<R>>,
+        observer: Arc<NodeObserver>,
+    ) {
+        let mut pause = lock(&observer.scrub).as_ref().map(|scrub| scrub.time_for(STRETCH_BYTES));
+        while let Some(time) = pause {
+            node.sleep(time).await;
+            let status = node.status();
+            let entries = status.base.index.next()..status.durable.next();
+            let observer = Arc::clone(&observer);
+            let step = move || step_if_open(&observer.scrub, entries, &*observer);
+            pause = node.runtime.spawn_blocking(step).await.ok().flatten();
+        }
+    }
+
+    /// Takes one step, while the log has these entries. Returns the pause before the next one.
+    fn step(&mut self, entries: Range<Index>, observer: &dyn Observer) -> Duration {
+        let Some(task) = self.tasks.pop_front() else {
+            self.monitor.on_scrub_begun();
+            self.is_clean = true;
+            self.tasks = [Task::LogFiles, Task::Metadata, Task::Entries(entries)].into();
+            return Duration::ZERO;
+        };
+
+        let (part, read_bytes) = match task {
+            Task::LogFiles => (Part::LogFiles, self.log.verify_files().map(|()| 0)),
+            Task::Metadata => (Part::Other, self.plan_files().map(|()| 0)),
+            Task::File(file, position) => (Part::Other, self.read_file(file, position)),
+            Task::ForgetPosition => (Part::Other, self.forget_position().map(|()| 0)),
+            Task::Entries(left) => {
+                (Part::LogEntries, self.read_entries(left.start.max(entries.start)..left.end))
+            }
+        };
+        let read_bytes = read_bytes.unwrap_or_else(|error| {
+            self.is_clean = false;
+            if error.is_damage() {
+                self.monitor.report(part, &error.without_advice());
+            } else {
+                observer.notice(&Notice::Failed { what: "scrub the data", error });
+            }
+            0
+        });
+        if !self.tasks.is_empty() {
+            return self.time_for(read_bytes.max(STEP_BYTES));
+        }
+
+        if self.is_clean {
+            self.monitor.on_scrub_passed();
+        }
+        tracing::info!(is_damaged = self.monitor.is_damaged(), "scrub finished");
+        self.time_for(STRETCH_BYTES)
+    }
+
+    /// Adds the files from the saved position on.
+    fn plan_files(&mut self) -> Result<(), StorageError> {
+        // A store may replace its metadata while that is being read.
+        let mut files = (self.list)().or_else(|_| (self.list)())?;
+        files.sort_by_key(|file| (file.checksum, file.length));
+        files.dedup_by(|file, earlier| file.is_same_file(earlier));
+
+        let text = self.monitor.data_dir.read_metadata(POSITION)?;
+        let saved = text.as_deref().and_then(Position::decode).unwrap_or_default();
+        self.is_clean &= saved == Position::default();
+
+        self.tasks.push_front(Task::ForgetPosition);
+        for file in files.into_iter().rev() {
+            let start = Position { file: (file.checksum, file.length), ..Position::default() };
+            if start.file >= saved.file {
+                let position = if start.file == saved.file { saved } else { start };
+                self.tasks.push_front(Task::File(file, position));
+            }
+        }
+        Ok(())
+    }
+
+    fn read_file(&mut self, file: ChecksummedFile, from: Position) -> Result<u64, StorageError> {
+        let offset = file.length.min(from.offset + STEP_BYTES);
+        let Some(checksum) = self.verify_range(&file, from, offset)? else {
+            return Ok(0);
+        };
+        let position = Position { offset, checksum, ..from };
+        if offset < file.length {
+            self.tasks.push_front(Task::File(file, position));
+        }
+
+        self.unsaved_bytes += STEP_BYTES;
+        if self.unsaved_bytes >= STRETCH_BYTES {
+            self.unsaved_bytes = 0;
+            self.monitor.data_dir.write_metadata(POSITION, &position.encode())?;
+        }
+        Ok(offset - from.offset)
+    }
+
+    /// A bad sector fails each read with `EIO`. So does a volume that is away for a while, but that
+    /// takes no write in between.
+    fn verify_range(
+        &mut self,
+        file: &ChecksummedFile,
+        from: Position,
+        end: u64,
+    ) -> Result<Option<u32>, StorageError> {
+        let mut verify = || (self.verify)(file, from.offset..end, from.checksum);
+        let is_eio = |error: &StorageError| matches!(error, StorageError::Io { source, .. } if source.raw_os_error() == Some(EIO));
+        match verify() {
+            Err(error) if is_eio(&error) => {}
+            result => return result,
+        }
+
+        self.monitor.data_dir.write_metadata(POSITION, &from.encode())?;
+        match verify() {
+            Err(error) if is_eio(&error) => Err(StorageError::corrupt(
+                file.files.describe(&file.name),
+                "the disk cannot read it",
+            )),
+            result => result,
+        }
+    }
+
+    fn forget_position(&mut self) -> Result<(), StorageError> {
+        self.unsaved_bytes = 0;
+        let data_dir = &self.monitor.data_dir;
+        if data_dir.has(POSITION)? { data_dir.remove_metadata(POSITION) } else { Ok(()) }
+    }
+
+    fn read_entries(&mut self, left: Range<Index>) -> Result<u64, StorageError> {
+        if left.is_empty() {
+            return Ok(0);
+        }
+        let entries = match self.log.read(left.start, left.end.prev(), STEP_BYTES) {
+            // They were purged or replaced meanwhile.
+            Err(StorageError::Missing { .. }) => Vec::new(),
+            entries => entries?,
+        };
+        if let Some(last) = entries.last() {
+            self.tasks.push_front(Task::Entries(last.index.next()..left.end));
+        }
+        Ok(entries.iter().map(|entry| entry.size()).sum())
+    }
+
+    fn time_for(&self, bytes: u64) -> Duration {
+        Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64)
+    }
+}
+
+fn step_if_open(
+    scrub: &Mutex<Option<Scrub>>,
+    entries: Range<Index>,
+    observer: &dyn Observer,
+) -> Option<Duration> {
+    Some(lock(scrub).as_mut()?.step(entries, observer))
+}
+
+impl Position {
+    /// Without the checksum, damage to this file would make an intact one look damaged.
+    fn encode(&self) -> String {
+        let Position { file: (whole, length), offset, checksum } = self;
+        with_checksum(&format!("{whole} {length} {offset} {checksum}"))
+    }
+
+    fn decode(text: &str) -> Option<Position> {
+        let mut words = checked_text(text)?.split(' ');
+        Some(Position {
+            file: (words.next()?.parse().ok()?, words.next()?.parse().ok()?),
+            offset: words.next()?.parse().ok()?,
+            checksum: words.next()?.parse().ok()?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use balsa_raft_core::Random;
+    use balsa_raft_storage::memory::MemoryFiles;
+
+    use super::*;
+    use crate::directory::DataDir;
+    use crate::space::DiskReserve;
+    use crate::workers::NoopObserver;
+
+    const DAY: Duration = Duration::from_secs(24 * 3600);
+    /// What a step takes on a slow volume, on top of its pause.
+    const READ_TIME: Duration = Duration::from_millis(50);
+
+    /// The scrub of a new process, whose state has files of these lengths.
+    fn start(settings: &Settings, lengths: &[u64]) -> Scrub {
+        let data_dir = &settings.data_dir;
+        let (log, _) = data_dir.open_log(None, &settings.bootstrap_owner().unwrap(), 1).unwrap();
+        let snapshots = data_dir.open_snapshots(DiskReserve::Auto).unwrap();
+        ClusterRecord::new(settings).save(data_dir).unwrap();
+
+        let mut random = Random::new(1);
+        let file = |(number, length): (usize, &u64)| ChecksummedFile {
+            files: Arc::new(MemoryFiles::new()),
+            name: number.to_string(),
+            length: *length,
+            checksum: random.bits() as u32,
+        };
+        let files: Vec<_> = lengths.iter().enumerate().map(file).collect();
+
+        let monitor = Arc::new(DamageMonitor::open(settings).unwrap());
+        let list = Box::new(move || Ok(files.clone()));
+        Scrub::new(settings, monitor, log.reader(), snapshots, list).unwrap()
+    }
+
+    /// Runs the default scrub on files of these lengths, with a restart after each `uptime`. Returns
+    /// how many it has read from start to end after a week.
+    fn verified_in_a_week(lengths: &[u64], uptime: Duration) -> usize {
+        let settings = Settings::new(DataDir::in_memory());
+        let verified = Arc::new(Mutex::new(BTreeSet::new()));
+        for _ in 0..7 * DAY.as_secs() / uptime.as_secs() {
+            let mut scrub = start(&settings, lengths);
+
+            // The checksum stands for the number of steps, so none can be left out.
+            let verified = Arc::clone(&verified);
+            scrub.verify = Box::new(move |file, range, steps| {
+                assert_eq!(range.start.div_ceil(STEP_BYTES), u64::from(steps));
+                if range.end == file.length {
+                    lock(&verified).insert(file.name.clone());
+                }
+                Ok(Some(range.end.div_ceil(STEP_BYTES) as u32))
+            });
+
+            let mut now = scrub.time_for(STRETCH_BYTES);
+            while now < uptime {
+                now += READ_TIME + scrub.step(Index(1)..Index(1), &NoopObserver);
+            }
+        }
+        lock(&verified).len()
+    }
+
+    #[test]
+    fn the_default_covers_30_gb_in_a_week_also_with_daily_restarts() {
+        let tables = [60_000_000; 500];
+        assert_eq!(verified_in_a_week(&tables, DAY * 7), tables.len());
+        assert_eq!(verified_in_a_week(&tables, DAY), tables.len());
+        assert_eq!(verified_in_a_week(&[30_000_000_000], DAY), 1);
+        assert_eq!(verified_in_a_week(&[45_000_000_000], DAY * 7), 0, "it keeps to its rate");
+    }
+
+    #[test]
+    fn only_a_read_error_that_lasts_is_damage() {
+        const EACCES: i32 = 13;
+        for (code, failures, is_damage) in [(EIO, 1, false), (EIO, 2, true), (EACCES, 2, false)] {
+            let mut scrub = start(&Settings::new(DataDir::in_memory()), &[1]);
+            let mut errors = (0..failures).map(move |_| std::io::Error::from_raw_os_error(code));
+            scrub.verify = Box::new(move |_, _, _| {
+                errors.next().map_or(Ok(Some(0)), |error| Err(StorageError::io("read", "0", error)))
+            });
+
+            while scrub.step(Index(1)..Index(1), &NoopObserver) < scrub.time_for(STRETCH_BYTES) {}
+            assert_eq!(scrub.monitor.is_damaged(), is_damage, "{failures} times {code}");
+        }
+    }
+
+    #[test]
+    fn a_damaged_position_is_ignored() {
+        let position = Position { file: (1, 2), offset: 3, checksum: 4 };
+        assert_eq!(Position::decode(&position.encode()), Some(position));
+        assert_eq!(Position::decode(&position.encode().replacen('4', "5", 1)), None);
+    }
+}
