@@ -207,6 +207,7 @@ pub const IN_WHOLE_NODES: &[&str] = &[
     "leader-ignores-links",
     // With a script: tests/it/nodes/scenarios.
     "tunnels-to-clone",
+    "repairs-without-quorum",
     "obeys-expiry-of-earlier-term",
     "obeys-expiry-of-earlier-grant",
     "renews-unconfirmed",

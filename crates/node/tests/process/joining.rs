@@ -4,8 +4,10 @@
 use std::fs;
 use std::process::Command;
 
-use balsa_proto::etcdserverpb::{Member, RangeRequest};
+use balsa_proto::etcdserverpb::RangeRequest;
 use balsa_testkit::client::http_get;
+use balsa_testkit::process::joining::use_join;
+pub(crate) use balsa_testkit::process::joining::{set, unset, wait_for_voters};
 use balsa_testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT};
 use tokio::net::TcpListener;
 
@@ -14,14 +16,7 @@ use tokio::net::TcpListener;
 pub(crate) fn joining_nodes(nodes: usize, seeds: usize) -> Cluster {
     // Without a reserve, there is no ballast for `copy_directory` to copy.
     let mut cluster = Cluster::unstarted(nodes, &[FAST_ELECTIONS, "--disk-reserve-bytes=0"], &[]);
-    let urls: Vec<String> = (0..seeds).map(|node| cluster.peer_url(node)).collect();
-    for node in 0..nodes {
-        for flag in ["--initial-cluster", "--initial-cluster-state", "--initial-cluster-token"] {
-            unset(&mut cluster, node, flag);
-        }
-        set(&mut cluster, node, "--join", &urls.join(","));
-        set(&mut cluster, node, "--bootstrap-member", "n1");
-    }
+    use_join(&mut cluster, seeds);
     cluster
 }
 
@@ -31,18 +26,6 @@ pub(crate) async fn three_voters(nodes: usize) -> Cluster {
     start(&mut cluster, &[0, 1, 2]);
     wait_for_voters(&mut cluster, 3).await;
     cluster
-}
-
-pub(crate) fn unset(cluster: &mut Cluster, node: usize, flag: &str) {
-    let args = &mut cluster.process(node).spec_mut().args;
-    if let Some(at) = args.iter().position(|arg| arg == flag) {
-        args.drain(at..at + 2);
-    }
-}
-
-pub(crate) fn set(cluster: &mut Cluster, node: usize, flag: &str, value: &str) {
-    unset(cluster, node, flag);
-    cluster.process(node).spec_mut().args.extend([flag.into(), value.into()]);
 }
 
 pub(crate) fn start(cluster: &mut Cluster, nodes: &[usize]) {
@@ -82,26 +65,6 @@ fn move_node(cluster: &mut Cluster, node: usize, to: usize) -> String {
     set(cluster, node, "--listen-peer-urls", &url);
     set(cluster, node, "--initial-advertise-peer-urls", &url);
     url
-}
-
-/// Waits until all running nodes list `count` members, all of them started voters.
-pub(crate) async fn wait_for_voters(cluster: &mut Cluster, count: usize) -> Vec<Member> {
-    let all_agree = async |cluster: &Cluster| {
-        let mut members = Vec::new();
-        // The last node is usually the one that is not done yet.
-        for node in cluster.running().into_iter().rev() {
-            let own = cluster.status(node).await?.header.map_or(0, |header| header.member_id);
-            members = cluster.connection(node).members(CALL_TIMEOUT).await?;
-            if members.len() != count
-                || !members.iter().any(|member| member.id == own)
-                || members.iter().any(|member| member.is_learner || member.client_ur_ls.is_empty())
-            {
-                return Ok(None);
-            }
-        }
-        Ok(Some(members))
-    };
-    cluster.until("all members to vote", STEP_TIMEOUT, all_agree).await.expect("members join")
 }
 
 async fn finish(cluster: &mut Cluster, load: Load) {

@@ -5,6 +5,7 @@ mod broken_streams;
 mod builds;
 mod clusters;
 mod corruption;
+mod damage;
 mod log_stores;
 mod upgrades;
 

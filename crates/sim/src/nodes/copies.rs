@@ -60,7 +60,7 @@ impl LiveCopy {
     }
 }
 
-fn file_names(machine: &Machine) -> BTreeSet<String> {
+pub(super) fn file_names(machine: &Machine) -> BTreeSet<String> {
     let disk = machine.disk.borrow();
     let mut files = BTreeSet::new();
     let mut paths = vec!["member".to_owned()];

@@ -17,7 +17,7 @@ use std::time::Duration;
 use balsa_node::NodeStartError;
 use balsa_raft_core::NodeId;
 use balsa_raft_driver::OpenError;
-use balsa_raft_replica::{NodeError, StartError};
+use balsa_raft_replica::{NodeError, RepairOutcome, StartError};
 use balsa_raft_storage::StorageError;
 use balsa_raft_storage::testing::{Outage, SimFiles};
 use tokio::time::sleep;
@@ -74,6 +74,8 @@ pub struct Machine {
     pub was_forced: Cell<bool>,
     /// Whether its directory is a live copy that its node may reject as corrupt.
     pub may_be_corrupt: Cell<bool>,
+    /// Whether a file of its member has [rotted](Machine::rot).
+    has_rotted: Cell<bool>,
     /// For the viewer.
     pub is_partitioned: Cell<bool>,
     /// The member that was told that it must never run again with this directory.
@@ -134,6 +136,7 @@ impl Machine {
             member: Cell::new(None),
             was_forced: Cell::new(false),
             may_be_corrupt: Cell::new(false),
+            has_rotted: Cell::new(false),
             is_partitioned: Cell::new(false),
             dismissed: Cell::new(None),
         }
@@ -220,6 +223,7 @@ impl Machine {
         self.standing.set(Standing::Damaged);
         self.dismissed.set(None);
         self.may_be_corrupt.set(false);
+        self.has_rotted.set(false);
     }
 
     /// Turns the machine off, and gives it an empty disk.
@@ -227,6 +231,23 @@ impl Machine {
         self.replace_disk(world, SimFiles::new(world.bits()), None);
         self.member.set(None);
         self.was_forced.set(false);
+    }
+
+    /// Flips a bit of a file.
+    pub fn rot(&self, file: &str, offset: u64) {
+        let disk = self.disk.borrow();
+        let byte = disk.contents(file).expect("the file exists")[offset as usize];
+        disk.damage(file, offset, &[byte ^ 1]).expect("the file exists");
+        self.has_rotted.set(true);
+    }
+
+    /// Whether its node has found damage.
+    pub fn knows_of_damage(&self) -> bool {
+        self.node().is_some_and(|node| node.client.cluster().replica().damage().is_some())
+    }
+
+    fn may_be_damaged(&self) -> bool {
+        self.has_rotted.get() || self.may_be_corrupt.get()
     }
 
     /// Lets another program take all but this many bytes of the disk.
@@ -275,6 +296,10 @@ async fn serve(world: &World, machine: &Machine, process: &Process) -> Exit {
     let is_forced = machine.settings.borrow().force;
     let (running, node) = match process.start(world, machine).await {
         Ok(started) => started,
+        Err(NodeStartError::Replica(error)) if error.may_need_repair() => {
+            let exit = repair(world, machine, process, error.damage()).await;
+            return exit.unwrap_or_else(|| NodeStartError::Replica(error).into());
+        }
         Err(error) => return error.into(),
     };
     machine.history.set(Some(node.history));
@@ -293,11 +318,52 @@ async fn serve(world: &World, machine: &Machine, process: &Process) -> Exit {
     };
     tokio::select! {
         biased;
-        outcome = running.wait() => return outcome.into(),
-        () = process.stopping.cancelled() => {}
+        outcome = running.wait() => {
+            if !outcome.as_ref().is_err_and(NodeError::may_need_repair) {
+                return outcome.into();
+            }
+        }
+        () = process.stopping.cancelled() => return running.stop().await.into(),
         () = become_ready => {}
     }
-    running.stop().await.into()
+
+    node.is_ready.set(false);
+    let error = running.stop().await.expect_err("the node has ended with an error");
+    let exit = repair(world, machine, process, error.damage()).await;
+    exit.unwrap_or_else(|| Err(error).into())
+}
+
+/// Returns `None` if the node's error stands.
+async fn repair(
+    world: &World,
+    machine: &Machine,
+    process: &Process,
+    damage: Option<String>,
+) -> Option<Exit> {
+    if let Some(what) = damage.clone().filter(|_| !machine.may_be_damaged()) {
+        return Some(Exit::Failure(what));
+    }
+
+    match process.repair(world, machine, damage).await {
+        Ok(RepairOutcome::Declined) => return None,
+        Ok(RepairOutcome::Postponed) => return Some(Exit::Stopped),
+        Err(error) => return Some(error.into()),
+        Ok(RepairOutcome::Replaced) => world.count("repairs"),
+    }
+    world.trace(machine.id, "repair", "has set its directory aside".to_owned());
+
+    let voters = machine.settings.borrow().join.len();
+    let is_damaged = |other: &&Machine| other.id == machine.id || other.knows_of_damage();
+    let damaged = world.machines.iter().filter(is_damaged).count();
+    if !machine.may_be_damaged() || damaged * 2 >= voters {
+        let what =
+            format!("it has replaced itself while {damaged} of {voters} members are damaged");
+        world.fail(machine.id, property::SAFE_REPAIRS, what);
+    }
+    machine.has_rotted.set(false);
+    machine.member.set(None);
+    machine.history.set(None);
+    Some(Exit::Stopped)
 }
 
 fn on_ready(world: &World, machine: &Machine, node: &Node) {
@@ -317,6 +383,10 @@ async fn monitor(world: &World, machine: &Machine) {
     while !machine.disk.borrow().is_down() {
         if let Some(node) = machine.ready_node() {
             world.check_state(&node);
+            let damage = node.client.cluster().replica().damage();
+            if let Some(what) = damage.filter(|_| !machine.may_be_damaged()) {
+                world.fail(machine.id, property::NO_FALSE_ALARMS, what);
+            }
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -339,7 +409,7 @@ fn handle_exit(world: &World, machine: &Machine, exit: Exit) {
             world.count("errors for the operator");
             world.trace(machine.id, "reports", complaint.message.clone());
             let is_expected = match complaint.kind {
-                ComplaintKind::Corrupt => machine.may_be_corrupt.get(),
+                ComplaintKind::Corrupt => machine.may_be_damaged(),
                 ComplaintKind::NotForced if machine.settings.borrow().force => true,
                 _ => machine.standing.get() == Standing::Damaged,
             };
@@ -379,6 +449,7 @@ impl From<Result<(), NodeError>> for Exit {
         let message = error.to_string();
         let kind = match error {
             NodeError::Dismissed(_) => ComplaintKind::Dismissed,
+            NodeError::LogDamaged(_) => ComplaintKind::Corrupt,
             NodeError::Conflict(_) => ComplaintKind::Other,
             _ => return Exit::Failure(message),
         };

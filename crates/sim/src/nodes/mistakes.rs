@@ -9,10 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use balsa_raft_core::{Index, NodeId};
+use balsa_raft_storage::files::Files;
 use balsa_raft_storage::testing::{Outage, SimFiles};
 use tokio::time::timeout;
 
-use super::copies::LiveCopy;
+use super::copies::{LiveCopy, file_names};
+use super::faults::Fault;
 use super::history::{HistoryId, Origin};
 use super::machine::{Machine, Settings, Standing};
 use super::operator::{Operator, RECOVERY_TIMEOUT, Style, url};
@@ -28,6 +30,8 @@ const DETECTION_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) enum Mistake {
     /// Empties the directories of a minority, and starts their nodes as before.
     Wipe,
+    /// Uses a disk that damages one file, and may lose power during the repair.
+    Rot,
     /// Puts an old copy of a directory back.
     RollBack,
     /// Starts a second node with a member's name, and often with a copy of its directory.
@@ -51,7 +55,8 @@ pub(super) enum Mistake {
 }
 
 impl Mistake {
-    pub(crate) const OF_A_CLUSTER: [Mistake; 11] = [
+    pub(crate) const OF_A_CLUSTER: [Mistake; 12] = [
+        Mistake::Rot,
         Mistake::Wipe,
         Mistake::RollBack,
         Mistake::Clone,
@@ -140,6 +145,7 @@ impl<'a> CarelessOperator<'a> {
         self.has_acted = true;
         match mistake {
             Mistake::Wipe => self.wipe(target),
+            Mistake::Rot => self.rot(target).await,
             Mistake::RollBack => self.roll_back(target).await,
             Mistake::Clone => self.start_clone(target).await,
             Mistake::Rename => {
@@ -183,6 +189,49 @@ impl<'a> CarelessOperator<'a> {
             world.count("wipes");
             machine.wipe(world);
             self.start_soon(machine);
+        }
+    }
+
+    /// The damage must be gone before the next mistake, or the two could cost the quorum.
+    async fn rot(&self, target: &Machine) {
+        let Operator { world, cluster, style } = *self.operator;
+        self.operator.recover().await;
+
+        let files = Vec::from_iter(file_names(target));
+        let is_read = |name: &&String| {
+            name.contains("/own-")
+                || ["record", "identity", "store", ".log"].iter().any(|end| name.ends_with(end))
+        };
+        let was_repaired = files.iter().any(|name| name.ends_with("repaired"))
+            || target.disk.borrow().exists("member.damaged").unwrap_or(true);
+        let files: Vec<_> = files.iter().filter(is_read).collect();
+        let Some(&file) = world.pick(&files).filter(|_| !was_repaired) else { return };
+
+        world.count("damaged files");
+        world.trace(target.id, "damage", file.clone());
+        let member = target.member.get();
+        target.standing.set(Standing::Damaged);
+        target.rot(file, world.below(8));
+        if world.percent(50) {
+            Fault::CrashInDiskOperation.inject(world, cluster, target);
+        }
+
+        let needs_operator = || {
+            style == Style::InitialMembers
+                && (target.knows_of_damage() || target.complaint().is_some())
+        };
+        // A new snapshot may replace the file before anything reads it.
+        let is_gone = || {
+            target.ready_node().is_some()
+                && !target.knows_of_damage()
+                && (target.member.get() != member
+                    || target.disk.borrow().exists(file).is_ok_and(|exists| !exists))
+        };
+        if !world.wait_for(RECOVERY_TIMEOUT, || needs_operator() || is_gone()).await {
+            self.operator.give_up(&format!("{file} stays damaged")).await;
+        }
+        if needs_operator() {
+            self.operator.replace(target);
         }
     }
 
@@ -231,7 +280,10 @@ impl<'a> CarelessOperator<'a> {
         // can only report that it reaches no majority.
         let is_stranded = copy.member != member
             && copy.peer_urls.is_disjoint(&urls_of_others(operator.cluster, target));
-        if !world.wait_for(DETECTION_TIMEOUT, has_reacted).await && !is_stranded {
+        // A copy whose files do not fit together is repaired.
+        let may_repair = copy.is_live && operator.style == Style::Join;
+        let limit = if may_repair { RECOVERY_TIMEOUT } else { DETECTION_TIMEOUT };
+        if !world.wait_for(limit, has_reacted).await && !is_stranded {
             operator.give_up("a rolled-back node neither serves nor reports an error").await;
         }
         if is_stranded || target.complaint().is_some() && world.percent(50) {

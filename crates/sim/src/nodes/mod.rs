@@ -83,6 +83,9 @@ pub mod property {
     /// While a majority is healthy and connected, a leader becomes stable. Under that leader, all
     /// writes at the healthy members succeed, and leases expire within the bound of rule 6.
     pub const MAJORITY_SERVES: &str = "a healthy majority serves";
+    /// A member sets its directory aside only if that is damaged, and if the voters that know of no
+    /// damage are a quorum.
+    pub const SAFE_REPAIRS: &str = "a repair leaves a quorum of intact members";
     /// When the faults end, and the operator does what the errors say, the cluster is whole again.
     pub const RECOVERY: &str = "every node becomes ready or reports what to do";
 }

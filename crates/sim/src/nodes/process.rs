@@ -15,6 +15,7 @@ use balsa_node::{NodeBuilder, NodeStartError};
 use balsa_raft_core::{NodeId, Random, Status};
 use balsa_raft_driver::Worker;
 use balsa_raft_net::{Epoch, Lineage, MemberStatus};
+use balsa_raft_replica::RepairOutcome;
 use balsa_raft_replica::config::{DataDir, InitialMember};
 use balsa_raft_replica::environment::SimulatedProcess;
 use bytes::Bytes;
@@ -27,6 +28,8 @@ use super::world::{MAX_DRIFT_PER_MILLE, World};
 
 /// Half as many heartbeats as by default. They are most of the cost of a run.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
+/// A pass begins every four seconds, so that the scrub meets all faults.
+const SCRUB_BYTES_PER_SECOND: u64 = 16 << 20;
 
 /// One run of a node's program.
 pub struct Process {
@@ -94,10 +97,7 @@ impl Process {
         world: &World,
         machine: &Machine,
     ) -> Result<(balsa_node::Node, Rc<Node>), NodeStartError> {
-        let builder = builder(machine, &machine.settings.borrow())
-            .runtime(|runtime| runtime.environment = self.simulated.environment())
-            .network(|config| config.transport = Some(world.network.transport(&self.url)))
-            .runtime(|runtime| runtime.cancel_start = self.stopping.clone());
+        let builder = self.builder(world, machine);
         let running =
             self.simulated.spawn(builder.launch()).await.expect("the start has panicked")?;
 
@@ -124,6 +124,24 @@ impl Process {
             ended: self.ended.clone(),
         };
         Ok((running, Rc::clone(self.node.get_or_init(|| Rc::new(node)))))
+    }
+
+    /// Has a damaged member replaced, as the server does after its node has ended.
+    pub async fn repair(
+        &self,
+        world: &World,
+        machine: &Machine,
+        damage: Option<String>,
+    ) -> Result<RepairOutcome, NodeStartError> {
+        let repair = self.builder(world, machine).repair(damage);
+        self.simulated.spawn(repair).await.expect("the repair has panicked")
+    }
+
+    fn builder(&self, world: &World, machine: &Machine) -> NodeBuilder {
+        builder(machine, &machine.settings.borrow())
+            .runtime(|runtime| runtime.environment = self.simulated.environment())
+            .network(|config| config.transport = Some(world.network.transport(&self.url)))
+            .runtime(|runtime| runtime.cancel_start = self.stopping.clone())
     }
 
     /// Stops the process for a while. Its connections stay open.
@@ -226,6 +244,7 @@ fn builder(machine: &Machine, settings: &Settings) -> NodeBuilder {
             raft.heartbeat_interval = HEARTBEAT_INTERVAL;
             raft.limits.snapshot_entries = settings.snapshot_entries;
         })
+        .storage(|storage| storage.scrub_bytes_per_second = SCRUB_BYTES_PER_SECOND)
         // As in the `balsa` binary. The default would depend on the host's memory.
         .quota_bytes(None)
         .cluster(|cluster| {
@@ -234,6 +253,7 @@ fn builder(machine: &Machine, settings: &Settings) -> NodeBuilder {
                 vec![settings.advertised_url.as_ref().unwrap_or(&settings.url).clone()];
             cluster.token = if settings.is_second_cluster { "second" } else { "first" }.to_owned();
             cluster.join = settings.join.clone();
+            cluster.replace_if_damaged = true;
             cluster.bootstrap_member = settings.bootstrap_member.clone();
             cluster.join_existing = settings.join_existing;
             cluster.force_new_cluster = settings.force;

@@ -20,6 +20,7 @@ mod error;
 pub mod floods;
 #[cfg(target_os = "linux")]
 pub mod installations;
+pub mod joining;
 pub mod leases;
 mod link;
 mod load;

@@ -2,6 +2,7 @@
 //! does not, and assert which error a node reports. All properties are checked meanwhile.
 
 mod firewalls;
+mod repairs;
 mod safeguards;
 
 use std::rc::Rc;

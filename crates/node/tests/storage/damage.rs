@@ -1,0 +1,378 @@
+//! Damaged files: they are found, do not spread, and are repaired or left alone
+//! (docs/operations/disk-failures.md).
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use balsa_proto::etcdserverpb::{PutRequest, RangeRequest};
+use balsa_raft_core::Random;
+use balsa_testkit::binaries::balsa;
+use balsa_testkit::client::http_get;
+use balsa_testkit::process::joining::{use_join, wait_for_voters};
+use balsa_testkit::process::snapshots::random_value;
+use balsa_testkit::process::{CALL_TIMEOUT, Cluster, FAST_ELECTIONS, Load, STEP_TIMEOUT, cli};
+use balsa_testkit::wait::until;
+use bytes::Bytes;
+use tonic::Status;
+
+use crate::clusters;
+
+const FAST_SCRUB: &str = "--scrub-bytes-per-second=200000000";
+const DAMAGED: &str = r#"balsa_member_degraded{cause="damage"}"#;
+const LEADER_CHANGES: &str = "etcd_server_leader_changes_seen_total";
+const CLEAN_SCRUB: [&str; 2] = ["scrub finished", r#""is_damaged":false"#];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_cannot_read_a_value_says_so_and_hands_over() {
+    let mut cluster = clusters::unstarted(3, &[FAST_ELECTIONS]);
+    cluster.start_all().await;
+    store_victim(&cluster).await;
+    let leader = cluster.wait_leader().await;
+    flip_victim(&cluster, leader);
+
+    let error = get_victim(&cluster, leader).await.expect_err("the value is damaged");
+    assert!(error.message().contains("corrupt"), "{error}");
+    cluster.wait_for_metric(leader, DAMAGED, 1.0).await;
+    cluster.wait_for_log(leader, &["this member is damaged", "replace this member"]).await;
+    let next = cluster.wait_other_leader(leader).await;
+    let status = cli::run(&cluster.endpoints()[next], "status");
+    assert!(status.contains("  damaged"), "{status}");
+
+    // A restart forgets nothing.
+    until("the record", async || member(&cluster, leader).join("damaged").exists()).await;
+    cluster.kill_node(leader);
+    cluster.start_node(leader).await;
+    until("a failed probe", async || !passes(&cluster, leader, "/readyz").await).await;
+    assert!(passes(&cluster, leader, "/livez").await);
+
+    // Now the cluster needs this member.
+    cluster.kill_node(next);
+    until("a passed probe", async || passes(&cluster, leader, "/readyz").await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damage_from_before_a_snapshot_does_not_travel_in_it() {
+    let mut cluster = joined(&[FAST_ELECTIONS]).await;
+    put(&cluster, 0, "victim", victim()).await;
+    // The stop writes a table that no snapshot has yet.
+    cluster.process(0).stop(STEP_TIMEOUT).expect("stop the node");
+    flip_victim(&cluster, 0);
+    cluster.add_flags(0, "--snapshot-count=20");
+    cluster.process(0).start().expect("start the node");
+
+    let load = Load::start("travel", &cluster.endpoints()[1..], 2);
+    cluster.wait_for_log(0, &["this member is damaged", "the state's file"]).await;
+    let record = load.stop().await;
+    cluster.wait_for_log(0, &["the repair is complete"]).await;
+    cluster.verify(&record).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_with_a_wal_directory_is_repaired_but_not_twice_in_a_day() {
+    let mut cluster = joined(&[FAST_ELECTIONS, FAST_SCRUB]).await;
+    cluster.kill_node(2);
+    cluster.add_flags(2, "--wal-dir=@/wal");
+    cluster.start_node(2).await;
+    store_victim(&cluster).await;
+    flip_victim(&cluster, 2);
+    cluster.wait_for_log(2, &["the repair is complete"]).await;
+    cluster.wait_for_metric(2, "balsa_member_repaired", 1.0).await;
+    assert_eq!(get_victim(&cluster, 2).await.expect("get"), victim());
+    assert!(member(&cluster, 2).join("log").is_symlink());
+    assert_eq!(fs::read_dir(cluster.directory().join("wal")).expect("list").count(), 1);
+
+    fs::remove_file(member(&cluster, 2).join("state/current")).expect("delete a file");
+    cluster.wait_for_log(2, &["cannot replace itself", "delete member/repaired"]).await;
+    fs::remove_file(member(&cluster, 2).join("repaired")).expect("follow the remedy");
+    cluster.wait_for_log_lines(2, &["the repair is complete"], 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_damaged_members_keep_serving_until_the_operator_replaces_one() {
+    let mut cluster = joined(&[FAST_ELECTIONS, FAST_SCRUB]).await;
+    store_victim(&cluster).await;
+    let members = wait_for_voters(&mut cluster, 3).await;
+
+    cluster.kill_node(0);
+    for node in [1, 2] {
+        flip_victim(&cluster, node);
+        cluster.wait_for_log(node, &["too few other members are running and intact"]).await;
+    }
+    cluster.start_node(0).await;
+    until("the intact leader", async || cluster.wait_leader().await == 0).await;
+    for node in [1, 2] {
+        put(&cluster, node, "other", Bytes::new()).await;
+        until("a passed probe", async || passes(&cluster, node, "/readyz").await).await;
+    }
+    assert_eq!(wait_for_voters(&mut cluster, 3).await, members);
+
+    cluster.kill_node(1);
+    fs::rename(member(&cluster, 1), cluster.directory().join("old")).expect("move it aside");
+    cluster.process(1).start().expect("start the node");
+    cluster.wait_for_log(2, &["the repair is complete"]).await;
+    for node in 0..3 {
+        assert_eq!(until("a get", async || get_victim(&cluster, node).await).await, victim());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sole_member_serves_what_it_can_and_exports_the_rest() {
+    let mut cluster = clusters::unstarted(1, &[FAST_SCRUB, "--snapshot-count=100"]);
+    use_join(&mut cluster, 1);
+    cluster.start_all().await;
+    let endpoint = cluster.endpoints().swap_remove(0);
+    cli::run(&endpoint, "user add alice --no-password");
+    put(&cluster, 0, "victim", "an old value".into()).await;
+    let mut random = Random::new(1);
+    let mut expected = BTreeMap::new();
+    for number in 0..200 {
+        let key = format!("key/{number:03}");
+        expected.insert(key.clone(), random_value(&mut random, 200));
+        put(&cluster, 0, &key, expected[&key].clone()).await;
+    }
+    store_victim(&cluster).await;
+
+    // One block with a large value, and one with several keys.
+    flip_victim(&cluster, 0);
+    flip(&member(&cluster, 0).join("state"), &expected["key/100"][50..80]);
+    cluster.wait_for_log(0, &["cannot replace itself"]).await;
+    put(&cluster, 0, "later", "x".into()).await;
+    expected.extend([("victim".into(), victim()), ("later".into(), "x".into())]);
+    assert!(passes(&cluster, 0, "/readyz").await);
+    cluster.connection(0).defragment(STEP_TIMEOUT).await.expect_err("it would end the node");
+    cluster.kill_node(0);
+
+    // A larger store would have purged these entries.
+    flip(&member(&cluster, 0).join("log"), b"an old value");
+    let export = "export db --data-dir n1";
+    assert!(run(&cluster, export).contains("--skip-damaged"));
+    let report = run(&cluster, &format!("{export} --skip-damaged"));
+    assert!(report.contains("\"victim\"") && report.contains("\"key/100\""), "{report}");
+    expected.retain(|key, _| !report.contains(&format!("\"{key}\"")));
+    assert!(expected.len() > 170 && !report.contains("unknown keys"), "{report}");
+
+    fs::rename(member(&cluster, 0), cluster.directory().join("old")).expect("move it aside");
+    cluster.add_flags(0, "--restore-from=@/db");
+    cluster.start_node(0).await;
+    let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+    let found = cluster.connection(0).range(all, STEP_TIMEOUT).await.expect("list").kvs;
+    let found = found.into_iter().map(|kv| (kv.key.escape_ascii().to_string(), kv.value));
+    assert!(found.eq(expected), "{report}");
+    assert_eq!(cli::run(&endpoint, "user list"), "alice\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn any_damaged_file_is_survived() {
+    for seed in [1, 2] {
+        trial(seed).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes 12 minutes; run by `make test-long`"]
+async fn any_damaged_file_is_survived_long() {
+    let seeds = std::env::var("DAMAGE_SEEDS").unwrap_or("1-100".to_owned());
+    let (first, last) = seeds.split_once('-').expect("DAMAGE_SEEDS is FIRST-LAST");
+    for seed in first.parse().expect("a seed")..=last.parse().expect("a seed") {
+        let leader_changes = trial(seed).await;
+        assert!(leader_changes <= 1.0, "seed {seed}: {leader_changes} changes of the leader");
+    }
+}
+
+/// Damages one file of one member under load. Returns how many new leaders another member has seen.
+async fn trial(seed: u64) -> f64 {
+    println!("to repeat this trial, set DAMAGE_SEEDS={seed}-{seed} and run the long test");
+    let mut random = Random::new(seed);
+    let mut cluster = joined(&[FAST_SCRUB]).await;
+    let leader = cluster.wait_leader().await;
+    let node = if random.percent(50) { leader } else { cluster.others(leader)[0] };
+    let others = cluster.others(node);
+    let endpoints: Vec<_> =
+        others.iter().map(|other| cluster.endpoints()[*other].clone()).collect();
+
+    // The log is purged, so a repair needs a snapshot.
+    cluster.write_large_values(leader, 6).await;
+    let load = Load::start("trial", &endpoints, 4).paced();
+    load.wait_for_writes(50).await;
+    store_victim(&cluster).await;
+    load.wait_for_more_writes(20).await;
+
+    let id = cluster.id(node).await;
+    let leaders = cluster.metric(others[0], LEADER_CHANGES).await;
+    let failed_before = load.failed();
+    let state = *random.pick(&["running", "running", "stopped", "killed"]).expect("a state");
+    match state {
+        "stopped" => drop(cluster.process(node).stop(STEP_TIMEOUT).expect("stop the node")),
+        "killed" => cluster.kill_node(node),
+        _ => {}
+    }
+    let harm =
+        until("a file", async || harm_a_file(&member(&cluster, node), seed, &mut random)).await;
+    println!(
+        "seed {seed}: {harm} of a {state} {}",
+        if node == leader { "leader" } else { "follower" }
+    );
+
+    wait_until_intact(&mut cluster, node).await;
+    let was_repaired = cluster.id(node).await != id;
+    // Some bytes matter only to a start.
+    if state == "running" && !was_repaired {
+        cluster.kill_node(node);
+        wait_until_intact(&mut cluster, node).await;
+    }
+
+    let leader_changes = cluster.metric(others[0], LEADER_CHANGES).await - leaders;
+    let failed = load.failed() - failed_before;
+    assert!(failed as f64 <= 4.0 * leader_changes, "{:?}", load.failures());
+    let outcome = match (was_repaired, cluster.id(node).await != id) {
+        (true, _) => "repaired",
+        (false, true) => "repaired after a restart",
+        (false, false) => "harmless",
+    };
+    println!("seed {seed}: {outcome}; {leader_changes} new leaders, {failed} failed writes");
+
+    cluster.verify(&load.stop().await).await;
+    assert!(others.iter().all(|other| !cluster.log(*other).contains("this member is damaged")));
+    leader_changes
+}
+
+/// Starts a node if necessary, and reads from it until it is a voter that has passed a whole scrub.
+async fn wait_until_intact(cluster: &mut Cluster, node: usize) {
+    let scrubs = |cluster: &Cluster| {
+        let is_clean = |line: &&str| CLEAN_SCRUB.iter().all(|word| line.contains(word));
+        cluster.log(node).lines().filter(is_clean).count()
+    };
+    // The log is written asynchronously, and one scrub may have begun already.
+    let wanted = scrubs(cluster) + 3;
+    if !cluster.process(node).is_started() {
+        cluster.process(node).start().expect("start the node");
+    }
+
+    let is_intact = async |cluster: &Cluster| {
+        assert!(get_victim(cluster, node).await? == victim(), "a client has got wrong data");
+        let entries = fs::read_dir(member(cluster, node).join("..")).map_or(0, Iterator::count);
+        Ok((scrubs(cluster) >= wanted && entries == 1).then_some(()))
+    };
+    let waited = cluster.until("an intact member", STEP_TIMEOUT, is_intact).await;
+    waited.unwrap_or_else(|error| panic!("{error}"));
+    wait_for_voters(cluster, 3).await;
+}
+
+/// Damages or deletes a file. Consecutive seeds take each kind of file in turn.
+fn harm_a_file(member: &Path, seed: u64, random: &mut Random) -> io::Result<String> {
+    let mut kinds = BTreeMap::<String, Vec<PathBuf>>::new();
+    for path in files_below(member) {
+        let name = path.strip_prefix(member).expect("it is below").to_string_lossy();
+        let is_number = |word: &str| word.contains(|letter: char| letter.is_ascii_digit());
+        let words = name.split_inclusive(['/', '-', '.']).filter(|word| !is_number(word));
+        kinds.entry(words.collect()).or_default().push(path.clone());
+    }
+    let (kind, paths) = kinds.iter().nth(seed as usize % kinds.len()).expect("there are files");
+    let path = random.pick(paths).expect("a kind has a file");
+
+    // Most of a segment is unused.
+    let mut bytes = Vec::new();
+    io::Read::read_to_end(&mut io::Read::take(File::open(path)?, 7 << 20), &mut bytes)?;
+    let used = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    let offset = random.below(used.max(1) as u64);
+
+    let file = File::options().write(true).open(path)?;
+    let how = match random.below(4) {
+        0 | 1 if used > 0 => {
+            file.write_all_at(&[bytes[offset as usize] ^ (1 << random.below(8))], offset)?;
+            "flipped a bit in"
+        }
+        2 if used > 0 => {
+            file.set_len(offset)?;
+            "truncated"
+        }
+        _ => {
+            fs::remove_file(path)?;
+            "deleted"
+        }
+    };
+    Ok(format!("{how} {kind}"))
+}
+
+/// Three voters that manage their own membership.
+async fn joined(args: &[&str]) -> Cluster {
+    let mut cluster = clusters::unstarted(3, args);
+    use_join(&mut cluster, 3);
+    cluster.start_all().await;
+    wait_for_voters(&mut cluster, 3).await;
+    cluster
+}
+
+fn member(cluster: &Cluster, node: usize) -> PathBuf {
+    cluster.directory().join(format!("n{}/member", node + 1))
+}
+
+/// An incompressible value that no other one contains.
+fn victim() -> Bytes {
+    let mut random = Random::new(7);
+    (0..3000).map(|_| random.bits() as u8).collect()
+}
+
+/// Writes the value, and moves it into a table and a snapshot of each member.
+async fn store_victim(cluster: &Cluster) {
+    put(cluster, 0, "victim", victim()).await;
+    for node in cluster.running() {
+        until("the value", async || get_victim(cluster, node).await).await;
+        cluster.connection(node).defragment(STEP_TIMEOUT).await.expect("defragment");
+    }
+}
+
+async fn get_victim(cluster: &Cluster, node: usize) -> Result<Bytes, Status> {
+    let get = RangeRequest { key: "victim".into(), ..RangeRequest::default() };
+    Ok(cluster.connection(node).range(get, CALL_TIMEOUT).await?.kvs.remove(0).value)
+}
+
+fn flip_victim(cluster: &Cluster, node: usize) {
+    flip(&member(cluster, node).join("state"), &victim()[1000..1032]);
+}
+
+/// Flips a bit of these bytes, in each file that has them within its first megabyte.
+fn flip(directory: &Path, wanted: &[u8]) {
+    let mut flipped = 0;
+    for path in files_below(directory) {
+        let bytes = fs::read(&path).unwrap_or_default();
+        if let Some(at) =
+            bytes.windows(wanted.len()).take(1 << 20).position(|found| found == wanted)
+        {
+            let file = File::options().write(true).open(path).expect("open the file");
+            file.write_all_at(&[wanted[0] ^ 1], at as u64).expect("flip a bit");
+            flipped += 1;
+        }
+    }
+    assert!(flipped > 0, "no file in {} has the bytes", directory.display());
+}
+
+fn files_below(directory: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut files: Vec<_> = paths
+        .flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] })
+        .collect();
+    files.sort();
+    files
+}
+
+async fn put(cluster: &Cluster, node: usize, key: &str, value: Bytes) {
+    let put = PutRequest { key: key.to_owned().into(), value, ..PutRequest::default() };
+    until("a put", async || cluster.connection(node).put(put.clone(), STEP_TIMEOUT).await).await;
+}
+
+async fn passes(cluster: &Cluster, node: usize, probe: &str) -> bool {
+    http_get(&cluster.endpoints()[node], probe, STEP_TIMEOUT).await.is_ok()
+}
+
+/// Runs `balsa`, and returns all that it has printed.
+fn run(cluster: &Cluster, line: &str) -> String {
+    let mut command = Command::new(balsa());
+    let output = command.args(line.split(' ')).current_dir(cluster.directory()).output();
+    let output = output.expect("run balsa");
+    String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+}
