@@ -94,9 +94,11 @@ pub fn find_cluster<'a>(
         }
     }
 
-    // A member that has just joined knows no membership yet, so prefer one that lists this node.
+    // A member that has received nothing does not show that its cluster still exists. This node must
+    // keep reporting that it is empty, or that member could not find out; see `is_cluster_lost`.
+    let informed = views.iter().copied().filter(|view| !view.membership.members.is_empty());
     let lists_node = |view: &&ClusterView| view.membership.members.contains_key(&node.id);
-    if let Some(cluster) = views.iter().copied().max_by_key(lists_node) {
+    if let Some(cluster) = informed.max_by_key(lists_node) {
         if views.iter().any(|other| other.lineage != cluster.lineage) {
             return Discovery::Ambiguous;
         }
@@ -112,6 +114,26 @@ pub fn find_cluster<'a>(
     let are_empty = newcomers.len() == probes.len();
     planted!(BootstrapsWhenAlone, let are_empty = true);
     if may_bootstrap && are_empty { bootstrap(node, newcomers) } else { Discovery::NotFound }
+}
+
+/// Whether a member that has received nothing waits in vain, because no node has any data. That
+/// happens if the bootstrap member loses its disk before it has sent its initial state.
+///
+/// As for a bootstrap, every address must respond, and the member must be among them. A list without
+/// it may lack other members too.
+pub fn is_cluster_lost(member: NodeId, probes: &[Probe]) -> bool {
+    let mut is_listed = false;
+    let mut has_empty_node = false;
+    for probe in probes {
+        match probe {
+            Some(NodeReport::Empty(_)) => has_empty_node = true,
+            Some(NodeReport::Running(view)) if view.membership.members.is_empty() => {
+                is_listed |= view.responder == member;
+            }
+            Some(NodeReport::Running(_) | NodeReport::Waiting(_)) | None => return false,
+        }
+    }
+    is_listed && has_empty_node
 }
 
 /// All nodes vote from the start. If the first one began alone, it would acknowledge writes that are

@@ -8,7 +8,7 @@ use balsa_raft_core::{
 };
 use balsa_raft_driver::join::{
     AddressError, Conflict, Decision, Discovery, GONE_TIMEOUTS, JoinAction, Joiner, LeaderView,
-    Probe, decide, find_cluster, find_conflict,
+    Probe, decide, find_cluster, find_conflict, is_cluster_lost,
 };
 use balsa_raft_net::{
     ClusterView, EmptyNode, Epoch, JoinRequest, JoinStatus, Lineage, MemberStatus, NodeReport,
@@ -144,6 +144,19 @@ fn a_node_bootstraps_only_if_chosen_and_all_are_empty() {
     for other in [lineage(8), Lineage { epoch: Epoch::FIRST.next(1), ..lineage(7) }] {
         assert_eq!(found(&[running(lineage(7)), running(other)]), Discovery::Ambiguous);
     }
+}
+
+#[test]
+fn a_cluster_is_lost_only_if_all_addresses_report_no_data() {
+    let uninformed = |id| Some(NodeReport::Running(view(id, &[])));
+    let is_lost = |probes: &[Probe]| is_cluster_lost(NodeId(2), probes);
+    assert!(is_lost(&[empty(9), uninformed(2), uninformed(3)]));
+    assert_eq!(found(&[empty(9), uninformed(2), uninformed(3)]), Discovery::NotFound);
+
+    assert!(!is_lost(&[empty(9), uninformed(2), None]));
+    assert!(!is_lost(&[empty(9), uninformed(2), running(lineage(7))]));
+    assert!(!is_lost(&[empty(9), uninformed(3)]), "the list is incomplete");
+    assert!(!is_lost(&[uninformed(2)]), "the address may stand for all members");
 }
 
 #[test]

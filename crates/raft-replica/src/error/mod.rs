@@ -188,6 +188,10 @@ pub enum NodeError {
     /// Another node has reported something that would have kept this one from starting.
     #[error(transparent)]
     Conflict(Arc<StartError>),
+    /// The cluster has lost all its data before this member received any. The next start begins as
+    /// with an empty directory.
+    #[error("the cluster has lost all its data before this member received any: start it again")]
+    ClusterLost,
     /// A disk or the state machine has failed.
     #[error(transparent)]
     Failed(Arc<FatalError>),

@@ -337,6 +337,8 @@ impl JoinTask {
 
             members.iter().for_each(|member| self.learn_urls(member));
             match status {
+                // A member that has received nothing does not show that the cluster still exists.
+                JoinStatus::NotLeader if members.is_empty() && self.is_dispensable => {}
                 JoinStatus::NotLeader => best = best.or(Some(status)),
                 // This may be a deposed or outdated leader.
                 JoinStatus::Busy | JoinStatus::UnknownMember => best = Some(status),

@@ -276,6 +276,14 @@ impl<R: Send + 'static> StartedNode<R> {
                 runtime.spawn(survey::contact_members(Arc::clone(&node.handle), observer, urls));
 
                 let membership = node.handle.workers.status().membership;
+                if membership.members.is_empty() && settings.cluster.joins_by_itself() {
+                    runtime.spawn(survey::stop_if_cluster_is_lost(
+                        Arc::clone(&node.handle),
+                        settings.cluster.join.clone(),
+                        settings.data_dir.clone(),
+                        record.clone(),
+                    ));
+                }
                 if let Some(check) =
                     SoleVoterCheck::new(&settings, &record, &membership, owner.node)
                 {

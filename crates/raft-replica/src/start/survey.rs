@@ -6,12 +6,15 @@ use std::fmt::{self, Display};
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_raft_driver::join::Probe;
+use balsa_raft_driver::join::{GONE_TIMEOUTS, Probe, is_cluster_lost};
 use balsa_raft_net::{NodeReport, PeerAddress, PeerClient, PeerError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::directory::DataDir;
 use crate::environment::Executor;
+use crate::error::NodeError;
+use crate::identity::ClusterRecord;
 use crate::membership;
 use crate::replica::{NodeObserver, ReplicaHandle};
 use crate::settings::Settings;
@@ -98,6 +101,38 @@ pub(crate) async fn contact_members<R: Send + 'static>(
         }
     }
     observer.set_contacts(Vec::new());
+}
+
+/// Stops a member that has received nothing, once no node at `urls` has anything to send. Its next
+/// start clears the directory, so that the cluster can be bootstrapped again.
+pub(crate) async fn stop_if_cluster_is_lost<R: Send + 'static>(
+    node: Arc<ReplicaHandle<R>>,
+    urls: Vec<String>,
+    data_dir: DataDir,
+    record: ClusterRecord,
+) {
+    let is_waiting = || node.status().membership.members.is_empty() && !node.has_ended();
+
+    // One survey is not enough: another member may still be storing a snapshot that it has received.
+    let mut confirmations = 0;
+    while confirmations < GONE_TIMEOUTS {
+        node.sleep(node.election_timeout).await;
+        if !is_waiting() {
+            return;
+        }
+        let survey = Survey::take(&node.runtime, &node.peers, &urls).await;
+        let is_lost = is_cluster_lost(node.member, &survey.probes);
+        confirmations = if is_lost { confirmations + 1 } else { 0 };
+    }
+
+    // The other members need this one's responses to reach the same conclusion.
+    node.sleep(2 * node.election_timeout).await;
+    if is_waiting() {
+        if let Err(error) = (ClusterRecord { is_initial_voter: false, ..record }).save(&data_dir) {
+            tracing::error!(%error, "cannot record that the cluster is lost");
+        }
+        node.workers.stop_because(NodeError::ClusterLost);
+    }
 }
 
 /// Whether the only URL for joining may be a DNS name for all members, this one included.

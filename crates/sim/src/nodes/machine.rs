@@ -9,6 +9,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::io::ErrorKind;
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -45,6 +46,8 @@ pub struct Settings {
     pub join_existing: bool,
     pub join: Vec<String>,
     pub bootstrap_member: Option<String>,
+    /// A backup on the real file system, with which a new cluster begins.
+    pub restore_from: Option<PathBuf>,
     /// Names and new URLs.
     pub relocated: Vec<(String, String)>,
     pub force: bool,
@@ -448,6 +451,7 @@ impl From<Result<(), NodeError>> for Exit {
         let Err(error) = result else { return Exit::Stopped };
         let message = error.to_string();
         let kind = match error {
+            NodeError::ClusterLost => return Exit::Stopped,
             NodeError::Dismissed(_) => ComplaintKind::Dismissed,
             NodeError::LogDamaged(_) => ComplaintKind::Corrupt,
             NodeError::Conflict(_) => ComplaintKind::Other,

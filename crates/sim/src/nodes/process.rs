@@ -59,7 +59,7 @@ pub struct Node {
 
 /// A backup, and the point in a history that it holds.
 pub struct Backup {
-    file: Bytes,
+    pub file: Bytes,
     pub origin: Origin,
     /// It may have more than its origin says, but no later revision than this.
     pub max_revision: i64,
@@ -234,7 +234,11 @@ pub fn restore(
 }
 
 fn builder(machine: &Machine, settings: &Settings) -> NodeBuilder {
-    balsa_node::Node::builder()
+    let mut builder = balsa_node::Node::builder();
+    if let Some(backup) = &settings.restore_from {
+        builder = builder.restore_from(backup);
+    }
+    builder
         .auth(AuthConfig { bcrypt_cost: 4, ..AuthConfig::default() })
         .name(&settings.name)
         .data_dir(DataDir::new(machine.disk.borrow().clone()))

@@ -3,6 +3,7 @@
 
 mod firewalls;
 mod repairs;
+mod restores;
 mod safeguards;
 
 use std::rc::Rc;
