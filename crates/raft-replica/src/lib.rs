@@ -59,7 +59,7 @@ pub use runtime::NodeRuntime;
 #[doc(hidden)]
 pub use runtime::OwnedRuntime;
 pub use settings::{SettingNames, Settings};
-pub use start::{InitialState, LostTail, OpenedNode, StartReport, StartedNode};
+pub use start::{Availability, InitialState, LostTail, OpenedNode, StartReport, StartedNode};
 pub use workers::{
     CallError, Guard, Leadership, NoopObserver, Observer, Span, Trace, WorkerHandle, WorkerSet,
     panic_message, yield_now,

@@ -6,9 +6,10 @@
 //! a digest of the state: members with different states reject each other.
 //!
 //! ```text
+//!   fetch     wait for a remote source, while all nodes stay empty            only when joining
 //!   prepare   check the source, lock the directory, derive the cluster id     nothing is written
 //!             (the node compares itself with its peers)
-//!   write     the snapshot, then the log                                      see `Restore`
+//!   write     the snapshot, the claim, then the log                           see `Restore`
 //! ```
 //!
 //! A node has sent nothing before the log is recorded, so after a crash it simply begins again.
@@ -29,6 +30,21 @@ use crate::settings::Settings;
 pub trait InitialState: Send + Sync {
     /// The kind of source, which decides what is deleted after an interrupted attempt.
     fn origin(&self) -> Origin;
+
+    /// Makes one attempt to obtain the state. The bootstrap member calls this whenever all nodes have
+    /// reported empty directories, until the state is ready.
+    ///
+    /// # Errors
+    ///
+    /// [`StartError::Backup`] if waiting does not help, or [`StartError::Cancelled`].
+    fn fetch(&self) -> Result<Availability, StartError> {
+        Ok(Availability::Ready)
+    }
+
+    /// Whether [`InitialState::fetch`] has found that the cluster may begin without a state.
+    fn is_absent(&self) -> bool {
+        false
+    }
 
     /// Checks the source before the directory is touched.
     ///
@@ -56,6 +72,37 @@ pub trait InitialState: Send + Sync {
         membership: Membership,
         temporary: &DataDir,
     ) -> Result<SnapshotMeta, StartError>;
+
+    /// Tells the source which cluster begins with the written state, before any other node learns of
+    /// that cluster. After `false`, the node discards the state and begins its start again.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`InitialState::fetch`].
+    fn claim(&self, _cluster: u64) -> Result<bool, StartError> {
+        Ok(true)
+    }
+}
+
+/// The result of [`InitialState::fetch`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Availability {
+    /// The cluster can be bootstrapped now.
+    Ready,
+    /// Not yet, for this reason. An attempt that has taken long returns this too, since a node with
+    /// data may have returned meanwhile.
+    Pending(String),
+}
+
+/// Calls [`InitialState::fetch`], if there is an initial state.
+pub(crate) async fn fetch(
+    runtime: &NodeRuntime,
+    settings: &Settings,
+) -> Result<Availability, StartError> {
+    match settings.initial_state.clone() {
+        Some(state) => runtime.blocking(move || state.fetch()).await,
+        None => Ok(Availability::Ready),
+    }
 }
 
 /// An initial state that is about to be written to a locked directory.
@@ -73,7 +120,8 @@ impl PreparedState {
         owner: &mut Owner,
         record: &ClusterRecord,
     ) -> Result<Option<PreparedState>, StartError> {
-        let Some(state) = settings.initial_state.clone() else { return Ok(None) };
+        let state = settings.initial_state.clone().filter(|state| !state.is_absent());
+        let Some(state) = state else { return Ok(None) };
         let origin = state.origin();
         let members = owner.bootstrap.membership.members.len();
         if members == 0 || record.is_initial_voter {
@@ -103,8 +151,9 @@ impl PreparedState {
         Ok(Some(PreparedState { state, restore }))
     }
 
-    /// Writes the snapshot, and an empty log after it. This call blocks.
-    pub(crate) fn write(self, owner: &Owner, seed: u64) -> Result<(), StartError> {
+    /// Writes the snapshot, and an empty log after it. Returns `false` if the source has rejected the
+    /// claim, which leaves the directory unfinished. This call blocks.
+    pub(crate) fn write(self, owner: &Owner, seed: u64) -> Result<bool, StartError> {
         let PreparedState { state, restore } = self;
         if state.origin() == Origin::Backup {
             tracing::info!("restoring the backup");
@@ -112,6 +161,10 @@ impl PreparedState {
         let membership = owner.bootstrap.membership.clone();
         let covered = restore
             .write_snapshot(|snapshots, temporary| state.write(snapshots, membership, temporary))?;
-        Ok(restore.finish(covered, owner, seed)?)
+        if !state.claim(owner.cluster)? {
+            return Ok(false);
+        }
+        restore.finish(covered, owner, seed)?;
+        Ok(true)
     }
 }

@@ -21,6 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::decision::Verdict;
+use super::initial_state::{self, Availability};
 use super::open::Member;
 use super::port::PeerPort;
 use super::sole_voter::is_sole_voter;
@@ -32,14 +33,16 @@ use crate::error::{AdmissionError, JoinError, NodeError, StartError};
 use crate::identity::{ClusterRecord, announce_id};
 use crate::membership::{self, InitialMember};
 use crate::replica::ReplicaHandle;
+use crate::runtime::NodeRuntime;
 use crate::settings::Settings;
 
 /// Waits until there is a cluster to join, or until this node may bootstrap one. Returns what the
 /// new data directory will belong to.
 pub(crate) async fn find_owner(
-    runtime: &Executor,
+    threads: &NodeRuntime,
     settings: &Settings,
 ) -> Result<(Owner, ClusterRecord), StartError> {
+    let runtime = &threads.handle();
     let node = EmptyNode {
         application: settings.application,
         token: settings.cluster.token.clone(),
@@ -63,9 +66,13 @@ pub(crate) async fn find_owner(
 
         match find_cluster(&node, may_bootstrap, &survey.probes) {
             Discovery::Join { cluster, member } => break Ok(join(cluster, member)),
-            Discovery::Bootstrap(voters) => {
-                break Ok((bootstrap(node.id, &voters), ClusterRecord::new(settings)));
-            }
+            Discovery::Bootstrap(voters) => match initial_state::fetch(threads, settings).await {
+                Ok(Availability::Ready) => {
+                    break Ok((bootstrap(node.id, &voters), ClusterRecord::new(settings)));
+                }
+                Ok(Availability::Pending(why)) => log.waits(why),
+                Err(error) => break Err(error),
+            },
             Discovery::Mistake(mistake) => break Err(error(settings, mistake, &survey)),
             Discovery::NotFound if may_bootstrap && may_share_join_url(settings) => {
                 break Err(error(settings, AddressError::NotOneUrlEach, &survey));

@@ -47,7 +47,7 @@ use crate::space::{self, Disk, SpaceMonitor, StateMeter};
 use crate::workers::WorkerSet;
 use checks::stop_if_directory_is_lost;
 use decision::ForceAction;
-pub use initial_state::InitialState;
+pub use initial_state::{Availability, InitialState};
 use join::JoinTask;
 pub use live_copy::LostTail;
 pub(crate) use open::open;

@@ -208,7 +208,7 @@ impl Start {
                 self.prepare_member(owner, ClusterRecord::joining(&cluster), others).await
             }
             Check::Discovery => {
-                let (owner, record) = join::find_owner(runtime, settings).await?;
+                let (owner, record) = join::find_owner(&self.runtime, settings).await?;
                 self.prepare_member(owner, record, Vec::new()).await
             }
             Check::RestoredMembers => checks::check_restored_members(settings, member()),
@@ -266,7 +266,9 @@ impl Start {
         if let Some(state) = initial_state {
             let owner = owner.clone();
             let seed = self.directory.seed;
-            self.runtime.blocking(move || state.write(&owner, seed)).await?;
+            if !self.runtime.blocking(move || state.write(&owner, seed)).await? {
+                return self.read_directory().await;
+            }
         } else {
             identity::begin_member(&data_dir, &record)?;
         }
