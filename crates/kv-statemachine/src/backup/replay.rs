@@ -159,6 +159,25 @@ impl<S: Read + Write + Seek> BackupReplay<S> {
         Ok(())
     }
 
+    /// Raises the revision without a change, as a restore with a bump does.
+    pub fn skip_to(&mut self, revision: Revision) {
+        self.revision = self.revision.max(revision.0.min(MAX_REVISION));
+    }
+
+    /// The latest version of a key, as an encoded `mvccpb.KeyValue`; `None` if it does not exist.
+    ///
+    /// # Errors
+    ///
+    /// An I/O error of the scratch file. The replay cannot be used after that.
+    pub fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, BackupError> {
+        let Some(version) = self.keys.get(&XxHash3_128::oneshot(key)) else { return Ok(None) };
+        let mut row = vec![0; version.length];
+        self.scratch.seek(SeekFrom::Start(version.offset))?;
+        self.scratch.get_mut().read_exact(&mut row)?;
+        self.scratch.seek(SeekFrom::End(0))?;
+        Ok(Some(row.into()))
+    }
+
     /// Adds leases, or sets their TTLs.
     pub fn add_leases(&mut self, leases: &[GrantLeaseRequest]) {
         for request in leases {
