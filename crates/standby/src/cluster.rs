@@ -167,7 +167,7 @@ impl Connection {
         Ok(self.range(RangeRequest { key, revision, ..RangeRequest::default() }).await?.kvs.pop())
     }
 
-    async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
+    pub(crate) async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
         call(KvClient::new(self.transport()).max_decoding_message_size(usize::MAX).range(request))
             .await
     }

@@ -19,21 +19,22 @@ use std::time::Duration;
 
 use balsa_proto::balsa::standby::v1::standby_command::Command;
 use balsa_proto::balsa::standby::v1::{
-    self as wire, LeaseGrant, PrepareCutover, StatusResponse, UsersVersion,
+    self as wire, Claim, LeaseGrant, PrepareCutover, StatusResponse, UsersVersion,
 };
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::archive::Archive;
+use crate::archive::{Archive, End, Head};
 use crate::cluster::{Cluster, Connection, Connector};
 use crate::error::Error;
 use crate::fence::{Fence, corruption_alarms, unfence};
 use crate::record::SEGMENT_INTERVAL;
 use crate::restore::REVISION_BUMP;
 use crate::standby::{
-    Standby, archive_head, check_history, check_source, healthy_state, lag, standby_state,
+    Standby, archive_head, check_history, check_source, check_unclaimed, healthy_state, lag,
+    standby_state,
 };
 use crate::time::Timestamp;
 
@@ -45,6 +46,9 @@ const QUICK_BACKOFF: Duration = Duration::from_millis(20);
 
 /// How often a forced promotion looks whether the standby is still being fed.
 const SILENCE_POLL: Duration = Duration::from_millis(200);
+
+const NOT_RECORDED: &str =
+    "the archive does not record the promotion, so make sure that no cluster is rebuilt from it";
 
 /// A source, and the standby that is to replace it.
 #[derive(Debug)]
@@ -140,6 +144,10 @@ impl<'a> Cutover<'a> {
 
         self.stop(&cutover, stop_source).await?;
         self.check_archive(archive, cutover.revision).await?;
+        // The source is stopped and its clients wait, so a read-only archive must not prevent this.
+        if let Err(error) = self.record_promotion(archive, cutover.revision).await {
+            self.log(&format!("{NOT_RECORDED}: {error}"));
+        }
         self.promote(cutover.revision).await.map_err(unfinished)?;
         Ok(cutover.revision)
     }
@@ -157,14 +165,22 @@ impl<'a> Cutover<'a> {
         unfence(self.source.connector).await.map(drop)
     }
 
-    /// Promotes the standby of a lost source, and returns the last replayed revision. Later writes
-    /// are lost, so the revision is raised by [`REVISION_BUMP`]. This first waits for twice the timeout.
+    /// Replays the rest of the archive, promotes the standby of a lost source, and returns the last
+    /// replayed revision. Later writes are lost, so the revision is raised by at least
+    /// [`REVISION_BUMP`]. This first waits for twice the timeout.
+    ///
+    /// With `ignores_archive`, it only logs if the archive cannot be used, or has writes that the
+    /// standby cannot replay.
     ///
     /// # Errors
     ///
-    /// [`Error::Diverged`], or [`Error::Rejected`] if something listens at an endpoint of the source,
-    /// or the standby gets news of it during that wait.
-    pub async fn force(&self) -> Result<i64, Error> {
+    /// [`Error::Diverged`], or [`Error::Rejected`] for such an archive, if something listens at an
+    /// endpoint of the source, or if the standby gets news of it during that wait.
+    pub async fn force(
+        &self,
+        archive: Option<&Archive>,
+        ignores_archive: bool,
+    ) -> Result<i64, Error> {
         let listening = self.source.listening(self.source.connector.endpoints()).await;
         if !listening.is_empty() {
             return Err(Error::Rejected(format!(
@@ -173,27 +189,98 @@ impl<'a> Cutover<'a> {
             )));
         }
 
-        // The endpoints may be mistyped. The age of the last segment would depend on two wall clocks.
-        let silence = 2 * self.timeout;
+        let tolerate = |error| match error {
+            Error::Diverged(_) => Err(error),
+            _ if ignores_archive => {
+                self.log(&format!("ignoring the archive: {error}"));
+                Ok(())
+            }
+            _ => Err(Error::Rejected(format!(
+                "{error}. To promote the standby as it is, although the archive may have later \
+                 writes, add --ignore-archive"
+            ))),
+        };
+        let catch_up = async || match archive {
+            Some(archive) => self.standby.catch_up(archive).await.or_else(tolerate),
+            None => Ok(()),
+        };
+        healthy_state(self.standby.status().await?)?;
+        self.check_silence(catch_up).await?;
+
+        let revision = self.standby.status().await?.revision;
+        let mut bump = REVISION_BUMP;
+        if let Some(archive) = archive {
+            let record = async {
+                let highest = archive.highest_revision().await?.max(revision);
+                bump = highest.abs_diff(revision).saturating_add(REVISION_BUMP);
+                let first = archive.reserve(highest, REVISION_BUMP).await?;
+                bump = first.abs_diff(revision);
+                self.record_promotion(archive, first).await
+            };
+            if let Err(error) = record.await {
+                tolerate(error)?;
+                self.log(NOT_RECORDED);
+            }
+        }
+
+        let connection = self.standby.cluster.connect().await?;
+        let promoted = connection.execute(Command::ForcePromote(bump)).await?;
+        Ok(promoted.revision.saturating_sub_unsigned(bump))
+    }
+
+    /// Fails if there is news of the source, whose endpoints may be mistyped. The age of the last
+    /// segment would depend on two wall clocks, so this waits.
+    async fn check_silence(
+        &self,
+        catch_up: impl AsyncFn() -> Result<(), Error>,
+    ) -> Result<(), Error> {
         let heard_at = async || {
             let state = healthy_state(self.standby.status().await?)?;
             Ok::<_, Error>(state.position.map(|position| position.time_ms))
         };
+        catch_up().await?;
         let before = heard_at().await?;
+
+        let silence = 2 * self.timeout;
         self.log(&format!("checking for {silence:?} that the source stays silent"));
         let start = Instant::now();
-        while start.elapsed() < silence {
+        let mut is_over = false;
+        while !is_over {
             sleep(SILENCE_POLL).await;
+            is_over = start.elapsed() >= silence;
+            if is_over {
+                // There may be no follower.
+                catch_up().await?;
+            }
             if heard_at().await? != before {
                 let why = "the recorder has heard from the source, or the standby is still catching \
                            up. If the source is really down, try again";
                 return Err(Error::Rejected(why.to_owned()));
             }
         }
+        Ok(())
+    }
 
-        let connection = self.standby.cluster.connect().await?;
-        let promoted = connection.execute(Command::ForcePromote(REVISION_BUMP)).await?;
-        Ok(promoted.revision.saturating_sub_unsigned(REVISION_BUMP))
+    /// Keeps the source's members from being rebuilt beside the standby, which begins at `revision`.
+    async fn record_promotion(&self, archive: &Archive, revision: i64) -> Result<(), Error> {
+        let cluster = self.standby.cluster.connect().await?.header().await?.cluster_id;
+        let claim = Some(Claim { cluster, revision, is_promotion: true });
+        let append = async {
+            loop {
+                let End { head, damage } = archive.end().await?;
+                // A segment after the damage would hide it.
+                damage.map_or(Ok(()), |problem| Err(Error::broken(problem)))?;
+                let head = head.ok_or_else(|| Error::broken("the archive is empty".to_owned()))?;
+                check_unclaimed(head.claim, cluster)?;
+                match archive.append(Head { claim, ..head }).await {
+                    // The recorder has stored its last segment meanwhile.
+                    Err(Error::SecondRecorder(_)) => sleep(QUICK_BACKOFF).await,
+                    outcome => return outcome,
+                }
+            }
+        };
+        let late = |_| Error::Unavailable("the archive does not respond".to_owned());
+        timeout(self.timeout, append).await.map_err(late)?
     }
 
     /// Checks and prepares. After a failure, the source serves as before.
@@ -416,8 +503,7 @@ impl<'a> Cutover<'a> {
         };
         Error::Rejected(format!(
             "{doubt}, so the standby may lack writes, and is not promoted. Start the source again, and \
-             repeat the cutover. If the source is lost, let `kvctl standby follow` catch up, and run \
-             `kvctl standby promote --force`{warning}"
+             repeat the cutover. If the source is lost, run `kvctl standby promote --force`{warning}"
         ))
     }
 

@@ -10,19 +10,23 @@
 //!
 //! While the source can read the last recorded revision, all of this must be equal there. Once it has
 //! compacted that revision, its keys must be possible successors, and some must prove the descent.
+//! Any sample may consist of short-lived keys. So before a recorder halts for lack of proof, it looks
+//! for other old keys in the source, and compares them with the archive.
 
 use std::collections::BTreeSet;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use balsa_proto::balsa::standby::v1::{Fingerprint, KeyChange, KeyVersion, RevisionChanges};
+use balsa_proto::etcdserverpb::RangeRequest;
 use balsa_proto::mvccpb::KeyValue;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use prost::Message;
 
-use crate::archive::Head;
+use crate::archive::{Archive, Head};
 use crate::cluster::{Connection, FIRST_KEY};
 use crate::error::Error;
-use crate::restore::REVISION_BUMP;
+use crate::restore::{REVISION_BUMP, replay_error, scratch_file};
 
 /// The number of anchors, and of recent keys.
 pub(crate) const SAMPLED_KEYS: usize = 8;
@@ -32,6 +36,9 @@ const MAX_KEY_BYTES: usize = 512;
 
 /// A source that is this many revisions ahead was restored with a bump, and not written to that often.
 const MIN_BUMP: i64 = REVISION_BUMP.cast_signed() / 10;
+
+/// How many keys are listed at a time in the search for old ones.
+const KEYS_PER_PAGE: i64 = 5000;
 
 /// What a source shows of the history in an archive.
 #[derive(Clone, Debug, Default)]
@@ -45,6 +52,8 @@ pub(crate) struct SourceHistory {
     /// The sampled keys, in the fingerprint's order. They are read at the last recorded revision if
     /// that is possible, or else at the latest one.
     keys: Vec<Option<KeyVersion>>,
+    /// Whether keys outside the sample prove the descent.
+    has_archived_keys: bool,
 }
 
 impl SourceHistory {
@@ -71,8 +80,49 @@ impl SourceHistory {
         Ok(source)
     }
 
+    /// Compares the source's old keys with the archive, if the sample has decided nothing. This replays
+    /// the newest snapshot in the temporary directory.
+    pub(crate) async fn seek_proof(
+        &mut self,
+        connection: &Connection,
+        archive: &Archive,
+        head: &Head,
+    ) -> Result<(), Error> {
+        if self.contradiction(head).is_some() || self.is_proven(head) {
+            return Ok(());
+        }
+        let old_keys = unchanged_keys(connection, head.revision).await?;
+        let newest = archive.snapshots().await?.complete.pop();
+        let Some(newest) = newest.filter(|_| !old_keys.is_empty()) else { return Ok(()) };
+
+        let directory = std::env::temp_dir();
+        let scratch = scratch_file(&directory)?;
+        let mut replay =
+            archive.replay(&newest, None, &directory, scratch, &mut |_| {}).await?.replay;
+        for old in old_keys {
+            let archived = replay.get(&old.key).map_err(replay_error(&directory))?;
+            if archived.and_then(|row| KeyValue::decode(row).ok()) != Some(old) {
+                return Ok(());
+            }
+        }
+        let history = newest.generation.map(|generation| generation.history);
+        self.has_archived_keys = history == Some(head.generation.history);
+        Ok(())
+    }
+
     /// Why this is not the history that ends at `head`; `None` if it is.
     pub(crate) fn difference(&self, head: &Head) -> Option<String> {
+        let unproven = || format!("too few of the keys of revision {} are left", head.revision);
+        self.contradiction(head).or_else(|| (!self.is_proven(head)).then(unproven))
+    }
+
+    fn is_proven(&self, head: &Head) -> bool {
+        self.key_count.is_some()
+            || self.has_archived_keys
+            || head.fingerprint.as_ref().is_none_or(|fingerprint| self.descends_from(fingerprint))
+    }
+
+    fn contradiction(&self, head: &Head) -> Option<String> {
         let recorded = head.revision;
         if self.cluster != head.generation.source_cluster {
             return Some(format!("it is another cluster, {:x}", self.cluster));
@@ -100,9 +150,7 @@ impl SourceHistory {
                 return Some(format!("its key \"{key}\" contradicts revision {recorded}"));
             }
         }
-
-        let is_proven = self.key_count.is_some() || self.descends_from(fingerprint);
-        (!is_proven).then(|| format!("too few of the keys sampled at revision {recorded} are left"))
+        None
     }
 
     /// Whether keys that contradict nothing also prove the descent. One that is unchanged does. One that
@@ -178,6 +226,33 @@ pub(crate) fn advance(fingerprint: &mut Fingerprint, revisions: &[RevisionChange
     }
     recent.splice(..0, latest);
     recent.truncate(SAMPLED_KEYS);
+}
+
+/// A few of the keys that have not changed after a revision. etcd would load all values to filter by
+/// revision, so this lists the keys in pages.
+async fn unchanged_keys(connection: &Connection, revision: i64) -> Result<Vec<KeyValue>, Error> {
+    let mut key = FIRST_KEY;
+    loop {
+        let request = RangeRequest {
+            key,
+            range_end: FIRST_KEY,
+            limit: KEYS_PER_PAGE,
+            keys_only: true,
+            ..RangeRequest::default()
+        };
+        let page = connection.range(request).await?;
+        let is_old = |kv: &KeyValue| kv.mod_revision <= revision;
+        let old = page.kvs.iter().filter(|kv| is_old(kv)).take(SAMPLED_KEYS);
+        let read = try_join_all(old.map(|kv| connection.get(kv.key.clone(), 0))).await?;
+        let found: Vec<KeyValue> = read.into_iter().flatten().filter(is_old).collect();
+
+        match page.kvs.last() {
+            Some(last) if page.more && found.is_empty() => {
+                key = [&last.key[..], &[0]].concat().into()
+            }
+            _ => return Ok(found),
+        }
+    }
 }
 
 /// The first key after the directory of a key, or after the key itself if it is in none.

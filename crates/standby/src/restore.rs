@@ -5,9 +5,10 @@ use std::io::{self, BufWriter, Read, Seek, Write};
 use std::path::Path;
 
 use aws_lc_rs::digest::{Context, SHA256};
+use balsa_kv_statemachine::Revision;
 use balsa_kv_statemachine::backup::{BackupError, BackupReplay};
 use balsa_kv_statemachine::codec::standby::{read_leases, read_revision};
-use balsa_proto::balsa::standby::v1::{Generation, Halt, Segment, SnapshotManifest};
+use balsa_proto::balsa::standby::v1::{Generation, Halt, Segment, SnapshotManifest, UsersVersion};
 
 use crate::PartialFile;
 use crate::archive::{Archive, Next, SegmentReader, history_ends, too_early};
@@ -40,8 +41,8 @@ pub struct RestoreRequest {
     pub point: RestorePoint,
     /// The snapshot to begin with, instead of the newest one before that moment.
     pub snapshot: Option<u64>,
-    /// How far the file's revision is beyond the highest one in the archive; see [`REVISION_BUMP`].
-    /// With 0, the file keeps the restored revision.
+    /// How far the file's revision is beyond the highest one in the archive, and beyond that of every
+    /// earlier restore; see [`REVISION_BUMP`]. With 0, the file keeps the restored revision.
     pub revision_bump: u64,
 }
 
@@ -65,6 +66,10 @@ pub struct RestoreReport {
     pub missing: Option<String>,
     /// The last snapshot of an earlier history of the source, if the archive still has one.
     pub earlier_history: Option<u64>,
+    /// Whether the users or roles had changed since that snapshot.
+    pub has_outdated_users: bool,
+    /// Why the archive could not record the file's revision. A later restore may then use it again.
+    pub unreserved: Option<String>,
 }
 
 impl Archive {
@@ -102,62 +107,63 @@ impl Archive {
         let (snapshot, last) = self.plan(request.point, request.snapshot).await?;
         let file = PartialFile::create(path).map_err(Error::file(path))?;
 
-        // These files have no names, so they are gone however the process ends.
-        let scratch = || tempfile::tempfile_in(file.directory()).map_err(Error::file(path));
-        let database = scratch()?;
-        let mut downloaded = |fraction| progress(DOWNLOAD_SHARE * fraction);
-        self.download_to(&snapshot, &database, path, &mut downloaded).await?;
+        let scratch = scratch_file(file.directory())?;
+        let restore = self.replay(&snapshot, last, file.directory(), scratch, progress).await?;
+        let revision = restore.replay.revision().0;
 
-        let replay = BackupReplay::open(database, scratch()?).map_err(replay_error(path))?;
-        let mut restore = Restore { replay, last, time: Timestamp(snapshot.time_ms) };
-        let mut replayed = |fraction| progress(DOWNLOAD_SHARE + REPLAY_SHARE * fraction);
-        let missing = restore.run(self, &snapshot, path, &mut replayed).await?;
-
-        let Restore { replay, time, .. } = restore;
-        let revision = replay.revision().0;
-
-        // After an earlier restore, clients have seen revisions that are bumped already.
-        let ranges = self.list().await?;
         let mut new_revision = revision;
+        let mut unreserved = None;
         if request.revision_bump > 0 {
-            let highest = ranges.iter().map(|range| range.to_revision).fold(revision, i64::max);
-            new_revision = highest.saturating_add_unsigned(request.revision_bump);
+            let highest = self.highest_revision().await?.max(revision);
+            // An archive that is full or read-only must still be restored.
+            let reserved = self.reserve(highest, request.revision_bump).await;
+            unreserved = reserved.as_ref().err().map(Error::to_string);
+            new_revision =
+                reserved.unwrap_or(highest.saturating_add_unsigned(request.revision_bump));
         }
 
+        let ranges = self.list().await?;
         let history = snapshot.generation.as_ref().map_or(0, |generation| generation.history);
         let earlier = ranges.iter().rfind(|range| range.history < history);
         let report = RestoreReport {
             snapshot: snapshot.segment,
             revision,
             new_revision,
-            time,
-            keys: replay.key_count(),
-            leases: replay.lease_count(),
-            missing,
+            time: restore.time,
+            keys: restore.replay.key_count(),
+            leases: restore.replay.lease_count(),
+            missing: restore.missing.clone(),
             earlier_history: earlier.map(|range| range.snapshot),
+            has_outdated_users: restore.users != snapshot.users,
+            unreserved,
         };
 
-        let bump = new_revision.abs_diff(revision);
-        replay.write(&mut BufWriter::new(file.as_file()), bump).map_err(replay_error(path))?;
+        restore.write(file.as_file(), path, new_revision)?;
         append_sha256(file.as_file()).map_err(Error::file(path))?;
         file.persist().map_err(Error::file(path))?;
         Ok(report)
     }
 
-    /// Replays a snapshot and all segments after it, without writing the result. Returns the last
-    /// revision, and [`RestoreReport::missing`].
-    pub(crate) async fn replay_latest(
+    /// Replays a snapshot and the segments after it, up to the revision `last` or to the end. The
+    /// snapshot is downloaded to `directory`.
+    pub(crate) async fn replay<S: Read + Write + Seek>(
         &self,
         snapshot: &SnapshotManifest,
-    ) -> Result<(i64, Option<String>), Error> {
-        let directory = std::env::temp_dir();
-        let database = tempfile::tempfile_in(&directory).map_err(Error::file(&directory))?;
-        self.download_to(snapshot, &database, &directory, &mut |_| {}).await?;
+        last: Option<i64>,
+        directory: &Path,
+        scratch: S,
+        progress: &mut dyn FnMut(f64),
+    ) -> Result<Restore<S>, Error> {
+        let database = scratch_file(directory)?;
+        let mut downloaded = |fraction| progress(DOWNLOAD_SHARE * fraction);
+        self.download_to(snapshot, &database, directory, &mut downloaded).await?;
 
-        let replay = BackupReplay::open(database, io::empty()).map_err(replay_error(&directory))?;
-        let mut restore = Restore { replay, last: None, time: Timestamp(snapshot.time_ms) };
-        let missing = restore.run(self, snapshot, &directory, &mut |_| {}).await?;
-        Ok((restore.replay.revision().0, missing))
+        let replay = BackupReplay::open(database, scratch).map_err(replay_error(directory))?;
+        let time = Timestamp(snapshot.time_ms);
+        let mut restore = Restore { replay, last, time, users: snapshot.users, missing: None };
+        let mut replayed = |fraction| progress(DOWNLOAD_SHARE + REPLAY_SHARE * fraction);
+        restore.missing = restore.run(self, snapshot, directory, &mut replayed).await?;
+        Ok(restore)
     }
 
     /// The snapshot that a restore begins with, and the revision at which it ends, if that is not the
@@ -238,15 +244,25 @@ impl Archive {
 }
 
 /// A snapshot on its way to the requested revision.
-struct Restore<S: Write> {
-    replay: BackupReplay<S>,
+pub(crate) struct Restore<S: Write> {
+    pub replay: BackupReplay<S>,
     /// The requested revision; `None` for the latest one.
     last: Option<i64>,
     /// See [`RestoreReport::time`].
     time: Timestamp,
+    /// Those of the last segment that was replayed.
+    users: Option<UsersVersion>,
+    /// See [`RestoreReport::missing`].
+    pub missing: Option<String>,
 }
 
 impl<S: Read + Write + Seek> Restore<S> {
+    /// Writes the database with a revision that is not lower than its own, and without a SHA-256.
+    pub(crate) fn write(self, file: &File, path: &Path, revision: i64) -> Result<(), Error> {
+        let bump = revision.abs_diff(self.replay.revision().0);
+        self.replay.write(&mut BufWriter::new(file), bump).map_err(replay_error(path))
+    }
+
     /// Replays the segments. Returns [`RestoreReport::missing`].
     async fn run(
         &mut self,
@@ -267,10 +283,18 @@ impl<S: Read + Write + Seek> Restore<S> {
                 Next::Segment(mut segment) => {
                     complete_at = Timestamp(segment.time_ms);
                     halt = segment.halt.take();
+                    self.users = segment.users;
                     self.apply(*segment).map_err(replay_error(path))?;
                     progress(self.fraction(snapshot, &reader));
                 }
                 Next::End => break None,
+                // A rebuilt cluster may be lost again before its first snapshot is complete.
+                Next::NewGeneration(next) if next.rebuilt_at > 0 && self.last.is_none() => {
+                    self.replay.skip_to(Revision(next.rebuilt_at));
+                    reader =
+                        SegmentReader::open(archive, next.id, next.first_segment, next.rebuilt_at)
+                            .await?;
+                }
                 Next::NewGeneration(generation) => break Some(generation.reason),
             }
         };
@@ -334,6 +358,11 @@ impl<S: Read + Write + Seek> Restore<S> {
     }
 }
 
+/// A file without a name, which is gone however the process ends.
+pub(crate) fn scratch_file(directory: &Path) -> Result<File, Error> {
+    tempfile::tempfile_in(directory).map_err(Error::file(directory))
+}
+
 fn describe_halt(halt: &Halt) -> String {
     let next = if halt.is_accepted {
         "That is accepted, and it goes on at its next poll"
@@ -343,7 +372,7 @@ fn describe_halt(halt: &Halt) -> String {
     format!("the recorder has halted, because {}. {next}", halt.reason)
 }
 
-fn replay_error(path: &Path) -> impl Fn(BackupError) -> Error {
+pub(crate) fn replay_error(path: &Path) -> impl Fn(BackupError) -> Error {
     move |error| match error {
         BackupError::Io(error) => Error::file(path)(error),
         error => Error::broken(format!("the archive cannot be replayed: {error}")),

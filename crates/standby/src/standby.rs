@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use balsa_proto::balsa::standby::v1::standby_command::Command;
 use balsa_proto::balsa::standby::v1::{
-    ArchivePosition, Compaction, Replay, Segment, StandbyState, StatusResponse, Verification,
+    ArchivePosition, Claim, Compaction, Replay, Segment, StandbyState, StatusResponse, Verification,
 };
 use prost::Message;
 use tokio::sync::watch;
@@ -138,6 +138,32 @@ impl<'a> Standby<'a> {
             (self.log)(OTHER_USERS);
         }
         Ok(revision)
+    }
+
+    /// Replays what the archive has now. Fails if it has writes that the standby cannot get.
+    pub(crate) async fn catch_up(&self, archive: &Archive) -> Result<(), Error> {
+        let status = self.status().await?;
+        let revision = status.revision;
+        let mut reader = open_reader(archive, &healthy_state(status)?, revision).await?;
+        let connection = self.cluster.connect().await?;
+
+        let mut claim = None;
+        while reader.position() < reader.listed_end() {
+            match reader.next().await? {
+                Next::Segment(segment) => {
+                    claim = segment.claim;
+                    replay_segment(&connection, *segment, &archive.location()).await?;
+                }
+                Next::End => break,
+                Next::NewGeneration(next) => {
+                    let why =
+                        format!("the archive goes on without the standby, because {}", next.reason);
+                    return Err(Error::Rejected(why));
+                }
+            }
+        }
+
+        check_unclaimed(claim, connection.header().await?.cluster_id)
     }
 
     /// Waits until the standby has replayed a revision.
@@ -359,6 +385,16 @@ pub(crate) fn check_source(state: &StandbyState, cluster: u64) -> Result<(), Err
     Err(Error::Rejected(why))
 }
 
+/// Fails if another cluster than the standby has claimed the source's place.
+pub(crate) fn check_unclaimed(claim: Option<Claim>, standby: u64) -> Result<(), Error> {
+    match claim.map(|claim| claim.cluster).filter(|cluster| *cluster != standby) {
+        Some(other) => {
+            Err(Error::Rejected(format!("the cluster {other:x} has replaced the source")))
+        }
+        None => Ok(()),
+    }
+}
+
 fn nothing_replayed() -> Error {
     Error::Rejected("the standby has not replayed anything yet: run `kvctl standby follow`".into())
 }
@@ -407,7 +443,8 @@ pub(crate) async fn check_history(
 fn left_behind(reason: &str) -> Error {
     Error::Rejected(format!(
         "the standby cannot follow its archive any further, because {reason}. It keeps its data, and \
-         can be promoted with --force. To follow the source again, restore a new standby"
+         can be promoted with --force --ignore-archive. To follow the source again, restore a new \
+         standby"
     ))
 }
 

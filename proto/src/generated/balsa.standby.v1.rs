@@ -553,6 +553,10 @@ pub struct Generation {
     /// Counts from 1 in each archive. It increases when the operator accepts another history.
     #[prost(uint64, tag = "7")]
     pub history: u64,
+    /// If not 0, no write is missing before this generation: its source was rebuilt from the end of the
+    /// previous one, and began with this revision.
+    #[prost(int64, tag = "8")]
+    pub rebuilt_at: i64,
 }
 /// What happened at the source during about one second.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -561,7 +565,8 @@ pub struct Segment {
     pub number: u64,
     #[prost(message, optional, tag = "2")]
     pub generation: ::core::option::Option<Generation>,
-    /// Random for each run of a recorder, which thus recognizes its own segments.
+    /// Random for each run of a recorder, which thus recognizes its own segments. 0 in a segment that
+    /// only adds a claim or accepts a halt.
     #[prost(uint64, tag = "3")]
     pub recorder: u64,
     /// The revisions that follow those of the previous segment. There may be none.
@@ -596,6 +601,30 @@ pub struct Segment {
     /// Set while the source has another history. The segment then has no contents.
     #[prost(message, optional, tag = "14")]
     pub halt: ::core::option::Option<Halt>,
+    /// Set from the claim until the next revision or generation.
+    #[prost(message, optional, tag = "15")]
+    pub claim: ::core::option::Option<Claim>,
+    /// The operator's name for the source; empty if no recorder was given one.
+    #[prost(string, tag = "16")]
+    pub installation: ::prost::alloc::string::String,
+    /// While its source responds, the recorder stores a segment at least this often.
+    #[prost(uint64, tag = "17")]
+    pub poll_interval_ms: u64,
+    /// The highest revision that any source of this archive is known to have had.
+    #[prost(int64, tag = "18")]
+    pub highest_revision: i64,
+}
+/// Another cluster takes the place of the source.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Claim {
+    #[prost(uint64, tag = "1")]
+    pub cluster: u64,
+    /// Its first revision.
+    #[prost(int64, tag = "2")]
+    pub revision: i64,
+    /// Whether it is a promoted standby. Otherwise it is rebuilt from the archive.
+    #[prost(bool, tag = "3")]
+    pub is_promotion: bool,
 }
 /// By this a source's history is recognized; see crates/standby/src/history.rs.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -650,6 +679,9 @@ pub struct Halt {
     pub revision: i64,
     #[prost(message, optional, tag = "6")]
     pub fingerprint: ::core::option::Option<Fingerprint>,
+    /// Random. The operator names it to accept this source.
+    #[prost(uint64, tag = "7")]
+    pub id: u64,
 }
 /// The source has compacted its history at least this far.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -700,4 +732,7 @@ pub struct SnapshotManifest {
     pub recorded_ms: u64,
     #[prost(message, optional, tag = "10")]
     pub users: ::core::option::Option<UsersVersion>,
+    /// It was taken only because the users had changed. The next such snapshot replaces it.
+    #[prost(bool, tag = "11")]
+    pub is_interim: bool,
 }

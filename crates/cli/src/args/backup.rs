@@ -26,8 +26,15 @@ pub(crate) enum BackupCommand {
         #[arg(long, value_parser = positive_duration)]
         retention: Duration,
     },
-    /// Lets a recorder that has halted go on with the history that its source has now.
-    Accept(ArchiveArg),
+    /// Lets a recorder that has halted go on with the source that it has reported.
+    Accept {
+        /// The archive.
+        #[command(flatten)]
+        archive: ArchiveArg,
+        /// The id under which the source was reported. Without it, this command only reports it.
+        #[arg(long, value_name = "ID")]
+        source: Option<String>,
+    },
     /// Writes a snapshot file of any recorded moment, for `balsa restore` or `etcdutl`.
     Restore(RestoreArgs),
     /// Writes the newest archived snapshot to a file, for `balsa restore --standby`.
@@ -72,6 +79,10 @@ pub(crate) struct RecordArgs {
     #[arg(long, default_value = "10s", value_parser = positive_duration)]
     pub poll_interval: Duration,
 
+    /// A name for the cluster. Only members with the same --installation rebuild it from the archive.
+    #[arg(long, value_name = "NAME")]
+    pub installation: Option<String>,
+
     /// Serve Prometheus metrics at this address, such as 127.0.0.1:2382.
     #[arg(long, value_name = "IP:PORT", value_parser = listen_address)]
     pub listen_metrics: Option<SocketAddr>,
@@ -99,8 +110,8 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "NUMBER")]
     pub snapshot: Option<u64>,
 
-    /// Amount to add to the highest recorded revision, so that clients drop what they have cached;
-    /// 0 keeps the restored revision.
+    /// Amount to add to the highest recorded or restored revision, so that clients drop what they have
+    /// cached; 0 keeps the restored revision.
     #[arg(long, default_value_t = REVISION_BUMP, value_name = "AMOUNT")]
     pub bump_revision: u64,
 }
@@ -118,11 +129,14 @@ pub(crate) enum StandbyCommand {
     Cutover(CutoverArgs),
     /// Gives up an interrupted cutover, and unfences the source.
     Abort(SourceArgs),
-    /// Promotes the standby of a lost source. Its last writes may be lost.
+    /// Replays the archive, and promotes the standby of a lost source. Unrecorded writes are lost.
     Promote {
-        /// The source, which must be down.
+        /// The source, which must be down, and the archive.
         #[command(flatten)]
-        source: SourceArgs,
+        comparison: ComparisonArgs,
+        /// Go on if the archive is lost, or has writes that the standby cannot replay.
+        #[arg(long)]
+        ignore_archive: bool,
         /// Confirm that writes may be lost, and that clients must reload their caches.
         #[arg(long, required = true)]
         force: bool,

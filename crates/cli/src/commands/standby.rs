@@ -70,9 +70,17 @@ pub(crate) async fn run(globals: &GlobalFlags, command: StandbyCommand) -> Resul
             Cutover::new(&source(&settings, &args)?, standby, args.timeout).abort().await?;
             print_line("The source is unfenced, and the standby goes on following it")
         }
-        StandbyCommand::Promote { source: args, .. } => {
-            let source = source(&settings, &args)?;
-            let revision = Cutover::new(&source, standby, args.timeout).force().await?;
+        StandbyCommand::Promote { comparison: args, ignore_archive, .. } => {
+            let archive = match archive_of(&standby, &args).await {
+                Err(failure) if ignore_archive => {
+                    log(&format!("ignoring the archive: {}", failure.message()));
+                    None
+                }
+                archive => Some(archive?),
+            };
+            let source = source(&settings, &args.source)?;
+            let cutover = Cutover::new(&source, standby, args.source.timeout);
+            let revision = cutover.force(archive.as_ref(), ignore_archive).await?;
             print_line(&format!("Promoted. Any write after revision {revision} is lost"))
         }
     }

@@ -2,7 +2,7 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, fchown};
 use std::path::PathBuf;
 
 use async_trait::async_trait;
@@ -44,6 +44,8 @@ impl Storage for Directory {
         blocking(move || {
             let directory = path.parent().expect("the path is below the root");
             let mut file = NamedTempFile::new_in(directory)?;
+            // The recorder must be able to read what root adds. Other users have no need for this.
+            let _ = fchown(file.as_file(), Some(fs::metadata(directory)?.uid()), None);
             file.write_all(&contents)?;
             file.as_file().sync_all()?;
 

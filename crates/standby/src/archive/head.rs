@@ -1,12 +1,20 @@
-//! The end of an archive, and the operator's consent to continue it with another history.
+//! The end of an archive, and what others than the recorder add to it: consent and claims.
 
 use std::time::Duration;
 
-use balsa_proto::balsa::standby::v1::{Fingerprint, Generation, Halt, Segment, UsersVersion};
+use balsa_proto::balsa::standby::v1::{
+    Claim, Fingerprint, Generation, Halt, Segment, UsersVersion,
+};
 
 use super::{Archive, seal};
 use crate::error::Error;
 use crate::time::Timestamp;
+
+/// A recorder that has stored nothing for this many polls is taken for stopped.
+pub(crate) const MISSED_POLLS: u32 = 3;
+
+/// Stands for the recorder's id in a segment that no recorder has written.
+pub(crate) const NO_RECORDER: u64 = 0;
 
 /// What every segment says about the archive up to itself. `archive.proto` describes the fields.
 #[derive(Clone, Debug, Default)]
@@ -22,6 +30,11 @@ pub(crate) struct Head {
     pub closed_at: Timestamp,
     pub recorded: Duration,
     pub halt: Option<Halt>,
+    pub claim: Option<Claim>,
+    pub installation: String,
+    pub poll_interval: Duration,
+    /// The [`Head::highest_revision`] of the segment that this head was read from.
+    pub earlier_highest: i64,
     /// Differs for each connection of a recorder to its source. It is not stored.
     pub session: u64,
 }
@@ -32,6 +45,13 @@ impl Head {
         let Halt { source_cluster, revision, fingerprint, .. } = self.halt.clone()?;
         let generation = Generation { source_cluster, ..Generation::default() };
         Some(Head { generation, revision, fingerprint, ..Head::default() })
+    }
+
+    /// The highest revision that any source of the archive is known to have had.
+    pub(crate) fn highest_revision(&self) -> i64 {
+        let halted = self.halt.as_ref().map_or(0, |halt| halt.revision);
+        let claimed = self.claim.map_or(0, |claim| claim.revision);
+        self.earlier_highest.max(self.revision).max(halted).max(claimed)
     }
 
     /// The revision and the number of keys, for an operator.
@@ -53,6 +73,10 @@ impl Head {
             closed_ms: self.closed_at.0,
             recorded_ms: u64::try_from(self.recorded.as_millis()).unwrap_or(u64::MAX),
             halt: self.halt.clone(),
+            claim: self.claim,
+            installation: self.installation.clone(),
+            poll_interval_ms: u64::try_from(self.poll_interval.as_millis()).unwrap_or(u64::MAX),
+            highest_revision: self.highest_revision(),
             ..Segment::default()
         }
     }
@@ -71,6 +95,10 @@ impl From<Segment> for Head {
             closed_at: Timestamp(segment.closed_ms),
             recorded: Duration::from_millis(segment.recorded_ms),
             halt: segment.halt,
+            claim: segment.claim,
+            installation: segment.installation,
+            poll_interval: Duration::from_millis(segment.poll_interval_ms),
+            earlier_highest: segment.highest_revision,
             session: 0,
         }
     }
@@ -87,14 +115,15 @@ pub(crate) struct End {
 }
 
 impl Archive {
-    /// Lets a recorder that has halted go on with the history that its source had at the last poll. If
-    /// the source has yet another one by now, the recorder halts again. The earlier history expires
-    /// like everything else. Returns a description of both.
+    /// Lets a recorder that has halted go on with the source that it has reported under the id `seen`.
+    /// If the source has yet another history by now, the recorder halts again. The earlier history
+    /// expires like everything else. Returns a description of both.
     ///
     /// # Errors
     ///
-    /// [`Error::Rejected`] if no recorder has halted, or [`Error::Storage`].
-    pub async fn accept_history(&self) -> Result<String, Error> {
+    /// [`Error::Storage`], or [`Error::Rejected`] if no recorder has halted or the id is not that of
+    /// its source. The text then describes the source, and ends with its id.
+    pub async fn accept_history(&self, seen: Option<&str>) -> Result<String, Error> {
         self.check_format().await?;
         let head = self.end().await?.head.unwrap_or_default();
         let Some(halt) = head.halt.clone() else {
@@ -103,13 +132,28 @@ impl Archive {
         };
 
         let accepted = head.halted_at().unwrap_or_default().describe();
-        let description = format!("a source at {accepted}, instead of {}", head.describe());
+        let cluster = halt.source_cluster;
+        let description =
+            format!("the cluster {cluster:x} at {accepted}, instead of {}", head.describe());
+        let id = format!("{:x}", halt.id);
+        if seen != Some(&id) {
+            return Err(Error::Rejected(format!(
+                "nothing is accepted. The recorder has last found {description}. If that is the right \
+                 source, name it with --source {id}"
+            )));
+        }
+
         if !halt.is_accepted {
-            let halt = Some(Halt { is_accepted: true, ..halt });
-            let next = Head { number: head.number + 1, halt, ..head };
-            self.write_segment(next.number, seal(&next.to_segment())).await?;
+            self.append(Head { halt: Some(Halt { is_accepted: true, ..halt }), ..head }).await?;
         }
         Ok(description)
+    }
+
+    /// Stores a changed copy of the last head as the next segment. This is safe to repeat, and fails
+    /// with [`Error::SecondRecorder`] if the archive has gone on since that head was read.
+    pub(crate) async fn append(&self, changed: Head) -> Result<(), Error> {
+        let next = Head { number: changed.number + 1, recorder: NO_RECORDER, ..changed };
+        self.write_segment(next.number, seal(&next.to_segment())).await
     }
 
     pub(crate) async fn end(&self) -> Result<End, Error> {

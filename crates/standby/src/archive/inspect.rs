@@ -1,5 +1,7 @@
 //! What an archive can restore: quickly from its names, or thoroughly from all of its bytes.
 
+use std::{env, io};
+
 use balsa_proto::balsa::standby::v1::{Segment, SnapshotManifest};
 
 use super::{Archive, Next, SegmentReader};
@@ -110,10 +112,10 @@ impl Archive {
         }
 
         if let Some(newest) = intact.last().filter(|_| report.problems.is_empty()) {
-            match self.replay_latest(newest).await {
-                Ok((revision, missing)) => {
-                    report.last_revision = Some(revision);
-                    report.problems.extend(missing.map(Error::Rejected));
+            match self.replay(newest, None, &env::temp_dir(), io::empty(), &mut |_| {}).await {
+                Ok(replayed) => {
+                    report.last_revision = Some(replayed.replay.revision().0);
+                    report.problems.extend(replayed.missing.map(Error::Rejected));
                 }
                 Err(problem @ Error::Broken { .. }) => {
                     report.last_revision = None;
@@ -123,6 +125,24 @@ impl Archive {
             }
         }
         Ok(report)
+    }
+
+    /// Reads a snapshot and the segments that follow it now. Fails with [`Error::Broken`] if a restore
+    /// would miss one of these objects, or find it damaged.
+    pub(crate) async fn audit(&self, snapshot: &SnapshotManifest) -> Result<(), Error> {
+        if !self.snapshots().await?.complete.contains(snapshot) {
+            return Err(Error::broken(format!(
+                "snapshot {} has lost its manifest",
+                snapshot.segment
+            )));
+        }
+        self.read_snapshot(snapshot, |_| Ok(())).await?;
+
+        let mut reader = self.segments_after(snapshot, snapshot.revision).await?;
+        while reader.position() < reader.listed_end() {
+            let Next::Segment(_) = reader.next().await? else { break };
+        }
+        Ok(())
     }
 
     /// Reads the segments after a snapshot, up to the number `last`.

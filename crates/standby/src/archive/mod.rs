@@ -5,6 +5,7 @@
 //!   segments/NUMBER                  about a second of whole revisions
 //!   snapshots/SEGMENT                a manifest: the snapshot is complete, and SEGMENT precedes it
 //!   parts/SEGMENT-ID-NUMBER          8 MiB of a snapshot in etcd's format, in a Zstandard frame
+//!   reservations/REVISION            a restored cluster may have begun with this revision
 //! ```
 //!
 //! `proto/balsa/standby/v1/archive.proto` has their contents. Segments have consecutive numbers
@@ -19,6 +20,7 @@ mod directory;
 mod head;
 mod inspect;
 mod reader;
+mod reservations;
 mod retention;
 #[cfg(feature = "s3")]
 mod s3;
@@ -38,18 +40,20 @@ use prost::Message;
 
 use crate::error::Error;
 
-pub(crate) use head::{End, Head};
+pub(crate) use head::{End, Head, MISSED_POLLS, NO_RECORDER};
 pub use inspect::{RestorableRange, VerifyReport};
 pub(crate) use reader::{Next, SegmentReader};
 pub use retention::PruneReport;
 pub(crate) use times::{history_ends, too_early};
 
 const MARKER: &str = "balsa-archive";
+const MARKER_PREFIX: &[u8] = b"A continuous backup, format ";
 const MARKER_TEXT: &[u8] = b"A continuous backup, format 1. `kvctl backup list` describes it.\n";
 
 const SEGMENTS: &str = "segments";
 const SNAPSHOTS: &str = "snapshots";
 const PARTS: &str = "parts";
+const RESERVATIONS: &str = "reservations";
 
 /// Zstandard's fastest ordinary level, so that a snapshot does not delay the segments.
 const COMPRESSION_LEVEL: i32 = 1;
@@ -140,7 +144,8 @@ impl Archive {
     ///
     /// [`Error::Storage`], or [`Error::Rejected`] if the storage or the format is not supported.
     pub async fn initialize(&self) -> Result<(), Error> {
-        let directories = self.storage.create_directories(&[SEGMENTS, SNAPSHOTS, PARTS]).await;
+        let directories =
+            self.storage.create_directories(&[SEGMENTS, SNAPSHOTS, PARTS, RESERVATIONS]).await;
         directories.map_err(failed("create", &format!("the directories of {}", self.storage)))?;
 
         let create = || self.storage.create(MARKER, Bytes::from_static(MARKER_TEXT));
@@ -159,12 +164,32 @@ impl Archive {
 
     /// Fails unless there is an archive that this version reads.
     pub(crate) async fn check_format(&self) -> Result<(), Error> {
-        let why = match self.get(MARKER).await? {
-            Some(text) if text == MARKER_TEXT => return Ok(()),
-            Some(_) => "is an archive in another format: use the version of kvctl that wrote it",
-            None => "is not an archive: check the location, or start `kvctl backup record`",
-        };
+        if self.exists().await? {
+            return Ok(());
+        }
+        let why = "is not an archive: check the location, or start `kvctl backup record`";
         Err(Error::Rejected(format!("{} {why}", self.storage)))
+    }
+
+    /// Whether there is an archive. The marker is its oldest object, which a bucket's lifecycle rule
+    /// deletes first, so nothing depends on its presence.
+    pub(crate) async fn exists(&self) -> Result<bool, Error> {
+        match self.get(MARKER).await? {
+            Some(text) if text == MARKER_TEXT => Ok(true),
+            Some(text) if text.starts_with(MARKER_PREFIX) => Err(Error::Rejected(format!(
+                "{} is an archive in another format: use the version of kvctl that wrote it",
+                self.storage
+            ))),
+            Some(_) | None => {
+                for directory in [SNAPSHOTS, SEGMENTS] {
+                    let files = self.files_if_present(directory).await?;
+                    if files.iter().any(|file| unpadded(file).is_some()) {
+                        return Ok(true);
+                    }
+                }
+                Ok(false)
+            }
+        }
     }
 
     /// Writes a segment that [`seal`] has encoded. This and the other writes are safe to repeat.
@@ -297,6 +322,13 @@ impl Archive {
         let message = encoded.and_then(|encoded| M::decode(encoded).ok());
         let damaged = || Error::broken(format!("{name} is damaged: its SHA-256 does not match"));
         message.map(Some).ok_or_else(damaged)
+    }
+
+    async fn files_if_present(&self, directory: &str) -> Result<Vec<String>, Error> {
+        match self.storage.list(directory, "").await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            listed => listed.map_err(failed("list", directory)),
+        }
     }
 
     async fn numbers(&self, directory: &str, first: u64) -> Result<Vec<u64>, Error> {

@@ -92,10 +92,14 @@ impl SegmentReader {
         };
 
         let generation = segment.generation.clone().unwrap_or_default();
-        if generation.previous_id == self.generation && generation.first_segment == self.next {
+        let is_other = generation.id != self.generation;
+        if is_other
+            && generation.previous_id == self.generation
+            && generation.first_segment == self.next
+        {
             return Ok(Next::NewGeneration(generation));
         }
-        if generation.id != self.generation {
+        if is_other {
             return Err(Error::broken(format!("{name} belongs to another archive or generation")));
         }
         if segment.last_revision.saturating_sub(segment.revisions.len() as i64) > self.revision {

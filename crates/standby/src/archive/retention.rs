@@ -55,8 +55,34 @@ impl Archive {
             break;
         }
 
+        report.snapshots += self.delete_replaced_snapshots().await?;
         self.delete_unused_parts().await?;
+        self.delete_old_reservations().await?;
         Ok(report)
+    }
+
+    /// Keeps only the last of consecutive snapshots that were taken for changed users. Returns how
+    /// many were deleted.
+    async fn delete_replaced_snapshots(&self) -> Result<u64, Error> {
+        let snapshots = self.snapshots().await?.complete;
+        let mut deleted = 0;
+        // The first snapshot of each run stays, and restores the revisions of those that go.
+        for run in
+            snapshots.chunk_by(|one, next| next.is_interim && next.generation == one.generation)
+        {
+            let [_, replaced @ .., last] = run else { continue };
+            if replaced.is_empty() {
+                continue;
+            }
+            match self.read_snapshot(last, |_| Ok(())).await {
+                Ok(()) => {}
+                Err(Error::Broken { .. }) => continue,
+                Err(error) => return Err(error),
+            }
+            self.delete(replaced.iter().map(|old| numbered(SNAPSHOTS, old.segment))).await?;
+            deleted += replaced.len() as u64;
+        }
+        Ok(deleted)
     }
 
     async fn numbers_before(&self, directory: &str, end: u64) -> Result<Vec<u64>, Error> {

@@ -75,7 +75,8 @@ impl Storage for Bucket {
                 .list_with_offset(Some(&prefix), &self.path(&format!("{directory}/{after}"))),
         };
         let files = objects.map_ok(|object| object.location.filename().unwrap_or("").to_owned());
-        Ok(files.try_collect().await?)
+        // A missing bucket must not pass for a missing directory.
+        files.try_collect().await.map_err(io::Error::other)
     }
 
     async fn delete(&self, name: &str) -> io::Result<()> {

@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use balsa_proto::balsa::standby::v1::SnapshotManifest;
+use balsa_proto::balsa::standby::v1::{SnapshotManifest, UsersVersion};
 
 use crate::archive::Head;
 use crate::history::SourceHistory;
+
+/// While the users keep changing, their snapshots take at most this many bytes per second.
+const INTERIM_BYTES_PER_SECOND: u64 = 2 << 20;
 
 /// How a session continues the archive.
 #[derive(Debug, PartialEq, Eq)]
@@ -16,6 +19,8 @@ pub(super) enum Start {
     Resume,
     /// With a new generation, since revisions of the same history are missing.
     AfterGap(String),
+    /// With a new generation, since the source was rebuilt from the archive, at this revision.
+    AfterRebuild(i64),
     /// With a new generation, since the operator has accepted another history.
     NewHistory(String),
     /// Not at all: the source has another history, and the archive may be the last copy of the old
@@ -37,6 +42,17 @@ pub(super) fn start(
 ) -> Start {
     let Some(head) = head else { return Start::First };
     let last = head.revision;
+
+    // The id of a rebuilt cluster is random, so unlike other ids it stands for one history.
+    if let Some(claim) = head.claim
+        && !claim.is_promotion
+        && claim.cluster == source.cluster
+        && claim.revision <= source.revision
+    {
+        let compacted = || "the source was rebuilt, and has compacted its history since".to_owned();
+        let gap = known_gap.or_else(|| (source.compact_revision > claim.revision).then(compacted));
+        return gap.map_or(Start::AfterRebuild(claim.revision), Start::AfterGap);
+    }
 
     // A restored source may overwrite the sampled keys, and then looks like one that has merely gone
     // on. So only the recorded revision itself ends a halt.
@@ -63,17 +79,60 @@ pub(super) fn start(
     }
 }
 
-/// `newest` is the newest snapshot of the head's generation.
-pub(super) fn is_snapshot_due(
+/// Why a snapshot is taken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SnapshotKind {
+    /// The generation has no intact one, or the interval has passed.
+    Regular,
+    /// The users have changed. The API hides password hashes, so only a snapshot can carry that.
+    Interim,
+}
+
+/// The snapshot that is due, if any. `snapshots` are those of the head's generation, oldest first.
+pub(super) fn due_snapshot(
     head: &Head,
-    newest: Option<&SnapshotManifest>,
+    snapshots: &[SnapshotManifest],
     interval: Duration,
-) -> bool {
-    let is_outdated = |newest: &SnapshotManifest| {
-        let age = head.recorded.saturating_sub(Duration::from_millis(newest.recorded_ms));
-        // A snapshot is named after a segment, so it needs a later one than the previous snapshot.
-        // The API hides password hashes, so only a snapshot can carry a change of the users.
-        head.number > newest.segment && (age >= interval || head.users != newest.users)
+) -> Option<SnapshotKind> {
+    // A snapshot is named after a segment, so it needs a later one than the previous snapshot.
+    if head.halt.is_some() || snapshots.last().is_some_and(|newest| head.number <= newest.segment) {
+        return None;
+    }
+
+    let age = |snapshot: &SnapshotManifest| {
+        head.recorded.saturating_sub(Duration::from_millis(snapshot.recorded_ms))
     };
-    head.halt.is_none() && newest.is_none_or(is_outdated)
+    let regular = snapshots.iter().rfind(|snapshot| !snapshot.is_interim);
+    if regular.is_none_or(|regular| age(regular) >= interval) {
+        return Some(SnapshotKind::Regular);
+    }
+
+    let newest = snapshots.last()?;
+    let has_auth = |users: Option<UsersVersion>| users.is_some_and(|users| users.is_auth_enabled);
+    let must_wait = newest.is_interim
+        && age(newest).as_secs() < newest.bytes / INTERIM_BYTES_PER_SECOND
+        && has_auth(head.users) == has_auth(newest.users);
+    (head.users != newest.users && !must_wait).then_some(SnapshotKind::Interim)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeated_changes_of_users_wait_for_a_time_that_grows_with_the_store() {
+        let regular = SnapshotManifest { bytes: 1 << 30, ..SnapshotManifest::default() };
+        let snapshots = [regular.clone(), SnapshotManifest { is_interim: true, ..regular }];
+        let due = |snapshots: &[_], seconds, is_auth_enabled| {
+            let users = Some(UsersVersion { is_auth_enabled, auth_revision: 2 });
+            let recorded = Duration::from_secs(seconds);
+            let head = Head { number: 9, users, recorded, ..Head::default() };
+            due_snapshot(&head, snapshots, Duration::from_secs(3600))
+        };
+        assert_eq!(due(&snapshots[..1], 1, false), Some(SnapshotKind::Interim));
+        assert_eq!(due(&snapshots, 511, false), None);
+        assert_eq!(due(&snapshots, 512, false), Some(SnapshotKind::Interim));
+        assert_eq!(due(&snapshots, 1, true), Some(SnapshotKind::Interim));
+        assert_eq!(due(&snapshots, 3600, false), Some(SnapshotKind::Regular));
+    }
 }

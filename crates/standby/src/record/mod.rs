@@ -15,6 +15,7 @@
 //! | continues that segment | resumes |
 //! | has other users | resumes, and takes a snapshot |
 //! | has the same history, but cannot send all of it | begins a generation, and takes a snapshot |
+//! | was rebuilt from the archive, and has left its claim there | begins a generation without a gap, and takes a snapshot |
 //! | has another history | halts, until the old one is back or the operator accepts the new one |
 
 mod decision;
@@ -77,6 +78,8 @@ pub struct Recorder<'a> {
     source: Cluster<'a>,
     archive: Archive,
     settings: RecorderConfig,
+    /// Empty if the archive keeps the name that it has.
+    installation: String,
     log: Log<'a>,
     /// Labels revisions, segments and snapshots.
     clock: &'a (dyn Fn() -> Timestamp + Sync),
@@ -107,6 +110,7 @@ impl<'a> Recorder<'a> {
             source: Cluster::source(source),
             archive,
             settings,
+            installation: String::new(),
             log,
             clock: &Timestamp::now,
             id: random_id(),
@@ -114,6 +118,13 @@ impl<'a> Recorder<'a> {
             status: Mutex::default(),
             prune_due: Notify::new(),
         }
+    }
+
+    /// Names the source in the archive. Only a cluster with this name is [rebuilt](crate::Rebuild)
+    /// from it, and a recorder with another name is rejected.
+    #[must_use]
+    pub fn with_installation(self, installation: String) -> Recorder<'a> {
+        Recorder { installation, ..self }
     }
 
     /// Replaces the system's wall clock, for tests.

@@ -1,6 +1,6 @@
 //! One connection's worth of recording: where to begin, from events to segments, and storing them.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
@@ -24,13 +24,13 @@ use tonic::{Code, Status, Streaming};
 use super::Recorder;
 use super::decision::{self, Start};
 use super::polls::{Observation, Polls};
-use crate::archive::{End, Head, seal};
+use crate::archive::{End, Head, MISSED_POLLS, NO_RECORDER, seal};
 use crate::cluster::{Connection, FIRST_KEY, call, random_id};
 use crate::error::{Error, RETRY_BACKOFF, Retries};
 use crate::history::{self, SAMPLED_KEYS, SourceHistory, advance, take_fingerprint};
 use crate::time::Timestamp;
 
-/// A segment is closed after this time, or once it has this size.
+/// A segment is closed after this time if the earlier ones are stored, or once it has this size.
 pub(crate) const SEGMENT_INTERVAL: Duration = Duration::from_secs(1);
 const SEGMENT_BYTES: usize = 8 << 20;
 
@@ -45,9 +45,6 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A watch that is behind and sends nothing for this long is given up.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// A recorder that has stored nothing for this many polls is taken for stopped.
-const MISSED_POLLS: u32 = 3;
 
 /// How many responses of the watch share one round of lookups for their leases.
 const RESPONSES_PER_BATCH: usize = 256;
@@ -70,11 +67,13 @@ impl Recorder<'_> {
         gap: &mut Option<Gap>,
         retries: &mut Retries<'_>,
     ) -> Result<Option<Gap>, Error> {
-        let End { head: last, damage } = self.archive.end().await?;
         let connection = self.source.connect().await?;
         let is_balsa = is_balsa(&connection).await?;
         let users = connection.users_version().await?;
-        let source = SourceHistory::read(&connection, last.as_ref()).await?;
+        // In this order, since a rebuilt source writes its claim before it responds.
+        let End { head: last, damage } = self.archive.end().await?;
+        let installation = self.installation_for(last.as_ref())?;
+        let source = self.read_source(&connection, last.as_ref()).await?;
 
         let is_known_halt = match last.as_ref().and_then(Head::halted_at) {
             Some(halted_at) => history::difference(&connection, &halted_at).await?.is_none(),
@@ -88,9 +87,11 @@ impl Recorder<'_> {
             decision::start(last.as_ref(), &source, is_known_halt, known_gap.clone(), max_backlog);
         let last = last.unwrap_or_default();
         let history = last.generation.history;
+        let rebuilt_at = if let Start::AfterRebuild(revision) = start { revision } else { 0 };
         let next = match start {
             Start::Halt(reason) => {
                 let halt = Halt {
+                    id: random_id(),
                     reason,
                     is_accepted: false,
                     gap: known_gap.unwrap_or_default(),
@@ -111,13 +112,24 @@ impl Recorder<'_> {
             Start::Resume => None,
             Start::First => Some((1, String::new())),
             Start::AfterGap(reason) => Some((history, reason)),
+            Start::AfterRebuild(_) => {
+                Some((history, "the source was rebuilt from the archive".to_owned()))
+            }
             Start::NewHistory(reason) => Some((history + 1, reason)),
         };
 
         // The first segment must not wait if it changes the state of the archive.
         let is_due = next.is_some() || last.halt.is_some();
         let session = random_id();
-        let mut head = Head { recorder: self.id, session, users: Some(users), halt: None, ..last };
+        let mut head = Head {
+            recorder: self.id,
+            session,
+            users: Some(users),
+            halt: None,
+            installation,
+            poll_interval: self.settings.poll_interval,
+            ..last
+        };
         let mut message = format!("resuming after revision {}", head.revision);
         if let Some((history, reason)) = next {
             head.generation = next_generation(&head, history, reason, source.cluster);
@@ -125,6 +137,11 @@ impl Recorder<'_> {
             // the very reason for the gap.
             let overlap = if gap.is_some() { 0 } else { SAMPLED_KEYS as i64 };
             head.revision = source.compact_revision.max(source.revision - overlap);
+            if rebuilt_at > 0 {
+                head.generation.rebuilt_at = rebuilt_at;
+                head.revision = rebuilt_at;
+            }
+            head.claim = None;
             head.time = (self.clock)();
             head.fingerprint = Some(take_fingerprint(&connection, head.revision).await?);
             message = describe_start(&head);
@@ -148,6 +165,36 @@ impl Recorder<'_> {
         ended.map(Some)
     }
 
+    /// The installation's name for the next segments.
+    fn installation_for(&self, last: Option<&Head>) -> Result<String, Error> {
+        let recorded = last.map_or("", |last| &last.installation);
+        match (recorded, self.installation.as_str()) {
+            ("", name) | (name, "") => Ok(name.to_owned()),
+            (recorded, own) if recorded == own => Ok(own.to_owned()),
+            (recorded, own) => Err(Error::Rejected(format!(
+                "the archive belongs to the installation {recorded:?}: give {own:?} another archive"
+            ))),
+        }
+    }
+
+    async fn read_source(
+        &self,
+        connection: &Connection,
+        last: Option<&Head>,
+    ) -> Result<SourceHistory, Error> {
+        let mut source = SourceHistory::read(connection, last).await?;
+        if let Some(last) = last.filter(|last| last.halt.is_none()) {
+            match source.seek_proof(connection, &self.archive, last).await {
+                Ok(()) => {}
+                Err(error) if error.is_transient() => return Err(error),
+                Err(error) => {
+                    (self.log)(&format!("cannot compare the source with the archive: {error}"))
+                }
+            }
+        }
+        Ok(source)
+    }
+
     /// Marks the archive as halted, so that its readers learn of it, and waits for one poll.
     async fn halt(&self, last: Head, halt: Halt) -> Result<(), Error> {
         if last.halt.is_none() && last.recorder != self.id {
@@ -167,11 +214,12 @@ impl Recorder<'_> {
         (self.log)(&format!(
             "halted, because {}. It is at {}, and the archive ends at {}. Nothing is recorded, and \
              nothing expires. If the source has lost its data, restore it from this archive. To record \
-             it as it is now, run `kvctl backup accept {}`",
+             it as it is now, run `kvctl backup accept {} --source {:x}`",
             head.halt.clone().unwrap_or_default().reason,
             head.halted_at().unwrap_or_default().describe(),
             head.describe(),
-            self.archive.location()
+            self.archive.location(),
+            head.halt.as_ref().map_or(0, |halt| halt.id)
         ));
     }
 
@@ -182,12 +230,24 @@ impl Recorder<'_> {
         let deadline = Instant::now() + silence;
         loop {
             if let Some(next) = self.archive.segment_numbers(last.number + 1).await?.first() {
+                self.check_is_of_recorder(*next).await?;
                 return Err(Error::SecondRecorder(format!("segment {next}, of another source")));
             }
             if Instant::now() >= deadline {
                 return Ok(());
             }
             sleep(SEGMENT_INTERVAL).await;
+        }
+    }
+
+    /// Ends the session if an unexpected segment has a claim or the operator's consent. The next session
+    /// takes that into account.
+    async fn check_is_of_recorder(&self, number: u64) -> Result<(), Error> {
+        match self.archive.read_segment(number).await? {
+            Some(segment) if segment.recorder == NO_RECORDER => Err(Error::Unavailable(format!(
+                "a rebuild or a command has added segment {number}"
+            ))),
+            _ => Ok(()),
         }
     }
 
@@ -210,6 +270,9 @@ impl Recorder<'_> {
     async fn store(&self, head: &Head, sealed: &Bytes) -> Result<(), Error> {
         let mut retries = Retries::new(self.log, "store a segment", RETRY_BACKOFF);
         while let Err(error) = self.archive.write_segment(head.number, sealed.clone()).await {
+            if matches!(error, Error::SecondRecorder(_)) {
+                self.check_is_of_recorder(head.number).await?;
+            }
             self.retry(&mut retries, error).await?;
         }
         retries.succeeded();
@@ -248,6 +311,7 @@ fn next_generation(last: &Head, history: u64, reason: String, source_cluster: u6
         reason,
         source_cluster,
         history,
+        rebuilt_at: 0,
     }
 }
 
@@ -282,6 +346,8 @@ struct Segmenter<'a> {
     open_bytes: usize,
     /// The leases that its revisions refer to.
     attached: BTreeSet<i64>,
+    /// Their TTLs. The polls forget those of ended leases, and the segment may stay open for long.
+    ttls: BTreeMap<i64, LeaseGrant>,
     /// What the polls have seen at revisions that have not arrived yet.
     observations: VecDeque<Observation>,
     /// The last recorded list of leases, unless other leases have been recorded since.
@@ -307,6 +373,7 @@ impl<'a> Segmenter<'a> {
             open: Segment::default(),
             open_bytes: 0,
             attached: BTreeSet::new(),
+            ttls: BTreeMap::new(),
             observations: VecDeque::new(),
             listed: None,
             closed_at: Instant::now(),
@@ -405,7 +472,11 @@ impl<'a> Segmenter<'a> {
         }
 
         let leases = changes.changes.iter().map(|change| change.lease);
-        self.attached.extend(leases.filter(|id| *id != 0));
+        let leases: Vec<i64> = leases.filter(|id| *id != 0).collect();
+        self.attached.extend(&leases);
+        self.ttls.extend(self.polls.known_ttls(leases).into_iter().map(|grant| (grant.id, grant)));
+        // The recorded source is alive, so the cluster of a claim does not continue its history.
+        self.head.claim = None;
         self.head.revision = revision;
         self.open_bytes += bytes;
         self.open.revisions.push(changes);
@@ -430,7 +501,9 @@ impl<'a> Segmenter<'a> {
 
         let is_due = self.open != Segment::default()
             || self.closed_at.elapsed() >= self.recorder.settings.poll_interval;
-        if is_due {
+        // A slow archive gets fewer and larger segments. At a fixed rate they would pile up.
+        let is_queue_empty = self.queue_space.available_permits() == QUEUE_BYTES;
+        if is_due && is_queue_empty {
             self.close_segment().await?;
         }
         Ok(())
@@ -472,7 +545,7 @@ impl<'a> Segmenter<'a> {
         self.head.closed_at = (self.recorder.clock)();
         let sealed = seal(&Segment {
             revisions: open.revisions,
-            attached_leases: self.polls.known_ttls(attached),
+            attached_leases: std::mem::take(&mut self.ttls).into_values().collect(),
             all_leases: open.all_leases,
             compactions: open.compactions,
             ..self.head.to_segment()

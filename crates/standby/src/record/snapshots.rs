@@ -1,15 +1,16 @@
-//! Takes snapshots.
+//! Takes snapshots: when one is due, and when damage keeps the latest writes from being restored.
 
 use std::convert::Infallible;
+use std::future::pending;
 use std::time::Duration;
 
 use balsa_proto::balsa::standby::v1::SnapshotManifest;
 use balsa_proto::etcdserverpb::SnapshotRequest;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::Recorder;
-use super::decision::is_snapshot_due;
-use crate::archive::{Head, SnapshotHash};
+use super::decision::{SnapshotKind, due_snapshot};
+use crate::archive::{Head, SnapshotHash, Snapshots};
 use crate::cluster::{Connection, SCAN_TIMEOUT, call_within, random_id};
 use crate::error::{Error, RETRY_BACKOFF, Retries};
 use crate::history;
@@ -24,11 +25,17 @@ const SNAPSHOT_BACKOFF: Duration = Duration::from_secs(10);
 /// How long the source keeps a snapshot open while the segments catch up with it.
 const SEGMENTS_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How often the newest snapshot and its segments are read back in each snapshot interval.
+const AUDITS_PER_INTERVAL: u32 = 6;
+
 impl Recorder<'_> {
     pub(super) async fn record_snapshots(&self) -> Result<Infallible, Error> {
         let mut retries = Retries::new(self.log, "take a snapshot", SNAPSHOT_BACKOFF);
+        let mut has_taken_one = false;
         loop {
-            match self.next_snapshot().await {
+            let outcome = self.next_snapshot(has_taken_one).await;
+            has_taken_one = outcome.is_ok();
+            match outcome {
                 Ok(()) => retries.succeeded(),
                 Err(error) => self.retry(&mut retries, error).await?,
             }
@@ -36,22 +43,39 @@ impl Recorder<'_> {
     }
 
     /// Takes a snapshot once one is due, unless the generation ends first.
-    async fn next_snapshot(&self) -> Result<(), Error> {
+    async fn next_snapshot(&self, has_taken_one: bool) -> Result<(), Error> {
         // So the watch is open before the snapshot begins, and has no backlog to catch up with.
         let generation = self.stored_head(|_| true).await.generation;
         let has_ended = |head: &Head| head.generation != generation;
 
-        let snapshots = self.archive.snapshots().await?.complete;
-        let newest =
-            snapshots.last().filter(|snapshot| snapshot.generation.as_ref() == Some(&generation));
-        if let Some(newest) = newest {
+        let Snapshots { complete: mut snapshots, damaged } = self.archive.snapshots().await?;
+        snapshots.retain(|snapshot| snapshot.generation.as_ref() == Some(&generation));
+        if let Some(newest) = snapshots.last() {
             self.status_mut().snapshot_at = Timestamp(newest.time_ms);
         }
 
         let interval = self.settings.snapshot_interval;
-        let head = self
-            .stored_head(|head| has_ended(head) || is_snapshot_due(head, newest, interval))
-            .await;
+        // A damaged manifest keeps its name.
+        let mut after = damaged.last().map_or(0, |(number, _)| *number);
+        let (head, kind) = loop {
+            let due = |head: &Head| {
+                due_snapshot(head, &snapshots, interval).filter(|_| head.number > after)
+            };
+            let damage = tokio::select! {
+                biased;
+                head = self.stored_head(|head| has_ended(head) || due(head).is_some()) => {
+                    let kind = due(&head);
+                    break (head, kind);
+                }
+                damage = self.find_damage(snapshots.last(), has_taken_one) => damage,
+            };
+
+            (self.log)(&format!("a new snapshot is needed, because {damage}"));
+            self.status_mut().errors += 1;
+            self.status_mut().snapshot_at = Timestamp::default();
+            snapshots.clear();
+            after = self.stored_head(|_| true).await.number;
+        };
         if has_ended(&head) {
             return Ok(());
         }
@@ -63,6 +87,7 @@ impl Recorder<'_> {
             id: random_id(),
             recorded_ms: segment.recorded_ms,
             users: segment.users,
+            is_interim: kind == Some(SnapshotKind::Interim),
             ..SnapshotManifest::default()
         };
         let uploaded = tokio::select! {
@@ -84,6 +109,25 @@ impl Recorder<'_> {
         (self.log)(&format!("snapshot {segment} is complete: {bytes} bytes, revision {revision}"));
         self.prune_due.notify_one();
         Ok(())
+    }
+
+    /// Reads a snapshot and its segments at intervals, and at once unless it `is_new`. Returns when they
+    /// are damaged.
+    async fn find_damage(&self, snapshot: Option<&SnapshotManifest>, is_new: bool) -> String {
+        let Some(snapshot) = snapshot else { return pending().await };
+        // A storage that loses every object must not cost the source one snapshot after another.
+        let pause = self.settings.snapshot_interval / AUDITS_PER_INTERVAL;
+        if is_new {
+            sleep(pause).await;
+        }
+        loop {
+            match self.archive.audit(snapshot).await {
+                Ok(()) => {}
+                Err(Error::Broken { problem, .. }) => return problem,
+                Err(error) => (self.log)(&format!("cannot check the archive: {error}")),
+            }
+            sleep(pause).await;
+        }
     }
 
     /// Stores the parts of a snapshot, and fills in its manifest. `head` is the last stored segment.

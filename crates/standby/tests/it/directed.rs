@@ -13,12 +13,12 @@ use crate::world::{DAY_MS, World, restore, simulate};
 const MINUTE: Duration = Duration::from_secs(60);
 
 #[track_caller]
-fn assert_fails<T: std::fmt::Debug>(outcome: &Result<T, Error>, why: &str) {
+pub(crate) fn assert_fails<T: std::fmt::Debug>(outcome: &Result<T, Error>, why: &str) {
     assert!(outcome.as_ref().is_err_and(|error| error.to_string().contains(why)), "{outcome:?}");
 }
 
 /// Runs a cutover whose command kills the source.
-async fn cut_over(world: &World) -> Result<i64, Error> {
+pub(crate) async fn cut_over(world: &World) -> Result<i64, Error> {
     let source = world.source.clone();
     let stop = async move || {
         source.lock().kill();
@@ -32,7 +32,7 @@ fn an_empty_source_halts_the_recorder_until_the_operator_accepts_it() {
     simulate(async {
         let mut world = World::with_standby().await;
         let revision = world.revision();
-        assert_fails(&world.archive().accept_history().await, "nothing to accept");
+        assert_fails(&world.accept().await, "nothing to accept");
 
         world.wipe_source();
         sleep(MINUTE).await;
@@ -42,7 +42,7 @@ fn an_empty_source_halts_the_recorder_until_the_operator_accepts_it() {
         let problems = world.archive().verify().await.unwrap().problems;
         assert!(problems[0].to_string().contains("has halted"), "{problems:?}");
 
-        world.archive().accept_history().await.unwrap();
+        world.accept().await.unwrap();
         world.until_recorded().await;
         let (report, _) = restore(&world.archive(), RestorePoint::Latest, None).await.unwrap();
         let earlier = report.earlier_history;
@@ -61,7 +61,7 @@ fn consent_holds_only_for_the_history_that_was_accepted() {
         world.until("the halt", async || world.journal.has_logged("halted, because")).await;
 
         world.recorder = None;
-        let accepted = world.archive().accept_history().await.unwrap();
+        let accepted = world.accept().await.unwrap();
         assert!(accepted.contains("at revision 1000000021 with 20 keys"), "{accepted}");
         world.wipe_source();
         world.start_recorder();
@@ -148,9 +148,10 @@ fn a_standby_keeps_its_data_when_the_source_starts_empty() {
         (0..20).for_each(|number| world.put(&format!("key {number}")));
         assert_fails(&cut_over(&world).await, "another history than the standby");
 
-        world.until("the halt", async || world.archive().accept_history().await.is_ok()).await;
+        world.until("the halt", async || world.accept().await.is_ok()).await;
         assert_fails(&world.follower.take().unwrap().wait().await, "It keeps its data");
-        assert_eq!(world.force_promotion().await.unwrap(), revision);
+        assert_fails(&world.force_promotion(false).await, "add --ignore-archive");
+        assert_eq!(world.force_promotion(true).await.unwrap(), revision);
     });
 }
 
@@ -166,7 +167,8 @@ fn a_standby_before_a_gap_can_be_promoted_by_force() {
         world.start_recorder();
         world.until_recorded().await;
         assert_fails(&cut_over(&world).await, "has compacted the revisions after 21");
-        assert_eq!(world.force_promotion().await.unwrap(), revision);
+        assert_fails(&world.force_promotion(false).await, "add --ignore-archive");
+        assert_eq!(world.force_promotion(true).await.unwrap(), revision);
     });
 }
 
@@ -289,7 +291,7 @@ fn a_clock_that_was_wrong_for_a_while_decides_nothing() {
             let restored = restore(&world.archive(), RestorePoint::Time(time), None).await;
             assert_eq!(restored.unwrap().0.revision, 22);
             assert_eq!(world.archive().list().await.unwrap()[0].snapshot, 1, "nothing has expired");
-            assert_eq!(world.force_promotion().await.unwrap(), 23);
+            assert_eq!(world.force_promotion(false).await.unwrap(), 23);
         });
     }
 }
@@ -341,4 +343,143 @@ fn an_etcd_that_is_too_old_gets_one_error() {
         let error = world.recorder.take().unwrap().wait().await;
         assert!(error.to_string().contains("older than etcd 3.5"), "{error}");
     });
+}
+
+#[test]
+fn consent_holds_only_for_the_source_that_the_operator_has_seen() {
+    simulate(async {
+        let mut world = World::with_standby().await;
+        world.restore_from_archive().await.unwrap();
+        world.until("the halt", async || world.halted_source().await.is_some()).await;
+        let seen = world.halted_source().await;
+
+        world.wipe_source();
+        world.until("the next halt", async || world.halted_source().await != seen).await;
+        assert_fails(&world.archive().accept_history(seen.as_deref()).await, "with 0 keys");
+    });
+}
+
+#[test]
+fn restores_share_no_revisions_even_without_a_recorder() {
+    simulate(async {
+        let mut world = World::with_standby().await;
+        world.recorder = None;
+        let first = world.restore_from_archive().await.unwrap().new_revision;
+        let second = world.restore_from_archive().await.unwrap().new_revision;
+        assert_eq!(second.abs_diff(first), REVISION_BUMP);
+
+        world.objects.fill();
+        let third = world.restore_from_archive().await.unwrap();
+        assert!(third.new_revision > second && third.unreserved.is_some(), "{third:?}");
+    });
+}
+
+#[test]
+fn an_archive_works_without_its_marker() {
+    simulate(async {
+        let world = World::with_standby().await;
+        world.objects.spoil_last("balsa-archive", true);
+        world.put("later");
+        world.until_recorded().await;
+        let has_pruned = async || world.archive().list().await.unwrap()[0].snapshot > 1;
+        world.until("the first snapshot to expire", has_pruned).await;
+    });
+}
+
+#[test]
+fn a_forced_promotion_replays_the_rest_of_the_archive() {
+    simulate(async {
+        let mut world = World::with_standby().await;
+        world.follower = None;
+        world.put("recorded");
+        world.until_recorded().await;
+        assert_eq!(world.force_promotion(false).await.unwrap(), 22);
+    });
+}
+
+#[test]
+fn a_slow_bucket_stays_a_few_seconds_behind() {
+    simulate(async {
+        let mut world = World::with_standby().await;
+        world.follower = None;
+        *world.objects.write_delay.lock().unwrap() = Duration::from_secs(2);
+        for _ in 0..40 {
+            world.put("key");
+            sleep(Duration::from_secs(1)).await;
+        }
+        let newest = world.frozen_archive().list().await.unwrap().pop().unwrap();
+        assert!(world.revision() - newest.to_revision <= 6, "{newest:?}");
+        assert!(world.revision() - newest.from_revision <= 25, "{newest:?}");
+    });
+}
+
+#[test]
+fn users_that_keep_changing_cost_one_more_snapshot() {
+    simulate(async {
+        let mut world = World::new();
+        world.settings.snapshot_interval = 60 * MINUTE;
+        world.settings.retention = 60 * MINUTE;
+        world.start_recorder();
+        world.until_recorded().await;
+        for tenant in 0..5 {
+            world.add_role(&format!("tenant {tenant}"));
+            sleep(Duration::from_secs(4)).await;
+        }
+
+        assert_eq!(world.objects.in_directory("parts").len(), 2);
+        let (report, _) = restore(&world.archive(), RestorePoint::Latest, None).await.unwrap();
+        assert!(!report.has_outdated_users);
+    });
+}
+
+#[test]
+fn old_keys_tell_a_gap_from_another_history_if_all_sampled_ones_are_gone() {
+    for is_same in [true, false] {
+        simulate(async {
+            let mut world = World::new();
+            let deploy = |world: &World, release: u64| {
+                let all = DeleteRangeRequest { range: KeyRange::prefix("apps/"), prev_kv: false };
+                world.write(&Operation::DeleteRange(all));
+                (0..10).for_each(|app| world.put(&format!("apps/{app}/pod {release}")));
+            };
+            world.put("settings/colour");
+            deploy(&world, 1);
+            world.start_recorder();
+            world.until_recorded().await;
+
+            world.recorder = None;
+            if !is_same {
+                world.wipe_source();
+                world.put("settings/colour");
+                deploy(&world, 1);
+            }
+            deploy(&world, 2);
+            world.compact();
+            world.start_recorder();
+            let expected = if is_same { "generation 2 begins" } else { "halted, because" };
+            world.until(expected, async || world.journal.has_logged(expected)).await;
+        });
+    }
+}
+
+#[test]
+fn damage_is_healed_by_a_snapshot_at_a_restart_or_at_the_next_audit() {
+    for (directory, restarts) in [("segments", true), ("parts", false), ("snapshots", false)] {
+        simulate(async {
+            let mut world = World::new();
+            world.settings.snapshot_interval = if restarts { 60 * MINUTE } else { 3 * MINUTE };
+            world.start_recorder();
+            world.until_recorded().await;
+            world.put("damaged");
+            world.until_recorded().await;
+
+            world.objects.spoil_last(directory, false);
+            world.put("later");
+            sleep(Duration::from_secs(3)).await;
+            if restarts {
+                world.start_recorder();
+            }
+            world.until_restorable().await;
+        });
+    }
 }

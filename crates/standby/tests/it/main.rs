@@ -2,6 +2,7 @@
 
 mod directed;
 mod random;
+mod rebuilds;
 mod server;
 mod storage;
 mod world;

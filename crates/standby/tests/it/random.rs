@@ -5,6 +5,8 @@
 //!   accepted another history. So the last copy of a history is never deleted without consent.
 //! - A cutover that reports success has every acknowledged write that it could have known of.
 //! - `verify` passes only if the latest recorded revision can be restored.
+//! - A source that comes from the archive begins above the revisions of all earlier such sources.
+//! - The recorder heals damage, keeps up with a slow bucket, and follows a rebuild without consent.
 //!
 //! At the end the recorder must catch up, and the standby must be promotable by force.
 
@@ -28,6 +30,9 @@ use crate::server::Revisions;
 use crate::world::{DAY_MS, Process, World, restore, simulate};
 
 const STEPS: u64 = 30;
+
+/// How long a slow bucket takes for each write.
+const SLOW_WRITE: Duration = Duration::from_secs(2);
 
 /// A cutover must notice a write that a running source has had for this long.
 const NOTICE_TIME: Duration = Duration::from_millis(100);
@@ -71,6 +76,13 @@ enum Step {
     NoteTime,
     FillArchive,
     GrowArchive,
+    SlowDownArchive,
+    SpeedUpArchive,
+    WriteSteadily,
+    ExpireMarker,
+    SpoilObject,
+    RestoreFromArchive,
+    Rebuild,
     CreateStandby,
     KillFollower,
     StartFollower,
@@ -93,6 +105,10 @@ const STORIES: &[&[Step]] = {
         &[BackUpSource, Write, KillRecorder, RestoreSourceWithBump, Write, StartRecorder, Accept],
         &[NoteTime, MoveClock, Write, StartRecorder, MoveClock, Write, NoteTime],
         &[FillArchive, Write, StartRecorder, Write, GrowArchive],
+        &[SlowDownArchive, WriteSteadily, ChangeUsers, StartRecorder, SpeedUpArchive],
+        &[ExpireMarker, Write, SpoilObject, Write],
+        &[RestoreFromArchive, Write, RestoreFromArchive, Write, Accept],
+        &[Write, Rebuild, Write, KillRecorder, Rebuild, Write, StartRecorder],
         &[KillFollower, Write, StartFollower, StartRecorder],
         &[Cutover, KillCutover, Cutover],
         &[Cutover, ClearFence, Write, Cutover],
@@ -114,6 +130,10 @@ struct Run {
     latest: Option<(i64, Vec<KeyValue>)>,
     /// How many other histories the operator has accepted, and the archive has not shown yet.
     consents: u32,
+    /// The first revision of the last source that came from the archive.
+    restored_at: i64,
+    /// Whether an object was damaged or deleted, so that older moments may be lost.
+    is_spoiled: bool,
     /// Times at which the clock was right and the recorder had all, each with the source's revision.
     noted_times: Vec<(Timestamp, i64)>,
 }
@@ -129,6 +149,8 @@ impl Run {
             known_revision: Rc::default(),
             latest: None,
             consents: 0,
+            restored_at: 0,
+            is_spoiled: false,
             noted_times: Vec::new(),
         }
     }
@@ -201,6 +223,19 @@ impl Run {
             Step::NoteTime => self.note_time().await,
             Step::FillArchive => world.objects.fill(),
             Step::GrowArchive => *world.objects.capacity.lock().unwrap() = None,
+            Step::SlowDownArchive => *world.objects.write_delay.lock().unwrap() = SLOW_WRITE,
+            Step::SpeedUpArchive => *world.objects.write_delay.lock().unwrap() = Duration::ZERO,
+            Step::WriteSteadily => self.write_steadily().await,
+            Step::ExpireMarker => drop(world.objects.all.lock().unwrap().remove("balsa-archive")),
+            Step::SpoilObject => self.spoil_object().await,
+            Step::RestoreFromArchive | Step::Rebuild if self.cutover.is_some() => {}
+            Step::RestoreFromArchive => {
+                let restored = world.restore_from_archive().await;
+                if let Some(report) = restored.ok().filter(|report| report.unreserved.is_none()) {
+                    self.check_is_unused(report.new_revision);
+                }
+            }
+            Step::Rebuild => self.rebuild().await,
             Step::CreateStandby if self.cutover.is_some() => {}
             Step::CreateStandby => drop(world.create_standby().await),
             Step::KillFollower => world.follower = None,
@@ -228,9 +263,68 @@ impl Run {
         }
     }
 
+    /// Whether the recorder has all that the source has, and nothing keeps it from going on.
+    async fn is_recording(&self) -> bool {
+        let before = self.last_segment().number;
+        sleep(3 * SLOW_WRITE).await;
+        let last = self.last_segment();
+        last.number > before + 1
+            && last.halt.is_none()
+            && last.last_revision == self.world.revision()
+            && self.has_recorder_and_room()
+            && self.world.source.lock().is_up()
+            && self.cutover.is_none()
+    }
+
+    fn has_recorder_and_room(&self) -> bool {
+        self.world.recorder.is_some() && self.world.objects.capacity.lock().unwrap().is_none()
+    }
+
+    async fn write_steadily(&mut self) {
+        if !self.is_recording().await {
+            return;
+        }
+        for _ in 0..15 {
+            self.world.put("key 0");
+            sleep(Duration::from_secs(1)).await;
+        }
+        let lag_seconds = self.world.revision() - self.last_segment().last_revision;
+        assert!(lag_seconds <= 6, "the archive is {lag_seconds} s behind");
+    }
+
+    async fn spoil_object(&mut self) {
+        if !self.is_recording().await {
+            return;
+        }
+        self.world.until_restorable().await;
+        self.check_archive().await;
+        let directory = self.rng.pick(&["segments", "snapshots", "parts"]).expect("there is one");
+        self.world.objects.spoil_last(directory, self.rng.one_in(2));
+        self.is_spoiled = true;
+
+        // Only later objects show that a segment is missing, or that a part belongs to a snapshot.
+        sleep(3 * SLOW_WRITE).await;
+        self.world.until_restorable().await;
+    }
+
+    async fn rebuild(&mut self) {
+        let rebuilt = self.world.rebuild_source().await;
+        self.world.journal.log(&format!("{rebuilt:?}"));
+        let Ok(revision) = rebuilt else { return };
+        self.check_is_unused(revision);
+        if self.has_recorder_and_room() {
+            self.world.until_restorable().await;
+        }
+    }
+
+    fn check_is_unused(&mut self, first_revision: i64) {
+        let earlier = std::mem::replace(&mut self.restored_at, first_revision);
+        assert!(first_revision >= earlier + REVISION_BUMP.cast_signed(), "revisions are reused");
+    }
+
     async fn accept(&mut self) {
         let was_accepted = self.last_segment().halt.is_some_and(|halt| halt.is_accepted);
-        if self.world.archive().accept_history().await.is_ok() && !was_accepted {
+        if self.world.accept().await.is_ok() && !was_accepted {
             self.consents += 1;
         }
     }
@@ -306,9 +400,10 @@ impl Run {
         assert!(self.world.has_had(&[&latest]), "the source never had {latest:?}");
 
         let ranges = archive.list().await.expect("list the archive");
-        let generation = last.generation.unwrap_or_default().number;
-        let is_complete = latest.0 == last.last_revision
-            && ranges.last().is_some_and(|range| range.generation == generation);
+        let generation = last.generation.unwrap_or_default();
+        let has_snapshot = ranges.last().is_some_and(|range| range.generation == generation.number);
+        let is_complete =
+            latest.0 == last.last_revision && (has_snapshot || generation.rebuilt_at > 0);
         assert!(is_complete || report.missing.is_some(), "a gap after {} is silent", latest.0);
         let verified = archive.verify().await.expect("verify the archive");
         assert!(is_complete || !verified.problems.is_empty(), "verify overlooks a gap");
@@ -330,6 +425,9 @@ impl Run {
             self.rng.between(range.from_revision as u64, range.to_revision as u64) as i64;
         let restored =
             restore(archive, RestorePoint::Revision(revision), Some(range.snapshot)).await;
+        if self.is_spoiled && matches!(restored, Err(Error::Broken { .. })) {
+            return;
+        }
         let (_, state) = restored.expect("a listed revision can be restored");
         assert!(state.0 == revision && self.world.has_had(&[&state]), "revision {revision}");
 
@@ -348,6 +446,7 @@ impl Run {
             return;
         }
         *self.world.objects.capacity.lock().unwrap() = None;
+        *self.world.objects.write_delay.lock().unwrap() = Duration::ZERO;
         self.world.source.lock().start();
         self.world.start_recorder();
         self.world.start_follower();
@@ -361,14 +460,18 @@ impl Run {
         let latest = self.latest.as_ref().expect("the archive was checked");
         assert_eq!(self.world.source.lock().history.get(&latest.0), Some(&latest.1));
 
-        let revision = self.world.force_promotion().await.expect("promote by force");
+        let revision = self.world.force_promotion(true).await.expect("promote by force");
         let (_, keys) = self.world.standby_state();
         assert!(self.world.has_had(&[&(revision, keys)]), "the standby has other keys");
     }
 
     fn segments(&self) -> Vec<Segment> {
         let objects = self.world.objects.in_directory("segments");
-        objects.iter().map(|(_, sealed)| unseal(sealed)).collect()
+        objects
+            .iter()
+            .filter(|(_, sealed)| sealed != "damaged")
+            .map(|(_, sealed)| unseal(sealed))
+            .collect()
     }
 
     fn last_segment(&self) -> Segment {

@@ -56,12 +56,17 @@ pub(crate) struct Server {
 pub(crate) struct State {
     pub machine: KvStateMachine,
     pub history: Revisions,
+    pub cluster: u64,
     /// The member ids of the alarms `CORRUPT`.
     pub fences: BTreeSet<u64>,
     /// Whether it lacks the call `AuthStatus`, like etcd 3.4.
     pub is_old: bool,
     /// Whether it rejects the calls that ask for a leader.
     pub lacks_leader: bool,
+    /// Whether its snapshots fail.
+    pub lacks_snapshots: bool,
+    /// Whether it says that authentication is enabled.
+    pub reports_auth: bool,
     /// How many TTLs were looked up while it was fenced.
     pub fenced_lookups: u64,
     is_balsa: bool,
@@ -88,9 +93,12 @@ impl Server {
         let mut state = State {
             machine,
             history: Revisions::new(),
+            cluster: if is_balsa { 2 } else { 1 },
             fences: BTreeSet::new(),
             is_old: false,
             lacks_leader: false,
+            lacks_snapshots: false,
+            reports_auth: false,
             fenced_lookups: 0,
             is_balsa,
             connections: Some(JoinSet::new()),
@@ -284,7 +292,8 @@ impl State {
     fn call(&mut self, method: &str, request: Bytes) -> Result<Vec<u8>, Status> {
         let view = self.view();
         let revision = view.revision();
-        let header = Some(ResponseHeader { cluster_id: 1, member_id: 1, revision, raft_term: 1 });
+        let header =
+            Some(ResponseHeader { cluster_id: self.cluster, member_id: 1, revision, raft_term: 1 });
 
         Ok(match method {
             "Range" => {
@@ -306,6 +315,7 @@ impl State {
                 }
                 .encode_to_vec()
             }
+            "Snapshot" if self.lacks_snapshots => return Err(Status::unavailable("not now")),
             "Snapshot" => {
                 etcd::SnapshotResponse { blob: self.snapshot().into(), ..Default::default() }
                     .encode_to_vec()
@@ -320,7 +330,8 @@ impl State {
             }
             "AuthStatus" if !self.is_old => {
                 let auth_revision = view.auth().status().revision;
-                etcd::AuthStatusResponse { header, enabled: false, auth_revision }.encode_to_vec()
+                etcd::AuthStatusResponse { header, enabled: self.reports_auth, auth_revision }
+                    .encode_to_vec()
             }
             "RoleList" => {
                 let roles = view.auth().roles().map(|(name, _)| name.clone()).collect();

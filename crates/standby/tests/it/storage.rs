@@ -1,7 +1,8 @@
-//! An archive's storage in memory, which takes time and may be full.
+//! An archive's storage in memory, which takes time and may be slow, full or down.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -15,6 +16,10 @@ pub(crate) struct Objects {
     pub capacity: Mutex<Option<usize>>,
     /// Passes before and after each operation, so a process may be killed at either point.
     pub delay: Duration,
+    /// Passes before each write, in addition.
+    pub write_delay: Mutex<Duration>,
+    /// Whether reads fail.
+    pub is_down: AtomicBool,
 }
 
 impl Objects {
@@ -26,6 +31,17 @@ impl Objects {
     /// Leaves no room for more than the present objects.
     pub(crate) fn fill(&self) {
         *self.capacity.lock().unwrap() = Some(used_bytes(&self.all.lock().unwrap()));
+    }
+
+    /// Damages or deletes the last object of a directory.
+    pub(crate) fn spoil_last(&self, directory: &str, deletes: bool) {
+        let (name, _) = self.in_directory(directory).pop().expect("there is an object");
+        let mut all = self.all.lock().unwrap();
+        if deletes {
+            all.remove(&name);
+        } else {
+            all.insert(name, "damaged".into());
+        }
     }
 
     /// The objects of a directory, in order.
@@ -67,6 +83,10 @@ impl Storage for Objects {
 
     /// As in a directory, this needs the space even if the name is taken.
     async fn create(&self, name: &str, contents: Bytes) -> io::Result<bool> {
+        let delay = *self.write_delay.lock().unwrap();
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
         self.perform(|all| {
             let capacity = *self.capacity.lock().unwrap();
             if capacity.is_some_and(|capacity| used_bytes(all) + contents.len() > capacity) {
@@ -80,6 +100,9 @@ impl Storage for Objects {
     }
 
     async fn get(&self, name: &str) -> io::Result<Option<Bytes>> {
+        if self.is_down.load(Ordering::Relaxed) {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
         Ok(self.perform(|all| all.get(name).cloned()).await)
     }
 

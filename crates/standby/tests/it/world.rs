@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::pending;
+use std::io::{Read, Seek};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -11,8 +12,8 @@ use balsa_kv_statemachine::auth::AuthChange;
 use balsa_kv_statemachine::{CompactRequest, Operation, PutRequest, Revision};
 use balsa_proto::mvccpb::KeyValue;
 use balsa_standby::{
-    Archive, Cutover, Error, Recorder, RecorderConfig, RestorePoint, RestoreReport, RestoreRequest,
-    Standby, Timestamp,
+    Archive, Cutover, Error, REVISION_BUMP, Rebuild, RebuildConfig, RebuildState, Recorder,
+    RecorderConfig, RestorePoint, RestoreReport, RestoreRequest, Standby, Timestamp,
 };
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use tokio::time::{Instant, sleep};
@@ -20,6 +21,7 @@ use tokio::time::{Instant, sleep};
 use crate::server::{Revisions, Server, all_keys, empty_machine, restored_machine};
 use crate::storage::Objects;
 
+pub(crate) const INSTALLATION: &str = "production";
 pub(crate) const DAY_MS: i64 = 86_400_000;
 
 /// The timeout of the standby's commands.
@@ -189,6 +191,77 @@ impl World {
         self.replace_source(restored_machine(&backup.0, revision_bump), backup.1.clone());
     }
 
+    /// Replaces the source by a manual restore of the archive.
+    pub(crate) async fn restore_from_archive(&mut self) -> Result<RestoreReport, Error> {
+        self.source.lock().kill();
+        let file = tempfile::NamedTempFile::new().expect("create a file").into_temp_path();
+        let request = RestoreRequest {
+            point: RestorePoint::Latest,
+            snapshot: None,
+            revision_bump: REVISION_BUMP,
+        };
+        let report = self.archive().restore(&request, &file, &mut |_| {}).await?;
+        self.restore_source(&(std::fs::read(file).expect("read the file"), Revisions::new()), 0);
+        Ok(report)
+    }
+
+    /// Polls a rebuild until it has restored the archive.
+    pub(crate) async fn prepare_rebuild(&self) -> Result<Rebuild, Error> {
+        let config =
+            RebuildConfig { installation: INSTALLATION.to_owned(), is_first_installation: false };
+        let mut rebuild = Rebuild::new(self.archive(), config);
+        let journal = &self.journal;
+        let log = |line: &str| journal.log(&format!("rebuild: {line}"));
+        let start = Instant::now();
+        while let RebuildState::Waiting(why) = rebuild.poll(&std::env::temp_dir(), &log).await? {
+            if start.elapsed() > PATIENCE / 6 {
+                return Err(Error::Unavailable(why));
+            }
+            sleep(Duration::from_millis(500)).await;
+        }
+        Ok(rebuild)
+    }
+
+    /// The source loses its disk, and comes back from the archive. Returns its first revision.
+    pub(crate) async fn rebuild_source(&mut self) -> Result<i64, Error> {
+        self.source.lock().kill();
+        let mut rebuild = self.prepare_rebuild().await?;
+        let mut database = rebuild.database().expect("it is restored");
+        let mut file = Vec::new();
+        database.rewind().and_then(|()| database.read_to_end(&mut file)).expect("read the file");
+        // In place of the SHA-256.
+        file.extend([0; 32]);
+
+        let (_, archived) = restore(&self.frozen_archive(), RestorePoint::Latest, None).await?;
+        let cluster = 100 + self.earlier.len() as u64;
+        if !rebuild.claim(cluster).await? {
+            return Err(Error::Unavailable("the archive has gone on".to_owned()));
+        }
+
+        // The new source continues the history that was archived.
+        let machine = restored_machine(&file, 0);
+        assert_eq!(all_keys(&machine.reader().view()), archived.1, "an archived write is lost");
+        let present = self.source.lock().history.clone();
+        let mut histories = self.earlier.iter().chain(std::iter::once(&present));
+        let history = histories.rfind(|history| history.get(&archived.0) == Some(&archived.1));
+        let mut history = history.expect("the source has had the archived state").clone();
+        history.retain(|revision, _| *revision <= archived.0);
+
+        self.replace_source(machine, history);
+        self.source.lock().cluster = cluster;
+        Ok(self.revision())
+    }
+
+    /// The id of the source at which the recorder has halted, as the operator gets to see it.
+    pub(crate) async fn halted_source(&self) -> Option<String> {
+        let report = self.archive().accept_history(None).await.expect_err("it needs an id");
+        report.to_string().split_once("--source ").map(|(_, id)| id.to_owned())
+    }
+
+    pub(crate) async fn accept(&self) -> Result<String, Error> {
+        self.archive().accept_history(self.halted_source().await.as_deref()).await
+    }
+
     fn replace_source(
         &mut self,
         machine: balsa_kv_statemachine::KvStateMachine,
@@ -218,8 +291,11 @@ impl World {
         self.recorder = Some(Process::spawn(async move {
             let log = |line: &str| journal.log(&format!("record: {line}"));
             let clock = || journal.clock();
-            let Err(error) =
-                Recorder::new(&source, archive, settings, &log).with_clock(&clock).run().await;
+            let Err(error) = Recorder::new(&source, archive, settings, &log)
+                .with_clock(&clock)
+                .with_installation(INSTALLATION.to_owned())
+                .run()
+                .await;
             log(&error.to_string());
             error
         }));
@@ -277,11 +353,13 @@ impl World {
     }
 
     /// Kills the source, and promotes the standby by force once it has replayed what it can.
-    pub(crate) async fn force_promotion(&self) -> Result<i64, Error> {
+    pub(crate) async fn force_promotion(&self, ignores_archive: bool) -> Result<i64, Error> {
         self.source.lock().kill();
         sleep(TIMEOUT).await;
         let standby = self.standby.as_ref().expect("there is a standby");
-        Cutover::new(&self.source, Standby::new(standby, &|_| {}), TIMEOUT).force().await
+        Cutover::new(&self.source, Standby::new(standby, &|_| {}), TIMEOUT)
+            .force(Some(&self.archive()), ignores_archive)
+            .await
     }
 
     /// Waits until the archive has all that the source has, and passes its verification.
@@ -290,6 +368,17 @@ impl World {
             let report = self.frozen_archive().verify().await;
             report.is_ok_and(|report| {
                 report.problems.is_empty() && report.last_revision == Some(self.revision())
+            })
+        })
+        .await;
+    }
+
+    /// Like [`World::until_recorded`], but older objects may be damaged.
+    pub(crate) async fn until_restorable(&self) {
+        self.until("a restore of the source's revision", async || {
+            let restored = restore(&self.frozen_archive(), RestorePoint::Latest, None).await;
+            restored.is_ok_and(|(report, _)| {
+                report.missing.is_none() && report.revision == self.revision()
             })
         })
         .await;

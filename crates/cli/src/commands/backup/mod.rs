@@ -33,8 +33,9 @@ pub(crate) async fn run(globals: &GlobalFlags, command: BackupCommand) -> Result
                 format!("Deleted snapshots: {snapshots}, segments: {segments}\n").as_bytes(),
             )
         }
-        BackupCommand::Accept(archive) => {
-            let accepted = Archive::at(&archive.location)?.accept_history().await?;
+        BackupCommand::Accept { archive, source } => {
+            let accepted =
+                Archive::at(&archive.location)?.accept_history(source.as_deref()).await?;
             let text = format!(
                 "Accepted {accepted}\n\
                  The recorder goes on after its next poll. The earlier history will expire with the \
@@ -68,7 +69,8 @@ async fn record(globals: &GlobalFlags, args: &RecordArgs) -> Result<(), Failure>
         poll_interval: args.poll_interval,
     };
 
-    let recorder = Recorder::new(&source, archive, settings, &log);
+    let recorder = Recorder::new(&source, archive, settings, &log)
+        .with_installation(args.installation.clone().unwrap_or_default());
     let render = || metrics::render(&recorder.status(), &settings);
     let mut signals = ShutdownSignals::receive()?;
 
@@ -160,6 +162,14 @@ async fn restore(args: &RestoreArgs) -> Result<(), Failure> {
 
     if let Some(missing) = report.missing {
         terminal::print_note(format_args!("{missing}"));
+    }
+    if report.has_outdated_users {
+        terminal::print_note(format_args!("users or roles had changed since snapshot {snapshot}"));
+    }
+    if let Some(why) = report.unreserved {
+        terminal::print_note(format_args!(
+            "{why}. So the next restore needs a larger --bump-revision, or it will reuse revisions"
+        ));
     }
     if let Some(earlier) = report.earlier_history {
         terminal::print_note(format_args!(

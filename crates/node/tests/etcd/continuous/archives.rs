@@ -291,7 +291,9 @@ async fn what_cannot_be_recorded_begins_a_generation_and_says_why() {
     assert_fails(archive.run("backup verify ARCHIVE"), "the recorder has halted");
     drop(recorder);
 
-    archive.run("backup accept ARCHIVE").expect("accept");
+    let report = archive.run("backup accept ARCHIVE").expect_err("it needs the source's id");
+    let id = report.split_whitespace().last().expect("the report ends with the id");
+    archive.run(&format!("backup accept ARCHIVE --source {id}")).expect("accept");
     begins(&source, 4, &format!("contradicts revision {revision}"));
     assert_fails(archive.run(&format!("{restore} --revision {revision}")), "choose --snapshot");
 }
