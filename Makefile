@@ -20,14 +20,14 @@ SHELL := /bin/bash -euo pipefail
 .DEFAULT_GOAL := help
 
 BINARIES := --locked --package balsa-node --package balsa-cli
-FULL := $(BINARIES) --package balsa-bench --release --features balsa-node/rocksdb,balsa-cli/s3
+FULL := $(BINARIES) --package balsa-bench --release --features balsa-node/rocksdb,balsa-node/s3,balsa-cli/s3
 # Selecting binaries instead of packages gives the dependencies the features of `make test`.
 BUILD_QUICK := cargo build --locked --bin balsa --bin kvctl
 # The simulator. Its planted bugs are off until a test or a flag switches one on. Whole nodes are
 # simulated in the quick build instead, which has compiled their dependencies already.
 SIMULATOR := --locked --release --package balsa-sim --no-default-features --features planted-bugs
 # All code, for clippy and rustdoc.
-EVERYTHING := --locked --features balsa-node/rocksdb,balsa-cli/s3,balsa-sim/planted-bugs
+EVERYTHING := --locked --features balsa-node/rocksdb,balsa-node/s3,balsa-cli/s3,balsa-sim/planted-bugs
 
 # A first build is faster this way. Cargo by itself builds incrementally, and so does
 # `make test CARGO_INCREMENTAL=1`, which reuses those builds.

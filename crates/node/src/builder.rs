@@ -46,8 +46,15 @@ pub struct NodeBuilder {
     etcd_data_dir: Option<DataDir>,
     pub(crate) in_memory: bool,
     store: Option<Arc<dyn StateStore>>,
-    backup: Option<PathBuf>,
+    pub(crate) backup: Option<BackupSource>,
     pub(crate) names: &'static NodeSettingNames,
+}
+
+/// Where a new cluster gets its data.
+pub(crate) enum BackupSource {
+    File(PathBuf),
+    #[cfg(feature = "server")]
+    Archive(balsa_standby::Archive, balsa_standby::RebuildConfig),
 }
 
 impl fmt::Debug for NodeBuilder {
@@ -293,7 +300,7 @@ impl NodeBuilder {
     /// With [`ClusterConfig::bootstrap_member`], only that node needs the file. With
     /// [`NodeBuilder::initial_members`], all need the same file and the same bump.
     pub fn restore_from(mut self, backup: impl Into<PathBuf>) -> NodeBuilder {
-        self.backup = Some(backup.into());
+        self.backup = Some(BackupSource::File(backup.into()));
         self
     }
 
@@ -426,13 +433,20 @@ impl NodeBuilder {
     async fn open_and_run(mut self) -> Result<Node, NodeStartError> {
         self.check_no_etcd_data()?;
 
-        if let Some(path) = self.backup.take() {
-            let revision_bump = self.kv.revision_bump;
-            let importer = self.importer(ClusterRole::Primary { revision_bump })?;
-            let names = self.names;
-            let file = OnceLock::new();
-            let backup = InitialBackup { path, revision_bump, importer, names, file };
-            self.settings.initial_state = Some(Arc::new(backup));
+        match self.backup.take() {
+            None => {}
+            Some(BackupSource::File(path)) => {
+                let revision_bump = self.kv.revision_bump;
+                let importer = self.importer(ClusterRole::Primary { revision_bump })?;
+                let names = self.names;
+                let file = OnceLock::new();
+                let backup = InitialBackup { path, revision_bump, importer, names, file };
+                self.settings.initial_state = Some(Arc::new(backup));
+            }
+            #[cfg(feature = "server")]
+            Some(BackupSource::Archive(archive, config)) => {
+                self.settings.initial_state = Some(self.initial_archive(archive, config)?);
+            }
         }
         self.kv.quota = self.quota.unwrap_or_else(|| self.default_quota());
         let NodeBuilder { settings, kv, in_memory, store, .. } = self;

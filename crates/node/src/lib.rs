@@ -44,6 +44,7 @@
 //! |---|---|
 //! | `server` (default) | etcd's gRPC and HTTP API as `Node::serve` and `balsa_node::api`, and with `tls-aws-lc` the `balsa` binary |
 //! | `tls-aws-lc` (default) | aws-lc-rs for TLS, unless the program installs another [crypto provider](balsa_raft_net::tls#the-crypto-provider); turn it off if the program uses rustls with `ring` |
+//! | `s3` | archives in S3-compatible buckets, for `NodeBuilder::rebuild_from` |
 //! | `rocksdb` | the state on disk, so that it can be larger than memory; needs a C++ compiler and libclang |
 //!
 //! Without `rocksdb` the state is in memory, and has a [quota](NodeBuilder::quota_bytes) by default.
@@ -59,6 +60,8 @@ mod builder;
 mod etcd_files;
 mod export;
 mod node;
+#[cfg(feature = "server")]
+mod rebuild;
 mod restore;
 
 pub use balsa_kv_service::{Client, Consistency, Error, SharedError};
@@ -83,6 +86,8 @@ pub mod backup {
     pub use balsa_kv_service::Backup;
     pub use balsa_kv_statemachine::backup::LostKeys;
     pub use balsa_raft_replica::offline::StoppedMember;
+    #[cfg(feature = "server")]
+    pub use balsa_standby::{Archive, RebuildConfig};
 
     pub use crate::export::{ExportError, ExportReport, RescueOptions, export, rescue};
     pub use crate::restore::{RestoreError, RestoreReport, RestoreSource};

@@ -272,7 +272,7 @@ pub(crate) struct Importer {
 
 impl Importer {
     /// Imports the database into a store in `temporary`, and writes that as a snapshot.
-    fn write(
+    pub(crate) fn write(
         &self,
         database: impl Read + Seek,
         snapshots: &dyn SnapshotStore,

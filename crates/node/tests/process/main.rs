@@ -60,6 +60,7 @@ mod partitions;
 mod planted_bugs;
 mod readiness;
 mod reads;
+mod rebuilds;
 mod revision_bump;
 mod sick_members;
 mod traces;

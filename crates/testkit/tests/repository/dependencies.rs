@@ -27,7 +27,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("kv-service", &["kv-statemachine", "raft-replica"]),
     ("connection", &["raft-net", "budget"]),
     ("etcd-api", &["kv-service", "connection", "console"]),
-    ("node", &["etcd-api", "go-syntax", "progress"]),
+    ("node", &["etcd-api", "standby", "go-syntax", "progress"]),
     ("standby", &["kv-statemachine"]),
     ("cli", &["standby", "raft-net", "console", "go-syntax", "progress"]),
     ("examples", &["node", "raft"]),
@@ -46,7 +46,7 @@ const SYSTEM: &[&str] =
 /// Arguments for cargo, and the packages that such a build must not compile.
 const EXCLUDED: &[(&str, &[&str])] = &[
     // The quick build needs neither a C++ compiler nor protoc, and has no HTTP client.
-    ("", &["rocksdb", "etcd-client", "reqwest"]),
+    ("", &["rocksdb", "etcd-client", "object_store", "reqwest"]),
     ("-p balsa-raft-core -p balsa-raft-driver -p balsa-console --all-features", SYSTEM),
     ("-p balsa-sim --no-default-features --features planted-bugs", SYSTEM),
     ("-p balsa-raft-storage --all-features", &["tokio"]),

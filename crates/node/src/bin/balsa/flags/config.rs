@@ -1,11 +1,12 @@
 //! The configuration of a server, and the rules that involve several flags.
 
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use balsa_node::NodeBuilder;
 use balsa_node::api::{self, Collector, ConsoleMode, MetricsLevel};
+use balsa_node::backup::{Archive, RebuildConfig};
 use balsa_node::config::{
     AuthConfig, AutoCompaction, ClientLimits, ClusterConfig, CorruptionChecks, Encryption,
     GrpcConfig, InitialMember, ListenAddress, MemoryLimit, RaftConfig, StorageConfig,
@@ -50,6 +51,8 @@ pub(crate) struct Settings {
     pub quota_bytes: i64,
     pub client_urls: Vec<String>,
     pub restore_from: Option<PathBuf>,
+    /// Set if `restore_from` is an archive.
+    pub rebuild: Option<(Archive, RebuildConfig)>,
     pub revision_bump: u64,
     pub state_in_memory: bool,
 
@@ -105,6 +108,7 @@ impl Settings {
         config.auto_compaction = auto_compaction(values, warnings)?;
         config.corruption_checks = corruption_checks(values)?;
         config.revision_bump = revision_bump(values)?;
+        config.rebuild = rebuild(values)?;
         config.traces = otlp::traces(values, warnings)?;
         config.api.pushed_metrics = otlp::pushed_metrics(values, warnings)?;
 
@@ -149,7 +153,9 @@ impl Settings {
         if let Some(directory) = &self.etcd_data_dir {
             builder = builder.etcd_data_dir(directory);
         }
-        if let Some(backup) = &self.restore_from {
+        if let Some((archive, config)) = self.rebuild.clone() {
+            builder = builder.rebuild_from(archive, config);
+        } else if let Some(backup) = &self.restore_from {
             builder = builder.restore_from(backup);
         }
         if self.state_in_memory {
@@ -174,6 +180,32 @@ impl Settings {
         }
         Ok(())
     }
+}
+
+/// The archive of `--restore-from`, if that names one. A mistake must show now, not after a disaster.
+fn rebuild(values: &Values) -> Result<Option<(Archive, RebuildConfig)>, FlagError> {
+    let location = values.get(RESTORE_FROM);
+    let path = Path::new(location.text);
+    let installation = values.text(INSTALLATION).to_owned();
+    let is_first_installation = values.get(FIRST_INSTALLATION).switch()?;
+
+    if installation.is_empty() {
+        if location.text.contains("://") || path.is_dir() {
+            return Err(
+                location.invalid("an archive needs --installation, as given to its recorder")
+            );
+        }
+        return Ok(None);
+    }
+    if location.text.is_empty() || path.is_file() || !values.is_given(BOOTSTRAP_MEMBER) {
+        let why =
+            "--installation needs an archive in --restore-from, --join and --bootstrap-member";
+        return Err(FlagError::Invalid(why.to_owned()));
+    }
+
+    let archive =
+        Archive::at(location.text).map_err(|error| location.invalid(error.to_string()))?;
+    Ok(Some((archive, RebuildConfig { installation, is_first_installation })))
 }
 
 /// The members in `--initial-cluster`, or else only this one. This member must be among them. Its
