@@ -395,11 +395,13 @@ compat: $(if $(filter balsa,$(TARGET)),build) $(TARGET_DIR)/etcd/etcd
 		$(foreach name,$(TARGET),--program "$(name)=$(PROGRAM_$(name))") \
 		$(addprefix --security=,$(SECURITY)) $(SUITES)
 
-# Move Kubernetes from etcd to a standby and back, and measure the recorder; needs an idle machine.
+# Move Kubernetes from etcd to a standby and back, measure the recorder, and rebuild a cluster from
+# its bucket; needs an idle machine.
 long-move: build $(addprefix $(TARGET_DIR)/etcd/,etcd kubebench)
 	compat/move/kubernetes $(MOVE_FLAGS)
 	compat/move/recorder $(MOVE_FLAGS) --source balsa
 	compat/move/recorder $(MOVE_FLAGS) --source etcd
+	compat/move/rebuild $(MOVE_FLAGS)
 
 # Follow docs/deploy.md with Docker, systemd and Kubernetes, as root. Packages and releases contain
 # RocksDB, so these two parts compile it even if there is a prebuilt one.
