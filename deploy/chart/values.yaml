@@ -60,11 +60,17 @@ recorder:
   # A Secret with the bucket's variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and,
   # except for Amazon S3, AWS_ENDPOINT.
   bucketSecret: ""
+  # A name that no other installation has, such as "production". With it, the members rebuild the cluster
+  # from the bucket after all have lost their volumes. Writes that it has not received are lost.
+  rebuildAs: ""
+  # With rebuildAs: begin without data if the bucket has no archive. Set it only for the first install.
+  firstInstallation: false
   # Flags for `kvctl backup record`, without "--", such as `retention: 168h`.
   flags: {}
   resources:
     requests: {cpu: 100m, memory: 256Mi}
 # A file in backup.claim to restore a new installation from. It has no effect while any member has data.
+# It takes precedence over recorder.rebuildAs.
 restore: ""
 
 # Restricts who may connect. Only members may use the peer port. It needs a network plugin that
@@ -79,7 +85,7 @@ networkPolicy:
   metrics:
     - namespaceSelector: {}
   # What the pods may connect to besides each other, as in a policy's `egress`. By default,
-  # anything. They need at least DNS, and the recorder needs its bucket.
+  # anything. They need at least DNS, and the recorder's bucket.
   egress:
     - {}
 

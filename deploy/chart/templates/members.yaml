@@ -20,6 +20,10 @@
 {{- if and .Values.restore (not .Values.backup.claim) }}
 {{- fail "restore needs backup.claim" }}
 {{- end }}
+{{- if and .Values.recorder.rebuildAs (not (and .Values.recorder.enabled .Values.recorder.bucket)) }}
+{{- fail "recorder.rebuildAs needs recorder.enabled and recorder.bucket" }}
+{{- end }}
+{{- $rebuilds := and .Values.recorder.rebuildAs (not .Values.restore) }}
 # A pod with an empty volume joins the others. The first pod bootstraps the cluster only if all pods
 # report an empty volume. These settings are outside the StatefulSet, so that scaling restarts no pod.
 apiVersion: v1
@@ -32,6 +36,9 @@ data:
   ETCD_BOOTSTRAP_MEMBER: {{ $name }}-0
   # Keeps out the pods of other installations.
   ETCD_INITIAL_CLUSTER_TOKEN: {{ .Release.Namespace }}/{{ $name }}
+  {{- if and $rebuilds .Values.recorder.firstInstallation }}
+  ETCD_FIRST_INSTALLATION: "true"
+  {{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -109,9 +116,16 @@ spec:
             - --bump-revision=1000000000
             - --mark-compacted
             {{- end }}
+            {{- if $rebuilds }}
+            - {{ printf "--restore-from=%s" .Values.recorder.bucket | quote }}
+            - {{ printf "--installation=%s" .Values.recorder.rebuildAs | quote }}
+            {{- end }}
             {{- include "balsa.flags" .Values.flags | trim | nindent 12 }}
           envFrom:
             - configMapRef: {name: {{ $name }}}
+            {{- if and $rebuilds .Values.recorder.bucketSecret }}
+            - secretRef: {name: {{ quote .Values.recorder.bucketSecret }}}
+            {{- end }}
             {{- range .Values.extraEnvFrom }}
             - {{ toJson . }}
             {{- end }}

@@ -34,6 +34,9 @@ spec:
           args:
             - {{ .Values.recorder.bucket | default "/backups/archive" | quote }}
             - --listen-metrics=0.0.0.0:2381
+            {{- with .Values.recorder.rebuildAs }}
+            - {{ printf "--installation=%s" . | quote }}
+            {{- end }}
             {{- include "balsa.flags" .Values.recorder.flags | trim | nindent 12 }}
           {{- with .Values.recorder.bucketSecret }}
           envFrom:
@@ -52,6 +55,8 @@ spec:
             timeoutSeconds: 3
           resources: {{ toJson .Values.recorder.resources }}
           volumeMounts:
+            # `kvctl backup verify` replays a snapshot here.
+            - {name: tmp, mountPath: /tmp}
             {{- if $claim }}
             - {name: backups, mountPath: /backups}
             {{- end }}
@@ -59,6 +64,7 @@ spec:
             - {name: tls, mountPath: /tls, readOnly: true}
             {{- end }}
       volumes:
+        - {name: tmp, emptyDir: {}}
         {{- with $claim }}
         - {name: backups, persistentVolumeClaim: {claimName: {{ quote . }}}}
         {{- end }}
