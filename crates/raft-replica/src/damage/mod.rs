@@ -29,7 +29,7 @@ use crate::settings::Settings;
 
 pub use repair::RepairOutcome;
 use repair::Response;
-pub(crate) use repair::{Repair, delete_replaced_member};
+pub(crate) use repair::{Repair, delete_replaced_member, has_replaced_member};
 pub(crate) use scrub::{FileLister, Scrub};
 
 /// This file has the time and the description of the first finding.
@@ -84,7 +84,7 @@ impl DamageMonitor {
         });
         Ok(DamageMonitor {
             finding: watch::Sender::new(finding),
-            has_replaced_member: repair::has_replaced_member(&data_dir),
+            has_replaced_member: has_replaced_member(&data_dir),
             environment: settings.runtime.environment.clone(),
             data_dir,
         })

@@ -338,7 +338,7 @@ impl Remains {
 }
 
 /// Whether the directory of a replaced member is still there.
-pub(super) fn has_replaced_member(data_dir: &DataDir) -> bool {
+pub(crate) fn has_replaced_member(data_dir: &DataDir) -> bool {
     data_dir.files().exists(SET_ASIDE).unwrap_or(false)
 }
 

@@ -26,8 +26,8 @@ use super::open::Member;
 use super::port::PeerPort;
 use super::sole_voter::is_sole_voter;
 use super::survey::{Survey, WaitLog, may_share_join_url, poll_interval};
-use crate::damage::delete_replaced_member;
-use crate::directory::Owner;
+use crate::damage::{delete_replaced_member, has_replaced_member};
+use crate::directory::{Owner, SET_ASIDE};
 use crate::environment::Executor;
 use crate::error::{AdmissionError, JoinError, NodeError, StartError};
 use crate::identity::{ClusterRecord, announce_id};
@@ -52,7 +52,13 @@ pub(crate) async fn find_owner(
     };
     let may_bootstrap = settings.is_bootstrap_member();
     let report = NodeReport::Empty(node.clone());
-    let port = PeerPort::waiting(runtime, settings, report.clone()).await?;
+    // A node in the middle of a repair still has data. Its silence prevents any bootstrap.
+    let is_repairing = has_replaced_member(&settings.data_dir);
+    let port = if is_repairing {
+        PeerPort::bind(runtime, settings).await?
+    } else {
+        PeerPort::waiting(runtime, settings, report.clone()).await?
+    };
 
     let mut log = WaitLog::default();
     let found = loop {
@@ -74,6 +80,10 @@ pub(crate) async fn find_owner(
                 Err(error) => break Err(error),
             },
             Discovery::Mistake(mistake) => break Err(error(settings, mistake, &survey)),
+            Discovery::NotFound if is_repairing => log.waits(format!(
+                "found no cluster, and {SET_ASIDE} may have its last data. If the other members are \
+                 lost, rescue that, or move it away and restart this node: {survey}"
+            )),
             Discovery::NotFound if may_bootstrap && may_share_join_url(settings) => {
                 break Err(error(settings, AddressError::NotOneUrlEach, &survey));
             }

@@ -68,31 +68,61 @@ fn a_repair_waits_for_the_member_that_is_down() {
 
 #[test]
 fn a_power_loss_at_any_step_of_a_repair_is_harmless() {
+    lose_power_during_repairs(11);
+}
+
+#[test]
+#[ignore = "tries every disk operation; run by `make test-long`"]
+fn a_power_loss_at_any_step_of_a_repair_is_harmless_long() {
+    lose_power_during_repairs(1);
+}
+
+/// Each repair gets this many disk operations further than the one before.
+fn lose_power_during_repairs(step: usize) {
     scenario(joining(3, 3), async |scene| {
         scene.start_cluster().await;
         let machine = scene.machine(1);
         let losses = || scene.count("power losses in a disk operation");
-        for operations in 1.. {
+        for operations in (1..).step_by(step) {
             scene.put(2).await;
             let member = machine.member.get();
-            let before = losses();
-            let disk = machine.disk.borrow().clone();
+            let done = || machine.disk.borrow().counters().operations;
+            let fatal = done() + operations;
             rot(machine, Victim::Record);
-            disk.crash_at(Some(disk.counters().operations + operations));
 
             let is_tidy = || machine.disk.borrow().list("").is_ok_and(|names| names == ["member"]);
-            let is_repaired = || machine.member.get() != member && scene.are_voters(3) && is_tidy();
+            let is_repaired = || {
+                // The restart within a repair cancels this.
+                machine.disk.borrow().crash_at((done() < fatal).then_some(fatal));
+                machine.member.get() != member && scene.are_voters(3) && is_tidy()
+            };
             scene.until("the repair", is_repaired).await;
             machine.disk.borrow().crash_at(None);
             scene.get(1).await;
-            if losses() == before {
-                return assert!(operations > 50, "a repair took only {operations} operations");
+            if done() < fatal {
+                return assert!(losses() * step as u64 > 80, "only {} power losses", losses());
             }
 
             let disk = machine.disk.borrow();
             disk.remove("member/repaired").and_then(|()| disk.sync_dir("member")).unwrap();
         }
     });
+}
+
+#[test]
+fn data_that_is_set_aside_prevents_a_bootstrap() {
+    for number in [1, 2] {
+        scenario(joining(3, 3), async |scene| {
+            scene.machine(number).disk.borrow().create_dir("member.damaged").unwrap();
+            scene.start(&[1, 2, 3]);
+            sleep(A_WHILE).await;
+            assert_eq!(scene.members(), []);
+
+            scene.machine(number).disk.borrow().remove_dir("member.damaged").unwrap();
+            scene.start(&[number]);
+            scene.wait_for_voters(3).await;
+        });
+    }
 }
 
 #[test]
