@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use balsa_kv_statemachine::backup::BackupError;
@@ -86,7 +86,7 @@ impl InitialArchive {
     }
 
     fn rebuild(&self) -> MutexGuard<'_, Rebuild> {
-        self.rebuild.lock().unwrap_or_else(PoisonError::into_inner)
+        balsa_panics::lock(&self.rebuild)
     }
 
     fn unusable(&self, why: impl ToString) -> StartError {
