@@ -116,6 +116,11 @@ impl SourceHistory {
         self.contradiction(head).or_else(|| (!self.is_proven(head)).then(unproven))
     }
 
+    /// Whether the source was restored or forced with a bump since it had this revision.
+    pub(crate) fn is_bumped_after(&self, revision: i64) -> bool {
+        self.compact_revision.saturating_sub(revision) >= MIN_BUMP
+    }
+
     fn is_proven(&self, head: &Head) -> bool {
         self.key_count.is_some()
             || self.has_archived_keys
@@ -130,7 +135,7 @@ impl SourceHistory {
         if self.revision < recorded {
             return Some(format!("it has gone back from revision {recorded} to {}", self.revision));
         }
-        if self.compact_revision.saturating_sub(recorded) >= MIN_BUMP {
+        if self.is_bumped_after(recorded) {
             return Some(format!("its revision was bumped from {recorded} to {}", self.revision));
         }
 

@@ -48,6 +48,7 @@ pub(super) fn start(
         && !claim.is_promotion
         && claim.cluster == source.cluster
         && claim.revision <= source.revision
+        && !source.is_bumped_after(claim.revision)
     {
         let compacted = || "the source was rebuilt, and has compacted its history since".to_owned();
         let gap = known_gap.or_else(|| (source.compact_revision > claim.revision).then(compacted));

@@ -440,7 +440,7 @@ fn old_keys_tell_a_gap_from_another_history_if_all_sampled_ones_are_gone() {
             let deploy = |world: &World, release: u64| {
                 let all = DeleteRangeRequest { range: KeyRange::prefix("apps/"), prev_kv: false };
                 world.write(&Operation::DeleteRange(all));
-                (0..10).for_each(|app| world.put(&format!("apps/{app}/pod {release}")));
+                (0..20).for_each(|app| world.put(&format!("apps/{app}/pod {release}")));
             };
             world.put("settings/colour");
             deploy(&world, 1);
