@@ -154,12 +154,15 @@ impl Archive {
         }
         self.check_format().await?;
 
-        if create().await.map_err(failed("write", MARKER))? {
-            let why = "this storage ignores `If-None-Match`, so a second recorder would overwrite \
-                       the archive. Use another server, or a directory";
-            return Err(Error::Rejected(why.to_owned()));
+        // The marker may expire just now, so one successful write proves nothing.
+        for _ in 0..2 {
+            if !create().await.map_err(failed("write", MARKER))? {
+                return Ok(());
+            }
         }
-        Ok(())
+        let why = "this storage ignores `If-None-Match`, so a second recorder would overwrite the \
+                   archive. Use another server, or a directory";
+        Err(Error::Rejected(why.to_owned()))
     }
 
     /// Fails unless there is an archive that this version reads.
