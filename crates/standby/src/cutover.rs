@@ -77,6 +77,8 @@ impl<'a> Cutover<'a> {
         let header = source.header().await?;
         check_source(&state, header.cluster_id)?;
         check_history(&source, archive, &state).await?;
+        let claim = archive.end().await?.head.and_then(|head| head.claim);
+        check_unclaimed(claim, self.standby.cluster.connect().await?.header().await?.cluster_id)?;
 
         // One from the future was labelled by a wrong clock, and may be old.
         let is_recent = |verified: &wire::Verification| {
@@ -144,9 +146,11 @@ impl<'a> Cutover<'a> {
 
         self.stop(&cutover, stop_source).await?;
         self.check_archive(archive, cutover.revision).await?;
-        // The source is stopped and its clients wait, so a read-only archive must not prevent this.
-        if let Err(error) = self.record_promotion(archive, cutover.revision).await {
-            self.log(&format!("{NOT_RECORDED}: {error}"));
+        match self.record_promotion(archive, cutover.revision, cutover.revision).await {
+            Ok(()) => {}
+            Err(rival @ Error::Rejected(_)) => return Err(unfinished(rival)),
+            // The source is stopped and its clients wait, so a read-only archive must not prevent this.
+            Err(error) => self.log(&format!("{NOT_RECORDED}: {error}")),
         }
         self.promote(cutover.revision).await.map_err(unfinished)?;
         Ok(cutover.revision)
@@ -215,7 +219,12 @@ impl<'a> Cutover<'a> {
                 bump = highest.abs_diff(revision).saturating_add(REVISION_BUMP);
                 let first = archive.reserve(highest, REVISION_BUMP).await?;
                 bump = first.abs_diff(revision);
-                self.record_promotion(archive, first).await
+                self.record_promotion(
+                    archive,
+                    if ignores_archive { highest } else { revision },
+                    first,
+                )
+                .await
             };
             if let Err(error) = record.await {
                 tolerate(error)?;
@@ -261,8 +270,14 @@ impl<'a> Cutover<'a> {
         Ok(())
     }
 
-    /// Keeps the source's members from being rebuilt beside the standby, which begins at `revision`.
-    async fn record_promotion(&self, archive: &Archive, revision: i64) -> Result<(), Error> {
+    /// Keeps the source's members from being rebuilt beside the standby, which has the source's
+    /// writes up to `last`, and begins at `revision`.
+    async fn record_promotion(
+        &self,
+        archive: &Archive,
+        last: i64,
+        revision: i64,
+    ) -> Result<(), Error> {
         let cluster = self.standby.cluster.connect().await?.header().await?.cluster_id;
         let claim = Some(Claim { cluster, revision, is_promotion: true });
         let append = async {
@@ -272,6 +287,10 @@ impl<'a> Cutover<'a> {
                 damage.map_or(Ok(()), |problem| Err(Error::broken(problem)))?;
                 let head = head.ok_or_else(|| Error::broken("the archive is empty".to_owned()))?;
                 check_unclaimed(head.claim, cluster)?;
+                if head.revision > last {
+                    let why = format!("the archive has gone on to revision {}", head.revision);
+                    return Err(Error::Rejected(why));
+                }
                 match archive.append(Head { claim, ..head }).await {
                     // The recorder has stored its last segment meanwhile.
                     Err(Error::SecondRecorder(_)) => sleep(QUICK_BACKOFF).await,

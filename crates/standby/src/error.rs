@@ -14,6 +14,9 @@ pub(crate) const RETRY_BACKOFF: Duration = Duration::from_millis(250);
 /// How often an outage is logged while it lasts.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
+/// What a cluster with authentication says to a client without a user.
+const NO_LOGIN: &str = "user name is empty";
+
 /// Why an operation failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -71,7 +74,7 @@ impl Error {
     /// What an operator must change, if the error suggests a wrong setting.
     pub(crate) fn advice(&self) -> Option<&'static str> {
         use io::ErrorKind::{NotADirectory, PermissionDenied, ReadOnlyFilesystem};
-        let logins = ["user name is empty", "permission denied", "authentication failed"];
+        let logins = [NO_LOGIN, "permission denied", "authentication failed"];
         match self {
             Error::Storage { source, .. } => {
                 matches!(source.kind(), NotADirectory | PermissionDenied | ReadOnlyFilesystem)
@@ -82,6 +85,10 @@ impl Error {
             }
             _ => None,
         }
+    }
+
+    pub(crate) fn lacks_login(&self) -> bool {
+        self.to_string().contains(NO_LOGIN)
     }
 
     pub(crate) fn broken(problem: String) -> Error {

@@ -21,7 +21,7 @@ use balsa_proto::balsa::standby::v1::{Claim, SnapshotManifest, UsersVersion};
 use tokio::time::Instant;
 
 use crate::Log;
-use crate::archive::{Archive, End, Head, MISSED_POLLS};
+use crate::archive::{Archive, End, Head, MISSED_POLLS, Snapshots};
 use crate::error::Error;
 use crate::restore::{REVISION_BUMP, Restore, scratch_file};
 
@@ -121,6 +121,9 @@ impl Rebuild {
         let (_, since) = self.seen.get_or_insert((head.number, Instant::now()));
 
         match decide(&end, asked_at.saturating_duration_since(*since), &self.config)? {
+            Decision::BeginEmpty if self.archive.has_leftovers().await? => {
+                Err(Refusal::Damaged("its segments are missing".to_owned()).into())
+            }
             Decision::BeginEmpty => Ok(RebuildState::FirstInstallation),
             Decision::Wait(silence) => Ok(RebuildState::Waiting(format!(
                 "the archive must stay unchanged for {silence:?}, or its cluster may still be running"
@@ -135,13 +138,23 @@ impl Rebuild {
     }
 
     async fn restore(&self, head: Head, directory: &Path, log: Log<'_>) -> Result<Restored, Error> {
-        let snapshots = self.archive.snapshots().await?.complete;
+        let Snapshots { complete: snapshots, mut damaged } = self.archive.snapshots().await?;
         let newest = snapshots.last().ok_or(Refusal::NoSnapshot)?;
         let has_auth =
             |users: Option<UsersVersion>| users.is_some_and(|users| users.is_auth_enabled);
         if has_auth(head.users) && !has_auth(newest.users) {
             return Err(Refusal::NoAuthentication.into());
         }
+        // Deleted users would come back.
+        if let Some((number, problem)) = damaged.pop()
+            && number > newest.segment
+            && head.users != newest.users
+        {
+            return Err(Refusal::Damaged(problem).into());
+        }
+
+        // Before the download: the storage must accept a claim, and reject a second one.
+        self.archive.initialize().await?;
 
         let age = humantime::format_duration(Duration::from_secs(head.time.elapsed().as_secs()));
         log(&format!(
@@ -165,8 +178,6 @@ impl Rebuild {
         }
         let replayed = replayed?;
 
-        // This also checks that the storage would reject a second claim.
-        self.archive.initialize().await?;
         let highest = self.archive.highest_revision().await?.max(replayed.replay.revision().0);
         let first_revision = self.archive.reserve(highest, REVISION_BUMP).await?;
         let database = scratch_file(directory)?;

@@ -5,7 +5,7 @@ use std::fs;
 
 use balsa_proto::etcdserverpb::RangeRequest;
 use balsa_testkit::binaries::kvctl;
-use balsa_testkit::process::cli::Running;
+use balsa_testkit::process::cli::{self, Running};
 use balsa_testkit::process::{CALL_TIMEOUT, Cluster};
 use balsa_testkit::wait::until_blocking;
 
@@ -60,6 +60,23 @@ async fn one_wiped_member_never_rebuilds_while_the_others_are_unreachable() {
     start(&mut cluster, &[1, 2]);
     assert_eq!(get(&mut cluster, 1).await, "not archived");
     assert!(!cluster.log(0).contains("the archive"), "{}", cluster.log(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recorder_that_authentication_has_locked_out_prevents_an_open_rebuild() {
+    let (mut cluster, recorder) = recorded_cluster().await;
+    put_and_archive(&mut cluster, "secret").await;
+    for command in ["user add root:password", "auth enable"] {
+        cli::run(&cluster.endpoints()[0], command);
+    }
+    until_blocking("the lockout", || {
+        let is_lockout = |line: &str| line.contains("cannot record") && line.contains("user name");
+        recorder.errors().lines().any(is_lockout)
+    });
+
+    (0..3).for_each(|node| wipe(&mut cluster, node));
+    start(&mut cluster, &[1, 2]);
+    assert_exits(&mut cluster, 0, 1, &["would run without it"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

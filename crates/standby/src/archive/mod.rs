@@ -195,6 +195,16 @@ impl Archive {
         }
     }
 
+    /// Whether there are objects that only an archive in use can have left.
+    pub(crate) async fn has_leftovers(&self) -> Result<bool, Error> {
+        for directory in [SNAPSHOTS, PARTS, RESERVATIONS] {
+            if !self.files_if_present(directory).await?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Writes a segment that [`seal`] has encoded. This and the other writes are safe to repeat.
     pub(crate) async fn write_segment(&self, number: u64, sealed: Bytes) -> Result<(), Error> {
         self.create(&numbered(SEGMENTS, number), sealed).await

@@ -70,11 +70,15 @@ impl Archive {
         for run in
             snapshots.chunk_by(|one, next| next.is_interim && next.generation == one.generation)
         {
-            let [_, replaced @ .., last] = run else { continue };
+            let [first, replaced @ .., last] = run else { continue };
             if replaced.is_empty() {
                 continue;
             }
-            match self.read_snapshot(last, |_| Ok(())).await {
+            let verify = async {
+                self.read_snapshot(first, |_| Ok(())).await?;
+                self.read_snapshot(last, |_| Ok(())).await
+            };
+            match verify.await {
                 Ok(()) => {}
                 Err(Error::Broken { .. }) => continue,
                 Err(error) => return Err(error),

@@ -30,7 +30,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
 use crate::Log;
-use crate::archive::{Archive, Head};
+use crate::archive::{Archive, End, Head};
 use crate::cluster::{Cluster, Connector, random_id};
 use crate::error::{Error, RETRY_BACKOFF, Retries};
 use crate::time::Timestamp;
@@ -166,9 +166,29 @@ impl<'a> Recorder<'a> {
         loop {
             match self.run_session(&mut gap, &mut retries).await {
                 Ok(found) => gap = found.or(gap),
-                Err(error) => self.retry(&mut retries, error).await?,
+                Err(error) => {
+                    if error.lacks_login()
+                        && let Err(failure) = self.record_authentication().await
+                    {
+                        self.retry(&mut retries, failure).await?;
+                    }
+                    self.retry(&mut retries, error).await?;
+                }
             }
         }
+    }
+
+    /// Enabling authentication locks out a recorder without a login. The archive must learn of that,
+    /// or a rebuild would bring the data back without any protection.
+    async fn record_authentication(&self) -> Result<(), Error> {
+        // A segment after damage would hide it, and a rebuild refuses such an archive anyway.
+        let End { head: Some(mut head), damage: None } = self.archive.end().await? else {
+            return Ok(());
+        };
+        if std::mem::replace(&mut head.users.get_or_insert_default().is_auth_enabled, true) {
+            return Ok(());
+        }
+        self.archive.append(head).await
     }
 
     /// Deletes what has expired. This depends on no write, since only it can make room in a full

@@ -132,6 +132,8 @@ impl Recorder<'_> {
         };
         let mut message = format!("resuming after revision {}", head.revision);
         if let Some((history, reason)) = next {
+            let is_accepted = history != head.generation.history;
+            head.claim.take_if(|claim| is_accepted || !claim.is_promotion);
             head.generation = next_generation(&head, history, reason, source.cluster);
             // The watch then gives the fingerprint its recent keys. But one of those revisions may be
             // the very reason for the gap.
@@ -141,7 +143,6 @@ impl Recorder<'_> {
                 head.generation.rebuilt_at = rebuilt_at;
                 head.revision = rebuilt_at;
             }
-            head.claim = None;
             head.time = (self.clock)();
             head.fingerprint = Some(take_fingerprint(&connection, head.revision).await?);
             message = describe_start(&head);
@@ -475,8 +476,9 @@ impl<'a> Segmenter<'a> {
         let leases: Vec<i64> = leases.filter(|id| *id != 0).collect();
         self.attached.extend(&leases);
         self.ttls.extend(self.polls.known_ttls(leases).into_iter().map(|grant| (grant.id, grant)));
-        // The recorded source is alive, so the cluster of a claim does not continue its history.
-        self.head.claim = None;
+        // The recorded source is alive, so a rebuilt cluster does not continue its history. A promoted
+        // standby still runs, and the source must never be rebuilt beside it.
+        self.head.claim.take_if(|claim| !claim.is_promotion);
         self.head.revision = revision;
         self.open_bytes += bytes;
         self.open.revisions.push(changes);

@@ -84,6 +84,11 @@ fn a_first_installation_needs_consent_and_an_empty_archive() {
         world.until_recorded().await;
         world.objects.spoil_last("balsa-archive", true);
         assert_fails(&poll().await, "belongs to the installation \"production\"");
+
+        world.until_restorable().await;
+        world.recorder = None;
+        world.objects.all.lock().unwrap().retain(|name, _| name.starts_with("parts"));
+        assert_fails(&poll().await, "its segments are missing");
     });
 }
 
@@ -96,6 +101,20 @@ fn a_halt_a_promotion_and_damage_need_a_manual_restore() {
     assert_refused("was promoted", async |world| assert!(cut_over(world).await.is_ok()));
     assert_refused("was promoted", async |world| {
         assert!(world.force_promotion(false).await.is_ok())
+    });
+    assert_refused("was promoted", async |world| {
+        assert!(world.force_promotion(false).await.is_ok());
+        world.source.lock().start();
+        world.put("at the old source");
+        world.until_recorded().await;
+    });
+    assert_refused("is damaged", async |world| {
+        world.add_role("only in the last snapshot");
+        world
+            .until("a snapshot", async || world.objects.in_directory("snapshots").len() == 2)
+            .await;
+        world.recorder = None;
+        world.objects.spoil_last("snapshots", false);
     });
     for directory in ["segments", "parts"] {
         assert_refused("is damaged", async |world| {
