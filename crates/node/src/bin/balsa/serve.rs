@@ -1,12 +1,12 @@
 //! Runs a node until a signal stops it.
 //!
-//! A repair ends the node, and begins another one. The program then executes itself again, under the
-//! same process id, so that nothing of the old node is left and no supervisor is needed.
+//! A repair or an interrupted rebuild ends the node. The program then executes itself again, under
+//! the same process id, so that nothing of the old node is left and no supervisor is needed.
 
 use std::future::pending;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
@@ -152,6 +152,7 @@ async fn serve_and_repair(mut config: Settings) -> Result<ExitCode, RunError> {
     };
     let error = match served {
         Err(error) if config.cluster.replace_if_damaged && error.may_need_repair() => error,
+        Err(RunError::Ended(NodeError::ClusterLost)) => return Ok(restart(program)),
         served => return served,
     };
 
@@ -172,18 +173,22 @@ async fn serve_and_repair(mut config: Settings) -> Result<ExitCode, RunError> {
     };
 
     match outcome {
-        Ok(RepairOutcome::Replaced | RepairOutcome::Postponed) => {
-            let exec = |program| Command::new(program).args(env::args_os().skip(1)).exec();
-            let error = program.map_or_else(|error| error, exec);
-            tracing::error!(%error, "cannot restart by itself: start this node again");
-            Ok(ExitCode::from(EXIT_FAILURE))
-        }
+        Ok(RepairOutcome::Replaced | RepairOutcome::Postponed) => Ok(restart(program)),
         Ok(RepairOutcome::Declined) => Err(error),
         Err(failure) => {
             tracing::error!(error = %failure, "the repair has failed: start this node again");
             Ok(ExitCode::from(EXIT_FAILURE))
         }
     }
+}
+
+/// Executes the program again. This returns only if that fails.
+fn restart(program: io::Result<PathBuf>) -> ExitCode {
+    log::flush();
+    let exec = |program| Command::new(program).args(env::args_os().skip(1)).exec();
+    let error = program.map_or_else(|error| error, exec);
+    tracing::error!(%error, "cannot restart by itself: start this node again");
+    ExitCode::from(EXIT_FAILURE)
 }
 
 fn prepare_data_dir(config: &mut Settings) -> Result<(), RunError> {
@@ -326,9 +331,12 @@ async fn serve(config: &mut Settings, stop: &mut StopRequests) -> Result<ExitCod
     let whole_cluster_stops = stop.has_lost_parent;
     announcing.abort();
     drop(pid_file);
-    // systemd would kill a process that stays for a repair.
-    let may_need_repair = matches!(&ended, Some(Err(error)) if error.may_need_repair());
-    if !may_need_repair {
+    // systemd would kill a process that stays for another start.
+    let may_restart = match &ended {
+        Some(Err(error)) => error.may_need_repair() || matches!(error, NodeError::ClusterLost),
+        _ => false,
+    };
+    if !may_restart {
         notify_systemd("STOPPING=1");
     }
 
@@ -343,7 +351,7 @@ async fn serve(config: &mut Settings, stop: &mut StopRequests) -> Result<ExitCod
             traces.shutdown().await;
         }
         match ended.unwrap_or(stopped) {
-            Err(error) if may_need_repair => Err(RunError::Ended(error)),
+            Err(error) if may_restart => Err(RunError::Ended(error)),
             result => Ok(exit_code(&result)),
         }
     };
