@@ -65,9 +65,9 @@ pub enum StorageError {
 
 impl StorageError {
     /// The advice to an operator whose member has corrupt files.
-    pub const REPLACE_MEMBER: &'static str = "if the other members have a quorum, remove this \
-        member from the cluster and add it again with an empty directory; otherwise restore its \
-        data from an export or a backup";
+    pub const REPLACE_MEMBER: &'static str = "this member may repair itself. If not, and if the \
+        other members have a quorum, remove this member from the cluster and add it again with an \
+        empty directory; otherwise restore its data from an export or a backup";
 
     /// Whether stored data is damaged or lost, as opposed to a disk or a directory that cannot be
     /// used.
