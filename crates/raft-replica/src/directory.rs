@@ -818,7 +818,8 @@ mod tests {
     fn a_log_of_a_store_that_is_not_built_in_is_rejected_and_kept() {
         let data_dir = DataDir::in_memory();
         begin_log(&data_dir);
-        replace_file(&*data_dir.part(LOG).unwrap(), STORE, "new", b"tape\n").unwrap();
+        replace_file(&*data_dir.part(LOG).unwrap(), STORE, "new", with_checksum("tape").as_bytes())
+            .unwrap();
 
         let owner = Owner { node: NodeId(1), cluster: 1, bootstrap: SnapshotMeta::default() };
         let open = |chosen| data_dir.open_log(chosen, &owner, 1).err().unwrap().to_string();

@@ -113,16 +113,18 @@ impl Scrub {
 
     /// Takes steps until the node has ended, and its observer has dropped the scrub.
     pub(crate) async fn run<R: Send + 'static>(
+        scrub: Arc<Mutex<Option<Scrub>>>,
         node: Arc<ReplicaHandle<R>>,
         observer: Arc<NodeObserver>,
     ) {
-        let mut pause = lock(&observer.scrub).as_ref().map(|scrub| scrub.time_for(STRETCH_BYTES));
+        let mut pause = lock(&scrub).as_ref().map(|scrub| scrub.time_for(STRETCH_BYTES));
         while let Some(time) = pause {
             node.sleep(time).await;
             let status = node.status();
             let entries = status.base.index.next()..status.durable.next();
             let observer = Arc::clone(&observer);
-            let step = move || step_if_open(&observer.scrub, entries, &*observer);
+            let scrub = Arc::clone(&scrub);
+            let step = move || Some(lock(&scrub).as_mut()?.step(entries, &*observer));
             pause = node.runtime.spawn_blocking(step).await.ok().flatten();
         }
     }
@@ -254,14 +256,6 @@ impl Scrub {
     fn time_for(&self, bytes: u64) -> Duration {
         Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64)
     }
-}
-
-fn step_if_open(
-    scrub: &Mutex<Option<Scrub>>,
-    entries: Range<Index>,
-    observer: &dyn Observer,
-) -> Option<Duration> {
-    Some(lock(scrub).as_mut()?.step(entries, observer))
 }
 
 impl Position {

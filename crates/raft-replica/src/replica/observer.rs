@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use balsa_panics::lock;
@@ -32,8 +32,8 @@ pub struct NodeObserver {
     names: Mutex<BTreeMap<NodeId, String>>,
     pub(crate) space: Arc<SpaceMonitor>,
     pub(crate) damage: Arc<DamageMonitor>,
-    /// `None` once the node has ended, so that it releases the stores.
-    pub(crate) scrub: Mutex<Option<Scrub>>,
+    /// The scrub's task owns it. It is emptied when the node ends, which releases the stores.
+    pub(crate) scrub: OnceLock<Weak<Mutex<Option<Scrub>>>>,
     pub(crate) health: Arc<HealthMonitor>,
     event_metrics: EventMetrics,
     pub(crate) status_metrics: Arc<StatusMetrics>,
@@ -73,7 +73,7 @@ impl NodeObserver {
             names: Mutex::new(names),
             space,
             damage: Arc::new(damage),
-            scrub: Mutex::new(None),
+            scrub: OnceLock::new(),
             health: Arc::new(HealthMonitor::new(settings.runtime.environment.now())),
             event_metrics: EventMetrics::new(Arc::clone(&registry)),
             status_metrics: Arc::new(StatusMetrics::new(registry)),
@@ -290,7 +290,9 @@ impl Observer for NodeObserver {
             tracing::error!(%error, "cannot record that this member must not start again");
         }
 
-        lock(&self.scrub).take();
+        if let Some(scrub) = self.scrub.get().and_then(Weak::upgrade) {
+            lock(&scrub).take();
+        }
         if let Some(what) = error.and_then(NodeError::damage) {
             self.damage.report(Part::Other, &what);
         }

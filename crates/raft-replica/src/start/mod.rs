@@ -25,9 +25,8 @@ mod survey;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
-use balsa_panics::lock;
 use balsa_raft_core::{Index, LogId, NodeId, Random, SnapshotMeta};
 use balsa_raft_driver::recovery::{Stores, install_newest_snapshot};
 use balsa_raft_driver::{DriverConfig, RecoveryReport};
@@ -201,8 +200,9 @@ impl OpenedNode {
         let observer = open_observer(&runtime, &settings, names, self.state_meter).await?;
         let damage = Arc::clone(&observer.damage);
         let snapshots = Arc::clone(&stores.snapshots);
-        *lock(&observer.scrub) =
-            Scrub::new(&settings, damage, stores.log.reader(), snapshots, self.state_files);
+        let scrub = Scrub::new(&settings, damage, stores.log.reader(), snapshots, self.state_files);
+        let scrub = Arc::new(Mutex::new(scrub));
+        observer.scrub.get_or_init(|| Arc::downgrade(&scrub));
 
         let config = driver_config(&settings, &identity, force);
         let environment = settings.runtime.environment.clone();
@@ -230,6 +230,8 @@ impl OpenedNode {
         }
 
         spawn_monitors(&node, &settings, &record, force, self.repair);
+        let scrubbing = Scrub::run(scrub, Arc::clone(&node.handle), Arc::clone(&node.observer));
+        node.handle.runtime.spawn(scrubbing);
         Ok(StartedNode { node, report, settings, port, owner, join_task: self.join_task, record })
     }
 }
@@ -403,7 +405,6 @@ fn spawn_monitors<R: Send + 'static>(
     ));
 
     handle.runtime.spawn(Arc::clone(handle).contain_damage(repair));
-    handle.runtime.spawn(Scrub::run(Arc::clone(handle), Arc::clone(observer)));
 
     handle.update_disk_pressure();
     handle.runtime.spawn(Arc::clone(handle).monitor_space());
