@@ -97,8 +97,17 @@ impl fmt::Debug for NodeRuntime {
 }
 
 enum Owned {
-    Runtimes(Box<[OwnedRuntime; 2]>),
+    Runtimes(EndTimersOnDrop, Box<[OwnedRuntime; 2]>),
     Tasks(CancelOnDrop),
+}
+
+/// Must be dropped before the executor's runtime: callers on other runtimes may be sleeping on it.
+struct EndTimersOnDrop(Executor);
+
+impl Drop for EndTimersOnDrop {
+    fn drop(&mut self) {
+        *self.0.is_shut_down.write().unwrap_or_else(balsa_panics::recover) = true;
+    }
 }
 
 struct CancelOnDrop(Arc<TaskGroup>);
@@ -136,7 +145,8 @@ impl NodeRuntime {
         let runtimes = Box::new([own(net)?, own(read_threads)?]);
         let [net, read_threads] =
             runtimes.each_ref().map(|runtime| Executor::from(runtime.handle().clone()));
-        Ok(NodeRuntime { net, read_threads, owned: Owned::Runtimes(runtimes) })
+        let owned = Owned::Runtimes(EndTimersOnDrop(net.clone()), runtimes);
+        Ok(NodeRuntime { net, read_threads, owned })
     }
 
     /// The runtime for tasks.
@@ -152,7 +162,8 @@ impl NodeRuntime {
     /// Cancels all tasks and waits for the threads.
     pub async fn end(self) {
         match self.owned {
-            Owned::Runtimes(runtimes) => {
+            Owned::Runtimes(timers, runtimes) => {
+                drop(timers);
                 let [net, read_threads] = *runtimes;
                 tokio::join!(net.end(), read_threads.end());
             }
@@ -205,5 +216,12 @@ mod tests {
         let read = timeout(Duration::from_secs(120), read).await;
         read.expect("a thread is free").expect("the read does not panic");
         runtime.end().await;
+    }
+
+    #[tokio::test]
+    async fn a_caller_that_sleeps_on_a_runtime_outlives_it() {
+        let runtime = NodeRuntime::new(&Environment::default()).unwrap();
+        let sleep = runtime.handle().sleep(Duration::from_secs(3600));
+        tokio::join!(sleep, runtime.end());
     }
 }

@@ -24,16 +24,18 @@ mod simulated;
 mod threads;
 pub mod watch;
 
+use std::future::poll_fn;
 use std::io;
 use std::num::NonZero;
-use std::pin::Pin;
-use std::sync::Arc;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, RwLock};
+use std::task::Poll;
 use std::time::{Duration, SystemTime};
 
 use balsa_raft_driver::Worker;
 use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinHandle, JoinSet};
-use tokio::time::{Instant, Sleep};
+use tokio::time::Instant;
 
 pub use simulated::SimulatedProcess;
 pub(crate) use simulated::TaskGroup;
@@ -139,8 +141,12 @@ impl Environment {
     pub(crate) fn task_group(&self) -> Option<(Arc<TaskGroup>, Executor)> {
         let handle = self.0.as_ref()?.runtime.clone();
         let group = Arc::new(TaskGroup::new());
-        let executor =
-            Executor { handle, environment: self.clone(), group: Some(Arc::clone(&group)) };
+        let executor = Executor {
+            handle,
+            environment: self.clone(),
+            group: Some(Arc::clone(&group)),
+            is_shut_down: Arc::default(),
+        };
         Some((group, executor))
     }
 }
@@ -159,11 +165,18 @@ pub struct Executor {
     environment: Environment,
     /// The node's tasks, if it shares the runtime with other nodes.
     group: Option<Arc<TaskGroup>>,
+    /// Set before the runtime is shut down. Polling one of its timers would panic from then on.
+    pub(crate) is_shut_down: Arc<RwLock<bool>>,
 }
 
 impl From<Handle> for Executor {
     fn from(handle: Handle) -> Executor {
-        Executor { handle, environment: Environment::default(), group: None }
+        Executor {
+            handle,
+            environment: Environment::default(),
+            group: None,
+            is_shut_down: Arc::default(),
+        }
     }
 }
 
@@ -221,10 +234,27 @@ impl Executor {
         }
     }
 
-    /// Sleeps on the node's runtime, so this also works outside a tokio runtime.
-    pub fn sleep(&self, time: Duration) -> Sleep {
+    /// Sleeps on the node's runtime, so this also works outside a tokio runtime. It returns early if
+    /// that runtime ends.
+    pub fn sleep(&self, time: Duration) -> impl Future<Output = ()> + Send + use<> {
         let _entered = self.handle.enter();
-        tokio::time::sleep(time)
+        let timer = tokio::time::sleep(time);
+        let is_shut_down = Arc::clone(&self.is_shut_down);
+        async move {
+            let mut timer = pin!(timer);
+            let has_elapsed = poll_fn(|context| {
+                let is_shut_down = is_shut_down.read().unwrap_or_else(balsa_panics::recover);
+                if *is_shut_down {
+                    Poll::Ready(false)
+                } else {
+                    timer.as_mut().poll(context).map(|()| true)
+                }
+            });
+            if !has_elapsed.await {
+                // A task that sleeps in a loop must still be cancellable.
+                crate::yield_now().await;
+            }
+        }
     }
 
     /// Makes a simulated task pause with its process.

@@ -206,7 +206,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     }
 
     /// Sleeps on the node's runtime, so this also works outside a tokio runtime.
-    pub fn sleep(&self, time: Duration) -> tokio::time::Sleep {
+    pub fn sleep(&self, time: Duration) -> impl Future<Output = ()> + Send + use<R> {
         self.runtime.sleep(time)
     }
 }
