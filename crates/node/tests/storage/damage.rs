@@ -91,6 +91,24 @@ async fn a_member_with_a_wal_directory_is_repaired_but_not_twice_in_a_day() {
     cluster.wait_for_log_lines(2, &["the repair is complete"], 2).await;
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repair_keeps_the_name_under_which_the_program_was_started() {
+    let mut cluster = joined(&[FAST_ELECTIONS, FAST_SCRUB]).await;
+    cluster.kill_node(2);
+    let link = cluster.directory().join("etcd");
+    std::os::unix::fs::symlink(balsa(), &link).expect("link the program");
+    cluster.process(2).spec_mut().program = link;
+    cluster.start_node(2).await;
+    let pid = cluster.process(2).pid().expect("the node is running");
+    let command_line = || fs::read_to_string(format!("/proc/{pid}/cmdline")).expect("read");
+    let before = command_line();
+
+    fs::remove_file(member(&cluster, 2).join("state/current")).expect("delete a file");
+    cluster.wait_for_log(2, &["the repair is complete"]).await;
+    assert_eq!(command_line(), before);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn two_damaged_members_keep_serving_until_the_operator_replaces_one() {
     let mut cluster = joined(&[FAST_ELECTIONS, FAST_SCRUB]).await;

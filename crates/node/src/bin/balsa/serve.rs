@@ -185,7 +185,10 @@ async fn serve_and_repair(mut config: Settings) -> Result<ExitCode, RunError> {
 /// Executes the program again. This returns only if that fails.
 fn restart(program: io::Result<PathBuf>) -> ExitCode {
     log::flush();
-    let exec = |program| Command::new(program).args(env::args_os().skip(1)).exec();
+    // The name may be that of a link, such as `etcd`, and identifies the program in the journal.
+    let mut args = env::args_os();
+    let name = args.next().unwrap_or_default();
+    let exec = |program| Command::new(program).arg0(name).args(args).exec();
     let error = program.map_or_else(|error| error, exec);
     tracing::error!(%error, "cannot restart by itself: start this node again");
     ExitCode::from(EXIT_FAILURE)
