@@ -17,11 +17,11 @@ use std::fs::File;
 use std::path::Path;
 use std::time::Duration;
 
-use balsa_proto::balsa::standby::v1::{Claim, SnapshotManifest, UsersVersion};
+use balsa_proto::balsa::standby::v1::{Claim, SnapshotManifest};
 use tokio::time::Instant;
 
 use crate::Log;
-use crate::archive::{Archive, End, Head, MISSED_POLLS, Snapshots};
+use crate::archive::{Archive, End, Head, MISSED_POLLS, Snapshots, has_auth};
 use crate::error::Error;
 use crate::restore::{REVISION_BUMP, Restore, scratch_file};
 
@@ -140,8 +140,6 @@ impl Rebuild {
     async fn restore(&self, head: Head, directory: &Path, log: Log<'_>) -> Result<Restored, Error> {
         let Snapshots { complete: snapshots, mut damaged } = self.archive.snapshots().await?;
         let newest = snapshots.last().ok_or(Refusal::NoSnapshot)?;
-        let has_auth =
-            |users: Option<UsersVersion>| users.is_some_and(|users| users.is_auth_enabled);
         if has_auth(head.users) && !has_auth(newest.users) {
             return Err(Refusal::NoAuthentication.into());
         }

@@ -114,6 +114,11 @@ pub(crate) struct End {
     pub damage: Option<String>,
 }
 
+/// Whether a segment or a snapshot with these users has authentication enabled.
+pub(crate) fn has_auth(users: Option<UsersVersion>) -> bool {
+    users.is_some_and(|users| users.is_auth_enabled)
+}
+
 impl Archive {
     /// Lets a recorder that has halted go on with the source that it has reported under the id `seen`.
     /// If the source has yet another history by now, the recorder halts again. The earlier history

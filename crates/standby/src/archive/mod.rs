@@ -40,7 +40,7 @@ use prost::Message;
 
 use crate::error::Error;
 
-pub(crate) use head::{End, Head, MISSED_POLLS, NO_RECORDER};
+pub(crate) use head::{End, Head, MISSED_POLLS, NO_RECORDER, has_auth};
 pub use inspect::{RestorableRange, VerifyReport};
 pub(crate) use reader::{Next, SegmentReader};
 pub use retention::PruneReport;

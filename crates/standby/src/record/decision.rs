@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use balsa_proto::balsa::standby::v1::{SnapshotManifest, UsersVersion};
+use balsa_proto::balsa::standby::v1::SnapshotManifest;
 
-use crate::archive::Head;
+use crate::archive::{Head, has_auth};
 use crate::history::SourceHistory;
 
 /// While the users keep changing, their snapshots take at most this many bytes per second.
@@ -109,7 +109,6 @@ pub(super) fn due_snapshot(
     }
 
     let newest = snapshots.last()?;
-    let has_auth = |users: Option<UsersVersion>| users.is_some_and(|users| users.is_auth_enabled);
     let must_wait = newest.is_interim
         && age(newest).as_secs() < newest.bytes / INTERIM_BYTES_PER_SECOND
         && has_auth(head.users) == has_auth(newest.users);
@@ -118,6 +117,8 @@ pub(super) fn due_snapshot(
 
 #[cfg(test)]
 mod tests {
+    use balsa_proto::balsa::standby::v1::UsersVersion;
+
     use super::*;
 
     #[test]
