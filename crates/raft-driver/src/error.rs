@@ -34,7 +34,7 @@ impl FatalError {
         let (Self::Log(error) | Self::Unreadable(error) | Self::State(error)) = self else {
             return None;
         };
-        error.is_damage().then(|| error.without_advice())
+        error.damage()
     }
 }
 
@@ -76,7 +76,7 @@ impl OpenError {
     /// What is damaged, if that is the reason.
     pub fn damage(&self) -> Option<String> {
         match self {
-            Self::Storage(error) => error.is_damage().then(|| error.without_advice()),
+            Self::Storage(error) => error.damage(),
             Self::Restore(RestoreError::Config(_)) => None,
             Self::Restore(_) | Self::StateOfAnotherLog { .. } => Some(self.to_string()),
             Self::Limit(_) | Self::Thread(_) | Self::NotAMember(_) => None,

@@ -79,6 +79,11 @@ impl StorageError {
         }
     }
 
+    /// What is damaged, if this error [is damage](Self::is_damage).
+    pub fn damage(&self) -> Option<String> {
+        self.is_damage().then(|| self.without_advice())
+    }
+
     /// The error for a file that is damaged as a whole, or at an unknown offset.
     pub fn corrupt(file: impl Into<String>, what: &str) -> StorageError {
         StorageError::Corrupt {

@@ -121,7 +121,7 @@ impl StartError {
     /// What is damaged, if damaged data is the reason.
     pub fn damage(&self) -> Option<String> {
         match self {
-            StartError::Storage(error) => error.is_damage().then(|| error.without_advice()),
+            StartError::Storage(error) => error.damage(),
             StartError::Open(error) => error.damage(),
             StartError::Ended(error) => error.damage(),
             _ => None,
