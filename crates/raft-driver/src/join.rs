@@ -116,7 +116,7 @@ pub fn find_cluster<'a>(
     if may_bootstrap && are_empty { bootstrap(node, newcomers) } else { Discovery::NotFound }
 }
 
-/// Whether a member that has received nothing waits in vain, because no node has any data. That
+/// Whether a member that has received nothing would wait forever, because no node has data. That
 /// happens if the bootstrap member loses its disk before it has sent its initial state.
 ///
 /// As for a bootstrap, every address must respond, and the member must be among them. A list without

@@ -284,7 +284,7 @@ async fn wait_until_intact(cluster: &mut Cluster, node: usize) {
 fn harm_a_file(member: &Path, seed: u64, random: &mut Random) -> io::Result<String> {
     let mut kinds = BTreeMap::<String, Vec<PathBuf>>::new();
     for path in files_below(member) {
-        let name = path.strip_prefix(member).expect("it is below").to_string_lossy();
+        let name = path.strip_prefix(member).expect("a file of the member").to_string_lossy();
         let is_number = |word: &str| word.contains(|letter: char| letter.is_ascii_digit());
         let words = name.split_inclusive(['/', '-', '.']).filter(|word| !is_number(word));
         kinds.entry(words.collect()).or_default().push(path.clone());

@@ -31,7 +31,7 @@ use crate::workers::Observer;
 const STEP_BYTES: u64 = 128 << 10;
 /// The position is saved each time that this many bytes were read. The rest before a pass takes as
 /// long as reading them, so that a small store is not read constantly.
-const STRETCH_BYTES: u64 = 64 << 20;
+const SAVE_INTERVAL_BYTES: u64 = 64 << 20;
 
 /// The number of this error on all Unix systems.
 const EIO: i32 = 5;
@@ -117,7 +117,7 @@ impl Scrub {
         node: Arc<ReplicaHandle<R>>,
         observer: Arc<NodeObserver>,
     ) {
-        let mut pause = lock(&scrub).as_ref().map(|scrub| scrub.time_for(STRETCH_BYTES));
+        let mut pause = lock(&scrub).as_ref().map(|scrub| scrub.time_for(SAVE_INTERVAL_BYTES));
         while let Some(time) = pause {
             node.sleep(time).await;
             let status = node.status();
@@ -164,7 +164,7 @@ impl Scrub {
             self.monitor.on_scrub_passed();
         }
         tracing::info!(is_damaged = self.monitor.is_damaged(), "scrub finished");
-        self.time_for(STRETCH_BYTES)
+        self.time_for(SAVE_INTERVAL_BYTES)
     }
 
     /// Adds the files from the saved position on.
@@ -200,7 +200,7 @@ impl Scrub {
         }
 
         self.unsaved_bytes += STEP_BYTES;
-        if self.unsaved_bytes >= STRETCH_BYTES {
+        if self.unsaved_bytes >= SAVE_INTERVAL_BYTES {
             self.unsaved_bytes = 0;
             self.monitor.data_dir.write_metadata(POSITION, &position.encode())?;
         }
@@ -216,7 +216,6 @@ impl Scrub {
         end: u64,
     ) -> Result<Option<u32>, StorageError> {
         let mut verify = || (self.verify)(file, from.offset..end, from.checksum);
-        let is_eio = |error: &StorageError| matches!(error, StorageError::Io { source, .. } if source.raw_os_error() == Some(EIO));
         match verify() {
             Err(error) if is_eio(&error) => {}
             result => return result,
@@ -275,6 +274,10 @@ impl Position {
     }
 }
 
+fn is_eio(error: &StorageError) -> bool {
+    matches!(error, StorageError::Io { source, .. } if source.raw_os_error() == Some(EIO))
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -330,7 +333,7 @@ mod tests {
                 Ok(Some(range.end.div_ceil(STEP_BYTES) as u32))
             });
 
-            let mut now = scrub.time_for(STRETCH_BYTES);
+            let mut now = scrub.time_for(SAVE_INTERVAL_BYTES);
             while now < uptime {
                 now += READ_TIME + scrub.step(Index(1)..Index(1), &NoopObserver);
             }
@@ -357,7 +360,9 @@ mod tests {
                 errors.next().map_or(Ok(Some(0)), |error| Err(StorageError::io("read", "0", error)))
             });
 
-            while scrub.step(Index(1)..Index(1), &NoopObserver) < scrub.time_for(STRETCH_BYTES) {}
+            while scrub.step(Index(1)..Index(1), &NoopObserver)
+                < scrub.time_for(SAVE_INTERVAL_BYTES)
+            {}
             assert_eq!(scrub.monitor.is_damaged(), is_damage, "{failures} times {code}");
         }
     }

@@ -25,8 +25,8 @@ const RECORD_HEADER_BYTES: usize = 7;
 const CHECKSUM_MASK: u32 = 0xa282_ead8;
 
 // The types of the records that complete an edit.
-const FULL: u8 = 1;
-const LAST: u8 = 4;
+const FULL_RECORD: u8 = 1;
+const LAST_FRAGMENT: u8 = 4;
 
 // The tags in an edit.
 const COMPARATOR: u64 = 1;
@@ -94,7 +94,7 @@ impl Manifest {
             }
 
             edit.extend_from_slice(payload);
-            if matches!(header[6], FULL | LAST) {
+            if matches!(header[6], FULL_RECORD | LAST_FRAGMENT) {
                 manifest.has_unknown_fields |= manifest.add_edit(&mut edit.as_slice()).is_none();
                 manifest.is_torn = range.end < bytes.len();
                 edit.clear();

@@ -226,7 +226,7 @@ impl World {
     pub(crate) async fn rebuild_source(&mut self) -> Result<i64, Error> {
         self.source.lock().kill();
         let mut rebuild = self.prepare_rebuild().await?;
-        let mut database = rebuild.database().expect("it is restored");
+        let mut database = rebuild.database().expect("the rebuild has a database");
         let mut file = Vec::new();
         database.rewind().and_then(|()| database.read_to_end(&mut file)).expect("read the file");
         // In place of the SHA-256.

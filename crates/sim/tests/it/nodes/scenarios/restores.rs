@@ -20,7 +20,7 @@ fn a_restore_begins_again_if_its_only_copy_is_lost() {
         scene.world.set_latency(1);
 
         // For all that the others know, the first member still has its disk.
-        let waiting = scene.machine(2).node().expect("it has started");
+        let waiting = scene.machine(2).node().expect("the second node is running");
         sleep(2 * A_WHILE).await;
         assert!(!waiting.has_ended() && waiting.status().membership.members.is_empty());
 
