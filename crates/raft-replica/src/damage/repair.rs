@@ -112,6 +112,7 @@ pub(crate) struct Repair {
     configured: ClusterRecord,
     name: String,
     peer_urls: Vec<String>,
+    asks_to_force: bool,
     /// The addresses through which the successor will look for the cluster.
     join_urls: Vec<String>,
     peers: PeerClient,
@@ -150,6 +151,8 @@ struct Remains {
 enum Obstacle {
     #[error("it knows no other member's address for joining")]
     Alone,
+    #[error("its settings still force a new cluster: restart it without that")]
+    Forced,
     #[error(
         "it was dismissed, or its cluster is no longer the running one, so its data may be unique"
     )]
@@ -175,7 +178,6 @@ impl Repair {
         let cluster = &settings.cluster;
         let is_allowed = cluster.replace_if_damaged
             && !cluster.join.is_empty()
-            && !cluster.force_new_cluster
             && settings.storage.snapshot_store.is_none();
         is_allowed.then(|| Repair {
             data_dir: settings.data_dir.clone(),
@@ -183,6 +185,7 @@ impl Repair {
             configured: ClusterRecord::new(settings),
             name: settings.name.clone(),
             peer_urls: cluster.addresses.clone(),
+            asks_to_force: cluster.force_new_cluster,
             join_urls: settings.other_join_urls(),
             peers: settings.peer_client(),
             election_timeout: settings.raft.election_timeout,
@@ -194,6 +197,9 @@ impl Repair {
     pub(super) async fn request(&mut self, runtime: &Executor, found_at: Duration) -> Response {
         if self.join_urls.is_empty() {
             return self.log(Response::Never, Obstacle::Alone);
+        }
+        if self.asks_to_force {
+            return self.log(Response::Never, Obstacle::Forced);
         }
         let data_dir = self.data_dir.clone();
         let reserve = self.reserve;
@@ -386,6 +392,11 @@ fn delete_set_aside(
     let files = data_dir.files();
     let failed = data_dir.failed("delete", SET_ASIDE);
 
+    let finish_deleting =
+        || if files.exists(DELETED)? { files.remove_all(DELETED) } else { Ok(()) };
+    // A power failure may have brought an earlier one back, which would block the rename.
+    finish_deleting().map_err(&failed)?;
+
     // A cluster that was forced or restored meanwhile may lack what the old directory has.
     let replaced_in = read_file(files, &format!("{SET_ASIDE}/{REPLACED_IN}")).map_err(&failed)?;
     if replaced_in == Some(history(lineage).into_bytes()) {
@@ -400,10 +411,7 @@ fn delete_set_aside(
         tracing::info!("the repair is complete: deleting the damaged data");
     }
 
-    if files.exists(DELETED).map_err(&failed)? {
-        files.remove_all(DELETED).map_err(&failed)?;
-    }
-    Ok(())
+    finish_deleting().map_err(&failed)
 }
 
 fn history(lineage: Lineage) -> String {

@@ -217,7 +217,7 @@ impl<'a> CarelessOperator<'a> {
         }
 
         let needs_operator = || {
-            style == Style::InitialMembers
+            (style == Style::InitialMembers || target.was_forced.get())
                 && (target.knows_of_damage() || target.complaint().is_some())
         };
         // A new snapshot may replace the file before anything reads it.

@@ -110,6 +110,23 @@ fn lose_power_during_repairs(step: usize) {
 }
 
 #[test]
+fn a_repair_finishes_although_an_earlier_deletion_was_interrupted() {
+    scenario(joining(3, 3), async |scene| {
+        scene.start_cluster().await;
+        sleep(A_WHILE).await;
+        let disk = || scene.machine(1).disk.borrow().clone();
+        disk()
+            .create_dir("member.deleted")
+            .and_then(|()| disk().create_dir("member.deleted/log"))
+            .unwrap();
+
+        rot(scene.machine(1), Victim::Record);
+        let is_tidy = || disk().list("").is_ok_and(|names| names == ["member"]);
+        scene.until("the repair", || scene.count("repairs") == 1 && is_tidy()).await;
+    });
+}
+
+#[test]
 fn data_that_is_set_aside_prevents_a_bootstrap() {
     for number in [1, 2] {
         scenario(joining(3, 3), async |scene| {
