@@ -87,7 +87,8 @@ impl MemberRecords for CountersReader {
                 name: member.name,
                 peer_urls: member.peer_urls,
                 client_urls: Vec::new(),
-                is_learner: membership.is_learner(id),
+                is_learner: !membership.is_voter(id),
+                is_read_replica: membership.is_read_replica(id),
             });
         Ok(members.collect())
     }

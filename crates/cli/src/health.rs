@@ -82,7 +82,11 @@ pub(crate) fn diagnose(cluster: &MembersResponse, confirmed_leader: Option<u64>)
         problems.push(Problem::critical("Fenced", "the cluster is fenced, and rejects all writes"));
     }
     problems.extend(standby_problem(cluster));
-    problems.extend(cluster.members.iter().flat_map(|member| member_problems(member, cluster)));
+    let (replicas, others): (Vec<_>, Vec<_>) =
+        cluster.members.iter().partition(|member| member.is_read_replica);
+    // A replica's problem must not hide that of a voter.
+    problems
+        .extend(others.iter().chain(&replicas).flat_map(|member| member_problems(member, cluster)));
 
     let mut versions: Vec<_> = statuses(cluster).map(|(_, status)| &*status.version).collect();
     versions.sort_unstable();
@@ -106,6 +110,13 @@ pub(crate) fn lag(status: &MemberStatus, cluster: &MembersResponse) -> u64 {
     committed.unwrap_or(0).saturating_sub(status.applied_index)
 }
 
+/// Whether the responder has asked a member for its status. A read replica cannot ask another.
+pub(crate) fn was_asked(member: &Member, cluster: &MembersResponse) -> bool {
+    let responder = cluster.members.iter().find(|other| other.id == cluster.responder);
+    let is_at_replica = responder.is_some_and(|responder| responder.is_read_replica);
+    !is_at_replica || !member.is_read_replica || member.id == cluster.responder
+}
+
 /// The name of a member, or its id before its first start.
 pub(crate) fn display_name(id: u64, name: &str) -> String {
     if name.is_empty() { format!("{id:x}") } else { name.to_owned() }
@@ -119,6 +130,7 @@ pub(crate) fn role_name(role: Role) -> &'static str {
         Role::Candidate => "candidate",
         Role::Leader => "leader",
         Role::Learner => "learner",
+        Role::ReadReplica => "replica",
     }
 }
 
@@ -162,10 +174,15 @@ fn member_problems(member: &Member, cluster: &MembersResponse) -> Vec<Problem> {
     }
 
     let Some(status) = &member.status else {
+        if !was_asked(member, cluster) {
+            return problems;
+        }
+
+        let state = if member.is_read_replica { "Replica down" } else { "Degraded" };
         problems.push(if member.name.is_empty() {
-            warning("Degraded", "never started", "was added, but has never started")
+            warning(state, "never started", "was added, but has never started")
         } else {
-            warning("Degraded", "no response", &format!("is not responding: {}", member.failure))
+            warning(state, "no response", &format!("is not responding: {}", member.failure))
         });
         return problems;
     };
@@ -199,7 +216,8 @@ fn member_problems(member: &Member, cluster: &MembersResponse) -> Vec<Problem> {
     }
     let lag = lag(status, cluster);
     if lag > MAX_LAG {
-        problems.push(warning("Degraded", "lagging", &format!("is {lag} entries behind")));
+        let state = if member.is_read_replica { "Replica lagging" } else { "Degraded" };
+        problems.push(warning(state, "lagging", &format!("is {lag} entries behind")));
     }
 
     if member.alarms.iter().any(|alarm| alarm == "NOSPACE") {

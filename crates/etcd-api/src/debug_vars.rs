@@ -16,7 +16,7 @@ pub(crate) fn render(status: &Status) -> String {
 
 fn raft_status(status: &Status) -> Value {
     let state = match status.role {
-        RoleName::Follower | RoleName::Learner => "StateFollower",
+        RoleName::Follower | RoleName::Learner | RoleName::ReadReplica => "StateFollower",
         RoleName::PreCandidate => "StatePreCandidate",
         RoleName::Candidate => "StateCandidate",
         RoleName::Leader => "StateLeader",

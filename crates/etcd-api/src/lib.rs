@@ -282,7 +282,7 @@ impl Server {
         let connections = options.connections.unwrap_or(files.connections());
         let for_clients = server.add_port(connections, files.backlog(), pools, is_auth_enabled);
         if options.connections.is_none() {
-            server.spawn(files.follow_node(Arc::clone(&for_clients.table)));
+            server.spawn(files.follow_node(backend.clone(), Arc::clone(&for_clients.table)));
         }
 
         // Separate limits, so that probes and scrapes succeed whatever clients hold. Nobody there is

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_connection::ConnectionTable;
+use balsa_kv_service::server::Backend;
 use balsa_raft_net::listener::{max_peer_handshakes, open_files_limit};
 
 /// The most files that a node needs: 512 for the state, 512 for a state that replaces it, and the
@@ -16,8 +17,10 @@ use balsa_raft_net::listener::{max_peer_handshakes, open_files_limit};
 const MAX_NODE_FILES: usize = 1536;
 /// How many more files even a small node can open between two counts.
 const MIN_GROWTH: usize = 48;
-/// For listeners, and for the connections between members.
+/// For listeners, and for the connections between voters.
 const NODE_SOCKETS: usize = 32;
+/// For each read replica: three lanes in each direction.
+const REPLICA_SOCKETS: usize = 6;
 const COUNT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The limit of open files, and its shares.
@@ -51,13 +54,15 @@ impl FileLimit {
 
     /// Keeps the limit of a table in line with the node's files. Returns if that is not worth the
     /// time, which grows with the number of connections.
-    pub(crate) async fn follow_node(self, table: Arc<ConnectionTable>) {
+    pub(crate) async fn follow_node(self, backend: Backend, table: Arc<ConnectionTable>) {
         if self.0 > 8 * MAX_NODE_FILES {
             return;
         }
         loop {
             if let Ok(Some(files)) = tokio::task::spawn_blocking(count_files).await {
                 let growth = files.max(MIN_GROWTH);
+                let replicas = backend.cluster().replica().status().membership.read_replicas.len();
+                let files = files + replicas * REPLICA_SOCKETS;
                 table.set_max_connections(self.connections_beside(files + growth));
                 table.shrink_to(self.connections_beside(files + growth / 2));
             }

@@ -85,10 +85,14 @@ impl PageState {
 
     /// Fails if clients should avoid this member because it is damaged or its disk hangs. A
     /// linearizable read of one key would show neither.
-    fn check_disk(&self) -> Result<(), String> {
-        match self.backend.cluster().replica().reason_to_avoid() {
+    fn check_fitness(&self) -> Result<(), String> {
+        let replica = self.backend.cluster().replica();
+        match replica.reason_to_avoid() {
             Some(Cause::Damage) => Err(status::DAMAGE.to_owned()),
             Some(_) => Err(status::HUNG_DISK.to_owned()),
+            None if *replica.lagging().borrow() => {
+                Err("this read replica is cut off or far behind".to_owned())
+            }
             None => Ok(()),
         }
     }
@@ -206,7 +210,7 @@ pub(crate) fn peer_page(backend: &Backend, path: &str) -> Option<Page> {
 
 /// A member with etcd's fields in etcd's order. As there, empty fields are left out.
 fn member_json(member: MemberStatus) -> String {
-    let MemberStatus { id, name, peer_urls, client_urls, is_learner } = member;
+    let MemberStatus { id, name, peer_urls, client_urls, is_learner, .. } = member;
     let fields = [
         ("id", true, Value::from(id.0)),
         ("peerURLs", true, peer_urls.into()),
@@ -338,7 +342,7 @@ async fn check_health(
             return Err("RAFT NO LEADER".to_owned());
         }
         pages.check_ready()?;
-        pages.check_disk()?;
+        pages.check_fitness()?;
         // Liveness probes are serializable, and must pass.
         if pages.backend.maintenance().is_standby() {
             return Err("STANDBY".to_owned());
@@ -523,7 +527,7 @@ impl HealthCheck {
                 .await
                 .map_err(|error| status::message(&error)),
             HealthCheck::LinearizableRead => {
-                pages.check_disk()?;
+                pages.check_fitness()?;
                 let read = read_one_key(pages, Consistency::Linearizable).await;
                 read.map_err(|error| status::message(&error))
             }

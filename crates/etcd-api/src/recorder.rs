@@ -292,6 +292,7 @@ mod tests {
                 peer_urls: vec![url.to_owned()],
                 client_urls: Vec::new(),
                 is_learner,
+                is_read_replica: false,
             });
             ClusterState {
                 members: members.map(|member| (member.id, member)).into(),

@@ -225,7 +225,10 @@ impl Inner {
 
         if left == 0 {
             drop((exclusive, measuring));
-            self.change_own_alarm(AlarmAction::Raise).await;
+            // A read replica with a smaller quota must not stop the puts at the other members.
+            if !self.replica.is_read_replica() {
+                self.change_own_alarm(AlarmAction::Raise).await;
+            }
             return Err(KvError::NoSpace.into());
         }
 

@@ -161,6 +161,7 @@ impl NodeSettingNames {
             initial_members: "`NodeBuilder::initial_members`",
             advertise_peer: "`NodeBuilder::address`",
             join: "`NodeBuilder::join`",
+            read_replica: "`NodeBuilder::read_replica`",
             add_member: |member| {
                 format!("`Cluster::member_add` with {}", member.peer_urls.join(","))
             },
@@ -244,6 +245,12 @@ impl NodeBuilder {
     pub fn join(self, addresses: impl IntoIterator<Item = impl Display>) -> Self {
         let addresses = addresses.into_iter().map(|address| address.to_string());
         self.cluster(|cluster| cluster.join.extend(addresses))
+    }
+
+    /// [Joins](Self::join) as a [read replica](ClusterConfig::read_replica), which serves clients but
+    /// never votes.
+    pub fn read_replica(self) -> Self {
+        self.cluster(|cluster| cluster.read_replica = true)
     }
 
     /// Changes how the node finds its cluster, or repairs it.

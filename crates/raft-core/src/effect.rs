@@ -184,6 +184,8 @@ pub enum RoleName {
     Follower,
     /// Follows a leader and must not campaign, since it has no vote.
     Learner,
+    /// Follows a leader and serves clients, but never gets a vote.
+    ReadReplica,
     /// Asks whether it would be elected.
     PreCandidate,
     /// Campaigns.
@@ -293,6 +295,7 @@ impl fmt::Display for RoleName {
         f.write_str(match self {
             RoleName::Follower => "follower",
             RoleName::Learner => "learner",
+            RoleName::ReadReplica => "read replica",
             RoleName::PreCandidate => "pre-candidate",
             RoleName::Candidate => "candidate",
             RoleName::Leader => "leader",

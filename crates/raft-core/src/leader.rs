@@ -97,6 +97,7 @@ impl Raft {
         for id in membership.members.keys().filter(|id| **id != self.config.id) {
             let peer = leader.peers.entry(*id).or_insert_with(|| Progress::new(next, self.now));
             peer.removal = None;
+            peer.is_read_replica = membership.is_read_replica(*id);
         }
 
         for (id, peer) in &mut leader.peers {

@@ -15,7 +15,7 @@
 //! Three things keep the rounds few and small:
 //!
 //! - A round goes only to the voters that confirmed the previous one. If they do not respond soon,
-//!   it goes to all peers, as does the first round after each periodic heartbeat.
+//!   it goes to all voters, as does the first round after each periodic heartbeat.
 //! - A round for several reads is followed by a short batching delay, so that the next one serves
 //!   more reads. It ends once as many reads wait as before, so a few clients rarely wait for it, and
 //!   a single client never does.
@@ -31,7 +31,7 @@ use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{Index, LogId, NodeId, RequestId, Ticket, Time};
 
-/// A round goes to all peers if it is not confirmed within a heartbeat interval divided by this.
+/// A round goes to all voters if it is not confirmed within a heartbeat interval divided by this.
 const ROUND_TIMEOUT_DIVISOR: u32 = 20;
 
 /// The batching delay after a round grows by this much for each read served, up to a limit.
@@ -96,7 +96,7 @@ pub(crate) struct ReadRounds {
     pub(crate) waiting: Vec<PendingRead>,
     /// The voters that confirmed the previous round. The next round goes only to them.
     quorum: Vec<NodeId>,
-    /// When the in-flight round goes to all peers, unless it is confirmed first.
+    /// When the in-flight round goes to all voters, unless it is confirmed first.
     retry_at: Time,
     delay: BatchingDelay,
 }
@@ -121,7 +121,7 @@ impl ReadRounds {
         }
     }
 
-    /// Sends the next round to all peers, to find out which voters are the fastest now.
+    /// Sends the next round to all voters, to find out which voters are the fastest now.
     pub(crate) fn forget_quorum(&mut self) {
         self.quorum.clear();
     }
@@ -214,10 +214,15 @@ impl Raft {
             quorum.into_iter().for_each(|id| self.send_heartbeat(id, fx));
         } else {
             reads.retry_at = Time::NEVER;
-            self.broadcast_heartbeat(fx);
+            self.send_round_to_voters(fx);
         }
 
         self.confirm_reads(fx);
+    }
+
+    fn send_round_to_voters(&mut self, fx: &mut Effects) {
+        let voters: Vec<NodeId> = self.membership().all_voters().collect();
+        voters.into_iter().for_each(|id| self.send_heartbeat(id, fx));
     }
 
     /// The leader's next deadline for reads.
@@ -231,13 +236,13 @@ impl Raft {
         }
     }
 
-    /// Sends the in-flight round to all peers if the chosen voters have not responded in time.
+    /// Sends the in-flight round to all voters if the chosen voters have not responded in time.
     pub(crate) fn retry_read_round(&mut self, fx: &mut Effects) {
         let now = self.now;
         let Role::Leader(leader) = &mut self.role else { return };
         if !leader.reads.in_flight.is_empty() && leader.reads.retry_at <= now {
             leader.reads.retry_at = Time::NEVER;
-            self.broadcast_heartbeat(fx);
+            self.send_round_to_voters(fx);
         }
     }
 

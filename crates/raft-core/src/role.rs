@@ -180,6 +180,9 @@ impl Raft {
     pub(crate) fn role_name(&self) -> RoleName {
         match &self.role {
             Role::Follower(_) if self.can_campaign() => RoleName::Follower,
+            Role::Follower(_) if self.membership().is_read_replica(self.config.id) => {
+                RoleName::ReadReplica
+            }
             Role::Follower(_) => RoleName::Learner,
             Role::PreCandidate(_) => RoleName::PreCandidate,
             Role::Candidate(_) => RoleName::Candidate,

@@ -136,17 +136,18 @@ pub fn is_cluster_lost(member: NodeId, probes: &[Probe]) -> bool {
     is_listed && has_empty_node
 }
 
-/// All nodes vote from the start. If the first one began alone, it would acknowledge writes that are
-/// on a single disk, and after losing that disk it would find only empty nodes again.
-fn bootstrap<'a>(node: &EmptyNode, voters: Vec<&'a EmptyNode>) -> Discovery<'a> {
+/// All nodes but the read replicas vote from the start. If the first one began alone, it would
+/// acknowledge writes that are on a single disk, and after losing that disk it would find only empty
+/// nodes again.
+fn bootstrap<'a>(node: &EmptyNode, nodes: Vec<&'a EmptyNode>) -> Discovery<'a> {
     let mut ids = BTreeSet::new();
     let mut names = BTreeSet::new();
     let mut urls = BTreeSet::new();
-    for voter in &voters {
-        if let Some(mistake) = compare(node, voter.application, &voter.token) {
+    for other in &nodes {
+        if let Some(mistake) = compare(node, other.application, &other.token) {
             return Discovery::Mistake(mistake);
         }
-        if !ids.insert(voter.id) || !names.insert(&voter.name) || !urls.insert(&voter.peer_urls) {
+        if !ids.insert(other.id) || !names.insert(&other.name) || !urls.insert(&other.peer_urls) {
             return Discovery::Mistake(AddressError::NotOneUrlEach);
         }
     }
@@ -154,7 +155,7 @@ fn bootstrap<'a>(node: &EmptyNode, voters: Vec<&'a EmptyNode>) -> Discovery<'a> 
     if !ids.contains(&node.id) {
         return Discovery::Mistake(AddressError::NotOneUrlEach);
     }
-    Discovery::Bootstrap(voters)
+    Discovery::Bootstrap(nodes.into_iter().filter(|node| !node.is_read_replica).collect())
 }
 
 fn compare<'a>(
@@ -252,6 +253,10 @@ pub fn decide(request: &JoinRequest, context: Bytes, cluster: LeaderView<'_>) ->
     if status.commit < status.membership_index || status.membership.is_joint() {
         return Decision::Respond(JoinStatus::Busy);
     }
+    let own = request.replaces.unwrap_or(request.member);
+    if request.is_read_replica && status.membership.evicted.contains(&own) {
+        return Decision::Respond(JoinStatus::Evicted);
+    }
     if status.membership.removed.contains(&request.member) {
         return Decision::Respond(JoinStatus::Removed);
     }
@@ -267,7 +272,7 @@ pub fn decide(request: &JoinRequest, context: Bytes, cluster: LeaderView<'_>) ->
 }
 
 impl LeaderView<'_> {
-    /// Adds a node as a learner, in place of its former self if there is one.
+    /// Adds a node without a vote, in place of its former self if there is one.
     fn add(&self, request: &JoinRequest, context: Bytes) -> Result<Vec<Step>, JoinStatus> {
         // No leader of this cluster has sent the node its entries, but they would pass for the
         // cluster's own wherever index and term agree.
@@ -275,6 +280,7 @@ impl LeaderView<'_> {
             return Err(JoinStatus::UnknownMember);
         }
         self.check_token(request)?;
+        self.check_spares_voters(request)?;
         self.check_urls_are_free(request)?;
 
         // A node with a known name replaces that member, and another member at its address may be
@@ -299,7 +305,7 @@ impl LeaderView<'_> {
             if !rest.has_quorum(|voter| self.silence(voter) == 0) {
                 return Err(JoinStatus::NoQuorum);
             }
-            steps.push(Step::Remove(id));
+            steps.push(if rest.is_read_replica(id) { Step::Evict(id) } else { Step::Remove(id) });
         }
 
         if former.len() > 1 {
@@ -313,13 +319,13 @@ impl LeaderView<'_> {
                 && !peer.is_stalled
                 && peer.state != PeerState::Replicate
         });
-        if catching_up.count() as u64 >= self.max_learners.max(1) {
+        if !request.is_read_replica && catching_up.count() as u64 >= self.max_learners.max(1) {
             return Err(JoinStatus::OtherLearners);
         }
 
         let id = request.member;
         let storage_id = request.storage_id;
-        steps.extend([Step::AddLearner { id, context }, Step::SetStorage { id, storage_id }]);
+        steps.extend([add_step(request, context), Step::SetStorage { id, storage_id }]);
         Ok(steps)
     }
 
@@ -344,6 +350,8 @@ impl LeaderView<'_> {
         if member.name != request.name && !shares_url(member, request) {
             return Err(JoinStatus::OtherDirectory);
         }
+        check_role(member, request)?;
+
         let reports_damage = self.reports.get(&damaged).is_some_and(|health| health.is_damaged);
         if !reports_damage || !shares_url(member, request) {
             self.check_is_gone(damaged)?;
@@ -363,10 +371,10 @@ impl LeaderView<'_> {
             Some(health) => health.is_repairing,
             None => self.check_is_gone(id).is_err(),
         };
-        if membership.learners().any(may_be_repairing) {
+        if !request.is_read_replica && membership.learners().any(may_be_repairing) {
             return Err(JoinStatus::OtherLearners);
         }
-        Ok(vec![Step::Remove(damaged), Step::AddLearner { id: request.member, context }])
+        Ok(vec![Step::Remove(damaged), add_step(request, context)])
     }
 
     /// Whether a member has intact data, and accepts entries.
@@ -389,9 +397,11 @@ impl LeaderView<'_> {
         if recorded.is_some_and(|recorded| recorded != request.storage_id) {
             return Err(JoinStatus::OtherDirectory);
         }
+        check_role(known, request)?;
 
         if known.peer_urls != request.peer_urls {
             self.check_token(request)?;
+            self.check_spares_voters(request)?;
             // A copy of a directory looks like the original, and the two could vote in the same
             // term. So the original must be gone, unless the operator vouches for that.
             if !request.is_relocated {
@@ -412,7 +422,9 @@ impl LeaderView<'_> {
             return Ok(vec![Step::SetContext { id, context }]);
         }
 
-        if !known.is_learner {
+        if known.is_read_replica {
+            Err(JoinStatus::ReadReplica)
+        } else if !known.is_learner {
             Err(JoinStatus::Voter)
         } else if request.wants_vote && self.silence(id) == 0 {
             Ok(vec![Step::Promote(id)])
@@ -423,6 +435,17 @@ impl LeaderView<'_> {
 
     fn check_token(&self, request: &JoinRequest) -> Result<(), JoinStatus> {
         if request.token == self.token { Ok(()) } else { Err(JoinStatus::OtherToken) }
+    }
+
+    /// A read replica must not take the name or the address of a voter, even of one that is gone. The
+    /// cluster would lose a vote, or the voter could not return.
+    fn check_spares_voters(&self, request: &JoinRequest) -> Result<(), JoinStatus> {
+        if !request.is_read_replica {
+            return Ok(());
+        }
+        let collides =
+            |member: &&MemberStatus| member.name == request.name || shares_url(member, request);
+        self.members.iter().filter(collides).try_for_each(|member| check_role(member, request))
     }
 
     /// The address of a member that is gone is free, since members may swap addresses.
@@ -444,6 +467,23 @@ impl LeaderView<'_> {
     fn silence(&self, id: NodeId) -> u32 {
         let peer = self.status.peers.iter().find(|peer| peer.id == id);
         peer.map_or(0, |peer| peer.silent_timeouts)
+    }
+}
+
+fn add_step(request: &JoinRequest, context: Bytes) -> Step {
+    let id = request.member;
+    if request.is_read_replica {
+        Step::AddReadReplica { id, context }
+    } else {
+        Step::AddLearner { id, context }
+    }
+}
+
+fn check_role(member: &MemberStatus, request: &JoinRequest) -> Result<(), JoinStatus> {
+    if member.is_read_replica == request.is_read_replica {
+        Ok(())
+    } else {
+        Err(JoinStatus::OtherRole)
     }
 }
 
@@ -485,7 +525,7 @@ impl Joiner {
     pub fn on_response(&mut self, now: Time, status: JoinStatus) -> JoinAction {
         let in_use_since = self.in_use_since.take().unwrap_or(now);
         match status {
-            JoinStatus::Voter => JoinAction::Done,
+            JoinStatus::Voter | JoinStatus::ReadReplica => JoinAction::Done,
             JoinStatus::Learner => JoinAction::Run,
             JoinStatus::NotLeader | JoinStatus::Busy if self.may_run_unconfirmed => JoinAction::Run,
             // Within one lineage, a leader that has never heard of a member has lost entries. It
@@ -506,6 +546,8 @@ impl Joiner {
                 JoinAction::Wait
             }
             JoinStatus::Removed
+            | JoinStatus::Evicted
+            | JoinStatus::OtherRole
             | JoinStatus::OtherDirectory
             | JoinStatus::Invalid
             | JoinStatus::OtherToken

@@ -39,6 +39,8 @@ pub struct Health {
     pub peer_urls: Vec<String>,
     /// The processes whose reports it receives.
     pub heard: Vec<(NodeId, Incarnation)>,
+    /// The newest format version that it and its peers allow.
+    pub common_version: u32,
 }
 
 /// No majority of the voters has room for more data.
@@ -71,6 +73,7 @@ impl Health {
             sent_at_us: micros(self.sent_at),
             echo_us: self.echo.map(micros),
             peer_urls: self.peer_urls.clone(),
+            common_version: self.common_version,
             heard: heard.collect(),
         }
     }
@@ -94,6 +97,7 @@ impl Health {
             sent_at: Duration::from_micros(health.sent_at_us),
             echo: health.echo_us.map(Duration::from_micros),
             peer_urls: health.peer_urls,
+            common_version: health.common_version,
             heard: heard
                 .map(|heard| (NodeId(heard.node), Incarnation(heard.incarnation)))
                 .collect(),

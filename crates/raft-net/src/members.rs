@@ -21,8 +21,10 @@ pub struct MemberStatus {
     pub peer_urls: Vec<String>,
     /// Its URLs for clients; empty until its first start.
     pub client_urls: Vec<String>,
-    /// Whether it is a non-voting member.
+    /// Whether it is a non-voting member. etcd's API has no other word for a read replica.
     pub is_learner: bool,
+    /// Whether it is a read replica.
+    pub is_read_replica: bool,
 }
 
 /// How a node describes itself to any caller.
@@ -50,6 +52,8 @@ pub struct EmptyNode {
     pub name: String,
     /// Its URLs for peers.
     pub peer_urls: Vec<String>,
+    /// Whether it is to be a read replica, and so takes no part in a bootstrap.
+    pub is_read_replica: bool,
 }
 
 /// What one member knows of its cluster.
@@ -154,7 +158,7 @@ pub enum ChangeRejection {
     /// There is no such member.
     #[error("no such member")]
     MemberNotFound,
-    /// The member is already a voter.
+    /// The member is a voter or a read replica.
     #[error("only a learner can be promoted")]
     NotLearner,
     /// The learner has less than 90% of the log.
@@ -209,6 +213,8 @@ pub struct JoinRequest {
     pub name: String,
     /// Its URLs for peers, sorted.
     pub peer_urls: Vec<String>,
+    /// The node is configured as a read replica.
+    pub is_read_replica: bool,
     /// The node has caught up, and asks to be promoted.
     pub wants_vote: bool,
     /// The operator has asserted that no copy of the directory runs at the member's old address.
@@ -225,6 +231,8 @@ pub enum JoinStatus {
     Voter,
     /// The node is a learner at its address.
     Learner,
+    /// The node is a read replica at its address.
+    ReadReplica,
     /// The responder is not the leader.
     NotLeader,
     /// Another change is in progress, or the leader cannot commit.
@@ -239,6 +247,10 @@ pub enum JoinStatus {
     InUse,
     /// The member was removed.
     Removed,
+    /// The leader has evicted the read replica. The node may discard its data and join again.
+    Evicted,
+    /// Of the node and the member with its name, id or URL, only one is a read replica.
+    OtherRole,
     /// Another directory is recorded for the member.
     OtherDirectory,
     /// The name or a URL is invalid.
@@ -257,6 +269,13 @@ impl fmt::Display for JoinStatus {
         f.write_str(match self {
             JoinStatus::Voter => "this node is a voter",
             JoinStatus::Learner => "this node is a learner, and is promoted once it has caught up",
+JoinStatus::ReadReplica => "this node is a read replica",
+JoinStatus::Evicted => "the leader has evicted this read replica",
+            JoinStatus::OtherRole => {
+                "the member with this node's name, address or data directory has another role, and \
+                 a read replica never takes a voter's place; correct the settings, or remove that \
+                 member first"
+            }
             JoinStatus::NotLeader => "no leader responds",
             JoinStatus::Busy => "the leader is busy with another change, or has no quorum",
             JoinStatus::OtherLearners => "another learner is catching up first",

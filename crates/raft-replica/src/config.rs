@@ -66,6 +66,13 @@ pub struct ClusterConfig {
     ///
     /// The start waits for as long as there is no such cluster, or it has no quorum.
     pub join: Vec<String>,
+    /// Makes a node that [joins](Self::join) a read replica. It serves reads and forwards writes as
+    /// a follower does, but never votes, so no write waits for it.
+    ///
+    /// The leader evicts a replica that [has long been silent](ChangePolicy::read_replica_timeout).
+    /// If its node still runs, that ends as a removed member does. Its next start deletes its data and
+    /// joins again, which does not happen after a removal by an operator.
+    pub read_replica: bool,
 
     /// Lets a member that [joins](Self::join) by itself ask to be replaced when its data is damaged.
     /// The leader then removes it, if the other voters are a healthy quorum, and the node ends. So
@@ -118,6 +125,7 @@ impl Default for ClusterConfig {
             initial_members: Vec::new(),
             omit_initial_names: false,
             join: Vec::new(),
+            read_replica: false,
             replace_if_damaged: false,
             bootstrap_member: None,
             join_existing: false,

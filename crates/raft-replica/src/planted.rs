@@ -1,8 +1,10 @@
-//! The bugs that can be planted in the start of a node. Compiled only with the feature
+//! The bugs that can be planted in the life of a node. Compiled only with the feature
 //! `planted-bugs`; see [`balsa_raft_core::plant`].
 
 use balsa_raft_core::NodeId;
 use balsa_raft_net::EmptyNode;
+
+use crate::ReplicaHandle;
 
 /// A bug that only the simulation of whole nodes can find; see `docs/known-failures.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,6 +17,8 @@ pub enum Bug {
     BootstrapsAsOnlyVoter,
     /// A node uses the connections of a process although its member has a second one.
     TunnelsToClone,
+    /// A read replica that knows a leader serves linearizable reads without asking it.
+    ReplicaReadsLocally,
 }
 
 impl Bug {
@@ -25,6 +29,7 @@ impl Bug {
             Bug::ForceKeepsEpoch => "force-keeps-epoch",
             Bug::BootstrapsAsOnlyVoter => "bootstraps-as-only-voter",
             Bug::TunnelsToClone => "tunnels-to-clone",
+            Bug::ReplicaReadsLocally => "replica-reads-locally",
         }
     }
 
@@ -35,6 +40,7 @@ impl Bug {
             Bug::ForceKeepsEpoch => 72,
             Bug::BootstrapsAsOnlyVoter => 73,
             Bug::TunnelsToClone => 79,
+            Bug::ReplicaReadsLocally => 81,
         }
     }
 }
@@ -42,4 +48,9 @@ impl Bug {
 /// [`Bug::BootstrapsAsOnlyVoter`].
 pub(crate) fn only<'a>(node: NodeId, voters: &'a [&'a EmptyNode]) -> &'a [&'a EmptyNode] {
     voters.iter().find(|voter| voter.id == node).map_or(voters, std::slice::from_ref)
+}
+
+/// [`Bug::ReplicaReadsLocally`].
+pub(crate) fn seems_current<R: Send + 'static>(node: &ReplicaHandle<R>) -> bool {
+    node.is_read_replica && node.check_ready().is_ok() && node.status().leader.is_some()
 }

@@ -86,6 +86,7 @@ pub struct SettingNames {
     pub initial_members: &'static str,
     pub advertise_peer: &'static str,
     pub join: &'static str,
+    pub read_replica: &'static str,
     pub relocate: &'static str,
     pub join_existing: &'static str,
     pub force_new_cluster: &'static str,
@@ -104,6 +105,7 @@ impl SettingNames {
         initial_members: "`Builder::initial_members`",
         advertise_peer: "`Builder::address`",
         join: "`Builder::join`",
+        read_replica: "`Builder::read_replica`",
         relocate: "`ClusterConfig::relocate`",
         join_existing: "`ClusterConfig::join_existing`",
         force_new_cluster: "`ClusterConfig::force_new_cluster`",
@@ -221,6 +223,11 @@ impl Settings {
         let cluster = &self.cluster;
         if cluster.bootstrap_member.is_some() && cluster.join.is_empty() {
             Err(ConfigError::JoinWithoutAddresses)
+        } else if cluster.read_replica && self.other_join_urls().is_empty() {
+            Err(ConfigError::ReadReplicaWithoutJoin)
+        } else if cluster.read_replica && (cluster.force_new_cluster || self.is_bootstrap_member())
+        {
+            Err(ConfigError::ReadReplicaBeginsCluster)
         } else if !cluster.join.is_empty() && !has_address {
             Err(ConfigError::JoinWithoutOwnAddress)
         } else if !cluster.relocate.is_empty() && !has_address {

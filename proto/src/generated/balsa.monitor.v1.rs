@@ -264,8 +264,12 @@ pub struct Member {
     pub failure: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "7")]
     pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Also set for a read replica, as in etcd's API.
     #[prost(bool, tag = "8")]
     pub is_learner: bool,
+    /// Read replicas do not connect to each other, so one has no `status` if another is the responder.
+    #[prost(bool, tag = "9")]
+    pub is_read_replica: bool,
 }
 /// A member's own report of its status.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -345,6 +349,7 @@ pub mod member_status {
         Candidate = 2,
         Leader = 3,
         Learner = 4,
+        ReadReplica = 5,
     }
     impl Role {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -358,6 +363,7 @@ pub mod member_status {
                 Self::Candidate => "ROLE_CANDIDATE",
                 Self::Leader => "ROLE_LEADER",
                 Self::Learner => "ROLE_LEARNER",
+                Self::ReadReplica => "ROLE_READ_REPLICA",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -368,6 +374,7 @@ pub mod member_status {
                 "ROLE_CANDIDATE" => Some(Self::Candidate),
                 "ROLE_LEADER" => Some(Self::Leader),
                 "ROLE_LEARNER" => Some(Self::Learner),
+                "ROLE_READ_REPLICA" => Some(Self::ReadReplica),
                 _ => None,
             }
         }

@@ -221,6 +221,8 @@ pub mod members_reply {
         pub name: ::prost::alloc::string::String,
         #[prost(string, repeated, tag = "5")]
         pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        #[prost(bool, tag = "6")]
+        pub read_replica: bool,
     }
     /// What a node with data knows of its cluster.
     #[derive(Clone, PartialEq, ::prost::Message)]
@@ -269,6 +271,8 @@ pub struct Member {
     pub client_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(bool, tag = "5")]
     pub learner: bool,
+    #[prost(bool, tag = "6")]
+    pub read_replica: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeMembersRequest {
@@ -432,6 +436,9 @@ pub struct JoinRequest {
     /// The caller is this damaged member, and asks to be replaced by `member`.
     #[prost(fixed64, optional, tag = "11")]
     pub replaces: ::core::option::Option<u64>,
+    /// The caller is configured as a read replica.
+    #[prost(bool, tag = "12")]
+    pub read_replica: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinReply {
@@ -474,6 +481,9 @@ pub mod join_reply {
         OtherToken = 12,
         UnknownMember = 13,
         RolledBack = 14,
+        ReadReplica = 15,
+        Evicted = 16,
+        OtherRole = 17,
     }
     impl Status {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -497,6 +507,9 @@ pub mod join_reply {
                 Self::OtherToken => "STATUS_OTHER_TOKEN",
                 Self::UnknownMember => "STATUS_UNKNOWN_MEMBER",
                 Self::RolledBack => "STATUS_ROLLED_BACK",
+                Self::ReadReplica => "STATUS_READ_REPLICA",
+                Self::Evicted => "STATUS_EVICTED",
+                Self::OtherRole => "STATUS_OTHER_ROLE",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -517,6 +530,9 @@ pub mod join_reply {
                 "STATUS_OTHER_TOKEN" => Some(Self::OtherToken),
                 "STATUS_UNKNOWN_MEMBER" => Some(Self::UnknownMember),
                 "STATUS_ROLLED_BACK" => Some(Self::RolledBack),
+                "STATUS_READ_REPLICA" => Some(Self::ReadReplica),
+                "STATUS_EVICTED" => Some(Self::Evicted),
+                "STATUS_OTHER_ROLE" => Some(Self::OtherRole),
                 _ => None,
             }
         }
@@ -577,6 +593,9 @@ pub struct Health {
     /// Whether it has replaced a damaged member, and is not a voter yet.
     #[prost(bool, tag = "13")]
     pub is_repairing: bool,
+    /// The newest format version that it and its peers allow.
+    #[prost(uint32, tag = "14")]
+    pub common_version: u32,
 }
 /// Nested message and enum types in `Health`.
 pub mod health {

@@ -66,6 +66,8 @@ pub(crate) struct Context {
     /// The metrics of the node.
     pub metrics: Arc<Metrics>,
     leadership: Receiver<Leadership>,
+    /// Whether this is a read replica that is far behind. It then acts as if it had no leader.
+    lagging: Receiver<bool>,
     identity: Header,
     /// Cancelled when the server stops.
     stop: CancellationToken,
@@ -140,6 +142,7 @@ impl Context {
     ) -> Context {
         Context {
             leadership: backend.cluster().replica().leadership(),
+            lagging: backend.cluster().replica().lagging(),
             identity: backend.header(),
             backend: backend.with_identity(Identity::default()),
             txn_ops: options.txn_ops,
@@ -162,7 +165,8 @@ impl Context {
         if leadership.role == RoleName::Learner && on_learner == LearnerPolicy::Reject {
             return Err(status::learner());
         }
-        if leadership.leader.is_none() && requires_leader(request.metadata()) {
+        let lacks_leader = leadership.leader.is_none() || *self.lagging.borrow();
+        if lacks_leader && requires_leader(request.metadata()) {
             return Err(status::no_leader());
         }
         let call = Arc::clone(Call::from_extensions(request.extensions()));
@@ -179,10 +183,13 @@ impl Context {
     pub(crate) fn end_of_stream(&self, metadata: &MetadataMap) -> StreamEnd {
         let stop = self.stop.clone();
         let leadership = self.leadership.clone();
+        let mut lagging = self.lagging.clone();
         let timeout = requires_leader(metadata).then_some(3 * self.backend.election_timeout());
         Box::pin(async move {
+            let falls_behind = async { lagging.wait_for(|is_lagging| *is_lagging).await.is_ok() };
             tokio::select! {
                 () = stop.cancelled() => status::stopped(),
+                true = falls_behind, if timeout.is_some() => status::no_leader(),
                 () = leader_missing(leadership, timeout) => status::no_leader(),
             }
         })

@@ -84,7 +84,7 @@ impl MonitorHandler {
 
     /// Describes a member. `alarms` are those of all members.
     async fn member(&self, member: MemberStatus, alarms: &[Alarm]) -> wire::Member {
-        let (status, failure) = match self.ask(member.id).await {
+        let (status, failure) = match self.ask(&member).await {
             Ok(status) => (Some(status), String::new()),
             Err(failure) => (None, failure),
         };
@@ -96,6 +96,7 @@ impl MonitorHandler {
             client_urls: member.client_urls,
             peer_urls: member.peer_urls,
             is_learner: member.is_learner,
+            is_read_replica: member.is_read_replica,
             alarms: own.map(|alarm| alarm.kind.to_string()).collect(),
             status,
             failure,
@@ -103,12 +104,16 @@ impl MonitorHandler {
     }
 
     /// Asks a member for its status.
-    async fn ask(&self, member: NodeId) -> Result<wire::MemberStatus, String> {
+    async fn ask(&self, member: &MemberStatus) -> Result<wire::MemberStatus, String> {
         let backend = &self.context.backend;
-        if member == backend.header().member {
+        if member.id == backend.header().member {
             return Ok(member_status(&backend.maintenance().status(), &self.context.metrics));
         }
-        let status = backend.fetch_status(member, STATUS_TIMEOUT).await;
+        if member.is_read_replica && backend.maintenance().status().role == RoleName::ReadReplica {
+            return Err("only a voter can report on other read replicas".to_owned());
+        }
+
+        let status = backend.fetch_status(member.id, STATUS_TIMEOUT).await;
         let status = status.map_err(|error| error.to_string())?;
         wire::MemberStatus::decode(status).map_err(|error| format!("invalid response: {error}"))
     }
@@ -340,6 +345,7 @@ pub(crate) fn member_status(status: &NodeStatus, metrics: &Metrics) -> wire::Mem
         RoleName::PreCandidate | RoleName::Candidate => Role::Candidate,
         RoleName::Leader => Role::Leader,
         RoleName::Learner => Role::Learner,
+        RoleName::ReadReplica => Role::ReadReplica,
     };
 
     let dial_errors = status.dial_errors.iter();

@@ -14,6 +14,8 @@
 //!
 //! A member can run the same check at startup, and fails to start if its hash differs.
 //!
+//! Read replicas have no say in the majority, and raise no alarm. The leader evicts one that differs.
+//!
 //! The hash also depends on the compact revision, so hashes with different compact revisions are
 //! not compared. A member is skipped if it is compacting, far behind or unreachable; the next check
 //! includes it.
@@ -96,7 +98,21 @@ async fn compare(node: &Arc<Inner>) -> Result<(), Error> {
     let others =
         request_hashes(&node.runtime, &node.peers(), &membership, member, &view, HASH_TIMEOUT);
     let own = node.hash_view(view, revision).await?;
-    let hashes = hashes(member, own, others).await;
+    let (replicas, hashes): (HashesByMember, HashesByMember) = hashes(member, own, others)
+        .await
+        .into_iter()
+        .partition(|(id, _)| membership.is_read_replica(*id));
+
+    // A replica may be the only intact copy, unless another member confirms this one's data.
+    let is_confirmed = corrupt(&hashes).is_empty() && hashes.values().flatten().count() > 1;
+    for (&replica, hash) in &replicas {
+        if hash.is_some_and(|hash| hash != own.hash) {
+            tracing::error!(member = format!("{replica:x}"), revision, "found hash mismatch");
+            if is_confirmed {
+                node.replica.evict(&[replica], "their data differs from the voters'").await;
+            }
+        }
+    }
 
     for member in corrupt(&hashes) {
         let found = hashes.iter().filter_map(|(id, hash)| Some(format!("{id:x}={:x}", (*hash)?)));
@@ -153,7 +169,8 @@ async fn compare_at_start(
     member: NodeId,
     view: KvView,
 ) -> Result<Option<InconsistencyError>, StartError> {
-    let membership = view.membership()?;
+    let mut membership = view.membership()?;
+    membership.members.retain(|id, _| *id == member || !membership.read_replicas.contains(id));
     let revision = view.revision();
 
     // A new member has no data yet.

@@ -246,8 +246,14 @@ fn members(view: &KvView, membership: &Membership) -> Result<Vec<MemberStatus>, 
             Some((_, attributes)) => (attributes.name.clone(), attributes.client_urls.clone()),
             None => (initial_member.name, Vec::new()),
         };
-        let is_learner = membership.is_learner(id);
-        MemberStatus { id, name, peer_urls: initial_member.peer_urls, client_urls, is_learner }
+        MemberStatus {
+            id,
+            name,
+            peer_urls: initial_member.peer_urls,
+            client_urls,
+            is_learner: !membership.is_voter(id),
+            is_read_replica: membership.is_read_replica(id),
+        }
     };
 
     Ok(membership::members(membership).into_iter().map(status).collect())

@@ -190,9 +190,9 @@ pub struct NodeActivity {
 }
 
 impl NodeStatus {
-    /// Whether the node is a learner, a non-voting member.
+    /// Whether the node is a non-voting member: a learner or a read replica.
     pub fn is_learner(&self) -> bool {
-        self.role == RoleName::Learner
+        matches!(self.role, RoleName::Learner | RoleName::ReadReplica)
     }
 }
 

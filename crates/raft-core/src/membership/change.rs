@@ -39,12 +39,22 @@ pub enum Step {
         /// The caller's data about it.
         context: Bytes,
     },
+    /// Adds a member that never gets a vote.
+    AddReadReplica {
+        /// The node.
+        id: NodeId,
+        /// The caller's data about it.
+        context: Bytes,
+    },
     /// Gives a learner a vote.
     Promote(NodeId),
     /// Makes a voter a learner.
     Demote(NodeId),
     /// Removes a member. Its id is never reused.
     Remove(NodeId),
+    /// Removes a read replica, and records that no operator has asked for that. Its node may then
+    /// discard its data, and join again under a new id.
+    Evict(NodeId),
     /// Replaces the caller's data about a member.
     SetContext {
         /// The member.
@@ -76,6 +86,10 @@ pub enum InvalidChange {
     AlreadyVoter(NodeId),
     /// The node is not a voter.
     NotVoter(NodeId),
+    /// The node is a read replica, and cannot get a vote.
+    ReadReplica(NodeId),
+    /// The node is not a read replica.
+    NotReadReplica(NodeId),
     /// The id was removed earlier, and ids are never reused.
     IdUsed(NodeId),
     /// A different data directory is already recorded for the member.
@@ -148,6 +162,11 @@ impl Membership {
                 self.promote(*id)
             }
             Step::AddLearner { id, context } => self.add(*id, context),
+            Step::AddReadReplica { id, context } => {
+                self.add(*id, context)?;
+                self.read_replicas.insert(*id);
+                Ok(())
+            }
             Step::Promote(id) => self.promote(*id),
             Step::Demote(id) => {
                 self.member_mut(*id)?;
@@ -160,6 +179,15 @@ impl Membership {
                 self.member_mut(*id)?;
                 self.voters.remove(id);
                 self.leaving.insert(*id);
+                Ok(())
+            }
+            Step::Evict(id) => {
+                self.member_mut(*id)?;
+                if !self.is_read_replica(*id) {
+                    return Err(InvalidChange::NotReadReplica(*id));
+                }
+                self.remove(*id);
+                self.evicted.insert(*id);
                 Ok(())
             }
             Step::SetContext { id, context } => {
@@ -193,6 +221,9 @@ impl Membership {
 
     fn promote(&mut self, id: NodeId) -> Result<(), InvalidChange> {
         self.member_mut(id)?;
+        if self.is_read_replica(id) {
+            return Err(InvalidChange::ReadReplica(id));
+        }
         if !self.voters.insert(id) {
             return Err(InvalidChange::AlreadyVoter(id));
         }
@@ -213,9 +244,14 @@ impl Membership {
 
     fn remove_leaving(&mut self) {
         for id in std::mem::take(&mut self.leaving) {
-            self.members.remove(&id);
-            self.removed.insert(id);
+            self.remove(id);
         }
+    }
+
+    fn remove(&mut self, id: NodeId) {
+        self.members.remove(&id);
+        self.read_replicas.remove(&id);
+        self.removed.insert(id);
     }
 }
 
@@ -233,6 +269,8 @@ impl fmt::Display for InvalidChange {
             InvalidChange::NotMember(id) => write!(f, "{id} is not a member"),
             InvalidChange::AlreadyVoter(id) => write!(f, "{id} is already a voter"),
             InvalidChange::NotVoter(id) => write!(f, "{id} is not a voter"),
+            InvalidChange::ReadReplica(id) => write!(f, "{id} is a read replica"),
+            InvalidChange::NotReadReplica(id) => write!(f, "{id} is not a read replica"),
             InvalidChange::IdUsed(id) => {
                 write!(f, "{id} was removed, and ids are never reused")
             }
@@ -249,9 +287,11 @@ impl fmt::Display for Step {
         match self {
             Step::AddVoter { id, .. } => write!(f, "add-voter {id}"),
             Step::AddLearner { id, .. } => write!(f, "add-learner {id}"),
+            Step::AddReadReplica { id, .. } => write!(f, "add-read-replica {id}"),
             Step::Promote(id) => write!(f, "promote {id}"),
             Step::Demote(id) => write!(f, "demote {id}"),
             Step::Remove(id) => write!(f, "remove {id}"),
+            Step::Evict(id) => write!(f, "evict {id}"),
             Step::SetContext { id, .. } => write!(f, "set-context {id}"),
             Step::SetStorage { id, storage_id } => write!(f, "set-storage {id} {storage_id:x}"),
         }

@@ -9,7 +9,7 @@
 //!   outgoing  as voters
 //!   leaving   as voters
 //!   removed   as voters
-//!   leave     u8: 0 `LeaveMode::Auto`, 1 `LeaveMode::Explicit`
+//!   flags     u8: 1 `LeaveMode::Explicit`, 2 `read_replicas` and `evicted` follow, each as voters
 //! ```
 //!
 //! Log entries and files contain it, so this format never changes. Another encoding gets another
@@ -22,6 +22,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{LeaveMode, Member, Membership};
 use crate::types::NodeId;
+
+const LEAVES_EXPLICITLY: u8 = 1;
+const HAS_READ_REPLICAS: u8 = 2;
 
 /// The bytes are not a membership in a known format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,15 +55,20 @@ impl Membership {
         }
 
         for ids in [&self.voters, &self.outgoing, &self.leaving, &self.removed] {
-            out.put_u32_le(ids.len() as u32);
-            ids.iter().for_each(|id| out.put_u64_le(id.0));
+            put_ids(&mut out, ids);
         }
 
-        out.put_u8(match self.leave {
+        let leave = match self.leave {
             LeaveMode::Auto => 0,
-            LeaveMode::Explicit => 1,
-        });
-
+            LeaveMode::Explicit => LEAVES_EXPLICITLY,
+        };
+        if self.read_replicas.is_empty() && self.evicted.is_empty() {
+            out.put_u8(leave);
+        } else {
+            out.put_u8(leave | HAS_READ_REPLICAS);
+            put_ids(&mut out, &self.read_replicas);
+            put_ids(&mut out, &self.evicted);
+        }
         out.freeze()
     }
 
@@ -97,22 +105,41 @@ impl Membership {
         let outgoing = reader.ids()?;
         let leaving = reader.ids()?;
         let removed = reader.ids()?;
-        let leave = match reader.u8()? {
+        let flags = reader.u8()?;
+        let leave = match flags & !HAS_READ_REPLICAS {
             0 => LeaveMode::Auto,
-            1 => LeaveMode::Explicit,
-            _ => return Err(MembershipDecodeError("unknown end of the joint phase")),
+            LEAVES_EXPLICITLY => LeaveMode::Explicit,
+            _ => return Err(MembershipDecodeError("unknown flags")),
+        };
+        let (read_replicas, evicted) = match flags & HAS_READ_REPLICAS {
+            0 => Default::default(),
+            _ => (reader.ids()?, reader.ids()?),
         };
         if !reader.rest.is_empty() {
             return Err(MembershipDecodeError("trailing bytes"));
         }
 
-        let membership = Membership { members, voters, outgoing, leaving, removed, leave };
+        let membership = Membership {
+            members,
+            voters,
+            outgoing,
+            leaving,
+            removed,
+            read_replicas,
+            evicted,
+            leave,
+        };
         if !membership.is_valid() {
             return Err(MembershipDecodeError("inconsistent contents"));
         }
 
         Ok(membership)
     }
+}
+
+fn put_ids(out: &mut BytesMut, ids: &BTreeSet<NodeId>) {
+    out.put_u32_le(ids.len() as u32);
+    ids.iter().for_each(|id| out.put_u64_le(id.0));
 }
 
 struct Reader<'a> {

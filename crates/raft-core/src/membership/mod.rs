@@ -1,4 +1,4 @@
-//! Cluster membership: voters, learners and quorums.
+//! Cluster membership: voters, learners, read replicas and quorums.
 //!
 //! A log entry holds a whole membership. The current one is that of the last membership entry in
 //! the log, committed or not, or the one that the log begins with
@@ -34,7 +34,8 @@ use crate::types::NodeId;
 /// The members of a cluster at one index of the log.
 ///
 /// Invariants: the ids in `voters`, `outgoing` and `leaving` are members, and those in `removed`
-/// are not; `leaving` is empty outside the joint phase.
+/// are not; `leaving` is empty outside the joint phase; `read_replicas` are members without a vote,
+/// and `evicted` is a part of `removed`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Membership {
     /// All members, with and without a vote.
@@ -47,6 +48,10 @@ pub struct Membership {
     pub leaving: BTreeSet<NodeId>,
     /// The ids of removed members. They are never reused.
     pub removed: BTreeSet<NodeId>,
+    /// The members that serve clients and never get a vote.
+    pub read_replicas: BTreeSet<NodeId>,
+    /// The removed read replicas whose nodes may join again by themselves; see [`Step::Evict`].
+    pub evicted: BTreeSet<NodeId>,
     /// How the joint phase ends.
     pub leave: LeaveMode,
 }
@@ -96,14 +101,19 @@ impl Membership {
         self.voters.contains(&id) || self.outgoing.contains(&id)
     }
 
-    /// Whether the node is a member without a vote.
+    /// Whether the node is a member that has no vote, but can be promoted.
     pub fn is_learner(&self, id: NodeId) -> bool {
-        self.members.contains_key(&id) && !self.is_voter(id)
+        self.members.contains_key(&id) && !self.is_voter(id) && !self.is_read_replica(id)
     }
 
-    /// The members without a vote.
+    /// Whether the node is a read replica.
+    pub fn is_read_replica(&self, id: NodeId) -> bool {
+        self.read_replicas.contains(&id)
+    }
+
+    /// The members that have no vote, but can be promoted.
     pub fn learners(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.members.keys().copied().filter(|id| !self.is_voter(*id))
+        self.members.keys().copied().filter(|id| self.is_learner(*id))
     }
 
     /// All nodes that vote in any current set, in order and without duplicates.
@@ -145,6 +155,8 @@ impl Membership {
             && self.outgoing.iter().all(member)
             && self.leaving.iter().all(member)
             && self.removed.iter().all(|id| !member(id))
+            && self.read_replicas.iter().all(|id| member(id) && !self.is_voter(*id))
+            && self.evicted.is_subset(&self.removed)
             && (self.is_joint() || self.leaving.is_empty())
             && self.leaving.iter().all(|id| !self.voters.contains(id))
             && (!self.voters.is_empty() || self.members.is_empty())
@@ -174,11 +186,17 @@ impl fmt::Display for Membership {
             let learners: Vec<_> = self.learners().collect();
             list(f, " learners=", learners.iter())?;
         }
+        if !self.read_replicas.is_empty() {
+            list(f, " read-replicas=", self.read_replicas.iter())?;
+        }
         if !self.leaving.is_empty() {
             list(f, " leaving=", self.leaving.iter())?;
         }
         if !self.removed.is_empty() {
             list(f, " removed=", self.removed.iter())?;
+        }
+        if !self.evicted.is_empty() {
+            list(f, " evicted=", self.evicted.iter())?;
         }
         if self.is_joint() && self.leave == LeaveMode::Explicit {
             f.write_str(" leave=explicit")?;

@@ -5,6 +5,10 @@
 //! pipelined. Old entries are not in memory, so the core asks the caller to read them from disk
 //! ([`Effect::Fetch`]) before sending them. A peer that needs purged entries gets a snapshot.
 //! Heartbeats keep followers from campaigning, carry the commit index, and confirm reads.
+//!
+//! A read replica gets an entry only once that is committed. So it takes no bandwidth from the
+//! voters before the commit, and needs no second message after it. Read replicas that catch up take
+//! turns at the leader's disk, and other members never wait for a turn.
 
 mod receive;
 
@@ -16,6 +20,7 @@ use crate::effect::{Effect, Effects, IgnoreReason};
 use crate::entry::Entry;
 use crate::event::Delivery;
 use crate::invariant::invariant;
+use crate::leader::Leader;
 use crate::leadership::Standing;
 use crate::message::{Body, Health, Round};
 use crate::raft::Raft;
@@ -58,6 +63,9 @@ pub(crate) struct Progress {
     /// Set if the peer was removed from the cluster.
     pub(crate) removal: Option<Removal>,
     pub(crate) standing: Standing,
+    pub(crate) is_read_replica: bool,
+    /// Orders the read replicas by their last snapshot or fetch; 0 for other peers.
+    last_turn: u64,
 }
 
 /// What the leader sends to a peer.
@@ -109,6 +117,9 @@ const AWAY_TIMEOUTS: u32 = 30;
 /// longer.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
+/// A read replica waits while this many peers get a snapshot, or while this many fetches are in flight.
+const MAX_TURNS: usize = 2;
+
 /// How long the leader keeps sending to a removed peer at most (docs/rules.md, rule 8).
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -117,8 +128,11 @@ impl Raft {
     /// so the leader and its followers write in parallel (thesis, section 10.2.1).
     pub(crate) fn replicate_to_all(&mut self, fx: &mut Effects) {
         let Role::Leader(leader) = &self.role else { return };
-        let ids: Vec<NodeId> = leader.peers.keys().copied().collect();
-        ids.into_iter().for_each(|id| self.replicate_to(id, fx));
+        let peers = leader.peers.iter();
+        let mut order: Vec<_> =
+            peers.map(|(id, peer)| (peer.is_read_replica, peer.last_turn, *id)).collect();
+        order.sort_unstable();
+        order.into_iter().for_each(|(.., id)| self.replicate_to(id, fx));
     }
 
     fn replicate_to(&mut self, id: NodeId, fx: &mut Effects) {
@@ -127,6 +141,7 @@ impl Raft {
             let Some(peer) = leader.peers.get(&id) else { return };
             match self.next_action(peer) {
                 SendAction::Nothing => return,
+                action if peer.is_read_replica && !self.has_turn(leader, peer, &action) => return,
                 SendAction::Entries(last) => {
                     let first = peer.next;
                     let entries = self.log.cache().range(first, last);
@@ -149,8 +164,26 @@ impl Raft {
         }
     }
 
+    /// Whether a read replica may get what it needs now. A paused one must not keep the others waiting.
+    fn has_turn(&self, leader: &Leader, replica: &Progress, action: &SendAction) -> bool {
+        let responds =
+            |peer: &Progress| self.now < peer.contact.after(self.config.election_timeout);
+        let gets_snapshot = |peer: &&Progress| {
+            matches!(peer.mode, SendMode::Snapshot { delivered_at: None, .. }) && responds(peer)
+        };
+
+        let peers = leader.peers.values();
+        match action {
+            SendAction::Snapshot => {
+                responds(replica) && peers.filter(gets_snapshot).count() < MAX_TURNS
+            }
+            SendAction::Fetch(_) => peers.filter(|peer| peer.fetch.is_some()).count() < MAX_TURNS,
+            SendAction::Nothing | SendAction::Entries(_) | SendAction::Empty => true,
+        }
+    }
+
     fn next_action(&self, peer: &Progress) -> SendAction {
-        let last = self.log.last_index();
+        let last = if peer.is_read_replica { self.commit } else { self.log.last_index() };
         let probing = match &peer.mode {
             SendMode::Probe { waiting: true } | SendMode::Snapshot { .. } => {
                 return SendAction::Nothing;
@@ -249,6 +282,7 @@ impl Raft {
         peer.mode = SendMode::Snapshot { id: transfer, index, delivered_at: None, is_retry };
         peer.fetch = None;
         peer.is_catching_up = true;
+        peer.take_turn(transfer.counter);
         fx.push(Effect::SendSnapshot { to: id, term, id: transfer });
     }
 
@@ -260,6 +294,7 @@ impl Raft {
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(peer) = leader.peers.get_mut(&id) else { return };
         peer.fetch = Some(PendingFetch { id: fetch, first: peer.next });
+        peer.take_turn(fetch);
 
         let limits = &self.config.limits;
         let last = last.min(Index(peer.next.0.saturating_add(limits.message_entries - 1)));
@@ -692,6 +727,8 @@ impl Progress {
             checked_at: now,
             removal: None,
             standing: Standing::default(),
+            is_read_replica: false,
+            last_turn: 0,
         }
     }
 
@@ -708,6 +745,12 @@ impl Progress {
                     self.replicate();
                 }
             }
+        }
+    }
+
+    fn take_turn(&mut self, number: u64) {
+        if self.is_read_replica {
+            self.last_turn = number;
         }
     }
 

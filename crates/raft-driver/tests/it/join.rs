@@ -60,6 +60,7 @@ fn request(id: u64, name: &str, url: &str) -> JoinRequest {
         storage_id: 50,
         name: name.to_owned(),
         peer_urls: vec![url.to_owned()],
+        is_read_replica: false,
         wants_vote: false,
         is_relocated: false,
         replaces: None,
@@ -73,7 +74,8 @@ fn decided(status: &Status, request: &JoinRequest) -> Result<String, JoinStatus>
         name: format!("n{}", id.0),
         peer_urls: vec![format!("u{}", id.0)],
         client_urls: Vec::new(),
-        is_learner: status.membership.is_learner(id),
+        is_learner: !status.membership.is_voter(id),
+        is_read_replica: status.membership.is_read_replica(id),
     };
     let members: Vec<_> = status.membership.members.keys().map(member).collect();
     let recorded = status.membership.members.get(&request.member);
@@ -101,6 +103,7 @@ fn newcomer(id: u64) -> EmptyNode {
         id: NodeId(id),
         name: format!("n{id}"),
         peer_urls: vec![format!("u{id}")],
+        is_read_replica: false,
     }
 }
 

@@ -180,6 +180,7 @@ pub(crate) fn report_to_wire(report: NodeReport) -> wire::MembersReply {
             id: newcomer.id.0,
             name: newcomer.name,
             peer_urls: newcomer.peer_urls,
+            read_replica: newcomer.is_read_replica,
         }),
         NodeReport::Waiting(view) => Report::Waiting(view_to_wire(view)),
         NodeReport::Running(view) => Report::Running(view_to_wire(view)),
@@ -196,6 +197,7 @@ pub(crate) fn report_from_wire(reply: wire::MembersReply) -> Result<NodeReport, 
             id: node(newcomer.id)?,
             name: newcomer.name,
             peer_urls: newcomer.peer_urls,
+            is_read_replica: newcomer.read_replica,
         }),
         Report::Waiting(view) => NodeReport::Waiting(view_from_wire(view)?),
         Report::Running(view) => NodeReport::Running(view_from_wire(view)?),
@@ -238,6 +240,7 @@ pub(crate) fn members_to_wire(members: Vec<MemberStatus>) -> Vec<wire::Member> {
         peer_urls: member.peer_urls,
         client_urls: member.client_urls,
         learner: member.is_learner,
+        read_replica: member.is_read_replica,
     };
     members.into_iter().map(member).collect()
 }
@@ -252,6 +255,7 @@ pub(crate) fn members_from_wire(
             peer_urls: member.peer_urls,
             client_urls: member.client_urls,
             is_learner: member.learner,
+            is_read_replica: member.read_replica,
         })
     };
     members.into_iter().map(member).collect()
@@ -357,6 +361,7 @@ pub(crate) fn join_to_wire(request: JoinRequest) -> wire::JoinRequest {
         peer_urls: request.peer_urls,
         wants_vote: request.wants_vote,
         relocated: request.is_relocated,
+        read_replica: request.is_read_replica,
         replaces: request.replaces.map(|member| member.0),
     }
 }
@@ -372,6 +377,7 @@ pub(crate) fn join_from_wire(request: wire::JoinRequest) -> Result<JoinRequest, 
         peer_urls: request.peer_urls,
         wants_vote: request.wants_vote,
         is_relocated: request.relocated,
+        is_read_replica: request.read_replica,
         replaces: request.replaces.map(NodeId),
     })
 }
@@ -381,6 +387,9 @@ pub(crate) fn join_status_to_wire(status: JoinStatus) -> wire::join_reply::Statu
     match status {
         JoinStatus::Voter => Status::Voter,
         JoinStatus::Learner => Status::Learner,
+        JoinStatus::ReadReplica => Status::ReadReplica,
+        JoinStatus::Evicted => Status::Evicted,
+        JoinStatus::OtherRole => Status::OtherRole,
         JoinStatus::NotLeader => Status::NotLeader,
         JoinStatus::Busy => Status::Busy,
         JoinStatus::OtherLearners => Status::OtherLearners,
@@ -404,6 +413,9 @@ pub(crate) fn join_status_from_wire(
         Status::Unspecified => return Err(DecodeError::Missing("the status of a join request")),
         Status::Voter => JoinStatus::Voter,
         Status::Learner => JoinStatus::Learner,
+        Status::ReadReplica => JoinStatus::ReadReplica,
+        Status::Evicted => JoinStatus::Evicted,
+        Status::OtherRole => JoinStatus::OtherRole,
         Status::NotLeader => JoinStatus::NotLeader,
         Status::Busy => JoinStatus::Busy,
         Status::OtherLearners => JoinStatus::OtherLearners,
@@ -441,6 +453,7 @@ mod tests {
             peer_urls: urls.clone(),
             client_urls: urls,
             is_learner: true,
+            is_read_replica: true,
         };
         let outcomes = [
             Ok(CommittedChange { member: NodeId(7), members: vec![member] }),

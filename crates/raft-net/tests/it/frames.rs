@@ -60,6 +60,7 @@ fn health_report() -> impl Strategy<Value = balsa_raft_net::Health> {
             echo,
         )| {
             balsa_raft_net::Health {
+                common_version: reached_voters % 5,
                 is_damaged: reached_voters % 2 == 1,
                 is_repairing: reached_voters % 3 == 1,
                 is_low_on_disk,

@@ -112,6 +112,7 @@ pub(crate) struct Repair {
     configured: ClusterRecord,
     name: String,
     peer_urls: Vec<String>,
+    is_read_replica: bool,
     asks_to_force: bool,
     /// The addresses through which the successor will look for the cluster.
     join_urls: Vec<String>,
@@ -185,6 +186,7 @@ impl Repair {
             configured: ClusterRecord::new(settings),
             name: settings.name.clone(),
             peer_urls: cluster.addresses.clone(),
+            is_read_replica: cluster.read_replica,
             asks_to_force: cluster.force_new_cluster,
             join_urls: settings.other_join_urls(),
             peers: settings.peer_client(),
@@ -247,6 +249,7 @@ impl Repair {
             storage_id: 0,
             name: self.name.clone(),
             peer_urls: self.peer_urls.clone(),
+            is_read_replica: self.is_read_replica,
             wants_vote: false,
             is_relocated: false,
             replaces: Some(damaged),
@@ -260,7 +263,8 @@ impl Repair {
         request: JoinRequest,
         cluster: &ClusterView,
     ) -> Response {
-        let urls = cluster.members.iter().flat_map(|member| &member.peer_urls);
+        let may_lead = cluster.members.iter().filter(|member| !member.is_read_replica);
+        let urls = may_lead.flat_map(|member| &member.peer_urls);
         let urls: BTreeSet<_> = urls.chain(&self.join_urls).collect();
         let addresses: Vec<PeerAddress> = urls.iter().filter_map(|url| url.parse().ok()).collect();
         let timeout = self.peers.transport().handshake_timeout() + self.election_timeout;
@@ -272,7 +276,7 @@ impl Repair {
             let Ok(Ok((status, _))) = runtime.spawn(ask).await else { continue };
             return match status {
                 JoinStatus::NotLeader | JoinStatus::Busy => continue,
-                JoinStatus::Learner => Response::Replaced(request),
+                JoinStatus::Learner | JoinStatus::Evicted => Response::Replaced(request),
                 JoinStatus::NoQuorum | JoinStatus::OtherLearners => {
                     self.log(Response::NotNow, status)
                 }
@@ -348,7 +352,7 @@ pub(crate) fn has_replaced_member(data_dir: &DataDir) -> bool {
     data_dir.files().exists(SET_ASIDE).unwrap_or(false)
 }
 
-/// Finishes a repair, if there is one. Call this once the node is a voter.
+/// Finishes a repair, if there is one. Call this once the node is a voter or a read replica.
 pub(crate) async fn delete_replaced_member<R: Send + 'static>(node: &ReplicaHandle<R>) {
     if node.wait_until_ready().await.is_err() {
         return;

@@ -22,6 +22,12 @@ pub enum ConfigError {
     JoinWithoutAddresses,
     /// The node is to join, but advertises no address.
     JoinWithoutOwnAddress,
+    /// The node is to be a read replica, but has no other node's address to join.
+    ReadReplicaWithoutJoin,
+    /// The node is to be a read replica, and also to bootstrap or force a cluster.
+    ReadReplicaBeginsCluster,
+    /// The directory is a read replica's and the node is not configured as one, or the reverse.
+    OtherRole { directory: String, holds_read_replica: bool },
     /// The node is to relocate, but advertises no address.
     RelocateWithoutOwnAddress,
     /// The node is to relocate, but its directory is empty.
@@ -158,10 +164,25 @@ pub enum ForceError {
 
 impl ConfigError {
     pub(super) fn explain(&self, names: &SettingNames) -> String {
-        let SettingNames { initial_members, advertise_peer, join, relocate, .. } = names;
+        let SettingNames { initial_members, advertise_peer, join, read_replica, relocate, .. } =
+            names;
         match self {
             Self::JoinWithoutAddresses => format!("a bootstrap member needs {join}"),
             Self::JoinWithoutOwnAddress => format!("{join} needs {advertise_peer}"),
+            Self::ReadReplicaWithoutJoin => {
+                format!("{read_replica} needs {join}, with the peer URLs of the voters")
+            }
+            Self::ReadReplicaBeginsCluster => format!(
+                "a read replica cannot bootstrap or force a cluster: start without {read_replica}"
+            ),
+            Self::OtherRole { directory, holds_read_replica: true } => format!(
+                "{directory} belongs to a read replica: start with {read_replica}, or empty it to \
+                 join as a voter"
+            ),
+            Self::OtherRole { directory, holds_read_replica: false } => format!(
+                "{directory} belongs to a voter or a learner: start without {read_replica}, or \
+                 remove the member and empty its directory"
+            ),
             Self::RelocateWithoutOwnAddress => format!("{relocate} needs {advertise_peer}"),
             Self::RelocateWithoutData { directory } => {
                 format!(

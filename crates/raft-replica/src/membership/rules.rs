@@ -16,6 +16,7 @@
 //! open now; etcd requires that it was open for five seconds.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use balsa_raft_core::quorum::majority;
 use balsa_raft_core::{Index, Membership, NodeId, Step};
@@ -33,14 +34,21 @@ pub(crate) const MAX_URL_BYTES: usize = 1000;
 pub struct ChangePolicy {
     /// Whether changes that endanger the quorum are rejected.
     pub is_strict: bool,
-    /// The maximum number of learners.
+    /// The maximum number of learners. Read replicas do not count.
     pub max_learners: u64,
+    /// The leader evicts a read replica that has not responded to it for this long; 15 minutes by
+    /// default, and at least five election timeouts. Zero means never.
+    pub read_replica_timeout: Duration,
 }
 
 impl Default for ChangePolicy {
     /// The defaults of etcd.
     fn default() -> ChangePolicy {
-        ChangePolicy { is_strict: true, max_learners: 1 }
+        ChangePolicy {
+            is_strict: true,
+            max_learners: 1,
+            read_replica_timeout: Duration::from_secs(15 * 60),
+        }
     }
 }
 
@@ -108,6 +116,9 @@ pub(crate) fn check(
         }
         MemberChange::Promote(id) => {
             cluster.check_present(*id)?;
+            if cluster.membership.is_read_replica(*id) {
+                return Err(ChangeRejection::NotLearner);
+            }
             if !cluster.has_caught_up(*id) {
                 return Err(ChangeRejection::LearnerNotReady);
             }
@@ -286,6 +297,7 @@ mod tests {
                 peer_urls: initial_member.peer_urls,
                 client_urls: Vec::new(),
                 is_learner: self.membership.is_learner(id),
+                is_read_replica: false,
             };
             self.members = membership::members(&self.membership).into_iter().map(status).collect();
         }
@@ -333,7 +345,8 @@ mod tests {
     }
 
     const NEW: &str = "http://h9:1";
-    const NOT_STRICT: ChangePolicy = ChangePolicy { is_strict: false, max_learners: 1 };
+    const NOT_STRICT: ChangePolicy =
+        ChangePolicy { is_strict: false, max_learners: 1, read_replica_timeout: Duration::ZERO };
 
     #[test]
     fn a_healthy_cluster_grows() {

@@ -145,7 +145,13 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         if self.workers.leadership().borrow().role != RoleName::Leader {
             return JoinStatus::NotLeader;
         }
-        let Ok(_lock) = self.change_lock.try_lock() else { return JoinStatus::Busy };
+        // Only the others queue for the lock, so that many read replicas cannot keep a voter out.
+        let lock = if request.is_read_replica {
+            self.change_lock.try_lock().ok()
+        } else {
+            tokio::time::timeout(self.election_timeout / 2, self.change_lock.lock()).await.ok()
+        };
+        let Some(_lock) = lock else { return JoinStatus::Busy };
 
         let own =
             InitialMember { name: request.name.clone(), peer_urls: request.peer_urls.clone() };
@@ -176,11 +182,14 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             for step in &steps {
                 let (change, member) = match step {
                     Step::AddLearner { id, .. } => ("add as learner", id),
+                    Step::AddReadReplica { id, .. } => ("add as read replica", id),
                     Step::Promote(id) => ("promote", id),
                     Step::Remove(id) if request.replaces.is_some() => {
                         ("remove, since it is damaged", id)
                     }
-                    Step::Remove(id) => ("remove, since it is gone and replaced", id),
+                    Step::Remove(id) | Step::Evict(id) => {
+                        ("remove, since it is gone and replaced", id)
+                    }
                     Step::SetContext { id, .. } => ("set name and address", id),
                     _ => continue,
                 };
@@ -248,6 +257,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                     storage_id,
                     name: name.clone(),
                     peer_urls: members[&self.member].peer_urls.clone(),
+                    is_read_replica: self.is_read_replica,
                     wants_vote: false,
                     is_relocated: false,
                     replaces: None,
@@ -323,14 +333,14 @@ fn convert_change_error(error: CallError) -> Result<(), ChangeFailure> {
             ChangeRejection::MemberExists.into()
         }
         InvalidChange::NotMember(_) => ChangeRejection::MemberNotFound.into(),
-        InvalidChange::AlreadyVoter(_) | InvalidChange::NotVoter(_) => {
-            ChangeRejection::NotLearner.into()
-        }
+        InvalidChange::AlreadyVoter(_)
+        | InvalidChange::NotVoter(_)
+        | InvalidChange::ReadReplica(_) => ChangeRejection::NotLearner.into(),
         InvalidChange::NoVoters => ChangeRejection::LastVoter.into(),
         // Another change is in progress.
         InvalidChange::Joint | InvalidChange::NotJoint => ChangeFailure::NotMade,
-        // Only `Step::SetStorage` returns this, which is not proposed here.
-        InvalidChange::OtherStorage(_) => ChangeFailure::NotMade,
+        // The steps that return these are not proposed here.
+        InvalidChange::OtherStorage(_) | InvalidChange::NotReadReplica(_) => ChangeFailure::NotMade,
     })
 }
 

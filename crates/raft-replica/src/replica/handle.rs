@@ -63,6 +63,8 @@ pub struct ReplicaHandle<R> {
     pub(crate) records: Arc<dyn MemberRecords>,
     /// The election timeout.
     pub election_timeout: Duration,
+    pub(crate) is_read_replica: bool,
+    pub(crate) is_lagging: watch::Sender<bool>,
     pub(crate) readiness: Readiness,
     pub(crate) space: Arc<SpaceMonitor>,
     pub(crate) damage: Arc<DamageMonitor>,
@@ -125,6 +127,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             peers: settings.peer_client(),
             has_peer_port: false,
             records,
+            is_read_replica: settings.cluster.read_replica,
+            is_lagging: watch::Sender::new(false),
             election_timeout: settings.raft.election_timeout,
             space: Arc::clone(&observer.space),
             damage: Arc::clone(&observer.damage),
@@ -159,6 +163,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     /// [`CallError::TooMany`] if too many calls are pending until the timeout.
     /// [`CallError::Request`] if there is no leader or no quorum, or the node stops.
     pub async fn read_index(&self) -> Result<(), CallError> {
+        balsa_raft_core::planted!(ReplicaReadsLocally if planted::seems_current(self), return Ok(()));
         let attempt = |timeout| self.workers.read_index(timeout);
         self.retry(attempt).await?;
         self.readiness.set_ready();

@@ -309,10 +309,12 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         }
 
         let status = self.status();
+        known.peers.retain(|id, _| status.membership.members.contains_key(id));
         let own = Health {
             sent_at: due - self.health.start,
             peer_urls: self.own_urls(&status),
             heard: known.incarnations.heard(now),
+            common_version: self.common_version(&status.membership),
             ..self.own_health(&status, &known)
         };
         let report = |member: &NodeId| {
@@ -380,11 +382,17 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     }
 
     fn receive_report(&self, sender: NodeId, incarnation: Incarnation, health: Health) {
-        let members = self.status().membership.members;
+        let (is_member, is_read_replica) = self.workers.with_core(|core| {
+            let membership = core.membership();
+            (membership.members.contains_key(&sender), membership.is_read_replica(sender))
+        });
         {
             let Known { peers, incarnations, .. } = &mut *lock(&self.health.known);
             let now = self.health.start.elapsed();
             incarnations.record((sender, incarnation), &health, now);
+            if !is_member {
+                return;
+            }
             let peer = peers.entry(sender).or_default();
             // An echo from the future is meant for an earlier run of this process.
             if let Some(round_trip) = health.echo.and_then(|echo| now.checked_sub(echo)) {
@@ -392,9 +400,10 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             }
             peer.health = health;
             peer.received_at = now;
-            peers.retain(|id, _| members.contains_key(id));
         }
-        self.update_disk_pressure();
+        if !is_read_replica {
+            self.update_disk_pressure();
+        }
     }
 }
 

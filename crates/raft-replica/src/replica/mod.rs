@@ -8,6 +8,7 @@ mod handle;
 mod health;
 mod incarnations;
 mod observer;
+mod read_replicas;
 mod readiness;
 mod versions;
 

@@ -28,6 +28,8 @@ use crate::workers::{Observer, Span};
 /// the user's observer.
 pub struct NodeObserver {
     link: Mutex<Link>,
+    member: NodeId,
+    is_read_replica: bool,
     /// Member names, from the state at startup and from memberships.
     names: Mutex<BTreeMap<NodeId, String>>,
     pub(crate) space: Arc<SpaceMonitor>,
@@ -62,6 +64,7 @@ enum Link {
 impl NodeObserver {
     /// An observer without a transport. `names` are the known names of members.
     pub(crate) fn new(
+        member: NodeId,
         names: BTreeMap<NodeId, String>,
         settings: &Settings,
         space: Arc<SpaceMonitor>,
@@ -70,6 +73,8 @@ impl NodeObserver {
         let registry = Arc::new(Registry::new(&settings.name));
         NodeObserver {
             link: Mutex::new(Link::Awaited(None)),
+            member,
+            is_read_replica: settings.cluster.read_replica,
             names: Mutex::new(names),
             space,
             damage: Arc::new(damage),
@@ -146,6 +151,9 @@ impl NodeObserver {
         }
 
         self.add_unassigned_addresses(&mut peers);
+        if self.is_read_replica {
+            peers.retain(|peer| peer.id == self.member || !membership.is_read_replica(peer.id));
+        }
         peers
     }
 
@@ -203,7 +211,14 @@ impl Observer for NodeObserver {
                 let peers = self.peers(membership);
                 let voters = self.labels(membership.voters.iter().copied());
                 let learners = self.labels(membership.learners());
-                tracing::info!(index = index.0, voters, learners, "membership changed");
+                let read_replicas = Some(membership.read_replicas.len()).filter(|count| *count > 0);
+                tracing::info!(
+                    index = index.0,
+                    voters,
+                    learners,
+                    read_replicas,
+                    "membership changed"
+                );
                 match &mut *lock(&self.link) {
                     Link::Awaited(last_reported) => *last_reported = Some(membership.clone()),
                     Link::Connected(transport, members) => {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use balsa_raft_core::{NodeId, StopReason};
 use balsa_raft_net::Peer;
 
-use super::decision::Verdict;
+use super::decision::{Phase, Verdict};
 use super::open::Member;
 use crate::directory::DataDir;
 use crate::environment::{Executor, watch};
@@ -57,6 +57,21 @@ pub(crate) fn dismissed(settings: &Settings, reason: StopReason) -> StartError {
         return ForceError::Dismissed { reason, record }.into();
     }
     StartError::Dismissed { reason, record }
+}
+
+/// Checks that the settings and the log agree on whether the member is a read replica. Only a force
+/// makes a voter of one, since it may have the last copy of the data.
+pub(crate) fn check_role(settings: &Settings, member: &Member) -> Result<(), ConfigError> {
+    let membership = member.recovered.log.membership();
+    let is_listed = membership.members.contains_key(&member.owner.node);
+    let holds_read_replica = membership.is_read_replica(member.owner.node)
+        && !settings.cluster.force_new_cluster
+        && member.phase != Phase::Forcing;
+    if is_listed && holds_read_replica != settings.cluster.read_replica {
+        let directory = settings.data_dir.display().to_string();
+        return Err(ConfigError::OtherRole { directory, holds_read_replica });
+    }
+    Ok(())
 }
 
 /// This node does not listen yet, so whatever responds as its member is another process.

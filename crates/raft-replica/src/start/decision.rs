@@ -45,6 +45,8 @@ pub(crate) enum Phase {
     Forced,
     /// It has learned that it must not run again.
     Dismissed,
+    /// It is a read replica, and has learned of its removal. That may have been an eviction.
+    RemovedReplica,
 }
 
 /// What the settings ask for.
@@ -112,6 +114,8 @@ pub(crate) enum Verdict {
     Dismissed(StopReason),
     /// No cluster has a use for the member.
     Abandoned,
+    /// The leader of its cluster and epoch has evicted the read replica.
+    Evicted,
 }
 
 /// What a start does next.
@@ -122,7 +126,7 @@ pub(crate) enum Step {
     Create,
     /// Delete what the unfinished work has left.
     Discard,
-    /// Delete the member, which has no entries.
+    /// Delete the member, which has no entries or was evicted.
     Clear,
     /// Record that the member must not run again.
     Dismiss(StopReason),
@@ -169,12 +173,13 @@ pub(crate) fn next_step(directory: DirectoryState, intent: Intent, reports: &Rep
         }
     };
 
-    // Only an operator deletes entries, or a member that is meant to be forced.
+    // Only an operator deletes a voter's entries, or a member that is meant to be forced.
     let may_clear = matches!(directory, DirectoryState::Member { has_entries: false, .. })
         && intent.force == ForceRequest::None;
     for check in checks {
         return match reports.get(&check) {
             Some(Verdict::Passed) => continue,
+            Some(Verdict::Evicted) => Step::Clear,
             Some(Verdict::Dismissed(_) | Verdict::Abandoned) if may_clear => Step::Clear,
             Some(Verdict::Dismissed(reason)) => Step::Dismiss(reason.clone()),
             Some(Verdict::Abandoned) | None => Step::Check(check),
@@ -214,6 +219,9 @@ fn plan_for_member(phase: Phase, has_entries: bool, intent: Intent) -> Plan {
         // Without entries, the checks may still find that the directory can be cleared.
         (Phase::Dismissed, ForceRequest::None) if !has_entries => ForceAction::None,
         (Phase::Dismissed, _) => return refuse(Refusal::Dismissed),
+        (Phase::RemovedReplica, _) => {
+            return (vec![Check::Admission], Step::Refuse(Refusal::Dismissed));
+        }
         (Phase::Forcing, _) => ForceAction::Complete,
         (_, ForceRequest::None) => ForceAction::None,
         // Operators leave the setting in a unit file, where it would fork the cluster after the next

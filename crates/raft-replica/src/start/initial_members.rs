@@ -153,6 +153,16 @@ async fn find_own(
     given: &[InitialMember],
     own: &InitialMember,
 ) -> Result<Owner, MemberMismatch> {
+    // Read replicas come and go, so the settings may list any of them.
+    let is_replica = |listed: &&InitialMember| {
+        let mut replicas = reported.members.iter().filter(|member| member.is_read_replica);
+        replicas.any(|replica| replica.peer_urls.iter().any(|url| listed.peer_urls.contains(url)))
+    };
+    let given = &Vec::from_iter(given.iter().filter(|listed| !is_replica(listed)).cloned());
+    let members =
+        reported.members.iter().filter(|member| !member.is_read_replica).cloned().collect();
+    let reported = &ClusterView { members, ..reported.clone() };
+
     let found = find_own_by(&ResolvedUrls::default(), reported, given, own);
     if found.is_ok() || reported.members.len() != given.len() {
         return found;
@@ -518,6 +528,7 @@ mod tests {
             peer_urls: vec![(*url).to_owned()],
             client_urls: Vec::new(),
             is_learner: false,
+            is_read_replica: false,
         };
         let members = (1..).zip(urls).map(member).collect();
         ClusterView {

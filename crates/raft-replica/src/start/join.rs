@@ -4,7 +4,7 @@
 //! ```text
 //!   find_owner          empty directory: probe the given addresses until there is a cluster
 //!   JoinTask::admit     before the replica starts: ask until this node is a member at its address
-//!   JoinTask::finish    in the background: ask until it is a voter
+//!   JoinTask::finish    in the background: ask until it is a voter or a read replica
 //! ```
 
 use std::collections::BTreeSet;
@@ -12,7 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_raft_core::{Index, NodeId, RoleName, SnapshotMeta, StopReason, Time};
-use balsa_raft_driver::join::{AddressError, Discovery, JoinAction, Joiner, find_cluster};
+use balsa_raft_driver::join::{
+    AddressError, Discovery, GONE_TIMEOUTS, JoinAction, Joiner, find_cluster,
+};
 use balsa_raft_net::{
     ClusterView, EmptyNode, Epoch, HandshakeError, JoinRequest, JoinStatus, MemberStatus,
     NodeReport, PeerAddress, PeerClient, PeerError, Target, member_label,
@@ -20,7 +22,7 @@ use balsa_raft_net::{
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::decision::Verdict;
+use super::decision::{Phase, Verdict};
 use super::initial_state::{self, Availability};
 use super::open::Member;
 use super::port::PeerPort;
@@ -49,6 +51,7 @@ pub(crate) async fn find_owner(
         id: announce_id(settings)?,
         name: settings.name.clone(),
         peer_urls: settings.cluster.addresses.clone(),
+        is_read_replica: settings.cluster.read_replica,
     };
     let may_bootstrap = settings.is_bootstrap_member();
     let report = NodeReport::Empty(node.clone());
@@ -138,7 +141,7 @@ fn error(settings: &Settings, mistake: AddressError<'_>, survey: &Survey) -> Sta
     })
 }
 
-/// A node that asks the leader to be a voter at its current address.
+/// A node that asks the leader to be a voter or a read replica at its current address.
 pub(crate) struct JoinTask {
     request: JoinRequest,
     joiner: Joiner,
@@ -180,13 +183,16 @@ impl JoinTask {
             || is_relocated
             || is_sole_voter(log.membership(), identity.node)
             || (record.is_initial_voter && recorded.is_none());
+        // Only the leader knows whether the removal was an eviction.
+        let may_run_unconfirmed = may_run_unconfirmed && member.phase != Phase::RemovedReplica;
 
         let relocated_urls = settings.cluster.relocate.iter().flat_map(|member| &member.peer_urls);
         let mut urls: BTreeSet<_> = relocated_urls.chain(&settings.cluster.join).cloned().collect();
         // At a new address, the directory may be a clone in another installation. Through the URLs
         // in its log, it would take the original's place as soon as that one restarts.
         if is_at_recorded_address {
-            urls.extend(members.values().flat_map(|member| member.peer_urls.clone()));
+            let may_lead = members.iter().filter(|(id, _)| !log.membership().is_read_replica(**id));
+            urls.extend(may_lead.flat_map(|(_, member)| member.peer_urls.clone()));
         }
 
         let log_end = log.last().index;
@@ -199,6 +205,7 @@ impl JoinTask {
                 storage_id: identity.storage_id,
                 name: settings.name.clone(),
                 peer_urls,
+                is_read_replica: settings.cluster.read_replica,
                 wants_vote: false,
                 is_relocated,
                 replaces: None,
@@ -234,7 +241,16 @@ impl JoinTask {
             }
             match self.on_response(response) {
                 JoinAction::Run | JoinAction::Done => return Ok(Verdict::Passed),
-                JoinAction::Fail(JoinStatus::Removed) => {
+                // The snapshots in a custom store would outlive the member.
+                JoinAction::Fail(JoinStatus::Evicted)
+                    if settings.storage.snapshot_store.is_none() =>
+                {
+                    tracing::warn!(
+                        "this read replica was evicted: it deletes its data and joins again"
+                    );
+                    return Ok(Verdict::Evicted);
+                }
+                JoinAction::Fail(JoinStatus::Removed | JoinStatus::Evicted) => {
                     return Ok(Verdict::Dismissed(StopReason::Removed));
                 }
                 JoinAction::Fail(JoinStatus::RolledBack) => {
@@ -261,7 +277,7 @@ impl JoinTask {
         }
     }
 
-    /// Asks until this node is a voter. Stops the node if another process turns out to be its
+    /// Asks until this node has its role. Stops the node if another process turns out to be its
     /// member.
     pub(crate) async fn finish<R: Send + 'static>(mut self, node: Arc<ReplicaHandle<R>>) {
         self.request.log_end = None;
@@ -285,6 +301,12 @@ impl JoinTask {
                 },
             };
             match self.on_response(response) {
+                JoinAction::Done | JoinAction::Fail(JoinStatus::Evicted)
+                    if node.is_read_replica =>
+                {
+                    tokio::join!(delete_replaced_member(&node), self.stop_if_evicted(&node));
+                    return;
+                }
                 JoinAction::Done => return delete_replaced_member(&node).await,
                 JoinAction::Run if !self.joins && response == Some(JoinStatus::Learner) => return,
                 // The transport learns of a removal too, and reports it.
@@ -299,6 +321,18 @@ impl JoinTask {
                     node.sleep(poll_interval(self.election_timeout)).await
                 }
             }
+        }
+    }
+
+    /// The transport reports an eviction only if it reaches a member that this node knows. After a long
+    /// partition, or before the first entry, there may be none.
+    async fn stop_if_evicted<R: Send + 'static>(&mut self, node: &ReplicaHandle<R>) {
+        while !node.has_ended() {
+            let has_leader = node.leadership().borrow().leader.is_some();
+            if !has_leader && self.ask(&node.runtime).await == Some(JoinStatus::Evicted) {
+                return node.workers.stop_because(NodeError::Dismissed(StopReason::Removed));
+            }
+            node.sleep(self.election_timeout * GONE_TIMEOUTS).await;
         }
     }
 
@@ -372,7 +406,9 @@ impl JoinTask {
     }
 
     fn learn_urls(&mut self, member: &MemberStatus) {
-        if self.relocated.iter().any(|relocated| relocated.name == member.name) {
+        if member.is_read_replica
+            || self.relocated.iter().any(|relocated| relocated.name == member.name)
+        {
             return;
         }
         let is_local = |urls: &[String]| urls.iter().all(|url| url.contains("://localhost:"));

@@ -197,7 +197,8 @@ impl OpenedNode {
 
         let mut names = member_names()?;
         names.insert(identity.node, settings.name.clone());
-        let observer = open_observer(&runtime, &settings, names, self.state_meter).await?;
+        let observer =
+            open_observer(&runtime, &settings, identity.node, names, self.state_meter).await?;
         let damage = Arc::clone(&observer.damage);
         let snapshots = Arc::clone(&stores.snapshots);
         let scrub = Scrub::new(&settings, damage, stores.log.reader(), snapshots, self.state_files);
@@ -339,12 +340,14 @@ fn recover_state<S: RawStateMachine + ?Sized>(
 async fn open_observer(
     runtime: &NodeRuntime,
     settings: &Settings,
+    member: NodeId,
     names: BTreeMap<NodeId, String>,
     state_meter: StateMeter,
 ) -> Result<Arc<NodeObserver>, StartError> {
     let disk = Disk::new(settings.data_dir.clone(), settings.storage.disk_reserve, state_meter);
     let space = runtime.blocking::<_, StartError>(|| Ok(SpaceMonitor::open(disk))).await?;
     Ok(Arc::new(NodeObserver::new(
+        member,
         names,
         settings,
         Arc::new(space),
@@ -412,6 +415,11 @@ fn spawn_monitors<R: Send + 'static>(
         // The first sample is taken here, so that a thread-local recorder gets the handles too.
         handle.sample_metrics();
         handle.runtime.spawn(Arc::clone(handle).sample_metrics_regularly());
+    }
+    if handle.is_read_replica {
+        handle.runtime.spawn(Arc::clone(handle).track_lag());
+    } else if handle.has_peer_port {
+        handle.runtime.spawn(Arc::clone(handle).evict_silent_read_replicas());
     }
     node.track_readiness();
 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use balsa_raft_core::{Incarnation, Index, NodeId};
+use balsa_raft_core::{Incarnation, Index, NodeId, StopReason};
 use balsa_raft_net::{Identity, Peer};
 use balsa_raft_storage::{DirectoryId, LogStore, RecoveredLog};
 
@@ -31,6 +31,7 @@ pub(crate) struct Member {
     pub identity: Identity,
     pub record: ClusterRecord,
     pub recovered: RecoveredLog,
+    pub phase: Phase,
     lost_tail: Option<LostTail>,
 }
 
@@ -117,8 +118,11 @@ impl Start {
             return Ok(());
         };
 
+        let dismissal = identity::dismissal(&data_dir)?;
+        let is_removed = dismissal == Some(StopReason::Removed);
         let phase = match record.force {
-            _ if identity::dismissal(&data_dir)?.is_some() => Phase::Dismissed,
+            _ if is_removed && self.settings.cluster.read_replica => Phase::RemovedReplica,
+            _ if dismissal.is_some() => Phase::Dismissed,
             Force::Begun => Phase::Forcing,
             Force::Done => Phase::Forced,
             Force::Off if stage == Stage::Restored => Phase::Restored,
@@ -148,7 +152,8 @@ impl Start {
 
         let identity = Identity { storage_id, ..self.identity(&owner, &record) };
         let recovered = log.recovered().clone();
-        let member = Member { owner, identity, record, recovered, lost_tail };
+        let member = Member { owner, identity, record, recovered, phase, lost_tail };
+        checks::check_role(&self.settings, &member)?;
         use_recorded_members(&mut self.settings, &member)?;
 
         let snapshots = self.settings.storage.snapshot_store.as_deref();

@@ -97,7 +97,9 @@ pub(crate) async fn contact_members<R: Send + 'static>(
         });
         let views = views.filter(|view| view.membership.members.contains_key(&node.member));
         if let Some(newest) = views.max_by_key(|view| view.membership_index) {
-            observer.set_contacts(membership::peers(&newest.membership));
+            let mut contacts = membership::peers(&newest.membership);
+            contacts.retain(|contact| node.connects_to(contact.id, &newest.membership));
+            observer.set_contacts(contacts);
         }
     }
     observer.set_contacts(Vec::new());

@@ -63,6 +63,11 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let set = |name, help, value: u64| registry.gauge(name, help, &[]).set(value as f64);
         let is_learner = status.role == RoleName::Learner;
         set("raft_is_learner", "1 if this member is a learner.", is_learner.into());
+        set(
+            "raft_is_read_replica",
+            "1 if this member is a read replica.",
+            self.is_read_replica.into(),
+        );
         set("raft_ready", READY_HELP, (self.check_ready().is_ok() && !self.has_ended()).into());
         set("raft_term", "The current term.", status.hard_state.term.0);
         set("raft_commit_index", "The commit index.", status.commit.0);
@@ -74,8 +79,9 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         set_pending_work(registry, self.workers.with_core(Raft::pending_work));
 
         let dial_errors = self.dial_errors();
-        let members = status.membership.members;
-        earlier.members.extend(members.keys().chain([&self.member]));
+        let members = &status.membership.members;
+        let peers = members.keys().filter(|id| self.connects_to(**id, &status.membership));
+        earlier.members.extend(peers.chain([&self.member]));
         for &peer in &earlier.members {
             let labels = [("peer", format!("{peer:x}"))];
             let set = |name, help, value| registry.gauge(name, help, &labels).set(u8::from(value));

@@ -133,6 +133,12 @@ impl<S: StateMachine> Builder<S> {
         self.cluster(|cluster| cluster.join.extend(addresses))
     }
 
+    /// [Joins](Self::join) as a [read replica](ClusterConfig::read_replica), which serves clients but
+    /// never votes.
+    pub fn read_replica(self) -> Self {
+        self.cluster(|cluster| cluster.read_replica = true)
+    }
+
     /// Changes how the node finds its cluster, or repairs it.
     pub fn cluster(mut self, change: impl FnOnce(&mut ClusterConfig)) -> Self {
         self.settings.cluster.change(change);

@@ -161,7 +161,9 @@ impl Comparer {
             peer,
             mark,
         };
-        let mut peers = membership::peers(&node.status().membership);
+        let membership = node.status().membership;
+        let mut peers = membership::peers(&membership);
+        peers.retain(|peer| node.connects_to(peer.id, &membership));
         let mut skipped = BTreeMap::new();
 
         let mut calls = JoinSet::new();

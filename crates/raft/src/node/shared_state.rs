@@ -269,8 +269,16 @@ impl MemberRecords for SharedState {
             let name =
                 if member.name.is_empty() && has_started { format!("{id:x}") } else { member.name };
             let peer_urls = member.peer_urls;
-            let is_learner = membership.is_learner(id);
-            MemberStatus { id, name, peer_urls, client_urls: Vec::new(), is_learner }
+            let is_learner = !membership.is_voter(id);
+            let is_read_replica = membership.is_read_replica(id);
+            MemberStatus {
+                id,
+                name,
+                peer_urls,
+                client_urls: Vec::new(),
+                is_learner,
+                is_read_replica,
+            }
         };
         Ok(membership::members(membership).into_iter().map(status).collect())
     }

@@ -310,6 +310,34 @@ async fn a_new_cluster_with_a_limit_admits_an_older_program() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_older_read_replica_holds_an_upgrade_back_only_while_it_runs() {
+    let network = LocalNetwork::default();
+    let first = host::<First>(&network, "a").start().await.expect("start");
+    first.write(FirstCommand::Deposit(70)).await.expect("write");
+    let voter = host::<Second>(&network, "b").join([url("a")]).start().await.expect("join");
+    until("a second voter", async || first.replica().status().membership.voters.len() == 2).await;
+    until("the older voter's removal", async || {
+        let _ = voter.remove_member(first.replica().member).await;
+        voter.members().len() == 1
+    })
+    .await;
+
+    let older =
+        host::<First>(&network, "c").join([url("b")]).read_replica().start().await.expect("join");
+    let newer =
+        host::<Second>(&network, "d").join([url("b")]).read_replica().start().await.expect("join");
+    newer.wait_until_ready().await.expect("the node runs");
+    assert_eq!(older.read(|state| state.balance).await, Ok(70));
+    until("both to know of the older replica", async || {
+        [&voter, &newer].iter().all(|node| node.format_versions().cluster == 1)
+    })
+    .await;
+
+    drop(older);
+    until("the upgrade", async || newer.finalize_upgrade().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_imported_state_is_protected_before_the_first_write() {
     account!(Renamed { #[serde(default)] holder: String }, Unchanged [Deposit, Withdraw, Refund],
         const VERSION: u32 = 3;

@@ -219,7 +219,7 @@ impl Model {
                     steps.push(Step::Campaign(id));
                 }
             }
-            RoleName::Learner => {}
+            RoleName::Learner | RoleName::ReadReplica => {}
         }
     }
 

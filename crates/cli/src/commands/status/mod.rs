@@ -2,7 +2,8 @@
 //!
 //! All endpoints are asked at once. A Balsa member responds for its whole cluster, while the members
 //! of [`etcd`] are asked separately. The first [`report`] of a serving cluster is printed, so an
-//! endpoint that is hung or partitioned neither delays nor changes the verdict.
+//! endpoint that is hung or partitioned neither delays nor changes the verdict. A voter's report is
+//! preferred to that of a read replica, which lacks the other replicas.
 
 mod etcd;
 mod report;
@@ -63,7 +64,7 @@ async fn query_all(settings: &Settings) -> Result<Report, Failure> {
     let mut failures = vec![Failure::deadline(); endpoints.len()];
     while let Ok(Some((index, outcome))) = timeout_at(deadline, queries.next()).await {
         match outcome {
-            Ok(report) if report.can_serve => return Ok(report),
+            Ok(report) if report.can_serve && report.is_complete => return Ok(report),
             Ok(report) => {
                 reports.push(report);
                 deadline = deadline.min(Instant::now() + GRACE_PERIOD);
@@ -72,7 +73,8 @@ async fn query_all(settings: &Settings) -> Result<Report, Failure> {
         }
     }
 
-    if let Some(report) = reports.into_iter().max_by_key(Report::responding) {
+    let best = reports.into_iter().max_by_key(|report| (report.can_serve, report.responding()));
+    if let Some(report) = best {
         return Ok(report);
     }
     match failures.iter().find(|failure| failure.retry == RetryPolicy::Never) {

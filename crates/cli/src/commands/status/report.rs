@@ -33,6 +33,9 @@ pub(super) struct Report {
     pub can_serve: bool,
     pub problems: Vec<String>,
     members: Vec<Row>,
+    /// False if a read replica has reported, and could not ask the other replicas.
+    #[serde(skip)]
+    pub is_complete: bool,
 }
 
 /// A member. `None` means unknown.
@@ -61,6 +64,7 @@ impl Report {
             summary: verdict.summary,
             problems: verdict.problems.into_iter().map(|problem| problem.message).collect(),
             members,
+            is_complete: cluster.members.iter().all(|member| health::was_asked(member, cluster)),
         }
     }
 
@@ -90,7 +94,14 @@ impl Report {
                 ..Row::default()
             });
         }
-        Report { verdict, summary: summary.to_owned(), can_serve: false, problems, members }
+        Report {
+            verdict,
+            summary: summary.to_owned(),
+            can_serve: false,
+            problems,
+            members,
+            is_complete: false,
+        }
     }
 
     /// How many members have reported their status.
@@ -120,6 +131,7 @@ impl Row {
         let status = member.status.as_ref();
         let role = match status.map(MemberStatus::role) {
             _ if verdict.leader == Some(member.id) => Some("leader"),
+            _ if member.is_read_replica => Some("replica"),
             _ if member.is_learner => Some("learner"),
             Some(Role::Leader) => Some("deposed"),
             role => role.map(health::role_name),

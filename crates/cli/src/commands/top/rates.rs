@@ -78,7 +78,8 @@ impl Rates {
     /// Compares a response with the previous ones.
     pub(crate) fn update(&mut self, response: MembersResponse) -> Cluster {
         let verdict = health::diagnose(&response, None);
-        let members = response.members.iter().map(|member| {
+        let asked = response.members.iter().filter(|member| health::was_asked(member, &response));
+        let members = asked.map(|member| {
             let lag = member.status.as_ref().map(|status| health::lag(status, &response));
             self.member(member.clone(), verdict.leader.and(lag))
         });

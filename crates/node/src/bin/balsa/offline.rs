@@ -166,7 +166,13 @@ fn as_text(member: &StoppedMember, fields: Fields) -> String {
 
     lines.push("members".to_owned());
     for (id, listed) in members(member.membership()) {
-        let role = if member.membership().is_learner(id) { "learner" } else { "voter" };
+        let role = if member.membership().is_read_replica(id) {
+            "read replica"
+        } else if member.membership().is_learner(id) {
+            "learner"
+        } else {
+            "voter"
+        };
         lines.push(format!("  {id:x}, {}, {role}, {}", listed.name, listed.peer_urls.join(",")));
     }
     lines.join("\n") + "\n"
@@ -177,7 +183,7 @@ fn as_json(member: &StoppedMember, fields: Fields) -> String {
         json!({
             "id": format!("{id:x}"),
             "name": listed.name,
-            "is_learner": member.membership().is_learner(id),
+            "is_learner": !member.membership().is_voter(id),
             "peer_urls": listed.peer_urls,
         })
     });

@@ -109,6 +109,15 @@ impl RunError {
         }
     }
 
+    /// Whether the node has learned of its removal while it ran, as opposed to before it started.
+    fn is_removal(&self) -> bool {
+        let ended = match (self, self.start_error()) {
+            (RunError::Ended(error), _) | (_, Some(replica::StartError::Ended(error))) => error,
+            _ => return false,
+        };
+        matches!(ended, NodeError::Dismissed(StopReason::Removed))
+    }
+
     /// Logs the error, and returns the exit code.
     fn report(self) -> ExitCode {
         if let RunError::Ended(error) = &self {
@@ -151,6 +160,10 @@ async fn serve_and_repair(mut config: Settings) -> Result<ExitCode, RunError> {
         Err(error) => Err(error),
     };
     let error = match served {
+        // The next start finds out whether that was an eviction, a repair or the operator.
+        Err(error) if config.cluster.read_replica && error.is_removal() => {
+            return Ok(restart(program));
+        }
         Err(error) if config.cluster.replace_if_damaged && error.may_need_repair() => error,
         Err(RunError::Ended(NodeError::ClusterLost)) => return Ok(restart(program)),
         served => return served,

@@ -39,7 +39,7 @@
 //! propose 1 a b        read 1        transfer 1 2
 //! propose 1 a request=2/7/3                    a write that node 2 forwarded
 //! change 1 add-voter=4 remove=2 leave=explicit;  change 1 leave-joint
-//! change 1 set-storage=2/77                    (also add-learner, promote, demote)
+//! change 1 set-storage=2/77                    (also add-learner, add-read-replica, promote, demote, evict)
 //! crash 1, restart 1   end a process; what is not on the disk is lost
 //! gone 2 1             report to node 2 that a process of node 1 has ended (the last one that did)
 //! unreachable 1 2      report to node 1 that the stream to node 2 broke
@@ -486,6 +486,8 @@ fn change(args: &mut Args) -> Parsed<Change> {
         steps.push(match what {
             "add-voter" => Step::AddVoter { id, context: Bytes::new() },
             "add-learner" => Step::AddLearner { id, context: Bytes::new() },
+            "add-read-replica" => Step::AddReadReplica { id, context: Bytes::new() },
+            "evict" => Step::Evict(id),
             "promote" => Step::Promote(id),
             "demote" => Step::Demote(id),
             "remove" => Step::Remove(id),

@@ -14,6 +14,8 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         (id(), context.clone()).prop_map(|(id, context)| Step::AddVoter { id, context }),
         (id(), context.clone()).prop_map(|(id, context)| Step::AddLearner { id, context }),
+        (id(), context.clone()).prop_map(|(id, context)| Step::AddReadReplica { id, context }),
+        id().prop_map(Step::Evict),
         id().prop_map(Step::Promote),
         id().prop_map(Step::Demote),
         id().prop_map(Step::Remove),

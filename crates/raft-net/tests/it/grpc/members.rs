@@ -30,6 +30,7 @@ fn member() -> MemberStatus {
         peer_urls: vec!["http://a:1".to_owned()],
         client_urls: vec!["http://a:2".to_owned()],
         is_learner: false,
+        is_read_replica: false,
     }
 }
 

@@ -102,7 +102,7 @@ fn all_inputs() -> Vec<(DirectoryState, Intent)> {
         PendingOperation::Conversion,
     ];
     directories.extend(operation.map(DirectoryState::Unfinished));
-    for phase in [Created, Restored, Started, Forcing, Forced, Dismissed] {
+    for phase in [Created, Restored, Started, Forcing, Forced, Dismissed, RemovedReplica] {
         directories
             .extend([false, true].map(|has_entries| DirectoryState::Member { phase, has_entries }));
     }
@@ -217,6 +217,7 @@ fn directory_name(directory: DirectoryState) -> &'static str {
             Phase::Forcing => "half forced",
             Phase::Forced => "forced",
             Phase::Dismissed => "dismissed",
+            Phase::RemovedReplica => "removed replica",
         },
     }
 }

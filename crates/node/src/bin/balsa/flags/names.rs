@@ -16,6 +16,7 @@ pub(crate) const FLAGS: NodeSettingNames = NodeSettingNames {
         initial_members: "--initial-cluster",
         advertise_peer: "--initial-advertise-peer-urls",
         join: "--join",
+        read_replica: "--read-replica",
         relocate: "--relocate",
         join_existing: "--initial-cluster-state existing",
         force_new_cluster: "--force-new-cluster",

@@ -407,6 +407,12 @@ flags! {
     /// follow a change of its address
     JOIN: Text("join", ""),
         given => config.cluster.join = value.url_texts()?;
+    /// with --join: serve the whole API, but never vote
+    READ_REPLICA: Bool("read-replica", "false"),
+        given => config.cluster.read_replica = value.switch()?;
+    /// the leader evicts a read replica that is silent for this long; 0: never
+    READ_REPLICA_TIMEOUT: Time("read-replica-timeout", "15m"),
+        given => config.cluster.change_policy.read_replica_timeout = value.time()?;
     /// name of the node that bootstraps a cluster of all nodes in --join, if none of them has data
     BOOTSTRAP_MEMBER: Text("bootstrap-member", ""),
         given => config.cluster.bootstrap_member = Some(value.text.to_owned());
