@@ -208,6 +208,7 @@ pub const IN_WHOLE_NODES: &[&str] = &[
     // With a script: tests/it/nodes/scenarios.
     "tunnels-to-clone",
     "repairs-without-quorum",
+    "replica-reads-locally",
     "obeys-expiry-of-earlier-term",
     "obeys-expiry-of-earlier-grant",
     "renews-unconfirmed",

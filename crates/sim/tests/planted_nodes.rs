@@ -52,6 +52,11 @@ fn a_leader_whose_entries_do_not_arrive_is_caught() {
     assert_caught("leader-ignores-links", property::MAJORITY_SERVES, 2);
 }
 
+#[test]
+fn a_stale_read_at_a_read_replica_is_caught() {
+    assert_caught("replica-reads-locally", property::ACKNOWLEDGED_WRITES, 15);
+}
+
 /// Searches for a seed that violates the property with the bug, and passes without it.
 fn assert_caught(bug: &'static str, property: &str, chaos_seconds: u64) {
     assert!(IN_WHOLE_NODES.contains(&bug), "{bug} is not listed");

@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 use balsa_proto::etcdserverpb::{PutRequest, RangeRequest};
 use balsa_sim::linearizability::{self, Action, Operation};
 use balsa_testkit::client::Connection;
-use balsa_testkit::process::{Cluster, FAST_ELECTIONS, Network};
+use balsa_testkit::process::joining::add_read_replica;
+use balsa_testkit::process::{Cluster, FAST_ELECTIONS, FIRST_REVISION, Network, WatchingClient};
 use balsa_testkit::wait::until;
 use bytes::Bytes;
 use tokio::task::JoinSet;
@@ -61,30 +62,41 @@ impl Shared {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_history_with_kills_pauses_and_partitions_is_linearizable() {
-    check_history(4, 50).await;
+    check_history(4, 50, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a minute; run by `make test-long`"]
-async fn a_long_history_with_kills_pauses_and_partitions_is_linearizable() {
-    check_history(32, 2_000).await;
+async fn a_history_at_read_replicas_is_linearizable() {
+    check_history(8, 30, 2).await;
 }
 
-/// Injects faults, with `calls_per_step` completed calls during each and between them.
-async fn check_history(faults: usize, calls_per_step: u64) {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes two minutes; run by `make test-long`"]
+async fn a_long_history_with_kills_pauses_and_partitions_is_linearizable() {
+    check_history(32, 2_000, 0).await;
+    check_history(32, 1_000, 2).await;
+}
+
+/// Injects faults, with `calls_per_step` completed calls during each and between them. If there are
+/// read replicas, the clients use only those.
+async fn check_history(faults: usize, calls_per_step: u64, read_replicas: usize) {
     let mut cluster = Cluster::unstarted(3, &[FAST_ELECTIONS], &[]);
+    let replicas: Vec<_> = (0..read_replicas).map(|_| add_read_replica(&mut cluster)).collect();
+    let used = if replicas.is_empty() { vec![0, 1, 2] } else { replicas };
     let network = Network::between(&mut cluster).await;
     let shared = Arc::new(Shared::default());
     let start = Instant::now();
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {
-        let connections: Vec<_> =
-            (0..cluster.size()).map(|node| cluster.connection(node)).collect();
+        let connections: Vec<_> = used.iter().map(|node| cluster.connection(*node)).collect();
         clients.spawn(use_keys(client, connections, start, shared.clone()));
     }
 
+    let endpoints = used.iter().rev().map(|node| cluster.endpoints().swap_remove(*node));
+    let mut watcher = WatchingClient::new(endpoints.collect(), FIRST_REVISION);
     for number in 0..faults {
         shared.wait_for_more_calls(calls_per_step).await;
+        watcher.read_through(cluster.revision(used[0]).await).await;
         let during = shared.wait_for_more_calls(calls_per_step);
         inject_fault(&mut cluster, &network, number, during).await;
     }
@@ -104,7 +116,7 @@ async fn check_history(faults: usize, calls_per_step: u64) {
 }
 
 /// Injects one fault until `during` completes: a kill, a partition, a pause or a cut link, in turn.
-/// Four faults hit the leader, and the next four a follower.
+/// Four faults hit the leader, and the next four the last of the other nodes.
 async fn inject_fault(
     cluster: &mut Cluster,
     network: &Network,
@@ -112,7 +124,11 @@ async fn inject_fault(
     during: impl Future<Output = ()>,
 ) {
     let leader = cluster.wait_leader().await;
-    let node = if number % 8 < 4 { leader } else { (leader + 1) % cluster.size() };
+    let node = if number % 8 < 4 {
+        leader
+    } else {
+        cluster.others(leader).pop().expect("there are other nodes")
+    };
     match number % 4 {
         0 => cluster.kill_node(node),
         1 => network.partition(&[node]),

@@ -9,6 +9,7 @@ use balsa_raft_core::{Index, SnapshotMeta};
 use balsa_raft_replica::directory::{self, DataDir, Owner};
 use balsa_raft_replica::offline::StoppedMember;
 use balsa_raft_storage::LogWrite;
+use balsa_testkit::process::joining::add_read_replica;
 use balsa_testkit::process::snapshots::INSTALLED;
 use balsa_testkit::process::{Cluster, Load, STEP_TIMEOUT};
 use balsa_testkit::wait::until;
@@ -99,6 +100,22 @@ async fn a_damaged_member_is_found_at_an_interval() {
     let mut cluster = clusters::start_stable(3, &["--corrupt-check-time", "100ms"]).await;
     let (damaged, _) = damage_follower(&mut cluster).await;
     assert_alarm(&mut cluster, damaged).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_replica_that_differs_is_evicted_without_an_alarm() {
+    let mut cluster = clusters::start_stable(3, &["--corrupt-check-time", "100ms"]).await;
+    let replica = add_read_replica(&mut cluster);
+    cluster.add_flags(replica, "--election-timeout=1000");
+    cluster.start_node(replica).await;
+    write(&cluster, replica).await;
+    cluster.process(replica).stop(STEP_TIMEOUT).expect("stop node");
+    damage(&cluster.directory().join(format!("n{}", replica + 1)));
+
+    cluster.process(replica).start().expect("start node");
+    cluster.wait_for_log(replica, &["was evicted"]).await;
+    cluster.start_node(replica).await;
+    assert_eq!(cluster.connection(replica).alarms(STEP_TIMEOUT).await.expect("list alarms"), []);
 }
 
 #[tokio::test(flavor = "multi_thread")]

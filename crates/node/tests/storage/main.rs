@@ -7,6 +7,7 @@ mod clusters;
 mod corruption;
 mod damage;
 mod log_stores;
+mod read_replicas;
 mod upgrades;
 
 // These need `LD_PRELOAD`, mount namespaces or `/proc`.

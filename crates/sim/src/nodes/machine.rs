@@ -45,6 +45,7 @@ pub struct Settings {
     pub initial_members: Vec<(String, String)>,
     pub join_existing: bool,
     pub join: Vec<String>,
+    pub is_read_replica: bool,
     pub bootstrap_member: Option<String>,
     /// A backup on the real file system, with which a new cluster begins.
     pub restore_from: Option<PathBuf>,
@@ -151,6 +152,10 @@ impl Machine {
 
     pub fn url(&self) -> String {
         self.settings.borrow().url.clone()
+    }
+
+    pub fn is_read_replica(&self) -> bool {
+        self.settings.borrow().is_read_replica
     }
 
     pub fn process(&self) -> Option<Rc<Process>> {
@@ -332,6 +337,11 @@ async fn serve(world: &World, machine: &Machine, process: &Process) -> Exit {
 
     node.is_ready.set(false);
     let error = running.stop().await.expect_err("the node has ended with an error");
+    // As in the server, the next start finds out why a read replica was removed.
+    if machine.is_read_replica() && error.damage().is_none() {
+        world.count("read replicas removed while running");
+        return Exit::Stopped;
+    }
     let exit = repair(world, machine, process, error.damage()).await;
     exit.unwrap_or_else(|| Err(error).into())
 }

@@ -70,6 +70,9 @@ impl Mistake {
         Mistake::RestoreVolumes,
     ];
     pub(crate) const OF_A_SOLE_MEMBER: [Mistake; 1] = [Mistake::StartFromLiveCopy];
+    /// The checks of the other mistakes expect the voters to have the only copies of the data.
+    pub(crate) const WITH_READ_REPLICAS: [Mistake; 5] =
+        [Mistake::Rot, Mistake::Wipe, Mistake::Clone, Mistake::SetPriority, Mistake::Force];
 
     /// In how many of a hundred runs the operator makes this mistake. Those that can lose data are
     /// in most.

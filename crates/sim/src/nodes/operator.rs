@@ -52,6 +52,18 @@ impl Style {
     }
 }
 
+/// The settings of the machine with this number as a read replica of the first `voters` machines.
+pub fn read_replica(number: u64, voters: u64) -> Settings {
+    Settings {
+        name: format!("n{number}"),
+        url: url(number),
+        join: (1..=voters).map(url).collect(),
+        is_read_replica: true,
+        snapshot_entries: 100_000,
+        ..Settings::default()
+    }
+}
+
 /// The peer URL with this number.
 pub fn url(number: u64) -> String {
     format!("http://10.0.{}.{}:2380", number / 256, number % 256)
@@ -66,6 +78,11 @@ pub struct Operator<'a> {
 }
 
 impl Operator<'_> {
+    /// The voters and the read replicas.
+    pub fn machines(&self) -> impl Iterator<Item = &Machine> {
+        self.cluster.iter().chain(self.world.read_replicas())
+    }
+
     /// Ends all faults, and repairs the cluster until it is healthy.
     pub async fn recover(&self) {
         let world = self.world;
@@ -86,7 +103,7 @@ impl Operator<'_> {
     /// Fails the run, because something has not happened although the faults have ended.
     pub async fn give_up(&self, what: &str) {
         let describe = |machine: &Machine| format!("{} {}", machine.id, machine.describe());
-        let states: Vec<_> = self.cluster.iter().map(describe).collect();
+        let states: Vec<_> = self.machines().map(describe).collect();
         let unready = self.cluster.iter().find(|machine| machine.ready_node().is_none());
         let machine = unready.unwrap_or(&self.cluster[0]).id;
         self.world.fail(machine, property::RECOVERY, format!("{what}: {}", states.join("; ")));
@@ -95,7 +112,7 @@ impl Operator<'_> {
 
     /// Takes the next step for each machine that needs one.
     pub async fn repair(&self) {
-        for machine in self.cluster {
+        for machine in self.machines() {
             self.repair_machine(machine);
         }
         self.correct_settings();
@@ -123,13 +140,13 @@ impl Operator<'_> {
             })
     }
 
-    /// Whether all nodes are ready, and know each other as the only members.
+    /// Whether all nodes are ready, and know each other as the only members apart from read replicas.
     pub fn is_healthy(&self) -> bool {
         let expected = |machine: &Machine| {
             Some((machine.member.get()?, machine.name(), vec![machine.url()], false))
         };
         let expected: Option<BTreeSet<_>> = self.cluster.iter().map(expected).collect();
-        self.cluster.iter().all(|machine| {
+        self.machines().all(|machine| {
             let Some(node) = machine.ready_node() else { return false };
             let status = node.status();
             let listed = |member: MemberStatus| {
@@ -181,7 +198,7 @@ impl Operator<'_> {
         machine.wipe(self.world);
         machine.settings.borrow_mut().relocated.clear();
         // Otherwise it stays off until it is added.
-        if self.style == Style::Join {
+        if self.style == Style::Join || machine.is_read_replica() {
             machine.restart(self.world, Outage::Kill, Duration::ZERO);
         }
     }
@@ -269,7 +286,7 @@ impl Operator<'_> {
             self.world.trace(node.machine, "operator", format!("{what} member {id:x}"));
         };
 
-        for member in &members {
+        for member in members.iter().filter(|member| !member.is_read_replica) {
             let is_at = |machine: &Machine| member.peer_urls == [machine.url()];
             let owner = self.cluster.iter().find(|machine| machine.member.get() == Some(member.id));
             let Some(machine) = owner else {

@@ -31,6 +31,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 /// A pass begins every four seconds, so that the scrub meets all faults.
 const SCRUB_BYTES_PER_SECOND: u64 = 16 << 20;
 
+/// Short enough that partitions and crashes lead to evictions.
+const READ_REPLICA_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// One run of a node's program.
 pub struct Process {
     pub simulated: SimulatedProcess,
@@ -185,8 +188,10 @@ impl Node {
         self.client.cluster().replica().leadership().borrow().leader
     }
 
+    /// The voters and learners.
     pub fn members(&self) -> Vec<MemberStatus> {
-        self.client.cluster().known_members().expect("the state is in memory")
+        let members = self.client.cluster().known_members().expect("the state is in memory");
+        members.into_iter().filter(|member| !member.is_read_replica).collect()
     }
 
     /// The call behind the API's `Lock`.
@@ -257,6 +262,8 @@ fn builder(machine: &Machine, settings: &Settings) -> NodeBuilder {
                 vec![settings.advertised_url.as_ref().unwrap_or(&settings.url).clone()];
             cluster.token = if settings.is_second_cluster { "second" } else { "first" }.to_owned();
             cluster.join = settings.join.clone();
+            cluster.read_replica = settings.is_read_replica;
+            cluster.change_policy.read_replica_timeout = READ_REPLICA_TIMEOUT;
             cluster.replace_if_damaged = true;
             cluster.bootstrap_member = settings.bootstrap_member.clone();
             cluster.join_existing = settings.join_existing;

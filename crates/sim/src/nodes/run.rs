@@ -12,9 +12,9 @@ use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
 use super::faults::{self, Fault};
-use super::machine::{Machine, Settings};
+use super::machine::{Machine, Settings, Standing};
 use super::mistakes::{CarelessOperator, Mistake};
-use super::operator::{Operator, Style};
+use super::operator::{Operator, Style, read_replica};
 use super::process::Node;
 use super::world::{Milestone, World};
 use super::{clients, leases, property, sickness};
@@ -30,6 +30,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) struct Plan {
     style: Style,
     voters: usize,
+    read_replicas: u64,
     snapshot_entries: u64,
     has_drift: bool,
     /// Whether a minority stays sick for a while after the chaos phase.
@@ -53,13 +54,26 @@ impl Plan {
         let possible =
             if voters == 1 { &Mistake::OF_A_SOLE_MEMBER[..] } else { &Mistake::OF_A_CLUSTER[..] };
         let mistakes = possible.iter().copied().filter(is_made);
-        let mistakes = mistakes.collect();
+        let mut mistakes: Vec<_> = mistakes.collect();
         let has_drift = random.percent(40);
         let has_sick_minority = voters > 1 && random.percent(70);
-        Plan { style, voters, snapshot_entries, has_drift, has_sick_minority, faults, mistakes }
+
+        let read_replicas = if random.percent(25) { 2 } else { 0 };
+        mistakes
+            .retain(|mistake| read_replicas == 0 || Mistake::WITH_READ_REPLICAS.contains(mistake));
+        Plan {
+            style,
+            voters,
+            read_replicas,
+            snapshot_entries,
+            has_drift,
+            has_sick_minority,
+            faults,
+            mistakes,
+        }
     }
 
-    /// The settings of the voters, of a spare machine, and of the second cluster's only member.
+    /// The settings of the voters, a spare machine, the second cluster's only member and the read replicas.
     pub(crate) fn settings(&self) -> Vec<Settings> {
         let voters = self.voters as u64;
         let mut settings = self.style.settings(voters, voters + 2, self.snapshot_entries);
@@ -72,6 +86,12 @@ impl Plan {
             snapshot_entries: self.snapshot_entries,
             ..Settings::default()
         });
+
+        let numbers = (1..=self.read_replicas).map(|number| voters + 2 + number);
+        settings.extend(numbers.map(|number| Settings {
+            snapshot_entries: self.snapshot_entries,
+            ..read_replica(number, voters)
+        }));
         settings
     }
 
@@ -79,12 +99,17 @@ impl Plan {
     pub(crate) async fn run(&self, world: &Rc<World>, chaos: Duration) {
         world.announce("setup", format!("{self:?}"));
         world.has_drift.set(self.has_drift);
-        let (cluster, [spare, foreign]) = world.machines.split_at(self.voters) else {
-            unreachable!("the plan has two more machines than voters")
+        let (cluster, [spare, foreign, replicas @ ..]) = world.machines.split_at(self.voters)
+        else {
+            unreachable!("the plan has a spare and a foreign machine")
         };
         let second_cluster = self.mistakes.contains(&Mistake::Misdirect).then_some(foreign);
-        for machine in cluster.iter().chain(second_cluster) {
+        for machine in cluster.iter().chain(second_cluster).chain(replicas) {
             machine.restart(world, Outage::Kill, world.duration(0, 300));
+        }
+        // A force leaves them behind.
+        if self.mistakes.contains(&Mistake::Force) {
+            replicas.iter().for_each(|replica| replica.standing.set(Standing::Damaged));
         }
         start_clients(world);
 
@@ -110,6 +135,13 @@ impl Plan {
         target: &Machine,
     ) {
         let world = operator.world;
+        for replica in world.read_replicas().filter(|_| world.percent(25)) {
+            match world.pick(&self.faults).filter(|_| world.percent(90)) {
+                Some(fault) => fault.inject(world, &world.machines, replica),
+                None => operator.replace(replica),
+            }
+        }
+
         let possible = self.mistakes.iter().copied().filter(|mistake| careless.may_make(*mistake));
         let possible: Vec<_> = possible.collect();
         if world.percent(50)
@@ -172,11 +204,11 @@ async fn wait_for_target<'a>(operator: &'a Operator<'_>) -> &'a Machine {
 /// Ends the faults, and checks that every node serves, keeps a lease alive, and ends in the same
 /// state as the others.
 pub(super) async fn check_recovery(operator: &Operator<'_>) {
-    let Operator { world, cluster, .. } = *operator;
+    let world = operator.world;
     operator.recover().await;
     world.stop_clients();
 
-    let nodes: Vec<_> = cluster.iter().filter_map(Machine::ready_node).collect();
+    let nodes: Vec<_> = operator.machines().filter_map(Machine::ready_node).collect();
     let mut leases = Vec::new();
     for node in &nodes {
         match timeout(DRAIN_TIMEOUT, use_node(world, node)).await {

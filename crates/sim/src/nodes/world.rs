@@ -108,6 +108,10 @@ impl World {
         &self.machines[id.0 as usize - 1]
     }
 
+    pub fn read_replicas(&self) -> impl Iterator<Item = &Machine> {
+        self.machines.iter().filter(|machine| machine.is_read_replica())
+    }
+
     /// A random node that is ready, in this history if one is given.
     pub fn any_node(&self, history: Option<HistoryId>) -> Option<Rc<Node>> {
         let ready = self.machines.iter().filter_map(Machine::ready_node);

@@ -17,6 +17,22 @@ pub fn use_join(cluster: &mut Cluster, seeds: usize) {
     }
 }
 
+/// Adds a read replica of the first three nodes, without starting it. Returns its number.
+pub fn add_read_replica(cluster: &mut Cluster) -> usize {
+    let node = cluster.join(&[]);
+    join_first_three(cluster, node);
+    cluster.add_flags(node, "--read-replica");
+    node
+}
+
+/// Gives one node `--join` with the first three, in place of the initial members.
+pub fn join_first_three(cluster: &mut Cluster, node: usize) {
+    let urls = [0, 1, 2].map(|voter| cluster.peer_url(voter));
+    unset(cluster, node, "--initial-cluster");
+    unset(cluster, node, "--initial-cluster-state");
+    set(cluster, node, "--join", &urls.join(","));
+}
+
 /// Removes a flag and its value, from the next start on.
 pub fn unset(cluster: &mut Cluster, node: usize, flag: &str) {
     let args = &mut cluster.process(node).spec_mut().args;

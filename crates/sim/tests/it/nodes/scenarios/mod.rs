@@ -2,6 +2,7 @@
 //! does not, and assert which error a node reports. All properties are checked meanwhile.
 
 mod firewalls;
+mod read_replicas;
 mod repairs;
 mod restores;
 mod safeguards;

@@ -196,7 +196,7 @@ pub(super) fn catches(
 
 impl Scene<'_> {
     /// Makes each run of one worker take this long, until the process ends.
-    fn delay(&self, number: u64, slow: Worker, delay: Duration) {
+    pub(super) fn delay(&self, number: u64, slow: Worker, delay: Duration) {
         let process = self.machine(number).process().expect("the node is running");
         let delay = move |worker| if worker == slow { delay } else { Duration::ZERO };
         process.simulated.delay_workers(delay);
