@@ -83,9 +83,11 @@ NODE_SEEDS ?= 2000
 # What `make bench` runs: the number of rounds, the loads (see `kvbench compare --help`), a factor
 # for their sizes, and the program that it compares with etcd.
 ROUNDS ?= 3
-LOADS ?= kubernetes,small,everyday,large
+LOADS ?= kubernetes,small,everyday,large,replicas
 SCALE ?= 1
 BALSA ?= $(TARGET_DIR)/release/balsa
+# An earlier build of it, for the loads that compare the two.
+EARLIER ?=
 # Where it writes the page and the charts, and how the page describes the program. Cargo names a
 # binary's directory after its profile.
 REPORT ?= $(if $(filter 1,$(SCALE)),docs,$(TARGET_DIR)/bench)
@@ -166,7 +168,7 @@ check: fmt-check clippy doc-check proto-check deny ## Check the format, lints, A
 
 bench: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench) ## Compare Balsa with etcd, and update docs/performance.md; LOADS=small runs one group (CONTRIBUTING.md)
 	$(WITH_ROCKSDB) $(TARGET_DIR)/release/kvbench compare --balsa $(BALSA) --build "$(BUILD_NAME)" \
-		--etcd $(TARGET_DIR)/etcd/etcd --clients $(TARGET_DIR)/etcd \
+		--etcd $(TARGET_DIR)/etcd/etcd --clients $(TARGET_DIR)/etcd $(addprefix --earlier ,$(EARLIER)) \
 		--loads $(LOADS) --rounds $(ROUNDS) --scale $(SCALE) --report $(REPORT)
 
 faults: build $(addprefix $(TARGET_DIR)/etcd/,etcd kubebench) ## Compare Balsa with etcd on faulty disks and networks, as root, and update docs/faults.md; ROWS=mtu-leader runs one row

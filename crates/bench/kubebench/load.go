@@ -22,8 +22,7 @@ const (
 	// drainTimeout is how long watchers may take to catch up after the last write.
 	drainTimeout = 30 * time.Second
 
-	listInterval = 5 * time.Second
-	podsPerPage  = 500
+	podsPerPage = 500
 	// eventTTLSeconds is the TTL of the lease that the API server attaches to events.
 	eventTTLSeconds = 3660
 )
@@ -37,8 +36,10 @@ type apiServer struct {
 // load is the state that the goroutines of a run share.
 type load struct {
 	config
-	servers    []apiServer
-	eventLease clientv3.LeaseID
+	servers []apiServer
+	// All of watching watch every resource, and those of listing take turns to list the pods.
+	watching, listing []apiServer
+	eventLease        clientv3.LeaseID
 	// epoch is the origin of the timestamps in values.
 	epoch time.Time
 	// acknowledged counts successful writes, for the progress bar.
@@ -68,7 +69,7 @@ func (f *failures) problems() []string {
 }
 
 // connect opens one client per endpoint, and checks that each member serves reads.
-func connect(cfg config) ([]apiServer, error) {
+func connect(cfg config, endpoints []string) ([]apiServer, error) {
 	options := clientv3.Config{DialTimeout: connectTimeout, Logger: zap.NewNop()}
 	if cfg.cacert != "" || cfg.cert != "" {
 		files := transport.TLSInfo{TrustedCAFile: cfg.cacert, CertFile: cfg.cert, KeyFile: cfg.key}
@@ -78,7 +79,7 @@ func connect(cfg config) ([]apiServer, error) {
 		}
 	}
 	var servers []apiServer
-	for _, endpoint := range cfg.endpoints {
+	for _, endpoint := range endpoints {
 		options.Endpoints = []string{endpoint}
 		client, err := clientv3.New(options)
 		if err == nil {
@@ -98,6 +99,14 @@ func connect(cfg config) ([]apiServer, error) {
 // nothing to report. Failures during the load are part of the report.
 func run(cfg config, servers []apiServer) (report, error) {
 	l := &load{config: cfg, servers: servers, epoch: time.Now()}
+	l.watching, l.listing = servers, servers[len(servers)-1:]
+	if cfg.readers != nil {
+		readers, err := connect(cfg, cfg.readers)
+		if err != nil {
+			return report{}, err
+		}
+		l.watching, l.listing = readers, readers
+	}
 	if err := l.prepare(); err != nil {
 		return report{}, err
 	}
@@ -118,7 +127,11 @@ func run(cfg config, servers []apiServer) (report, error) {
 	if err != nil {
 		result.Problems = append(result.Problems, fmt.Sprintf("cannot measure the processes: %v", err))
 	}
-	result.CPUMicrosPerWrite = float64(cpu.Microseconds()) / float64(max(result.Write.Count, 1))
+	for _, used := range cpu {
+		perWrite := float64(used.Microseconds()) / float64(max(result.Write.Count, 1))
+		result.CPUMicrosPerWrite += perWrite
+		result.ProcessCPUMicrosPerWrite = append(result.ProcessCPUMicrosPerWrite, perWrite)
+	}
 	result.PeakMemoryMB = float64(peakBytes) / 1e6
 
 	result.FailedRequests = l.failures.count.Load()
@@ -196,10 +209,11 @@ func (l *load) churn(writers []*writer) report {
 
 // listRegularly lists pods until ctx is done, and returns the latency of each page.
 func (l *load) listRegularly(ctx context.Context) []time.Duration {
-	server := l.servers[len(l.servers)-1]
+	start := time.Now()
 	end := clientv3.GetPrefixRangeEnd(pods.prefix())
 	var latencies []time.Duration
-	for sleep(ctx, listInterval) {
+	for turn := 1; len(l.listing) > 0 && sleep(ctx, time.Duration(turn)*l.listInterval-time.Since(start)); turn++ {
+		server := l.listing[turn%len(l.listing)]
 		from, revision := pods.prefix(), int64(0)
 		for page := 0; page < l.listPages && ctx.Err() == nil; page++ {
 			sent := time.Now()

@@ -9,6 +9,8 @@
 //   - Every 5 seconds, one API server lists pods in pages of 500, all at one revision.
 //   - One API server regularly compacts the history.
 //
+// With --readers, separate clients do the watching and listing, for example at read replicas.
+//
 // Finally, it verifies that every watcher received every acknowledged write exactly once and in
 // order. For this it keeps about 200 bytes per write in memory.
 //
@@ -62,10 +64,13 @@ type config struct {
 	duration          time.Duration
 	compactInterval   time.Duration
 	listPages         int
-	pids              []int
-	json              bool
-	operation         string
-	keys, pageSize    int
+	listInterval      time.Duration
+	// readers is nil without the flag, and empty if nobody reads.
+	readers        []string
+	pids           []int
+	json           bool
+	operation      string
+	keys, pageSize int
 }
 
 func main() {
@@ -76,7 +81,7 @@ func main() {
 	if err != nil {
 		exit(2, fmt.Errorf("%w; see --help", err))
 	}
-	servers, err := connect(cfg)
+	servers, err := connect(cfg, cfg.endpoints)
 	if err != nil {
 		exit(2, err)
 	}
@@ -125,6 +130,11 @@ func parseFlags(args []string) (config, error) {
 	flags.DurationVar(&cfg.duration, "duration", 30*time.Second, "the duration of the load, without the fill")
 	flags.DurationVar(&cfg.compactInterval, "compact-interval", 10*time.Second, "the time between compactions, and the history that they keep; 0 disables them")
 	flags.IntVar(&cfg.listPages, "list-pages", 20, "the maximum number of pages in a list; 0 disables lists")
+	flags.DurationVar(&cfg.listInterval, "list-interval", 5*time.Second, "the time from the start of one list to that of the next")
+	flags.Func("readers", "watch and list with one client for each of these `members`, instead of with the API servers; may repeat a member, or be empty", func(list string) error {
+		cfg.readers = append([]string{}, splitList(list)...)
+		return nil
+	})
 	pids := flags.String("pids", "", "report the CPU time and memory of these local processes, separated by commas (Linux only)")
 	flags.BoolVar(&cfg.json, "json", false, "print the result as JSON")
 	flags.StringVar(&cfg.operation, "operation", "", "time one operation instead of running the load: "+operationNames())
@@ -169,7 +179,7 @@ func (cfg config) validate() error {
 	if (cfg.operation == "compact-under-load" || cfg.operation == "paced-calls") && cfg.rate == 0 {
 		return fmt.Errorf("%s needs a --rate", cfg.operation)
 	}
-	if _, err := cpuTime(cfg.pids); err != nil {
+	if _, err := cpuTimes(cfg.pids); err != nil {
 		return fmt.Errorf("--pids must name running processes: %w", err)
 	}
 	for _, err := range []error{
@@ -182,6 +192,7 @@ func (cfg config) validate() error {
 		inRange("duration", cfg.duration, time.Millisecond, maxDuration),
 		inRange("compact-interval", cfg.compactInterval, 0, maxDuration),
 		inRange("list-pages", cfg.listPages, 0, maxObjects),
+		inRange("list-interval", cfg.listInterval, time.Millisecond, maxDuration),
 		inRange("keys", cfg.keys, 1, maxObjects),
 		inRange("page-size", cfg.pageSize, 1, maxObjects),
 	} {

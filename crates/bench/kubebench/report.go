@@ -33,6 +33,8 @@ type report struct {
 	Compaction      latency `json:"compaction"`
 	// CPUMicrosPerWrite is the CPU time of all --pids, including watches, lists and compactions.
 	CPUMicrosPerWrite float64 `json:"cpu_us_per_write,omitempty"`
+	// ProcessCPUMicrosPerWrite is the same for each of the --pids.
+	ProcessCPUMicrosPerWrite []float64 `json:"process_cpu_us_per_write,omitempty"`
 	// PeakMemoryMB is the most anonymous memory that one of the --pids had resident.
 	PeakMemoryMB   float64 `json:"peak_memory_mb,omitempty"`
 	Watchers       int     `json:"watchers"`
@@ -115,9 +117,9 @@ func summarize(durations []time.Duration) latency {
 }
 
 // measureProcesses starts measuring. The returned function stops it, and returns the processes'
-// total CPU time and the peak anonymous memory of the largest.
-func measureProcesses(pids []int) func() (cpu time.Duration, peakBytes int64, err error) {
-	before, firstErr := cpuTime(pids)
+// CPU times and the peak anonymous memory of the largest.
+func measureProcesses(pids []int) func() (cpu []time.Duration, peakBytes int64, err error) {
+	before, firstErr := cpuTimes(pids)
 	var peak int64
 	stop := poll(func() {
 		for _, pid := range pids {
@@ -125,35 +127,39 @@ func measureProcesses(pids []int) func() (cpu time.Duration, peakBytes int64, er
 			peak, firstErr = max(peak, size), cmp.Or(firstErr, err)
 		}
 	})
-	return func() (time.Duration, int64, error) {
+	return func() ([]time.Duration, int64, error) {
 		stop()
-		after, err := cpuTime(pids)
-		return max(after-before, 0), peak, cmp.Or(firstErr, err)
+		used, err := cpuTimes(pids)
+		for i := range used {
+			used[i] = max(used[i]-before[i], 0)
+		}
+		return used, peak, cmp.Or(firstErr, err)
 	}
 }
 
-// cpuTime returns the sum of the processes' user and system time; see proc_pid_stat(5).
-func cpuTime(pids []int) (time.Duration, error) {
-	var total time.Duration
-	for _, pid := range pids {
+// cpuTimes returns each process's user and system time; see proc_pid_stat(5). After an error, the
+// remaining times are 0.
+func cpuTimes(pids []int) ([]time.Duration, error) {
+	times := make([]time.Duration, len(pids))
+	for i, pid := range pids {
 		stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 		if err != nil {
-			return 0, err
+			return times, err
 		}
 		// The second field, the program's name, may contain spaces. It ends at the last parenthesis.
 		fields := strings.Fields(string(stat[bytes.LastIndexByte(stat, ')')+1:]))
 		if len(fields) < 13 {
-			return 0, fmt.Errorf("/proc/%d/stat has no CPU time", pid)
+			return times, fmt.Errorf("/proc/%d/stat has no CPU time", pid)
 		}
 		for _, field := range fields[11:13] {
 			ticks, err := strconv.ParseInt(field, 10, 64)
 			if err != nil {
-				return 0, fmt.Errorf("/proc/%d/stat: %w", pid, err)
+				return times, fmt.Errorf("/proc/%d/stat: %w", pid, err)
 			}
-			total += time.Duration(ticks) * clockTick
+			times[i] += time.Duration(ticks) * clockTick
 		}
 	}
-	return total, nil
+	return times, nil
 }
 
 // anonymousBytes returns a process's resident anonymous memory. Mapped files, such as etcd's

@@ -50,7 +50,7 @@ type watchers struct {
 	cancel  context.CancelCauseFunc
 }
 
-// startWatchers watches every resource on every member, starting after the current revision.
+// startWatchers watches every resource with every watching client, starting after the current revision.
 func startWatchers(l *load) (*watchers, error) {
 	revision, err := l.servers[0].revision()
 	if err != nil {
@@ -61,7 +61,7 @@ func startWatchers(l *load) (*watchers, error) {
 	// Watch blocks until the member has created the watch, and has no timeout of its own.
 	timeout := time.AfterFunc(requestTimeout, func() { cancel(errors.New("timed out creating the watches")) })
 	defer timeout.Stop()
-	for _, server := range l.servers {
+	for _, server := range l.watching {
 		for _, kind := range resources {
 			w := &watcher{kind: kind, endpoint: server.endpoint}
 			responses := server.Watch(ctx, kind.prefix(), clientv3.WithPrefix(), clientv3.WithRev(revision+1),

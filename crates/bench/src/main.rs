@@ -41,6 +41,10 @@ struct CompareArgs {
     /// The path of the etcd binary
     #[arg(long, value_name = "PATH")]
     etcd: PathBuf,
+    /// The path of an earlier balsa binary, for the loads earlier-300 and earlier-500; the report
+    /// shows its file name, and the bounds are those for commit 882c305c
+    #[arg(long, value_name = "PATH")]
+    earlier: Option<PathBuf>,
     /// The path of the bare-server binary, with which small requests are also compared
     #[arg(long, value_name = "PATH", default_value_os_t = beside_this_program("bare-server"))]
     bare_server: PathBuf,
@@ -49,7 +53,7 @@ struct CompareArgs {
     clients: PathBuf,
     /// The groups or single loads to run, separated by commas
     #[arg(long, value_enum, value_delimiter = ',')]
-    #[arg(default_value = "kubernetes,small,everyday,large")]
+    #[arg(default_value = "kubernetes,small,everyday,large,replicas")]
     loads: Vec<Selection>,
     /// The number of rounds; each runs every load once on Balsa and once on etcd
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=100))]
@@ -140,6 +144,7 @@ impl CompareArgs {
         let comparison = Comparison {
             balsa: self.balsa,
             etcd: self.etcd,
+            earlier: self.earlier,
             bare_server: self.bare_server,
             clients: self.clients,
             loads: self.loads,
@@ -218,7 +223,13 @@ mod tests {
         };
         assert_eq!(
             loads(""),
-            [Selection::Kubernetes, Selection::Small, Selection::Everyday, Selection::Large,]
+            [
+                Selection::Kubernetes,
+                Selection::Small,
+                Selection::Everyday,
+                Selection::Large,
+                Selection::Replicas
+            ]
         );
         assert_eq!(loads("--loads 1gb,fixed-rate"), [Selection::Gigabyte, Selection::FixedRate]);
     }

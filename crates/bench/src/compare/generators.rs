@@ -47,6 +47,14 @@ pub(crate) struct KubernetesReport {
     /// `kubebench` omits the field if it is 0.
     #[serde(default)]
     pub cpu_us_per_write: f64,
+    /// The same for each process, in the order of [`Target::pids`].
+    #[serde(default)]
+    pub process_cpu_us_per_write: Vec<f64>,
+    /// The number of events that all watchers received.
+    #[serde(default)]
+    pub events: f64,
+    #[serde(default)]
+    pub list_page: Latency,
     pub write: Latency,
     pub watch_lag: Latency,
     pub peak_memory_mb: f64,
@@ -70,6 +78,10 @@ pub(crate) struct OperationReport {
 /// The latency of a kind of request, in a report of `kubebench`.
 #[derive(Debug, Default, Deserialize)]
 pub(crate) struct Latency {
+    #[serde(default)]
+    pub count: f64,
+    #[serde(default)]
+    pub p50_ms: f64,
     pub p99_ms: f64,
 }
 

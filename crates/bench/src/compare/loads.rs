@@ -11,6 +11,13 @@ use super::results::{BALSA, Metric, Row};
 pub(crate) const HASH_ROW: &str = "1 GB, HashKV";
 /// The row of a large backup's first byte, which has a separate bound.
 pub(crate) const FIRST_BYTE_ROW: &str = "8 GB, first byte of a backup";
+/// The row that shows how much read replicas relieve the voters.
+pub(crate) const VOTERS_ROW: &str = "watchers and lists, all voters";
+/// The row that shows what read replicas cost the leader.
+pub(crate) const ADDED_ROW: &str = "eight replicas, added to the leader";
+
+/// The sides of most comparisons.
+pub(crate) const BALSA_AND_ETCD: [&str; 2] = ["Balsa", "etcd"];
 
 /// A name for one or more loads on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -40,6 +47,18 @@ pub enum Selection {
     ManyKeys,
     /// Writes during a compaction of 8 GB, and the start of a backup; needs 24 GB of disk space
     Large,
+    /// The next four loads, and 100kb
+    Replicas,
+    /// Watchers and lists at four read replicas, compared with the same at the voters
+    Readers,
+    /// What eight read replicas cost the leader, compared with eight learners of etcd
+    FanOut,
+    /// Kubernetes at 300 writes per second, compared with --earlier
+    #[value(name = "earlier-300")]
+    Earlier300,
+    /// The same at 500 writes per second
+    #[value(name = "earlier-500")]
+    Earlier500,
 }
 
 /// What runs on one fresh cluster. Loads run, and are reported, in this order.
@@ -54,15 +73,22 @@ pub(crate) enum Load {
     Gigabyte,
     ManyKeys,
     Large,
+    Readers,
+    FanOut,
+    Earlier300,
+    Earlier500,
 }
 
-/// The loads that share a table and a chart.
+/// The loads that share a baseline, a table and a chart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Group {
     Kubernetes,
     Small,
     Everyday,
     Large,
+    Readers,
+    FanOut,
+    Earlier,
 }
 
 /// A limit for a row of the results.
@@ -72,6 +98,8 @@ pub(crate) enum Bound {
     MinRatio(f64),
     /// The highest median of those ratios.
     MaxRatio(f64),
+    /// The highest ratio in at least four of five rounds.
+    MaxUsualRatio(f64),
     /// The highest value for Balsa, whatever etcd's is.
     MaxValue(f64),
 }
@@ -98,6 +126,17 @@ impl Selection {
             Self::Gigabyte => vec![Load::Gigabyte],
             Self::ManyKeys => vec![Load::ManyKeys],
             Self::Large => vec![Load::Large],
+            Self::Replicas => vec![
+                Load::Pods100Kb,
+                Load::Readers,
+                Load::FanOut,
+                Load::Earlier300,
+                Load::Earlier500,
+            ],
+            Self::Readers => vec![Load::Readers],
+            Self::FanOut => vec![Load::FanOut],
+            Self::Earlier300 => vec![Load::Earlier300],
+            Self::Earlier500 => vec![Load::Earlier500],
         }
     }
 }
@@ -109,10 +148,13 @@ impl Load {
             Self::Small => Group::Small,
             Self::Idle | Self::Mixed | Self::Gigabyte | Self::ManyKeys => Group::Everyday,
             Self::Large => Group::Large,
+            Self::Readers => Group::Readers,
+            Self::FanOut => Group::FanOut,
+            Self::Earlier300 | Self::Earlier500 => Group::Earlier,
         }
     }
 
-    /// The size of the load's cluster.
+    /// The number of voters in the load's cluster.
     pub(crate) fn members(self) -> usize {
         if matches!(self, Self::Gigabyte | Self::ManyKeys | Self::Large) { 1 } else { 3 }
     }
@@ -130,13 +172,19 @@ impl Load {
             (Self::Pods8Kb, Metric::CpuPerRequest) => Bound::MaxRatio(0.5),
             (Self::FixedRate, Metric::CpuPerRequest) => Bound::MaxRatio(0.7),
             (Self::FixedRate, Metric::P99 | Metric::WatchLag) => Bound::MaxRatio(0.5),
-            (Self::Pods100Kb, Metric::Rate) => Bound::MinRatio(1.0),
-            (Self::Pods100Kb, Metric::WatchLag) => Bound::MaxRatio(1.0),
+            (Self::Pods100Kb, Metric::Rate) => Bound::MinRatio(1.4),
+            (Self::Pods100Kb, Metric::WatchLag) => Bound::MaxUsualRatio(1.0),
             (Self::Small, Metric::Rate) => Bound::MinRatio(1.3),
             (Self::Gigabyte, Metric::Time) if row.name == HASH_ROW => Bound::MaxRatio(3.0),
             (Self::Mixed | Self::Gigabyte | Self::ManyKeys, Metric::Time) => Bound::MaxRatio(1.0),
             (Self::Large, Metric::Slowdown) => Bound::MaxValue(2.0),
             (Self::Large, Metric::Time) if row.name == FIRST_BYTE_ROW => Bound::MaxValue(3.0),
+            (Self::Readers, _) if row.name == VOTERS_ROW => Bound::MaxRatio(0.333),
+            (Self::FanOut, _) if row.name == ADDED_ROW => Bound::MaxRatio(0.5),
+            (Self::Earlier300 | Self::Earlier500, Metric::CpuPerRequest) => Bound::MaxRatio(0.85),
+            (Self::Earlier300 | Self::Earlier500, Metric::P50 | Metric::P99) => {
+                Bound::MaxRatio(1.0)
+            }
             _ => return None,
         };
         Some(bound)
@@ -153,7 +201,24 @@ impl fmt::Display for Load {
 }
 
 impl Group {
-    pub(crate) const ALL: [Self; 4] = [Self::Kubernetes, Self::Small, Self::Everyday, Self::Large];
+    pub(crate) const ALL: [Self; 7] = [
+        Self::Kubernetes,
+        Self::Small,
+        Self::Everyday,
+        Self::Large,
+        Self::Readers,
+        Self::FanOut,
+        Self::Earlier,
+    ];
+
+    /// The names of what is measured, and of its baseline.
+    pub(crate) fn sides(self) -> [&'static str; 2] {
+        match self {
+            Self::Readers => ["With replicas", "Voters alone"],
+            Self::Earlier => ["Balsa", "Earlier build"],
+            _ => BALSA_AND_ETCD,
+        }
+    }
 
     pub(crate) fn title(self) -> &'static str {
         match self {
@@ -161,18 +226,23 @@ impl Group {
             Self::Small => "Small requests",
             Self::Everyday => "Everyday operations",
             Self::Large => "A large store",
+            Self::Readers => "Readers at read replicas",
+            Self::FanOut => "What read replicas cost the leader",
+            Self::Earlier => "Compared with an earlier build",
         }
     }
 
     /// The size of the clusters, and the members that the clients connect to.
     pub(crate) fn endpoints(self) -> &'static str {
         match self {
-            Self::Kubernetes => "three members, each with one API server",
+            Self::Kubernetes | Self::Earlier => "three members, each with one API server",
             Self::Small => "three members; each row names those that the clients connect to",
             Self::Everyday => {
                 "one member for 1 GB and for 500,000 keys; otherwise three, with clients at all"
             }
             Self::Large => "one member",
+            Self::Readers => "200 writes/s at three voters; readers there, or at four replicas",
+            Self::FanOut => "50 puts/s at the leader of three voters; etcd's replicas are learners",
         }
     }
 
@@ -182,6 +252,9 @@ impl Group {
             Self::Small => "small-requests.svg",
             Self::Everyday => "everyday.svg",
             Self::Large => "large-store.svg",
+            Self::Readers => "readers.svg",
+            Self::FanOut => "fan-out.svg",
+            Self::Earlier => "earlier-build.svg",
         }
     }
 
@@ -193,6 +266,8 @@ impl Group {
             Self::Small => &[Rate, CpuPerRequest, P99],
             Self::Everyday => &[Time, CpuTime],
             Self::Large => &[P99, Time],
+            Self::Readers | Self::FanOut => &[CpuPerRequest],
+            Self::Earlier => &[CpuPerRequest, P99, WatchLag],
         }
     }
 }
@@ -205,6 +280,12 @@ impl Bound {
         let value = row.values()[BALSA];
 
         match self {
+            Self::MaxUsualRatio(max) => {
+                let rounds = row.rounds.len();
+                let met = row.rounds.iter().filter(|[balsa, other]| balsa / other <= max).count();
+                (met * 5 < rounds * 4)
+                    .then(|| format!("ratio is at most {max} in only {met} of {rounds} rounds"))
+            }
             Self::MinRatio(min) if ratio >= min => None,
             Self::MaxRatio(max) if ratio <= max => None,
             Self::MaxValue(max) if value <= max => None,
@@ -235,6 +316,17 @@ mod tests {
     }
 
     #[test]
+    fn a_usual_ratio_may_be_missed_in_one_of_five_rounds() {
+        let allows = |lags: [f64; 5]| {
+            let row = Row::example("pods", Metric::WatchLag, &lags.map(|lag| [lag, 1.0]));
+            Bound::MaxUsualRatio(1.0).violation(&row).is_none()
+        };
+
+        assert!(allows([1.0, 1.0, 1.0, 1.0, 2.0]));
+        assert!(!allows([1.0, 1.0, 1.0, 2.0, 2.0]));
+    }
+
+    #[test]
     fn each_load_runs_once_and_in_a_fixed_order() {
         let loads = selected(&[Selection::Small, Selection::FixedRate, Selection::Kubernetes]);
         assert_eq!(loads, [Load::Pods8Kb, Load::FixedRate, Load::Pods100Kb, Load::Small]);
@@ -244,6 +336,10 @@ mod tests {
     fn each_load_has_a_name_on_the_command_line() {
         let loads = selected(Selection::value_variants());
         let names: Vec<String> = loads.iter().map(Load::to_string).collect();
-        assert_eq!(names.join(" "), "8kb fixed-rate 100kb small idle mixed 1gb many-keys large");
+        assert_eq!(
+            names.join(" "),
+            "8kb fixed-rate 100kb small idle mixed 1gb many-keys large \
+             readers fan-out earlier-300 earlier-500"
+        );
     }
 }

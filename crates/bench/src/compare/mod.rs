@@ -13,6 +13,9 @@
 //! The two servers run a load back to back, and swap places in each round, so that a machine whose
 //! speed drifts affects both equally. For the same reason, ratios are computed within each round.
 //!
+//! Some loads have another baseline in etcd's place: Balsa without read replicas, or an earlier
+//! build of Balsa.
+//!
 //! Each load gets a fresh cluster. Otherwise it would inherit the memory and the pending background
 //! work of the previous load, in which the faster server wrote more.
 //!
@@ -34,12 +37,12 @@ use std::process::Command;
 use balsa_testkit::process::ProcessError;
 use thiserror::Error;
 
-use loads::Load;
 pub use loads::Selection;
+use loads::{Group, Load};
 use report::Report;
 pub use report::summary;
 pub use results::Results;
-use results::{BALSA, ETCD, SERVER_NAMES, Sample, Setup};
+use results::{BALSA, BASELINE, Sample, Setup};
 
 /// The programs in [`Comparison::clients`].
 const CLIENT_PROGRAMS: [&str; 4] = ["kubebench", "benchmark", "etcdctl", "etcdutl"];
@@ -49,8 +52,10 @@ const CLIENT_PROGRAMS: [&str; 4] = ["kubebench", "benchmark", "etcdctl", "etcdut
 pub struct Comparison {
     /// The path of the server that must meet the bounds.
     pub balsa: PathBuf,
-    /// The path of the baseline.
+    /// The path of etcd.
     pub etcd: PathBuf,
+    /// The path of an earlier build of Balsa. Without it, the loads that need one are skipped.
+    pub earlier: Option<PathBuf>,
     /// The path of `bare-server`, which shows what gRPC alone costs.
     pub bare_server: PathBuf,
     /// The directory with `kubebench`, `benchmark`, `etcdctl` and `etcdutl`.
@@ -146,8 +151,14 @@ pub async fn run(
     comparison: &Comparison,
     mut progress: impl FnMut(&str),
 ) -> Result<Outcome, CompareError> {
+    let mut loads = loads::selected(&comparison.loads);
+    if comparison.earlier.is_none() {
+        for load in loads.extract_if(.., |load| load.group() == Group::Earlier) {
+            progress(&format!("skipping {load}, which needs --earlier"));
+        }
+    }
+
     // Find out now what is missing, not after minutes of measuring.
-    let loads = loads::selected(&comparison.loads);
     check_is_on_disk(&comparison.directory)?;
     let disk_gb = loads.iter().map(|load| load.disk_gb()).fold(0.0, f64::max);
     check_free_space(&comparison.directory, disk_gb * comparison.scale)?;
@@ -157,14 +168,15 @@ pub async fn run(
     if loads.contains(&Load::Small) {
         check_program(&comparison.bare_server)?;
     }
-    let setup = comparison.setup()?;
+    let setups = loads.iter().map(|load| comparison.setup(load.group()));
+    let setups = setups.collect::<Result<Vec<_>, _>>()?;
     let mut report = comparison.report.as_deref().map(Report::open).transpose()?;
 
     let mut outcome = Outcome::default();
     for round in 1..=comparison.rounds {
-        for &load in &loads {
+        for (&load, setup) in loads.iter().zip(&setups) {
             match run_on_both(comparison, load, round, &mut progress).await {
-                Ok(samples) => outcome.results.add_round(load, &setup, samples),
+                Ok(samples) => outcome.results.add_round(load, setup, samples),
                 Err(message) => {
                     progress(&message);
                     outcome.errors.push(message);
@@ -185,18 +197,28 @@ pub async fn run(
 
 impl Comparison {
     /// The path of the server at index `side`.
-    fn program(&self, side: usize) -> &Path {
-        if side == BALSA { &self.balsa } else { &self.etcd }
+    fn program(&self, group: Group, side: usize) -> &Path {
+        match (side, group) {
+            (BALSA, _) | (_, Group::Readers) => &self.balsa,
+            (_, Group::Earlier) => self.earlier.as_ref().expect("its loads are skipped otherwise"),
+            _ => &self.etcd,
+        }
     }
 
-    fn setup(&self) -> Result<Setup, CompareError> {
-        let server = |side: usize| {
-            let name = SERVER_NAMES[side];
-            version(name, self.program(side)).map(|version| format!("{name} {version}"))
+    fn setup(&self, group: Group) -> Result<Setup, CompareError> {
+        let program = self.program(group, BASELINE);
+        let baseline = match group {
+            Group::Readers => "its voters alone".to_owned(),
+            // Two builds may have the same version, so the file's name tells them apart.
+            Group::Earlier => {
+                version("Balsa", program)?;
+                program.file_name().unwrap_or_default().display().to_string()
+            }
+            _ => format!("etcd {}", version("etcd", program)?),
         };
 
         Ok(Setup {
-            servers: [server(BALSA)?, server(ETCD)?],
+            servers: [format!("Balsa {}", version("Balsa", &self.balsa)?), baseline],
             build: self.build.clone(),
             machine: machine(),
             scale: self.scale,
@@ -217,11 +239,12 @@ async fn run_on_both(
     round: u8,
     progress: &mut impl FnMut(&str),
 ) -> Result<[Sample; 2], String> {
-    let order = if round.is_multiple_of(2) { [BALSA, ETCD] } else { [ETCD, BALSA] };
+    let order = if round.is_multiple_of(2) { [BALSA, BASELINE] } else { [BASELINE, BALSA] };
 
     let mut samples = <[Sample; 2]>::default();
     for side in order {
-        let run = format!("round {round} of {}, {load}, {}", comparison.rounds, SERVER_NAMES[side]);
+        let server = load.group().sides()[side];
+        let run = format!("round {round} of {}, {load}, {server}", comparison.rounds);
         let sample = steps::run(comparison, side, load).await;
         samples[side] = sample.map_err(|error| format!("{run}: {error}"))?;
         progress(&format!("{run}:{}", samples[side]));

@@ -16,7 +16,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::loads::Group;
+use super::loads::{BALSA_AND_ETCD, Group};
 use super::results::{Record, Results, Row};
 use super::{CompareError, chart};
 
@@ -117,10 +117,16 @@ fn generated_part(results: &Results) -> String {
         blocks.push(format!("![{}]({CHARTS_DIRECTORY}/{})", group.title(), group.chart_file()));
     }
 
-    let rows = results.records().iter().flat_map(|record| &record.rows);
-    let lost: Vec<&Row> = rows.filter(|row| row.is_won_by_etcd()).collect();
+    let records = results.records().iter();
+    let records = records.filter(|record| record.load.group().sides() == BALSA_AND_ETCD);
+    let rows = records.flat_map(|record| &record.rows);
+    let lost: Vec<&Row> = rows.filter(|row| row.is_won_by_baseline()).collect();
     blocks.push("## Where etcd wins".to_owned());
-    blocks.push(if lost.is_empty() { "In none of these rows.".to_owned() } else { table(&lost) });
+    blocks.push(if lost.is_empty() {
+        "In none of these rows.".to_owned()
+    } else {
+        table(BALSA_AND_ETCD, &lost)
+    });
 
     blocks.join("\n\n")
 }
@@ -139,7 +145,8 @@ fn section(group: Group, records: &[&Record]) -> Vec<String> {
         format!("Endpoints: {}", group.endpoints()),
     ];
     let rows: Vec<&Row> = records.iter().flat_map(|record| &record.rows).collect();
-    let mut blocks = vec![format!("## {}", group.title()), list(&setup), table(&rows)];
+    let mut blocks =
+        vec![format!("## {}", group.title()), list(&setup), table(group.sides(), &rows)];
 
     let problems: Vec<String> = records.iter().flat_map(|record| record.problems.clone()).collect();
     if !problems.is_empty() {
@@ -173,10 +180,10 @@ fn rounds(record: &Record) -> String {
     }
 }
 
-/// A Markdown table. A name is not repeated, and the ratio is bold where etcd wins.
-fn table(rows: &[&Row]) -> String {
+/// A Markdown table. A name is not repeated, and the ratio is bold where the baseline wins.
+fn table(sides: [&str; 2], rows: &[&Row]) -> String {
     let mut lines = vec![
-        "| Load | Figure | Balsa | etcd | Ratio | Range |".to_owned(),
+        format!("| Load | Figure | {} | Ratio | Range |", sides.join(" | ")),
         "|---|---|--:|--:|--:|--:|".to_owned(),
     ];
 
@@ -187,7 +194,7 @@ fn table(rows: &[&Row]) -> String {
 
         let metric = row.metric.name();
         let [balsa, etcd] = row.values().map(|value| row.metric.format(value));
-        let emphasis = if row.is_won_by_etcd() { "**" } else { "" };
+        let emphasis = if row.is_won_by_baseline() { "**" } else { "" };
         let ratio = match row.ratio() {
             Some(ratio) => format!(
                 "{emphasis}{:.2}{emphasis} | {:.2} to {:.2}",
@@ -293,6 +300,15 @@ The clients reported these problems:
         assert!(!page.contains("stale") && !page.contains("8.00"), "{page}");
         assert!(directory.join("images/large-store.svg").exists());
         assert!(!directory.join("images/kubernetes.svg").exists());
+    }
+
+    #[test]
+    fn another_baseline_is_not_called_etcd() {
+        let directory = tempfile::tempdir().expect("create temp dir");
+        let page = update(directory.path(), &timed(Load::Earlier300, "pods", &[[2.0, 1.0]]));
+
+        assert!(page.contains("| Balsa | Earlier build |"), "{page}");
+        assert!(page.contains("In none of these rows."), "{page}");
     }
 
     #[test]

@@ -21,10 +21,8 @@ use super::loads::{Group, Load};
 
 /// The index of Balsa in an array with one element per server.
 pub(crate) const BALSA: usize = 0;
-/// The index of etcd.
-pub(crate) const ETCD: usize = 1;
-/// The servers' names, with which a line of their `--version` begins.
-pub(crate) const SERVER_NAMES: [&str; 2] = ["Balsa", "etcd"];
+/// The index of what Balsa is compared with, which is etcd for most loads.
+pub(crate) const BASELINE: usize = 1;
 
 /// The results of both servers under each load that ran.
 #[derive(Debug, Default)]
@@ -80,7 +78,8 @@ pub(crate) struct Sample {
     problems: Vec<String>,
 }
 
-/// What a row measures. CPU time is that of all members, and memory that of the largest.
+/// What a row measures. CPU time is that of all members unless the row names some, and memory that
+/// of the largest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Metric {
     /// Successful requests per second. Kubernetes loads count only their writes as requests.
@@ -88,6 +87,7 @@ pub(crate) enum Metric {
     CpuPerRequest,
     /// The CPU time per request, divided by that of the bare server for the same command.
     CpuOverBareServer,
+    P50,
     P99,
     WatchLag,
     CancelledWatchers,
@@ -155,7 +155,7 @@ impl Results {
         }
 
         let round = record.rounds;
-        for (server, sample) in SERVER_NAMES.iter().zip(&samples) {
+        for (server, sample) in load.group().sides().iter().zip(&samples) {
             let describe = |problem| format!("{server}, round {round}: {problem}");
             record.problems.extend(sample.problems.iter().map(describe));
         }
@@ -182,7 +182,7 @@ impl Row {
     /// Each server's median over the rounds. A count of failures is summed instead, because its
     /// median would hide the failures of a minority of the rounds.
     pub(crate) fn values(&self) -> [f64; 2] {
-        [BALSA, ETCD].map(|side| {
+        [BALSA, BASELINE].map(|side| {
             let values = self.rounds.iter().map(|round| round[side]);
             if self.metric.is_count() { values.sum() } else { median(&sorted(values)) }
         })
@@ -190,7 +190,7 @@ impl Row {
 
     /// The ratios of the rounds. A count has none, nor has a row in which etcd had a value of 0.
     pub(crate) fn ratio(&self) -> Option<Ratio> {
-        if self.metric.is_count() || self.rounds.iter().any(|round| round[ETCD] == 0.0) {
+        if self.metric.is_count() || self.rounds.iter().any(|round| round[BASELINE] == 0.0) {
             return None;
         }
 
@@ -198,8 +198,8 @@ impl Row {
         Some(Ratio { median: median(&ratios), min: *ratios.first()?, max: *ratios.last()? })
     }
 
-    /// Whether etcd is better, by the median ratio as the table rounds it, or else by the values.
-    pub(crate) fn is_won_by_etcd(&self) -> bool {
+    /// Whether the baseline is better, by the median ratio as the table rounds it, or else by value.
+    pub(crate) fn is_won_by_baseline(&self) -> bool {
         let in_percent = |ratio: Ratio| [(ratio.median * 100.0).round(), 100.0];
         let [balsa, etcd] = self.ratio().map_or_else(|| self.values(), in_percent);
         if self.metric.is_higher_better() { balsa < etcd } else { balsa > etcd }
@@ -240,6 +240,7 @@ impl Metric {
             Self::Rate => "Requests/s",
             Self::CpuPerRequest => "CPU per request (µs)",
             Self::CpuOverBareServer => "CPU relative to a bare server",
+            Self::P50 => "Median latency (ms)",
             Self::P99 => "p99 latency (ms)",
             Self::WatchLag => "p99 watch lag (ms)",
             Self::CancelledWatchers => "Cancelled watchers (total)",
@@ -328,7 +329,7 @@ mod tests {
 
     #[test]
     fn the_winner_depends_on_the_metric() {
-        let etcd_wins = |metric, round| Row::example("put", metric, &[round]).is_won_by_etcd();
+        let etcd_wins = |metric, round| Row::example("put", metric, &[round]).is_won_by_baseline();
 
         assert!(etcd_wins(Metric::Time, [2.0, 1.0]) && !etcd_wins(Metric::Time, [1.0, 2.0]));
         assert!(etcd_wins(Metric::Rate, [1.0, 2.0]) && !etcd_wins(Metric::Rate, [2.0, 1.0]));
@@ -342,7 +343,7 @@ mod tests {
         let row = Row::example("pods", Metric::CancelledWatchers, &rounds);
 
         assert_eq!((row.values(), row.ratio()), ([2.0, 0.0], None));
-        assert!(row.is_won_by_etcd());
+        assert!(row.is_won_by_baseline());
     }
 
     #[test]

@@ -11,12 +11,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use balsa_testkit::process::{Cluster, Options, Process, Spec, memory};
+use balsa_testkit::process::{Cluster, Options, Process, Spec, cpu_time, joining, memory};
 
 use super::generators::total_cpu;
-use super::generators::{BenchmarkReport, Run, Target};
-use super::loads::{FIRST_BYTE_ROW, HASH_ROW, Load};
-use super::results::{ETCD, Metric, Sample};
+use super::generators::{BenchmarkReport, KubernetesReport, Run, Target};
+use super::loads::{ADDED_ROW, FIRST_BYTE_ROW, HASH_ROW, Load, VOTERS_ROW};
+use super::results::{BALSA, BASELINE, Metric, Sample};
 use super::{CompareError, Comparison};
 
 /// The timeout for starting a cluster and for finding its leader.
@@ -40,6 +40,15 @@ const SMALL_KEY_BYTES: usize = 8;
 /// The value size of small requests.
 const SMALL_VALUE_BYTES: usize = 256;
 
+/// The number of voters in the loads with read replicas.
+const VOTERS: usize = 3;
+/// The number of clients that watch everything. Three voters or four replicas get equal shares.
+const READERS: usize = 24;
+/// How often one of them lists 500 pods.
+const LIST_INTERVAL_MS: u64 = 50;
+/// The number of read replicas, or of etcd's learners, whose cost to the leader is measured.
+const FAN_OUT: usize = 8;
+
 /// The resolution of CPU times. At a small scale, the bare server may need less.
 const CPU_TICK: Duration = Duration::from_millis(10);
 
@@ -58,7 +67,7 @@ pub(crate) async fn run(
 
     let outcome = match load {
         Load::Pods8Kb => runner.kubernetes(8, None),
-        Load::FixedRate => runner.kubernetes(8, Some(FIXED_RATE)),
+        Load::FixedRate | Load::Earlier500 => runner.kubernetes(8, Some(FIXED_RATE)),
         Load::Pods100Kb => runner.kubernetes(100, None),
         Load::Small => runner.small_requests().await,
         Load::Idle => runner.idle(),
@@ -66,6 +75,9 @@ pub(crate) async fn run(
         Load::Gigabyte => runner.gigabyte(),
         Load::ManyKeys => runner.many_keys(),
         Load::Large => runner.large_store(),
+        Load::Readers => runner.readers().await,
+        Load::FanOut => runner.fan_out().await,
+        Load::Earlier300 => runner.kubernetes(8, Some(300)),
     };
 
     // The log of a member that crashed explains more than the error of its client.
@@ -88,11 +100,16 @@ impl<'a> Runner<'a> {
         side: usize,
         load: Load,
     ) -> Result<Self, CompareError> {
+        let mut args = vec![format!("--quota-backend-bytes={QUOTA_BYTES}")];
+        if load == Load::FanOut && side == BASELINE {
+            args.push(format!("--max-learners={FAN_OUT}"));
+        }
+
         let mut cluster = Cluster::new(&Options {
-            program: comparison.program(side).to_owned(),
+            program: comparison.program(load.group(), side).to_owned(),
             nodes: load.members(),
             directory: comparison.directory.clone(),
-            args: vec![format!("--quota-backend-bytes={QUOTA_BYTES}")],
+            args,
             env: vec![],
         })?;
         cluster.spawn()?;
@@ -121,6 +138,7 @@ impl<'a> Runner<'a> {
 
         let mut figures = vec![
             (Metric::CpuPerRequest, report.cpu_us_per_write),
+            (Metric::P50, report.write.p50_ms),
             (Metric::P99, report.write.p99_ms),
             (Metric::WatchLag, report.watch_lag.p99_ms),
             (Metric::CancelledWatchers, f64::from(report.cancelled_watchers)),
@@ -298,7 +316,7 @@ impl<'a> Runner<'a> {
 
         let mut program = self.comparison.balsa.clone();
         let mut args = vec!["restore".into(), backup, "--data-dir".into(), restored];
-        if self.side == ETCD {
+        if self.side == BASELINE {
             program = self.comparison.clients.join("etcdutl");
             args.insert(0, "snapshot".into());
         }
@@ -349,6 +367,165 @@ impl<'a> Runner<'a> {
         self.sample.add("8 GB, writes during a compaction", &figures, &report.problems);
         self.sample.add("8 GB, compaction of half", &[(Metric::Time, report.seconds)], &[]);
         Ok(())
+    }
+
+    /// The load of Kubernetes without readers, with watchers, and with lists too. The differences
+    /// between these steps are the costs of an event and of a list.
+    async fn readers(&mut self) -> Result<(), CompareError> {
+        let mut members = self.cluster.endpoints();
+        if self.side == BALSA {
+            for _ in 0..4 {
+                self.add_read_replica().await?;
+            }
+            members = self.cluster.endpoints().split_off(VOTERS);
+        }
+        let readers: Vec<String> = members.into_iter().cycle().take(READERS).collect();
+        let readers = readers.join(",");
+
+        let writes = self.with_readers("", 0).await?;
+        self.add_cpu_by_role("no readers", &writes.process_cpu_us_per_write);
+        self.sample.add("no readers", &[], &writes.problems);
+
+        let watches = self.with_readers(&readers, 0).await?;
+        let lists = self.with_readers(&readers, 1).await?;
+        self.add_cpu(VOTERS_ROW, lists.process_cpu_us_per_write[..VOTERS].iter().sum());
+        self.add_cpu_by_role("watchers and lists", &lists.process_cpu_us_per_write);
+        let figures =
+            [(Metric::P99, lists.write.p99_ms), (Metric::WatchLag, lists.watch_lag.p99_ms)];
+        self.sample.add("watchers and lists", &figures, &lists.problems);
+
+        // With fewer lists, the two sides would not have done the same work.
+        let list_rate = lists.list_page.count / lists.write.count * lists.writes_per_second;
+        self.sample.add("a list of 500 pods", &[(Metric::Rate, list_rate)], &[]);
+
+        let added_us = |with: &KubernetesReport, without: &KubernetesReport| {
+            (with.cpu_us_per_write - without.cpu_us_per_write) * with.write.count
+        };
+        self.add_cpu(
+            "a list of 500 pods",
+            added_us(&lists, &watches) / lists.list_page.count.max(1.0),
+        );
+        self.add_cpu(
+            "an event for one watcher",
+            added_us(&watches, &writes) / watches.events.max(1.0),
+        );
+        self.sample.add("watchers", &[], &watches.problems);
+        Ok(())
+    }
+
+    async fn with_readers(
+        &mut self,
+        readers: &str,
+        list_pages: u32,
+    ) -> Result<KubernetesReport, CompareError> {
+        self.target_voters().await?;
+        let report = self.target.kubernetes(&format!(
+            "--pods={} --rate=200 --duration={}ms --compact-interval=0 --readers={readers} \
+             --list-pages={list_pages} --list-interval={LIST_INTERVAL_MS}ms",
+            self.count(1000),
+            self.seconds(8).as_millis(),
+        ))?;
+        self.check_leader().await?;
+        Ok(report)
+    }
+
+    /// Small puts before and after read replicas have joined. etcd gets learners instead.
+    async fn fan_out(&mut self) -> Result<(), CompareError> {
+        let before = self.slow_puts().await?;
+        self.add_cpu("no replicas, the leader", before[0]);
+
+        for _ in 0..FAN_OUT {
+            if self.side == BALSA {
+                self.add_read_replica().await?;
+            } else {
+                self.add_learner().await?;
+            }
+        }
+        // Lets the last one finish starting.
+        thread::sleep(self.seconds(1));
+
+        let after = self.slow_puts().await?;
+        self.add_cpu_by_role("eight replicas", &after);
+        self.add_cpu(ADDED_ROW, after[0] - before[0]);
+        Ok(())
+    }
+
+    /// Puts that are too far apart to share a message. Returns each member's CPU µs per put.
+    async fn slow_puts(&mut self) -> Result<Vec<f64>, CompareError> {
+        self.target_voters().await?;
+        self.target.endpoints.truncate(1);
+        let total = self.count(500);
+        let args = format!("put --rate=50 --val-size={SMALL_VALUE_BYTES} --total={total}");
+
+        let before = self.target.pids.iter().map(|pid| cpu_time(*pid));
+        let before = before.collect::<Result<Vec<_>, _>>()?;
+        let run = self.target.benchmark(&args)?;
+        let mut cpu_us = Vec::new();
+        for (pid, before) in self.target.pids.iter().zip(before) {
+            cpu_us.push(cpu_time(*pid)?.saturating_sub(before).as_secs_f64() * 1e6 / total as f64);
+        }
+
+        self.sample.add("50 puts/s", &[], &run.report.problems);
+        self.check_leader().await?;
+        Ok(cpu_us)
+    }
+
+    async fn add_read_replica(&mut self) -> Result<(), CompareError> {
+        let node = joining::add_read_replica(&mut self.cluster);
+        self.cluster.process(node).start()?;
+        Ok(self.cluster.ready_node(node, START_TIMEOUT).await?)
+    }
+
+    async fn add_learner(&mut self) -> Result<(), CompareError> {
+        let node = self.cluster.join(&self.cluster.running());
+        let url = self.cluster.peer_url(node);
+        // etcd rejects new members during its first seconds.
+        let add = async |cluster: &Cluster| {
+            cluster.connection(0).add_member(&url, true, START_TIMEOUT).await.map(Some)
+        };
+        self.cluster.until("a new learner", START_TIMEOUT, add).await?;
+
+        self.cluster.process(node).start()?;
+        let responds = async |cluster: &Cluster| cluster.status(node).await.map(Some);
+        self.cluster.until("the learner's start", START_TIMEOUT, responds).await?;
+        Ok(())
+    }
+
+    /// Points the clients at the voters, and orders the processes: leader, followers, replicas.
+    async fn target_voters(&mut self) -> Result<(), CompareError> {
+        let leader = self.cluster.leader(START_TIMEOUT).await?;
+        self.target.endpoints = self.cluster.endpoints()[..VOTERS].to_vec();
+        self.target.endpoints.swap(0, leader);
+        self.target.pids = self.cluster.pids();
+        self.target.pids.swap(0, leader);
+        Ok(())
+    }
+
+    /// Reports a problem if the first process no longer leads, since the roles are then mixed up.
+    async fn check_leader(&mut self) -> Result<(), CompareError> {
+        let leader = self.cluster.leader(START_TIMEOUT).await?;
+        if self.cluster.pids()[leader] != self.target.pids[0] {
+            self.sample.add("CPU time by role", &[], &["the leader has changed".to_owned()]);
+        }
+        Ok(())
+    }
+
+    /// Adds the mean of each role. Both sides need the same rows, so a role without members gets 0.
+    fn add_cpu_by_role(&mut self, name: &str, cpu_us: &[f64]) {
+        let roles = [
+            ("the leader", &cpu_us[..1]),
+            ("a follower", &cpu_us[1..VOTERS]),
+            ("a replica", &cpu_us[VOTERS..]),
+        ];
+        for (role, times) in roles {
+            let mean =
+                if times.is_empty() { 0.0 } else { times.iter().sum::<f64>() / times.len() as f64 };
+            self.add_cpu(&format!("{name}, {role}"), mean);
+        }
+    }
+
+    fn add_cpu(&mut self, name: &str, cpu_us: f64) {
+        self.sample.add(name, &[(Metric::CpuPerRequest, cpu_us)], &[]);
     }
 
     fn time_operation(
