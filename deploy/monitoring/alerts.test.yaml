@@ -288,3 +288,36 @@ tests:
       - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaPeerConnectionsBlocked", alertstate="firing"})
         eval_time: 7m
         exp_samples: [{labels: '{job="balsa", instance="bad"}', value: 1}]
+  # Read replicas that fail raise only warnings, and r6, which is scaled away, raises none.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="balsa", instance="n1"}', values: 1x40}
+      - {series: 'up{job="balsa", instance="r1", component="read-replica"}', values: 0x40}
+      - {series: 'up{job="balsa", instance="r2", component="read-replica"}', values: 0x40}
+      - {series: 'etcd_server_has_leader{job="balsa", instance="r3", component="read-replica"}', values: 0x40}
+      - {series: 'etcd_server_has_leader{job="balsa", instance="r4", component="read-replica"}', values: 1x18 0x20}
+      - {series: 'balsa_member_degraded{job="balsa", instance="r5", component="read-replica", cause="hung_disk"}', values: 1x40}
+      - {series: 'up{job="balsa", instance="r6", component="read-replica"}', values: 1x8 stale}
+      - {series: 'etcd_server_id{job="balsa", instance="r6", component="read-replica", server_id="a6"}', values: 1x8 stale}
+      - {series: 'balsa_peer_dials_failed_total{job="balsa", instance="n1", To="a6"}', values: 0x8 0+60x30}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="BalsaMemberDown", job="balsa"}', value: 2}
+          - {labels: '{alertname="BalsaReadReplicaStalled", job="balsa"}', value: 2}
+  # Those that run do not hide the loss of the voters.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="balsa", instance="n1"}', values: 0x40}
+      - {series: 'up{job="balsa", instance="r1", component="read-replica"}', values: 1x40}
+      - {series: 'up{job="balsa", instance="r2", component="read-replica"}', values: 1x40}
+      - {series: 'up{job="balsa-gone", instance="n1"}', values: 1x8 stale}
+      - {series: 'up{job="balsa-gone", instance="r1", component="read-replica"}', values: 1x40}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="BalsaMemberDown", job="balsa"}', value: 1}
+          - {labels: '{alertname="BalsaNoMajority", job="balsa"}', value: 1}
+          - {labels: '{alertname="BalsaMembersAbsent", job="balsa-gone"}', value: 1}

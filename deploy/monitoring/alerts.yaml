@@ -1,5 +1,8 @@
 # Prometheus alerts. They expect one job per cluster, with "balsa" in the job name, and one
 # per recorder, whose name starts with "balsa-recorder".
+#
+# Read replicas belong to their cluster's job, with the target label component="read-replica". A
+# metric could not tell them from voters, because a target that is down has none.
 groups:
   - name: balsa
     rules:
@@ -13,33 +16,41 @@ groups:
       # Service discovery drops the targets of deleted pods, so no `up` is left to be 0. The first
       # part finds one cluster among several, for a day; the second finds that there is none at all.
       - alert: BalsaMembersAbsent
-        expr: (group by (job) (max_over_time(up{job=~".*balsa.*", job!~"balsa-recorder.*"}[1d])) unless group by (job) (up{job=~".*balsa.*", job!~"balsa-recorder.*"})) or absent_over_time(up{job=~".*balsa.*", job!~"balsa-recorder.*"}[1d])
+        expr: (group by (job) (max_over_time(up{job=~".*balsa.*", job!~"balsa-recorder.*", component!="read-replica"}[1d])) unless group by (job) (up{job=~".*balsa.*", job!~"balsa-recorder.*", component!="read-replica"})) or absent_over_time(up{job=~".*balsa.*", job!~"balsa-recorder.*", component!="read-replica"}[1d])
         for: 3m
         labels: {severity: critical}
         annotations:
           summary: "Prometheus finds no member of {{ or $labels.job \"any Balsa cluster\" }}."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#alerts-and-dashboards
+      # A read replica that was scaled away is dialed until the leader removes it.
       - alert: BalsaMemberUnreachable
-        expr: rate(balsa_peer_dials_failed_total{job=~".*balsa.*"}[2m]) > 0
+        expr: rate(balsa_peer_dials_failed_total{job=~".*balsa.*"}[2m]) > 0 unless on (job, To) label_replace(max_over_time(etcd_server_id{component="read-replica"}[1d]), "To", "$1", "server_id", "(.*)")
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot reach member {{ $labels.To }}."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/networks.md#connections-between-members
       - alert: BalsaNoMajority
-        expr: sum by (job) (up{job=~".*balsa.*", job!~"balsa-recorder.*"}) <= count by (job) (up{job=~".*balsa.*", job!~"balsa-recorder.*"}) / 2
+        expr: sum by (job) (up{job=~".*balsa.*", job!~"balsa-recorder.*", component!="read-replica"}) <= count by (job) (up{job=~".*balsa.*", job!~"balsa-recorder.*", component!="read-replica"}) / 2
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} has no majority of its members up."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/lost-quorum.md
       - alert: BalsaNoLeader
-        expr: etcd_server_has_leader{job=~".*balsa.*"} == 0
+        expr: etcd_server_has_leader{job=~".*balsa.*", component!="read-replica"} == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has no leader."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/lost-quorum.md
+      - alert: BalsaReadReplicaStalled
+        expr: etcd_server_has_leader{job=~".*balsa.*", component="read-replica"} == 0 or balsa_member_degraded{job=~".*balsa.*", cause="hung_disk", component="read-replica"} == 1
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "The read replica {{ $labels.instance }} has no leader, or cannot sync its log."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/read-replicas.md
       - alert: BalsaLeaderChangesOften
         expr: increase(etcd_server_leader_changes_seen_total{job=~".*balsa.*"}[15m]) > 5
         for: 5m
@@ -86,7 +97,7 @@ groups:
           summary: "{{ $labels.instance }} has found damage in its data."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-failures.md#damaged-data
       - alert: BalsaDiskHangs
-        expr: balsa_member_degraded{job=~".*balsa.*", cause="hung_disk"} == 1
+        expr: balsa_member_degraded{job=~".*balsa.*", cause="hung_disk", component!="read-replica"} == 1
         for: 30s
         labels: {severity: critical}
         annotations:
