@@ -10,6 +10,21 @@ image:
 # New pods join by themselves. To scale down, remove the last member with kvctl first.
 members: 3
 
+# Pods that serve clients at the service RELEASE-replicas, but do not vote. They share the members'
+# other values, such as flags and tls.
+readReplicas:
+  # Change it at any time. A replica's volume is deleted when it is scaled away.
+  count: 0
+  service:
+    type: ClusterIP
+    annotations: {}
+  affinity: {}
+  # These default to the members' values. Each replica stores all data.
+  resources: {}
+  storage:
+    size: ""
+    className: ""
+
 # Flags for balsa, without "--".
 flags:
   auto-compaction-retention: 1h
@@ -73,8 +88,8 @@ recorder:
 # It takes precedence over recorder.rebuildAs.
 restore: ""
 
-# Restricts who may connect. Only members may use the peer port. It needs a network plugin that
-# enforces policies.
+# Restricts who may connect. Only members and read replicas may use the peer port. It needs a
+# network plugin that enforces policies.
 networkPolicy:
   enabled: false
   # Who may use the client port, besides members and backups, as in a policy's `from`. By default,
@@ -129,5 +144,6 @@ podAnnotations: {}
 priorityClassName: ""
 nodeSelector: {}
 tolerations: []
+# For the members. To keep only them apart, select app.kubernetes.io/component: member.
 affinity: {}
 clusterDomain: cluster.local

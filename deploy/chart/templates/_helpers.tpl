@@ -1,13 +1,18 @@
-{{/* Selects the members, the backup pods and the recorder. */}}
+{{/* Selects the members, the read replicas, the backup pods and the recorder. */}}
 {{- define "balsa.selector" -}}
 app.kubernetes.io/name: balsa
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
-{{/* Backup pods must not match this. */}}
+{{/* Read replicas and backup pods must not match this. */}}
 {{- define "balsa.memberSelector" -}}
 {{ include "balsa.selector" . }}
 app.kubernetes.io/component: member
+{{- end }}
+
+{{- define "balsa.replicaSelector" -}}
+{{ include "balsa.selector" . }}
+app.kubernetes.io/component: read-replica
 {{- end }}
 
 {{- define "balsa.recorderSelector" -}}
@@ -82,4 +87,51 @@ securityContext: {{ toJson .Values.securityContext }}
 - {name: KVCTL_CACERT, value: /tls/ca.crt}
 - {name: KVCTL_CERT, value: /tls/tls.crt}
 - {name: KVCTL_KEY, value: /tls/tls.key}
+{{- end }}
+
+{{/* The flags of members and read replicas. Takes a list of the root context and the pod's URL. */}}
+{{- define "balsa.serverFlags" -}}
+{{- $tls := (first .).Values.tls }}
+{{- $scheme := include "balsa.scheme" (first .) }}
+{{- $url := last . -}}
+- --data-dir=/var/lib/balsa/data
+- --name=$(POD)
+- --listen-client-urls={{ $scheme }}://0.0.0.0:2379
+- --listen-peer-urls={{ $scheme }}://0.0.0.0:2380
+- --listen-metrics-urls=http://0.0.0.0:2381
+- --advertise-client-urls={{ $url }}:2379
+- --initial-advertise-peer-urls={{ $url }}:2380
+{{- if $tls.secret }}
+- --trusted-ca-file=/tls/ca.crt
+- --cert-file=/tls/tls.crt
+- --key-file=/tls/tls.key
+- --client-cert-auth
+- --peer-trusted-ca-file=/tls/ca.crt
+- --peer-cert-file=/tls/tls.crt
+- --peer-key-file=/tls/tls.key
+- --peer-cert-allowed-cn={{ $tls.commonName }}
+# The certificate cannot list pod addresses, because they change.
+- --peer-skip-client-san-verification
+{{- end }}
+{{- end }}
+
+{{/* For members and read replicas. */}}
+{{- define "balsa.portsAndProbes" -}}
+ports:
+  - {name: client, containerPort: 2379}
+  - {name: peer, containerPort: 2380}
+  - {name: metrics, containerPort: 2381}
+# /livez does not need a majority, so a lost quorum restarts no member.
+startupProbe:
+  httpGet: {path: /livez, port: metrics}
+  periodSeconds: 2
+  failureThreshold: 900
+livenessProbe:
+  httpGet: {path: /livez, port: metrics}
+  timeoutSeconds: 10
+  failureThreshold: 6
+readinessProbe:
+  httpGet: {path: /readyz, port: metrics}
+  periodSeconds: 3
+  timeoutSeconds: 3
 {{- end }}

@@ -90,25 +90,7 @@ spec:
         - name: balsa
           {{- include "balsa.container" . | nindent 10 }}
           args:
-            - --data-dir=/var/lib/balsa/data
-            - --name=$(POD)
-            - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
-            - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380
-            - --listen-metrics-urls=http://0.0.0.0:2381
-            - --advertise-client-urls={{ $url }}:2379
-            - --initial-advertise-peer-urls={{ $url }}:2380
-            {{- if .Values.tls.secret }}
-            - --trusted-ca-file=/tls/ca.crt
-            - --cert-file=/tls/tls.crt
-            - --key-file=/tls/tls.key
-            - --client-cert-auth
-            - --peer-trusted-ca-file=/tls/ca.crt
-            - --peer-cert-file=/tls/tls.crt
-            - --peer-key-file=/tls/tls.key
-            - --peer-cert-allowed-cn={{ .Values.tls.commonName }}
-            # The certificate cannot list pod addresses, because they change.
-            - --peer-skip-client-san-verification
-            {{- end }}
+            {{- include "balsa.serverFlags" (list . $url) | nindent 12 }}
             {{- with .Values.restore }}
             # Only the pod that bootstraps the cluster reads the file.
             - {{ printf "--restore-from=/backups/%s" . | quote }}
@@ -139,23 +121,7 @@ spec:
             {{- range .Values.extraEnv }}
             - {{ toJson . }}
             {{- end }}
-          ports:
-            - {name: client, containerPort: 2379}
-            - {name: peer, containerPort: 2380}
-            - {name: metrics, containerPort: 2381}
-          # /livez does not need a majority, so a lost quorum restarts no member.
-          startupProbe:
-            httpGet: {path: /livez, port: metrics}
-            periodSeconds: 2
-            failureThreshold: 900
-          livenessProbe:
-            httpGet: {path: /livez, port: metrics}
-            timeoutSeconds: 10
-            failureThreshold: 6
-          readinessProbe:
-            httpGet: {path: /readyz, port: metrics}
-            periodSeconds: 3
-            timeoutSeconds: 3
+          {{- include "balsa.portsAndProbes" . | nindent 10 }}
           resources: {{ toJson .Values.resources }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/balsa}

@@ -15,6 +15,25 @@ spec:
         - {action: replace, targetLabel: job, replacement: {{ include "balsa.job" . }}}
         # A pod's address changes with each restart.
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+{{- if .Values.readReplicas.count }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  name: {{ .Release.Name }}-replicas
+  labels: {{- include "balsa.labels" (list . .Values.serviceMonitor.labels) | nindent 4 }}
+spec:
+  selector:
+    matchLabels: {{- include "balsa.replicaSelector" . | nindent 6 }}
+  endpoints:
+    - port: metrics
+      interval: {{ .Values.serviceMonitor.interval }}
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: {{ include "balsa.job" . }}}
+        - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+        # Tells the alerts not to count them towards the quorum.
+        - {action: replace, targetLabel: component, replacement: read-replica}
+{{- end }}
 {{- if .Values.recorder.enabled }}
 ---
 apiVersion: monitoring.coreos.com/v1

@@ -13,6 +13,8 @@ spec:
       from:
         - podSelector:
             matchLabels: {{- include "balsa.memberSelector" . | nindent 14 }}
+        - podSelector:
+            matchLabels: {{- include "balsa.replicaSelector" . | nindent 14 }}
     - ports: [{port: 2379}]
       from:
         - podSelector:
@@ -30,6 +32,8 @@ spec:
       to:
         - podSelector:
             matchLabels: {{- include "balsa.memberSelector" . | nindent 14 }}
+        - podSelector:
+            matchLabels: {{- include "balsa.replicaSelector" . | nindent 14 }}
     {{- range .Values.networkPolicy.egress }}
     - {{ toJson . }}
     {{- end }}
