@@ -29,6 +29,7 @@ export interface Member {
   client_urls?: string[];
   peer_urls?: string[];
   is_learner?: boolean;
+  is_read_replica?: boolean;
   alarms?: string[];
   status?: Status;
   failure?: string;
@@ -36,7 +37,7 @@ export interface Member {
 
 export interface Status {
   version: string;
-  role: "ROLE_LEADER" | "ROLE_FOLLOWER" | "ROLE_CANDIDATE" | "ROLE_LEARNER";
+  role: "ROLE_LEADER" | "ROLE_FOLLOWER" | "ROLE_CANDIDATE" | "ROLE_LEARNER" | "ROLE_READ_REPLICA";
   uptime_us: string;
   term?: string;
   leader?: string;
@@ -98,6 +99,12 @@ export const nameOf = (member: Member) => member.name || hexId(member.id);
 export function lagOf({ applied_index }: Status, { members }: Cluster): number {
   const commit = Math.max(...members.map((member) => int(member.status?.commit_index)));
   return Math.max(0, commit - int(applied_index));
+}
+
+/** Whether the responder has asked a member for its status. A read replica cannot ask another. */
+export function wasAsked(member: Member, { members, responder }: Cluster): boolean {
+  const isAtReplica = members.find(({ id }) => id === responder)?.is_read_replica;
+  return !isAtReplica || !member.is_read_replica || member.id === responder;
 }
 
 /** Polls for as long as the page is open. */

@@ -57,7 +57,7 @@ export function write<T = Json>(path: string, request: object): Promise<T> {
 
 /** Reads linearizably if that is possible, and otherwise what this member has. A banner says so. */
 function read(path: string, request: object, signal?: AbortSignal): Promise<Json> {
-  const serializable = !hasLeader.peek() || responder.peek()?.is_learner === true;
+  const serializable = !hasLeader.peek() || responder.peek()?.status?.role === "ROLE_LEARNER";
   return call(path, { ...request, serializable }, { signal, isLocal: serializable });
 }
 

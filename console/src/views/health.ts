@@ -3,7 +3,15 @@
 // kvctl applies the same rules in crates/cli/src/health.rs. Both are tested against the cases in
 // tests/health.json, so a new rule needs a case there.
 
-import { type Cause, type Cluster, type Member, int, lagOf, nameOf } from "../api/cluster";
+import {
+  type Cause,
+  type Cluster,
+  type Member,
+  int,
+  lagOf,
+  nameOf,
+  wasAsked,
+} from "../api/cluster";
 import { count, duration, latency, plural, size } from "../ui/format";
 
 export interface Problem {
@@ -54,10 +62,13 @@ export function diagnose(cluster: Cluster) {
   const responding = voters.filter((member) => member.status).length;
   const quorum = Math.floor(voters.length / 2) + 1;
   const spare = responding - quorum;
+  // A replica's problem must not hide that of a voter.
+  const replicas = cluster.members.filter((member) => member.is_read_replica);
+  const others = cluster.members.filter((member) => !member.is_read_replica);
   const problems = [
     ...(cluster.is_fenced ? [FENCED] : []),
     ...standbyProblems(cluster),
-    ...cluster.members.flatMap((member) => problemsOf(member, cluster)),
+    ...[...others, ...replicas].flatMap((member) => problemsOf(member, cluster)),
   ];
   if (spare < 0) {
     problems.unshift({
@@ -91,7 +102,7 @@ export function diagnose(cluster: Cluster) {
   problems.sort((a, b) => Number(b.tone === "bad") - Number(a.tone === "bad"));
   const tolerance =
     spare > 0
-      ? `The cluster survives the loss of ${plural(spare, "member")}.`
+      ? `The cluster survives the loss of ${plural(spare, "voter")}.`
       : voters.length === 1
         ? "With a single voter, the cluster is down whenever that member is."
         : "If another voter fails, the cluster loses its quorum.";
@@ -165,7 +176,15 @@ function problemsOf(member: Member, cluster: Cluster): Problem[] {
       remedy: `operations/${remedy}`,
     });
   if (!status) {
-    if (member.name)
+    if (!wasAsked(member, cluster)) return problems;
+    if (member.is_read_replica)
+      warn(
+        "Replica down",
+        "does not respond",
+        "A read replica does not count towards the quorum. If it stays silent, the leader removes it.",
+        "read-replicas.md",
+      );
+    else if (member.name)
       warn(
         "Degraded",
         "does not respond",
@@ -189,7 +208,7 @@ function problemsOf(member: Member, cluster: Cluster): Problem[] {
   ];
   if (lag > MAX_LAG) {
     warn(
-      "Degraded",
+      member.is_read_replica ? "Replica lagging" : "Degraded",
       `is ${count(lag)} entries behind`,
       "That is normal while it catches up after a start. Otherwise the disk of its state may be stalled.",
       "disk-failures.md#a-stalled-disk",

@@ -3,7 +3,17 @@
 import { Archive, Crown, Download } from "lucide-preact";
 import { useState } from "preact/hooks";
 import { fromBase64, toArray } from "../api/bytes";
-import { type Member, cluster, hexId, int, isRoot, lagOf, nameOf, responder } from "../api/cluster";
+import {
+  type Member,
+  cluster,
+  hexId,
+  int,
+  isRoot,
+  lagOf,
+  nameOf,
+  responder,
+  wasAsked,
+} from "../api/cluster";
 import { revisions, write } from "../api/store";
 import { stream } from "../api/transport";
 import {
@@ -116,9 +126,7 @@ export function MemberTable() {
     >
       {all.members.map((member) => {
         const { status, id } = member;
-        const [role, tone] = status
-          ? (ROLES[status.role] ?? ["Unknown", "plain"])
-          : ["Unreachable", "bad" as const];
+        const [role, tone] = roleOf(member);
         return (
           <tr key={id}>
             <td>
@@ -130,6 +138,9 @@ export function MemberTable() {
                 {role === "Leader" && <Crown size={12} />}
                 {role}
               </Badge>{" "}
+              {member.is_read_replica && !status && wasAsked(member, all) && (
+                <Badge tone="warn">Unreachable</Badge>
+              )}
               {member.alarms?.map((alarm) => (
                 <Badge tone="bad">{alarm}</Badge>
               ))}
@@ -179,6 +190,12 @@ export function OtherConsoles() {
   return others.length ? <>Other members:{others}</> : null;
 }
 
+function roleOf({ status, is_read_replica }: Member): [string, Tone] {
+  if (is_read_replica) return ["Read replica", "plain"];
+  if (!status) return ["Unreachable", "bad"];
+  return ROLES[status.role] ?? ["Unknown", "plain"];
+}
+
 function MemberActions({ member }: { member: Member }) {
   const [name, ID] = [nameOf(member), member.id];
   const confirm = (
@@ -211,7 +228,7 @@ function MemberActions({ member }: { member: Member }) {
           {`Clear ${alarm}`}
         </Action>
       ))}
-      {member.is_learner && (
+      {member.is_learner && !member.is_read_replica && (
         <Action
           worksOnStandby
           opens={confirm(
