@@ -1,5 +1,7 @@
 // Members fail while the page is open.
 
+import { readFileSync } from "node:fs";
+import { Sandbox } from "./cluster";
 import { expect, test } from "./console";
 
 test("the page follows the loss of the leader, of the quorum and of the connected member", async ({
@@ -129,4 +131,28 @@ test("an alarm is explained, and can be cleared", async ({ ui, start }) => {
   await ui.submit("Clear");
   await ui.go("/");
   await expect(ui.card("Health")).toContainText("Healthy");
+});
+
+test("a read replica that is down does not endanger the cluster", async ({ ui, page }) => {
+  const sandbox = new Sandbox();
+  try {
+    const port = await sandbox.reservePorts();
+    await ui.open(
+      await sandbox.link("balsa", ["dev", "--nodes=1", "--read-replicas=2", `--base-port=${port}`]),
+    );
+    process.kill(Number(readFileSync(`${sandbox.directory}/balsa-dev/r2.pid`, "utf8")), "SIGKILL");
+    await expect(ui.card("Health")).toContainText("Replica down");
+    await expect(ui.card("Health")).toContainText("1 of 1 voter responds");
+    await expect(ui.card("Members").locator(ui.row("r2"))).toContainText(
+      "Read replica Unreachable",
+    );
+    await page.screenshot({ path: test.info().outputPath("replica-down.png"), fullPage: true });
+
+    await ui.go("/members");
+    await expect(ui.card("Membership")).toContainText("r1");
+    await expect(ui.card("Membership")).not.toContainText("Promote");
+  } finally {
+    await page.close();
+    await sandbox.stop();
+  }
 });

@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 
 use balsa_proto::etcdserverpb::kv_client::KvClient;
 use balsa_testkit::ports;
+use balsa_testkit::process::cli;
 use balsa_testkit::wait::{until, until_blocking};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -43,6 +44,31 @@ async fn three_nodes_serve_until_the_command_ends() {
     for endpoint in &endpoints {
         assert!(TcpStream::connect(endpoint).is_err(), "{endpoint} is still served");
     }
+}
+
+#[test]
+fn read_replicas_serve_and_their_number_may_change() {
+    let port = base_port();
+    let [voter, first, second] = [0, 10, 20].map(|offset| format!("127.0.0.1:{}", port + offset));
+    let status = |endpoint: &str| {
+        cli::run(endpoint, "status").split_whitespace().collect::<Vec<_>>().join(" ")
+    };
+
+    let mut cluster = dev(port, "--nodes=1 --read-replicas=2");
+    cluster.wait_for_log(STARTED);
+    cli::run(&second, "put colour green");
+    until_blocking("the replica's role and lag", || {
+        status(&voter).contains(&format!("r2 replica {second} 0"))
+    });
+    cluster.stop();
+
+    start(&mut cluster, port, "--nodes=1 --read-replicas=1");
+    cluster.wait_for_log(STARTED);
+    assert_eq!(cli::run(&first, "get colour --print-value-only").trim(), "green");
+    // Only the voter can tell that the other replica is gone.
+    let output = status(&format!("{first},{voter}"));
+    assert!(output.contains(&format!("r2 replica {second} - - no response")), "{output}");
+    cluster.stop();
 }
 
 #[test]

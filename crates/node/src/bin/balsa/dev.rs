@@ -94,7 +94,7 @@ async fn run_cluster(settings: &DevConfig) -> Result<(), DevError> {
         wait_for_ports(settings, &directory).await?;
         // Only now, so that a start that could not listen can be repeated with other addresses.
         directory.record_addresses(settings)?;
-        for index in 0..settings.nodes {
+        for index in 0..settings.members() {
             cluster.0.push(NodeProcess::start(settings, index)?);
         }
 
@@ -130,8 +130,8 @@ async fn wait_for_ports(
     directory: &ClusterDirectory,
 ) -> Result<(), DevError> {
     let start = Instant::now();
-    let ports =
-        (0..settings.nodes).flat_map(|node| [settings.client_port(node), settings.peer_port(node)]);
+    let ports = (0..settings.members())
+        .flat_map(|node| [settings.client_port(node), settings.peer_port(node)]);
 
     for port in ports {
         let address = SocketAddr::new(settings.host, port);
@@ -260,10 +260,6 @@ fn quote(word: &str) -> String {
     shlex::try_quote(word).expect("paths and arguments contain no NUL").into_owned()
 }
 
-fn name(index: u16) -> String {
-    format!("n{}", index + 1)
-}
-
 fn system(what: impl Into<String>) -> impl FnOnce(io::Error) -> DevError {
     let what = what.into();
     |error| DevError::System { what, error }
@@ -278,7 +274,7 @@ const CLUSTER_FILE: &str = "cluster";
 ///   balsa-dev/
 ///     lock        locked while a cluster runs here; has the id of its process
 ///     cluster     the flags that the cluster was bootstrapped with
-///     n1/ n2/ …   the data directories of the nodes
+///     n1/ n2/ …   the data directories of the nodes; r1/ … for read replicas
 ///     n1.log …    their logs
 ///     n1.pid …    the process ids of those that are running
 /// ```
@@ -311,7 +307,7 @@ impl ClusterDirectory {
             let text = fs::read_to_string(&record);
             let text = text.map_err(system(format!("cannot read {}", record.display())))?;
             compare(settings, text.trim())?;
-        } else if path.join(name(0)).exists() {
+        } else if path.join(settings.name(0)).exists() {
             return Err(DevError::Foreign { directory: absolute(path) });
         }
 
@@ -386,7 +382,7 @@ struct NodeProcess {
 
 impl NodeProcess {
     pub(crate) fn start(settings: &DevConfig, index: u16) -> Result<NodeProcess, DevError> {
-        let name = name(index);
+        let name = settings.name(index);
         let log = settings.data_dir.join(format!("{name}.log"));
 
         let opened = File::options().create(true).append(true).open(&log);
@@ -469,21 +465,25 @@ fn flags(settings: &DevConfig, index: u16) -> Vec<String> {
     let url = |port: u16| format!("http://{}", SocketAddr::new(settings.host, port));
     let client = url(settings.client_port(index));
     let peer = url(settings.peer_port(index));
-    let members: Vec<String> = (0..settings.nodes)
-        .map(|index| format!("{}={}", name(index), url(settings.peer_port(index))))
-        .collect();
+
+    let is_replica = index >= settings.nodes;
+    let voters = (0..settings.nodes).map(|voter| {
+        let url = url(settings.peer_port(voter));
+        if is_replica { url } else { format!("{}={url}", settings.name(voter)) }
+    });
+    let voters_flag = if is_replica { table::JOIN } else { table::INITIAL_CLUSTER };
 
     // Absolute, so that the command to restart the node works in any directory.
-    let directory = format!("{}/{}", absolute(&settings.data_dir), name(index));
+    let directory = format!("{}/{}", absolute(&settings.data_dir), settings.name(index));
     let flags = [
-        (table::NAME, name(index)),
+        (table::NAME, settings.name(index)),
         (table::PID_PATH, format!("{directory}.pid")),
         (table::DATA_DIR, directory),
         (table::LISTEN_CLIENT_URLS, client.clone()),
         (table::ADVERTISE_CLIENT_URLS, client),
         (table::LISTEN_PEER_URLS, peer.clone()),
         (table::INITIAL_ADVERTISE_PEER_URLS, peer),
-        (table::INITIAL_CLUSTER, members.join(",")),
+        (voters_flag, voters.collect::<Vec<_>>().join(",")),
         (table::INITIAL_CLUSTER_TOKEN, "balsa-dev".to_owned()),
     ];
     // The demo's load would grow the history forever.
@@ -493,6 +493,7 @@ fn flags(settings: &DevConfig, index: u16) -> Vec<String> {
         .into_iter()
         .chain(compaction)
         .flat_map(|(flag, value)| [flag.to_string(), value])
+        .chain(is_replica.then(|| table::READ_REPLICA.to_string()))
         .collect()
 }
 

@@ -11,8 +11,16 @@ use super::values::Values;
 const PORT_DISTANCE: u16 = 10;
 /// The maximum number of nodes. More would only be slower on one machine.
 const MAX_NODES: u16 = 9;
+/// The same for read replicas.
+const MAX_READ_REPLICAS: u16 = 16;
 
 const NODES: Flag = implemented("nodes", Kind::Number, "3", "number of nodes: odd, at most 9");
+const READ_REPLICAS: Flag = implemented(
+    "read-replicas",
+    Kind::Number,
+    "0",
+    "number of additional read replicas, at most 16",
+);
 const BASE_PORT: Flag =
     implemented("base-port", Kind::Number, "2379", "client port of the first node");
 const HOST: Flag =
@@ -22,13 +30,15 @@ const DATA_DIR: Flag =
 const DEMO: Flag =
     implemented("demo", Kind::Bool, "false", "add sample data and a light load, in balsa-demo");
 
-pub(crate) const DEV_FLAGS: &[Flag] = &[NODES, BASE_PORT, HOST, DATA_DIR, DEMO];
+pub(crate) const DEV_FLAGS: &[Flag] = &[NODES, READ_REPLICAS, BASE_PORT, HOST, DATA_DIR, DEMO];
 
 /// The settings of `balsa dev`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DevConfig {
-    /// The number of nodes: odd, 9 at most.
+    /// The number of voters: odd, 9 at most.
     pub nodes: u16,
+    /// The number of read replicas, which are numbered after the voters. It may differ between runs.
+    pub read_replicas: u16,
     /// The first node's client port. Its peer port is the next one.
     pub base_port: u16,
     /// The address that all nodes listen on.
@@ -56,8 +66,13 @@ impl DevConfig {
             nodes.text.parse().ok().filter(|count: &u16| count % 2 == 1 && *count <= MAX_NODES);
         let nodes = count.ok_or_else(|| nodes.invalid("it must be an odd number, at most 9"))?;
 
+        let replicas = values.get(READ_REPLICAS);
+        let count = replicas.text.parse().ok().filter(|count| *count <= MAX_READ_REPLICAS);
+        let read_replicas = count.ok_or_else(|| replicas.invalid("it must be from 0 to 16"))?;
+
         let port = values.get(BASE_PORT);
-        let last_port = |base: &u16| base.checked_add((nodes - 1) * PORT_DISTANCE + 1);
+        let last_port =
+            |base: &u16| base.checked_add((nodes + read_replicas - 1) * PORT_DISTANCE + 1);
         let base = port.text.parse().ok().filter(|base| *base > 0 && last_port(base).is_some());
         let base_port =
             base.ok_or_else(|| port.invalid("all ports must be between 1 and 65535"))?;
@@ -68,12 +83,32 @@ impl DevConfig {
         let is_demo = values.get(DEMO).switch()?;
         let has_directory = values.is_given(DATA_DIR);
         let data_dir = if is_demo && !has_directory { "balsa-demo" } else { values.text(DATA_DIR) };
-        Ok(Some(DevConfig { nodes, base_port, host, data_dir: data_dir.into(), is_demo }))
+        Ok(Some(DevConfig {
+            nodes,
+            read_replicas,
+            base_port,
+            host,
+            data_dir: data_dir.into(),
+            is_demo,
+        }))
     }
 
     /// The flags that define the cluster, without its directory.
     pub(crate) fn cluster_flags(&self) -> String {
         format!("--nodes {} --host {} --base-port {}", self.nodes, self.host, self.base_port)
+    }
+
+    /// The number of voters and read replicas.
+    pub(crate) fn members(&self) -> u16 {
+        self.nodes + self.read_replicas
+    }
+
+    /// A node's name: `n1` for the first voter, and `r1` for the first read replica.
+    pub(crate) fn name(&self, node: u16) -> String {
+        match node.checked_sub(self.nodes) {
+            Some(replica) => format!("r{}", replica + 1),
+            None => format!("n{}", node + 1),
+        }
     }
 
     /// A node's client port. The first node is 0.
@@ -120,6 +155,8 @@ mod tests {
             "--nodes 11",
             "--nodes 0",
             "--nodes x",
+            "--read-replicas 17",
+            "--read-replicas 1 --base-port 65514",
             "--base-port 0",
             "--base-port 65515",
             "--host localhost",
