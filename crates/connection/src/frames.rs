@@ -2,11 +2,13 @@
 //!
 //! This is the only place where frames are parsed outside of `h2`. It looks at their heads for the
 //! things that `h2` has no setting for: how many streams a turn opens, header blocks of several
-//! frames, the rate of pings, and an [invalid authority](crate::authority).
+//! frames, the rate of pings, [BDP pings](crate::bdp), and an
+//! [invalid authority](crate::authority).
 
 use std::time::{Duration, Instant};
 
 use crate::authority::replace_authority;
+use crate::bdp::{BDP_PING, BdpSample};
 
 /// An HTTP/2 client starts with these bytes, and a SETTINGS frame (RFC 9113, section 3.4).
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -19,14 +21,20 @@ pub(crate) const TOO_MANY_PINGS: &[u8] =
     b"\x00\x00\x16\x07\x00\x00\x00\x00\x00\x7f\xff\xff\xff\x00\x00\x00\x0btoo_many_pings";
 
 const HEAD_BYTES: usize = 9;
+/// The position of a frame's type in its head.
+const KIND_OFFSET: usize = 3;
 /// A longer frame is invalid, which `h2` then reports.
 const MAX_FRAME_BYTES: usize = 16 << 10;
 
 /// Types of frames, and their flags.
 pub(crate) const HEADERS: u8 = 0x1;
 pub(crate) const END_HEADERS: u8 = 0x4;
+const SETTINGS: u8 = 0x4;
 const PING: u8 = 0x6;
 const ACK: u8 = 0x1;
+const CONTINUATION: u8 = 0x9;
+/// An unassigned type. `h2` discards such a frame (RFC 9113, section 5.5).
+const IGNORED: u8 = 0xff;
 
 /// The length of the server's response to a ping.
 const PING_ACK_BYTES: u64 = 17;
@@ -67,7 +75,10 @@ pub(crate) struct FrameScanner {
     authority: Authority,
     /// Whether any header block has had several frames. Clients need that only above 16 KiB.
     pub has_split_headers: bool,
+    /// Whether the next frame must be a CONTINUATION.
+    is_in_header_block: bool,
     pub pings: PingLimit,
+    sample: BdpSample,
 }
 
 /// A client sends the same authority with every call, so the first one decides.
@@ -85,20 +96,26 @@ impl FrameScanner {
             skip: PREFACE.len(),
             authority: Authority::Unknown,
             has_split_headers: false,
+            is_in_header_block: false,
             pings: PingLimit { min_interval: min_ping_interval, last: None, early: 0, acked: 0 },
+            sample: BdpSample::new(),
         }
     }
 
     /// Returns how many of the bytes may be passed on. The rest must be scanned again, once there
     /// is credit or more has arrived. `sent` is the number of bytes written to the client so far.
     ///
-    /// Each HEADERS frame takes [`STREAM_CREDIT`], and waits if none is left.
+    /// Each HEADERS frame takes [`STREAM_CREDIT`], and waits if none is left. The scan also stops
+    /// where [`FrameScanner::take_due_ping`] has a frame to insert.
     pub(crate) fn scan(&mut self, bytes: &mut [u8], credit: &mut usize, sent: u64) -> usize {
         let mut position = 0;
         loop {
             let skipped = self.skip.min(bytes.len() - position);
             self.skip -= skipped;
             position += skipped;
+            if self.is_ping_due(sent) {
+                return position;
+            }
 
             let Some(head) = FrameHead::parse(&bytes[position..]) else { return position };
             if head.kind == HEADERS {
@@ -108,10 +125,42 @@ impl FrameScanner {
                 }
                 *credit = credit.saturating_sub(STREAM_CREDIT);
                 self.has_split_headers |= head.flags & END_HEADERS == 0;
-            } else if head.kind == PING && head.flags & ACK == 0 {
-                self.pings.count(sent);
+            } else if matches!(head.kind, SETTINGS | PING) && head.length <= MAX_FRAME_BYTES {
+                let end = position + HEAD_BYTES + head.length;
+                let Some(frame) = bytes.get_mut(position..end) else { return position };
+                self.read_control_frame(&head, frame, sent);
             }
+
+            self.is_in_header_block =
+                matches!(head.kind, HEADERS | CONTINUATION) && head.flags & END_HEADERS == 0;
             self.skip = HEAD_BYTES + head.length;
+        }
+    }
+
+    /// Returns the deferred ping, if `h2` should read it right after the bytes scanned so far.
+    pub(crate) fn take_due_ping(&mut self, sent: u64) -> Option<&'static [u8]> {
+        if !self.is_ping_due(sent) {
+            return None;
+        }
+
+        self.sample.restart(sent);
+        self.pings.count(sent);
+        Some(BDP_PING)
+    }
+
+    fn is_ping_due(&self, sent: u64) -> bool {
+        self.skip == 0 && !self.is_in_header_block && self.sample.is_complete(sent)
+    }
+
+    /// Handles a whole SETTINGS or PING frame. `h2` acknowledges every ping that it reads, so a
+    /// deferred one is hidden from it.
+    fn read_control_frame(&mut self, head: &FrameHead, frame: &mut [u8], sent: u64) {
+        if head.kind == SETTINGS {
+            self.sample.read_settings(&frame[HEAD_BYTES..]);
+        } else if frame == BDP_PING && self.sample.defer_ping() {
+            frame[KIND_OFFSET] = IGNORED;
+        } else if head.flags & ACK == 0 {
+            self.pings.count(sent);
         }
     }
 
@@ -188,6 +237,29 @@ mod tests {
     #[test]
     fn a_client_may_ping_while_it_receives_data() {
         assert_eq!(exceeded_after_each(HOUR, [100, 117, 134, 160, 177, 194]), [false; 6]);
+    }
+
+    #[test]
+    fn a_deferred_ping_is_inserted_after_the_current_header_block() {
+        let mut scanner = FrameScanner::new(HOUR);
+        let headers = [0, 0, 1, HEADERS, 0, 0, 0, 0, 1, 0x82];
+        scanner.scan(&mut [PREFACE, BDP_PING, &headers].concat(), &mut 1, 0);
+        let sent = 1 << 20;
+        assert_eq!(scanner.take_due_ping(sent), None, "within a header block");
+
+        scanner.scan(&mut [0, 0, 1, CONTINUATION, END_HEADERS, 0, 0, 0, 1], &mut 1, sent);
+        assert_eq!(scanner.take_due_ping(sent), None, "within a frame");
+
+        assert_eq!(scanner.scan(&mut [&[0x84], &headers[..]].concat(), &mut 1, sent), 1);
+        assert_eq!(scanner.take_due_ping(sent), Some(BDP_PING));
+        assert_eq!(scanner.take_due_ping(2 * sent), None, "only once");
+    }
+
+    #[test]
+    fn a_flood_of_bdp_pings_exceeds_the_limit() {
+        let mut scanner = FrameScanner::new(HOUR);
+        scanner.scan(&mut [PREFACE, &BDP_PING.repeat(5)].concat(), &mut 1, 0);
+        assert!(scanner.pings.is_exceeded());
     }
 
     #[test]

@@ -59,11 +59,13 @@
 //! | `socket` | the libraries' buffers would be uncounted, and one connection could keep its thread |
 //! | `frames` | a few bytes could open any number of streams in one turn; pings would have no limit |
 //! | `authority` | `h2` would reset the calls of clients that gRPC's server in Go accepts |
+//! | `bdp` | a Go client would ping after each response, and its window would stay too small under load |
 //! | `coalesce` | each response would take its own system call |
 //! | [`offload`] | one expensive request would delay all connections of its thread |
 //! | `clients` | an operator could not tell which client causes the load |
 
 mod authority;
+mod bdp;
 mod body;
 mod call;
 mod clients;

@@ -162,6 +162,18 @@ impl<S> Socket<S> {
         scanned
     }
 
+    /// Puts a [deferred ping](crate::bdp) before the unread bytes, if it is due.
+    fn insert_due_ping(&mut self) {
+        if self.scanned == 0
+            && let Some(frames) = &mut self.frames
+            && let Some(ping) = frames.take_due_ping(self.connection.sent.get())
+        {
+            let rest = std::mem::replace(&mut self.unread, ping.into());
+            self.unread.extend_from_slice(&rest);
+            self.scanned = ping.len();
+        }
+    }
+
     /// Passes on what has been scanned of the unread bytes. Returns how many that were.
     fn take_unread(&mut self, buffer: &mut ReadBuf<'_>) -> usize {
         if self.scanned == 0 {
@@ -255,6 +267,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
             return Poll::Pending;
         }
 
+        self.insert_due_ping();
+
         let start = buffer.filled().len();
         let room = buffer.remaining();
         let mut bytes = if self.unread.is_empty() { 0 } else { self.take_unread(buffer) };
@@ -340,8 +354,10 @@ mod tests {
     use balsa_budget::Pools;
     use futures_util::FutureExt as _;
     use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
+    use tokio::task::coop::unconstrained;
 
     use super::*;
+    use crate::bdp::BDP_PING;
     use crate::clients::ClientRegistry;
     use crate::frames::{END_HEADERS, HEADERS, PREFACE, STREAM_CREDIT};
 
@@ -413,6 +429,44 @@ mod tests {
             drop(client);
             socket.read_to_end(&mut received).await.expect("read the rest");
             assert_eq!(received, sent);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_bdp_ping_is_acknowledged_once_a_window_is_sent() {
+        let settings =
+            |window: u32| [&[0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 4], &window.to_be_bytes()[..]].concat();
+        let keepalive = [&BDP_PING[..9], &[0; 8]].concat();
+        let ack = |ping: &[u8]| [&ping[..4], &[1], &ping[5..]].concat();
+
+        for bytes_per_write in [1, 1000] {
+            let (mut client, mut socket) = connect(&pools(), 1000);
+            let connection = Arc::clone(&socket.connection);
+            client.write_all(&[PREFACE, &settings(1000)].concat()).await.expect("send");
+            assert!(socket.read_preface(Duration::ZERO).await.expect("read the preface"));
+            let mut server = h2::server::handshake(socket).await.expect("handshake");
+
+            let mut response_to = async |frame: &[u8]| {
+                assert!(unconstrained(server.accept()).now_or_never().is_none());
+                for piece in frame.chunks(bytes_per_write) {
+                    client.write_all(piece).await.expect("send");
+                    assert!(unconstrained(server.accept()).now_or_never().is_none());
+                }
+                let mut response = Vec::new();
+                unconstrained(client.read_to_end(&mut response)).now_or_never();
+                response
+            };
+
+            for window in [100_000, 200_000] {
+                response_to(&settings(window)).await;
+                assert_eq!(response_to(BDP_PING).await, b"");
+
+                connection.sent.add(u64::from(window) - 100);
+                assert_eq!(response_to(&keepalive).await, ack(&keepalive));
+
+                connection.sent.add(100);
+                assert_eq!(response_to(&[]).await, ack(BDP_PING));
+            }
         }
     }
 

@@ -30,7 +30,7 @@ use crate::clients::{AtomicCount, ClientRegistry};
 
 /// The largest window that HTTP/2 allows, its default, and the smallest that is used.
 pub(crate) const MAX_WINDOW: u32 = (1 << 31) - 1;
-const DEFAULT_WINDOW: u64 = (1 << 16) - 1;
+pub(crate) const DEFAULT_WINDOW: u64 = (1 << 16) - 1;
 const MIN_WINDOW: u64 = 16 << 10;
 
 /// The allowance is the pool for calls divided by this. Uploads keep what they have queued when
