@@ -306,11 +306,12 @@ impl LaneTask {
         result
     }
 
-    /// The returned future is ready once the peer's addresses or this node's TLS files have
+    /// The returned future is ready once either node's addresses or this node's TLS files have
     /// changed.
     fn next_change(&self) -> impl Future<Output = ()> + use<> {
         let mut addresses = self.addresses.clone();
         addresses.mark_unchanged();
+        let mut own_moves = self.shared.reported_addresses.own_moves();
         let reload = self.shared.options.tls.as_ref().map(Tls::next_reload);
         let reload = async {
             match reload {
@@ -322,6 +323,7 @@ impl LaneTask {
         async move {
             tokio::select! {
                 Ok(()) = addresses.changed() => {}
+                Ok(()) = own_moves.changed() => {}
                 () = reload => {}
             }
         }

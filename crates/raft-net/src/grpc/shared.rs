@@ -207,20 +207,29 @@ impl Drop for OpenStream {
 /// those in the membership.
 #[derive(Default)]
 pub(crate) struct ReportedAddresses {
-    own: Mutex<Vec<String>>,
+    own: watch::Sender<Vec<String>>,
     reported: Mutex<BTreeMap<NodeId, Vec<PeerAddress>>>,
 }
 
 impl ReportedAddresses {
     /// This node's addresses, from its membership.
     pub(crate) fn own(&self) -> Vec<String> {
-        lock(&self.own).clone()
+        self.own.borrow().clone()
     }
 
     /// Sets this node's addresses.
     pub(crate) fn set_own(&self, addresses: &[PeerAddress]) {
         let urls = addresses.iter().map(PeerAddress::url).collect();
-        *lock(&self.own) = urls;
+        self.own.send_if_modified(|own| {
+            let earlier = std::mem::replace(own, urls);
+            !earlier.is_empty() && earlier != *own
+        });
+    }
+
+    /// Changes when this node has moved. The only voter commits that by itself, so its peers need
+    /// another handshake to find it.
+    pub(crate) fn own_moves(&self) -> watch::Receiver<Vec<String>> {
+        self.own.subscribe()
     }
 
     /// Records the addresses from a node's handshake. Invalid ones are ignored.
