@@ -45,11 +45,11 @@ groups:
           summary: "{{ $labels.instance }} has no leader."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/lost-quorum.md
       - alert: BalsaReadReplicaStalled
-        expr: etcd_server_has_leader{job=~".*balsa.*", component="read-replica"} == 0 or balsa_member_degraded{job=~".*balsa.*", cause="hung_disk", component="read-replica"} == 1
+        expr: etcd_server_has_leader{job=~".*balsa.*", component="read-replica"} == 0 or balsa_read_replica_lagging{job=~".*balsa.*"} == 1 or balsa_member_degraded{job=~".*balsa.*", cause="hung_disk", component="read-replica"} == 1
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: "The read replica {{ $labels.instance }} has no leader, or cannot sync its log."
+          summary: "The read replica {{ $labels.instance }} has no leader, is far behind, or cannot sync its log."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/read-replicas.md
       - alert: BalsaLeaderChangesOften
         expr: increase(etcd_server_leader_changes_seen_total{job=~".*balsa.*"}[15m]) > 5

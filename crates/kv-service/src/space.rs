@@ -187,6 +187,10 @@ impl Inner {
     /// [`KvError::NoSpace`], once the alarm is raised. Otherwise the errors of a linearizable read.
     pub(crate) async fn admit_put(&self, bytes: u64) -> Result<Option<QuotaGuard>, Error> {
         let Some(quota) = self.space.quota else { return Ok(None) };
+        // The voters' quota decides, and they raise the alarm for a read replica's puts too.
+        if self.replica.is_read_replica() && !self.space.is_memory_quota {
+            return Ok(None);
+        }
         if let Some(guard) = self.space.try_admit_put(bytes).await {
             return Ok(Some(guard));
         }
@@ -225,7 +229,7 @@ impl Inner {
 
         if left == 0 {
             drop((exclusive, measuring));
-            // A read replica with a smaller quota must not stop the puts at the other members.
+            // A read replica with less memory must not stop the puts at the other members.
             if !self.replica.is_read_replica() {
                 self.change_own_alarm(AlarmAction::Raise).await;
             }

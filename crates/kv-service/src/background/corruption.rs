@@ -14,7 +14,7 @@
 //!
 //! A member can run the same check at startup, and fails to start if its hash differs.
 //!
-//! Read replicas have no say in the majority, and raise no alarm. The leader evicts one that differs.
+//! Read replicas have no say in the majority, and raise no alarm. The leader stops one that differs.
 //!
 //! The hash also depends on the compact revision, so hashes with different compact revisions are
 //! not compared. A member is skipped if it is compacting, far behind or unreachable; the next check
@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use balsa_kv_statemachine::{Alarm, AlarmKind, HashKv, KvView, ReadError, Revision};
 use balsa_raft_core::{Membership, NodeId};
-use balsa_raft_net::PeerError;
+use balsa_raft_net::{Peer, PeerError};
 use balsa_raft_replica::environment::Executor;
 use balsa_raft_replica::membership::peers;
 use balsa_raft_replica::{NodeRuntime, OpenedNode, StartError};
@@ -95,24 +95,12 @@ async fn compare(node: &Arc<Inner>) -> Result<(), Error> {
     let member = node.replica.member;
     let revision = view.revision();
 
-    let others =
-        request_hashes(&node.runtime, &node.peers(), &membership, member, &view, HASH_TIMEOUT);
+    let (replicas, others) = split_peers(&membership, member);
+    let request = |peers| request_hashes(&node.runtime, &node.peers(), peers, &view, HASH_TIMEOUT);
+    let others = request(others);
+    let replicas = request(replicas);
     let own = node.hash_view(view, revision).await?;
-    let (replicas, hashes): (HashesByMember, HashesByMember) = hashes(member, own, others)
-        .await
-        .into_iter()
-        .partition(|(id, _)| membership.is_read_replica(*id));
-
-    // A replica may be the only intact copy, unless another member confirms this one's data.
-    let is_confirmed = corrupt(&hashes).is_empty() && hashes.values().flatten().count() > 1;
-    for (&replica, hash) in &replicas {
-        if hash.is_some_and(|hash| hash != own.hash) {
-            tracing::error!(member = format!("{replica:x}"), revision, "found hash mismatch");
-            if is_confirmed {
-                node.replica.evict(&[replica], "their data differs from the voters'").await;
-            }
-        }
-    }
+    let hashes = hashes(member, own, others).await;
 
     for member in corrupt(&hashes) {
         let found = hashes.iter().filter_map(|(id, hash)| Some(format!("{id:x}={:x}", (*hash)?)));
@@ -128,6 +116,33 @@ async fn compare(node: &Arc<Inner>) -> Result<(), Error> {
     let members = hashes.len();
     let compared = hashes.values().flatten().count();
     tracing::info!(revision, members, compared, "finished peer corruption check");
+
+    if corrupt(&hashes).is_empty() {
+        compare_read_replicas(node, own, replicas, compared > 1).await?;
+    }
+    Ok(())
+}
+
+/// Stops the read replicas that differ from this member. Unless another member has confirmed this
+/// one's data, such a replica may be the intact copy. It is then removed, and so keeps its data.
+async fn compare_read_replicas(
+    node: &Arc<Inner>,
+    own: HashKv,
+    responses: HashResponses,
+    is_confirmed: bool,
+) -> Result<(), Error> {
+    for (replica, hash) in hashes(node.replica.member, own, responses).await {
+        if hash.is_none_or(|hash| hash == own.hash) {
+            continue;
+        }
+
+        tracing::error!(member = format!("{replica:x}"), "found hash mismatch in a read replica");
+        if is_confirmed {
+            node.replica.evict(&[replica], "their data differs from the voters'").await;
+        } else {
+            Backend::for_node(Arc::clone(node)).cluster().member_remove(replica).await?;
+        }
+    }
     Ok(())
 }
 
@@ -169,18 +184,17 @@ async fn compare_at_start(
     member: NodeId,
     view: KvView,
 ) -> Result<Option<InconsistencyError>, StartError> {
-    let mut membership = view.membership()?;
-    membership.members.retain(|id, _| *id == member || !membership.read_replicas.contains(id));
+    let (_, others) = split_peers(&view.membership()?, member);
     let revision = view.revision();
 
     // A new member has no data yet.
-    if revision <= 1 || membership.members.len() < 2 {
+    if revision <= 1 || others.is_empty() {
         return Ok(None);
     }
 
     tracing::info!(revision, "starting initial corruption check");
     let handle = runtime.handle();
-    let others = request_hashes(&handle, &client, &membership, member, &view, START_TIMEOUT);
+    let others = request_hashes(&handle, &client, others, &view, START_TIMEOUT);
     let hash = move || match view.hash_kv(revision) {
         Err(ReadError::Storage(error)) => Err(error),
         hash => Ok(hash.expect("the revision is that of the view")),
@@ -233,18 +247,23 @@ type HashesByMember = BTreeMap<NodeId, Option<u32>>;
 /// The other members' responses to a hash request.
 type HashResponses = JoinSet<(NodeId, Result<DataHash, PeerError>)>;
 
-/// Requests a hash up to the view's revision from all members except `member`.
+/// The read replicas and the remaining members, without `member`.
+fn split_peers(membership: &Membership, member: NodeId) -> (Vec<Peer>, Vec<Peer>) {
+    let others = peers(membership).into_iter().filter(|peer| peer.id != member);
+    others.partition(|peer| membership.is_read_replica(peer.id))
+}
+
+/// Requests a hash up to the view's revision from each peer.
 fn request_hashes(
     runtime: &Executor,
     client: &PeerCaller,
-    membership: &Membership,
-    member: NodeId,
+    peers: Vec<Peer>,
     view: &KvView,
     timeout: Duration,
 ) -> HashResponses {
     let request = HashRequest { revision: view.revision(), applied: view.applied().index };
     let mut responses = JoinSet::new();
-    for peer in peers(membership).into_iter().filter(|peer| peer.id != member) {
+    for peer in peers {
         let client = client.clone();
         let fetch = async move { (peer.id, client.fetch_hash(&peer, request, timeout).await) };
         runtime.spawn_in(&mut responses, fetch);

@@ -1,7 +1,8 @@
 //! Follows the checks of the disk with the limits on writes, and defragments the state while space is
 //! short.
 //!
-//! It also clears this member's alarm `NOSPACE` once the state is down to 90% of the quota.
+//! It also clears this member's alarm `NOSPACE` once the state is down to 90% of the quota. And it
+//! raises the alarm if puts at read replicas, which this member does not admit, have filled that.
 //!
 //! [`FlushSchedule`] and [`DefragmentSchedule`] decide, and the two tasks do the I/O.
 
@@ -15,7 +16,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::client::{Backend, Inner};
 
-/// How long to wait for the alarm to be cleared before the next attempt. The command may
+/// How long to wait for the alarm to change before the next attempt. The command may
 /// still succeed later.
 const ALARM_TIMEOUT: Duration = Duration::from_secs(2);
 /// For how long the write buffers may exceed a quarter of the state's files.
@@ -35,7 +36,6 @@ const RETRY_AFTER_SUCCESS: Duration = Duration::from_secs(600);
 pub(crate) async fn keep_limits(backend: Backend) {
     let inner = &backend.inner;
     let mut reports = inner.replica.space_reports();
-    let own_alarm = Alarm { kind: AlarmKind::NO_SPACE, member: inner.replica.member };
     let mut proposal: Option<JoinHandle<_>> = None;
     let mut flushes = FlushSchedule { size_current_at: Instant::now() };
 
@@ -61,13 +61,11 @@ pub(crate) async fn keep_limits(backend: Backend) {
         // Look at it first: if it finished after the alarms were read, it would be made twice.
         proposal.take_if(|proposal| proposal.is_finished());
         if proposal.is_none()
-            && inner.reader.alarms().source(own_alarm) == Some(AlarmSource::Member)
-            && !is_near_quota(state_bytes, size.quota)
+            && let Some(action) = alarm_action(inner, state_bytes)
         {
             let proposer = Arc::clone(inner);
-            let change = async move {
-                timeout(ALARM_TIMEOUT, proposer.change_own_alarm(AlarmAction::Clear)).await
-            };
+            let change =
+                async move { timeout(ALARM_TIMEOUT, proposer.change_own_alarm(action)).await };
             proposal = Some(inner.runtime.spawn(change));
         }
 
@@ -75,6 +73,21 @@ pub(crate) async fn keep_limits(backend: Backend) {
             return;
         }
     }
+}
+
+/// How this member's alarm `NOSPACE` must change.
+fn alarm_action(inner: &Inner, state_bytes: u64) -> Option<AlarmAction> {
+    let alarms = inner.reader.alarms();
+    let own = Alarm { kind: AlarmKind::NO_SPACE, member: inner.replica.member };
+    if alarms.source(own) == Some(AlarmSource::Member) {
+        return (!is_near_quota(state_bytes, inner.space.quota)).then_some(AlarmAction::Clear);
+    }
+
+    let is_due = inner.space.quota.is_some_and(|quota| state_bytes >= quota)
+        && !alarms.is_raised(AlarmKind::NO_SPACE)
+        && inner.leading_term().is_some()
+        && !inner.replica.status().membership.read_replicas.is_empty();
+    is_due.then_some(AlarmAction::Raise)
 }
 
 /// Defragments the state while space is short.

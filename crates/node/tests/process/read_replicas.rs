@@ -1,9 +1,9 @@
 //! Read replicas, as clients and operators see them.
 
 use balsa_proto::etcdserverpb::watch_client::WatchClient;
-use balsa_proto::etcdserverpb::{PutRequest, WatchRequest};
+use balsa_proto::etcdserverpb::{AlarmType, PutRequest, WatchRequest};
 use balsa_testkit::client::http_get;
-use balsa_testkit::process::joining::add_read_replica;
+use balsa_testkit::process::joining::{add_read_replica, set, unset};
 use balsa_testkit::process::{Cluster, FAST_ELECTIONS, Link, Network, STEP_TIMEOUT};
 use balsa_testkit::wait::until;
 use tonic::Request;
@@ -27,6 +27,10 @@ async fn a_running_replica_returns_after_an_eviction_but_not_after_a_removal() {
 
     let id = cluster.id(replica).await;
     assert_ne!(id, evicted);
+    let metrics =
+        http_get(&cluster.endpoints()[0], "/metrics", STEP_TIMEOUT).await.expect("scrape");
+    assert!(metrics.contains(&format!("{id:x}")) && !metrics.contains(&format!("{evicted:x}")));
+
     until("the removal", async || {
         let _ = cluster.connection(0).remove_member(id, STEP_TIMEOUT).await;
         members(&cluster).await.is_ok_and(|all| all.len() == 3)
@@ -66,15 +70,36 @@ async fn a_replica_that_is_far_behind_is_not_ready_and_ends_watches_that_require
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_quota_of_a_replica_stops_only_its_puts() {
-    let mut cluster = Cluster::start_stable(3, &[]).await;
+async fn the_quota_of_the_voters_applies_to_puts_at_a_replica() {
+    let mut cluster = Cluster::unstarted(1, &["--quota-backend-bytes=3000000"], &[]);
     let replica = add_read_replica(&mut cluster);
-    cluster.add_flags(replica, "--quota-backend-bytes=1000000 --election-timeout=1000");
-    cluster.start_node(replica).await;
+    cluster.add_flags(replica, "--quota-backend-bytes=1000");
+    cluster.start_all().await;
+    cluster.write_large_values(replica, 3).await;
 
-    let put =
-        PutRequest { key: "k".into(), value: vec![1; 1_100_000].into(), ..Default::default() };
-    let rejected = cluster.connection(replica).put(put.clone(), STEP_TIMEOUT).await;
-    assert!(rejected.expect_err("the quota is exceeded").message().contains("space exceeded"));
-    cluster.connection(0).put(put, STEP_TIMEOUT).await.expect("put at a voter");
+    let expected = [(cluster.id(0).await, AlarmType::Nospace as i32)];
+    let mut connection = cluster.connection(replica);
+    until("the alarm", async || {
+        connection.alarms(STEP_TIMEOUT).await.is_ok_and(|all| all == expected)
+    })
+    .await;
+    let put = PutRequest { key: "k".into(), ..Default::default() };
+    let rejected = connection.put(put, STEP_TIMEOUT).await.expect_err("the quota is exceeded");
+    assert!(rejected.message().contains("space exceeded"), "{rejected}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_follows_the_only_voter_to_a_new_address() {
+    let mut cluster = Cluster::unstarted(1, &[FAST_ELECTIONS], &[]);
+    let replica = add_read_replica(&mut cluster);
+    cluster.start_all().await;
+
+    cluster.kill_node(0);
+    let url = cluster.peer_url(3);
+    for flag in ["--listen-peer-urls", "--initial-advertise-peer-urls", "--join"] {
+        set(&mut cluster, 0, flag, &url);
+    }
+    unset(&mut cluster, 0, "--initial-cluster");
+    cluster.start_all().await;
+    cluster.write_large_values(replica, 1).await;
 }

@@ -682,7 +682,11 @@ impl Raft {
             // A new leader retains the log for all peers. A peer that has not responded to this
             // leader yet may have been away for days.
             let has_responded = peer.matched > Index::ZERO;
-            let timeout = if has_responded { away.max(INSTALL_TIMEOUT) } else { away };
+            let timeout = if has_responded && !peer.is_read_replica {
+                away.max(INSTALL_TIMEOUT)
+            } else {
+                away
+            };
             peer.removal.is_none() && peer.contact.after(timeout) > self.now
         };
 

@@ -26,6 +26,7 @@ use balsa_raft_net::{
     ChangeFailure, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, JoinRequest,
     JoinStatus, MemberChange, MemberRecord, MemberService, Target,
 };
+use tokio::sync::MutexGuard;
 use tokio::time::Instant;
 
 use super::handle::{RETRY_BACKOFF, ReplicaHandle};
@@ -84,7 +85,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     async fn change_as_leader(&self, change: &MemberChange, timeout: Duration) -> ChangeOutcome {
         let start = Instant::now();
         // If another change is in progress, the caller retries.
-        let Ok(_lock) = self.change_lock.try_lock() else { return Err(ChangeFailure::NotMade) };
+        let _lock = self.queue_for_change().await.ok_or(ChangeFailure::NotMade)?;
 
         // Wait until all committed entries are applied here. They record which members have started
         // and which were removed.
@@ -149,7 +150,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let lock = if request.is_read_replica {
             self.change_lock.try_lock().ok()
         } else {
-            tokio::time::timeout(self.election_timeout / 2, self.change_lock.lock()).await.ok()
+            self.queue_for_change().await
         };
         let Some(_lock) = lock else { return JoinStatus::Busy };
 
@@ -208,6 +209,15 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             if self.workers.change_membership(change, self.timeout).await.is_err() {
                 return JoinStatus::Busy;
             }
+        }
+    }
+
+    /// Takes the lock for changes, unless the change in progress is slow.
+    async fn queue_for_change(&self) -> Option<MutexGuard<'_, ()>> {
+        tokio::select! {
+            biased;
+            lock = self.change_lock.lock() => Some(lock),
+            () = self.sleep(self.election_timeout.min(self.timeout) / 2) => None,
         }
     }
 

@@ -145,7 +145,10 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let members = self.connected_members(&status, &known);
         let voters = status.membership.voters.iter().filter(|id| **id != self.member);
         let others: Vec<_> = voters.filter_map(|id| Some(&members.get(id)?.health)).collect();
-        diagnose(&own, &others)
+        let mut diagnosis = diagnose(&own, &others);
+        // A read replica may be far from the voters on purpose.
+        diagnosis.causes.retain(|cause| !self.is_read_replica || *cause != Cause::Network);
+        diagnosis
     }
 
     /// Whether this node is damaged or its disk hangs, while the others can serve without it. Its

@@ -45,7 +45,7 @@ pub(crate) enum Phase {
     Forced,
     /// It has learned that it must not run again.
     Dismissed,
-    /// It is a read replica, and has learned of its removal. That may have been an eviction.
+    /// It is a read replica, and was removed or rolled back. The leader may have evicted it.
     RemovedReplica,
 }
 

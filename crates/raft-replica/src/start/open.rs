@@ -119,9 +119,10 @@ impl Start {
         };
 
         let dismissal = identity::dismissal(&data_dir)?;
-        let is_removed = dismissal == Some(StopReason::Removed);
+        let may_be_evicted =
+            matches!(dismissal, Some(StopReason::Removed | StopReason::RolledBack));
         let phase = match record.force {
-            _ if is_removed && self.settings.cluster.read_replica => Phase::RemovedReplica,
+            _ if may_be_evicted && self.settings.cluster.read_replica => Phase::RemovedReplica,
             _ if dismissal.is_some() => Phase::Dismissed,
             Force::Begun => Phase::Forcing,
             Force::Done => Phase::Forced,

@@ -14,7 +14,7 @@
 //!
 //! | Metric | Meaning |
 //! |---|---|
-//! | `raft_has_leader`, `raft_is_leader`, `raft_is_learner`, `raft_is_read_replica`, `raft_ready`, `raft_term` | the node's status |
+//! | `raft_has_leader`, `raft_is_leader`, `raft_is_learner`, `raft_is_read_replica`, `raft_read_replica_lagging`, `raft_ready`, `raft_term` | the node's status |
 //! | `raft_commit_index`, `raft_applied_index`, `raft_pending_requests` | its progress |
 //! | `raft_leader_changes_total`, `raft_leader_step_downs_total`, `raft_learner_promotions_total` | changes of roles |
 //! | `raft_read_index_rounds_total` | heartbeat rounds for linearizable reads |

@@ -65,6 +65,15 @@ impl Registry {
         families.iter().map(|(name, family)| family.read(name)).collect()
     }
 
+    /// Drops the series in which a label has one of these values. The recorder keeps them.
+    pub(crate) fn remove(&self, label: &str, is_obsolete: impl Fn(&str) -> bool) {
+        for family in lock(&self.families).values_mut() {
+            family.series.retain(|labels, _| {
+                !labels.iter().any(|(name, value)| *name == label && is_obsolete(value))
+            });
+        }
+    }
+
     fn series(
         &self,
         kind: Kind,

@@ -68,6 +68,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             "1 if this member is a read replica.",
             self.is_read_replica.into(),
         );
+        let help = "1 if this member is a read replica that is cut off or far behind.";
+        set("raft_read_replica_lagging", help, (*self.is_lagging.borrow()).into());
         set("raft_ready", READY_HELP, (self.check_ready().is_ok() && !self.has_ended()).into());
         set("raft_term", "The current term.", status.hard_state.term.0);
         set("raft_commit_index", "The commit index.", status.commit.0);
@@ -96,11 +98,18 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             }
         }
 
+        // Read replicas come and go, each time with a new id.
+        let evicted = &status.membership.evicted;
+        earlier.members.retain(|id| !evicted.contains(id));
+        registry.remove("peer", |id| {
+            u64::from_str_radix(id, 16).is_ok_and(|id| evicted.contains(&NodeId(id)))
+        });
+
         let stats = self.peers.transport().stats();
         let help = "Connections to the peer port that broke or carried no valid call.";
         let broken = registry.counter("raft_peer_connections_broken_total", help, &[]);
         broken.absolute(stats.connections_broken);
-        for (peer, counts) in &stats.peers {
+        for (peer, counts) in stats.peers.iter().filter(|(peer, _)| !evicted.contains(peer)) {
             set_peer_counts(registry, *peer, counts);
         }
     }
