@@ -397,6 +397,10 @@ impl<'a> Runner<'a> {
         // With fewer lists, the two sides would not have done the same work.
         let list_rate = lists.list_page.count / lists.write.count * lists.writes_per_second;
         self.sample.add("a list of 500 pods", &[(Metric::Rate, list_rate)], &[]);
+        if list_rate < 0.9 * 1000.0 / LIST_INTERVAL_MS as f64 {
+            let problem = "the machine is saturated, so the CPU times are not comparable";
+            self.sample.add("watchers and lists", &[], &[problem.to_owned()]);
+        }
 
         let added_us = |with: &KubernetesReport, without: &KubernetesReport| {
             (with.cpu_us_per_write - without.cpu_us_per_write) * with.write.count
