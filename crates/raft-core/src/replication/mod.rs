@@ -7,8 +7,9 @@
 //! Heartbeats keep followers from campaigning, carry the commit index, and confirm reads.
 //!
 //! A read replica gets an entry only once that is committed. So it takes no bandwidth from the
-//! voters before the commit, and needs no second message after it. Read replicas that catch up take
-//! turns at the leader's disk, and other members never wait for a turn.
+//! voters before the commit, and needs no second message after it. It acknowledges many appends at
+//! once. Read replicas that catch up take turns at the leader's disk, and other members never wait
+//! for a turn.
 
 mod receive;
 
@@ -540,7 +541,8 @@ impl Raft {
         fx: &mut Effects,
     ) {
         let now = self.now;
-        let check_interval = self.config.heartbeat_interval;
+        let heartbeat_interval = self.config.heartbeat_interval;
+        let window_bytes = self.config.limits.inflight_bytes;
         let timeout = self.config.election_timeout;
         let base = self.log.summary().base().index;
         let last = self.log.last_index();
@@ -572,6 +574,10 @@ impl Raft {
             SendMode::Replicate(inflight) => {
                 inflight.received = verified;
                 let sent = peer.next.prev();
+                // A read replica delays its acknowledgements.
+                let can_wait =
+                    peer.is_read_replica && verified >= sent && inflight.bytes < window_bytes;
+                let check_interval = if can_wait { timeout } else { heartbeat_interval };
                 checks_for_loss = sent >= base
                     && (peer.matched < sent || verified < sent)
                     && peer.checked_at.after(check_interval) <= now;

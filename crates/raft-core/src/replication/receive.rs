@@ -1,7 +1,7 @@
 //! The follower's side of AppendEntries and heartbeats.
 
 use crate::effect::{Effect, Effects, IgnoreReason, StopReason};
-use crate::entry::Entry;
+use crate::entry::{Entry, EntryKind};
 use crate::log::BrokenLog;
 use crate::message::{Body, Round};
 use crate::raft::Raft;
@@ -49,6 +49,7 @@ impl Raft {
         planted!(EarlyAcknowledgement if self.ack_early(from, &entries, end, commit, fx), return);
 
         let is_empty = entries.is_empty();
+        let delays_response = self.may_acknowledge_later(&entries);
         if let Err(reason) = self.append_new(entries, fx) {
             fx.push(reason.into_effect(from));
             return;
@@ -64,7 +65,7 @@ impl Raft {
 
         // An append that only brings the commit index needs no response: it would repeat an earlier
         // one. If that was lost, the leader asks again with an append that brings nothing at all.
-        if is_repeated && self.commit > old_commit {
+        if (is_repeated && self.commit > old_commit) || delays_response {
             return;
         }
 
@@ -76,6 +77,23 @@ impl Raft {
         // entries that it already had, crashes, and restarts in term 1. It then accepts a delayed
         // append from the leader of term 1, which replaces those entries.
         self.send_durable(from, Body::AppendAccepted { matched: verified }, fx);
+    }
+
+    /// Whether a later acknowledgement may cover these entries. No commit waits for a read replica,
+    /// so it acknowledges commands only often enough to keep half of the leader's window free.
+    fn may_acknowledge_later(&self, entries: &[Entry]) -> bool {
+        if entries.is_empty() || !self.membership().is_read_replica(self.config.id) {
+            return false;
+        }
+
+        let limits = &self.config.limits;
+        let interval = limits.inflight_messages.div_ceil(2);
+        let may_wait = |entry: &Entry| {
+            entry.kind == EntryKind::COMMAND
+                && entry.size() <= limits.inflight_bytes / limits.inflight_messages
+                && !entry.index.0.is_multiple_of(interval)
+        };
+        entries.iter().all(may_wait)
     }
 
     /// Handles a heartbeat from the leader of this term. Members that are catching up may need the
