@@ -14,7 +14,8 @@
 //!
 //! A member can run the same check at startup, and fails to start if its hash differs.
 //!
-//! Read replicas have no say in the majority, and raise no alarm. The leader stops one that differs.
+//! Read replicas have no say in the majority, and raise no alarm. The leader evicts one that differs.
+//! Only if the leader has nobody else to compare with do they count as ordinary members.
 //!
 //! The hash also depends on the compact revision, so hashes with different compact revisions are
 //! not compared. A member is skipped if it is compacting, far behind or unreachable; the next check
@@ -95,7 +96,10 @@ async fn compare(node: &Arc<Inner>) -> Result<(), Error> {
     let member = node.replica.member;
     let revision = view.revision();
 
-    let (replicas, others) = split_peers(&membership, member);
+    let (mut replicas, mut others) = split_peers(&membership, member);
+    if others.is_empty() {
+        others.append(&mut replicas);
+    }
     let request = |peers| request_hashes(&node.runtime, &node.peers(), peers, &view, HASH_TIMEOUT);
     let others = request(others);
     let replicas = request(replicas);
@@ -117,33 +121,21 @@ async fn compare(node: &Arc<Inner>) -> Result<(), Error> {
     let compared = hashes.values().flatten().count();
     tracing::info!(revision, members, compared, "finished peer corruption check");
 
-    if corrupt(&hashes).is_empty() {
-        compare_read_replicas(node, own, replicas, compared > 1).await?;
+    // Unless another member has confirmed this one's data, a replica may have the intact copy.
+    if compared > 1 && corrupt(&hashes).is_empty() {
+        evict_corrupt_replicas(node, own, replicas).await;
     }
     Ok(())
 }
 
-/// Stops the read replicas that differ from this member. Unless another member has confirmed this
-/// one's data, such a replica may be the intact copy. It is then removed, and so keeps its data.
-async fn compare_read_replicas(
-    node: &Arc<Inner>,
-    own: HashKv,
-    responses: HashResponses,
-    is_confirmed: bool,
-) -> Result<(), Error> {
+async fn evict_corrupt_replicas(node: &Inner, own: HashKv, responses: HashResponses) {
     for (replica, hash) in hashes(node.replica.member, own, responses).await {
-        if hash.is_none_or(|hash| hash == own.hash) {
-            continue;
-        }
-
-        tracing::error!(member = format!("{replica:x}"), "found hash mismatch in a read replica");
-        if is_confirmed {
+        if hash.is_some_and(|hash| hash != own.hash) {
+            let member = format!("{replica:x}");
+            tracing::error!(member, "found hash mismatch in a read replica");
             node.replica.evict(&[replica], "their data differs from the voters'").await;
-        } else {
-            Backend::for_node(Arc::clone(node)).cluster().member_remove(replica).await?;
         }
     }
-    Ok(())
 }
 
 /// The data of a starting member differs from that of the others. The message begins as in etcd.

@@ -119,6 +119,30 @@ async fn a_read_replica_that_differs_is_evicted_without_an_alarm() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn read_replicas_outvote_a_damaged_sole_voter() {
+    let mut cluster = clusters::start_stable(1, &[]).await;
+    for _ in 0..2 {
+        let replica = add_read_replica(&mut cluster);
+        cluster.start_node(replica).await;
+    }
+    write(&cluster, 0).await;
+    cluster.process(0).stop(STEP_TIMEOUT).expect("stop node");
+    damage(&cluster.directory().join("n1"));
+
+    cluster.add_flags(0, "--corrupt-check-time=100ms");
+    cluster.process(0).start().expect("start node");
+    cluster.wait_for_log(0, &["found hash mismatch"]).await;
+    let expected = (cluster.id(0).await, AlarmType::Corrupt as i32);
+    for replica in [1, 2] {
+        let has_alarm = async |cluster: &Cluster| {
+            let alarms = cluster.connection(replica).alarms(STEP_TIMEOUT).await?;
+            Ok(alarms.contains(&expected).then_some(()))
+        };
+        cluster.until("the voter's alarm", STEP_TIMEOUT, has_alarm).await.expect("alarm is raised");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_member_is_found_after_a_compaction() {
     let args = ["--feature-gates", "CompactHashCheck=true", "--compact-hash-check-time", "100ms"];
     let mut cluster = clusters::start_stable(3, &args).await;
