@@ -9,7 +9,7 @@
 //!
 //! A member has at most one call in flight. While that call is older than an election timeout, the
 //! member is *silent*, and is skipped if the others are a quorum. If it cannot decode a command
-//! later, only that member stops.
+//! later, only that member stops. Read replicas are never asked, since no write waits for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -95,7 +95,7 @@ impl OlderMembers {
             let handshake = self.node.handshake(id).filter(|_| id != self.node.member);
             handshake.map(|handshake| handshake.format_version >= self.version)
         };
-        membership.members.keys().any(|id| is_current(*id) == Some(false))
+        members_to_ask(&membership).any(|id| is_current(*id) == Some(false))
             || !membership.has_quorum(|id| id == self.node.member || is_current(id) == Some(true))
     }
 
@@ -115,6 +115,10 @@ enum Standing {
     Accepts,
     Awaited,
     Silent,
+}
+
+fn members_to_ask(membership: &Membership) -> impl Iterator<Item = &NodeId> {
+    membership.members.keys().filter(|id| !membership.is_read_replica(**id))
 }
 
 fn may_write(membership: &Membership, members: &BTreeMap<NodeId, Standing>) -> bool {
@@ -196,7 +200,7 @@ impl Checker {
             let membership = self.node.status().membership;
             let standing =
                 |id: &NodeId| Some((*id, self.ask(*id, &commands, &accepting_versions)?));
-            if may_write(&membership, &membership.members.keys().filter_map(standing).collect()) {
+            if may_write(&membership, &members_to_ask(&membership).filter_map(standing).collect()) {
                 return Ok(());
             }
 
