@@ -71,7 +71,8 @@ pub struct ClusterConfig {
     ///
     /// The leader evicts a replica that [has long been silent](ChangePolicy::read_replica_timeout).
     /// If its node still runs, that ends as a removed member does. Its next start deletes its data and
-    /// joins again, which does not happen after a removal by an operator.
+    /// joins again. That does not happen after a removal by an operator, or with a custom snapshot
+    /// store, which the node cannot empty.
     pub read_replica: bool,
 
     /// Lets a member that [joins](Self::join) by itself ask to be replaced when its data is damaged.

@@ -165,8 +165,8 @@ impl Context {
         if leadership.role == RoleName::Learner && on_learner == LearnerPolicy::Reject {
             return Err(status::learner());
         }
-        let lacks_leader = leadership.leader.is_none() || *self.lagging.borrow();
-        if lacks_leader && requires_leader(request.metadata()) {
+        let lacks_leader = || leadership.leader.is_none() || *self.lagging.borrow();
+        if requires_leader(request.metadata()) && lacks_leader() {
             return Err(status::no_leader());
         }
         let call = Arc::clone(Call::from_extensions(request.extensions()));

@@ -109,7 +109,7 @@ impl MonitorHandler {
         if member.id == backend.header().member {
             return Ok(member_status(&backend.maintenance().status(), &self.context.metrics));
         }
-        if member.is_read_replica && backend.maintenance().status().role == RoleName::ReadReplica {
+        if member.is_read_replica && backend.cluster().replica().is_read_replica() {
             return Err("only a voter can report on other read replicas".to_owned());
         }
 

@@ -54,7 +54,6 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             return;
         }
 
-        let mut was_lagging = false;
         loop {
             // A read does not time out by itself while the state machine hangs.
             let read = tokio::time::timeout(self.timeout, self.read_index()).await;
@@ -62,7 +61,13 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                 return;
             }
 
-            let is_lagging = !matches!(read, Ok(Ok(())));
+            let was_lagging = *self.is_lagging.borrow();
+            let is_lagging = match read {
+                Ok(Ok(())) => false,
+                // A full queue says nothing about the lag.
+                Ok(Err(error)) if error.is_overload() => was_lagging,
+                Ok(Err(_)) | Err(_) => true,
+            };
             if is_lagging != was_lagging {
                 if is_lagging {
                     tracing::warn!("this read replica is cut off or far behind");
@@ -70,7 +75,6 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                     tracing::info!("this read replica has caught up");
                 }
                 self.is_lagging.send_replace(is_lagging);
-                was_lagging = is_lagging;
             }
 
             if is_lagging {
