@@ -141,7 +141,7 @@ test("a read replica that is down does not endanger the cluster", async ({ ui, p
       await sandbox.link("balsa", ["dev", "--nodes=1", "--read-replicas=2", `--base-port=${port}`]),
     );
     process.kill(Number(readFileSync(`${sandbox.directory}/balsa-dev/r2.pid`, "utf8")), "SIGKILL");
-    await expect(ui.card("Health")).toContainText("Replica down");
+    await expect(ui.card("Health")).toContainText("Replica degraded");
     await expect(ui.card("Health")).toContainText("1 of 1 voter responds");
     await expect(ui.card("Members").locator(ui.row("r2"))).toContainText(
       "Read replica Unreachable",

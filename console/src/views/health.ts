@@ -68,7 +68,10 @@ export function diagnose(cluster: Cluster) {
   const problems = [
     ...(cluster.is_fenced ? [FENCED] : []),
     ...standbyProblems(cluster),
-    ...[...others, ...replicas].flatMap((member) => problemsOf(member, cluster)),
+    ...others.flatMap((member) => problemsOf(member, cluster)),
+    ...replicas
+      .flatMap((member) => problemsOf(member, cluster))
+      .map((it) => (it.tone === "bad" ? it : { ...it, state: "Replica degraded" })),
   ];
   if (spare < 0) {
     problems.unshift({
@@ -100,9 +103,12 @@ export function diagnose(cluster: Cluster) {
     });
   }
   problems.sort((a, b) => Number(b.tone === "bad") - Number(a.tone === "bad"));
+  const unreliable = voters.filter(
+    (member) => hasCause(member, "CAUSE_DAMAGE") || hasCause(member, "CAUSE_HUNG_DISK"),
+  ).length;
   const tolerance =
-    spare > 0
-      ? `The cluster survives the loss of ${plural(spare, "voter")}.`
+    spare > unreliable
+      ? `The cluster survives the loss of ${plural(spare - unreliable, "voter")}.`
       : voters.length === 1
         ? "With a single voter, the cluster is down whenever that member is."
         : "If another voter fails, the cluster loses its quorum.";
@@ -179,7 +185,7 @@ function problemsOf(member: Member, cluster: Cluster): Problem[] {
     if (!wasAsked(member, cluster)) return problems;
     if (member.is_read_replica)
       warn(
-        "Replica down",
+        "Degraded",
         "does not respond",
         "A read replica does not count towards the quorum. If it stays silent, the leader removes it.",
         "read-replicas.md",
@@ -208,7 +214,7 @@ function problemsOf(member: Member, cluster: Cluster): Problem[] {
   ];
   if (lag > MAX_LAG) {
     warn(
-      member.is_read_replica ? "Replica lagging" : "Degraded",
+      "Degraded",
       `is ${count(lag)} entries behind`,
       "That is normal while it catches up after a start. Otherwise the disk of its state may be stalled.",
       "disk-failures.md#a-stalled-disk",

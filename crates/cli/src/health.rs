@@ -157,9 +157,13 @@ fn standby_problem(cluster: &MembersResponse) -> Option<Problem> {
 
 fn member_problems(member: &Member, cluster: &MembersResponse) -> Vec<Problem> {
     let name = display_name(member.id, &member.name);
-    let warning = |state, label, details: &str| Problem {
-        member: Some((member.id, label)),
-        ..Problem::warning(state, format!("{name} {details}"))
+    let warning = |state, label, details: &str| {
+        // A state such as "Disk full" would seem to describe the whole cluster.
+        let state = if member.is_read_replica { "Replica degraded" } else { state };
+        Problem {
+            member: Some((member.id, label)),
+            ..Problem::warning(state, format!("{name} {details}"))
+        }
     };
 
     let mut problems = Vec::new();
@@ -170,7 +174,7 @@ fn member_problems(member: &Member, cluster: &MembersResponse) -> Vec<Problem> {
             _ => ("Alarm", "alarm"),
         };
         let details = format!("has an active {alarm} alarm");
-        problems.push(Problem { is_critical: true, ..warning(state, label, &details) });
+        problems.push(Problem { is_critical: true, state, ..warning(state, label, &details) });
     }
 
     let Some(status) = &member.status else {
@@ -178,11 +182,10 @@ fn member_problems(member: &Member, cluster: &MembersResponse) -> Vec<Problem> {
             return problems;
         }
 
-        let state = if member.is_read_replica { "Replica down" } else { "Degraded" };
         problems.push(if member.name.is_empty() {
-            warning(state, "never started", "was added, but has never started")
+            warning("Degraded", "never started", "was added, but has never started")
         } else {
-            warning(state, "no response", &format!("is not responding: {}", member.failure))
+            warning("Degraded", "no response", &format!("is not responding: {}", member.failure))
         });
         return problems;
     };
@@ -216,8 +219,7 @@ fn member_problems(member: &Member, cluster: &MembersResponse) -> Vec<Problem> {
     }
     let lag = lag(status, cluster);
     if lag > MAX_LAG {
-        let state = if member.is_read_replica { "Replica lagging" } else { "Degraded" };
-        problems.push(warning(state, "lagging", &format!("is {lag} entries behind")));
+        problems.push(warning("Degraded", "lagging", &format!("is {lag} entries behind")));
     }
 
     if member.alarms.iter().any(|alarm| alarm == "NOSPACE") {
