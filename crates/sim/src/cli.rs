@@ -50,6 +50,9 @@ enum Command {
     /// Write the pages with the runs of the course into a directory.
     #[cfg(feature = "planted-bugs")]
     Course { directory: PathBuf },
+    /// Play a request of the course's playground from standard input; `make learn` calls this.
+    #[cfg(feature = "planted-bugs")]
+    Play,
     /// Plant each known bug and print the first seed that catches it.
     #[cfg(feature = "planted-bugs")]
     Bugs(BugsArgs),
@@ -189,6 +192,12 @@ impl Cli {
             #[cfg(feature = "planted-bugs")]
             Command::Course { directory } => {
                 crate::course::write_pages(directory).map(|()| true)?
+            }
+            #[cfg(feature = "planted-bugs")]
+            Command::Play => {
+                let response = crate::course::respond(io::stdin().lock());
+                out.write_all(&serde_json::to_vec(&response)?)?;
+                response.is_ok()
             }
             #[cfg(feature = "planted-bugs")]
             Command::Bugs(args) => args.run(out)?,

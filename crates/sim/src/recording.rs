@@ -79,6 +79,12 @@ pub struct NodeView {
     pub timer_us: Option<u64>,
     /// A fault that affects the node now, such as `down`.
     pub fault: Option<&'static str>,
+    /// In a lesson, whether it is on the far side of the partition.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_apart: bool,
+    /// The number of waiting writes, while a lesson holds back the node's syncs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub held_syncs: Option<usize>,
 }
 
 impl NodeView {
@@ -100,8 +106,7 @@ impl NodeView {
             synced: status.durable.0,
             commit: status.commit.0,
             applied: status.applied.0,
-            timer_us: None,
-            fault: None,
+            ..NodeView::default()
         }
     }
 }
@@ -125,13 +130,14 @@ impl Recording {
         }
     }
 
-    /// Adds a message to the network.
-    pub fn send(&mut self, from: NodeId, to: NodeId, text: &str) {
+    /// Adds a message to the network, and returns its id.
+    pub fn send(&mut self, from: NodeId, to: NodeId, text: &str) -> u64 {
         self.messages += 1;
         self.in_flight.entry((from, to, text.to_owned())).or_default().push(self.messages);
         if let Some(step) = self.steps.back_mut() {
             step.sent.push((self.messages, from.to_string(), to.to_string(), text.to_owned()));
         }
+        self.messages
     }
 
     /// Removes a message from the network, because it has arrived or is lost.
@@ -139,19 +145,17 @@ impl Recording {
         let key = (from, to, text.to_owned());
         let Some(ids) = self.in_flight.get_mut(&key) else { return };
         // An older message with the same text may have been lost unnoticed.
-        let id = ids.pop();
+        let Some(id) = ids.pop() else { return };
         if ids.is_empty() {
             self.in_flight.remove(&key);
         }
-        if let Some(step) = self.steps.back_mut() {
-            step.ended.extend(id);
-        }
+        self.end_by_id(id);
     }
 
-    /// Forgets all steps so far, but not their effect on the nodes.
-    pub fn omit_steps(&mut self) {
-        while !self.steps.is_empty() {
-            self.omit_first_step();
+    /// Like [`Recording::end`], for a caller that tells equal messages apart.
+    pub fn end_by_id(&mut self, id: u64) {
+        if let Some(step) = self.steps.back_mut() {
+            step.ended.push(id);
         }
     }
 
@@ -187,7 +191,9 @@ impl Recording {
         let message: String = message.chars().take(MAX_TEXT_CHARS).collect();
 
         match (line.what, line.node, peer.map(NodeId)) {
-            ("send", Some(from), Some(to)) => self.send(from, to, &message),
+            ("send", Some(from), Some(to)) => {
+                self.send(from, to, &message);
+            }
             ("receive", Some(to), Some(from)) => self.end(from, to, &message),
             ("lost", Some(from), Some(to)) => self.end(from, to, &last_sent.unwrap_or_default()),
             _ => {}

@@ -1,362 +1,395 @@
-//! A few of the model checker's nodes, with a network that a lesson controls. Every step is
-//! recorded and checked. After a violation, nothing happens any more.
+//! A few of the model checker's nodes, which move only by [actions](Action). There is no clock.
+//! Every step is checked, and after a violation nothing happens any more.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::rc::Rc;
 
 use balsa_raft_core::{
-    Change, Config, Entry, Event, Incarnation, Index, LeaveMode, LogId, Membership, NodeId,
-    Proposal, Reply, RoleName, Status, Step, Term, Ticket, Time,
+    Change, Config, Event, Incarnation, LeaveMode, Membership, NodeId, Proposal, RoleName, Step,
+    Time,
 };
+use serde::Serialize;
 
+use super::action::{Action, MessagePosition, NodeAction};
+use super::checks::{CHANGE, Checker, Harm, Violation, WRITE};
+use super::{Lesson, Rule};
 use crate::explore::model::Packet;
-use crate::explore::node::{Node, NodeEvent, NodeSetup, Reaction, entry_name};
+use crate::explore::node::{Node, NodeEvent, NodeSetup};
 use crate::explore::scenario::SILENCE;
 use crate::recording::Recording;
 
-const WRITE: Ticket = Ticket(1);
-const READ: Ticket = Ticket(2);
-const CHANGE: Ticket = Ticket(3);
+/// Without one of its rules, Raft may exchange messages forever.
+const MAX_FLOW_STEPS: usize = 200;
+const FIRST_LEADER: NodeId = NodeId(1);
 
-pub(crate) struct Cluster {
-    /// For how long a node has not heard from its leader when a message arrives.
-    pub silence: Time,
-    nodes: BTreeMap<NodeId, (NodeSetup, Rc<Node>)>,
+pub(super) struct Cluster {
+    nodes: BTreeMap<NodeId, (NodeSetup, Node)>,
     down: BTreeSet<NodeId>,
     /// One side of the partition.
     apart: BTreeSet<NodeId>,
-    packets: VecDeque<Packet>,
-    recording: Recording,
-    /// The writes whose clients are waiting, by node and entry.
-    waiting: BTreeSet<(NodeId, LogId)>,
-    /// The writes whose clients were told that they have succeeded.
-    acknowledged: BTreeMap<Index, Entry>,
-    /// The first entry that was applied at each index, and by whom.
-    applied: BTreeMap<Index, (NodeId, Entry)>,
-    leaders: BTreeMap<Term, NodeId>,
+    /// The messages in flight, oldest first, with their ids in the recording.
+    packets: VecDeque<(u64, Packet)>,
+    /// In the lesson on pre-vote, the nodes that have neither timed out nor crashed.
+    undisturbed: Option<BTreeSet<NodeId>>,
+    write_count: usize,
+    checker: Checker,
+    prefix: Prefix,
+    /// For each recorded step, the actions that lead to it.
+    pub prefixes: Vec<Prefix>,
+    pub recording: Option<Recording>,
+    pub violation: Option<Violation>,
 }
 
-pub(crate) fn id(number: u64) -> NodeId {
-    NodeId(number)
+/// The beginning of a list of actions: some whole ones, and a part of the flow after them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Prefix {
+    /// The number of whole actions.
+    pub actions: usize,
+    /// The number of deliveries and losses.
+    pub flow: usize,
 }
 
-/// Setting up.
 impl Cluster {
-    pub(crate) fn new(nodes: u64, label: &str) -> Cluster {
+    pub(super) fn new(lesson: &Lesson, has_rule: bool) -> Cluster {
+        let is_on_pre_vote = lesson.challenge.is_some_and(|it| it.rule == Rule::PreVote);
+        let ids = (1..=lesson.nodes).map(NodeId);
         let node = |id| {
+            let mut config = Config::new(id, Incarnation(1));
+            config.pre_vote = is_on_pre_vote && has_rule;
+            (lesson.limits)(&mut config.limits);
             let setup = NodeSetup {
-                config: Config::new(id, Incarnation(1)),
-                initial_members: Membership::from_voters((1..=nodes).map(NodeId)),
+                config,
+                initial_members: Membership::from_voters((1..=lesson.voters).map(NodeId)),
                 slow_disk: false,
                 slow_state: false,
                 slow_fetch: false,
             };
-            let node = Rc::new(Node::new(&setup).expect("a new node starts"));
+            let node = Node::new(&setup).expect("a new node starts");
             (id, (setup, node))
         };
 
-        let mut recording = Recording::default();
-        recording.label = label.to_owned();
-        Cluster {
-            silence: SILENCE,
-            nodes: (1..=nodes).map(NodeId).map(node).collect(),
+        let mut cluster = Cluster {
+            nodes: ids.clone().map(node).collect(),
             down: BTreeSet::new(),
             apart: BTreeSet::new(),
             packets: VecDeque::new(),
-            recording,
-            waiting: BTreeSet::new(),
-            acknowledged: BTreeMap::new(),
-            applied: BTreeMap::new(),
-            leaders: BTreeMap::new(),
+            undisturbed: None,
+            write_count: 0,
+            checker: Checker::default(),
+            prefix: Prefix::default(),
+            prefixes: Vec::new(),
+            recording: None,
+            violation: None,
+        };
+
+        if lesson.begins_with_leader {
+            // An election, and the first heartbeats.
+            for _ in 0..2 {
+                cluster.act(&Action::At(FIRST_LEADER, NodeAction::Timer));
+                cluster.act(&Action::Flow(None));
+            }
+            cluster.prefix = Prefix::default();
         }
+        cluster.undisturbed = is_on_pre_vote.then(|| ids.collect());
+        cluster
     }
 
-    pub(crate) fn configure(&mut self, change: impl Fn(&mut Config)) {
-        self.set_up(|setup| change(&mut setup.config));
+    /// Records a step without an action. The first such step begins the recording.
+    pub(super) fn say(&mut self, what: &'static str, text: &str) {
+        if self.recording.is_some() {
+            return self.step(None, what, text);
+        }
+
+        let recording = self.recording.insert(Recording::default());
+        recording.step(None, None, what, text);
+        self.prefixes.push(self.prefix);
+        for (id, packet) in &mut self.packets {
+            *id = recording.send(packet.from(), packet.to(), &packet.to_string());
+        }
+        self.show_all();
     }
 
-    /// Makes only the first nodes members.
-    pub(crate) fn begin_with_voters(&mut self, count: u64) -> &mut Cluster {
-        self.set_up(|setup| {
-            setup.initial_members = Membership::from_voters((1..=count).map(NodeId))
-        });
-        self
-    }
+    /// Performs an action. An impossible one only records why it is impossible.
+    pub(super) fn act(&mut self, action: &Action) {
+        if self.violation.is_some() {
+            return;
+        }
+        if !matches!(action, Action::Flow(_)) {
+            self.prefix.actions += 1;
+        }
 
-    /// Elects a leader before the recording begins.
-    pub(crate) fn begin_with_leader(&mut self, node: u64) {
-        self.time_out(node).settle().heartbeat(node).settle();
-        self.recording.omit_steps();
-    }
-
-    pub(crate) fn finish(self) -> Recording {
-        self.recording
-    }
-
-    fn set_up(&mut self, change: impl Fn(&mut NodeSetup)) {
-        for (id, (setup, node)) in &mut self.nodes {
-            change(setup);
-            *node = Rc::new(Node::new(setup).expect("a new node starts"));
-            self.recording.set_node(*id, node.view());
+        let result = match action {
+            Action::Flow(steps) => return self.flow(steps.unwrap_or(MAX_FLOW_STEPS)),
+            Action::At(node, action) => self.act_at(*node, *action),
+            Action::Partition(apart) => self.partition(apart),
+            Action::Deliver(message) => self.find(*message).map(|position| self.deliver(position)),
+            Action::Drop(message) => self.find(*message).map(|position| self.lose(position)),
+        };
+        if let Err(why) = result {
+            self.step(None, "impossible", &why);
         }
     }
 }
 
-/// The schedule.
+/// The nodes.
 impl Cluster {
-    pub(crate) fn say(&mut self, text: &str) {
-        self.step(None, "chapter", text);
+    fn act_at(&mut self, at: NodeId, action: NodeAction) -> Result<(), String> {
+        let last = NodeId(self.nodes.len() as u64);
+        let (setup, node) = self.nodes.get_mut(&at).ok_or(format!("there is no node {at}"))?;
+        let has_writes = node.pending_writes() > 0;
+
+        match action {
+            NodeAction::Restart if self.down.contains(&at) => {
+                self.down.remove(&at);
+                self.step(Some(at), "boot", "");
+            }
+            NodeAction::Restart => return Err(format!("{at} is already running")),
+            _ if self.down.contains(&at) => return Err(format!("{at} is down")),
+            NodeAction::Crash => {
+                setup.slow_disk = false;
+                self.crash(at);
+            }
+
+            NodeAction::Timer => match node.status().role {
+                RoleName::Leader => self.event(at, "heartbeat", "", Event::Wakeup),
+                RoleName::Learner => {
+                    return Err(format!("{at} is no voter, so it cannot campaign"));
+                }
+                _ => {
+                    self.disturb(at);
+                    self.event(at, "timeout", "", Event::Wakeup);
+                }
+            },
+
+            NodeAction::Write => self.write(at),
+            NodeAction::Read => {
+                let ticket = self.checker.begin_read(at);
+                self.event(at, "request", "read", Event::Read(vec![ticket]));
+            }
+            NodeAction::Add => self.change(at, Step::AddLearner { id: last, context: "".into() }),
+            NodeAction::Promote => self.change(at, Step::Promote(last)),
+
+            NodeAction::Hold => {
+                setup.slow_disk = true;
+                self.step(Some(at), "held", "");
+            }
+            NodeAction::Sync if !has_writes => return Err(format!("{at} has nothing to sync")),
+            NodeAction::Sync => {
+                self.step(Some(at), "synced", "");
+                self.handle(at, &NodeEvent::Written);
+            }
+            NodeAction::Release => {
+                setup.slow_disk = false;
+                self.step(Some(at), "released", "");
+                if has_writes {
+                    self.handle(at, &NodeEvent::Written);
+                }
+            }
+        }
+
+        self.show(at);
+        Ok(())
     }
 
-    pub(crate) fn time_out(&mut self, node: u64) -> &mut Cluster {
-        self.event(id(node), "timeout", "", Event::Wakeup)
+    fn crash(&mut self, at: NodeId) {
+        self.step(Some(at), "crash", "");
+        self.down.insert(at);
+        self.disturb(at);
+        self.checker.disconnect_clients(at);
+        while let Some(position) = self.packets.iter().position(|(_, it)| it.from() == at) {
+            self.take(position);
+        }
+        self.handle(at, &NodeEvent::Crash(0));
     }
 
-    pub(crate) fn heartbeat(&mut self, node: u64) -> &mut Cluster {
-        self.event(id(node), "heartbeat", "", Event::Wakeup)
+    fn disturb(&mut self, node: NodeId) {
+        if let Some(undisturbed) = &mut self.undisturbed {
+            undisturbed.remove(&node);
+        }
     }
 
-    pub(crate) fn write(&mut self, node: u64, name: &'static str) -> &mut Cluster {
+    /// The writes are named x, y, z, x2, y2 and so on.
+    fn write(&mut self, at: NodeId) {
+        let letter = ["x", "y", "z"][self.write_count % 3];
+        let round = self.write_count / 3 + 1;
+        let name = if round == 1 { letter.to_owned() } else { format!("{letter}{round}") };
+        self.write_count += 1;
+
+        let text = format!("write {name}");
         let proposal = Proposal { ticket: WRITE, format: 0, payload: name.into(), request: None };
-        self.event(id(node), "request", &format!("write {name}"), Event::Propose(vec![proposal]))
+        self.event(at, "request", &text, Event::Propose(vec![proposal]));
     }
 
-    pub(crate) fn read(&mut self, node: u64) -> &mut Cluster {
-        self.event(id(node), "request", "read", Event::Read(vec![READ]))
-    }
-
-    pub(crate) fn change(&mut self, node: u64, step: Step) -> &mut Cluster {
+    fn change(&mut self, at: NodeId, step: Step) {
         let change = Change::Steps { steps: vec![step], leave: LeaveMode::Auto };
         let text = change.to_string();
-        self.event(id(node), "operator", &text, Event::ChangeMembership { ticket: CHANGE, change })
+        self.event(at, "operator", &text, Event::ChangeMembership { ticket: CHANGE, change });
     }
 
-    /// Makes the node's writes wait for [`Cluster::sync`], until it crashes.
-    pub(crate) fn slow_disk(&mut self, node: u64) -> &mut Cluster {
-        self.setup(id(node)).slow_disk = true;
-        self
+    fn event(&mut self, at: NodeId, what: &'static str, text: &str, event: Event) {
+        self.step(Some(at), what, text);
+        self.handle(at, &NodeEvent::CoreEvent(Time(0), event));
     }
 
-    /// Completes the node's oldest write.
-    pub(crate) fn sync(&mut self, node: u64) -> &mut Cluster {
-        if self.step(Some(id(node)), "synced", "") {
-            self.react(id(node), &NodeEvent::Written);
+    fn handle(&mut self, at: NodeId, event: &NodeEvent) {
+        let checked = self.handle_and_check(at, event);
+        for (what, text) in std::mem::take(&mut self.checker.steps) {
+            self.step(Some(at), what, &text);
         }
-        self
+        self.report(checked);
     }
 
-    /// Cuts the node's power. It loses its unsynced writes, its clients and its last messages.
-    pub(crate) fn crash(&mut self, node: u64) -> &mut Cluster {
-        let node = id(node);
-        if self.step(Some(node), "crash", "") {
-            self.down.insert(node);
-            self.setup(node).slow_disk = false;
-            self.waiting.retain(|(at, _)| *at != node);
-            self.react(node, &NodeEvent::Crash(0));
-            self.drop_packets(|packet| packet.from() == node);
+    fn handle_and_check(&mut self, at: NodeId, event: &NodeEvent) -> Result<(), Violation> {
+        let stopped = |why: &str| Violation(Harm::StoppedNode, format!("{at} stops: {why}."));
+        let (setup, node) = self.nodes.get_mut(&at).expect("the node exists");
+        let mut output =
+            node.handle(setup, event, false).map_err(|why| stopped(&why.to_string()))?;
+        if !node.is_running() {
+            return Err(stopped("it has noticed that confirmed entries are missing"));
         }
-        self
-    }
+        let status = node.status();
 
-    pub(crate) fn restart(&mut self, node: u64) -> &mut Cluster {
-        if self.step(Some(id(node)), "boot", "") {
-            self.down.remove(&id(node));
-            self.show(id(node));
+        self.show(at);
+        for packet in output.packets.drain(..) {
+            let recording = self.recording.as_mut();
+            let id = recording.map(|it| it.send(packet.from(), packet.to(), &packet.to_string()));
+            self.packets.push_back((id.unwrap_or(0), packet));
         }
-        self
-    }
 
-    /// Separates these nodes from the others.
-    pub(crate) fn partition(&mut self, nodes: &[u64]) -> &mut Cluster {
-        let names: Vec<_> = nodes.iter().map(|node| id(*node).to_string()).collect();
-        let text = format!("the network separates {} from the others", names.join(", "));
-        self.set_partition(nodes, "fault", &text)
-    }
-
-    pub(crate) fn heal(&mut self) -> &mut Cluster {
-        self.set_partition(&[], "healed", "")
-    }
-
-    /// Delivers messages in the order in which they were sent, until there are none.
-    pub(crate) fn settle(&mut self) -> &mut Cluster {
-        self.settle_until(|_| false)
-    }
-
-    pub(crate) fn settle_until(&mut self, is_reached: impl Fn(&Cluster) -> bool) -> &mut Cluster {
-        while !is_reached(self) && self.recording.violation().is_none() {
-            self.lose_undeliverable();
-            let Some(packet) = self.packets.pop_front() else { break };
-            let from = packet.from();
-            let to = packet.to();
-            let text = packet.to_string();
-            self.step(Some(to), "receive", &format!("from {from}: {text}"));
-            self.recording.end(from, to, &text);
-            self.react(to, &NodeEvent::Arrived(self.silence, packet));
+        if let Some(undisturbed) = &self.undisturbed
+            && at == FIRST_LEADER
+            && status.role != RoleName::Leader
+            && undisturbed.contains(&at)
+            && status.membership.has_quorum(|id| undisturbed.contains(&id))
+        {
+            let text = format!("The cluster has lost its leader {at}, which a majority followed.");
+            return Err(Violation(Harm::DeposedLeader, text));
         }
-        self
+        self.checker.check(at, &status, &output)
     }
 
-    /// Reports a violation unless the node leads.
-    pub(crate) fn expect_leader(&mut self, node: u64) {
-        if !self.leads(node) {
-            let text = format!(
-                "The cluster has lost its leader {}, although that node was healthy and had a majority.",
-                id(node)
-            );
-            self.step(None, "violation", &text);
+    /// A follower never overwrites what it knows to be committed. So a leader that lacks such an
+    /// entry may get stuck before it has applied anything wrong.
+    fn check_leaders(&self) -> Result<(), Violation> {
+        for (id, (_, node)) in &self.nodes {
+            let status = node.status();
+            if status.role == RoleName::Leader {
+                self.checker.check_leader(*id, status.hard_state.term, &node.log)?;
+            }
         }
-    }
-
-    pub(crate) fn status(&self, node: u64) -> Status {
-        self.nodes[&id(node)].1.status()
-    }
-
-    pub(crate) fn leads(&self, node: u64) -> bool {
-        self.status(node).role == RoleName::Leader
+        Ok(())
     }
 }
 
+/// The network.
 impl Cluster {
-    /// Records a step. Returns `false` if the run has ended.
-    fn step(&mut self, node: Option<NodeId>, what: &'static str, text: &str) -> bool {
-        let runs = self.recording.violation().is_none();
-        if runs {
-            self.recording.step(None, node, what, text);
+    fn partition(&mut self, apart: &BTreeSet<NodeId>) -> Result<(), String> {
+        if let Some(unknown) = apart.iter().find(|id| !self.nodes.contains_key(id)) {
+            return Err(format!("there is no node {unknown}"));
         }
-        runs
-    }
-
-    fn setup(&mut self, node: NodeId) -> &mut NodeSetup {
-        &mut self.nodes.get_mut(&node).expect("the node exists").0
-    }
-
-    fn set_partition(&mut self, nodes: &[u64], what: &'static str, text: &str) -> &mut Cluster {
-        if self.step(None, what, text) {
-            self.apart = nodes.iter().copied().map(NodeId).collect();
-            self.nodes.keys().copied().collect::<Vec<_>>().into_iter().for_each(|id| self.show(id));
-        }
-        self
-    }
-
-    fn event(
-        &mut self,
-        node: NodeId,
-        what: &'static str,
-        text: &str,
-        event: Event,
-    ) -> &mut Cluster {
-        if self.step(Some(node), what, text) {
-            self.react(node, &NodeEvent::CoreEvent(Time(0), event));
-        }
-        self
-    }
-
-    fn show(&mut self, node: NodeId) {
-        let mut view = self.nodes[&node].1.view();
-        let is_apart = self.apart.contains(&node).then_some("partitioned");
-        view.fault = self.down.contains(&node).then_some("down").or(is_apart);
-        self.recording.set_node(node, view);
-    }
-
-    fn drop_packets(&mut self, is_lost: impl Fn(&Packet) -> bool) {
-        for packet in self.packets.iter().filter(|packet| is_lost(packet)) {
-            self.recording.end(packet.from(), packet.to(), &packet.to_string());
-        }
-        self.packets.retain(|packet| !is_lost(packet));
-    }
-
-    /// Drops the messages that cannot arrive, and tells their senders, as a transport would.
-    fn lose_undeliverable(&mut self) {
-        let link = |packet: &Packet| (packet.from(), packet.to());
-        let is_cut = |(from, to): &(NodeId, NodeId)| {
-            self.down.contains(to) || self.apart.contains(from) != self.apart.contains(to)
-        };
-        let cut: BTreeSet<_> = self.packets.iter().map(link).filter(is_cut).collect();
-        let Some(&(from, _)) = cut.first() else { return };
-        let receivers: Vec<_> = cut.iter().map(|(_, to)| to.to_string()).collect();
-        self.step(Some(from), "lost", &format!("to {}", receivers.join(", ")));
-        self.drop_packets(|packet| cut.contains(&link(packet)));
-        cut.iter().for_each(|(from, to)| self.react(*from, &NodeEvent::StreamBroke(*to)));
-        self.lose_undeliverable();
-    }
-
-    fn react(&mut self, at: NodeId, event: &NodeEvent) {
-        let (setup, node) = self.nodes.get_mut(&at).expect("the node exists");
-        let checked = node.react(setup, event, false).map_err(|error| error.to_string()).and_then(
-            |reaction| {
-                self.nodes.get_mut(&at).expect("the node exists").1 = Rc::clone(&reaction.node);
-                self.show(at);
-                for packet in &reaction.packets {
-                    self.recording.send(packet.from(), packet.to(), &packet.to_string());
-                    self.packets.push_back(packet.clone());
-                }
-                self.check(at, &reaction)
-            },
-        );
-
-        if let Err(violation) = checked {
-            self.step(Some(at), "violation", &violation);
-        }
-    }
-
-    /// Responds to the node's clients, and checks what they and the other nodes were promised.
-    fn check(&mut self, at: NodeId, reaction: &Reaction) -> Result<(), String> {
-        let Node { role, term, .. } = *reaction.node;
-        if role == RoleName::Leader {
-            match self.leaders.insert(term, at) {
-                None => {
-                    self.step(Some(at), "role", &format!("leader, term {term}"));
-                }
-                Some(other) if other == at => {}
-                Some(other) => {
-                    return Err(format!("Term {term} has two leaders, {other} and {at}."));
-                }
-            }
+        if apart.len() == self.nodes.len() {
+            return Err("a partition needs nodes on both sides".to_owned());
         }
 
-        for (ticket, reply) in &reaction.replies {
-            match (*ticket, reply) {
-                (WRITE, Reply::Accepted(position)) => {
-                    self.waiting.insert((at, *position));
-                }
-                (_, Reply::ReadAt(index)) => {
-                    self.step(Some(at), "response", &format!("read the state at index {index}"));
-                    if let Some((_, missed)) = self.acknowledged.range(index.next()..).next() {
-                        let name = entry_name(missed);
-                        return Err(format!(
-                            "The read misses {name}, which was acknowledged before the read began."
-                        ));
-                    }
-                }
-                (_, Reply::Rejected { reason, .. }) => {
-                    self.step(Some(at), "response", &format!("rejected, since {reason}"));
-                }
-                _ => {}
-            }
+        if apart.is_empty() {
+            self.step(None, "healed", "");
+        } else {
+            let names = Vec::from_iter(apart.iter().map(NodeId::to_string)).join(", ");
+            self.step(None, "fault", &format!("the network separates {names} from the others"));
         }
-
-        for entry in &reaction.applied {
-            let index = entry.index;
-            let name = entry_name(entry);
-            let (other, first) = self.applied.entry(index).or_insert((at, entry.clone()));
-            if first != entry {
-                let kind = if self.acknowledged.contains_key(&index) {
-                    "acknowledged"
-                } else {
-                    "committed"
-                };
-                return Err(format!(
-                    "The {kind} write {} is lost: {other} applied it at index {index}, and {at} has applied another entry there.",
-                    entry_name(first)
-                ));
-            }
-
-            if self.waiting.remove(&(at, entry.position())) {
-                self.acknowledged.insert(index, entry.clone());
-                self.step(Some(at), "response", &format!("{name} is written"));
-            }
-        }
-
+        self.apart.clone_from(apart);
+        self.show_all();
         Ok(())
+    }
+
+    fn flow(&mut self, steps: usize) {
+        let steps = steps.min(MAX_FLOW_STEPS);
+        while self.prefix.flow < steps && !self.packets.is_empty() && self.violation.is_none() {
+            self.prefix.flow += 1;
+            self.deliver(0);
+        }
+        if self.packets.is_empty() {
+            self.report(self.check_leaders());
+        }
+
+        // With the rule switched on, the same flow may have more steps.
+        let whole = Prefix { actions: self.prefix.actions + 1, flow: 0 };
+        for prefix in self.prefixes.iter_mut().rev().take_while(|it| **it == self.prefix) {
+            *prefix = whole;
+        }
+        self.prefix = whole;
+    }
+
+    fn find(&self, MessagePosition { from, to, older }: MessagePosition) -> Result<usize, String> {
+        let packets = self.packets.iter().enumerate();
+        let mut on_link = packets.filter(|(_, (_, it))| it.from() == from && it.to() == to);
+        let found = on_link.nth(older).map(|(position, _)| position);
+        found.ok_or(format!("no such message is on its way from {from} to {to}"))
+    }
+
+    /// The message is lost if its receiver is down or on the other side.
+    fn deliver(&mut self, position: usize) {
+        let (_, packet) = &self.packets[position];
+        let from = packet.from();
+        let to = packet.to();
+        if self.down.contains(&to) || self.apart.contains(&from) != self.apart.contains(&to) {
+            return self.lose(position);
+        }
+
+        if self.recording.is_some() {
+            self.step(Some(to), "receive", &format!("from {from}: {packet}"));
+        }
+        // Only in the lesson on pre-vote does a follower stand by its leader until its timer fires.
+        let silence = if self.undisturbed.is_some() { Time(0) } else { SILENCE };
+        let packet = self.take(position);
+        self.handle(to, &NodeEvent::Arrived(silence, packet));
+    }
+
+    /// Drops a message and tells its sender, as a transport would.
+    fn lose(&mut self, position: usize) {
+        let (_, packet) = &self.packets[position];
+        self.step(Some(packet.from()), "lost", &format!("to {}", packet.to()));
+        let packet = self.take(position);
+        self.handle(packet.from(), &NodeEvent::StreamBroke(packet.to()));
+    }
+
+    fn take(&mut self, position: usize) -> Packet {
+        let (id, packet) = self.packets.remove(position).expect("the message is in flight");
+        if let Some(recording) = &mut self.recording {
+            recording.end_by_id(id);
+        }
+        packet
+    }
+}
+
+/// The recording.
+impl Cluster {
+    fn step(&mut self, node: Option<NodeId>, what: &'static str, text: &str) {
+        if let Some(recording) = &mut self.recording
+            && self.violation.is_none()
+        {
+            recording.step(None, node, what, text);
+            self.prefixes.push(self.prefix);
+        }
+    }
+
+    fn report(&mut self, checked: Result<(), Violation>) {
+        if let Err(violation) = checked {
+            self.say("violation", &violation.1);
+            self.violation.get_or_insert(violation);
+        }
+    }
+
+    fn show(&mut self, id: NodeId) {
+        let Some(recording) = &mut self.recording else { return };
+        let (setup, node) = &self.nodes[&id];
+        let mut view = node.view();
+        view.fault = self.down.contains(&id).then_some("down");
+        view.is_apart = self.apart.contains(&id);
+        view.held_syncs = setup.slow_disk.then(|| node.pending_writes());
+        recording.set_node(id, view);
+    }
+
+    fn show_all(&mut self) {
+        (1..=self.nodes.len() as u64).for_each(|id| self.show(NodeId(id)));
     }
 }

@@ -303,9 +303,10 @@ impl Model {
         recording.set_node(id, node.view());
 
         let Some(reached) = reached else {
-            return packets
-                .iter()
-                .for_each(|packet| recording.send(id, packet.to(), &packet.to_string()));
+            for packet in &packets {
+                recording.send(id, packet.to(), &packet.to_string());
+            }
+            return;
         };
 
         // The model merges equal packets, drops useless ones, and may keep a delivered one.

@@ -139,6 +139,15 @@ impl Reaction {
     }
 }
 
+/// A [`Reaction`] without its node.
+#[derive(Default)]
+pub(crate) struct Output {
+    pub packets: Vec<Packet>,
+    pub applied: Vec<Entry>,
+    pub replies: Vec<(Ticket, Reply)>,
+    transcript: Vec<String>,
+}
+
 /// The entry at an index of a log that begins with entry 1.
 pub fn entry_at(log: &[Entry], index: Index) -> Option<&Entry> {
     log.get(usize::try_from(index.0.checked_sub(1)?).ok()?)
@@ -205,6 +214,11 @@ impl Node {
         self.fetches.iter().map(|fetch| fetch.read.is_some())
     }
 
+    /// The number of writes in flight.
+    pub fn pending_writes(&self) -> usize {
+        self.writes.len()
+    }
+
     /// Whether the node is still running.
     pub fn is_running(&self) -> bool {
         !self.stopped
@@ -227,22 +241,26 @@ impl Node {
         event: &NodeEvent,
         with_transcript: bool,
     ) -> Result<Reaction, Violation> {
-        let mut handler = EventHandler {
-            setup,
-            node: self.clone(),
-            packets: Vec::new(),
-            applied: Vec::new(),
-            replies: Vec::new(),
-            transcript: Vec::new(),
-            with_transcript,
-        };
+        let mut node = self.clone();
+        let Output { packets, applied, replies, transcript } =
+            node.handle(setup, event, with_transcript)?;
+        node.refresh();
+        Ok(Reaction { node: Rc::new(node), packets, applied, replies, transcript })
+    }
 
+    /// Like [`Node::react`], in place. The fingerprint and the fields that are copied from the core
+    /// are not updated.
+    pub(crate) fn handle(
+        &mut self,
+        setup: &NodeSetup,
+        event: &NodeEvent,
+        with_transcript: bool,
+    ) -> Result<Output, Violation> {
+        let mut handler =
+            EventHandler { setup, node: self, output: Output::default(), with_transcript };
         handler.handle_event(event)?;
         handler.finish_fast_work()?;
-        handler.node.refresh();
-
-        let EventHandler { node, packets, applied, replies, transcript, .. } = handler;
-        Ok(Reaction { node: Rc::new(node), packets, applied, replies, transcript })
+        Ok(handler.output)
     }
 
     /// Updates the fields that are copied from the core.
@@ -293,11 +311,8 @@ impl Node {
 /// A node while it handles an event.
 struct EventHandler<'a> {
     setup: &'a NodeSetup,
-    node: Node,
-    packets: Vec<Packet>,
-    applied: Vec<Entry>,
-    replies: Vec<(Ticket, Reply)>,
-    transcript: Vec<String>,
+    node: &'a mut Node,
+    output: Output,
     with_transcript: bool,
 }
 
@@ -363,7 +378,7 @@ impl EventHandler<'_> {
     }
 
     fn handle_effect(&mut self, effect: Effect) -> Result<(), Violation> {
-        let node = &mut self.node;
+        let node = &mut *self.node;
         match effect {
             Effect::Persist(write) => {
                 match &write.op {
@@ -379,16 +394,16 @@ impl EventHandler<'_> {
             }
             Effect::Send(message) => {
                 let packet = Packet::Message { incarnation: node.incarnation, message };
-                self.packets.push(packet);
+                self.output.packets.push(packet);
             }
             Effect::Apply(entries) => {
                 entries.iter().try_for_each(|entry| node.on_synced(entry.position()))?;
                 node.batches.extend(entries.last().map(|entry| entry.index));
-                self.applied.extend(entries);
+                self.output.applied.extend(entries);
             }
             Effect::ApplyAhead(entries) => {
                 node.batches.extend(entries.last().map(|entry| entry.index));
-                self.applied.extend(entries);
+                self.output.applied.extend(entries);
             }
             Effect::Synced(index) => {
                 let last = entry_at(&node.log, index).expect("the log has all entries");
@@ -401,7 +416,7 @@ impl EventHandler<'_> {
             Effect::Fetch { id, epoch, first, last, .. } => {
                 node.fetches.push(Fetch { id, epoch, first, last, read: None });
             }
-            Effect::Respond { ticket, reply } => self.replies.push((ticket, reply)),
+            Effect::Respond { ticket, reply } => self.output.replies.push((ticket, reply)),
             Effect::Stop(_) => node.stopped = true,
             Effect::TakeSnapshot => node.takes_snapshot = true,
             Effect::SendSnapshot { to, term, id } => self.send_snapshot(to, term, id),
@@ -421,7 +436,7 @@ impl EventHandler<'_> {
 
     fn note(&mut self, line: impl FnOnce() -> String) {
         if self.with_transcript {
-            self.transcript.push(line());
+            self.output.transcript.push(line());
         }
     }
 
@@ -430,7 +445,11 @@ impl EventHandler<'_> {
             Packet::Message { .. } => {}
             Packet::Snapshot(SentSnapshot { from, to, id, snapshot, .. }) => {
                 self.node.received_snapshots.insert((*from, *id), snapshot.clone());
-                self.packets.push(Packet::SnapshotReceived { from: *to, to: *from, id: *id });
+                self.output.packets.push(Packet::SnapshotReceived {
+                    from: *to,
+                    to: *from,
+                    id: *id,
+                });
             }
             Packet::SnapshotReceived { from, id, .. } => {
                 self.node.outgoing_snapshots.retain(|outgoing| *outgoing != (*from, *id));
@@ -440,12 +459,12 @@ impl EventHandler<'_> {
     }
 
     fn send_snapshot(&mut self, to: NodeId, term: Term, id: TransferId) {
-        let node = &mut self.node;
+        let node = &mut *self.node;
         node.outgoing_snapshots.retain(|(receiver, _)| *receiver != to);
         node.outgoing_snapshots.push((to, id));
         let from = self.setup.config.id;
         let snapshot = node.disk.snapshot.clone();
-        self.packets.push(Packet::Snapshot(SentSnapshot { from, to, term, id, snapshot }));
+        self.output.packets.push(Packet::Snapshot(SentSnapshot { from, to, term, id, snapshot }));
     }
 
     /// Breaks the stream to a peer. Messages on it may still arrive, but snapshots are lost.
@@ -492,7 +511,7 @@ impl EventHandler<'_> {
     }
 
     fn crash(&mut self, done: usize) -> Result<(), Violation> {
-        let node = &mut self.node;
+        let node = &mut *self.node;
         (0..done).for_each(|_| node.write_oldest());
 
         node.writes.clear();
