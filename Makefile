@@ -127,7 +127,7 @@ FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups 
 	connections replies certificates archives
 FUZZ_SECONDS ?= 60
 
-.PHONY: help run test deps build install dist test-extras test-serde test-full test-stores test-long compat check sim sim-nodes
+.PHONY: help run learn test deps build install dist test-extras test-serde test-full test-stores test-long compat check sim sim-nodes
 .PHONY: quick-rocksdb console test-console screenshots simulator proto proto-check $(LONG_PARTS:%=long-%)
 .PHONY: instructions fuzz faults bench fmt doc docs references test-docs clean announce fmt-check clippy doc-check deny
 
@@ -140,6 +140,11 @@ run: ## Build and start three nodes, the first on etcd's port, with their data i
 	$(BUILD_QUICK) $(STORE_FEATURES)
 	@echo "In another terminal: export PATH=$(abspath $(TARGET_DIR))/debug:\$$PATH"
 	@exec $(TARGET_DIR)/debug/balsa dev $(DEV_FLAGS)
+
+learn: ## Serve the Raft course and its playground on this machine; needs Node.js
+	@scripts/console --packages
+	cargo build $(SIMULATOR)
+	@exec node console/scripts/learn.mjs $(SIM) $(PORT)
 
 test: ## Run the tests that need only Rust and a C compiler; .ci/run has all that a change must pass
 	@$(if $(STORE_FEATURES),$(WITH_ROCKSDB)) scripts/test $(STORE_FEATURES)
@@ -214,8 +219,9 @@ references:
 	scripts/references $(TARGET_DIR)/debug
 
 # Take the screenshots of the documents again.
-screenshots: build
-	CONSOLE_LONG=1 CONSOLE_WARM_UP=45 BALSA_BINARIES="$(abspath $(TARGET_DIR))/release" npm --prefix console test -- looks
+screenshots: build simulator
+	CONSOLE_LONG=1 CONSOLE_WARM_UP=45 BALSA_SIM="$(abspath $(SIM))" \
+		BALSA_BINARIES="$(abspath $(TARGET_DIR))/release" npm --prefix console test -- looks playground
 	for image in docs/images/*.png; do cp "console/test-results/screenshots/$${image##*/}" "$$image"; done
 
 # Build the libraries' documentation.

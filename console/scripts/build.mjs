@@ -35,9 +35,8 @@ export async function bundle() {
   return files.set("index.html", Buffer.from(index)).set("licenses.txt", licenses(metafile));
 }
 
-/** The viewer as one page. The simulator replaces `{{data}}` by a recording. */
-async function viewer() {
-  const entryPoints = ["viewer/main.tsx", "viewer/style.css"];
+/** A script and a style sheet of the viewer as one page, in which `{{data}}` is yet to be filled in. */
+export async function viewer(entryPoints = ["viewer/main.tsx", "viewer/style.css"]) {
   const options = { absWorkingDir: root, entryPoints, outdir: "dist", target: "es2022" };
   const { outputFiles } = await build({ ...options, bundle: true, minify: true, write: false });
   const parts = { script: outputFiles[0].text, style: outputFiles[1].text };

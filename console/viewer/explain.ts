@@ -21,7 +21,8 @@ const TERMS = { section: "paper §5.1", code: "raft-core/src/raft.rs" };
 const DISK = { section: "paper, figure 2", code: "raft-core/src/log/write.rs" };
 const CLIENT = { section: "paper §8", code: "raft-driver/src/raft_worker.rs" };
 const MEMBERS = { section: "paper §6", code: "raft-core/src/reconfiguration.rs" };
-const FAULT = { code: "sim/src/faults/mod.rs" };
+const SIMULATED_FAULT = { section: "paper §2", code: "sim/src/faults/mod.rs" };
+const LESSON_FAULT = { ...SIMULATED_FAULT, code: "sim/src/course/cluster.rs" };
 
 type Source = Omit<Explanation, "sentence">;
 
@@ -76,7 +77,8 @@ const MESSAGES: [RegExp, string, (parts: string[]) => string, Source][] = [
     ([term]) => `the news that term ${term} has begun`,
     TERMS,
   ],
-  [/ ReadIndex/, "read", () => "a message about the index for a read", READ],
+  [/ ReadIndexReply/, "read at", () => "a response on how far to apply before its read", READ],
+  [/ ReadIndex/, "read?", () => "a question how far the log is committed, for a read", READ],
   [/ TimeoutNow/, "take over", () => "the order to campaign at once", { section: "thesis §3.10" }],
   [/^Forward/, "forward", () => "a forwarded write, or the response to one", CLIENT],
   [/has snapshot|SnapshotProgress/, "received", () => "a receipt for a snapshot", SNAPSHOT],
@@ -98,13 +100,14 @@ export function describeMessage(text: string) {
 }
 
 export function explain(run: Run, at: number): Explanation {
-  const { node, what, text } = run.steps[at];
+  const { node, what, text, us } = run.steps[at];
+  const fault = us === null ? LESSON_FAULT : SIMULATED_FAULT;
   const [, peer, message] = /^(?:from|to) (\w+): (.*)/s.exec(text) ?? [];
   const { content, source } = describeMessage(message ?? "");
   const sentences: Record<string, [string, Source?]> = {
     send: [`${node} sends ${peer} ${content}.`, source],
     receive: [`${node} receives from ${peer} ${content}.`, source],
-    lost: [`The network loses what ${node} has sent ${text}.`, FAULT],
+    lost: [`The network loses what ${node} has sent ${text}.`, fault],
     timeout: [`${node} has not heard from a leader in time, and tries to become one.`, ELECTION],
     heartbeat: [`${node} sends heartbeats, so that nobody starts an election.`, ELECTION],
     role: [`${node} is now ${text}.`, ELECTION],
@@ -112,8 +115,13 @@ export function explain(run: Run, at: number): Explanation {
     response: [`${node} responds to its client: ${text}.`, CLIENT],
     operator: [`An operator's request: ${text}.`, MEMBERS],
     synced: [`The disk of ${node} has synced a write, which now survives a crash.`, DISK],
+    held: [
+      `The disk of ${node} stops syncing. A crash will erase what it writes from now on.`,
+      DISK,
+    ],
+    released: [`The disk of ${node} syncs all that was waiting, and is fast again.`, DISK],
     apply: [`${node} applies the committed entries ${text} to its state.`, COMMIT],
-    resumed: [`${node} continues after a pause.`, FAULT],
+    resumed: [`${node} continues after a pause.`, fault],
     hash: [`${node} hashes its state, to compare it with the other replicas.`],
     snapshot: [`${node} has written a snapshot of its state.`, SNAPSHOT],
     install: [`${node} replaces its state by the leader's snapshot.`, SNAPSHOT],
@@ -122,18 +130,21 @@ export function explain(run: Run, at: number): Explanation {
     boot: [`${node} starts with the term, the vote and the log on its disk.`, DISK],
     gone: [`${node} learns that a peer's process has exited.`, { code: ELECTION.code }],
     broken: [`${node} learns that its ${text} is broken.`, REPLICATE],
-    fault: [`Fault: ${text}.`, FAULT],
-    triggered: [`Fault at ${node}: ${text}.`, FAULT],
-    "disk-lost": [`The disk of ${node} is of no use any more: ${text}.`, FAULT],
-    healed: [text ? `The network has ${text}.` : "All nodes can reach each other again."],
+    fault: [`Fault: ${text}.`, fault],
+    triggered: [`Fault at ${node}: ${text}.`, fault],
+    "disk-lost": [`The disk of ${node} is of no use any more: ${text}.`, fault],
+    healed: [text ? `The network has ${text}.` : "All nodes can reach each other again.", fault],
     work: [`${node} handles what it has received from its peers, clients or disk.`, CLIENT],
     chapter: [text],
     step: [text],
-    violation: [text],
+    start: ["Click a node, and choose what happens to it. Timers fire only when you say so."],
+    omitted: ["The steps before this one are not shown."],
+    impossible: [`Nothing happens: ${text}.`],
+    violation: [text, { section: "paper, figure 3" }],
   };
   if (run.actor(at)?.fault === "down") {
-    sentences.receive = [`${node} is down, so a message from ${peer} is lost.`, FAULT];
-    sentences.response = [`${node} is down, so a client's request ends: ${text}.`, FAULT];
+    sentences.receive = [`${node} is down, so a message from ${peer} is lost.`, fault];
+    sentences.response = [`${node} is down, so a client's request ends: ${text}.`, fault];
   }
   const [sentence, where] = sentences[what] ?? [`${node ?? "The cluster"}, ${what}: ${text}.`];
   return { sentence: `${sentence} ${consequences(run, at)}`, ...where };
@@ -147,6 +158,7 @@ function consequences(run: Run, at: number): string {
   if (step.what !== "role" && (after.role !== before.role || after.term !== before.term)) {
     said.push(`It is now a ${after.role} in term ${after.term}.`);
   }
+  if (after.held_syncs! > before.held_syncs!) said.push("What it has written is not synced yet.");
   const [, term, index, last] = /term (\d+) Vote last=(\d+)@(\d+)/.exec(step.text) ?? [];
   if (term && step.sent?.some(([, , , reply]) => /VoteReply granted=false/.test(reply))) {
     const [ownIndex, ownTerm] = [lastIndex(before), before.log.at(-1)?.[0] ?? 0];

@@ -14,6 +14,8 @@ export interface NodeView {
   applied: number;
   timer_us: number | null;
   fault: string | null;
+  is_apart?: true;
+  held_syncs?: number;
 }
 
 export interface Step {
@@ -129,6 +131,11 @@ export class Run {
     const steps = this.steps.slice(0, at + 1).filter(confirms);
     const followers = new Set(steps.map((it) => it.text.split(":")[0]));
     return (followers.size + 1) * 2 > this.nodes(at).length;
+  }
+
+  /** The first step that another run does not share, or -1. */
+  firstDifference(other: Run): number {
+    return this.steps.findIndex((it, at) => JSON.stringify(it) !== JSON.stringify(other.steps[at]));
   }
 
   /** The last steps of a kind, up to and including `at`. */
