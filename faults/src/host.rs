@@ -9,7 +9,7 @@ use balsa_testkit::process::{Process, Spec};
 use balsa_testkit::wait;
 
 use crate::quota::Quota;
-use crate::rows::{DiskFault, Fault, MEMBERS, Operation, Row};
+use crate::rows::{DiskFault, Fault, Operation, Row};
 use crate::volume::Volume;
 use crate::{Result, dns, shell};
 
@@ -79,7 +79,7 @@ impl Host {
             "--data-dir".into(),
             mount_point.join("data").into(),
         ]);
-        args.extend(flags(member, row.operation.is_some()).into_iter().map(Into::into));
+        args.extend(flags(member, row).into_iter().map(Into::into));
         let process = Process::new(spec("nsenter", args, logs.join(format!("{name}.log"))));
 
         shell(&format!(
@@ -157,14 +157,15 @@ pub(crate) fn host_name(member: usize) -> String {
     format!("n{member}.test")
 }
 
-fn flags(member: usize, has_tls_and_names: bool) -> Vec<String> {
+fn flags(member: usize, row: &Row) -> Vec<String> {
+    let has_tls_and_names = row.operation.is_some();
     let scheme = if has_tls_and_names { "https" } else { "http" };
     let host = |member| {
         if has_tls_and_names { host_name(member) } else { peer_ip(member, false).to_string() }
     };
     let peer_url = |member| format!("{scheme}://{}:2380", host(member));
     let members: Vec<_> =
-        (0..MEMBERS).map(|member| format!("n{member}={}", peer_url(member))).collect();
+        (0..row.members).map(|member| format!("n{member}={}", peer_url(member))).collect();
     let mut flags = vec![
         format!("--name=n{member}"),
         format!("--listen-client-urls=http://{}", endpoint(member)),

@@ -62,7 +62,8 @@ impl Comparison<'_> {
             line += &format!(" {balsa}/{etcd} |");
         }
         if row.name.starts_with("seed-") {
-            line += &format!(" {:?}, {:?}, {} bytes", row.faults, row.kill, row.value_bytes);
+            let Row { members, faults, kill, value_bytes, .. } = row;
+            line += &format!(" {members} voters, {faults:?}, {kill:?}, {value_bytes} bytes");
         }
         line
     }

@@ -10,7 +10,7 @@ use balsa_testkit::Random;
 use tun_rs::{DeviceBuilder, SyncDevice};
 
 use crate::Result;
-use crate::rows::{LinkFault, MEMBERS, Target};
+use crate::rows::{LinkFault, Target};
 
 /// A link drops the packets that would have to queue for longer than this.
 const MAX_QUEUE: Duration = Duration::from_millis(50);
@@ -35,15 +35,15 @@ struct Link {
 
 impl Router {
     /// Creates the devices `peers0`, `peers1` and so on, for the hosts to take.
-    pub(crate) fn start() -> Result<Arc<Router>> {
+    pub(crate) fn start(members: usize) -> Result<Arc<Router>> {
         let mut devices = Vec::new();
-        for member in 0..MEMBERS {
+        for member in 0..members {
             devices.push(DeviceBuilder::new().name(format!("peers{member}")).build_sync()?);
         }
 
         let router =
             Arc::new(Router { devices, fault: Mutex::new(None), has_taken_effect: false.into() });
-        for from in 0..MEMBERS {
+        for from in 0..members {
             let router = Arc::clone(&router);
             thread::spawn(move || router.forward(from));
         }
@@ -60,7 +60,8 @@ impl Router {
     }
 
     fn forward(self: Arc<Self>, from: usize) {
-        let mut links: Vec<Link> = (0..MEMBERS).map(|to| Arc::clone(&self).link_to(to)).collect();
+        let mut links: Vec<Link> =
+            (0..self.devices.len()).map(|to| Arc::clone(&self).link_to(to)).collect();
         let mut random = Random::new(from as u64);
         let mut buffer = [0; 2048];
         while let Ok(length) = self.devices[from].recv(&mut buffer) {

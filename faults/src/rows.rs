@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use balsa_testkit::Random;
 
+/// The size of the cluster in the fixed rows.
 pub(crate) const MEMBERS: usize = 3;
 /// The members, by their role when the faults begin.
 pub(crate) const LEADER: usize = 0;
@@ -14,6 +15,7 @@ pub(crate) const FOLLOWER: usize = 1;
 #[derive(Clone, Debug)]
 pub(crate) struct Row {
     pub name: String,
+    pub members: usize,
     pub faults: Vec<(Fault, Target)>,
     /// The member that is killed after a third of the duration.
     pub kill: Option<Kill>,
@@ -247,13 +249,13 @@ impl Row {
 
     /// The members that a fault hits, or that are killed.
     pub(crate) fn faulty(&self) -> BTreeSet<usize> {
-        let hit = self.faults.iter().flat_map(|(_, target)| target.members());
+        let hit = self.faults.iter().flat_map(|(_, target)| target.members(self.members));
         hit.chain(self.kill.map(|kill| kill.member)).collect()
     }
 
     /// The members whose clients count: the healthy ones, or else all that are not killed.
     pub(crate) fn counted(&self) -> BTreeSet<usize> {
-        let all: BTreeSet<usize> = (0..MEMBERS).collect();
+        let all: BTreeSet<usize> = (0..self.members).collect();
         let healthy = &all - &self.faulty();
         let killed = self.kill.iter().map(|kill| kill.member).collect();
         if healthy.is_empty() || self.operation.is_some() { &all - &killed } else { healthy }
@@ -263,6 +265,7 @@ impl Row {
         let duration = Duration::from_secs(24);
         let mut row = Row {
             name,
+            members: MEMBERS,
             faults,
             kill,
             operation: None,
@@ -303,7 +306,8 @@ impl Row {
 
         let kill = random.one_in(3).then(|| Kill { member: member(&mut random), restarts: true });
         let value_bytes = random.between(1500, 12_000);
-        Row { value_bytes, ..Row::new(format!("seed-{seed}"), faults, kill) }
+        let members = if random.one_in(3) { 5 } else { 3 };
+        Row { members, value_bytes, ..Row::new(format!("seed-{seed}"), faults, kill) }
     }
 }
 
@@ -335,12 +339,12 @@ impl LinkFault {
 
 impl Target {
     /// The members at fault. Neither end of a single link is.
-    pub(crate) fn members(self) -> Vec<usize> {
+    pub(crate) fn members(self, cluster_size: usize) -> Vec<usize> {
         match self {
             Target::Member(member) | Target::Inbound(member) | Target::Outbound(member) => {
                 vec![member]
             }
-            Target::All => (0..MEMBERS).collect(),
+            Target::All => (0..cluster_size).collect(),
             Target::OneLink => Vec::new(),
         }
     }

@@ -20,7 +20,7 @@ use crate::host::{Host, endpoint};
 use crate::operator::Operator;
 use crate::outcome::{LoadReport, Outcome};
 use crate::router::Router;
-use crate::rows::{DiskFault, Fault, LEADER, MEMBERS, Row};
+use crate::rows::{DiskFault, Fault, LEADER, Row};
 use crate::{Result, shell};
 
 const WARM_UP: Duration = Duration::from_secs(3);
@@ -44,15 +44,16 @@ pub(crate) async fn run(
     let mut load = start_load(row, kubebench, logs)?;
     sleep(WARM_UP).await;
 
-    let first_term = leading_term().await.ok_or("there is no leader before the faults")?;
+    let members = row.members;
+    let first_term = leading_term(members).await.ok_or("there is no leader before the faults")?;
     let start_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as i64;
     let start = Instant::now();
     cluster.set_faults(true)?;
-    let probes = tokio::spawn(probe_at(start + PROBE_AFTER));
+    let probes = tokio::spawn(probe_at(start + PROBE_AFTER, members));
     let term_near_end = start + row.duration - PROBE_TIMEOUT;
     let late_term = tokio::spawn(async move {
         sleep_until(term_near_end).await;
-        leading_term().await
+        leading_term(members).await
     });
 
     let exits = cluster.supervise(start).await?;
@@ -71,7 +72,7 @@ pub(crate) async fn run(
     (outcome.unready, outcome.degraded) = probes.await?;
     outcome.has_new_leader = late_term.await? > Some(first_term);
     outcome.problems.extend(exits);
-    match leading_term().await {
+    match leading_term(members).await {
         Some(term) => outcome.elections = term - first_term,
         None => outcome.problems.push("there is no leader in the end".to_owned()),
     }
@@ -88,8 +89,8 @@ struct Cluster<'a> {
 impl<'a> Cluster<'a> {
     /// Starts the members, and makes [`LEADER`] the leader.
     async fn start(row: &'a Row, server: &Path, logs: &Path) -> Result<Cluster<'a>> {
-        let router = Router::start()?;
-        let hosts = (0..MEMBERS).map(|member| Host::new(member, row, server, logs));
+        let router = Router::start(row.members)?;
+        let hosts = (0..row.members).map(|member| Host::new(member, row, server, logs));
         let mut hosts = hosts.collect::<Result<Vec<_>>>()?;
         let operator = row.operation.map(Operator::new).transpose()?;
         hosts.iter_mut().try_for_each(Host::start)?;
@@ -104,7 +105,7 @@ impl<'a> Cluster<'a> {
         wait::until("the first leader", async || {
             let status = Connection::new(&endpoint(LEADER)).status(CALL_TIMEOUT).await.ok()?;
             let id = status.header?.member_id;
-            for member in (0..MEMBERS).filter(|_| status.leader != id) {
+            for member in (0..row.members).filter(|_| status.leader != id) {
                 // Only the leader accepts this.
                 let _ = Connection::new(&endpoint(member)).move_leader(id, CALL_TIMEOUT).await;
             }
@@ -116,7 +117,8 @@ impl<'a> Cluster<'a> {
 
     fn set_faults(&self, are_active: bool) -> Result<()> {
         for &(fault, target) in &self.row.faults {
-            let hosts = target.members().into_iter().map(|member| &self.hosts[member]);
+            let hosts =
+                target.members(self.row.members).into_iter().map(|member| &self.hosts[member]);
             match fault {
                 Fault::Disk(fault) => {
                     hosts.for_each(|host| host.volume.set_fault(are_active.then_some(fault)))
@@ -166,7 +168,8 @@ impl<'a> Cluster<'a> {
     fn end_faults(&mut self) -> Result<()> {
         self.set_faults(false)?;
         for (fault, target) in &self.row.faults {
-            let mut hosts = target.members().into_iter().map(|member| &self.hosts[member]);
+            let mut hosts =
+                target.members(self.row.members).into_iter().map(|member| &self.hosts[member]);
             let has_taken_effect = match fault {
                 Fault::Disk(_) => hosts.any(|host| host.volume.has_taken_effect()),
                 Fault::Link(_) => self.router.has_taken_effect(),
@@ -191,13 +194,13 @@ impl<'a> Cluster<'a> {
             .faults
             .iter()
             .filter(|(fault, _)| *fault == Fault::Disk(DiskFault::WriteErrors));
-        errors.flat_map(|(_, target)| target.members()).collect()
+        errors.flat_map(|(_, target)| target.members(self.row.members)).collect()
     }
 }
 
 /// Starts the clients, and waits until they send calls.
 fn start_load(row: &Row, kubebench: &Path, logs: &Path) -> Result<Process> {
-    let endpoints: Vec<String> = (0..MEMBERS).map(endpoint).collect();
+    let endpoints: Vec<String> = (0..row.members).map(endpoint).collect();
     let flags = format!(
         "--operation=paced-calls --json --endpoints={} --rate={} --pod-bytes={} --duration={}s",
         endpoints.join(","),
@@ -218,8 +221,8 @@ fn start_load(row: &Row, kubebench: &Path, logs: &Path) -> Result<Process> {
 }
 
 /// The highest term in which a member knows a leader.
-async fn leading_term() -> Option<u64> {
-    let terms = ask_all(async |member| {
+async fn leading_term(members: usize) -> Option<u64> {
+    let terms = ask_all(members, async |member| {
         let status = Connection::new(&endpoint(member)).status(PROBE_TIMEOUT).await.ok()?;
         (status.leader != 0).then_some(status.raft_term)
     });
@@ -227,10 +230,10 @@ async fn leading_term() -> Option<u64> {
 }
 
 /// The members that are not ready at this time, and those whose metrics call them degraded.
-async fn probe_at(time: Instant) -> (BTreeSet<usize>, BTreeSet<usize>) {
+async fn probe_at(time: Instant, members: usize) -> (BTreeSet<usize>, BTreeSet<usize>) {
     sleep_until(time).await;
-    let unready = ask_all(async |member| (!is_ready(member).await).then_some(member));
-    let degraded = ask_all(async |member| {
+    let unready = ask_all(members, async |member| (!is_ready(member).await).then_some(member));
+    let degraded = ask_all(members, async |member| {
         let metrics = http_get(&endpoint(member), "/metrics", PROBE_TIMEOUT).await.ok()?;
         let is_set = |line: &str| line.starts_with("balsa_member_degraded") && line.ends_with(" 1");
         metrics.lines().any(is_set).then_some(member)
@@ -243,11 +246,11 @@ async fn is_ready(member: usize) -> bool {
 }
 
 /// Asks all members at once.
-async fn ask_all<T, F>(ask: impl Fn(usize) -> F) -> BTreeSet<T>
+async fn ask_all<T, F>(members: usize, ask: impl Fn(usize) -> F) -> BTreeSet<T>
 where
     T: Ord + Send + 'static,
     F: Future<Output = Option<T>> + Send + 'static,
 {
-    let tasks: tokio::task::JoinSet<_> = (0..MEMBERS).map(ask).collect();
+    let tasks: tokio::task::JoinSet<_> = (0..members).map(ask).collect();
     tasks.join_all().await.into_iter().flatten().collect()
 }
