@@ -86,7 +86,7 @@ ROUNDS ?= 3
 LOADS ?= kubernetes,small,everyday,large,replicas
 SCALE ?= 1
 BALSA ?= $(TARGET_DIR)/release/balsa
-# An earlier build of it, for the loads that compare the two.
+# An earlier build of it, which takes etcd's place. The results are then only printed.
 EARLIER ?=
 # Where it writes the page and the charts, and how the page describes the program. Cargo names a
 # binary's directory after its profile.
@@ -173,8 +173,8 @@ check: fmt-check clippy doc-check proto-check deny ## Check the format, lints, A
 
 bench: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench) ## Compare Balsa with etcd, and update docs/performance.md; LOADS=small runs one group (CONTRIBUTING.md)
 	$(WITH_ROCKSDB) $(TARGET_DIR)/release/kvbench compare --balsa $(BALSA) --build "$(BUILD_NAME)" \
-		--etcd $(TARGET_DIR)/etcd/etcd --clients $(TARGET_DIR)/etcd $(addprefix --earlier ,$(EARLIER)) \
-		--loads $(LOADS) --rounds $(ROUNDS) --scale $(SCALE) --report $(REPORT)
+		--etcd $(TARGET_DIR)/etcd/etcd --clients $(TARGET_DIR)/etcd --check \
+		--loads $(LOADS) --rounds $(ROUNDS) --scale $(SCALE) $(if $(EARLIER),--earlier $(EARLIER),--report $(REPORT))
 
 faults: build $(addprefix $(TARGET_DIR)/etcd/,etcd kubebench) ## Compare Balsa with etcd on faulty disks and networks, as root, and update docs/faults.md; ROWS=mtu-leader runs one row
 	@scripts/deps faults

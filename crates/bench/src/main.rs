@@ -41,9 +41,8 @@ struct CompareArgs {
     /// The path of the etcd binary
     #[arg(long, value_name = "PATH")]
     etcd: PathBuf,
-    /// The path of an earlier balsa binary, for the loads earlier-300 and earlier-500; the report
-    /// shows its file name, and the bounds are those for commit 882c305c
-    #[arg(long, value_name = "PATH")]
+    /// Compare with this earlier balsa binary instead of etcd; no CPU time may be 15 % higher
+    #[arg(long, value_name = "PATH", conflicts_with = "report")]
     earlier: Option<PathBuf>,
     /// The path of the bare-server binary, with which small requests are also compared
     #[arg(long, value_name = "PATH", default_value_os_t = beside_this_program("bare-server"))]
@@ -71,7 +70,7 @@ struct CompareArgs {
     /// The directory for the nodes' temporary data; must be on a disk, not on tmpfs
     #[arg(long, default_value_os_t = std::env::temp_dir())]
     data_dir: PathBuf,
-    /// Exit with code 1 if a bound is not met, a request failed or a watcher missed an event
+    /// Exit with code 1 after a regression: a missed bound, a failed request or a missed event
     #[arg(long)]
     check: bool,
 }

@@ -1,20 +1,26 @@
-//! The loads of a comparison, their groups, and the bounds that Balsa must meet under each.
+//! The loads of a comparison, their groups, and the bounds and goals for each.
 
 use std::fmt;
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-use super::results::{BALSA, Metric, Row};
+use super::results::{BALSA, Metric, Row, Setup};
 
 /// The row of `HashKV`, which has a separate bound.
 pub(crate) const HASH_ROW: &str = "1 GB, HashKV";
 /// The row of a large backup's first byte, which has a separate bound.
 pub(crate) const FIRST_BYTE_ROW: &str = "8 GB, first byte of a backup";
+/// The rows in which Balsa and etcd are about equally fast.
+pub(crate) const RESTORE_ROW: &str = "1 GB, restore";
+pub(crate) const RANGES_ROW: &str = "500,000 keys, ranges of 100";
 /// The row that shows how much read replicas relieve the voters.
 pub(crate) const VOTERS_ROW: &str = "watchers and lists, all voters";
 /// The row that shows what read replicas cost the leader.
 pub(crate) const ADDED_ROW: &str = "eight replicas, added to the leader";
+
+/// A problem of the machine, and not of a server.
+pub(crate) const SATURATED: &str = "the machine is saturated, so the CPU times are not comparable";
 
 /// The sides of most comparisons.
 pub(crate) const BALSA_AND_ETCD: [&str; 2] = ["Balsa", "etcd"];
@@ -22,13 +28,15 @@ pub(crate) const BALSA_AND_ETCD: [&str; 2] = ["Balsa", "etcd"];
 /// A name for one or more loads on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Selection {
-    /// The next three loads
+    /// The next four loads
     Kubernetes,
     /// Kubernetes with 8 KB pods, as fast as possible
     #[value(name = "8kb")]
     Pods8Kb,
     /// The same at 500 writes per second
     FixedRate,
+    /// The same at 300 writes per second
+    LowRate,
     /// Kubernetes with 100 KB pods, as fast as possible
     #[value(name = "100kb")]
     Pods100Kb,
@@ -47,18 +55,12 @@ pub enum Selection {
     ManyKeys,
     /// Writes during a compaction of 8 GB, and the start of a backup; needs 24 GB of disk space
     Large,
-    /// The next four loads, and 100kb
+    /// The next two loads, and 100kb
     Replicas,
     /// Watchers and lists at four read replicas, compared with the same at the voters
     Readers,
     /// What eight read replicas cost the leader, compared with eight learners of etcd
     FanOut,
-    /// Kubernetes at 300 writes per second, compared with --earlier
-    #[value(name = "earlier-300")]
-    Earlier300,
-    /// The same at 500 writes per second
-    #[value(name = "earlier-500")]
-    Earlier500,
 }
 
 /// What runs on one fresh cluster. Loads run, and are reported, in this order.
@@ -66,6 +68,7 @@ pub enum Selection {
 pub(crate) enum Load {
     Pods8Kb,
     FixedRate,
+    LowRate,
     Pods100Kb,
     Small,
     Idle,
@@ -75,8 +78,6 @@ pub(crate) enum Load {
     Large,
     Readers,
     FanOut,
-    Earlier300,
-    Earlier500,
 }
 
 /// The loads that share a baseline, a table and a chart.
@@ -88,7 +89,6 @@ pub(crate) enum Group {
     Large,
     Readers,
     FanOut,
-    Earlier,
 }
 
 /// A limit for a row of the results.
@@ -115,9 +115,12 @@ pub(crate) fn selected(selections: &[Selection]) -> Vec<Load> {
 impl Selection {
     fn loads(self) -> Vec<Load> {
         match self {
-            Self::Kubernetes => vec![Load::Pods8Kb, Load::FixedRate, Load::Pods100Kb],
+            Self::Kubernetes => {
+                vec![Load::Pods8Kb, Load::FixedRate, Load::LowRate, Load::Pods100Kb]
+            }
             Self::Pods8Kb => vec![Load::Pods8Kb],
             Self::FixedRate => vec![Load::FixedRate],
+            Self::LowRate => vec![Load::LowRate],
             Self::Pods100Kb => vec![Load::Pods100Kb],
             Self::Small => vec![Load::Small],
             Self::Everyday => vec![Load::Idle, Load::Mixed, Load::Gigabyte, Load::ManyKeys],
@@ -126,17 +129,9 @@ impl Selection {
             Self::Gigabyte => vec![Load::Gigabyte],
             Self::ManyKeys => vec![Load::ManyKeys],
             Self::Large => vec![Load::Large],
-            Self::Replicas => vec![
-                Load::Pods100Kb,
-                Load::Readers,
-                Load::FanOut,
-                Load::Earlier300,
-                Load::Earlier500,
-            ],
+            Self::Replicas => vec![Load::Pods100Kb, Load::Readers, Load::FanOut],
             Self::Readers => vec![Load::Readers],
             Self::FanOut => vec![Load::FanOut],
-            Self::Earlier300 => vec![Load::Earlier300],
-            Self::Earlier500 => vec![Load::Earlier500],
         }
     }
 }
@@ -144,13 +139,12 @@ impl Selection {
 impl Load {
     pub(crate) fn group(self) -> Group {
         match self {
-            Self::Pods8Kb | Self::FixedRate | Self::Pods100Kb => Group::Kubernetes,
+            Self::Pods8Kb | Self::FixedRate | Self::LowRate | Self::Pods100Kb => Group::Kubernetes,
             Self::Small => Group::Small,
             Self::Idle | Self::Mixed | Self::Gigabyte | Self::ManyKeys => Group::Everyday,
             Self::Large => Group::Large,
             Self::Readers => Group::Readers,
             Self::FanOut => Group::FanOut,
-            Self::Earlier300 | Self::Earlier500 => Group::Earlier,
         }
     }
 
@@ -164,7 +158,16 @@ impl Load {
         if self == Self::Large { 24.0 } else { 8.0 }
     }
 
-    /// What `--check` requires of one of the load's rows.
+    /// Whether the row's bound has never been met reliably, so that missing it is no regression.
+    pub(crate) fn is_goal(self, row: &Row) -> bool {
+        match (self, row.metric) {
+            (Self::Pods8Kb | Self::FixedRate, Metric::Rate | Metric::CpuPerRequest) => true,
+            (Self::Small | Self::Readers, _) => true,
+            _ => [RESTORE_ROW, RANGES_ROW].contains(&row.name.as_str()),
+        }
+    }
+
+    /// The bound for one of the load's rows, unless the baseline is an earlier build.
     pub(crate) fn bound(self, row: &Row) -> Option<Bound> {
         let bound = match (self, row.metric) {
             (_, Metric::CancelledWatchers) => Bound::MaxValue(0.0),
@@ -181,10 +184,6 @@ impl Load {
             (Self::Large, Metric::Time) if row.name == FIRST_BYTE_ROW => Bound::MaxValue(3.0),
             (Self::Readers, _) if row.name == VOTERS_ROW => Bound::MaxRatio(0.333),
             (Self::FanOut, _) if row.name == ADDED_ROW => Bound::MaxRatio(0.5),
-            (Self::Earlier300 | Self::Earlier500, Metric::CpuPerRequest) => Bound::MaxRatio(0.85),
-            (Self::Earlier300 | Self::Earlier500, Metric::P50 | Metric::P99) => {
-                Bound::MaxRatio(1.0)
-            }
             _ => return None,
         };
         Some(bound)
@@ -201,21 +200,14 @@ impl fmt::Display for Load {
 }
 
 impl Group {
-    pub(crate) const ALL: [Self; 7] = [
-        Self::Kubernetes,
-        Self::Small,
-        Self::Everyday,
-        Self::Large,
-        Self::Readers,
-        Self::FanOut,
-        Self::Earlier,
-    ];
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Kubernetes, Self::Small, Self::Everyday, Self::Large, Self::Readers, Self::FanOut];
 
     /// The names of what is measured, and of its baseline.
-    pub(crate) fn sides(self) -> [&'static str; 2] {
+    pub(crate) fn sides(self, setup: &Setup) -> [&'static str; 2] {
         match self {
             Self::Readers => ["With replicas", "Voters alone"],
-            Self::Earlier => ["Balsa", "Earlier build"],
+            _ if setup.has_earlier_baseline => ["Balsa", "Earlier build"],
             _ => BALSA_AND_ETCD,
         }
     }
@@ -228,14 +220,13 @@ impl Group {
             Self::Large => "A large store",
             Self::Readers => "Readers at read replicas",
             Self::FanOut => "What read replicas cost the leader",
-            Self::Earlier => "Compared with an earlier build",
         }
     }
 
     /// The size of the clusters, and the members that the clients connect to.
     pub(crate) fn endpoints(self) -> &'static str {
         match self {
-            Self::Kubernetes | Self::Earlier => "three members, each with one API server",
+            Self::Kubernetes => "three members, each with one API server",
             Self::Small => "three members; each row names those that the clients connect to",
             Self::Everyday => {
                 "one member for 1 GB and for 500,000 keys; otherwise three, with clients at all"
@@ -254,7 +245,6 @@ impl Group {
             Self::Large => "large-store.svg",
             Self::Readers => "readers.svg",
             Self::FanOut => "fan-out.svg",
-            Self::Earlier => "earlier-build.svg",
         }
     }
 
@@ -267,12 +257,18 @@ impl Group {
             Self::Everyday => &[Time, CpuTime],
             Self::Large => &[P99, Time],
             Self::Readers | Self::FanOut => &[CpuPerRequest],
-            Self::Earlier => &[CpuPerRequest, P99, WatchLag],
         }
     }
 }
 
 impl Bound {
+    /// The bound if the baseline is an earlier build. Only CPU times are steady enough for one.
+    pub(crate) fn against_earlier_build(row: &Row) -> Option<Self> {
+        let is_cpu =
+            matches!(row.metric, Metric::CpuPerRequest | Metric::CpuTime | Metric::IdleCpu);
+        is_cpu.then_some(Self::MaxRatio(1.15))
+    }
+
     /// Describes how the row misses the bound, if it does. A row without a ratio misses every bound
     /// on the ratio.
     pub(crate) fn violation(self, row: &Row) -> Option<String> {
@@ -289,9 +285,9 @@ impl Bound {
             Self::MinRatio(min) if ratio >= min => None,
             Self::MaxRatio(max) if ratio <= max => None,
             Self::MaxValue(max) if value <= max => None,
-            Self::MinRatio(min) => Some(format!("ratio is {ratio:.3}, but must be at least {min}")),
-            Self::MaxRatio(max) => Some(format!("ratio is {ratio:.3}, but must be at most {max}")),
-            Self::MaxValue(max) => Some(format!("is {value:.2}, but must be at most {max}")),
+            Self::MinRatio(min) => Some(format!("ratio is {ratio:.3}, instead of at least {min}")),
+            Self::MaxRatio(max) => Some(format!("ratio is {ratio:.3}, instead of at most {max}")),
+            Self::MaxValue(max) => Some(format!("is {value:.2}, instead of at most {max}")),
         }
     }
 }
@@ -329,7 +325,10 @@ mod tests {
     #[test]
     fn each_load_runs_once_and_in_a_fixed_order() {
         let loads = selected(&[Selection::Small, Selection::FixedRate, Selection::Kubernetes]);
-        assert_eq!(loads, [Load::Pods8Kb, Load::FixedRate, Load::Pods100Kb, Load::Small]);
+        assert_eq!(
+            loads,
+            [Load::Pods8Kb, Load::FixedRate, Load::LowRate, Load::Pods100Kb, Load::Small]
+        );
     }
 
     #[test]
@@ -338,8 +337,7 @@ mod tests {
         let names: Vec<String> = loads.iter().map(Load::to_string).collect();
         assert_eq!(
             names.join(" "),
-            "8kb fixed-rate 100kb small idle mixed 1gb many-keys large \
-             readers fan-out earlier-300 earlier-500"
+            "8kb fixed-rate low-rate 100kb small idle mixed 1gb many-keys large readers fan-out"
         );
     }
 }

@@ -54,7 +54,7 @@ pub struct Comparison {
     pub balsa: PathBuf,
     /// The path of etcd.
     pub etcd: PathBuf,
-    /// The path of an earlier build of Balsa. Without it, the loads that need one are skipped.
+    /// The path of an earlier build of Balsa. It takes etcd's place, except beside read replicas.
     pub earlier: Option<PathBuf>,
     /// The path of `bare-server`, which shows what gRPC alone costs.
     pub bare_server: PathBuf,
@@ -151,12 +151,7 @@ pub async fn run(
     comparison: &Comparison,
     mut progress: impl FnMut(&str),
 ) -> Result<Outcome, CompareError> {
-    let mut loads = loads::selected(&comparison.loads);
-    if comparison.earlier.is_none() {
-        for load in loads.extract_if(.., |load| load.group() == Group::Earlier) {
-            progress(&format!("skipping {load}, which needs --earlier"));
-        }
-    }
+    let loads = loads::selected(&comparison.loads);
 
     // Find out now what is missing, not after minutes of measuring.
     check_is_on_disk(&comparison.directory)?;
@@ -175,7 +170,7 @@ pub async fn run(
     let mut outcome = Outcome::default();
     for round in 1..=comparison.rounds {
         for (&load, setup) in loads.iter().zip(&setups) {
-            match run_on_both(comparison, load, round, &mut progress).await {
+            match run_on_both(comparison, load, setup, round, &mut progress).await {
                 Ok(samples) => outcome.results.add_round(load, setup, samples),
                 Err(message) => {
                     progress(&message);
@@ -200,17 +195,21 @@ impl Comparison {
     fn program(&self, group: Group, side: usize) -> &Path {
         match (side, group) {
             (BALSA, _) | (_, Group::Readers) => &self.balsa,
-            (_, Group::Earlier) => self.earlier.as_ref().expect("its loads are skipped otherwise"),
-            _ => &self.etcd,
+            _ => self.earlier_for(group).unwrap_or(&self.etcd),
         }
+    }
+
+    fn earlier_for(&self, group: Group) -> Option<&Path> {
+        self.earlier.as_deref().filter(|_| !matches!(group, Group::Readers | Group::FanOut))
     }
 
     fn setup(&self, group: Group) -> Result<Setup, CompareError> {
         let program = self.program(group, BASELINE);
+        let has_earlier_baseline = self.earlier_for(group).is_some();
         let baseline = match group {
             Group::Readers => "its voters alone".to_owned(),
             // Two builds may have the same version, so the file's name tells them apart.
-            Group::Earlier => {
+            _ if has_earlier_baseline => {
                 version("Balsa", program)?;
                 program.file_name().unwrap_or_default().display().to_string()
             }
@@ -222,6 +221,7 @@ impl Comparison {
             build: self.build.clone(),
             machine: machine(),
             scale: self.scale,
+            has_earlier_baseline,
         })
     }
 }
@@ -236,6 +236,7 @@ impl CompareError {
 async fn run_on_both(
     comparison: &Comparison,
     load: Load,
+    setup: &Setup,
     round: u8,
     progress: &mut impl FnMut(&str),
 ) -> Result<[Sample; 2], String> {
@@ -243,7 +244,7 @@ async fn run_on_both(
 
     let mut samples = <[Sample; 2]>::default();
     for side in order {
-        let server = load.group().sides()[side];
+        let server = load.group().sides(setup)[side];
         let run = format!("round {round} of {}, {load}, {server}", comparison.rounds);
         let sample = steps::run(comparison, side, load).await;
         samples[side] = sample.map_err(|error| format!("{run}: {error}"))?;

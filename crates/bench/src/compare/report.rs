@@ -41,13 +41,7 @@ pub fn summary(results: &Results) -> String {
         blocks.extend(section(group, &records));
     }
 
-    let missed = results.missed_bounds();
-    if missed.is_empty() {
-        blocks.push("No bound was missed.".to_owned());
-    } else {
-        blocks.extend(["Missed bounds:".to_owned(), list(&missed)]);
-    }
-
+    blocks.extend(missed_bounds(results));
     blocks.join("\n\n")
 }
 
@@ -117,8 +111,10 @@ fn generated_part(results: &Results) -> String {
         blocks.push(format!("![{}]({CHARTS_DIRECTORY}/{})", group.title(), group.chart_file()));
     }
 
+    blocks.extend(missed_bounds(results));
+
     let records = results.records().iter();
-    let records = records.filter(|record| record.load.group().sides() == BALSA_AND_ETCD);
+    let records = records.filter(|record| record.sides() == BALSA_AND_ETCD);
     let rows = records.flat_map(|record| &record.rows);
     let lost: Vec<&Row> = rows.filter(|row| row.is_won_by_baseline()).collect();
     blocks.push("## Where etcd wins".to_owned());
@@ -129,6 +125,18 @@ fn generated_part(results: &Results) -> String {
     });
 
     blocks.join("\n\n")
+}
+
+fn missed_bounds(results: &Results) -> Vec<String> {
+    let mut blocks = Vec::new();
+    for (title, items) in
+        [("Missed goals", results.missed_goals()), ("Regressions", results.failures())]
+    {
+        if !items.is_empty() {
+            blocks.extend([format!("## {title}"), list(&items)]);
+        }
+    }
+    blocks
 }
 
 fn measured_groups(results: &Results) -> impl Iterator<Item = (Group, Vec<&Record>)> {
@@ -146,7 +154,7 @@ fn section(group: Group, records: &[&Record]) -> Vec<String> {
     ];
     let rows: Vec<&Row> = records.iter().flat_map(|record| &record.rows).collect();
     let mut blocks =
-        vec![format!("## {}", group.title()), list(&setup), table(group.sides(), &rows)];
+        vec![format!("## {}", group.title()), list(&setup), table(records[0].sides(), &rows)];
 
     let problems: Vec<String> = records.iter().flat_map(|record| record.problems.clone()).collect();
     if !problems.is_empty() {
@@ -305,9 +313,9 @@ The clients reported these problems:
     #[test]
     fn another_baseline_is_not_called_etcd() {
         let directory = tempfile::tempdir().expect("create temp dir");
-        let page = update(directory.path(), &timed(Load::Earlier300, "pods", &[[2.0, 1.0]]));
+        let page = update(directory.path(), &timed(Load::Readers, "pods", &[[2.0, 1.0]]));
 
-        assert!(page.contains("| Balsa | Earlier build |"), "{page}");
+        assert!(page.contains("| With replicas | Voters alone |"), "{page}");
         assert!(page.contains("In none of these rows."), "{page}");
     }
 

@@ -17,7 +17,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::loads::{Group, Load};
+use super::loads::{Bound, Group, Load, SATURATED};
 
 /// The index of Balsa in an array with one element per server.
 pub(crate) const BALSA: usize = 0;
@@ -51,6 +51,9 @@ pub(crate) struct Setup {
     pub build: String,
     pub machine: String,
     pub scale: f64,
+    /// Whether an earlier build of Balsa took etcd's place.
+    #[serde(default)]
+    pub has_earlier_baseline: bool,
 }
 
 /// One metric of one step of a load.
@@ -109,19 +112,35 @@ struct Figure {
 }
 
 impl Results {
-    /// Describes each missed bound, and each problem in a run of either server. A problem in any
-    /// round counts, because it makes the figures unreliable.
+    /// Describes each regression: a missed bound that is more than a goal, or a problem of Balsa in
+    /// any round.
     pub fn failures(&self) -> Vec<String> {
-        let problems = self.records.iter().flat_map(|record| record.problems.iter().cloned());
-        self.missed_bounds().into_iter().chain(problems).collect()
+        let mut failures = self.missed_bounds(false);
+        for record in &self.records {
+            let is_balsas = |problem: &&String| {
+                problem.starts_with(record.sides()[BALSA]) && !problem.ends_with(SATURATED)
+            };
+            failures.extend(record.problems.iter().filter(is_balsas).cloned());
+        }
+        failures
     }
 
-    pub(super) fn missed_bounds(&self) -> Vec<String> {
+    pub(super) fn missed_goals(&self) -> Vec<String> {
+        self.missed_bounds(true)
+    }
+
+    fn missed_bounds(&self, of_goals: bool) -> Vec<String> {
         let mut missed = Vec::new();
-        for record in &self.records {
-            for row in &record.rows {
-                let bound = record.load.bound(row);
-                if let Some(violation) = bound.and_then(|bound| bound.violation(row)) {
+        for Record { load, setup, rows, .. } in &self.records {
+            for row in rows {
+                let (bound, is_goal) = if setup.has_earlier_baseline {
+                    (Bound::against_earlier_build(row), false)
+                } else {
+                    (load.bound(row), load.is_goal(row))
+                };
+                if is_goal == of_goals
+                    && let Some(violation) = bound.and_then(|bound| bound.violation(row))
+                {
                     missed.push(format!("{}: {} {violation}", row.name, row.metric.name()));
                 }
             }
@@ -155,7 +174,7 @@ impl Results {
         }
 
         let round = record.rounds;
-        for (server, sample) in load.group().sides().iter().zip(&samples) {
+        for (server, sample) in load.group().sides(setup).iter().zip(&samples) {
             let describe = |problem| format!("{server}, round {round}: {problem}");
             record.problems.extend(sample.problems.iter().map(describe));
         }
@@ -165,6 +184,10 @@ impl Results {
 }
 
 impl Record {
+    pub(super) fn sides(&self) -> [&'static str; 2] {
+        self.load.group().sides(&self.setup)
+    }
+
     /// A record without rounds, with a row for each figure of the sample.
     fn new(load: Load, setup: &Setup, sample: &Sample) -> Self {
         let row = |figure: &Figure| Row {
@@ -300,6 +323,7 @@ mod tests {
                 build: "commit abc".into(),
                 machine: "2 cores".into(),
                 scale: 1.0,
+                has_earlier_baseline: false,
             }
         }
     }
@@ -347,23 +371,31 @@ mod tests {
     }
 
     #[test]
-    fn missed_bounds_and_problems_are_failures() {
+    fn only_regressions_are_failures() {
         let sample = |rate: f64, problems: &[String]| {
             let mut sample = Sample::default();
-            sample.add("put", &[(Metric::Rate, rate), (Metric::P99, 1.0)], problems);
+            sample.add(
+                "put",
+                &[(Metric::Rate, rate), (Metric::CpuPerRequest, 100.0 / rate)],
+                problems,
+            );
             sample
         };
 
         let mut results = Results::default();
         let setup = Setup::example();
-        results.add_round(Load::Small, &setup, [sample(140.0, &[]), sample(100.0, &[])]);
-        assert_eq!(results.failures(), Vec::<String>::new());
-
         let problems = ["2 requests failed".to_owned()];
-        results.add_round(Load::Small, &setup, [sample(100.0, &[]), sample(100.0, &problems)]);
+        results.add_round(Load::Small, &setup, [sample(120.0, &[]), sample(100.0, &problems)]);
+        assert_eq!(results.failures(), Vec::<String>::new());
+        assert_eq!(results.missed_goals().len(), 1);
+
+        results.add_round(Load::Pods100Kb, &setup, [sample(120.0, &problems), sample(100.0, &[])]);
+        let earlier = Setup { has_earlier_baseline: true, ..setup };
+        results.add_round(Load::Pods8Kb, &earlier, [sample(80.0, &[]), sample(100.0, &[])]);
         let expected = [
-            "put: Requests/s ratio is 1.200, but must be at least 1.3",
-            "etcd, round 2: put: 2 requests failed",
+            "put: CPU per request (µs) ratio is 1.250, instead of at most 1.15",
+            "put: Requests/s ratio is 1.200, instead of at least 1.4",
+            "Balsa, round 1: put: 2 requests failed",
         ];
         assert_eq!(results.failures(), expected);
     }

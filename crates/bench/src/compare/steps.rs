@@ -15,7 +15,10 @@ use balsa_testkit::process::{Cluster, Options, Process, Spec, cpu_time, joining,
 
 use super::generators::total_cpu;
 use super::generators::{BenchmarkReport, KubernetesReport, Run, Target};
-use super::loads::{ADDED_ROW, FIRST_BYTE_ROW, HASH_ROW, Load, VOTERS_ROW};
+use super::loads::{
+    ADDED_ROW, FIRST_BYTE_ROW, Group, HASH_ROW, Load, RANGES_ROW, RESTORE_ROW, SATURATED,
+    VOTERS_ROW,
+};
 use super::results::{BALSA, BASELINE, Metric, Sample};
 use super::{CompareError, Comparison};
 
@@ -67,7 +70,8 @@ pub(crate) async fn run(
 
     let outcome = match load {
         Load::Pods8Kb => runner.kubernetes(8, None),
-        Load::FixedRate | Load::Earlier500 => runner.kubernetes(8, Some(FIXED_RATE)),
+        Load::FixedRate => runner.kubernetes(8, Some(FIXED_RATE)),
+        Load::LowRate => runner.kubernetes(8, Some(300)),
         Load::Pods100Kb => runner.kubernetes(100, None),
         Load::Small => runner.small_requests().await,
         Load::Idle => runner.idle(),
@@ -77,7 +81,6 @@ pub(crate) async fn run(
         Load::Large => runner.large_store(),
         Load::Readers => runner.readers().await,
         Load::FanOut => runner.fan_out().await,
-        Load::Earlier300 => runner.kubernetes(8, Some(300)),
     };
 
     // The log of a member that crashed explains more than the error of its client.
@@ -314,16 +317,16 @@ impl<'a> Runner<'a> {
         let run = self.target.command(&etcdctl, args)?;
         self.add_times("1 GB, backup", run.elapsed.as_secs_f64(), run.cpu, &[]);
 
-        let mut program = self.comparison.balsa.clone();
+        let mut program = self.comparison.program(Group::Everyday, self.side).to_owned();
         let mut args = vec!["restore".into(), backup, "--data-dir".into(), restored];
-        if self.side == BASELINE {
+        if program == self.comparison.etcd {
             program = self.comparison.clients.join("etcdutl");
             args.insert(0, "snapshot".into());
         }
 
         // The member takes no part in a restore, so its CPU time says nothing.
         let run = self.target.command(&program, args)?;
-        self.sample.add("1 GB, restore", &[(Metric::Time, run.elapsed.as_secs_f64())], &[]);
+        self.sample.add(RESTORE_ROW, &[(Metric::Time, run.elapsed.as_secs_f64())], &[]);
         Ok(())
     }
 
@@ -338,7 +341,7 @@ impl<'a> Runner<'a> {
 
         self.time_operation("500,000 keys, fill", "put-keys", &keys)?;
         self.time_operation("500,000 keys, read at once", "get-keys", &keys)?;
-        self.time_benchmark("500,000 keys, ranges of 100", &ranges)?;
+        self.time_benchmark(RANGES_ROW, &ranges)?;
         self.time_operation("500,000 keys, delete", "delete-keys", &keys)?;
         self.time_operation("500,000 keys, compact", "compact", "")
     }
@@ -398,8 +401,7 @@ impl<'a> Runner<'a> {
         let list_rate = lists.list_page.count / lists.write.count * lists.writes_per_second;
         self.sample.add("a list of 500 pods", &[(Metric::Rate, list_rate)], &[]);
         if list_rate < 0.9 * 1000.0 / LIST_INTERVAL_MS as f64 {
-            let problem = "the machine is saturated, so the CPU times are not comparable";
-            self.sample.add("watchers and lists", &[], &[problem.to_owned()]);
+            self.sample.add("watchers and lists", &[], &[SATURATED.to_owned()]);
         }
 
         let added_us = |with: &KubernetesReport, without: &KubernetesReport| {
