@@ -49,7 +49,7 @@ impl Raft {
         planted!(EarlyAcknowledgement if self.ack_early(from, &entries, end, commit, fx), return);
 
         let is_empty = entries.is_empty();
-        let delays_response = self.may_acknowledge_later(&entries);
+        let may_delay = self.may_acknowledge_later(&entries);
         if let Err(reason) = self.append_new(entries, fx) {
             fx.push(reason.into_effect(from));
             return;
@@ -57,6 +57,8 @@ impl Raft {
 
         let Some(follower) = self.follower() else { return };
         let is_repeated = is_empty && end <= follower.verified;
+        // An append that does not continue the last one may be a probe, for which the leader waits.
+        let delays_response = may_delay && prev.index == follower.verified;
         follower.verified = follower.verified.max(end);
         let verified = follower.verified;
 
@@ -80,17 +82,19 @@ impl Raft {
     }
 
     /// Whether a later acknowledgement may cover these entries. No commit waits for a read replica,
-    /// so it acknowledges commands only often enough to keep half of the leader's window free.
+    /// so it acknowledges commands only often enough to keep half of the leader's window free, and
+    /// its match index within the entries that a purge leaves.
     fn may_acknowledge_later(&self, entries: &[Entry]) -> bool {
         if entries.is_empty() || !self.membership().is_read_replica(self.config.id) {
             return false;
         }
 
         let limits = &self.config.limits;
+        let window_bytes = limits.inflight_bytes.min(limits.trailing_bytes);
         let interval = limits.inflight_messages.div_ceil(2);
         let may_wait = |entry: &Entry| {
             entry.kind == EntryKind::COMMAND
-                && entry.size() <= limits.inflight_bytes / limits.inflight_messages
+                && entry.size() <= window_bytes / limits.inflight_messages
                 && !entry.index.0.is_multiple_of(interval)
         };
         entries.iter().all(may_wait)

@@ -27,7 +27,7 @@ pub fn add_read_replica(cluster: &mut Cluster) -> usize {
 
 /// Gives one node `--join` with the first three, in place of the initial members.
 pub fn join_first_three(cluster: &mut Cluster, node: usize) {
-    let urls = [0, 1, 2].map(|voter| cluster.peer_url(voter));
+    let urls = Vec::from_iter((0..cluster.size().min(3)).map(|voter| cluster.peer_url(voter)));
     unset(cluster, node, "--initial-cluster");
     unset(cluster, node, "--initial-cluster-state");
     set(cluster, node, "--join", &urls.join(","));
