@@ -34,6 +34,7 @@ function play(request) {
     );
     // The simulator does not read all of an overlong request.
     request.pipe(stdin).on("error", () => request.resume());
+    request.on("close", () => stdin.end());
   });
 }
 

@@ -39,7 +39,7 @@ const MESSAGES: [RegExp, string, (parts: string[]) => string, Source][] = [
       (index === "0" ? "is empty" : `ends at index ${index} in term ${last}`),
     ELECTION,
   ],
-  [/ VoteReply .*false/, "no vote", () => "a no to the request for a vote", ELECTION],
+  [/ VoteReply .*false/, "refused", () => "a no to the request for a vote", ELECTION],
   [/term (\d+) VoteReply/, "vote", ([term]) => `a vote for term ${term}`, ELECTION],
   [
     / Append .*commit=(\d+) \[\]/,
@@ -137,10 +137,12 @@ export function explain(run: Run, at: number): Explanation {
     work: [`${node} handles what it has received from its peers, clients or disk.`, CLIENT],
     chapter: [text],
     step: [text],
-    start: ["Click a node, and choose what happens to it. Timers fire only when you say so."],
+    start: [
+      "Click a node, and choose what happens to it. Timers fire only when you say so, and disks sync at once unless you hold them.",
+    ],
     omitted: ["The steps before this one are not shown."],
     impossible: [`Nothing happens: ${text}.`],
-    violation: [text, { section: "paper, figure 3" }],
+    violation: [text, { section: "paper, figure 3 and §8" }],
   };
   if (run.actor(at)?.fault === "down") {
     sentences.receive = [`${node} is down, so a message from ${peer} is lost.`, fault];
@@ -153,16 +155,29 @@ export function explain(run: Run, at: number): Explanation {
 /** What a step has changed on its node, as further sentences. */
 function consequences(run: Run, at: number): string {
   const [step, before, after] = [run.steps[at], run.actor(at, at - 1), run.actor(at)];
-  if (!before || !after || step.what === "crash") return "";
+  if (!before || !after) return "";
+  if (step.what === "crash") {
+    if (before.vote && before.vote !== after.vote) return `It forgets its vote for ${before.vote}.`;
+    return lastIndex(after) < lastIndex(before) ? "It loses its unsynced entries." : "";
+  }
+  if (step.what === "timeout" && !step.sent && before.held_syncs)
+    return "First it waits for its disk.";
   const said = [];
   if (step.what !== "role" && (after.role !== before.role || after.term !== before.term)) {
     said.push(`It is now a ${after.role} in term ${after.term}.`);
+  }
+  if (after.vote && (after.vote !== before.vote || after.term !== before.term)) {
+    said.push(`It votes for ${after.vote === step.node ? "itself" : after.vote}.`);
   }
   if (after.held_syncs! > before.held_syncs!) said.push("What it has written is not synced yet.");
   const [, term, index, last] = /term (\d+) Vote last=(\d+)@(\d+)/.exec(step.text) ?? [];
   if (term && step.sent?.some(([, , , reply]) => /VoteReply granted=false/.test(reply))) {
     const [ownIndex, ownTerm] = [lastIndex(before), before.log.at(-1)?.[0] ?? 0];
-    if (+term === before.term && before.vote)
+    if (+term > after.term)
+      said.push(
+        "It rejects the request and keeps its term: it stands by the current leader (thesis §4.2.3).",
+      );
+    else if (+term === before.term && before.vote)
       said.push("It rejects the request: it has voted in this term.");
     else if ((ownTerm - +last || ownIndex - +index) > 0)
       said.push("It rejects the request: its own log is ahead.");

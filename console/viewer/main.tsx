@@ -27,8 +27,8 @@ function Viewer() {
 
   // A switch stays in the chapter, or goes back to the one in which the runs begin to differ.
   const choose = (other: number) => {
-    const { marks } = runs[other];
-    const differs = run.firstDifference(runs[other]);
+    const { steps, marks } = runs[other];
+    const differs = run.firstDifference(steps);
     const place = differs < 0 ? at : Math.min(at, differs);
     setPlace([other, marks.chapter.findLast((start) => start <= place) ?? 0]);
   };

@@ -9,9 +9,10 @@ const MESSAGES_PER_LINK = 2;
 
 /** Shows a page in the system's theme. */
 export function mount(page: ComponentChildren) {
-  if (matchMedia("(prefers-color-scheme: dark)").matches) {
-    document.documentElement.dataset.theme = "dark";
-  }
+  const dark = matchMedia("(prefers-color-scheme: dark)");
+  const setTheme = () => (document.documentElement.dataset.theme = dark.matches ? "dark" : "light");
+  dark.onchange = setTheme;
+  setTheme();
   render(page, document.body);
 }
 
@@ -165,7 +166,7 @@ export function Network(props: {
           <text class="name">{name}</text>
           <text y="14">{fault === "down" ? fault : role}</text>
           {(is_apart || (fault && fault !== "down")) && (
-            <text y="46" class="fault">
+            <text y="49" class="fault">
               {is_apart ? "cut off" : fault}
             </text>
           )}
@@ -206,7 +207,7 @@ export function Logs({ nodes, now }: { nodes: Nodes; now: number | null }) {
             <th scope="row">
               <b>{name}</b> term {node.term}
               <small>
-                {node.vote ? `voted for ${node.vote}` : "no vote"}
+                {node.vote ? `voted for ${node.vote}` : "has not voted"}
                 {node.timer_us !== null &&
                   `, timer ${Math.max(0, Math.round((node.timer_us - now!) / 1000))} ms`}
               </small>

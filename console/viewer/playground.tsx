@@ -7,6 +7,7 @@ import {
   type Session,
   act,
   failure,
+  hasEnded,
   openUrl,
   playback,
   position,
@@ -48,7 +49,7 @@ function Playground(current: Session) {
   const nodes = run.nodes(at);
   const [chapter] = run.recent("chapter", at, 1);
   const isPlaying = playback.value === "playing";
-  const earlier = [1, 2, 3, 4, 5, 6].map((back) => at - back).filter((step) => step > 0);
+  const earlier = Array.from({ length: 12 }, (_, back) => at - back - 1).filter((step) => step > 0);
   return (
     <main>
       {lesson.challenge && <Challenge {...current} />}
@@ -80,7 +81,7 @@ function Playground(current: Session) {
       >
         <button onClick={() => seek(Infinity, playback.value)}>Skip to the end</button>
         <button onClick={undo}>Undo</button>
-        <a href={`#${lesson.name}?rule=${hasRule ? "on" : "off"}&actions=`}>Start over</a>
+        <a href={`#${lesson.name}?rule=${hasRule ? "on" : "off"}&actions=`}>Start from scratch</a>
         {!isSchedule && (
           <a href={`#${lesson.name}?watch`}>Watch the {lesson.challenge ? "solution" : "lesson"}</a>
         )}
@@ -112,16 +113,14 @@ function Challenge({ lesson, hasRule }: Session) {
   return (
     <section class="chapter challenge">
       <p>
-        <strong>Challenge.</strong> {goal}
+        <strong>Challenge.</strong> {goal} The rule is {hasRule ? "on" : "off"}.
       </p>
       <button onClick={() => (shown.value = (shown.value + 1) % (hints.length + 1))}>
         {shown.value < hints.length
           ? `Hint ${shown.value + 1} of ${hints.length}`
           : "Hide the hints"}
       </button>
-      <button role="switch" aria-checked={hasRule} onClick={switchRule}>
-        The rule is {hasRule ? "on" : "off"}
-      </button>
+      <button onClick={switchRule}>Switch the rule {hasRule ? "off" : "on"}</button>
       <ol aria-live="polite">
         {hints.slice(0, shown.value).map((hint) => (
           <li>{hint}</li>
@@ -135,7 +134,13 @@ function Challenge({ lesson, hasRule }: Session) {
 function Outcome({ run, lesson, is_solved, rescuedAt }: Session) {
   const at = position.value;
   if (run.steps[at].what === "violation") {
-    if (!is_solved) return <p class="chapter">That is not the goal. Undo, and try another way.</p>;
+    if (!is_solved)
+      return (
+        <p class="chapter">
+          You have broken Raft, but not in the way that the challenge asks for. Undo, or take a
+          hint.
+        </p>
+      );
     return (
       <p class="chapter outcome">
         <strong>Solved.</strong> <button onClick={switchRule}>Replay with the rule on</button>
@@ -145,13 +150,17 @@ function Outcome({ run, lesson, is_solved, rescuedAt }: Session) {
   if (rescuedAt === undefined || run.marks.violation.length > 0) return null;
   return (
     <p class="chapter outcome">
-      <strong>The rule steps in at step {rescuedAt + 1}.</strong> {lesson.challenge!.rescue}{" "}
+      <strong>
+        The rule steps in {rescuedAt ? `at step ${rescuedAt + 1}` : "before this step"}.
+      </strong>{" "}
+      {lesson.challenge!.rescue}{" "}
       {run.steps[at + 1] ? "Play on to see the rest." : "The same actions have done no harm."}
     </p>
   );
 }
 
-function NodeActions({ run, lesson }: Session) {
+function NodeActions(current: Session) {
+  const { run, lesson } = current;
   const nodes = run.nodes(position.value);
   const [name, node] = nodes.find(([name]) => name === selected.value) ?? nodes[0];
   const button = (label: string, verb: string) => (
@@ -162,11 +171,10 @@ function NodeActions({ run, lesson }: Session) {
   const isHeld = node.held_syncs !== undefined;
   const canGrow = lesson.voters < lesson.nodes;
   return (
-    <fieldset
-      aria-label={`Act on ${name}`}
-      disabled={run.steps[position.value].what === "violation"}
-    >
-      <b>{name}</b>
+    <fieldset aria-label={`Act on ${name}`} disabled={hasEnded(current)}>
+      <span>
+        Act on <b>{name}</b>:
+      </span>
       {button("Write", "write")}
       {button("Read", "read")}
       {button(node.role === "leader" ? "Fire heartbeat timer" : "Fire election timer", "timer")}
@@ -185,7 +193,8 @@ function NodeActions({ run, lesson }: Session) {
   );
 }
 
-function Messages({ run }: Session) {
+function Messages(current: Session) {
+  const { run } = current;
   const at = position.value;
   const messages = run.inFlight(at).filter((it) => it.ended !== at);
   const row = ({ from, to, text }: (typeof messages)[number], number: number) => {
@@ -193,10 +202,7 @@ function Messages({ run }: Session) {
     const address = digit(from) + digit(to) + (older.length ? `.${older.length}` : "");
     const { label, content } = describeMessage(text);
     return (
-      <fieldset
-        aria-label={`${label} from ${from} to ${to}`}
-        disabled={run.steps[at].what === "violation"}
-      >
+      <fieldset aria-label={`${label} from ${from} to ${to}`} disabled={hasEnded(current)}>
         <button onClick={() => act(`deliver${address}`)}>Deliver</button>
         <button onClick={() => act(`drop${address}`)}>Drop</button>
         <span title={`${content}\n${text}`}>
@@ -211,7 +217,7 @@ function Messages({ run }: Session) {
       {messages.length ? (
         messages.map(row)
       ) : (
-        <p>None. Pause before you act to handle them one by one.</p>
+        <p>None. While the run is paused, messages wait here for you to deliver or drop them.</p>
       )}
     </section>
   );

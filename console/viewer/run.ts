@@ -133,9 +133,13 @@ export class Run {
     return (followers.size + 1) * 2 > this.nodes(at).length;
   }
 
-  /** The first step that another run does not share, or -1. */
-  firstDifference(other: Run): number {
-    return this.steps.findIndex((it, at) => JSON.stringify(it) !== JSON.stringify(other.steps[at]));
+  /** The first step from `start` on that differs from the steps of another run, or -1. */
+  firstDifference(others: Step[], start = 0): number {
+    const effect = (it?: Step) =>
+      JSON.stringify([it?.what, it?.nodes, it?.sent?.map(([, ...rest]) => rest)]);
+    return this.steps.findIndex(
+      (it, at) => at >= start && effect(it) !== effect(others[at - start]),
+    );
   }
 
   /** The last steps of a kind, up to and including `at`. */

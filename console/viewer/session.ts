@@ -9,6 +9,9 @@
 import { batch, effect, signal } from "@preact/signals";
 import { type Recording, Run } from "./run";
 
+/** A number of whole actions, and of steps in the flow after them. */
+type Prefix = { actions: number; flow: number };
+
 interface Response {
   lesson: {
     name: string;
@@ -18,9 +21,10 @@ interface Response {
   };
   actions: string[];
   recording: Recording;
-  /** For each step, how many whole actions and how many steps of a flow lead to it. */
-  prefixes: { actions: number; flow: number }[];
+  /** For each step, what leads to it. */
+  prefixes: Prefix[];
   is_solved: boolean;
+  decisive_action: number;
 }
 
 export interface Session extends Response {
@@ -28,7 +32,7 @@ export interface Session extends Response {
   hasRule: boolean;
   /** Whether the actions are the lesson's, and not the student's. */
   isSchedule: boolean;
-  /** In the replay of a solution, the first step that the rule changes. */
+  /** In the replay of a solution, the step in which the rule defeats it. */
   rescuedAt?: number;
 }
 
@@ -66,7 +70,7 @@ function show(next: Session, step: number, mode = playback.value) {
   });
 }
 
-const isFlow = (action?: string) => action?.startsWith("flow");
+const isSame = (a: Prefix, b: Prefix) => a.actions === b.actions && a.flow === b.flow;
 
 /** The actions that lead to the current step. */
 function actionsSoFar({ actions, prefixes }: Session): string[] {
@@ -82,9 +86,7 @@ async function continueAfter({ lesson, hasRule }: Session, actions: string[]) {
     actions.at(-1) === "flow" ? actions : [...actions, "flow"],
   );
   const reached = next.prefixes.find((it) => it.actions >= actions.length) ?? next.prefixes.at(-1)!;
-  const step = next.prefixes.findLastIndex(
-    (it) => it.actions === reached.actions && it.flow === reached.flow,
-  );
+  const step = next.prefixes.findLastIndex((it) => isSame(it, reached));
   show(next, step, playback.value === "paused" ? "paused" : "playing");
 }
 
@@ -94,8 +96,8 @@ export function act(action: string) {
 
 export function undo() {
   edit((current) => {
-    const actions = actionsSoFar(current);
-    const last = actions.findLastIndex((it) => !isFlow(it));
+    const actions = current.isSchedule ? actionsSoFar(current) : current.actions;
+    const last = actions.findLastIndex((it) => !it.startsWith("flow"));
     return continueAfter(current, actions.slice(0, Math.max(0, last)));
   });
 }
@@ -104,14 +106,22 @@ export function seek(step: number, mode: typeof playback.value = "paused") {
   if (session.value) show(session.value, step, mode);
 }
 
-/** Plays the same actions with the rule on or off, and stops where that first matters. */
+/** Plays the same actions with the rule on or off, and stops where that matters. */
 export function switchRule() {
-  edit(async ({ lesson, hasRule, actions, isSchedule, run, is_solved }) => {
+  edit(async (current) => {
+    const { lesson, hasRule, actions, isSchedule, run, is_solved, decisive_action } = current;
     const next = await play(lesson.name, !hasRule, isSchedule ? undefined : actions);
-    const differs = run.firstDifference(next.run);
-    if (differs < 0 || differs > position.value) return show(next, position.value);
+    const start = ({ prefixes }: Session) =>
+      prefixes.findIndex((it) => it.actions + Math.sign(it.flow) > decisive_action);
+    const differs = next.run.firstDifference(run.steps.slice(start(current)), start(next));
+    if (differs < 0 || position.value < start(current)) return show(next, position.value);
     show({ ...next, rescuedAt: is_solved ? differs : undefined }, differs, "waiting");
   });
+}
+
+/** Whether the last action so far has led to a violation, which ends the run. */
+export function hasEnded({ run, prefixes }: Session) {
+  return run.marks.violation.some((step) => isSame(prefixes[step], prefixes[position.value]));
 }
 
 /** Opens the run in the URL. Without actions, that is the challenge or else the lesson's schedule. */

@@ -92,9 +92,7 @@ impl Checker {
         for entry in &output.applied {
             let commit = Commit { entry: entry.clone(), node: at, term };
             if self.committed.entry(entry.index).or_insert(commit).entry != *entry {
-                return Err(
-                    self.loss(entry.index, &format!("{at} has applied another entry there"))
-                );
+                return Err(self.loss(entry.index, &format!("{at} has committed a different log")));
             }
             if self.writes.remove(&(at, entry.position())) {
                 self.acknowledged.insert(entry.index);
@@ -114,8 +112,11 @@ impl Checker {
         let earlier = self.committed.values().rev().filter(|commit| commit.term < term);
         let entries = earlier.map(|commit| &commit.entry);
         let missing = entries.take_while(|entry| entry_at(log, entry.index) != Some(entry));
-        match missing.max_by_key(|entry| self.acknowledged.contains(&entry.index)) {
-            Some(entry) => Err(self.loss(entry.index, &format!("the new leader {at} lacks it"))),
+        match missing.last() {
+            Some(entry) => Err(self.loss(
+                entry.index,
+                &format!("the new leader {at} lacks it, and would overwrite it"),
+            )),
             None => Ok(()),
         }
     }
@@ -159,11 +160,11 @@ impl Checker {
         Ok(())
     }
 
-    fn loss(&self, index: Index, evidence: &str) -> Violation {
-        let (harm, kind) = if self.acknowledged.contains(&index) {
-            (Harm::LostAcknowledgedWrite, "acknowledged write")
-        } else {
-            (Harm::LostCommittedEntry, "committed entry")
+    /// All entries after a lost one are lost too, so this names an acknowledged write if it can.
+    fn loss(&self, first: Index, evidence: &str) -> Violation {
+        let (index, harm, kind) = match self.acknowledged.range(first..).next() {
+            Some(index) => (*index, Harm::LostAcknowledgedWrite, "acknowledged write"),
+            None => (first, Harm::LostCommittedEntry, "committed entry"),
         };
         let Commit { entry, node, .. } = &self.committed[&index];
         let name = entry_name(entry);

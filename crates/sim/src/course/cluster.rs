@@ -28,7 +28,7 @@ pub(super) struct Cluster {
     apart: BTreeSet<NodeId>,
     /// The messages in flight, oldest first, with their ids in the recording.
     packets: VecDeque<(u64, Packet)>,
-    /// In the lesson on pre-vote, the nodes that have neither timed out nor crashed.
+    /// In the lesson on pre-vote, the nodes that have never timed out, crashed or been cut off.
     undisturbed: Option<BTreeSet<NodeId>>,
     write_count: usize,
     checker: Checker,
@@ -296,6 +296,9 @@ impl Cluster {
             let names = Vec::from_iter(apart.iter().map(NodeId::to_string)).join(", ");
             self.step(None, "fault", &format!("the network separates {names} from the others"));
         }
+        if let Some(undisturbed) = &mut self.undisturbed {
+            undisturbed.retain(|id| apart.contains(id) == apart.contains(&FIRST_LEADER));
+        }
         self.apart.clone_from(apart);
         self.show_all();
         Ok(())
@@ -309,6 +312,8 @@ impl Cluster {
         }
         if self.packets.is_empty() {
             self.report(self.check_leaders());
+        } else if self.prefix.flow == MAX_FLOW_STEPS {
+            self.step(None, "step", "The remaining messages wait for your next action.");
         }
 
         // With the rule switched on, the same flow may have more steps.

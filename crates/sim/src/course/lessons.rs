@@ -37,7 +37,7 @@ const ELECTION: Lesson = Lesson {
     begins_with_leader: false,
     chapters: &[
         (
-            "Three new nodes, and no leader. The timer of n1 happens to run out first.",
+            "Three nodes start without a leader. The timer of n1 happens to run out first.",
             "timer1,flow",
         ),
         ("n1 crashes. Its heartbeats stop, and the timer of n2 runs out.", "crash1,timer2,flow"),
@@ -135,7 +135,8 @@ const UNSYNCED_VOTE: Lesson = Lesson {
             "Each leader needs two of the three votes, so one node must vote twice.",
             "A node forgets its vote if you hold its syncs before it votes, and crash it \
              afterwards.",
-            "The second candidate must not hear of the first election. Cut it off until then.",
+            "Cut off the second candidate before the first election, so that it stays in term 0.",
+            "Restart the voter and reconnect that candidate before you fire its timer.",
         ],
         rescue: "The node does not respond until its disk has synced, so nobody counts a vote \
                  that it could forget.",
@@ -283,7 +284,7 @@ const PRE_VOTE: Lesson = Lesson {
     challenge: Some(Challenge {
         rule: Rule::PreVote,
         harms: &[Harm::DeposedLeader],
-        goal: "Make n1 step down, without crashing it and without touching n2.",
+        goal: "Make n1 step down, although it and one follower stay healthy and connected.",
         hints: &[
             "Every election raises the candidate's term, even one that it cannot win.",
             "A leader steps down when the response to a heartbeat has a later term.",

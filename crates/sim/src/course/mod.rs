@@ -16,7 +16,7 @@ mod lessons;
 use std::io::{self, Read};
 use std::path::Path;
 
-use balsa_raft_core::{Bug, Limits, count_broken_invariants};
+use balsa_raft_core::{Bug, Limits, count_broken_invariants, plant};
 use serde::{Deserialize, Serialize};
 
 use crate::recording::{Recording, write_page};
@@ -60,7 +60,7 @@ struct Challenge {
     harms: &'static [Harm],
     goal: &'static str,
     hints: &'static [&'static str],
-    /// What the rule does at the first step in which it makes a difference.
+    /// What the rule does to prevent that.
     rescue: &'static str,
 }
 
@@ -85,6 +85,8 @@ pub struct Run {
     pub prefixes: Vec<Prefix>,
     /// Whether it ends in the violation that the challenge asks for.
     pub is_solved: bool,
+    /// In a solution, the position of the action in which the rule would have prevented that.
+    pub decisive_action: usize,
 }
 
 impl Lesson {
@@ -94,22 +96,37 @@ impl Lesson {
     ///
     /// A message for the student, if the list is malformed or too long.
     pub fn play(&'static self, has_rule: bool, actions: Option<&str>) -> Result<Run, String> {
-        match self.challenge {
-            Some(Challenge { rule: Rule::Planted(bug), .. }) if !has_rule => {
-                let _planted = balsa_raft_core::plant(bug.name());
-                // The core's own assertions would stop the run before the damage is visible.
-                count_broken_invariants(|| self.run(has_rule, actions)).0
-            }
-            _ => self.run(has_rule, actions),
+        if has_rule {
+            return self.run(0, actions);
         }
+
+        // The core's own assertions would stop the run before the damage is visible.
+        let play = |rule_from| count_broken_invariants(|| self.run(rule_from, actions)).0;
+        let mut run = play(usize::MAX)?;
+        if run.is_solved {
+            let is_in_time = |rule_from: &usize| play(*rule_from).is_ok_and(|run| !run.is_solved);
+            run.decisive_action = Vec::from_iter(1..run.actions.len()).partition_point(is_in_time);
+        }
+        Ok(run)
     }
 
-    fn run(&'static self, has_rule: bool, list: Option<&str>) -> Result<Run, String> {
+    /// The rule is on from the action at `rule_from`. A setting can only be on from the beginning.
+    fn run(&'static self, rule_from: usize, list: Option<&str>) -> Result<Run, String> {
+        let has_rule = rule_from == 0;
+        let bug = match self.challenge {
+            Some(Challenge { rule: Rule::Planted(bug), .. }) => Some(bug.name()),
+            _ => None,
+        };
+
         let mut cluster = Cluster::new(self, has_rule);
         let mut actions = Vec::new();
-        let mut perform = |cluster: &mut Cluster, part: &[&str]| {
-            actions.extend(part.iter().copied().map(String::from));
-            part.iter().try_for_each(|text| text.parse().map(|action| cluster.act(&action)))
+        let mut perform = |cluster: &mut Cluster, part: &[&str]| -> Result<(), String> {
+            for &text in part {
+                let _planted = bug.filter(|_| actions.len() < rule_from).map(plant);
+                cluster.act(&text.parse()?);
+                actions.push(text.to_owned());
+            }
+            Ok(())
         };
 
         if let Some(list) = list {
@@ -130,7 +147,7 @@ impl Lesson {
         recording.label = if has_rule { "With the rule" } else { "Without the rule" }.to_owned();
         let harms = self.challenge.map(|challenge| challenge.harms).unwrap_or_default();
         let is_solved = violation.is_some_and(|violation| harms.contains(&violation.0));
-        Ok(Run { lesson: self, actions, recording, prefixes, is_solved })
+        Ok(Run { lesson: self, actions, recording, prefixes, is_solved, decisive_action: 0 })
     }
 }
 

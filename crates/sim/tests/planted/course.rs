@@ -69,6 +69,19 @@ fn random_actions_solve_the_challenges() {
 }
 
 #[test]
+fn a_harmless_use_of_the_missing_rule_is_not_the_decisive_one() {
+    let actions = "read1,flow,partition1,timer2,flow,write2,flow,read1,flow";
+    assert_eq!(LESSONS[9].play(false, Some(actions)).unwrap().decisive_action, 7);
+}
+
+#[test]
+fn a_write_is_lost_with_the_entry_before_it() {
+    let actions = "hold2,hold3,crash1,restart1,timer1,flow,write1,flow,crash1,crash2,crash3,\
+                   restart2,timer2,flow,restart3,timer2,flow";
+    assert!(LESSONS[6].play(false, Some(actions)).unwrap().is_solved);
+}
+
+#[test]
 fn mistakes_are_explained() {
     for (lesson, actions, expected) in [
         ("election", "crash1,write1", "n1 is down"),
