@@ -174,6 +174,9 @@ fn flags(member: usize, row: &Row) -> Vec<String> {
         format!("--initial-advertise-peer-urls={}", peer_url(member)),
         format!("--initial-cluster={}", members.join(",")),
     ];
+    if row.operation == Some(Operation::RenewalDuringSnapshot) {
+        flags.extend(["--snapshot-count=100", "--snapshot-catchup-entries=100"].map(String::from));
+    }
     if has_tls_and_names {
         let directory = env::temp_dir().display().to_string();
         flags.extend([

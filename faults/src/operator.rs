@@ -3,10 +3,12 @@
 use std::time::Duration;
 use std::{env, fs};
 
+use balsa_proto::etcdserverpb::PutRequest;
+use balsa_testkit::client::Connection;
 use balsa_testkit::process::Watches;
 use balsa_testkit::process::certificates::{Ca, expire_in};
 use balsa_testkit::process::{STEP_TIMEOUT, connect};
-use balsa_testkit::wait;
+use balsa_testkit::{Random, wait};
 use tokio::time::{sleep, timeout};
 
 use crate::dns::NameServers;
@@ -60,6 +62,9 @@ impl Operator {
                 self.renew(0..MEMBERS, host_name).await;
             }
             Operation::RenewedCertificates => self.renew(0..MEMBERS, host_name).await,
+            Operation::RenewalDuringSnapshot => {
+                self.renew_during_snapshot(&mut hosts[FOLLOWER]).await?
+            }
             Operation::WrongCertificates => self.renew(0..MEMBERS, |_| host_name(LEADER)).await,
             Operation::ExpiredCertificates => {
                 let has_expired =
@@ -120,6 +125,27 @@ impl Operator {
             host.start()?;
             sleep(STEP).await;
         }
+        Ok(())
+    }
+
+    async fn renew_during_snapshot(&self, follower: &mut Host) -> Result<()> {
+        follower.process.kill()?;
+        let mut random = Random::new(1);
+        for megabyte in 0..30 {
+            let value = (0..125_000).flat_map(|_| random.bits().to_le_bytes()).collect();
+            let put =
+                PutRequest { key: format!("large{megabyte}").into(), value, ..Default::default() };
+            Connection::new(&endpoint(LEADER)).put(put, STEP_TIMEOUT).await?;
+        }
+        sleep(STEP).await;
+        follower.start()?;
+        sleep(STEP).await;
+        self.renew(0..MEMBERS, host_name).await;
+
+        let log = follower.process.spec().log.display();
+        let is_installed = format!("grep -E 'snapshot installed|applied snapshot' '{log}'");
+        shell(&format!("! {is_installed}"))?;
+        wait_for_script("the snapshot", &is_installed).await;
         Ok(())
     }
 

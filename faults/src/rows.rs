@@ -84,6 +84,8 @@ pub(crate) enum Operation {
     /// Both name servers die, and the certificates are renewed.
     DeadDns,
     RenewedCertificates,
+    /// The same while a follower receives a snapshot.
+    RenewalDuringSnapshot,
     /// They all expire, and only one is renewed.
     ExpiredCertificates,
     /// All get one for the host of the leader.
@@ -155,6 +157,9 @@ pub(crate) fn fixed() -> Vec<Row> {
         let row = |name: &str, fault, if_one: &[Goal], if_all: &[Goal]| {
             let mut row = Row::new(format!("{name}-{place}"), vec![(fault, target)], None);
             row.goals.extend(if target == Target::All { if_all } else { if_one });
+            if target == Target::Member(FOLLOWER) && !row.goals.contains(&LeaderStays) {
+                row.goals.push(LeaderStays);
+            }
             row
         };
 
@@ -216,7 +221,14 @@ fn operations() -> Vec<Row> {
         row(name, Firewall, vec![(Fault::Link(LinkFault::Firewall), target)], &[Serves])
     };
 
+    let throttle = Fault::Disk(DiskFault::Throttle { iops: 150, mb_per_second: 2 });
+    let slow_follower = vec![(throttle, Target::Member(FOLLOWER))];
+
     vec![
+        Row {
+            duration: Duration::from_secs(80),
+            ..row("cert-snapshot", RenewalDuringSnapshot, slow_follower, &[LeaderStays])
+        },
         // etcd takes 7 s to stop while it has watchers.
         Row { duration: Duration::from_secs(40), ..row("move", Move, vec![], &[]) },
         row("dns-stale", StaleDns, vec![], &[Serves]),

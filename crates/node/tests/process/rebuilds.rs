@@ -5,9 +5,11 @@ use std::fs;
 
 use balsa_proto::etcdserverpb::RangeRequest;
 use balsa_testkit::binaries::kvctl;
+use balsa_testkit::client::http_get;
 use balsa_testkit::process::cli::{self, Running};
+use balsa_testkit::process::joining::add_read_replica;
 use balsa_testkit::process::{CALL_TIMEOUT, Cluster};
-use balsa_testkit::wait::until_blocking;
+use balsa_testkit::wait::{until, until_blocking};
 
 use crate::identity::{get, put};
 use crate::joining::{assert_exits, copy_directory, joining_nodes, start, wait_for_voters, wipe};
@@ -42,6 +44,32 @@ async fn a_cluster_comes_back_twice_and_an_old_disk_is_rejected_and_kept() {
     let identity = |name| fs::read(cluster.directory().join(name).join("member/log/identity"));
     assert_eq!(identity("n3").expect("read"), identity("second").expect("read"));
     assert!(!recorder.errors().contains("halted"), "{}", recorder.errors());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_replica_that_survives_a_rebuild_is_unready_and_keeps_its_data() {
+    let (mut cluster, recorder) = recorded_cluster().await;
+    let [survivor, wiped] = [(); 2].map(|()| add_read_replica(&mut cluster));
+    start(&mut cluster, &[survivor, wiped]);
+    put_and_archive(&mut cluster, "archived").await;
+    drop(recorder);
+    put(&mut cluster, wiped, "not archived").await;
+    assert_eq!(get(&mut cluster, survivor).await, "not archived");
+
+    let lost = [wiped, 0, 1, 2];
+    lost.into_iter().for_each(|node| cluster.kill_node(node));
+    lost.into_iter().for_each(|node| wipe(&mut cluster, node));
+    start(&mut cluster, &lost);
+    assert_eq!(get(&mut cluster, wiped).await, "archived");
+
+    let endpoint = &cluster.endpoints()[survivor];
+    until("a failed probe", async || http_get(endpoint, "/readyz", CALL_TIMEOUT).await.is_err())
+        .await;
+    let mut read = RangeRequest { key: "key".into(), ..RangeRequest::default() };
+    assert!(cluster.connection(survivor).range(read.clone(), CALL_TIMEOUT / 4).await.is_err());
+    read.serializable = true;
+    let kept = cluster.connection(survivor).range(read, CALL_TIMEOUT).await.expect("read locally");
+    assert_eq!(kept.kvs[0].value, "not archived");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -260,8 +260,12 @@ impl<'a> CarelessOperator<'a> {
                 return false;
             };
             let Some(status) = leader.node().map(|node| node.status()) else { return false };
+            let counts = |id| {
+                !status.membership.is_read_replica(id)
+                    || Some(id) == target.node().map(|node| node.member)
+            };
             (status.commit > copy.log_end || Some(copy.history) != world.current.get())
-                && status.peers.iter().all(|peer| peer.matched >= status.commit)
+                && status.peers.iter().all(|peer| !counts(peer.id) || peer.matched >= status.commit)
         };
         if !world.wait_for(Duration::from_secs(1), is_detectable).await {
             return;

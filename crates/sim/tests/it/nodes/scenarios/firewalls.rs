@@ -73,7 +73,7 @@ fn a_clone_gets_no_vote_while_its_original_is_heard() {
 
 impl Scene<'_> {
     /// Refuses the connections from the first machine of each pair to the second.
-    fn refuse(&self, routes: &[(u64, u64)]) {
+    pub(super) fn refuse(&self, routes: &[(u64, u64)]) {
         for (from, to) in routes {
             self.world.network.refuse(&url(*from), &url(*to));
         }

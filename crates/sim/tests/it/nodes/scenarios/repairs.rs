@@ -46,6 +46,23 @@ fn two_damaged_members_of_five_are_repaired_one_after_the_other() {
 }
 
 #[test]
+fn a_member_behind_a_firewall_is_replaced_only_if_its_successor_can_join() {
+    for (blocked, repairs) in [([(1, 3), (2, 3)], 1), ([(3, 1), (3, 2)], 0)] {
+        scenario(joining(3, 3), async |scene| {
+            scene.start_cluster().await;
+            scene.put(1).await;
+            scene.refuse(&blocked);
+            rot(scene.machine(3), Victim::OldEntry);
+            sleep(A_WHILE * 3).await;
+            assert_eq!((scene.count("repairs"), scene.are_voters(3)), (repairs, true));
+
+            scene.crash(&[1]);
+            scene.put(3).await;
+        });
+    }
+}
+
+#[test]
 fn a_repair_waits_for_the_member_that_is_down() {
     for (victim, may_vote) in
         [(Victim::Record, true), (Victim::OldEntry, true), (Victim::SegmentHeader, false)]
