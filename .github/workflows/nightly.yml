@@ -22,8 +22,8 @@ jobs:
       fail-fast: false
       matrix:
         # `sim`, `compat` and `fuzz` are jobs below. The workflow `ci` covers `platforms`, and
-        # `release` covers `dist`. `move` and `deploy` are run by hand.
-        part: [lints, release, libraries, nodes, stress, timings, instructions, console, kubebench]
+        # `release` covers `dist`. `faults`, `move` and `deploy` are run by hand.
+        part: [lints, release, types, libraries, nodes, stress, timings, instructions, console, kubebench]
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     steps:

@@ -1,5 +1,5 @@
 //! Tests with links that are slow, break or corrupt data. `tests/stress/networks.rs` shows that
-//! slow and flapping links cause no election.
+//! flapping links cause no election.
 
 use std::time::Duration;
 

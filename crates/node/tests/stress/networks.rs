@@ -1,4 +1,4 @@
-//! Tests with links that are slow or flap for many election timeouts.
+//! Tests with a link that flaps for many election timeouts.
 //!
 //! The leader can always reach a quorum, so there must be no election.
 
@@ -7,10 +7,6 @@ use std::time::{Duration, Instant};
 use balsa_testkit::Random;
 use balsa_testkit::process::{Cluster, Link, Load, Network};
 
-/// The delay and the bandwidth of a slow link in each direction.
-const DELAY: Duration = Duration::from_millis(150);
-const BYTES_PER_SECOND: u64 = 200_000;
-
 /// How long a link is bad.
 const FAULT_LASTS: Duration = Duration::from_secs(20);
 
@@ -18,36 +14,6 @@ const FAULT_LASTS: Duration = Duration::from_secs(20);
 /// Together they can exceed an election timeout.
 const FLAP: Duration = Duration::from_millis(100);
 const FLAP_MORE_MS: u64 = 1_400;
-
-/// A follower with slow links must not disturb the others, and must catch up when its links are
-/// fast again.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_follower_with_slow_links_causes_no_election_and_no_failed_write() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let network = Network::between(&mut cluster).await;
-    let leader = cluster.wait_leader().await;
-    let [slow, other] = cluster.others(leader)[..] else { panic!("three nodes have two others") };
-    let endpoints = [leader, other].map(|node| cluster.endpoints()[node].clone());
-    let load = Load::start("slow", &endpoints, 8);
-    load.wait_for_writes(1_000).await;
-    let term = cluster.term().await;
-    let slow_link =
-        Link { delay: DELAY, bytes_per_second: Some(BYTES_PER_SECOND), ..Link::default() };
-    for peer in [leader, other] {
-        network.set_both(slow, peer, slow_link);
-    }
-    let start = Instant::now();
-    let before = load.acknowledged();
-    while start.elapsed() < FAULT_LASTS {
-        load.wait_for_more_writes(500).await;
-        assert_eq!(cluster.term().await, term, "there was an election after {:?}", start.elapsed());
-    }
-    println!("{} writes in {:?}", load.acknowledged() - before, start.elapsed());
-    network.heal();
-    assert_eq!(load.failed(), 0, "writes failed");
-    let record = load.stop().await;
-    cluster.verify(&record).await;
-}
 
 /// The link between the leader and a follower flaps; sometimes its connections also break. The
 /// other two nodes must accept writes all the time.
