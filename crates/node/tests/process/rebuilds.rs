@@ -7,7 +7,7 @@ use balsa_proto::etcdserverpb::RangeRequest;
 use balsa_testkit::binaries::kvctl;
 use balsa_testkit::client::http_get;
 use balsa_testkit::process::cli::{self, Running};
-use balsa_testkit::process::joining::add_read_replica;
+use balsa_testkit::process::joining::{add_read_replica, unset};
 use balsa_testkit::process::{CALL_TIMEOUT, Cluster};
 use balsa_testkit::wait::{until, until_blocking};
 
@@ -50,6 +50,9 @@ async fn a_cluster_comes_back_twice_and_an_old_disk_is_rejected_and_kept() {
 async fn a_read_replica_that_survives_a_rebuild_is_unready_and_keeps_its_data() {
     let (mut cluster, recorder) = recorded_cluster().await;
     let [survivor, wiped] = [(); 2].map(|()| add_read_replica(&mut cluster));
+    for replica in [survivor, wiped] {
+        unset(&mut cluster, replica, "--initial-cluster-token");
+    }
     start(&mut cluster, &[survivor, wiped]);
     put_and_archive(&mut cluster, "archived").await;
     drop(recorder);

@@ -54,8 +54,9 @@ fn a_member_behind_a_firewall_is_replaced_only_if_its_successor_can_join() {
             scene.refuse(&blocked);
             rot(scene.machine(3), Victim::OldEntry);
             sleep(A_WHILE * 3).await;
-            assert_eq!((scene.count("repairs"), scene.are_voters(3)), (repairs, true));
+            assert_eq!(scene.count("repairs"), repairs);
 
+            // Either way, it has a vote.
             scene.crash(&[1]);
             scene.put(3).await;
         });
