@@ -46,7 +46,7 @@ fn two_damaged_members_of_five_are_repaired_one_after_the_other() {
 }
 
 #[test]
-fn a_member_behind_a_firewall_is_replaced_only_if_its_successor_can_join() {
+fn a_member_behind_a_firewall_is_replaced_only_once_its_successor_can_join() {
     for (blocked, repairs) in [([(1, 3), (2, 3)], 1), ([(3, 1), (3, 2)], 0)] {
         scenario(joining(3, 3), async |scene| {
             scene.start_cluster().await;
@@ -55,9 +55,11 @@ fn a_member_behind_a_firewall_is_replaced_only_if_its_successor_can_join() {
             rot(scene.machine(3), Victim::OldEntry);
             sleep(A_WHILE * 3).await;
             assert_eq!(scene.count("repairs"), repairs);
+            assert_eq!(scene.ready(1).await.status().membership.voters.len(), 3);
+            scene.put(1).await;
 
-            // Either way, it has a vote.
-            scene.crash(&[1]);
+            scene.world.network.heal();
+            scene.until("the repair", || scene.count("repairs") == 1 && scene.are_voters(3)).await;
             scene.put(3).await;
         });
     }
