@@ -28,8 +28,8 @@ pub use lessons::LESSONS;
 /// The length of the longest run, including its flows.
 const MAX_ACTIONS: usize = 2000;
 const MAX_REQUEST_BYTES: u64 = 64 << 10;
-/// Only the steps of the last actions are recorded, since that takes most of a run's time.
-const RECORDED_ACTIONS: usize = 120;
+/// Only the steps of the last actions are recorded, since those are slow to send and to parse.
+const RECORDED_ACTIONS: usize = 64;
 
 /// A lesson's cluster and schedule.
 #[derive(Serialize)]
