@@ -50,7 +50,8 @@ pub struct Prefix {
 
 impl Cluster {
     pub(super) fn new(lesson: &Lesson, has_rule: bool) -> Cluster {
-        let is_on_pre_vote = lesson.challenge.is_some_and(|it| it.rule == Rule::PreVote);
+        let is_on_pre_vote =
+            lesson.challenge.is_some_and(|challenge| challenge.rule == Rule::PreVote);
         let ids = (1..=lesson.nodes).map(NodeId);
         let node = |id| {
             let mut config = Config::new(id, Incarnation(1));
@@ -195,7 +196,7 @@ impl Cluster {
         self.down.insert(at);
         self.disturb(at);
         self.checker.disconnect_clients(at);
-        while let Some(position) = self.packets.iter().position(|(_, it)| it.from() == at) {
+        while let Some(position) = self.packets.iter().position(|(_, packet)| packet.from() == at) {
             self.take(position);
         }
         self.handle(at, &NodeEvent::Crash(0));
@@ -251,7 +252,8 @@ impl Cluster {
         self.show(at);
         for packet in output.packets.drain(..) {
             let recording = self.recording.as_mut();
-            let id = recording.map(|it| it.send(packet.from(), packet.to(), &packet.to_string()));
+            let id = recording
+                .map(|recording| recording.send(packet.from(), packet.to(), &packet.to_string()));
             self.packets.push_back((id.unwrap_or(0), packet));
         }
 
@@ -318,7 +320,7 @@ impl Cluster {
 
         // With the rule switched on, the same flow may have more steps.
         let whole = Prefix { actions: self.prefix.actions + 1, flow: 0 };
-        for prefix in self.prefixes.iter_mut().rev().take_while(|it| **it == self.prefix) {
+        for prefix in self.prefixes.iter_mut().rev().take_while(|prefix| **prefix == self.prefix) {
             *prefix = whole;
         }
         self.prefix = whole;
@@ -326,7 +328,8 @@ impl Cluster {
 
     fn find(&self, MessagePosition { from, to, older }: MessagePosition) -> Result<usize, String> {
         let packets = self.packets.iter().enumerate();
-        let mut on_link = packets.filter(|(_, (_, it))| it.from() == from && it.to() == to);
+        let mut on_link =
+            packets.filter(|(_, (_, packet))| packet.from() == from && packet.to() == to);
         let found = on_link.nth(older).map(|(position, _)| position);
         found.ok_or(format!("no such message is on its way from {from} to {to}"))
     }

@@ -22,7 +22,7 @@ fn only_the_runs_without_a_rule_have_a_violation() {
 
         let without = lesson.play(false, None).unwrap();
         let found = without.recording.violation().unwrap_or("nothing");
-        let start = expected.iter().find(|it| it.0 == name).map_or("nothing", |it| it.1);
+        let start = expected.iter().find(|case| case.0 == name).map_or("nothing", |case| case.1);
         assert!(found.starts_with(start), "{name}: {found}");
         assert_eq!(without.is_solved, start != "nothing", "{name}");
     }
