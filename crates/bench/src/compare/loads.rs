@@ -162,7 +162,10 @@ impl Load {
     pub(crate) fn is_goal(self, row: &Row) -> bool {
         match (self, row.metric) {
             (Self::Pods8Kb | Self::FixedRate, Metric::Rate | Metric::CpuPerRequest) => true,
-            (Self::Small | Self::Readers, _) => true,
+            (Self::Small, _) => {
+                row.name.starts_with("linearizable get") || row.name == "put, at one follower"
+            }
+            (Self::Readers, _) => row.name == VOTERS_ROW,
             _ => [RESTORE_ROW, RANGES_ROW].contains(&row.name.as_str()),
         }
     }
@@ -262,11 +265,14 @@ impl Group {
 }
 
 impl Bound {
-    /// The bound if the baseline is an earlier build. Only CPU times are steady enough for one.
-    pub(crate) fn against_earlier_build(row: &Row) -> Option<Self> {
-        let is_cpu =
-            matches!(row.metric, Metric::CpuPerRequest | Metric::CpuTime | Metric::IdleCpu);
-        is_cpu.then_some(Self::MaxRatio(1.15))
+    /// The bound if the baseline is an earlier build. Latencies are steady enough for one only at the
+    /// low rate, since the other loads saturate a small machine.
+    pub(crate) fn against_earlier_build(load: Load, row: &Row) -> Option<Self> {
+        match (load, row.metric) {
+            (_, Metric::CpuPerRequest | Metric::CpuTime | Metric::IdleCpu)
+            | (Load::LowRate, Metric::P50 | Metric::P99) => Some(Self::MaxRatio(1.15)),
+            _ => None,
+        }
     }
 
     /// Describes how the row misses the bound, if it does. A row without a ratio misses every bound

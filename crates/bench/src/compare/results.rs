@@ -117,8 +117,10 @@ impl Results {
     pub fn failures(&self) -> Vec<String> {
         let mut failures = self.missed_bounds(false);
         for record in &self.records {
+            let is_balsa_on_both_sides = record.load == Load::Readers;
             let is_balsas = |problem: &&String| {
-                problem.starts_with(record.sides()[BALSA]) && !problem.ends_with(SATURATED)
+                (is_balsa_on_both_sides || problem.starts_with(record.sides()[BALSA]))
+                    && !problem.ends_with(SATURATED)
             };
             failures.extend(record.problems.iter().filter(is_balsas).cloned());
         }
@@ -134,7 +136,7 @@ impl Results {
         for Record { load, setup, rows, .. } in &self.records {
             for row in rows {
                 let (bound, is_goal) = if setup.has_earlier_baseline {
-                    (Bound::against_earlier_build(row), false)
+                    (Bound::against_earlier_build(*load, row), false)
                 } else {
                     (load.bound(row), load.is_goal(row))
                 };
@@ -385,10 +387,11 @@ mod tests {
         let mut results = Results::default();
         let setup = Setup::example();
         let problems = ["2 requests failed".to_owned()];
-        results.add_round(Load::Small, &setup, [sample(120.0, &[]), sample(100.0, &problems)]);
+        results.add_round(Load::FixedRate, &setup, [sample(120.0, &[]), sample(100.0, &problems)]);
         assert_eq!(results.failures(), Vec::<String>::new());
         assert_eq!(results.missed_goals().len(), 1);
 
+        results.add_round(Load::Readers, &setup, [sample(1.0, &[]), sample(1.0, &problems)]);
         results.add_round(Load::Pods100Kb, &setup, [sample(120.0, &problems), sample(100.0, &[])]);
         let earlier = Setup { has_earlier_baseline: true, ..setup };
         results.add_round(Load::Pods8Kb, &earlier, [sample(80.0, &[]), sample(100.0, &[])]);
@@ -396,6 +399,7 @@ mod tests {
             "put: CPU per request (µs) ratio is 1.250, instead of at most 1.15",
             "put: Requests/s ratio is 1.200, instead of at least 1.4",
             "Balsa, round 1: put: 2 requests failed",
+            "Voters alone, round 1: put: 2 requests failed",
         ];
         assert_eq!(results.failures(), expected);
     }
