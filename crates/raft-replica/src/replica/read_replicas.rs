@@ -55,6 +55,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         }
 
         loop {
+            let commit = self.status().commit;
             // A read does not time out by itself while the state machine hangs.
             let read = tokio::time::timeout(self.timeout, self.read_index()).await;
             if self.has_ended() {
@@ -64,8 +65,10 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             let was_lagging = *self.is_lagging.borrow();
             let is_lagging = match read {
                 Ok(Ok(())) => false,
-                // A full queue says nothing about the lag.
-                Ok(Err(error)) if error.is_overload() => was_lagging,
+                // The queue was full until the timeout, which may also mean many clients.
+                Ok(Err(error)) if error.is_overload() => {
+                    was_lagging || self.status().applied < commit
+                }
                 Ok(Err(_)) | Err(_) => true,
             };
             if is_lagging != was_lagging {

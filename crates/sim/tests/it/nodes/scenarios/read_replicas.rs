@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use balsa_kv_service::{Consistency, Error};
 use balsa_raft_core::Membership;
-use balsa_raft_driver::Worker;
+use balsa_raft_driver::{DriverLimits, Worker};
 use balsa_raft_net::ChangeRejection;
 use balsa_sim::nodes::machine::Settings;
 use balsa_sim::nodes::operator::{read_replica, url};
@@ -46,6 +46,25 @@ fn a_replica_with_a_slow_state_reports_its_lag_and_delays_no_write() {
         scene.delay(4, Worker::Apply, Duration::ZERO);
         scene.until("the replica to catch up", || !scene.is_lagging(4)).await;
         assert_eq!(scene.ready(4).await.member, member);
+    });
+}
+
+#[test]
+fn a_replica_reports_its_lag_while_waiting_reads_fill_its_queue() {
+    scenario(with_replicas(1), async |scene| {
+        scene.start_with_replicas().await;
+        let replica = scene.ready(4).await;
+        scene.delay(4, Worker::Apply, A_WHILE * 2);
+        scene.put(1).await;
+        for _ in 0..DriverLimits::default().admitted_requests {
+            let client = replica.client.clone();
+            tokio::task::spawn_local(async move { client.read_barrier().await });
+        }
+
+        sleep(A_WHILE).await;
+        assert!(scene.is_lagging(4));
+        scene.delay(4, Worker::Apply, Duration::ZERO);
+        scene.until("the replica to catch up", || !scene.is_lagging(4)).await;
     });
 }
 
