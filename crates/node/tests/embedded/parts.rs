@@ -113,7 +113,8 @@ async fn holds_lock(member: &Member) -> bool {
     let term = client.header().term;
     let is_lost = timeout(3 * TTL, lock.lost()).await.is_ok();
 
-    let exists = client.get(lock.key().clone()).await.is_ok_and(|key| key.is_some());
+    let key = client.get(lock.key().clone()).await.ok().flatten();
+    let exists = key.is_some_and(|key| key.create_revision == lock.create_revision());
     let has_followed = client.header().term == term && member.leader() != Some(member.id());
     !is_lost && exists && has_followed
 }
