@@ -15,7 +15,7 @@
 //! A member can run the same check at startup, and fails to start if its hash differs.
 //!
 //! Read replicas have no say in the majority, and raise no alarm. The leader evicts one that differs.
-//! Only if the leader has nobody else to compare with do they count as ordinary members.
+//! Only if the leader has nobody else to compare with do they count for the majority.
 //!
 //! The hash also depends on the compact revision, so hashes with different compact revisions are
 //! not compared. A member is skipped if it is compacting, far behind or unreachable; the next check
@@ -112,7 +112,9 @@ async fn compare(node: &Arc<Inner>) -> Result<(), Error> {
         let id = format!("{member:x}");
         tracing::error!(member = id, revision, hashes = found, "found hash mismatch");
         let alarm = Alarm { kind: AlarmKind::CORRUPT, member };
-        if node.reader.alarms().source(alarm).is_none() {
+        if membership.is_read_replica(member) {
+            node.replica.evict(&[member], "their data differs from the majority's").await;
+        } else if node.reader.alarms().source(alarm).is_none() {
             Backend::for_node(Arc::clone(node)).maintenance().raise_alarm(alarm).await?;
         }
     }

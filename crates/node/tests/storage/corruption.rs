@@ -104,7 +104,19 @@ async fn a_damaged_member_is_found_at_an_interval() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_replica_that_differs_is_evicted_without_an_alarm() {
-    let mut cluster = clusters::start_stable(3, &["--corrupt-check-time", "100ms"]).await;
+    let cluster = clusters::start_stable(3, &["--corrupt-check-time", "100ms"]).await;
+    assert_evicts_damaged_replica(cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sole_voter_and_a_read_replica_outvote_a_damaged_replica() {
+    let mut cluster = clusters::start_stable(1, &["--corrupt-check-time", "100ms"]).await;
+    let intact = add_read_replica(&mut cluster);
+    cluster.start_node(intact).await;
+    assert_evicts_damaged_replica(cluster).await;
+}
+
+async fn assert_evicts_damaged_replica(mut cluster: Cluster) {
     let replica = add_read_replica(&mut cluster);
     cluster.add_flags(replica, "--election-timeout=1000");
     cluster.start_node(replica).await;
