@@ -177,7 +177,12 @@ pub(crate) fn fixed() -> Vec<Row> {
                 puts_per_second: 2,
                 ..row("hang", Disk(DiskFault::Hang), &[Unready, Degraded], &[])
             },
-            row("errors", Disk(DiskFault::WriteErrors), &[Unready], &[]),
+            // gRPC redials after about 16, 26 and 43 s. If the members returned near one of these
+            // times, its jitter would decide which server has the longer outage.
+            Row {
+                duration: Duration::from_secs(18),
+                ..row("errors", Disk(DiskFault::WriteErrors), &[Unready], &[])
+            },
             row("delay", Link(LinkFault::Delay { ms: 200 }), &[Masked], &[LeaderStays, Serves]),
             Row { value_bytes: 10_000, ..narrow },
             row("loss", Link(LinkFault::Loss { percent: 10 }), &[], &[]),
