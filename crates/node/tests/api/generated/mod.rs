@@ -91,7 +91,7 @@ fn check_seeds(seeds: Range<u64>, duration: Duration) -> BTreeSet<Transport> {
     let start = Instant::now();
     let schema = Schema::load();
     let runtime = Builder::new_current_thread().enable_all().build().expect("build the runtime");
-    let mut server = runtime.block_on(MeasuredServer::start());
+    let mut server = MeasuredServer::start(&runtime);
 
     let mut succeeded = BTreeSet::new();
     let mut closest = (0, String::new());
@@ -99,7 +99,7 @@ fn check_seeds(seeds: Range<u64>, duration: Duration) -> BTreeSet<Transport> {
     for seed in seeds.clone().take_while(|_| start.elapsed() < duration) {
         if seed > seeds.start && seed.is_multiple_of(CASES_PER_SERVER) {
             drop(server);
-            server = runtime.block_on(MeasuredServer::start());
+            server = MeasuredServer::start(&runtime);
         }
 
         let case = Case::generate(&schema, seed);

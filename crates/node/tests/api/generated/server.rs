@@ -42,7 +42,18 @@ pub(crate) struct MeasuredServer {
 }
 
 impl MeasuredServer {
-    pub(crate) async fn start() -> MeasuredServer {
+    pub(crate) fn start(client_runtime: &Runtime) -> MeasuredServer {
+        let mut server = client_runtime.block_on(MeasuredServer::spawn());
+
+        // Some tasks end at their first poll. If they counted, an open connection could pass for one.
+        for _ in 0..server.idle_tasks {
+            server.turn();
+        }
+        server.idle_tasks = server.runtime.metrics().num_alive_tasks();
+        server
+    }
+
+    async fn spawn() -> MeasuredServer {
         let address = ports::address();
         let directory = tempfile::tempdir().expect("create temp dir");
         let auth = AuthConfig { bcrypt_cost: 4, token_ttl: Duration::from_secs(24 * 3600) };
