@@ -25,6 +25,7 @@ import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpRequest.BodyPublishers;
 import java.net.http.HttpResponse.BodyHandlers;
+import java.nio.channels.ClosedChannelException;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.LinkedBlockingQueue;
@@ -174,12 +175,27 @@ class ClientTest {
             for (int member = 1; member <= 3; member++) {
                 control("kill", member);
                 var value = bytes("without member " + member);
-                // The client retries this put while members reject it or do not respond.
-                KEYS.put(bytes("java-failover"), value, PutOption.builder().withAutoRetry().build()).get();
+                putWithRetries(bytes("java-failover"), value);
                 while (!values.take().getValue().equals(value)) {
                 }
                 control("start", member);
             }
+        }
+    }
+
+    /**
+     * The client retries while members reject the put or do not respond. It does not if it writes to a
+     * killed member's socket just as that closes, which gRPC reports as UNKNOWN.
+     */
+    private static void putWithRetries(ByteSequence key, ByteSequence value) throws Exception {
+        var option = PutOption.builder().withAutoRetry().build();
+        try {
+            KEYS.put(key, value, option).get();
+        } catch (ExecutionException error) {
+            if (!(error.getCause().getCause() instanceof ClosedChannelException)) {
+                throw error;
+            }
+            KEYS.put(key, value, option).get();
         }
     }
 
