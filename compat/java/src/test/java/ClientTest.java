@@ -170,29 +170,42 @@ class ClientTest {
     void aMemberIsKilled() throws Exception {
         var option = WatchOption.builder().withRevision(revision() + 1).build();
         BlockingQueue<KeyValue> values = new LinkedBlockingQueue<>();
-        try (var watcher = CLIENT.getWatchClient().watch(bytes("java-failover"), option,
-                response -> response.getEvents().forEach(event -> values.add(event.getKeyValue())))) {
-            for (int member = 1; member <= 3; member++) {
-                control("kill", member);
-                var value = bytes("without member " + member);
-                putWithRetries(bytes("java-failover"), value);
-                while (!values.take().getValue().equals(value)) {
-                }
-                control("start", member);
+        watchWithRetries(bytes("java-failover"), option, values);
+        for (int member = 1; member <= 3; member++) {
+            control("kill", member);
+            var value = bytes("without member " + member);
+            putWithRetries(bytes("java-failover"), value);
+            while (!values.take().getValue().equals(value)) {
             }
+            control("start", member);
         }
     }
 
     /**
-     * The client retries while members reject the put or do not respond. It does not if it writes to a
-     * killed member's socket just as that closes, which gRPC reports as UNKNOWN.
+     * Whether gRPC wrote to a killed member's socket just as that closed. All calls on the connection
+     * then fail with UNKNOWN (grpc-java issue 10120). jetcd retries after the other errors of a kill.
      */
+    private static boolean isClosedChannel(Throwable error) {
+        return error != null && (error instanceof ClosedChannelException || isClosedChannel(error.getCause()));
+    }
+
+    private static void watchWithRetries(ByteSequence key, WatchOption option, BlockingQueue<KeyValue> values) {
+        CLIENT.getWatchClient().watch(key, option,
+                response -> response.getEvents().forEach(event -> values.add(event.getKeyValue())),
+                error -> {
+                    System.out.println("The watch broke: " + error);
+                    if (isClosedChannel(error)) {
+                        watchWithRetries(key, option, values);
+                    }
+                });
+    }
+
     private static void putWithRetries(ByteSequence key, ByteSequence value) throws Exception {
         var option = PutOption.builder().withAutoRetry().build();
         try {
             KEYS.put(key, value, option).get();
         } catch (ExecutionException error) {
-            if (!(error.getCause().getCause() instanceof ClosedChannelException)) {
+            if (!isClosedChannel(error)) {
                 throw error;
             }
             KEYS.put(key, value, option).get();
