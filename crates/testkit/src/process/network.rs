@@ -176,6 +176,11 @@ impl NetworkState {
     async fn relay(self: Arc<Self>, mut incoming: TcpStream, to: usize, listens_at: SocketAddr) {
         let mut received = Vec::new();
         let Ok(hello) = read_hello(&mut incoming, &mut received).await else { return };
+        // A joining node has no address yet, so its link is unknown. The leader dials it instead.
+        if hello.as_ref().is_some_and(|hello| hello.addresses.is_empty()) {
+            return;
+        }
+
         // Anonymous calls take the link from the node to itself.
         let from = hello.map_or(to, |hello| {
             let sender = self.peer_urls.iter().position(|url| hello.addresses.contains(url));
