@@ -9,7 +9,7 @@ use balsa_raft_net::ChangeRejection;
 use balsa_sim::nodes::machine::Settings;
 use balsa_sim::nodes::operator::{read_replica, url};
 use balsa_sim::nodes::{clients, faults, property};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::safeguards::catches;
 use super::{A_WHILE, FORCED_ELSEWHERE, Scene, joining, scenario};
@@ -61,8 +61,8 @@ fn a_replica_reports_its_lag_while_waiting_reads_fill_its_queue() {
             tokio::task::spawn_local(async move { client.read_barrier().await });
         }
 
-        sleep(A_WHILE).await;
-        assert!(scene.is_lagging(4));
+        let noticed = scene.until("the replica to notice", || scene.is_lagging(4));
+        timeout(A_WHILE, noticed).await.expect("it notices while its queue is still full");
         scene.delay(4, Worker::Apply, Duration::ZERO);
         scene.until("the replica to catch up", || !scene.is_lagging(4)).await;
     });
