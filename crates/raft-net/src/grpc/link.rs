@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex};
 use balsa_panics::{Scope, contain, lock};
 use balsa_proto::Channel;
 use balsa_raft_core::NodeId;
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::counters::PeerCounters;
 use super::lane::{LaneQueue, LaneStatus, LaneTask, PushOutcome};
+use super::runtimes::Runtimes;
 use super::shared::TransportState;
 use crate::address::PeerAddress;
 use crate::codec;
@@ -52,12 +52,12 @@ struct LaneHandle {
 
 impl Link {
     /// Starts to connect to the peer.
-    pub(crate) fn open(
+    pub(super) fn open(
         shared: &Arc<TransportState>,
         peer: &Peer,
         stop: CancellationToken,
         tasks: &TaskTracker,
-        runtime: &Handle,
+        runtimes: &Runtimes,
     ) -> Arc<Link> {
         let options = &shared.options;
         let lanes = Lane::ALL.map(|_| LaneHandle {
@@ -82,7 +82,7 @@ impl Link {
                 counters: Arc::clone(&counters),
                 status: handle.status.clone(),
             };
-            tasks.spawn_on(own_tasks.track_future(task.run()), runtime);
+            tasks.spawn_on(own_tasks.track_future(task.run()), runtimes.for_lane(lane));
         }
 
         Arc::new(Link {

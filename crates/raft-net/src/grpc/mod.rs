@@ -17,8 +17,8 @@
 //! lane reconnects.
 //!
 //! Since the lanes are separate TCP connections, neither a full window nor a lost packet of an
-//! append delays a heartbeat. The snapshot lane is opened on first use. Frames are pipelined: none
-//! waits for a response.
+//! append delays a heartbeat. The snapshot lane is opened on first use, and a separate thread sends
+//! on it. Frames are pipelined: none waits for a response.
 //!
 //! A lane whose dials fail uses a tunnel through one of the peer's connections (`tunnel.rs`), and
 //! keeps dialling. It also dials when the peer's addresses or this node's TLS files change. In both
@@ -36,6 +36,7 @@ mod headers;
 mod lane;
 mod link;
 mod processes;
+mod runtimes;
 mod server;
 mod shared;
 mod tunnel;
@@ -74,6 +75,7 @@ pub use dial::connect_as_client;
 
 use counters::Counters;
 use link::Link;
+use runtimes::Runtimes;
 use server::PeerPort;
 use shared::TransportState;
 
@@ -184,7 +186,7 @@ struct Port {
 /// The links to all peers.
 struct Links {
     shared: Arc<TransportState>,
-    runtime: Handle,
+    runtimes: Runtimes,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -342,11 +344,12 @@ impl Transport for GrpcTransport {
 
     async fn connect(&self, identity: Identity, events: EventSink) {
         let counters = Arc::clone(&self.counters);
+        let stop = CancellationToken::new();
         let links = Links {
             shared: Arc::new(TransportState::new(identity, self.options.clone(), events, counters)),
-            runtime: Handle::current(),
+            runtimes: Runtimes::start(stop.clone()).await,
             tasks: TaskTracker::new(),
-            stop: CancellationToken::new(),
+            stop,
         };
         assert!(self.links.set(links).is_ok(), "a transport is connected once");
     }
@@ -385,7 +388,7 @@ impl Transport for GrpcTransport {
         let Some(links) = self.links.get() else { return };
         let Some(link) = links.shared.link(peer) else { return };
         let shared = Arc::clone(&links.shared);
-        links.tasks.spawn_on(async move { link.probe(&shared).await }, &links.runtime);
+        links.tasks.spawn_on(async move { link.probe(&shared).await }, &links.runtimes.main);
     }
 
     async fn resolve(&self, address: &PeerAddress) -> io::Result<Vec<SocketAddr>> {
@@ -449,7 +452,7 @@ impl Links {
 
         let non_member = Peer { id: peer, name: String::new(), addresses, storage_id: None };
         let stop = self.stop.child_token();
-        let link = Link::open(&self.shared, &non_member, stop, &self.tasks, &self.runtime);
+        let link = Link::open(&self.shared, &non_member, stop, &self.tasks, &self.runtimes);
         link.set_leaving(true);
         links.insert(peer, Arc::clone(&link));
         drop(links);
@@ -480,7 +483,7 @@ impl Links {
                     link.stop();
                 }
             },
-            &self.runtime,
+            &self.runtimes.main,
         );
     }
 
@@ -503,7 +506,7 @@ impl Links {
                 }
                 None => {
                     let stop = self.stop.child_token();
-                    let link = Link::open(&self.shared, peer, stop, &self.tasks, &self.runtime);
+                    let link = Link::open(&self.shared, peer, stop, &self.tasks, &self.runtimes);
                     links.insert(peer.id, link);
                 }
             }

@@ -61,6 +61,16 @@ fn a_snapshot_arrives_complete_and_in_order_on_its_own_lane() {
 }
 
 #[test]
+fn sending_a_snapshot_does_not_use_the_threads_of_the_other_lanes() {
+    let (one, two) = pair(&test_options());
+    let _blocked = one.block_runtime();
+    for body in [header(), chunk(0, 1, 1 << 20)] {
+        one.transport.send(two.id(), Frame::new(body.clone()));
+        assert_eq!(frame(&two), body);
+    }
+}
+
+#[test]
 fn a_damaged_chunk_is_rejected_and_not_delivered() {
     let node = TestNode::start(listen(), identity(1, 101), test_options());
     let mut raw = RawPeer::connected(&node, wire::Lane::Snapshot);

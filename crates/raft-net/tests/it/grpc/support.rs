@@ -1,7 +1,7 @@
 //! Test nodes that can be killed, and functions that wait for events.
 
 use std::net::{SocketAddr, TcpListener};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -266,6 +266,20 @@ impl TestNode {
 
     pub(crate) fn counts_of(&self, peer: &TestNode) -> PeerCounts {
         self.transport.stats().peers.get(&peer.id()).copied().unwrap_or_default()
+    }
+
+    /// Blocks all threads of the node's runtime, until the result is dropped.
+    pub(crate) fn block_runtime(&self) -> Vec<Sender<()>> {
+        let block_thread = |_| {
+            let (sender, blocked) = channel();
+            self.runtime.spawn(async move {
+                let (guard, released) = channel();
+                sender.send(guard).expect("the test waits for the guard");
+                released.recv()
+            });
+            blocked.recv_timeout(STEP_TIMEOUT).expect("a free thread runs the task")
+        };
+        (0..self.runtime.metrics().num_workers()).map(block_thread).collect()
     }
 
     pub(crate) fn kill(self) {
