@@ -42,6 +42,9 @@ const MAX_DOUBLINGS: u32 = 6;
 const QUIET_PERIOD: Duration = Duration::from_secs(60);
 /// The election timeouts that it takes to elect that leader, and to notice that it stalls too.
 const QUIET_TIMEOUTS: u32 = 5;
+/// A link that carries this many bytes per second is busy, not stalled, however many entries it has
+/// queued. The default window then takes four seconds, which is less than a call may wait.
+const SUFFICIENT_BANDWIDTH: u32 = 4 << 20;
 
 /// What the caller knows about a voter, beyond its progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -69,7 +72,7 @@ pub struct PendingWork {
     /// The oldest batch that the state machine has not applied.
     pub apply: Duration,
     /// On a leader, the oldest message that no quorum has received, in steps of half an election
-    /// timeout. This does not depend on any disk.
+    /// timeout, less the time that the queued entries need. This does not wait for any disk.
     pub delivery: Duration,
 }
 
@@ -110,6 +113,8 @@ pub(crate) struct Standing {
     /// The numbers of the last ping, and of the last one that it has responded to.
     pinged: u64,
     ponged: u64,
+    /// For how many ping intervals the open pings may have to queue behind entries.
+    queueing_intervals: u64,
     /// Why it would be the better leader, and since when.
     advantage: Option<(StepDownReason, Time)>,
     failed_transfers: TransferBackoff,
@@ -182,20 +187,20 @@ impl Raft {
     /// If one link is late, either of its ends may be at fault, and the others may not have carried
     /// a large message yet. Padded pings then find out whether they can.
     pub(crate) fn ping_voters(&mut self, fx: &mut Effects) {
-        let next_at = self.now.after(self.ping_interval());
+        let interval = self.ping_interval();
         let Role::Leader(leader) = &mut self.role else { return };
         if self.now < leader.ping_at {
             return;
         }
-        leader.ping_at = next_at;
+        leader.ping_at = self.now.after(interval);
 
         let Role::Leader(leader) = &self.role else { return };
         let is_in_doubt = self.voters(leader).has_late_link();
         let voters: Vec<NodeId> = self.membership().all_voters().collect();
         for id in voters {
-            let Some((_, Progress { standing, .. })) = self.peer(id) else { continue };
+            let Some((_, Progress { standing, mode, .. })) = self.peer(id) else { continue };
             let is_padded = is_in_doubt && standing.ponged == standing.pinged;
-            standing.pinged += 1;
+            standing.record_ping(queueing_intervals(mode, interval));
             let ping = Body::Ping { number: standing.pinged, sent: standing.sent, is_padded };
             self.send(id, ping, fx);
         }
@@ -226,11 +231,12 @@ impl Raft {
         }
     }
 
-    /// The age of the oldest ping without a response. Counting pings instead of reading the clock
-    /// leaves out the time for which this process was paused.
+    /// The age of the oldest ping without a response, less its time behind entries. Counting pings
+    /// instead of reading the clock leaves out the time for which this process was paused.
     fn in_transit(&self, peer: &Progress) -> Duration {
         let later_pings = (peer.standing.pinged - peer.standing.ponged).saturating_sub(1);
-        self.ping_interval().saturating_mul(u32::try_from(later_pings).unwrap_or(u32::MAX))
+        let intervals = later_pings.saturating_sub(peer.standing.queueing_intervals);
+        self.ping_interval().saturating_mul(u32::try_from(intervals).unwrap_or(u32::MAX))
     }
 
     /// The figures of this leader, and of the voters that respond to it.
@@ -372,6 +378,15 @@ impl Standing {
         self.received = received;
         self.write_time = write_time;
     }
+
+    /// The longest queue counts while any ping is open, since an old one has waited through it.
+    fn record_ping(&mut self, queueing_intervals: u64) {
+        if self.ponged == self.pinged {
+            self.queueing_intervals = 0;
+        }
+        self.queueing_intervals = self.queueing_intervals.max(queueing_intervals);
+        self.pinged += 1;
+    }
 }
 
 impl TransferBackoff {
@@ -408,6 +423,13 @@ impl RecentTransfers {
             _ => None,
         }
     }
+}
+
+/// How many whole intervals the entries in flight take at [`SUFFICIENT_BANDWIDTH`].
+fn queueing_intervals(mode: &SendMode, interval: Duration) -> u64 {
+    let SendMode::Replicate(inflight) = mode else { return 0 };
+    let time = Duration::from_secs(inflight.bytes) / SUFFICIENT_BANDWIDTH;
+    time.div_duration_f64(interval) as u64
 }
 
 fn is_stall(reason: StepDownReason) -> bool {

@@ -839,7 +839,7 @@ impl Progress {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct InflightWindow {
     appends: VecDeque<(Index, u64)>,
-    bytes: u64,
+    pub(crate) bytes: u64,
     /// The peer has reported that it has the entries up to here, synced or not.
     pub(crate) received: Index,
 }
