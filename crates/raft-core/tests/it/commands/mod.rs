@@ -38,6 +38,7 @@
 //!
 //! propose 1 a b        read 1        transfer 1 2
 //! propose 1 a request=2/7/3                    a write that node 2 forwarded
+//! propose 1 a repeat=1000                      a command of 1,000 times this text
 //! change 1 add-voter=4 remove=2 leave=explicit;  change 1 leave-joint
 //! change 1 set-storage=2/77                    (also add-learner, add-read-replica, promote, demote, evict)
 //! crash 1, restart 1   end a process; what is not on the disk is lost
@@ -368,10 +369,11 @@ impl Runner {
         let event = match name {
             "propose" => {
                 let request = args.request()?;
+                let repeat = args.optional("repeat")?.unwrap_or(1);
                 let mut proposals = Vec::new();
                 while let Some(text) = args.0.next_pos() {
                     let ticket = self.cluster.ticket();
-                    let payload = Bytes::from(text.to_owned());
+                    let payload = Bytes::from(text.repeat(repeat));
                     proposals.push(Proposal { ticket, format: 0, payload, request });
                 }
                 Event::Propose(proposals)
