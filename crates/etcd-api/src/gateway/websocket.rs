@@ -19,6 +19,7 @@ use futures_util::stream::SplitSink;
 use futures_util::{SinkExt as _, StreamExt as _, stream};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, header};
 use tokio::sync::mpsc;
+use tokio::task::coop::consume_budget;
 use tokio::time::timeout;
 
 use super::{Gateway, rejection};
@@ -92,6 +93,8 @@ async fn run(
                 // A method that reads one request ignores the others.
                 let _ = requests.send(message.into_data()).await;
             }
+            // Nothing else limits how many ignored messages are read before other tasks run.
+            consume_budget().await;
         }
     };
     let mut receive = pin!(receive);
