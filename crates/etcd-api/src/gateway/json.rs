@@ -8,6 +8,7 @@ use balsa_kv_service::server::SMALL_BYTES;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::{Buf as _, Bytes, BytesMut};
+use memchr::memchr2;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost::{DecodeError, Message as _};
 use prost_reflect::{DeserializeOptions, DynamicMessage, Kind, MessageDescriptor};
@@ -122,6 +123,8 @@ impl JsonMessages {
             self.incoming.restart();
         }
 
+        // Scanning is work too, and a megabyte may arrive before any message is complete.
+        self.incoming.take_turns(data.len()).await;
         self.received.extend_from_slice(&data);
         Ok(())
     }
@@ -158,13 +161,11 @@ impl ObjectScanner {
     /// The length of the first object, including leading whitespace, or `None` if it is incomplete.
     /// `bytes` must start with the bytes of the previous call.
     fn find(&mut self, bytes: &[u8]) -> Result<Option<usize>, Status> {
-        for &byte in &bytes[self.read..] {
-            self.read += 1;
+        while let Some(byte) = self.next_byte(bytes) {
             match byte {
                 _ if self.is_escaped => self.is_escaped = false,
                 b'\\' if self.is_string => self.is_escaped = true,
                 b'"' if self.has_begun() => self.is_string = !self.is_string,
-                _ if self.is_string => {}
                 b'{' => {
                     self.depth += 1;
                     self.fields += 1;
@@ -172,11 +173,24 @@ impl ObjectScanner {
                 b',' if self.has_begun() => self.fields += 1,
                 b'}' if self.depth > 1 => self.depth -= 1,
                 b'}' if self.depth == 1 => return Ok(Some(self.read)),
-                _ if self.has_begun() || byte.is_ascii_whitespace() => {}
+                _ if self.has_begun() => {}
                 _ => return Err(Status::invalid_argument("a message must be a JSON object")),
             }
         }
         Ok(None)
+    }
+
+    /// Reads the next byte, skipping whitespace and the plain text of strings.
+    fn next_byte(&mut self, bytes: &[u8]) -> Option<u8> {
+        let unread = &bytes[self.read..];
+        if !self.is_string {
+            self.read += unread.len() - unread.trim_ascii_start().len();
+        } else if !self.is_escaped {
+            self.read += memchr2(b'"', b'\\', unread).unwrap_or(unread.len());
+        }
+        let byte = *bytes.get(self.read)?;
+        self.read += 1;
+        Some(byte)
     }
 
     fn has_begun(&self) -> bool {
@@ -369,12 +383,21 @@ fn push(json: &mut String, text: std::fmt::Arguments<'_>) {
 
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
+    use std::time::Duration;
+
+    use axum::body::Body;
+    use balsa_connection::Call;
+    use balsa_kv_service::MemoryLimit;
     use balsa_proto::balsa::monitor::v1::Load;
     use balsa_proto::{etcdserverpb as wire, mvccpb};
+    use futures_util::stream;
+    use http::HeaderMap;
     use prost::Message;
     use prost_reflect::{DescriptorPool, SerializeOptions};
 
     use super::*;
+    use crate::metrics::Metrics;
 
     fn pool() -> DescriptorPool {
         DescriptorPool::decode(balsa_proto::FILE_DESCRIPTOR_SET).expect("the descriptors are valid")
@@ -528,9 +551,24 @@ mod tests {
         to_message(&kind("TxnRequest"), unknown.as_bytes()).expect("unknown fields are ignored");
     }
 
+    #[tokio::test]
+    async fn other_tasks_run_while_a_long_body_is_scanned() {
+        let accounts = MemoryLimit::from_bytes(0).pools().accounts();
+        let connection = Metrics::default().clients().open(None, accounts, None);
+        let call = Call::begin(&connection, &HeaderMap::new()).expect("there is room for a call");
+        let chunks = vec![Ok::<_, Infallible>(" ".repeat(1000)); 100];
+        let body = Body::from_stream(stream::iter(chunks));
+        let incoming = BodyReader::new(body, call, Duration::from_secs(60));
+        let mut messages = JsonMessages::new(incoming, kind("PutRequest"), 1 << 20, None);
+
+        let other = tokio::spawn(async {});
+        assert_eq!(messages.next().await.expect("whitespace is valid"), None);
+        assert!(other.is_finished());
+    }
+
     #[test]
     fn the_end_of_an_object_is_found_in_any_chunks() {
-        let text = r#" {"a":"}\"\\","b":{"c":[{}]}} {"#;
+        let text = r#" {"a":"}\"\\", "b\n" : {"c":[{}]} } {"#;
         let expected = text.len() - 2;
         for first in 0..text.len() {
             let mut end = ObjectScanner::default();
