@@ -424,10 +424,11 @@ long-sim: sim sim-nodes
 
 long-instructions long-fuzz long-faults long-compat: long-%: %
 
+# One test at a time, because some of them measure latencies.
 long-console: build simulator
 	@scripts/deps console
 	CONSOLE_LONG=1 CONSOLE_KEYS=2000000 BALSA_SIM="$(abspath $(SIM))" \
-		BALSA_BINARIES="$(abspath $(TARGET_DIR))/release" npm --prefix console test
+		BALSA_BINARIES="$(abspath $(TARGET_DIR))/release" npm --prefix console test -- --workers=1
 
 long-kubebench: $(TARGET_DIR)/etcd/etcd
 	go=$$(scripts/go "$(abspath $(<D))"); CGO_ENABLED=0 "$$go" test -C crates/bench/kubebench -mod=readonly .
