@@ -92,15 +92,15 @@ impl AdmissionChecks {
         let call = Arc::clone(Call::from_extensions(request.extensions()));
         let uri = request.uri().clone();
 
-        let is_low_on_disk = self.metrics.methods().is_low_on_disk(uri.path());
-        if is_low_on_disk {
+        let is_short = self.metrics.methods().is_short(uri.path());
+        if is_short {
             call.set_open_request(uri.clone())
         } else {
             call.set_long_lived().map_err(status::from_call_error)?
         }
 
         self.gate.admit(uri.path()).await?;
-        standby::admit(&self.gate.backend, &request, is_low_on_disk)?;
+        standby::admit(&self.gate.backend, &request, is_short)?;
 
         let anonymous = if self.authenticator.ignores(&request) {
             None

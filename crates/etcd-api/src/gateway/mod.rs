@@ -217,7 +217,7 @@ impl Gateway {
 
     /// Checks the caller, and returns the size limit for its JSON.
     async fn admit(&self, head: &mut Request<()>) -> Result<usize, Status> {
-        if !self.metrics.methods().is_low_on_disk(head.uri().path()) {
+        if !self.metrics.methods().is_short(head.uri().path()) {
             Call::from_extensions(head.extensions())
                 .set_long_lived()
                 .map_err(status::from_call_error)?;

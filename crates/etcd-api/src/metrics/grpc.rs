@@ -214,7 +214,7 @@ pub(crate) struct MethodRegistry {
 
 /// The counters of one method.
 pub(crate) struct MethodMetrics {
-    is_low_on_disk: bool,
+    is_short: bool,
     started: Counter,
     handled: [Counter; CODES.len()],
     took: Option<Histogram>,
@@ -260,8 +260,8 @@ impl MethodRegistry {
     }
 
     /// Whether a path is that of a method that is known to end soon.
-    pub(crate) fn is_low_on_disk(&self, path: &str) -> bool {
-        self.by_path.get(path).is_some_and(|method| method.is_low_on_disk)
+    pub(crate) fn is_short(&self, path: &str) -> bool {
+        self.by_path.get(path).is_some_and(|method| method.is_short)
     }
 
     /// Whether etcd has a service with this name.
@@ -308,19 +308,18 @@ impl MethodMetrics {
         let help = "The latency of RPCs.";
         let took = || registry.seconds("grpc_server_handling_seconds", help, &labels);
 
-        let is_low_on_disk = kind == "unary" && !WAITING.contains(&method.name());
+        let is_short = kind == "unary" && !WAITING.contains(&method.name());
         let request_type = if method.name() == "Compact" { "Compaction" } else { method.name() };
         let by_success = |success: bool| {
             let labels = [("type", request_type.to_owned()), ("success", success.to_string())];
             let help = "The latency of requests for keys and leases.";
             registry.seconds("etcd_server_request_duration_seconds", help, &labels)
         };
-        let is_request =
-            is_low_on_disk && matches!(service, "etcdserverpb.KV" | "etcdserverpb.Lease");
+        let is_request = is_short && matches!(service, "etcdserverpb.KV" | "etcdserverpb.Lease");
         let took_by_success = (extensive && is_request).then(|| [false, true].map(by_success));
         let took = extensive.then(took);
 
-        MethodMetrics { is_low_on_disk, started, handled, took, took_by_success, durations: None }
+        MethodMetrics { is_short, started, handled, took, took_by_success, durations: None }
     }
 
     /// Counts the start of a call.

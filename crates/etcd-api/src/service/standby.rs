@@ -68,7 +68,7 @@ impl Standby for StandbyHandler {
 pub(crate) fn admit<B>(
     backend: &Backend,
     call: &http::Request<B>,
-    is_low_on_disk: bool,
+    is_short: bool,
 ) -> Result<(), Status> {
     if !backend.maintenance().is_standby() {
         return Ok(());
@@ -80,7 +80,7 @@ pub(crate) fn admit<B>(
         || call.headers().contains_key(STANDBY_METADATA);
     if is_served {
         Ok(())
-    } else if is_low_on_disk {
+    } else if is_short {
         Err(status::learner())
     } else {
         Err(Status::unavailable(format!("etcdserver: {}", StandbyError::ReadOnly)))
