@@ -4,8 +4,7 @@
 //!   own-0000000000000007/       a complete local snapshot
 //!     state  000012.sst  …      its files
 //!     balsa-manifest            what it covers; name, length and checksum of each file
-//!   in-2-5f0c…-3/               one fully received from node 2
-//!   new-000000000000000c/       one that is being written
+//!   new-000000000000000c/       one that is being written, or received and not yet promoted
 //!   old-own-0000000000000005/   one that is being removed
 //! ```
 //!
@@ -325,7 +324,8 @@ impl ChunkSink for FileChunkSink {
         }
         let FileChunkSink { registry, builder, from, id, meta, .. } = *self;
         let (directory, manifest) = builder.close(meta)?;
-        registry.add_received(from, id, &directory, manifest)
+        registry.add_received(from, id, directory, manifest);
+        Ok(())
     }
 }
 

@@ -122,7 +122,7 @@ impl Registry {
                 let key = (manifest.meta.position.index.0, number);
                 let stored = StoredSnapshot { manifest, directory: Mutex::new(name) };
                 contents.own.insert(key, Arc::new(stored));
-            } else if [UNFINISHED, REMOVED, "in-"].iter().any(|prefix| name.starts_with(prefix)) {
+            } else if name.starts_with(UNFINISHED) || name.starts_with(REMOVED) {
                 leftovers.incomplete.push(name);
             }
         }
@@ -185,19 +185,16 @@ impl Registry {
         self.remove_unused()
     }
 
-    /// Adds a finished directory as a received snapshot.
+    /// Adds a finished directory as a received snapshot. It keeps its name until it is promoted.
     pub(super) fn add_received(
         &self,
         from: NodeId,
         id: TransferId,
-        directory: &str,
+        directory: String,
         manifest: Manifest,
-    ) -> Result<(), StorageError> {
-        let name = received_dir(from, id);
-        self.rename(directory, &name)?;
-        let stored = Arc::new(StoredSnapshot { manifest, directory: Mutex::new(name) });
+    ) {
+        let stored = Arc::new(StoredSnapshot { manifest, directory: Mutex::new(directory) });
         self.contents().received.insert((from, id), stored);
-        Ok(())
     }
 
     /// Makes a received snapshot the newest local one. Removing the previous snapshot's files can
@@ -281,10 +278,6 @@ impl Registry {
 
 pub(super) fn missing(from: NodeId, id: TransferId) -> StorageError {
     StorageError::Missing { what: format!("snapshot {id} of {from:x}") }
-}
-
-fn received_dir(from: NodeId, id: TransferId) -> String {
-    format!("in-{:x}-{:x}-{:x}", from.0, id.incarnation.0, id.counter)
 }
 
 fn parse_number(name: &str, prefix: &str) -> Option<u64> {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use balsa_raft_core::{Incarnation, LogId, NodeId, SnapshotMeta, TransferId};
 use balsa_raft_storage::files::{Files, OsFiles};
 use balsa_raft_storage::snapshots::FileSnapshots;
-use balsa_raft_storage::testing::{Outage, SimFiles};
+use balsa_raft_storage::testing::{Failure, Outage, SimFiles};
 use balsa_raft_storage::{Chunk, SnapshotStore, StorageError};
 use bytes::Bytes;
 
@@ -56,6 +56,27 @@ fn only_the_newest_local_snapshot_is_kept() {
     assert_eq!(directories(&files).len(), 2, "a snapshot was received");
     store.discard(NodeId(2), id).unwrap();
     assert_eq!(directories(&files).len(), 1, "it is removed");
+}
+
+#[test]
+fn a_transfer_that_fails_at_its_end_leaves_nothing_behind() {
+    for operation in 1.. {
+        let files = SimFiles::new(1);
+        let store = open(&files);
+        let id = TransferId { incarnation: Incarnation(1), counter: 1 };
+        let mut sink = store.receive(NodeId(2), id, meta(9)).unwrap();
+        sink.write(&Chunk::new("state", 0, Bytes::from_static(b"x"), true, true)).unwrap();
+
+        files.fail_at(files.counters().operations + operation, Failure::Device);
+        if sink.finish().is_ok() {
+            assert!(operation > 1, "no failure was injected");
+            break;
+        }
+        assert!(directories(&files).is_empty(), "after operation {operation} failed");
+
+        receive(&store, NodeId(2), id.counter);
+        store.promote(NodeId(2), id).unwrap();
+    }
 }
 
 #[test]
