@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use balsa_connection::ClientLoad;
+use balsa_connection::{Call, ClientLoad, offload};
 use balsa_kv_service::server::Backend;
 use balsa_kv_service::{Cause, Consistency, Diagnosis, Error, NodeStatus};
 use balsa_kv_statemachine::auth::RequiredPermission;
@@ -83,8 +83,8 @@ impl MonitorHandler {
     }
 
     /// Describes a member. `alarms` are those of all members.
-    async fn member(&self, member: MemberStatus, alarms: &[Alarm]) -> wire::Member {
-        let (status, failure) = match self.ask(&member).await {
+    async fn member(&self, call: &Call, member: MemberStatus, alarms: &[Alarm]) -> wire::Member {
+        let (status, failure) = match self.ask(call, &member).await {
             Ok(status) => (Some(status), String::new()),
             Err(failure) => (None, failure),
         };
@@ -104,10 +104,14 @@ impl MonitorHandler {
     }
 
     /// Asks a member for its status.
-    async fn ask(&self, member: &MemberStatus) -> Result<wire::MemberStatus, String> {
+    async fn ask(&self, call: &Call, member: &MemberStatus) -> Result<wire::MemberStatus, String> {
         let backend = &self.context.backend;
         if member.id == backend.header().member {
-            return Ok(member_status(&backend.maintenance().status(), &self.context.metrics));
+            // Finding the busiest clients takes longer with each open connection.
+            let backend = backend.clone();
+            let metrics = Arc::clone(&self.context.metrics);
+            let status = move || member_status(&backend.maintenance().status(), &metrics);
+            return offload::run(call, status).await.map_err(|error| error.to_string());
         }
         if member.is_read_replica && backend.cluster().replica().is_read_replica() {
             return Err("only a voter can report on other read replicas".to_owned());
@@ -217,7 +221,7 @@ impl Monitor for MonitorHandler {
         };
         let is_fenced = alarms.iter().any(is_fence);
 
-        let members = members.into_iter().map(|member| self.member(member, &alarms));
+        let members = members.into_iter().map(|member| self.member(&context.call, member, &alarms));
         let mut members = join_all(members).await;
 
         let mut standby = backend.maintenance().standby_status().standby;
