@@ -198,7 +198,7 @@ impl Auth for AuthHandler {
         request: Request<wire::AuthUserListRequest>,
     ) -> Reply<wire::AuthUserListResponse> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
-        let users = context.backend.auth().users().await.map_err(status::from_error)?;
+        let users = context.hold(context.backend.serve_users().await.map_err(status::from_error)?);
         Ok(Response::new(wire::AuthUserListResponse { header: self.header(), users }))
     }
 
@@ -207,7 +207,7 @@ impl Auth for AuthHandler {
         request: Request<wire::AuthRoleListRequest>,
     ) -> Reply<wire::AuthRoleListResponse> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
-        let roles = context.backend.auth().roles().await.map_err(status::from_error)?;
+        let roles = context.hold(context.backend.serve_roles().await.map_err(status::from_error)?);
         Ok(Response::new(wire::AuthRoleListResponse { header: self.header(), roles }))
     }
 

@@ -12,6 +12,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use balsa_budget::Meter;
 use balsa_kv_statemachine::auth::{
     Access, AuthChange, AuthError, AuthEvent, AuthStatus, Caller, Permission, ROOT,
     RequiredPermission,
@@ -22,8 +23,9 @@ use balsa_raft_replica::environment::Environment;
 use tokio::sync::{Notify, Semaphore};
 
 use super::passwords::PasswordChecker;
+use super::reads::counted;
 use super::tokens::SimpleTokens;
-use super::{Auth, Backend, Client, Consistency};
+use super::{Auth, Backend, Client, Consistency, MeteredResponse};
 use crate::error::Error;
 
 /// The maximum number of requests that wait for this node to catch up before they are rejected.
@@ -210,16 +212,12 @@ impl Auth<'_> {
 
     /// The names of all users, in order.
     pub async fn users(self) -> Result<Vec<String>, Error> {
-        let view = self.backend.view(Consistency::Linearizable).await?;
-        self.backend.authorize_on(&view, &[RequiredPermission::Root])?;
-        Ok(view.auth().users().map(|(name, _)| name.clone()).collect())
+        Ok(self.backend.serve_users().await?.response)
     }
 
     /// The names of all roles, in order.
     pub async fn roles(self) -> Result<Vec<String>, Error> {
-        let view = self.backend.view(Consistency::Linearizable).await?;
-        self.backend.authorize_on(&view, &[RequiredPermission::Root])?;
-        Ok(view.auth().roles().map(|(name, _)| name.clone()).collect())
+        Ok(self.backend.serve_roles().await?.response)
     }
 
     /// A user's roles, in order. Users may query their own.
@@ -400,4 +398,37 @@ fn detail(operation: &Operation) -> String {
         }
         _ => String::new(),
     }
+}
+
+impl Backend {
+    /// Like [`Auth::users`], for a server.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Auth::users`].
+    pub async fn serve_users(&self) -> Result<MeteredResponse<Vec<String>>, Error> {
+        self.read_barrier().await?;
+        let read = |view: &KvView, meter: &mut Meter| {
+            view.auth().users().map(|(name, _)| counted_name(name, meter)).collect()
+        };
+        self.read_authorized(vec![RequiredPermission::Root], read).await
+    }
+
+    /// Like [`Auth::roles`], for a server.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Auth::roles`].
+    pub async fn serve_roles(&self) -> Result<MeteredResponse<Vec<String>>, Error> {
+        self.read_barrier().await?;
+        let read = |view: &KvView, meter: &mut Meter| {
+            view.auth().roles().map(|(name, _)| counted_name(name, meter)).collect()
+        };
+        self.read_authorized(vec![RequiredPermission::Root], read).await
+    }
+}
+
+fn counted_name(name: &str, meter: &mut Meter) -> Result<String, Error> {
+    let bytes = size_of::<String>() + name.len();
+    counted(name, bytes as u64, meter).map(str::to_owned)
 }

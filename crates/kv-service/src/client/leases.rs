@@ -18,6 +18,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::reads::counted;
 use super::{Backend, Client, MeteredResponse};
 use crate::RETRY_BACKOFF;
 use crate::calls::LeaseRequest;
@@ -200,11 +201,6 @@ impl Backend {
             expired: leases.expired.load(Ordering::Relaxed),
         }
     }
-}
-
-/// Counts an item of a response.
-fn counted<T>(item: T, bytes: u64, meter: &mut Meter) -> Result<T, Error> {
-    if meter.add(bytes) { Ok(item) } else { Err(Error::TooLarge) }
 }
 
 /// A guard that keeps a lease alive. Dropping it revokes the lease.

@@ -66,6 +66,11 @@ impl<T> MeteredResponse<T> {
     }
 }
 
+/// Counts an item of a response.
+pub(super) fn counted<T>(item: T, bytes: u64, meter: &mut Meter) -> Result<T, Error> {
+    if meter.add(bytes) { Ok(item) } else { Err(Error::TooLarge) }
+}
+
 /// A longer wait for the read index counts as slow. After this time, etcd asks again.
 const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
 
