@@ -224,6 +224,11 @@ impl Majority<'_> {
     async fn check(&self) -> Result<(), String> {
         let world = self.world;
         let deadline = world.now() + DEADLINE;
+        // A pause may outlast the chaos phase, and until it ends the majority is not healthy.
+        let is_paused = |machine: &&Machine| {
+            machine.process().is_some_and(|process| process.simulated.is_paused())
+        };
+        world.wait_for(DEADLINE, || !self.healthy.iter().any(is_paused)).await;
         // The members must find out that their disks have room again.
         sleep(ELECTION_TIMEOUT).await;
 
