@@ -115,6 +115,9 @@ impl Membership {
             0 => Default::default(),
             _ => (reader.ids()?, reader.ids()?),
         };
+        if flags & HAS_READ_REPLICAS != 0 && read_replicas.is_empty() && evicted.is_empty() {
+            return Err(MembershipDecodeError("read replicas are announced, but none is listed"));
+        }
         if !reader.rest.is_empty() {
             return Err(MembershipDecodeError("trailing bytes"));
         }
