@@ -146,6 +146,11 @@ impl Operator<'_> {
             Some((machine.member.get()?, machine.name(), vec![machine.url()], false))
         };
         let expected: Option<BTreeSet<_>> = self.cluster.iter().map(expected).collect();
+        // A read replica that has just resumed may not know yet that it must join again.
+        let is_evicted = |member| {
+            let mut nodes = self.cluster.iter().filter_map(Machine::node);
+            nodes.any(|node| node.status().membership.evicted.contains(&member))
+        };
         self.machines().all(|machine| {
             let Some(node) = machine.ready_node() else { return false };
             let status = node.status();
@@ -156,6 +161,7 @@ impl Operator<'_> {
                 && machine.process().is_some_and(|process| !process.stopping.is_cancelled())
                 && machine.process().is_some_and(|process| !process.simulated.is_paused())
                 && !machine.disk.borrow().is_down()
+                && !is_evicted(node.member)
                 && status.leader.is_some()
                 && status.commit >= status.membership_index
                 && status.membership.members.values().all(|member| member.storage_id.is_some())
