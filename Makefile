@@ -346,6 +346,9 @@ long-lints:
 	cargo clippy --locked --package balsa-examples -- -D warnings
 	cargo clippy --locked --package balsa-compat --package balsa-compat-types --package balsa-faults --package balsa-proto-codegen --all-targets -- -D warnings
 
+# The tests would otherwise spend minutes on replacing this kvctl with one that lacks S3.
+long-release long-nodes long-stress long-timings: export CARGO_BIN_EXE_kvctl := $(abspath $(TARGET_DIR))/release/kvctl
+
 long-release: build $(TARGET_DIR)/etcd/etcd
 	$(call test-server,$(TARGET_DIR)/release/balsa)
 	cargo test $(FULL) --no-fail-fast --test api --test embedded
@@ -360,8 +363,6 @@ long-libraries: deps announce
 
 long-nodes long-stress long-timings: export PROCESS_TESTS_ON := $(abspath $(TARGET_DIR))/release/balsa
 
-# The tests of buckets need this kvctl, which the tests would otherwise build again without S3.
-long-nodes: export CARGO_BIN_EXE_kvctl := $(abspath $(TARGET_DIR))/release/kvctl
 long-nodes: build $(TARGET_DIR)/etcd/etcd
 	cargo test $(FULL) --test '*' $(ONE_AT_A_TIME) --ignored
 	PROCESS_TESTS_FLAGS=--log-store=rocksdb cargo test $(FULL) --test process $(ONE_AT_A_TIME) --ignored crashes:: durability::
