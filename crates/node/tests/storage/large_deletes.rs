@@ -56,14 +56,20 @@ async fn delete_long_keys(limit_mib: u64, keys: u32) {
     assert!(watches.next().await.expect("next response").created);
 
     // A call may time out while its entry is being applied.
-    let last = connection.status(STEP_TIMEOUT).await.expect("status").raft_index;
-    let range = DeleteRangeRequest { key: "b".into(), range_end: "c".into(), prev_kv: false };
-    let mut deleting = cluster.connection(0);
     tokio::spawn(async move { leases.lease_revoke(LeaseRevokeRequest { id: LEASE }).await });
     wait_for_keys(&cluster, keys).await;
+
+    // The leader proposes ticks of the lease clock until the revocation is applied. A write without
+    // effect waits for the last of them, so that the next entry is the delete.
+    let nothing = DeleteRangeRequest { key: "missing".into(), ..Default::default() };
+    connection.delete_range(nothing, STEP_TIMEOUT).await.expect("delete a missing key");
+    let last = connection.status(STEP_TIMEOUT).await.expect("status").raft_index;
+
+    let range = DeleteRangeRequest { key: "b".into(), range_end: "c".into(), prev_kv: false };
+    let mut deleting = cluster.connection(0);
     tokio::spawn(async move { deleting.delete_range(range, STEP_TIMEOUT).await });
     until("the delete to be committed", async || {
-        connection.status(STEP_TIMEOUT).await.is_ok_and(|status| status.raft_index >= last + 2)
+        connection.status(STEP_TIMEOUT).await.is_ok_and(|status| status.raft_index > last)
     })
     .await;
     assert_within_limit(&cluster, "after the revocation");
