@@ -107,6 +107,8 @@ pub struct RenewalBatch {
     pending: Vec<(LeaseRequest, Instant)>,
     /// How many of them are left over from the last batch.
     retries: usize,
+    /// Whether the reply to the last batch took longer than an election timeout.
+    was_late: bool,
 }
 
 impl fmt::Debug for RenewalBatch {
@@ -118,7 +120,7 @@ impl fmt::Debug for RenewalBatch {
 impl Backend {
     /// Starts a series of renewals.
     pub fn renewals(&self) -> RenewalBatch {
-        RenewalBatch { backend: self.clone(), pending: Vec::new(), retries: 0 }
+        RenewalBatch { backend: self.clone(), pending: Vec::new(), retries: 0, was_late: false }
     }
 
     /// Sends one request to the leader, which may be this node, and retries until it is served.
@@ -194,11 +196,9 @@ impl RenewalBatch {
         let mut replies = replies.await.map_err(|_dropped| Error::Stopped)?.into_iter();
 
         // A client counts the TTL from the reply, but the next leader counts it from its election,
-        // and adds an election timeout. So a later reply can promise only the rest of the TTL. After
-        // a single delay, another attempt does better.
+        // and adds an election timeout. So a later reply can promise only the rest of the TTL.
         let lateness = sent.elapsed().saturating_sub(inner.leases.election_timeout);
-        let was_late = inner.leases.was_late.swap(!lateness.is_zero(), Ordering::Relaxed);
-        let is_usable = lateness.is_zero() || was_late;
+        let is_usable = accept_reply(lateness, &inner.leases.was_late, &mut self.was_late);
 
         let mut served = Vec::new();
         self.pending.retain(|(request, _)| {
@@ -229,6 +229,21 @@ impl RenewalBatch {
         }
         Ok(served)
     }
+}
+
+/// Records whether a reply of the leader is late, and decides whether to use it.
+///
+/// After a single delay, another attempt gets a longer TTL. The second late reply in a row, to this
+/// node or to this client, shows that the delay lasts.
+fn accept_reply(
+    lateness: Duration,
+    node_was_late: &AtomicBool,
+    client_was_late: &mut bool,
+) -> bool {
+    let is_late = !lateness.is_zero();
+    let node_was_late = node_was_late.swap(is_late, Ordering::Relaxed);
+    let client_was_late = std::mem::replace(client_was_late, is_late);
+    !is_late || node_was_late || client_was_late
 }
 
 impl Inner {
@@ -502,6 +517,19 @@ mod tests {
 
     /// More than the pool has.
     const READ_THREADS: usize = 100;
+
+    #[test]
+    fn a_late_renewal_is_repeated_only_once_although_others_are_on_time() {
+        const LATE: Duration = Duration::from_millis(100);
+        let node = AtomicBool::new(false);
+        let mut client = false;
+        let mut other_client = false;
+
+        assert!(!accept_reply(LATE, &node, &mut client));
+        assert!(accept_reply(Duration::ZERO, &node, &mut other_client));
+        assert!(accept_reply(LATE, &node, &mut client));
+        assert!(accept_reply(LATE, &node, &mut other_client), "the node knows of the delay");
+    }
 
     #[tokio::test]
     async fn leases_expire_while_all_threads_for_reads_are_busy() {
