@@ -82,9 +82,9 @@ impl Comparison<'_> {
         let named = if named.is_empty() {
             "none"
         } else if named.is_subset(&self.row.faulty()) {
-            "right"
+            "faulty"
         } else {
-            "wrong"
+            "others"
         };
 
         [

@@ -253,9 +253,10 @@ impl Group {
 
     /// The columns of the chart. The table has all metrics.
     pub(crate) fn chart_metrics(self) -> &'static [Metric] {
-        use Metric::{CpuPerRequest, CpuTime, P99, PeakMemory, Rate, Time, WatchLag};
+        use Metric::{CpuPerRequest, CpuTime, P99, PeakMemory, Rate, Time};
         match self {
-            Self::Kubernetes => &[Rate, CpuPerRequest, P99, WatchLag, PeakMemory],
+            // The tail latencies of this short load would mislead without the page's explanation.
+            Self::Kubernetes => &[Rate, CpuPerRequest, PeakMemory],
             Self::Small => &[Rate, CpuPerRequest, P99],
             Self::Everyday => &[Time, CpuTime],
             Self::Large => &[P99, Time],
