@@ -69,6 +69,10 @@ pub use self::frame::SECTOR;
 /// The sequence number of a log's first frame.
 const FIRST_SEQ: u64 = 1;
 
+/// The first segment is at most this long. Each further one is twice as long as the one before it, up
+/// to the configured length, so that a log with few entries takes little space.
+const FIRST_SEGMENT_BYTES: u64 = 4 * 1024 * 1024;
+
 /// A node's log preallocates at most the file system's size divided by this number: about a third
 /// of the default disk reserve.
 const SEGMENT_DIVISOR: u64 = 64;
@@ -76,8 +80,8 @@ const SEGMENT_DIVISOR: u64 = 64;
 /// Opens a node's log as a [`SegmentLog`]. This is the default.
 #[derive(Clone, Copy, Debug)]
 pub struct SegmentLogFactory {
-    /// The length of a segment, in bytes; 64 MiB by default. Segments are [shorter](scaled) on a
-    /// small disk.
+    /// The length to which segments grow, in bytes; 64 MiB by default. They stay [shorter](scaled)
+    /// on a small disk.
     pub segment_bytes: u64,
 }
 
@@ -185,7 +189,7 @@ pub struct SegmentsConfig {
     pub cluster: u64,
     /// A fresh random number for each start, from which the directory and segment ids are derived.
     pub seed: u64,
-    /// The length of a segment, in bytes. A segment is longer if a single group needs it.
+    /// The length to which segments grow, in bytes. A segment is longer if a single group needs it.
     pub segment_bytes: u64,
     /// The position after which a new log starts. Ignored for an existing log.
     pub bootstrap: SnapshotMeta,
@@ -447,8 +451,8 @@ impl SegmentLog {
         };
 
         let header_length = header.encode().len() as u64;
-        header.length =
-            self.segment_bytes.max(header_length + frame_length + SECTOR).next_multiple_of(SECTOR);
+        let length = self.segment_bytes.min(self.active().length.saturating_mul(2));
+        header.length = length.max(header_length + frame_length + SECTOR).next_multiple_of(SECTOR);
 
         let segment = create_segment(&*self.directory.files, &header)?;
         self.index.lock().add_segment(segment.clone());
@@ -566,7 +570,8 @@ fn create_log(
         base: bootstrap.clone(),
     };
 
-    header.length = segment_bytes.max(header.encode().len() as u64).next_multiple_of(SECTOR);
+    let length = segment_bytes.min(FIRST_SEGMENT_BYTES);
+    header.length = length.max(header.encode().len() as u64).next_multiple_of(SECTOR);
     create_segment(files, &header).map(drop)
 }
 

@@ -124,6 +124,25 @@ fn zeroed(old: &[u8]) -> Vec<u8> {
 }
 
 #[test]
+fn segments_double_up_to_the_configured_length() {
+    let mut files = SimFiles::new(1);
+    let mut config = SegmentsConfig::new(NodeId(1), 7, 1, bootstrap());
+    config.segment_bytes = 10 << 20;
+
+    // The growth continues after a restart.
+    for index in 1..=4 {
+        let mut store = SegmentLog::open(Arc::new(files.clone()), config.clone()).unwrap();
+        let large = Entry { payload: vec![1; 3 << 20].into(), ..entry(index) };
+        store.write(&[LogWrite::Append(vec![large])]).unwrap();
+        drop(store);
+        files = files.restart(Outage::Kill);
+    }
+
+    let lengths = segments(&files).into_iter().map(|name| files.contents(&name).unwrap().len());
+    assert_eq!(lengths.collect::<Vec<_>>(), [4 << 20, 8 << 20, 10 << 20]);
+}
+
+#[test]
 fn a_log_with_a_marker_is_never_shorter_after_damage() {
     damage_a_log_with_a_marker(61);
 }
