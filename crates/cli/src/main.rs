@@ -40,10 +40,11 @@ fn main() -> ExitCode {
             terminal::print(error.to_string().as_bytes())
         }
         Err(error) => {
-            let failure = Failure::new(
-                ExitKind::Error,
-                usage::describe(&error, raw.get(1..).unwrap_or_default()),
-            );
+            let message = usage::describe(&error, raw.get(1..).unwrap_or_default());
+            let failure = Failure {
+                hint: usage::suggest_flag(&error),
+                ..Failure::new(ExitKind::Error, message)
+            };
             report(&failure);
             if let Some(usage) = usage::usage(&error) {
                 terminal::print_error(usage);

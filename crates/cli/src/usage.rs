@@ -45,6 +45,22 @@ pub(crate) fn usage(error: &clap::Error) -> Option<String> {
     error.get(ContextKind::Usage).map(ToString::to_string)
 }
 
+/// The hint for an unknown flag, if another one was probably meant.
+pub(crate) fn suggest_flag(error: &clap::Error) -> Option<String> {
+    let unknown = text(error, ContextKind::InvalidArg);
+    let similar = text(error, ContextKind::SuggestedArg);
+    let flag = match (unknown.as_str(), similar.as_str()) {
+        (_, "--peer-urls") => "--peer-urls",
+        // etcdctl 2 had `--peers`, and other clients have the rest.
+        ("--peers" | "--addr" | "--address" | "--host" | "--port" | "--server" | "--url", _) => {
+            "--endpoints"
+        }
+        (_, "") => return None,
+        (_, similar) => similar,
+    };
+    (error.kind() == ErrorKind::UnknownArgument).then(|| format!("did you mean {flag}?"))
+}
+
 fn unknown_flag(flag: &str, raw: &[OsString]) -> String {
     let Some(letter) = flag.strip_prefix('-').filter(|rest| !rest.starts_with('-')) else {
         let name = flag.split('=').next().unwrap_or(flag);
@@ -132,6 +148,15 @@ const COMMANDS: [(&str, bool); 25] = [
     ("help", true),
 ];
 
+/// What other tools call some commands.
+const SYNONYMS: [(&str, &str); 5] = [
+    ("rm", "del"),
+    ("remove", "del"),
+    ("list", "ls"),
+    ("health", "status"),
+    ("cluster-health", "status"),
+];
+
 /// The maximum edit distance at which a command is suggested.
 const MAX_DISTANCE: usize = 2;
 
@@ -155,7 +180,11 @@ pub(crate) fn unknown_command(words: &[OsString]) -> Failure {
     let mut similar: Vec<&str> = commands.get_subcommands().map(clap::Command::get_name).collect();
     similar.push("help");
     similar.retain(|name| {
-        name.starts_with(&lower) || strsim::levenshtein(&lower, name) <= MAX_DISTANCE
+        // Two edits would turn any short word into `ls`.
+        let max_distance = MAX_DISTANCE.min(name.len() - 1);
+        name.starts_with(&lower)
+            || SYNONYMS.contains(&(&lower, name))
+            || strsim::levenshtein(&lower, name) <= max_distance
     });
     // Where etcdctl has suggestions, kvctl makes the same.
     let is_in_etcdctl = |name: &&str| COMMANDS.contains(&(name, true));
@@ -220,7 +249,27 @@ mod tests {
     }
 
     #[test]
+    fn similar_flags_are_suggested() {
+        for (line, flag) in [
+            ("kvctl --endpoint a get k", Some("--endpoints")),
+            ("kvctl get k --endpoint=a", Some("--endpoints")),
+            ("kvctl member list --peers=a", Some("--endpoints")),
+            ("kvctl member add n --peers a", Some("--peer-urls")),
+            ("kvctl get k --prefx", Some("--prefix")),
+            ("kvctl get k --zzz", None),
+        ] {
+            let error = Args::try_parse_from(line.split(' ')).expect_err(line);
+            assert_eq!(
+                suggest_flag(&error),
+                flag.map(|flag| format!("did you mean {flag}?")),
+                "{line}"
+            );
+        }
+    }
+
+    #[test]
     fn similar_names_are_suggested() {
+        assert!(unknown_command(&["rm".into()]).message().contains("this?\n\tdel\n\n"));
         assert!(unknown_command(&["stauts".into()]).message().contains("\tstatus\n"));
         assert_eq!(
             unknown_command(&["gett".into()]).message(),

@@ -32,6 +32,10 @@ pub(crate) use browse::{ConsoleArgs, FindArgs, HistoryArgs, LsArgs, ReadArgs};
     after_help = "Every global option can also be set in the environment (KVCTL_ENDPOINTS or ETCDCTL_ENDPOINTS for --endpoints) or in the configuration file (endpoints: [10.0.0.1:2379, 10.0.0.2:2379]). A flag overrides the environment, and the environment overrides the file."
 )]
 pub(crate) struct Args {
+    /// Print the client and API versions.
+    #[arg(short = 'V', long)]
+    pub version: bool,
+
     /// Flags that every command takes.
     #[command(flatten)]
     pub globals: GlobalFlags,
@@ -756,14 +760,14 @@ pub(crate) enum MemberCommand {
     },
     /// Removes a member permanently; the member then shuts down.
     Remove {
-        /// The member ID, in hexadecimal.
-        #[arg(value_name = "ID")]
+        /// The member's name, or its ID in hexadecimal.
+        #[arg(value_name = "MEMBER")]
         words: Vec<OsString>,
     },
     /// Changes the URLs at which the other members reach a member.
     Update {
-        /// The member ID, in hexadecimal.
-        #[arg(value_name = "ID")]
+        /// The member's name, or its ID in hexadecimal.
+        #[arg(value_name = "MEMBER")]
         words: Vec<OsString>,
         /// The new peer URLs, comma-separated.
         #[arg(long, default_value = "", allow_hyphen_values = true)]
@@ -771,8 +775,8 @@ pub(crate) enum MemberCommand {
     },
     /// Promotes a learner that has caught up to a voter.
     Promote {
-        /// The member ID, in hexadecimal.
-        #[arg(value_name = "ID")]
+        /// The member's name, or its ID in hexadecimal.
+        #[arg(value_name = "MEMBER")]
         words: Vec<OsString>,
     },
     /// An unknown subcommand, which prints the help.
@@ -791,11 +795,11 @@ pub(crate) struct CompletionArgs {
     pub words: Vec<OsString>,
 }
 
-/// `move-leader ID`
+/// `move-leader MEMBER`
 #[derive(Clone, Debug, Parser)]
 pub(crate) struct MoveLeaderArgs {
-    /// The ID of the new leader, in hexadecimal.
-    #[arg(value_name = "ID")]
+    /// The new leader's name, or its ID in hexadecimal.
+    #[arg(value_name = "MEMBER")]
     pub words: Vec<OsString>,
 }
 

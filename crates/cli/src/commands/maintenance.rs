@@ -8,10 +8,12 @@ use balsa_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, CompactionRequest, DefragmentRequest,
     MoveLeaderRequest, StatusRequest,
 };
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::{bad_arguments, endpoint, member_id, print_help, print_response};
+use super::{bad_arguments, endpoint, member, print_help, print_response};
 use crate::args::{
     AlarmArgs, AlarmCommand, CompactionArgs, DefragArgs, GlobalFlags, MoveLeaderArgs,
 };
@@ -135,7 +137,7 @@ pub(crate) async fn run_defrag(globals: &GlobalFlags, args: &DefragArgs) -> Resu
 /// Transfers leadership to another member.
 ///
 /// # Errors
-/// The ID is malformed, no endpoint is the leader, or the leader rejects the transfer.
+/// The member is unknown, no endpoint is the leader, or the leader rejects the transfer.
 pub(crate) async fn run_move_leader(
     globals: &GlobalFlags,
     args: &MoveLeaderArgs,
@@ -143,28 +145,41 @@ pub(crate) async fn run_move_leader(
     let [word] = args.words.as_slice() else {
         return Err(bad_arguments("move-leader command needs 1 argument"));
     };
-    let to = member_id(word).map_err(|error| bad_arguments(&error.to_string()))?;
     let settings = Settings::resolve(globals)?;
     settings.output.require_format_for_change()?;
 
-    for endpoint in &settings.endpoints {
-        let endpoint = std::slice::from_ref(endpoint);
-        let moved = run_request(&settings, endpoint, RequestKind::Write, async |connection| {
-            let mut client = connection.maintenance();
-            let status = client.status(StatusRequest {}).await?.into_inner();
-            let from = status.leader;
-            if status.header.is_none_or(|header| header.member_id != from) {
-                return Ok(None);
-            }
+    let (endpoint, from) = find_leader(&settings).await?;
+    let moved = run_request(&settings, endpoint, RequestKind::Write, async |connection| {
+        let to = member::resolve(&connection, &word.to_string_lossy()).await?;
+        let request = MoveLeaderRequest { target_id: to };
+        let response = connection.maintenance().move_leader(request).await?.into_inner();
+        Ok(LeaderTransfer { from, to, protobuf: response.encode_to_vec() })
+    });
+    print_response(&Response::Moved(moved.await?), settings.output)
+}
 
-            let request = MoveLeaderRequest { target_id: to };
-            let response = client.move_leader(request).await?.into_inner();
-            Ok(Some(LeaderTransfer { from, to, protobuf: response.encode_to_vec() }))
+/// Returns the leader's endpoint and ID. All endpoints are asked at once, since some may be down.
+async fn find_leader(settings: &Settings) -> Result<(&[String], u64), Failure> {
+    let ask = |endpoint| async move {
+        let status = run_request(settings, endpoint, RequestKind::Read, async |connection| {
+            Ok(connection.maintenance().status(StatusRequest {}).await?.into_inner())
         });
+        (endpoint, status.await)
+    };
+    let mut responses: FuturesUnordered<_> = settings.endpoints.chunks(1).map(ask).collect();
 
-        if let Some(moved) = moved.await? {
-            return print_response(&Response::Moved(moved), settings.output);
+    let mut failure = None;
+    while let Some((endpoint, response)) = responses.next().await {
+        match response {
+            Ok(status) if status.header.is_some_and(|header| header.member_id == status.leader) => {
+                return Ok((endpoint, status.leader));
+            }
+            Ok(_) => {}
+            Err(error) => failure = Some(error),
         }
+    }
+    if let Some(failure) = failure {
+        return Err(failure);
     }
 
     let endpoints = settings.endpoints.join(" ");

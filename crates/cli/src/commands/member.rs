@@ -1,10 +1,11 @@
 //! `member list|add|remove|update|promote`: lists and changes the members.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 
+use balsa_go_syntax::{parse_uint, quote};
 use balsa_proto::etcdserverpb::cluster_client::ClusterClient;
 use balsa_proto::etcdserverpb::{
-    MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
+    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
     MemberUpdateRequest, MemberUpdateResponse,
 };
@@ -12,7 +13,7 @@ use balsa_raft_net::endpoint::EndpointParts;
 use prost::Message;
 use tonic::{Code, Status};
 
-use super::{bad_arguments, is_serializable, member_id, print_help, print_response};
+use super::{bad_arguments, is_serializable, print_help, print_response};
 use crate::args::{GlobalFlags, MemberArgs, MemberCommand};
 use crate::connection::{Connection, RequestKind, run_request};
 use crate::failure::{ExitKind, Failure};
@@ -33,12 +34,12 @@ pub(crate) async fn run(globals: &GlobalFlags, args: MemberArgs) -> Result<(), F
         Some(MemberCommand::Add { words, peer_urls, learner }) => {
             Change::add(&words, peer_urls, learner)?
         }
-        Some(MemberCommand::Remove { words }) => Change::Remove(only_id(&words)?),
+        Some(MemberCommand::Remove { words }) => Change::Remove(only_member(&words)?),
         Some(MemberCommand::Update { words, peer_urls }) => {
-            let id = only_id(&words)?;
-            Change::Update { id, peer_urls: require_urls(peer_urls)? }
+            let member = only_member(&words)?;
+            Change::Update { member, peer_urls: require_urls(peer_urls)? }
         }
-        Some(MemberCommand::Promote { words }) => Change::Promote(only_id(&words)?),
+        Some(MemberCommand::Promote { words }) => Change::Promote(only_member(&words)?),
     };
 
     let settings = Settings::resolve(globals)?;
@@ -47,7 +48,7 @@ pub(crate) async fn run(globals: &GlobalFlags, args: MemberArgs) -> Result<(), F
 
     let changed =
         run_request(&settings, &settings.endpoints, RequestKind::Write, async |connection| {
-            change.clone().send(ClusterClient::new(connection)).await
+            change.clone().send(connection).await
         })
         .await?;
     print_response(&Response::Changed(changed), settings.output)
@@ -76,13 +77,50 @@ pub(crate) async fn list(
     Ok(client.member_list(MemberListRequest { linearizable }).await?.into_inner())
 }
 
-/// A membership change.
+/// Returns the ID of the member that `word` names, with its name or with its ID in hexadecimal.
+///
+/// # Errors
+/// The word is not an ID, and the members cannot be listed or not exactly one has that name.
+pub(super) async fn resolve(connection: &Connection, word: &str) -> Result<u64, Failure> {
+    // An outdated list does no harm, since IDs are never reused.
+    match list(connection.clone(), false).await {
+        Ok(response) => select(word, &response.members),
+        // As in etcdctl, an ID works without the list.
+        Err(failure) => parse_uint(word, 16).map_err(|_| failure),
+    }
+}
+
+/// A name such as `db1` is a valid ID too. It counts as an ID if a member has that ID, as in
+/// etcdctl, or if none has that name, so that the server reports the error.
+fn select(word: &str, members: &[Member]) -> Result<u64, Failure> {
+    let is_named = |member: &&Member| !word.is_empty() && member.name == word;
+    let named: Vec<_> = members.iter().filter(is_named).collect();
+    let problem = match (parse_uint(word, 16), named.as_slice()) {
+        (Ok(id), _) if named.is_empty() || members.iter().any(|member| member.id == id) => {
+            return Ok(id);
+        }
+        (_, [member]) => return Ok(member.id),
+        (_, []) => "no member has the name or ID",
+        (_, _) => "several members have the name",
+    };
+
+    let label = |member: &Member| match member.name.as_str() {
+        "" => format!("{:x} (it has no name until it has started)", member.id),
+        name => format!("{name} ({:x})", member.id),
+    };
+    let mut labels: Vec<_> = members.iter().map(label).collect();
+    labels.sort();
+    Err(bad_arguments(&format!("{problem} {}", quote(word.as_bytes())))
+        .with_hint(format!("the members are {}", labels.join(", "))))
+}
+
+/// A membership change. An existing member is given by its name or its ID.
 #[derive(Clone)]
 enum Change {
     Add { name: String, peer_urls: String, learner: bool },
-    Remove(u64),
-    Update { id: u64, peer_urls: String },
-    Promote(u64),
+    Remove(String),
+    Update { member: String, peer_urls: String },
+    Promote(String),
 }
 
 impl Change {
@@ -96,7 +134,8 @@ impl Change {
     }
 
     /// Sends the request.
-    async fn send(self, mut client: ClusterClient<Connection>) -> Result<MemberChange, Failure> {
+    async fn send(self, connection: Connection) -> Result<MemberChange, Failure> {
+        let mut client = ClusterClient::new(connection.clone());
         match self {
             Change::Add { name, peer_urls, learner } => {
                 // The generated name of the field `peerURLs`.
@@ -109,7 +148,8 @@ impl Change {
                 let action = MemberAction::Added { name, peer_urls };
                 Ok(MemberChange { id, action, header, member, members, protobuf })
             }
-            Change::Remove(id) => {
+            Change::Remove(member) => {
+                let id = resolve(&connection, &member).await?;
                 let request = MemberRemoveRequest { id };
                 let response = client.member_remove(request).await.map_err(failed)?.into_inner();
                 let protobuf = response.encode_to_vec();
@@ -117,7 +157,8 @@ impl Change {
                 let action = MemberAction::Removed;
                 Ok(MemberChange { id, action, header, member: None, members, protobuf })
             }
-            Change::Update { id, peer_urls } => {
+            Change::Update { member, peer_urls } => {
+                let id = resolve(&connection, &member).await?;
                 let request = MemberUpdateRequest { id, peer_ur_ls: parse_urls(&peer_urls)? };
                 let response = client.member_update(request).await.map_err(failed)?.into_inner();
                 let protobuf = response.encode_to_vec();
@@ -125,7 +166,8 @@ impl Change {
                 let action = MemberAction::Updated;
                 Ok(MemberChange { id, action, header, member: None, members, protobuf })
             }
-            Change::Promote(id) => {
+            Change::Promote(member) => {
+                let id = resolve(&connection, &member).await?;
                 let request = MemberPromoteRequest { id };
                 let response = client.member_promote(request).await.map_err(failed)?.into_inner();
                 let protobuf = response.encode_to_vec();
@@ -137,10 +179,9 @@ impl Change {
     }
 }
 
-fn only_id(words: &[OsString]) -> Result<u64, Failure> {
+fn only_member(words: &[OsString]) -> Result<String, Failure> {
     let [word] = words else { return Err(bad_arguments("member ID is not provided")) };
-    member_id(OsStr::new(word))
-        .map_err(|why| bad_arguments(&format!("bad member ID arg ({why}), expecting ID in Hex")))
+    Ok(word.to_string_lossy().into_owned())
 }
 
 fn require_urls(peer_urls: String) -> Result<String, Failure> {
@@ -230,13 +271,23 @@ mod tests {
             let failure = Change::add(&words(given), urls.to_owned(), false).err().expect(why);
             assert_eq!(failure.message(), why);
         }
-        let failure = only_id(&words(&["xyz"])).expect_err("malformed ID");
-        assert_eq!(
-            failure.message(),
-            "bad member ID arg (strconv.ParseUint: parsing \"xyz\": invalid syntax), \
-             expecting ID in Hex"
-        );
-        assert_eq!(only_id(&words(&["8e9e05c52164694d"])), Ok(0x8e9e_05c5_2164_694d));
+    }
+
+    #[test]
+    fn a_member_is_found_by_its_id_or_else_by_its_name() {
+        let members = [(0xa, "n1"), (2, "a"), (3, "db"), (4, "twin"), (5, "twin"), (6, "")]
+            .map(|(id, name)| Member { id, name: name.to_owned(), ..Member::default() });
+        for (word, id) in [("n1", 0xa), ("a", 0xa), ("db", 3), ("5", 5), ("ff", 0xff)] {
+            assert_eq!(select(word, &members), Ok(id), "{word}");
+        }
+        for (word, message) in [
+            ("twin", "several members have the name \"twin\""),
+            ("n9", "no member has the name or ID \"n9\""),
+            ("", "no member has the name or ID \"\""),
+        ] {
+            let failure = select(word, &members).expect_err(word);
+            assert_eq!((failure.message(), failure.exit), (message, ExitKind::BadArguments));
+        }
     }
 
     #[test]

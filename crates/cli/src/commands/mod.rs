@@ -30,7 +30,7 @@ mod watch;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
-use balsa_go_syntax::{ParseError, parse_uint, quote};
+use balsa_go_syntax::quote;
 use bytes::Bytes;
 use clap::CommandFactory;
 use clap_complete::{Shell, generate};
@@ -48,6 +48,15 @@ use crate::{terminal, usage};
 /// # Errors
 /// The command failed.
 pub(crate) fn run(args: Args) -> Result<(), Failure> {
+    if args.version {
+        return match args.command {
+            None => run_version(),
+            Some(_) => {
+                Err(Failure::new(ExitKind::Error, "--version cannot be used with a command"))
+            }
+        };
+    }
+
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -198,11 +207,6 @@ fn is_serializable(consistency: &str) -> Result<bool, Failure> {
                 .with_hint("--consistency takes l (linearizable) or s (serializable)"))
         }
     }
-}
-
-/// Parses a hexadecimal member ID.
-fn member_id(word: &OsStr) -> Result<u64, ParseError> {
-    parse_uint(&word.to_string_lossy(), 16)
 }
 
 fn bytes(word: &OsStr) -> Bytes {

@@ -48,9 +48,11 @@ impl Target {
                 .with_hint("endpoints look like 127.0.0.1:2379, https://host:2379 or unix:///path")
         };
 
-        // As in etcdctl, a user and a path are ignored.
+        // As in etcdctl, a user and a path are ignored, and a port alone is on this machine.
         let parts = EndpointParts::split(name).map_err(malformed)?;
-        let parts = EndpointParts { user: None, path: "", ..parts };
+        let is_local = parts.host.is_empty() && parts.port.is_some();
+        let host = if is_local { "localhost" } else { parts.host };
+        let parts = EndpointParts { user: None, host, path: "", ..parts };
 
         let tls = match parts.uses_tls {
             Some(false) if parts.socket.is_none() => None,

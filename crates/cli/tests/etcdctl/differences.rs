@@ -131,6 +131,17 @@ const KNOWN_DIFFERENCES: &[KnownDifference] = &[
         },
         name: "invalid consistency",
     },
+    KnownDifference {
+        applies: |invocation, etcdctl| {
+            ["member ", "move-leader "].iter().any(|command| invocation.text.starts_with(command))
+                && etcdctl.stderr.contains("strconv.ParseUint")
+        },
+        is_expected: |etcdctl, kvctl| {
+            kvctl.code == etcdctl.code
+                && kvctl.stderr.starts_with("Error: no member has the name or ID ")
+        },
+        name: "unknown member",
+    },
 ];
 
 /// The lease that an invocation has granted, in hexadecimal.

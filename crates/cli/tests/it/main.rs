@@ -1,6 +1,7 @@
 //! Runs `kvctl` against `balsa` and against faulty servers. The test target `etcdctl` compares it
 //! with etcd's client.
 
+mod arguments;
 mod servers;
 mod status;
 mod streams;
