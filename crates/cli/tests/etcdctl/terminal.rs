@@ -74,6 +74,21 @@ async fn backups_show_their_progress_only_on_a_terminal() {
     check(format!("{:?} restore db --data-dir new && rm -r new", balsa()));
 }
 
+#[test]
+fn the_log_is_text_only_on_a_terminal() {
+    for (flags, expected) in [("", "\terror\t"), ("--log-format json", r#"{"level":"error""#)] {
+        let home = tempfile::tempdir().expect("create temp dir");
+        // The node logs that it cannot use this directory, and exits.
+        let line =
+            format!("{:?} --data-dir /dev/null/data --log-outputs stderr,log {flags}", balsa());
+        let drawn = on_terminal(&line).current_dir(&home).output().expect("run script");
+        assert!(String::from_utf8_lossy(&drawn.stdout).contains(expected), "{line}: {drawn:?}");
+
+        let file = std::fs::read_to_string(home.path().join("log")).expect("read the log");
+        assert!(file.starts_with(r#"{"level":"#), "{file}");
+    }
+}
+
 /// Runs a shell command on a terminal that `script` provides.
 fn on_terminal(line: &str) -> Command {
     let mut command = Command::new("script");

@@ -26,6 +26,35 @@ fn versions_are_reported() {
 }
 
 #[test]
+fn help_and_version_are_commands_too() {
+    assert_eq!(run(&["help"]), run(&["--help"]));
+    assert_eq!(run(&["help", "dev"]), run(&["dev", "--help"]));
+    assert_eq!(run(&["version"]), run(&["--version"]));
+}
+
+#[cfg(all(target_os = "linux", not(feature = "rocksdb")))]
+#[test]
+fn a_server_without_rocksdb_is_neither_packaged_nor_installed() {
+    let home = tempfile::tempdir().expect("create temp dir");
+    for name in ["balsa", "kvctl"] {
+        std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_balsa"), home.path().join(name))
+            .expect("link the binary");
+    }
+
+    let home = home.path().to_str().expect("the path is UTF-8");
+    for (script, args) in [("deploy/package", ["tar", home]), ("scripts/install", [home, home])] {
+        let script = balsa_testkit::repository::root().join(script);
+        let output =
+            std::process::Command::new(script).args(args).output().expect("run the script");
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains("built without RocksDB"),
+            "{output:?}"
+        );
+    }
+}
+
+#[test]
 fn invalid_flags_are_reported_in_one_line() {
     for (flags, code, message) in [
         (&["--nome", "a"][..], 2, "flag provided but not defined: -nome"),

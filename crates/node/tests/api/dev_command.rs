@@ -3,11 +3,12 @@
 use std::fs;
 use std::io;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::path::Path;
 
 use balsa_proto::etcdserverpb::kv_client::KvClient;
-use balsa_testkit::ports;
 use balsa_testkit::process::cli;
 use balsa_testkit::wait::{until, until_blocking};
+use balsa_testkit::{binaries, ports};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::command::{Balsa, READY, run};
@@ -39,6 +40,8 @@ async fn three_nodes_serve_until_the_command_ends() {
     for name in NAMES {
         assert!(cluster.path("balsa-dev").join(name).is_dir());
     }
+    let bytes = size(&cluster.path("balsa-dev"));
+    assert!(bytes < 30 << 20, "the cluster takes {bytes} bytes");
 
     cluster.stop();
     for endpoint in &endpoints {
@@ -60,14 +63,19 @@ fn read_replicas_serve_and_their_number_may_change() {
     until_blocking("the replica's role and lag", || {
         status(&voter).contains(&format!("r2 replica {second} 0"))
     });
+
+    kill(&cluster, "r2");
+    // Only the voter can tell that the other replica is gone.
+    until_blocking("the loss of a replica", || {
+        status(&format!("{first},{voter}"))
+            .contains(&format!("r2 replica {second} - - no response"))
+    });
     cluster.stop();
 
     start(&mut cluster, port, "--nodes=1 --read-replicas=1");
     cluster.wait_for_log(STARTED);
     assert_eq!(cli::run(&first, "get colour --print-value-only").trim(), "green");
-    // Only the voter can tell that the other replica is gone.
-    let output = status(&format!("{first},{voter}"));
-    assert!(output.contains(&format!("r2 replica {second} - - no response")), "{output}");
+    assert!(!status(&voter).contains("r2"));
     cluster.stop();
 }
 
@@ -77,9 +85,6 @@ fn a_node_that_cannot_start_ends_the_command_with_its_reason() {
     let mut cluster = Balsa::unstarted();
     let home = cluster.path("balsa-dev");
     fs::create_dir(&home).expect("create directory");
-    // The directory looks as if a cluster had run there before.
-    let flags = format!("--nodes 1 --host 127.0.0.1 --base-port {port}\n");
-    fs::write(home.join("cluster"), flags).expect("write file");
     fs::write(home.join("n1.log"), "a line of long ago\n").expect("write file");
     // The node cannot start because a regular file is in the way of its data directory.
     fs::write(home.join("n1"), "no directory").expect("write file");
@@ -87,8 +92,8 @@ fn a_node_that_cannot_start_ends_the_command_with_its_reason() {
     start(&mut cluster, port, "--nodes=1");
     assert_eq!(cluster.exit_code(), Some(1));
     let log = cluster.log();
-    assert!(log.contains("balsa dev: n1 ended (exit status: 1)"));
-    assert!(log.contains("the node failed to start"));
+    assert!(log.contains("n1 ended (exit status: 1)"));
+    assert!(log.contains("error: the node failed to start"));
     assert!(!log.contains("a line of long ago"));
 }
 
@@ -106,8 +111,8 @@ fn a_node_that_exits_is_reported_with_the_tail_of_its_log() {
     let output = cluster.log();
     assert!(output.contains("n1 ended (signal: 14 (SIGALRM)). To start it again, "));
     assert!(output.contains(" --data-dir '/") && output.contains("/a&b/n1' "), "{output}");
-    assert!(output.contains(READY));
-    assert!(output.ends_with("balsa dev: all nodes have ended\n"));
+    assert!(output.contains("n1.log ends with:\n"), "{output}");
+    assert!(output.ends_with("balsa dev: all nodes that it started have ended\n"));
 }
 
 #[test]
@@ -115,26 +120,20 @@ fn a_pid_file_exists_only_while_its_node_runs() {
     let mut cluster = dev(base_port(), "--nodes=3");
     cluster.wait_for_log(STARTED);
     let files = NAMES.map(|name| cluster.path(&format!("balsa-dev/{name}.pid")));
-    let kill_first = || {
-        let process = fs::read_to_string(&files[0]).expect("read the pid file");
-        let process = process.trim().parse().ok().and_then(Pid::from_raw);
-        kill_process(process.expect("a process id"), Signal::KILL).expect("send signal");
-    };
 
-    kill_first();
+    kill(&cluster, "n1");
     cluster.wait_for_log("--initial-cluster-token balsa-dev");
     assert!(!files[0].exists());
 
     // The printed command restarts the node. Running it twice does no harm.
-    let output = cluster.log();
-    let words = output.lines().last().and_then(shlex::split).expect("a command is printed");
+    let words = printed_command(&cluster);
     let [mut restarted, mut duplicate] = [Balsa::unstarted(), Balsa::unstarted()];
     restarted.start_with("", |command| command.args(&words[1..]));
     restarted.ready();
     duplicate.start_with("", |command| command.args(&words[1..]));
     assert_eq!(duplicate.exit_code(), Some(1));
 
-    kill_first();
+    kill(&cluster, "n1");
     assert_eq!(restarted.exit_code(), None);
     until_blocking("the removal of the pid file", || !files[0].exists());
 
@@ -152,7 +151,14 @@ fn a_port_in_use_is_reported_and_others_can_be_chosen() {
     assert_eq!(cluster.exit_code(), Some(1));
     let log = cluster.log();
     assert!(log.starts_with(&format!("balsa dev: cannot listen on 127.0.0.1:{peer_port}: ")));
-    assert!(log.contains("--base-port"));
+    assert_eq!(printed_command(&cluster)[1..5], ["dev", "--nodes", "1", "--base-port"]);
+
+    // The advice follows the way in which the command was started.
+    cluster.start_with(&format!("dev --base-port {port}"), |command| {
+        command.env("BALSA_DEV_MAKE_COMMAND", "make run")
+    });
+    assert_eq!(cluster.exit_code(), Some(1));
+    assert!(cluster.log().contains("  make run ARGS='--base-port "));
 
     start(&mut cluster, port + 10, "--nodes=1");
     cluster.wait_for_log(STARTED);
@@ -193,16 +199,116 @@ fn a_second_cluster_with_the_same_directory_or_ports_is_rejected() {
 }
 
 #[test]
-fn other_addresses_than_at_the_first_start_are_rejected() {
-    let port = base_port();
-    let mut cluster = dev(port, "--nodes=1");
-    cluster.wait_for_log(STARTED);
+fn a_removed_member_is_back_after_the_next_start() {
+    let (mut cluster, port) = with_a_key("--nodes=3");
+    for is_wiped in [false, true] {
+        until_blocking("the removal", || {
+            try_kvctl(port, "member remove n3").is_ok() || cluster.log().contains("n3 ended")
+        });
+        cluster.wait_for_log("It joins as a new member when you restart the cluster");
+        kvctl(port, "put other key");
+        cluster.stop();
+        if is_wiped {
+            wipe(&cluster, "n3");
+        }
+        restart_and_check(&mut cluster, port, 3, "");
+    }
+    assert!(cluster.path("balsa-dev/old/n3.1/member").is_dir());
     cluster.stop();
+}
 
-    start(&mut cluster, port + 10, "--nodes=1");
+#[test]
+fn a_wiped_node_rejoins_by_hand_or_at_the_next_start() {
+    let (mut cluster, port) = with_a_key("--nodes=3");
+    cluster.stop();
+    // This one has bootstrapped the cluster, and must not do so again.
+    wipe(&cluster, "n1");
+    restart_and_check(&mut cluster, port, 3, "");
+
+    kill(&cluster, "n2");
+    cluster.wait_for_log("--initial-cluster-token balsa-dev");
+    wipe(&cluster, "n2");
+    let mut restarted = Balsa::unstarted();
+    restarted.start_with("", |command| command.args(&printed_command(&cluster)[1..]));
+    assert_eq!(kvctl(port + 10, "get colour"), "colour\ngreen\n");
+    cluster.stop();
+}
+
+#[test]
+fn the_loss_of_a_running_nodes_directory_is_reported() {
+    let (mut cluster, _) = with_a_key("--nodes=1");
+    fs::rename(cluster.path("balsa-dev/n1"), cluster.path("gone")).expect("move the directory");
+    cluster.wait_for_log("The data of n1 is gone");
+}
+
+#[test]
+fn the_number_of_nodes_and_their_ports_may_change() {
+    let (mut cluster, port) = with_a_key("--nodes=1");
+    // The command has no password, and must not need one.
+    for line in ["user add root:pw", "user grant-role root root", "auth enable"] {
+        kvctl(port, line);
+    }
+
+    for (port, nodes) in [(port, 3), (base_port(), 3), (port, 1)] {
+        cluster.stop();
+        restart_and_check(&mut cluster, port, nodes, "");
+    }
+    assert!(try_kvctl(port, "get colour").is_err_and(|error| error.contains("user name is empty")));
+    cluster.stop();
+}
+
+#[test]
+fn a_lost_majority_is_explained_and_takes_one_command() {
+    let (mut cluster, port) = with_a_key("--nodes=3");
+    cluster.stop();
+    wipe(&cluster, "n2");
+    wipe(&cluster, "n3");
+
+    start(&mut cluster, port, "");
     assert_eq!(cluster.exit_code(), Some(1));
-    let command = format!("balsa dev --nodes 1 --host 127.0.0.1 --base-port {port} --data-dir ");
-    assert!(cluster.log().contains(&command));
+    assert!(cluster.log().contains(&format!(" dev --base-port {port} --force-new-cluster\n")));
+    restart_and_check(&mut cluster, port, 3, "--force-new-cluster");
+    cluster.stop();
+}
+
+#[test]
+fn a_restore_that_fails_halfway_is_repeated() {
+    let (mut cluster, port) = with_a_key("--nodes=1");
+    cluster.stop();
+    fs::write(cluster.path("balsa-dev/n2"), "no directory").expect("write file");
+    // An even earlier attempt was interrupted during the export.
+    fs::create_dir(cluster.path("balsa-dev/.restoring.part")).expect("create directory");
+
+    start(&mut cluster, base_port(), "--nodes=3");
+    assert_eq!(cluster.exit_code(), Some(1));
+    assert!(cluster.log().contains("cannot restore"));
+    restart_and_check(&mut cluster, port, 1, "");
+    cluster.stop();
+}
+
+#[test]
+fn a_node_that_cannot_start_does_not_stop_the_others() {
+    let (mut cluster, port) = with_a_key("--nodes=3");
+    cluster.stop();
+    wipe(&cluster, "n1");
+    fs::write(cluster.path("balsa-dev/n1"), "no directory").expect("write file");
+
+    start(&mut cluster, port, "");
+    cluster.wait_for_log(STARTED);
+    assert!(cluster.log().contains(&format!("n1  http://127.0.0.1:{port}  not running")));
+    assert_eq!(kvctl(port + 10, "get colour"), "colour\ngreen\n");
+    cluster.stop();
+}
+
+#[test]
+fn a_member_of_another_cluster_is_left_alone() {
+    let mut node = Balsa::node("--data-dir balsa-dev/n1");
+    node.ready();
+    node.stop();
+
+    start(&mut node, base_port(), "--force-new-cluster");
+    assert_eq!(node.exit_code(), Some(1));
+    assert!(node.log().contains("a cluster that this command has not created"));
 }
 
 #[test]
@@ -252,4 +358,57 @@ fn dev(base_port: u16, flags: &str) -> Balsa {
 
 fn start(cluster: &mut Balsa, base_port: u16, flags: &str) {
     cluster.start_with(&format!("dev --base-port {base_port} {flags}"), |command| command);
+}
+
+/// Starts a cluster, and writes a key through its first node. Also returns the base port.
+fn with_a_key(flags: &str) -> (Balsa, u16) {
+    let port = base_port();
+    let mut cluster = dev(port, flags);
+    cluster.wait_for_log(STARTED);
+    kvctl(port, "put colour green");
+    (cluster, port)
+}
+
+/// Starts a stopped cluster. It must have exactly this many members, and all must serve the key.
+fn restart_and_check(cluster: &mut Balsa, port: u16, nodes: u16, flags: &str) {
+    start(cluster, port, &format!("--nodes={nodes} {flags}"));
+    cluster.wait_for_log(STARTED);
+    for node in 0..nodes {
+        assert_eq!(kvctl(port + 10 * node, "--user root:pw get colour"), "colour\ngreen\n");
+    }
+    let members = kvctl(port, "--user root:pw member list");
+    assert_eq!(members.lines().count(), usize::from(nodes), "{members}");
+}
+
+/// Repeats a command until it succeeds, since an election may fail it.
+fn kvctl(port: u16, line: &str) -> String {
+    until_blocking(line, || try_kvctl(port, line))
+}
+
+fn try_kvctl(port: u16, line: &str) -> Result<String, String> {
+    let mut client = cli::Running::start(&binaries::kvctl(), &format!("127.0.0.1:{port}"), line);
+    if client.wait().success() { Ok(client.output()) } else { Err(client.errors()) }
+}
+
+fn kill(cluster: &Balsa, name: &str) {
+    let process = fs::read_to_string(cluster.path(&format!("balsa-dev/{name}.pid")));
+    let process = process.expect("read the pid file").trim().parse().ok().and_then(Pid::from_raw);
+    kill_process(process.expect("a process id"), Signal::KILL).expect("send signal");
+}
+
+fn wipe(cluster: &Balsa, name: &str) {
+    fs::remove_dir_all(cluster.path("balsa-dev").join(name)).expect("delete the data directory");
+}
+
+/// The words of the command with which the output ends.
+fn printed_command(cluster: &Balsa) -> Vec<String> {
+    cluster.log().trim_end().lines().last().and_then(shlex::split).expect("a command is printed")
+}
+
+/// The total length of the files at or below a path. Files may vanish meanwhile.
+fn size(path: &Path) -> u64 {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| size(&entry.path())).sum(),
+        Err(_) => fs::metadata(path).map_or(0, |file| file.len()),
+    }
 }

@@ -26,6 +26,15 @@ fn published_crates_are_complete() {
     assert!(published > 10, "only {published} published crates were found");
 }
 
+/// `cargo run` at the root chooses a binary only if exactly one package names a default.
+#[test]
+fn cargo_run_starts_the_server() {
+    let manifests = repository::files(&["crates", "examples", "proto"], "toml");
+    let lines = manifests.iter().flat_map(|manifest| manifest.text.lines());
+    let defaults: Vec<_> = lines.filter(|line| line.starts_with("default-run")).collect();
+    assert_eq!(defaults, ["default-run = \"balsa\""]);
+}
+
 #[test]
 fn an_incomplete_crate_is_reported() {
     let manifest = "keywords = [\"a\"]\ncategories = [\"b\"]\n[package.metadata.docs.rs]\n[lib]\n";

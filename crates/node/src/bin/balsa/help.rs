@@ -56,7 +56,10 @@ pub(crate) fn dev_usage() -> String {
          Each node is a separate process. Their data and logs are kept in one directory and\n\
          reused next time. Ctrl-C stops all nodes. The first node serves clients at\n\
          the base port and peers at the next port; each further node's ports are 10 higher.\n\
-         While a node runs, NAME.pid in that directory has its process id.\n\
+         Once a node has joined, NAME.pid in that directory has its process id.\n\
+         \n\
+         You can kill nodes, delete their directories, remove members, and change these flags.\n\
+         Each start brings back the cluster that its flags describe, with the same data.\n\
          \n\
          Flags:\n\n",
     );

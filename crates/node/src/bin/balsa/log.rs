@@ -1,4 +1,5 @@
-//! Logging: one line per event, in etcd's format, so that existing tools can parse it.
+//! Logging: one line per event, in etcd's format, so that existing tools can parse it. A terminal
+//! gets readable text instead, unless `--log-format` says otherwise.
 //!
 //! ```text
 //! {"level":"info","ts":"2026-01-02T03:04:05.678901Z","caller":"start/mod.rs:155","msg":"node
@@ -13,7 +14,7 @@
 
 use std::fmt::{self, Write as _};
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write as _};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
@@ -53,14 +54,15 @@ const OWN_CRATES: &str = "balsa";
 #[derive(Debug)]
 pub(crate) struct LogConfig {
     pub level: LevelFilter,
-    pub format: LogFormat,
+    /// With `None`, each output has the format that suits it.
+    pub format: Option<LogFormat>,
     pub outputs: Vec<String>,
     pub rotation: Option<Rotation>,
 }
 
 impl Default for LogConfig {
     fn default() -> Self {
-        Self { level: LevelFilter::INFO, format: LogFormat::Json, outputs: vec![], rotation: None }
+        Self { level: LevelFilter::INFO, format: None, outputs: vec![], rotation: None }
     }
 }
 
@@ -95,7 +97,7 @@ pub(crate) fn start(config: &LogConfig) -> Result<(), LogError> {
     let targets = parse_targets(&std::env::var(FILTER_VARIABLE).unwrap_or_default())?;
     let outputs = Outputs::open(&config.outputs, config.rotation, config.format)?;
     OUTPUTS.get_or_init(|| outputs.clone());
-    let log = LogLayer { level: config.level, targets, format: config.format, outputs };
+    let log = LogLayer { level: config.level, targets, outputs };
     let subscriber = Registry::default().with(log);
     #[cfg(debug_assertions)]
     let subscriber = subscriber.with(crate::panic_injection::PanicInjection::from_environment());
@@ -120,7 +122,6 @@ struct LogLayer {
     level: LevelFilter,
     /// The events that are logged in addition to those of `level`.
     targets: Targets,
-    format: LogFormat,
     outputs: Outputs,
 }
 
@@ -138,7 +139,7 @@ impl<S: Subscriber> Layer<S> for LogLayer {
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let line = LogLine::read(event, std::time::SystemTime::now());
-        self.outputs.write(*event.metadata().level(), &line.format(self.format));
+        self.outputs.write(*event.metadata().level(), &line);
     }
 }
 
@@ -329,6 +330,7 @@ pub(crate) struct Outputs(Vec<Output>);
 #[derive(Clone)]
 struct Output {
     queue: Arc<LineQueue>,
+    format: LogFormat,
     flush_timeout: Duration,
 }
 
@@ -346,7 +348,7 @@ impl Outputs {
     pub(crate) fn open(
         names: &[String],
         rotation: Option<Rotation>,
-        format: LogFormat,
+        format: Option<LogFormat>,
     ) -> Result<Outputs, OutputError> {
         let open = |name: &String| {
             let output = Sink::open(name, rotation).and_then(|sink| Output::new(sink, format));
@@ -356,8 +358,8 @@ impl Outputs {
     }
 
     /// Queues a line.
-    pub(crate) fn write(&self, level: Level, line: &str) {
-        self.0.iter().for_each(|output| output.queue.push(level, line));
+    pub(crate) fn write(&self, level: Level, line: &LogLine) {
+        self.0.iter().for_each(|output| output.queue.push(level, &line.format(output.format)));
     }
 
     fn flush(&self) {
@@ -367,7 +369,11 @@ impl Outputs {
 }
 
 impl Output {
-    fn new(mut sink: Sink, format: LogFormat) -> io::Result<Output> {
+    fn new(mut sink: Sink, format: Option<LogFormat>) -> io::Result<Output> {
+        let is_terminal = matches!(&sink, Sink::File(file) if file.is_terminal());
+        let format =
+            format.unwrap_or(if is_terminal { LogFormat::Console } else { LogFormat::Json });
+
         let is_regular_file = match &sink {
             Sink::File(file) => file.metadata()?.is_file(),
             Sink::RotatingFile(_) | Sink::Journal(_) => false,
@@ -387,7 +393,7 @@ impl Output {
         let queue = LineQueue::start(write, move |lost| LogLine::for_loss(lost).format(format))?;
 
         let flush_timeout = if is_regular_file { FILE_FLUSH_TIMEOUT } else { FLUSH_TIMEOUT };
-        Ok(Output { queue, flush_timeout })
+        Ok(Output { queue, format, flush_timeout })
     }
 }
 
@@ -462,7 +468,6 @@ mod tests {
         let log = |filter| LogLayer {
             level: LevelFilter::INFO,
             targets: parse_targets(filter).expect("parse the filter"),
-            format: LogFormat::Json,
             outputs: Outputs(Vec::new()),
         };
         assert!(!log("").logs("h2::codec", Level::TRACE));
@@ -479,12 +484,7 @@ mod tests {
     #[test]
     fn other_crates_log_only_warnings_and_errors() {
         let outputs = Outputs(Vec::new());
-        let log = LogLayer {
-            level: LevelFilter::DEBUG,
-            targets: Targets::new(),
-            format: LogFormat::Json,
-            outputs,
-        };
+        let log = LogLayer { level: LevelFilter::DEBUG, targets: Targets::new(), outputs };
         assert_eq!(log.level_of("balsa_node::builder"), LevelFilter::DEBUG);
         assert_eq!(log.level_of("h2::proto"), LevelFilter::WARN);
         assert_eq!(log.level_of("balsamic"), LevelFilter::WARN);
@@ -544,19 +544,19 @@ mod tests {
     fn lines_are_appended_to_files() {
         let directory = tempfile::tempdir().expect("create temp dir");
         let path = directory.path().join("a.log");
-        for (scheme, line) in [("", "one\n"), ("file://", "two\n")] {
+        for scheme in ["", "file://"] {
             let names = [format!("{scheme}{}", path.display())];
-            let outputs = Outputs::open(&names, None, LogFormat::Json).expect("open the log file");
-            outputs.write(Level::INFO, line);
+            let outputs = Outputs::open(&names, None, None).expect("open the log file");
+            outputs.write(Level::INFO, &line());
             outputs.flush();
         }
-        assert_eq!(std::fs::read_to_string(&path).expect("open the file"), "one\ntwo\n");
+        assert_eq!(std::fs::read_to_string(&path).expect("open the file"), line().json().repeat(2));
     }
 
     #[test]
     fn a_file_that_cannot_be_opened_is_an_error() {
         let names = ["/nowhere/a.log".to_owned()];
-        let error = Outputs::open(&names, None, LogFormat::Json).err().expect("no such directory");
+        let error = Outputs::open(&names, None, None).err().expect("no such directory");
         assert!(error.to_string().starts_with("--log-outputs: cannot open /nowhere/a.log"));
     }
 

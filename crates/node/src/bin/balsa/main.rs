@@ -10,14 +10,6 @@
 //!
 //! Under the name `etcdutl`, the binary has [other commands](etcdutl).
 
-// Such a binary would pass for the production server. The development build has debug assertions.
-#[cfg(not(any(feature = "rocksdb", feature = "in-memory", debug_assertions)))]
-compile_error!(
-    "an optimized server needs RocksDB: run `make install`, or add `--features balsa-node/rocksdb`. \
-     For a server whose state must fit in memory, add `--features balsa-node/in-memory`"
-);
-
-mod demo;
 mod dev;
 mod discovery;
 mod etcdutl;
@@ -56,11 +48,18 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let mut line = std::env::args().skip(1).peekable();
+    let mut words: Vec<String> = std::env::args().skip(1).collect();
     if std::env::args_os().next().is_some_and(|program| Path::new(&program).ends_with("etcdutl")) {
-        return run_etcdutl(line);
+        return run_etcdutl(words.into_iter());
     }
 
+    // `balsa help dev` means `balsa dev --help`.
+    if words.first().is_some_and(|word| word == "help" || word == "version") {
+        let flag = format!("--{}", words.remove(0));
+        words.push(flag);
+    }
+
+    let mut line = words.into_iter().peekable();
     if line.next_if(|word| word == "dev").is_some() {
         return run_dev(line);
     }
@@ -83,6 +82,13 @@ fn main() -> ExitCode {
         let message = format!(
             "{command} is not part of Balsa: run `etcd {command}` from an etcd release, which \
              works in front of Balsa (docs/operations/clients.md)"
+        );
+        return reject(&message, EXIT_USAGE);
+    }
+    if let Some(word) = line.next_if(|word| !word.starts_with('-')) {
+        let message = format!(
+            "{word:?} is not a valid flag or command. The commands are dev, restore, inspect, \
+             export and help; the client is kvctl"
         );
         return reject(&message, EXIT_USAGE);
     }
@@ -125,6 +131,7 @@ fn run_dev(line: impl Iterator<Item = String>) -> ExitCode {
             print!("{}", help::dev_usage());
             ExitCode::SUCCESS
         }
+        Err(FlagError::Usage(why)) => reject(&format!("{why}; see balsa dev --help"), EXIT_USAGE),
         Err(error) => reject_flags(&error),
     }
 }

@@ -47,6 +47,8 @@ const SAME_REQUEST: Duration = Duration::from_secs(1);
 const STDIN_ENDED: &str = "standard input ended";
 /// How often a node that is not ready reports its status to systemd.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+/// `OPEN_MAX` of macOS, which rejects a soft limit as high as its unlimited hard limit.
+const MACOS_OPEN_FILES: u64 = 10_240;
 /// The listen backlog.
 const BACKLOG: u32 = 4096;
 /// What to do about a damaged data directory. The node may be unable to tell whether it has peers.
@@ -500,8 +502,11 @@ fn bind(
 /// compatibility with old programs.
 fn raise_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
+    let Rlimit { current: current @ Some(_), maximum } = getrlimit(Resource::Nofile) else {
+        return;
+    };
+    let current = maximum.or(Some(MACOS_OPEN_FILES)).max(current);
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current, maximum }) {
         tracing::warn!(%error, "failed to raise the open file limit");
     }
 }

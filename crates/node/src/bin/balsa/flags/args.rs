@@ -1,5 +1,6 @@
 //! Parses a command line with the syntax of Go's `flag` package, as etcd does.
 
+use super::suggest::did_you_mean;
 use super::table::{self, EXPERIMENTAL, Flag, Kind};
 
 /// An error in the flags.
@@ -74,7 +75,8 @@ pub(crate) fn parse_args(
                 }
                 continue;
             }
-            return Err(FlagError::Usage(format!("flag provided but not defined: -{name}")));
+            let hint = did_you_mean(name, flags);
+            return Err(FlagError::Usage(format!("flag provided but not defined: -{name}{hint}")));
         };
 
         let value = match (value, flag.kind) {
@@ -128,7 +130,10 @@ mod tests {
         for (line, message) in [
             ("serve", "\"serve\" is not a valid flag; see balsa --help"),
             ("-- serve", "\"serve\" is not a valid flag; see balsa --help"),
-            ("--nome a", "flag provided but not defined: -nome; see balsa --help"),
+            (
+                "--nome a",
+                "flag provided but not defined: -nome (did you mean --name?); see balsa --help",
+            ),
             ("--name", "flag needs an argument: -name; see balsa --help"),
             ("---name a", "bad flag syntax: ---name; see balsa --help"),
             ("-", "bad flag syntax: -; see balsa --help"),

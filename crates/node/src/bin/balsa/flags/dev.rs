@@ -1,6 +1,6 @@
 //! The flags of `balsa dev`.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use super::args::{FlagError, parse_args};
@@ -29,15 +29,22 @@ const DATA_DIR: Flag =
     implemented("data-dir", Kind::Text, "balsa-dev", "directory for the nodes' data and logs");
 const DEMO: Flag =
     implemented("demo", Kind::Bool, "false", "add sample data and a light load, in balsa-demo");
+const FORCE_NEW_CLUSTER: Flag = implemented(
+    "force-new-cluster",
+    Kind::Bool,
+    "false",
+    "after a majority has lost its data: continue with the newest data that is left",
+);
 
-pub(crate) const DEV_FLAGS: &[Flag] = &[NODES, READ_REPLICAS, BASE_PORT, HOST, DATA_DIR, DEMO];
+pub(crate) const DEV_FLAGS: &[Flag] =
+    &[NODES, READ_REPLICAS, BASE_PORT, HOST, DATA_DIR, DEMO, FORCE_NEW_CLUSTER];
 
 /// The settings of `balsa dev`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DevConfig {
     /// The number of voters: odd, 9 at most.
     pub nodes: u16,
-    /// The number of read replicas, which are numbered after the voters. It may differ between runs.
+    /// The number of read replicas, which are numbered after the voters.
     pub read_replicas: u16,
     /// The first node's client port. Its peer port is the next one.
     pub base_port: u16,
@@ -47,6 +54,8 @@ pub(crate) struct DevConfig {
     pub data_dir: PathBuf,
     /// Whether to add sample data and a light load.
     pub is_demo: bool,
+    /// Whether to continue even without the data directories of a quorum.
+    pub force_new_cluster: bool,
 }
 
 impl DevConfig {
@@ -83,6 +92,10 @@ impl DevConfig {
         let is_demo = values.get(DEMO).switch()?;
         let has_directory = values.is_given(DATA_DIR);
         let data_dir = if is_demo && !has_directory { "balsa-demo" } else { values.text(DATA_DIR) };
+        if data_dir.is_empty() || data_dir.starts_with('-') {
+            return Err(values.get(DATA_DIR).invalid("it must name a directory"));
+        }
+
         Ok(Some(DevConfig {
             nodes,
             read_replicas,
@@ -90,12 +103,46 @@ impl DevConfig {
             host,
             data_dir: data_dir.into(),
             is_demo,
+            force_new_cluster: values.get(FORCE_NEW_CLUSTER).switch()?,
         }))
     }
 
-    /// The flags that define the cluster, without its directory.
-    pub(crate) fn cluster_flags(&self) -> String {
-        format!("--nodes {} --host {} --base-port {}", self.nodes, self.host, self.base_port)
+    /// The command line with these settings, without the flags that have their defaults.
+    pub(crate) fn to_flags(&self) -> Vec<String> {
+        let mut words = Vec::new();
+        for (flag, value) in [
+            (NODES, self.nodes.to_string()),
+            (READ_REPLICAS, self.read_replicas.to_string()),
+            (BASE_PORT, self.base_port.to_string()),
+            (HOST, self.host.to_string()),
+            (DATA_DIR, self.data_dir.display().to_string()),
+            (DEMO, self.is_demo.to_string()),
+            (FORCE_NEW_CLUSTER, self.force_new_cluster.to_string()),
+        ] {
+            // The demo has another default directory.
+            if value != flag.default || (flag == DATA_DIR && self.is_demo) {
+                words.push(flag.to_string());
+                words.extend((flag.kind != Kind::Bool).then_some(value));
+            }
+        }
+        words
+    }
+
+    /// The same settings with `--force-new-cluster`.
+    pub(crate) fn forced(&self) -> DevConfig {
+        DevConfig { force_new_cluster: true, ..self.clone() }
+    }
+
+    /// The same settings with higher base ports, in steps of 1,000.
+    pub(crate) fn on_other_ports(&self) -> impl Iterator<Item = DevConfig> {
+        let highest = u16::MAX - self.members() * PORT_DISTANCE;
+        let ports = (self.base_port..highest).step_by(1000).skip(1);
+        ports.map(|base_port| DevConfig { base_port, ..self.clone() })
+    }
+
+    /// The names that nodes can have with any settings.
+    pub(crate) fn all_names() -> impl Iterator<Item = String> {
+        (0..MAX_NODES + MAX_READ_REPLICAS).map(|node| name(node, MAX_NODES))
     }
 
     /// The number of voters and read replicas.
@@ -105,10 +152,12 @@ impl DevConfig {
 
     /// A node's name: `n1` for the first voter, and `r1` for the first read replica.
     pub(crate) fn name(&self, node: u16) -> String {
-        match node.checked_sub(self.nodes) {
-            Some(replica) => format!("r{}", replica + 1),
-            None => format!("n{}", node + 1),
-        }
+        name(node, self.nodes)
+    }
+
+    /// The node with this name, if these settings have one.
+    pub(crate) fn index_of(&self, name: &str) -> Option<u16> {
+        (0..self.members()).find(|node| self.name(*node) == name)
     }
 
     /// A node's client port. The first node is 0.
@@ -119,6 +168,18 @@ impl DevConfig {
     /// A node's peer port.
     pub(crate) fn peer_port(&self, node: u16) -> u16 {
         self.client_port(node) + 1
+    }
+
+    /// The URL of a node's peer port.
+    pub(crate) fn peer_url(&self, node: u16) -> String {
+        format!("http://{}", SocketAddr::new(self.host, self.peer_port(node)))
+    }
+}
+
+fn name(node: u16, voters: u16) -> String {
+    match node.checked_sub(voters) {
+        Some(replica) => format!("r{}", replica + 1),
+        None => format!("n{}", node + 1),
     }
 }
 
@@ -161,6 +222,8 @@ mod tests {
             "--base-port 65515",
             "--host localhost",
             "--name a",
+            "--data-dir=",
+            "--data-dir --demo",
         ] {
             assert!(read(line).is_err(), "{line}");
         }

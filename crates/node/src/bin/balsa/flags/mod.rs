@@ -16,6 +16,7 @@ mod join;
 mod names;
 mod otlp;
 mod parse;
+mod suggest;
 pub(crate) mod table;
 mod tls;
 mod values;

@@ -18,8 +18,8 @@ use crate::log::LogFormat;
 
 pub(super) const IS_EXISTING: &[(&str, bool)] = &[("new", false), ("existing", true)];
 
-pub(super) const LOG_FORMATS: &[(&str, LogFormat)] =
-    &[("json", LogFormat::Json), ("console", LogFormat::Console)];
+pub(super) const LOG_FORMATS: &[(&str, Option<LogFormat>)] =
+    &[("json", Some(LogFormat::Json)), ("console", Some(LogFormat::Console)), ("auto", None)];
 
 pub(super) const LOG_LEVELS: &[(&str, LevelFilter)] = &[
     ("debug", LevelFilter::DEBUG),

@@ -316,8 +316,8 @@ flags! {
     /// debug, info, warn or error
     LOG_LEVEL: Text("log-level", "info"),
         given => config.log.level = value.choose(parse::LOG_LEVELS)?;
-    /// json, or console for readable text
-    LOG_FORMAT: Text("log-format", "json"),
+    /// json, or console for readable text; auto: console on a terminal, and json elsewhere
+    LOG_FORMAT: Text("log-format", "auto"),
         given => config.log.format = value.choose(parse::LOG_FORMATS)?;
     /// stderr, stdout, systemd/journal or files, comma-separated
     LOG_OUTPUTS: Text("log-outputs", "default"),
