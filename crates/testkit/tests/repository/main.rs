@@ -5,3 +5,4 @@ mod dependencies;
 mod documents;
 mod known_failures;
 mod packages;
+mod watchdog;
