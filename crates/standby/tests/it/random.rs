@@ -39,8 +39,7 @@ const NOTICE_TIME: Duration = Duration::from_millis(100);
 
 #[test]
 fn disasters_lose_nothing() {
-    let seeds = std::env::var("STANDBY_SEEDS").map_or(Ok(5), |seeds| seeds.parse());
-    run_seeds(0..seeds.expect("STANDBY_SEEDS is a number"));
+    run_seeds(0..5);
 }
 
 #[test]

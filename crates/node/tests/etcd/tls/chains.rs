@@ -23,19 +23,18 @@ use super::generator::{Cert, Generator};
 use super::{OPENSSL, client_url, gets_response};
 use crate::programs::{QUICK, etcd, shell, succeed};
 
-const TRUSTED_CAS: usize = 250;
-const CHAINS: usize = 2500;
+const CHAINS_PER_CA: usize = 10;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_chain_is_accepted_that_etcd_rejects() {
-    compare_chains(1).await;
+    compare_chains(1, 500).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes 5 minutes; run by `make test-long`"]
 async fn no_chain_of_many_seeds_is_accepted_that_etcd_rejects() {
-    for seed in 2..=20 {
-        compare_chains(seed).await;
+    for seed in 1..=20 {
+        compare_chains(seed, 2500).await;
     }
 }
 
@@ -62,10 +61,10 @@ async fn a_chain_with_very_many_paths_is_not_searched() {
     cluster.wait_for_log(0, &["rejected connection", "too many possible issuers"]).await;
 }
 
-async fn compare_chains(seed: u64) {
+async fn compare_chains(seed: u64, count: usize) {
     let mut generator = Generator::new(seed);
-    let trusted: Vec<Cert> = (0..TRUSTED_CAS).map(|_| generator.trusted()).collect();
-    let cas = trusted.iter().cycle().take(CHAINS);
+    let trusted: Vec<Cert> = (0..count / CHAINS_PER_CA).map(|_| generator.trusted()).collect();
+    let cas = trusted.iter().cycle().take(count);
     let chains: Vec<Vec<Cert>> = cas.clone().map(|ca| generator.chain(ca)).collect();
 
     let by_etcd = verdicts(&etcd(), &trusted, &chains).await;
@@ -94,7 +93,7 @@ async fn compare_chains(seed: u64) {
     println!("seed {seed}: both {both}, neither {neither}, etcd {only_etcd}, Balsa {only_balsa}");
     println!("rejected for a listed difference: {stricter:?}");
     assert!(failures.is_empty(), "{} failures:\n{}", failures.len(), failures.join("\n"));
-    assert!(both.min(neither) > CHAINS / 5, "the generator must produce both verdicts");
+    assert!(both.min(neither) > count / 5, "the generator must produce both verdicts");
 }
 
 /// For each chain, whether the client port and the peer port accept it.

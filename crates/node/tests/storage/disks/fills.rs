@@ -51,6 +51,7 @@ async fn no_member_ends_when_its_disk_is_full() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes a minute; run by `make test-long`"]
 async fn long_keys_that_have_filled_the_smallest_disk_can_be_deleted() {
     let puts = Puts { prefix_bytes: 4000, value_bytes: 10 };
     fill_and_delete(Size { fills: 1, disk_bytes: 64 << 20, puts }).await;

@@ -50,6 +50,7 @@ async fn a_data_directory_of_the_previous_version_is_read() {
 
 /// The current binary with a version limit stands in for the previous one.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes a minute; run by `make test-long`"]
 async fn a_cluster_under_load_is_upgraded_and_rolled_back() {
     let limit = format!("--max-format-version={PREVIOUS_FORMAT}");
     upgrade_and_roll_back(Release { program: balsa(), flags: vec![limit.into()] }).await;
