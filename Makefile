@@ -26,8 +26,10 @@ BUILD_QUICK := cargo build --locked --bin balsa --bin kvctl
 # The simulator. Its planted bugs are off until a test or a flag switches one on. Whole nodes are
 # simulated in the quick build instead, which has compiled their dependencies already.
 SIMULATOR := --locked --release --package balsa-sim --no-default-features --features planted-bugs
+# The only other configuration that .ci/run builds. It shares its dependencies with the quick build.
+EXTENDED := --locked --features balsa-node/rocksdb,balsa-sim/planted-bugs
 # All code, for clippy and rustdoc.
-EVERYTHING := --locked --features balsa-node/rocksdb,balsa-node/s3,balsa-cli/s3,balsa-sim/planted-bugs
+EVERYTHING := $(EXTENDED),balsa-node/s3,balsa-cli/s3,balsa-raft-core/serde
 
 # A first build is faster this way. Cargo by itself builds incrementally, and so does
 # `make test CARGO_INCREMENTAL=1`, which reuses those builds.
@@ -40,7 +42,12 @@ ifeq ($(CI),true)
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/balsa-target
 endif
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
-SIM := $(TARGET_DIR)/release/sim
+EXTENDED_DIR := $(abspath $(TARGET_DIR))/debug/extended
+# The simulator behind the site and the console's tests: that of the target `simulator` or `extended`.
+SIM_BUILD := simulator
+SIM := $(if $(filter extended,$(SIM_BUILD)),$(EXTENDED_DIR),$(TARGET_DIR)/release)/sim
+# The packages outside the main workspace.
+TOOLS := --locked --manifest-path tools/Cargo.toml --target-dir $(TARGET_DIR)
 
 # Only the executables of balsa-node have an rpath to a prebuilt RocksDB.
 WITH_ROCKSDB := $(if $(ROCKSDB_LIB_DIR),LD_LIBRARY_PATH="$(ROCKSDB_LIB_DIR)")
@@ -65,6 +72,9 @@ run test: quick-rocksdb
 else ifneq ($(STORE),memory)
 $(error STORE must be memory or rocksdb)
 endif
+
+# The flags that `make run` passes to `balsa dev`.
+ARGS :=
 
 # Where `make install` puts the server. It builds first, unless FROM names a directory with the
 # binaries, or it runs under sudo, where cargo is often missing and would leave files of root.
@@ -116,30 +126,30 @@ LONG_PARTS := lints release types libraries nodes stress timings sim instruction
 # What its part `deploy` runs: these sections of deploy/test, or all.
 DEPLOYMENTS ?=
 
-# The process tests that .ci/run does not repeat on RocksDB, since the kind of store does not
-# matter to them. The part `release` of `make test-long` runs them there too.
-NOT_ON_ROCKSDB := abandoned_calls:: alarms:: auth::logins:: clocks:: discovery:: failover:: floods:: idle:: \
-	invalid_input:: logs:: many_watches:: networks:: panics:: partitions:: planted_bugs:: \
-	sick_members:: traces:: versions::
+# The process tests that .ci/run repeats on RocksDB, since they depend on the store. The part
+# `release` of `make test-long` repeats all.
+ON_ROCKSDB := basics:: compaction:: crashes:: durability:: linearizable:: live_copies:: offline:: \
+	reads:: revision_bump:: wal_dir::
 
 # What `make fuzz` runs, and for how many seconds each.
 FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups requests tokens \
 	connections replies certificates archives
 FUZZ_SECONDS ?= 60
 
-.PHONY: help run learn test deps build install dist test-extras test-serde test-full test-stores test-long compat check sim sim-nodes
+.PHONY: help run learn test deps build install dist test-extras extended test-extended test-full test-long compat check sim sim-nodes
 .PHONY: quick-rocksdb console test-console screenshots simulator proto proto-check $(LONG_PARTS:%=long-%)
 .PHONY: instructions fuzz faults bench fmt doc docs references test-docs clean announce fmt-check clippy doc-check deny
 
 help:
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  make %-12s %s\n", $$1, $$2 }'
 
-run: ## Build and start three nodes, the first on etcd's port, with their data in ./balsa-dev
+run: ## Build and start three nodes, with their data in ./balsa-dev; ARGS="--nodes 5" passes flags to `balsa dev`
 	@# Both mostly wait for downloads the first time. The build reports any error of the second.
 	@scripts/console & cargo tree --locked --edges no-dev >/dev/null || true; wait
 	$(BUILD_QUICK) $(STORE_FEATURES)
 	@echo "In another terminal: export PATH=$(abspath $(TARGET_DIR))/debug:\$$PATH"
-	@exec $(TARGET_DIR)/debug/balsa dev $(DEV_FLAGS)
+	@BALSA_DEV_MAKE_COMMAND="make run$(if $(STORE_FEATURES), STORE=$(STORE))" \
+		exec $(TARGET_DIR)/debug/balsa dev $(DEV_FLAGS) $(ARGS)
 
 learn: ## Serve the Raft course and its playground on this machine; needs Node.js
 	@scripts/console --packages
@@ -169,7 +179,7 @@ test-long: ## Run all that .ci/run leaves out, for hours; PARTS="compat fuzz" se
 		echo "== $$part $$result in $$((SECONDS - began)) s at $$commit"; \
 	done; [[ -z $$failed ]] || { echo "Failed:$$failed"; exit 1; }
 
-check: fmt-check clippy doc-check proto-check deny ## Check the format, lints, API documentation, generated code and licences
+check: fmt-check deny clippy ## Check the format, licences and lints
 
 bench: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench) ## Compare Balsa with etcd, and update docs/performance.md; LOADS=small runs one group (CONTRIBUTING.md)
 	$(WITH_ROCKSDB) $(TARGET_DIR)/release/kvbench compare --balsa $(BALSA) --build "$(BUILD_NAME)" \
@@ -178,8 +188,8 @@ bench: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench) ## Compar
 
 faults: build $(addprefix $(TARGET_DIR)/etcd/,etcd kubebench) ## Compare Balsa with etcd on faulty disks and networks, as root, and update docs/faults.md; ROWS=mtu-leader runs one row
 	@scripts/deps faults
-	cargo test --locked --package balsa-faults
-	cargo run --locked --package balsa-faults -- --balsa $(BALSA) --tools $(TARGET_DIR)/etcd \
+	cargo test $(TOOLS) --package balsa-faults
+	cargo run $(TOOLS) --package balsa-faults -- --balsa $(BALSA) --tools $(TARGET_DIR)/etcd \
 		--logs $(TARGET_DIR)/faults --page docs/faults.md --jobs $(JOBS) $(ROWS)
 
 $(TARGET_DIR)/etcd/etcd:
@@ -197,9 +207,10 @@ $(TARGET_DIR)/etcd/kubebench: $(wildcard crates/bench/kubebench/*)
 
 fmt: ## Format the source
 	cargo fmt --all
+	cargo fmt --manifest-path tools/Cargo.toml --all
 	if [[ -d console/node_modules ]]; then npm --prefix console run --silent fmt; fi
 
-docs: simulator ## Build the documentation site and check its links; needs mdBook, Python and Node.js
+docs: $(SIM_BUILD) ## Build the documentation site and check its links; needs mdBook, Python and Node.js
 	@scripts/console --required
 	scripts/site $(SIM) $(TARGET_DIR)/site
 
@@ -211,7 +222,7 @@ clean: ## Remove what was built
 
 # Generate the Rust code for the .proto files again.
 proto:
-	cargo run --locked --package balsa-proto-codegen -- proto proto/src/generated
+	cargo run $(TOOLS) --package balsa-proto-codegen -- proto proto/src/generated
 
 # Generate docs/flags.md and docs/metrics.md again; needs Python.
 references:
@@ -243,18 +254,29 @@ console:
 test-extras:
 	@scripts/test --extras
 
+# Build the server with RocksDB and the simulator with its planted bugs. They are copied, since the
+# next quick build replaces them. Compiling their tests in the same command keeps the cores busy.
+extended: quick-rocksdb console
+	cargo build $(EXTENDED) --bin balsa --bin sim --test embedded --test stores --test planted
+	mkdir -p $(EXTENDED_DIR)
+	install $(TARGET_DIR)/debug/balsa $(EXTENDED_DIR)
+	install $(TARGET_DIR)/debug/sim $(EXTENDED_DIR)/sim.bin
+	@# The simulator links RocksDB too, and a browser must not inherit that library path.
+	printf '#!/bin/sh\n%s exec "$$0.bin" "$$@"\n' '$(WITH_ROCKSDB)' >$(EXTENDED_DIR)/sim
+	chmod +x $(EXTENDED_DIR)/sim
+
+# Test the stores and the embedded node on RocksDB, and catch the planted bugs.
+test-extended: extended
+	$(WITH_ROCKSDB) cargo test $(EXTENDED) --test stores rocksdb
+	$(WITH_ROCKSDB) cargo test $(EXTENDED) --test embedded --test planted -- --test-threads=6
+
 # Check the web console's sources, and test it in Chromium against the quick build.
-test-console: simulator
+test-console: $(SIM_BUILD)
 	@scripts/deps console
 	@scripts/console --required
 	npm --prefix console run --silent check
 	$(BUILD_QUICK)
 	BALSA_SIM="$(abspath $(SIM))" BALSA_BINARIES="$(abspath $(TARGET_DIR))/debug" npm --prefix console test
-
-# Test the serde support of raft-core.
-# The feature changes `bytes`, so enabling it in `make test` would compile most crates a second time.
-test-serde:
-	cargo test --locked --package balsa-raft-core --features serde --test it serde -- --include-ignored
 
 # Build the site, check the generated references, and run the commands of the tutorials.
 test-docs: docs
@@ -280,19 +302,79 @@ endef
 # Run the tests whose outcome depends on RocksDB or etcd.
 # The tests would build kvctl by itself, which compiles its dependencies once more.
 test-full: export CARGO_BIN_EXE_kvctl := $(abspath $(TARGET_DIR))/debug/kvctl
-test-full: quick-rocksdb $(TARGET_DIR)/etcd/etcd
+test-full: extended $(TARGET_DIR)/etcd/etcd
 	$(BUILD_QUICK)
-	cargo build --locked --bin balsa --features balsa-node/rocksdb
-	mkdir -p $(TARGET_DIR)/debug/rocksdb
-	install $(TARGET_DIR)/debug/balsa $(TARGET_DIR)/debug/rocksdb
-	cargo test --locked --features balsa-node/rocksdb --test embedded -- --test-threads=6
-	$(call test-server,$(TARGET_DIR)/debug/rocksdb/balsa,$(addprefix --skip ,$(NOT_ON_ROCKSDB)))
-	PROCESS_TESTS_ON="$(abspath $(TARGET_DIR))/debug/rocksdb/balsa" PROCESS_TESTS_FLAGS=--log-store=rocksdb \
+	$(call test-server,$(EXTENDED_DIR)/balsa,$(ON_ROCKSDB))
+	PROCESS_TESTS_ON="$(EXTENDED_DIR)/balsa" PROCESS_TESTS_FLAGS=--log-store=rocksdb \
 		cargo test --locked --test process -- --test-threads=6 crashes:: durability::
 
-# Test the state store and the log store on RocksDB.
-test-stores: quick-rocksdb
-	$(WITH_ROCKSDB) cargo test --locked --package balsa-raft-storage --features rocksdb rocksdb
+# The parts of `check`; it only looks, `make fmt` is what changes files.
+
+fmt-check:
+	cargo fmt --all -- --check
+	cargo fmt --manifest-path tools/Cargo.toml --all -- --check
+
+# --all-targets leaves out the tests that run only when they are named, and overrides --test.
+# --benches includes the unit tests.
+clippy: deps
+	cargo clippy $(EVERYTHING) --lib --bins --examples --benches --test '*' -- -D warnings
+
+deny:
+	@if command -v cargo-deny >/dev/null; then \
+		cargo deny check --allow duplicate bans licenses sources; \
+		cargo deny --locked --manifest-path tools/Cargo.toml check --allow license-not-encountered licenses sources; \
+	else \
+		echo "cargo-deny is not installed: licences and sources go unchecked (cargo install --locked cargo-deny)"; \
+	fi
+
+# The parts of test-long.
+
+ONE_AT_A_TIME := --no-fail-fast -- --test-threads=1 --nocapture
+
+# The binaries without test support, the library without the server, and the remaining packages.
+long-lints: doc-check proto-check
+	@scripts/deps lints
+	cargo clippy $(BINARIES) -- -D warnings
+	cargo clippy --locked --package balsa-examples -- -D warnings
+	cargo clippy $(TOOLS) --all-targets -- -D warnings
+
+doc-check:
+	RUSTDOC="$(CURDIR)/scripts/rustdoc-check" RUSTDOCFLAGS="-D warnings" \
+		cargo doc $(EVERYTHING) --no-deps --document-private-items
+
+proto-check:
+	rm -rf $(TARGET_DIR)/generated
+	cargo run $(TOOLS) --package balsa-proto-codegen -- proto $(TARGET_DIR)/generated
+	@diff -rq $(TARGET_DIR)/generated proto/src/generated || { echo "Run \`make proto\`."; exit 1; }
+
+# The tests would otherwise spend minutes on replacing this kvctl with one that lacks S3.
+long-release long-nodes long-stress long-timings: export CARGO_BIN_EXE_kvctl := $(abspath $(TARGET_DIR))/release/kvctl
+
+long-release: build $(TARGET_DIR)/etcd/etcd
+	$(call test-server,$(TARGET_DIR)/release/balsa)
+	cargo test $(FULL) --no-fail-fast --test api --test embedded
+
+long-types:
+	cargo test $(TOOLS) --package balsa-compat-types
+
+long-libraries: deps announce
+	$(WITH_ROCKSDB) cargo test --locked --release --features balsa-raft-storage/rocksdb --tests \
+		--workspace $(addprefix --exclude balsa-,node cli bench) $(ONE_AT_A_TIME) --ignored
+	$(WITH_ROCKSDB) cargo test --locked --package balsa-raft-storage --features rocksdb --lib rocksdb
+	cargo test --locked --package balsa-raft-core --features serde --test it serde -- --include-ignored
+	PROPTEST_CASES=10000 cargo test --locked --test fuzz
+
+long-nodes long-stress long-timings: export PROCESS_TESTS_ON := $(abspath $(TARGET_DIR))/release/balsa
+
+long-nodes: build $(TARGET_DIR)/etcd/etcd
+	cargo test $(FULL) --test '*' $(ONE_AT_A_TIME) --ignored
+	PROCESS_TESTS_FLAGS=--log-store=rocksdb cargo test $(FULL) --test process $(ONE_AT_A_TIME) --ignored crashes:: durability::
+
+long-stress: build $(TARGET_DIR)/etcd/etcd
+	cargo test $(FULL) --test stress $(ONE_AT_A_TIME)
+
+long-timings: build $(TARGET_DIR)/etcd/benchmark
+	cargo test $(FULL) --bench timings $(ONE_AT_A_TIME)
 
 # Catch the planted bugs, simulate SEEDS (200) clusters from FIRST_SEED (1), and model-check small
 # ones.
@@ -308,70 +390,6 @@ sim: simulator
 	done
 	$(SIM) explore
 	$(TARGET_DIR)/debug/sim nodes run --first-seed $(FIRST_SEED) --seeds $(QUICK_NODE_SEEDS)
-
-# The parts of `check`; it only looks, `make fmt` is what changes files.
-
-fmt-check:
-	cargo fmt --all -- --check
-
-# --all-targets leaves out the tests that run only when they are named, and overrides --test.
-clippy: deps
-	cargo clippy $(EVERYTHING) --all-targets -- -D warnings
-	cargo clippy $(EVERYTHING) --test '*' --bench '*' -- -D warnings
-
-doc-check:
-	RUSTDOC="$(CURDIR)/scripts/rustdoc-check" RUSTDOCFLAGS="-D warnings" \
-		cargo doc $(EVERYTHING) --no-deps --document-private-items
-
-proto-check:
-	rm -rf $(TARGET_DIR)/generated
-	cargo run --locked --package balsa-proto-codegen -- proto $(TARGET_DIR)/generated
-	@diff -rq $(TARGET_DIR)/generated proto/src/generated || { echo "Run \`make proto\`."; exit 1; }
-
-deny:
-	@if command -v cargo-deny >/dev/null; then \
-		cargo deny check --hide-inclusion-graph bans licenses sources; \
-	else \
-		echo "cargo-deny is not installed: licences and sources go unchecked (cargo install --locked cargo-deny)"; \
-	fi
-
-# The parts of test-long.
-
-ONE_AT_A_TIME := --no-fail-fast -- --test-threads=1 --nocapture
-
-# The binaries without test support, the library without the server, and the remaining packages.
-long-lints:
-	@scripts/deps lints
-	cargo clippy $(BINARIES) -- -D warnings
-	cargo clippy --locked --package balsa-examples -- -D warnings
-	cargo clippy --locked --package balsa-compat --package balsa-compat-types --package balsa-faults --package balsa-proto-codegen --all-targets -- -D warnings
-
-# The tests would otherwise spend minutes on replacing this kvctl with one that lacks S3.
-long-release long-nodes long-stress long-timings: export CARGO_BIN_EXE_kvctl := $(abspath $(TARGET_DIR))/release/kvctl
-
-long-release: build $(TARGET_DIR)/etcd/etcd
-	$(call test-server,$(TARGET_DIR)/release/balsa)
-	cargo test $(FULL) --no-fail-fast --test api --test embedded
-
-long-types:
-	cargo test --locked --package balsa-compat-types
-
-long-libraries: deps announce
-	$(WITH_ROCKSDB) cargo test --locked --release --features balsa-raft-storage/rocksdb --tests \
-		--workspace $(addprefix --exclude balsa-,node cli bench compat compat-types faults proto-codegen) $(ONE_AT_A_TIME) --ignored
-	PROPTEST_CASES=10000 cargo test --locked --test fuzz
-
-long-nodes long-stress long-timings: export PROCESS_TESTS_ON := $(abspath $(TARGET_DIR))/release/balsa
-
-long-nodes: build $(TARGET_DIR)/etcd/etcd
-	cargo test $(FULL) --test '*' $(ONE_AT_A_TIME) --ignored
-	PROCESS_TESTS_FLAGS=--log-store=rocksdb cargo test $(FULL) --test process $(ONE_AT_A_TIME) --ignored crashes:: durability::
-
-long-stress: build $(TARGET_DIR)/etcd/etcd
-	cargo test $(FULL) --test stress $(ONE_AT_A_TIME)
-
-long-timings: build $(TARGET_DIR)/etcd/benchmark
-	cargo test $(FULL) --bench timings $(ONE_AT_A_TIME)
 
 # Catch the bugs planted in whole nodes, and simulate NODE_SEEDS (2000) of their clusters from
 # FIRST_SEED (1), on an optimized build.

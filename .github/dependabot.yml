@@ -2,7 +2,7 @@
 version: 2
 updates:
   - package-ecosystem: cargo
-    directories: [/, /fuzz]
+    directories: [/, /fuzz, /tools]
     schedule: {interval: weekly}
     ignore:
       # Held at 1.1 in Cargo.lock: later versions compile ICU, which slows the first build.

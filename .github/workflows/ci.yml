@@ -72,3 +72,8 @@ jobs:
         with:
           arguments: --locked --all-features
           command: check advisories
+      - uses: EmbarkStudios/cargo-deny-action@v2
+        with:
+          manifest-path: tools/Cargo.toml
+          arguments: --locked
+          command: check advisories

@@ -10,8 +10,8 @@
 //! - They wait for a number of writes, not for a duration. A load that runs during other waits is
 //!   `paced`. Most of the remaining CPU time goes to starting processes.
 //!
-//! `make test` runs them on the quick build, whose state is in memory. `.ci/run` repeats them on
-//! RocksDB, except for the modules that the Makefile excludes, and `make test-long` runs the ignored
+//! `make test` runs them on the quick build, whose state is in memory. `.ci/run` repeats on
+//! RocksDB the modules that the Makefile lists in `ON_ROCKSDB`, and `make test-long` runs the ignored
 //! long forms. To choose the server:
 //!
 //! ```text

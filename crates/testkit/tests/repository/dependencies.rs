@@ -10,7 +10,6 @@ use balsa_testkit::repository;
 /// picture.
 const LAYERS: &[(&str, &[&str])] = &[
     ("proto", &["panics"]),
-    ("proto-codegen", &[]),
     ("console", &[]),
     ("go-syntax", &[]),
     ("panics", &[]),
@@ -34,9 +33,6 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("sim", &["node", "raft", "kv-model"]),
     ("testkit", &["etcd-api", "raft", "standby"]),
     ("bench", &["testkit"]),
-    ("faults", &["testkit"]),
-    ("compat", &[]),
-    ("compat-types", &[]),
 ];
 
 /// The packages for threads, sockets, clocks and random numbers.
@@ -45,8 +41,11 @@ const SYSTEM: &[&str] =
 
 /// Arguments for cargo, and the packages that such a build must not compile.
 const EXCLUDED: &[(&str, &[&str])] = &[
-    // The quick build needs neither a C++ compiler nor protoc, and has no HTTP client.
-    ("", &["rocksdb", "etcd-client", "object_store", "reqwest"]),
+    // The quick build needs no C++ compiler, protoc or Linux, and has no HTTP client.
+    (
+        "--workspace --edges build,dev",
+        &["rocksdb", "etcd-client", "fuser", "object_store", "reqwest"],
+    ),
     ("-p balsa-raft-core -p balsa-raft-driver -p balsa-console --all-features", SYSTEM),
     ("-p balsa-sim --no-default-features --features planted-bugs", SYSTEM),
     ("-p balsa-raft-storage --all-features", &["tokio"]),
@@ -111,9 +110,8 @@ fn released_binaries_have_no_test_util() {
 #[test]
 fn tests_change_no_features() {
     let all = tree("--edges build,dev");
-    let without_extras = "--edges build,dev --workspace --exclude balsa-examples \
-        --exclude balsa-bench --exclude balsa-compat --exclude balsa-faults \
-        --exclude balsa-compat-types --exclude balsa-proto-codegen";
+    let without_extras =
+        "--edges build,dev --workspace --exclude balsa-examples --exclude balsa-bench";
     for arguments in ["--edges build", without_extras] {
         let rebuilt = &tree(arguments) - &all;
         assert!(
