@@ -7,6 +7,7 @@ use std::path::Path;
 
 use balsa_proto::balsa::monitor::v1::event::Kind;
 use balsa_testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT};
+use balsa_testkit::wait::until;
 
 use super::identity::{get, put, roll_back};
 use super::joining::{NEEDS_OPERATOR, assert_exits, joining_nodes, start, wait_for_voters};
@@ -14,6 +15,7 @@ use super::monitor::timeline;
 use super::offline::{commands, fingerprint, put_keys, run, succeed};
 
 const SHORT_LOG: &str = "the log ends earlier than it once did";
+const FIRST_SEGMENT: &str = "member/log/0000000000000001-*.log";
 const NO_BALLAST: &str = "--disk-reserve-bytes=0";
 const WARNING: &str = "Warning: the history ends at index";
 
@@ -217,19 +219,29 @@ async fn a_start_with_a_damaged_record_points_to_export() {
 
 /// A stopped sole member that has taken snapshots and purged its log. Its directory is copied to
 /// `intact` and exported to `intact.db`, and was copied to `earlier` halfway through the writes.
+///
+/// The purged entries are still in the log's files, as they are until their segment is deleted.
 async fn member_with_snapshots(flags: &[&str]) -> Cluster {
     let flags = [&[NO_BALLAST, "--snapshot-count=15"], flags].concat();
     let mut cluster = Cluster::start(1, &flags).await;
-    for (keys, copy) in [(0..40, "earlier"), (40..80, "intact")] {
-        if keys.start > 0 {
-            cluster.start_node(0).await;
-        }
-        put_keys(&cluster, keys).await;
-        cluster.write_past_snapshots(&[0]).await;
-        cluster.process(0).stop(STEP_TIMEOUT).expect("stop the node");
-        succeed(cluster.directory(), &format!("cp -r n1 {copy}"));
-    }
-    succeed(cluster.directory(), "balsa export intact.db --data-dir intact");
+    let home = cluster.directory().to_owned();
+
+    put_keys(&cluster, 0..40).await;
+    until("a snapshot", async || run(&home, "ls n1/member/snapshots/own-*")).await;
+    until("the end of the first segment", async || {
+        cluster.write_large_values(0, 1).await;
+        succeed(&home, "ls n1/member/log/*.log").lines().count() > 1
+    })
+    .await;
+    cluster.process(0).stop(STEP_TIMEOUT).expect("stop the node");
+    succeed(&home, "cp -r n1 earlier");
+
+    cluster.start_node(0).await;
+    put_keys(&cluster, 40..80).await;
+    cluster.write_past_snapshots(&[0]).await;
+    cluster.process(0).stop(STEP_TIMEOUT).expect("stop the node");
+    succeed(&home, &format!("cp earlier/{FIRST_SEGMENT} n1/member/log; cp -r n1 intact"));
+    succeed(&home, "balsa export intact.db --data-dir intact");
     cluster
 }
 
@@ -260,9 +272,9 @@ fn assert_start_points_to_export(cluster: &mut Cluster, reason: &str) {
     }
 }
 
-/// Damages the first frame that has this text, in the first node's only segment.
+/// Damages the first frame that has this text, in the first node's first segment.
 fn damage_log(home: &Path, text: &str) {
-    let segment = home.join(succeed(home, "ls n1/member/log/*.log").trim());
+    let segment = home.join(succeed(home, &format!("ls n1/{FIRST_SEGMENT}")).trim());
     let bytes = fs::read(&segment).expect("read the segment");
     let offset = bytes.windows(text.len()).position(|window| window == text.as_bytes());
     let offset = offset.expect("the log has the text") as u64;
