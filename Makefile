@@ -207,7 +207,7 @@ $(TARGET_DIR)/etcd/kubebench: $(wildcard crates/bench/kubebench/*)
 
 fmt: ## Format the source
 	cargo fmt --all
-	cargo fmt --manifest-path tools/Cargo.toml --all
+	cd tools && cargo fmt
 	if [[ -d console/node_modules ]]; then npm --prefix console run --silent fmt; fi
 
 docs: $(SIM_BUILD) ## Build the documentation site and check its links; needs mdBook, Python and Node.js
@@ -312,7 +312,7 @@ test-full: extended $(TARGET_DIR)/etcd/etcd
 
 fmt-check:
 	cargo fmt --all -- --check
-	cargo fmt --manifest-path tools/Cargo.toml --all -- --check
+	cd tools && cargo fmt -- --check
 
 # --all-targets leaves out the tests that run only when they are named, and overrides --test.
 # --benches includes the unit tests.
