@@ -265,10 +265,11 @@ extended: quick-rocksdb console
 	printf '#!/bin/sh\n%s exec "$$0.bin" "$$@"\n' '$(WITH_ROCKSDB)' >$(EXTENDED_DIR)/sim
 	chmod +x $(EXTENDED_DIR)/sim
 
-# Test the stores and the embedded node on RocksDB, and catch the planted bugs.
+# Test the stores and the embedded node on RocksDB, the course, and the model checker with planted
+# bugs. The simulations that catch planted bugs need the optimized build of `make sim`.
 test-extended: extended
 	$(WITH_ROCKSDB) cargo test $(EXTENDED) --test stores rocksdb
-	$(WITH_ROCKSDB) cargo test $(EXTENDED) --test embedded --test planted -- --test-threads=6
+	$(WITH_ROCKSDB) cargo test $(EXTENDED) --test embedded --test planted -- --test-threads=6 --skip mutations::
 
 # Check the web console's sources, and test it in Chromium against the quick build.
 test-console: $(SIM_BUILD)
