@@ -69,10 +69,11 @@ pub(super) enum Obstacle {
     NoQuorum { intact: Vec<String>, voters: usize, newest: String },
     /// These two directories belong to different clusters.
     TwoClusters(String, String),
-    /// No other directory has any data.
+    /// This directory cannot be read, and no other one has any data.
     Unreadable { name: String, error: String },
 }
 
+/// Compares the directories with the membership in the most up-to-date log, and with the settings.
 pub(super) fn decide(settings: &DevConfig, directories: &Directories) -> Result<Plan, Obstacle> {
     let Some((source, newest)) = find_newest(directories)? else { return Ok(Plan::Bootstrap) };
 
@@ -144,6 +145,7 @@ fn find_newest(directories: &Directories) -> Result<Option<(&String, &Member)>, 
         _ => None,
     });
 
+    // `max_by_key` returns the last of equal logs, and this should be the first by name.
     let newest = members.clone().rev().max_by_key(|(_, member)| (member.epoch.0, member.last));
     let Some((name, newest)) = newest else {
         for (name, contents) in directories {
