@@ -233,13 +233,22 @@ impl Tls {
     }
 
     /// Performs the handshake as a server, within a connection that this side has opened and verified.
+    /// The other side may have another certificate as a client, which can be revoked separately.
     pub(crate) async fn accept_nested<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,
-    ) -> io::Result<server::TlsStream<S>> {
-        let config = self.0.loaded.borrow().server.clone();
+    ) -> io::Result<Revocable<server::TlsStream<S>>> {
+        let mut reloads = self.0.loaded.clone();
+        let loaded = Arc::clone(&reloads.borrow_and_update());
+        let config = loaded.server.clone();
         let config = config.ok_or_else(|| io::Error::other("there is no certificate"))?;
-        TlsAcceptor::from(config).accept(stream).await
+        let stream = TlsAcceptor::from(config).accept(stream).await?;
+
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        let verifier = Arc::clone(&loaded.verifier);
+        let rejection =
+            wait_until_rejected(chain, Purpose::Client, UnixTime::now(), verifier, reloads);
+        Ok(Revocable { stream, rejection: Some(Box::pin(rejection)) })
     }
 
     /// Whether a client with these certificates in DER, its own first, would be accepted now.

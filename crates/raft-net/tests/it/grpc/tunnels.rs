@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use balsa_raft_core::Incarnation;
 use balsa_raft_net::grpc::GrpcConfig;
 use balsa_raft_net::listener::{Encryption, Listener};
-use balsa_raft_net::tls::{Tls, TlsConfig};
-use balsa_raft_net::{Peer, PeerError, Transport, TransportEvent, Trust};
+use balsa_raft_net::tls::{CertFiles, Tls, TlsConfig};
+use balsa_raft_net::{Peer, PeerAddress, PeerError, Transport, TransportEvent, Trust};
 use balsa_testkit::ports;
 use balsa_testkit::wait::{STEP_TIMEOUT, until_blocking};
 
@@ -61,17 +61,7 @@ fn a_port_that_requires_tls_serves_no_plaintext_within_a_tunnel() {
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let tls = Tls::load(TlsConfig::mutual(&cert, &key, &cert)).unwrap();
 
-    let [one, two] = [1, 2].map(|id| {
-        let socket = listen();
-        let options = GrpcConfig { tls: Some(tls.clone()), ..test_options() };
-        let node = TestNode::at(&socket, identity(id, 100 + id), options);
-        node.serve(
-            Listener::from(socket).with_tls(Some(&tls), Encryption::Required).unwrap(),
-            None,
-        );
-        node
-    });
-    let https = |port: u16| format!("https://127.0.0.1:{port}").parse().unwrap();
+    let [one, two] = [1, 2].map(|id| start_with_tls(id, &tls));
     two.set_peers(vec![Peer { addresses: vec![https(one.address.port())], ..one.as_peer() }]);
     one.transport.set_trust(BTreeMap::from([(two.id(), Trust::Only(two.identity.incarnation))]));
 
@@ -84,6 +74,35 @@ fn a_port_that_requires_tls_serves_no_plaintext_within_a_tunnel() {
     peer.addresses.push(https(ports::address().port()));
     one.set_peers(vec![peer]);
     until_blocking("the tunnels with TLS", || one.counts_of(&two).lanes_opened == 2);
+}
+
+#[test]
+fn a_tunnel_ends_once_the_client_certificate_in_it_is_no_longer_accepted() {
+    let directory = tempfile::tempdir().unwrap();
+    let [(server, server_pem), (client, client_pem)] = ["server", "client"].map(|name| {
+        let [cert_file, key_file] =
+            ["pem", "key"].map(|end| directory.path().join(format!("{name}.{end}")));
+        let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        std::fs::write(&cert_file, issued.cert.pem()).unwrap();
+        std::fs::write(&key_file, issued.signing_key.serialize_pem()).unwrap();
+        (CertFiles { cert_file, key_file }, issued.cert.pem())
+    });
+    let trusted = directory.path().join("trusted.pem");
+    std::fs::write(&trusted, format!("{server_pem}{client_pem}")).unwrap();
+    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+
+    let [one, two] = [(1, Some(client)), (2, None)].map(|(id, client_cert)| {
+        let mut config = TlsConfig::mutual(&server.cert_file, &server.key_file, &trusted);
+        config.client_cert = client_cert;
+        start_with_tls(id, &Tls::load(config).unwrap())
+    });
+    two.set_peers(vec![Peer { addresses: vec![https(one.address.port())], ..one.as_peer() }]);
+    one.transport.set_trust(BTreeMap::from([(two.id(), Trust::Only(two.identity.incarnation))]));
+    one.set_peers(vec![Peer { addresses: vec![https(ports::address().port())], ..two.as_peer() }]);
+    until_blocking("the tunnels", || one.counts_of(&two).lanes_opened == 2);
+
+    std::fs::write(&trusted, server_pem).unwrap();
+    until_blocking("the tunnels to end", || one.counts_of(&two).lanes_broken == 2);
 }
 
 #[test]
@@ -122,6 +141,18 @@ fn start_two() -> (TestNode, TestNode) {
     two.knows(&[&one]);
     one.transport.set_trust(BTreeMap::from([(two.id(), Trust::Only(two.identity.incarnation))]));
     (one, two)
+}
+
+fn start_with_tls(id: u64, tls: &Tls) -> TestNode {
+    let socket = listen();
+    let options = GrpcConfig { tls: Some(tls.clone()), ..test_options() };
+    let node = TestNode::at(&socket, identity(id, 100 + id), options);
+    node.serve(Listener::from(socket).with_tls(Some(tls), Encryption::Required).unwrap(), None);
+    node
+}
+
+fn https(port: u16) -> PeerAddress {
+    format!("https://127.0.0.1:{port}").parse().unwrap()
 }
 
 fn tunnelled_pair() -> (TestNode, TestNode) {
