@@ -2,6 +2,7 @@
 
 use std::future::{Ready, ready};
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -12,7 +13,7 @@ use balsa_raft_net::socket::Socket;
 use balsa_raft_net::tls::{Tls, explain};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::{TcpStream, UnixStream, lookup_host};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tonic::transport::{Endpoint, Uri};
@@ -92,7 +93,8 @@ impl Target {
     /// # Errors
     /// A description of the failure.
     pub(crate) async fn connect(&self) -> Result<Channel, String> {
-        match timeout(self.dial_timeout, self.open()).await {
+        let resolved = self.resolve().await?;
+        match timeout(self.dial_timeout, self.open(&resolved)).await {
             Ok(opened) => opened,
             Err(_) => Err("no response within the dial timeout; check its /readyz".to_owned()),
         }
@@ -100,7 +102,10 @@ impl Target {
 
     /// Whether anything accepts a connection within the dial timeout.
     pub(crate) async fn is_listening(&self) -> bool {
-        timeout(self.dial_timeout, self.open_socket()).await.is_ok_and(|socket| socket.is_ok())
+        let Ok(resolved) = self.resolve().await else { return false };
+        timeout(self.dial_timeout, self.open_socket(&resolved))
+            .await
+            .is_ok_and(|socket| socket.is_ok())
     }
 
     /// Fetches a page from the server over HTTP.
@@ -108,7 +113,7 @@ impl Target {
     /// # Errors
     /// A description of the failure.
     pub(crate) async fn fetch_page(&self, path: &str) -> Result<String, String> {
-        let (socket, host) = self.open_socket().await?;
+        let (socket, host) = self.open_socket(&self.resolve().await?).await?;
         let page = match &self.tls {
             Some(tls) => fetch(tls.connect(socket, host, "http/1.1").await, path).await,
             None => fetch(Ok(socket), path).await,
@@ -116,8 +121,16 @@ impl Target {
         page.map_err(|error| root_cause(&error))
     }
 
-    async fn open(&self) -> Result<Channel, String> {
-        let (socket, host) = self.open_socket().await?;
+    /// Looks up the host, if the endpoint has one. This is no part of the dial timeout: with one dead
+    /// name server, every lookup takes longer than that, and succeeds. The resolver has its own timeouts.
+    async fn resolve(&self) -> Result<Vec<SocketAddr>, String> {
+        let Address::Tcp { port, .. } = &self.address else { return Ok(Vec::new()) };
+        let found = lookup_host((self.address.host(), *port)).await;
+        Ok(found.map_err(|error| root_cause(&error))?.collect())
+    }
+
+    async fn open(&self, resolved: &[SocketAddr]) -> Result<Channel, String> {
+        let (socket, host) = self.open_socket(resolved).await?;
         let Some(tls) = &self.tls else { return self.open_channel(Box::new(socket)).await };
         let stream = tls.connect(socket, host, "h2").await;
         let stream = stream.map_err(|error| format!("TLS failed: {error}"))?;
@@ -125,11 +138,11 @@ impl Target {
     }
 
     /// Opens the socket. Also returns the host name that the server's certificate must match.
-    async fn open_socket(&self) -> Result<(Socket, &str), String> {
+    async fn open_socket(&self, resolved: &[SocketAddr]) -> Result<(Socket, &str), String> {
         let host = self.address.host();
         match &self.address {
             Address::Tcp { port, .. } => {
-                let stream = TcpStream::connect((host, *port)).await;
+                let stream = TcpStream::connect(resolved).await;
                 let stream = stream.map_err(|error| match error.kind() {
                     io::ErrorKind::ConnectionRefused => {
                         format!("connection refused: nothing is listening on port {port}")

@@ -173,6 +173,35 @@ async fn a_wildcard_certificate_of_a_peer_may_match_any_reverse_name() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recorder_connects_although_each_lookup_takes_longer_than_the_dial_timeout() {
+    if namespaces::rerun_in_network_namespace(
+        "dns::a_recorder_connects_although_each_lookup_takes_longer_than_the_dial_timeout",
+    ) {
+        return;
+    }
+    let mut cluster = Cluster::unstarted(1, &[], &[]);
+    cluster.start_all().await;
+    let dns = NameServer::start(&cluster).await;
+    let _silent = UdpSocket::bind("127.0.0.53:53").await.expect("bind port 53");
+    let servers =
+        format!("nameserver 127.0.0.53\nnameserver {}\noptions timeout:3\n", cluster.ip());
+    fs::write(&dns.resolv_conf, servers).expect("write file");
+
+    let log = cluster.directory().join("recorder.log");
+    let _recorder = tokio::process::Command::new("unshare")
+        .args(dns.unshare_args(&balsa_testkit::binaries::kvctl()))
+        .arg(format!("--endpoints=n1.{DOMAIN}:{}", port_of(&cluster.endpoints()[0])))
+        .args(["backup", "record"])
+        .arg(cluster.directory().join("archive"))
+        .stderr(fs::File::create(&log).expect("create file"))
+        .kill_on_drop(true)
+        .spawn()
+        .expect("start the recorder");
+    let has_begun = async || fs::read_to_string(&log).is_ok_and(|log| log.contains("generation 1"));
+    balsa_testkit::wait::until("the recording", has_begun).await;
+}
+
 fn peer_port(cluster: &Cluster, node: usize) -> u16 {
     port_of(&cluster.peer_url(node))
 }
