@@ -257,7 +257,7 @@ impl<S: StateMachine> Builder<S> {
 
     /// Whether the node [compares the replicas](ReplicatedNode::compare_replicas) in the background
     /// after each start; true by default. That reveals a release whose `apply` has changed, but makes
-    /// every member read its whole state.
+    /// every member read its whole state. A read replica never does this.
     pub fn compare_at_start(mut self, compare: bool) -> Self {
         self.config.compare_at_start = compare;
         self

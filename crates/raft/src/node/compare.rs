@@ -10,6 +10,9 @@
 //! ```
 //!
 //! A member ignores a mark that it does not expect, so replaying old ones costs nothing.
+//!
+//! Capturing the state may copy it, so a member hashes for one comparison at a time. A caller waits
+//! until no member is busy, and begins again if another caller's mark gets into the log first.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -111,7 +114,8 @@ impl Comparer {
     /// another `apply`. While they differ, this repeats, so that the alarm ends with its cause.
     pub(super) async fn compare_after_start(self: Arc<Self>, state: Arc<SharedState>) {
         let node = &self.node;
-        if node.wait_until_ready().await.is_err() {
+        // Read replicas come and go in numbers, and each would make every voter copy its state.
+        if node.is_read_replica() || node.wait_until_ready().await.is_err() {
             return;
         }
         let members = node.status().membership.members;
@@ -151,7 +155,15 @@ impl Comparer {
     async fn compare(&self) -> Result<Index, CompareError> {
         // A member expects one mark from each node.
         let _turn = self.digests.turn.lock().await;
+        loop {
+            if let Some(index) = self.try_compare().await? {
+                return Ok(index);
+            }
+        }
+    }
 
+    /// Returns `None` if a member was busy with another comparison when it reached the mark.
+    async fn try_compare(&self) -> Result<Option<Index>, CompareError> {
         let node = &self.node;
         let nonce = node.runtime.environment().random().map_err(|_| ReplicationError::Stopped)?;
         let mark = Mark { sender: node.member, nonce };
@@ -168,7 +180,7 @@ impl Comparer {
 
         let mut calls = JoinSet::new();
         for participant in peers.iter().cloned().map(participant) {
-            let expect = async move { (participant.peer.id, participant.call(EXPECT_MARK).await) };
+            let expect = async move { (participant.peer.id, participant.announce_mark().await) };
             node.runtime.spawn_in(&mut calls, expect);
         }
         while let Some(joined) = calls.join_next().await {
@@ -190,10 +202,11 @@ impl Comparer {
         let mut digests = BTreeMap::new();
         while let Some(joined) = polls.join_next().await {
             match joined.map_err(|_| ReplicationError::Stopped)? {
-                (member, Ok(Digest { version, .. })) if version != self.version => {
+                (_, Ok(None)) => return Ok(None),
+                (member, Ok(Some(Digest { version, .. }))) if version != self.version => {
                     skipped.insert(member, format!("it runs version {version} of the program"));
                 }
-                (member, Ok(digest)) => {
+                (member, Ok(Some(digest))) => {
                     digests.insert(member, digest);
                 }
                 (member, Err(error)) => {
@@ -211,7 +224,7 @@ impl Comparer {
             }
             Err(_) => {}
         }
-        result
+        result.map(Some)
     }
 }
 
@@ -283,6 +296,8 @@ struct Digest {
 enum DigestProgress {
     Expected,
     Hashing,
+    /// It is hashing for another mark, or was when it reached this one.
+    Busy,
     Done(Digest),
 }
 
@@ -291,6 +306,7 @@ impl DigestProgress {
         match self {
             DigestProgress::Expected => Bytes::new(),
             DigestProgress::Hashing => Bytes::from_static(&[0]),
+            DigestProgress::Busy => Bytes::from_static(&[1]),
             DigestProgress::Done(Digest { index, version, hash }) => {
                 [&index.0.to_be_bytes()[..], &version.to_be_bytes(), &hash.to_be_bytes()]
                     .concat()
@@ -302,7 +318,8 @@ impl DigestProgress {
     fn decode(mut bytes: Bytes) -> Result<DigestProgress, PeerError> {
         match bytes.len() {
             0 => Ok(DigestProgress::Expected),
-            1 => Ok(DigestProgress::Hashing),
+            1 if bytes[0] == 0 => Ok(DigestProgress::Hashing),
+            1 => Ok(DigestProgress::Busy),
             28 => Ok(DigestProgress::Done(Digest {
                 index: Index(bytes.get_u64()),
                 version: bytes.get_u32(),
@@ -322,13 +339,30 @@ struct Participant {
 }
 
 impl Participant {
-    /// Hashing may take any time, but the member must reach the mark soon.
-    async fn wait_for_digest(&self) -> Result<Digest, PeerError> {
+    /// Waits until the member expects the mark, and is not busy.
+    async fn announce_mark(&self) -> Result<(), PeerError> {
+        let mut interval = MIN_POLL_INTERVAL;
+        let start = Instant::now();
+        while let DigestProgress::Busy = self.call(EXPECT_MARK).await? {
+            if start.elapsed() > self.timeout() {
+                return Err(PeerError::Failed(
+                    "it is still busy with another comparison".to_owned(),
+                ));
+            }
+            self.node.sleep(interval).await;
+            interval = MAX_POLL_INTERVAL.min(interval * 2);
+        }
+        Ok(())
+    }
+
+    /// Hashing may take any time, but the member must reach the mark soon. `None` if it was busy.
+    async fn wait_for_digest(&self) -> Result<Option<Digest>, PeerError> {
         let start = Instant::now();
         let mut interval = MIN_POLL_INTERVAL;
         loop {
             match self.call(GET_DIGEST).await? {
-                DigestProgress::Done(digest) => return Ok(digest),
+                DigestProgress::Done(digest) => return Ok(Some(digest)),
+                DigestProgress::Busy => return Ok(None),
                 DigestProgress::Expected if start.elapsed() > self.timeout() => {
                     return Err(PeerError::Failed("it is too far behind the leader".to_owned()));
                 }
@@ -372,6 +406,12 @@ struct Request {
     progress: Result<DigestProgress, String>,
 }
 
+impl Request {
+    fn is_hashing(&self) -> bool {
+        matches!(self.progress, Ok(DigestProgress::Hashing))
+    }
+}
+
 impl Digests {
     pub(crate) fn new(runtime: &NodeRuntime) -> Digests {
         Digests {
@@ -392,10 +432,7 @@ impl Digests {
         let progress = match requests.get(&mark.sender) {
             Some(known) if known.mark == mark => known.progress.clone(),
             _ if method == GET_DIGEST => Err("it has restarted".to_owned()),
-            // A caller that gives up and repeats must not pile up work.
-            Some(Request { progress: Ok(DigestProgress::Hashing), .. }) => {
-                Err("it is still busy with an earlier comparison".to_owned())
-            }
+            _ if requests.values().any(Request::is_hashing) => Ok(DigestProgress::Busy),
             _ => {
                 requests
                     .insert(mark.sender, Request { mark, progress: Ok(DigestProgress::Expected) });
@@ -409,6 +446,10 @@ impl Digests {
     /// exactly the entries up to that one.
     pub(crate) fn reach_mark(self: &Arc<Self>, entry: &Entry, applier: &Applier) {
         let Some(mark) = Mark::decode(&entry.payload) else { return };
+        if self.is_hashing() {
+            self.update(mark, Ok(DigestProgress::Busy));
+            return;
+        }
         if !self.update(mark, Ok(DigestProgress::Hashing)) {
             return;
         }
@@ -430,8 +471,7 @@ impl Digests {
     }
 
     fn is_hashing(&self) -> bool {
-        let requests = lock(&self.requests);
-        requests.values().any(|request| matches!(request.progress, Ok(DigestProgress::Hashing)))
+        lock(&self.requests).values().any(Request::is_hashing)
     }
 
     /// Records the progress with a mark. Returns whether the mark is expected.

@@ -35,6 +35,9 @@ pub enum ReplicationError {
     /// This node has ended. [`wait`](super::ReplicatedNode::wait) tells why.
     #[error("rejected: the node has stopped; try another node")]
     Stopped,
+    /// The call needs a vote, which a read replica never gets.
+    #[error("rejected: this node is a read replica, and never becomes a voter")]
+    ReadReplica,
     /// No majority of the voters has [room](crate::config::StorageConfig::disk_reserve) on its disk. Reads, and commands that
     /// [free space](crate::StateMachine::frees_space), still work.
     #[error(

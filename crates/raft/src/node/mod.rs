@@ -455,8 +455,13 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// # Errors
     ///
-    /// [`ReplicationError::Stopped`] if the node ends first.
+    /// [`ReplicationError::Stopped`] if the node ends first. [`ReplicationError::ReadReplica`] on a
+    /// read replica.
     pub async fn wait_until_voter(&self) -> Result<(), ReplicationError> {
+        if self.replica().is_read_replica() {
+            return Err(ReplicationError::ReadReplica);
+        }
+
         loop {
             let seen = self.applied_index();
             let status = self.replica().status();

@@ -1,13 +1,16 @@
 //! Comparing the replicas of a running cluster.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use balsa_raft::testing::TestCluster;
-use balsa_raft::{Builder, CompareError, Replicated};
+use balsa_raft::{Builder, CompareError, Replicated, ReplicationError};
+use balsa_raft_net::local::LocalNetwork;
 use serde::{Deserialize, Serialize};
 
 use crate::support::file_counter::FileCounter;
+use crate::support::hosts::{host, url};
 use crate::support::metrics::Values;
 use crate::support::stable_cluster;
 use crate::upgrades::{First, Second};
@@ -101,4 +104,54 @@ async fn a_state_machine_without_a_digest_is_not_taken_for_equal() {
     let cluster = TestCluster::start_with(1, FileCounter::open, |builder| builder).await;
     let error = cluster.node(0).compare_replicas().await.expect_err("there is no digest");
     assert!(error.to_string().contains("prepare_digest"), "{error}");
+}
+
+static DIGESTS: AtomicUsize = AtomicUsize::new(0);
+static IS_HASHING: AtomicBool = AtomicBool::new(false);
+
+/// A `VOTER` counts its digests, and fails if two overlap.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct SlowDigest<const VOTER: bool>(u32);
+
+impl<const VOTER: bool> Replicated for SlowDigest<VOTER> {
+    type Command = u32;
+    type Reply = ();
+
+    fn apply(&mut self, number: u32) {
+        self.0 = number;
+    }
+
+    fn digest(&self) -> impl Serialize {
+        if VOTER && self.0 > 0 {
+            DIGESTS.fetch_add(1, Ordering::SeqCst);
+            assert!(!IS_HASHING.swap(true, Ordering::SeqCst), "two comparisons run at once");
+            std::thread::sleep(Duration::from_millis(50));
+            IS_HASHING.store(false, Ordering::SeqCst);
+        }
+        self.0
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn read_replicas_start_no_comparison_and_a_voter_runs_one_at_a_time() {
+    let network = LocalNetwork::default();
+    let voter = host::<SlowDigest<true>>(&network, "a").start().await.expect("start");
+    voter.write(1).await.expect("write");
+    voter.compare_replicas().await.expect("compare");
+    DIGESTS.store(0, Ordering::SeqCst);
+    voter.compare_replicas().await.expect("compare");
+    let per_comparison = DIGESTS.swap(0, Ordering::SeqCst);
+
+    let start = async |name| {
+        let builder = host::<SlowDigest<false>>(&network, name).join([url("a")]).read_replica();
+        let replica = builder.start().await.expect("join");
+        replica.wait_until_ready().await.expect("the replica runs");
+        assert_eq!(replica.wait_until_voter().await, Err(ReplicationError::ReadReplica));
+        replica
+    };
+    let (one, other) = tokio::join!(start("b"), start("c"));
+    for _ in 0..5 {
+        tokio::try_join!(one.compare_replicas(), other.compare_replicas()).expect("compare");
+    }
+    assert_eq!(DIGESTS.load(Ordering::SeqCst), 10 * per_comparison);
 }
