@@ -116,5 +116,16 @@ pub mod balsa {
 /// The gRPC metadata of a call that is meant for a standby, which sends other clients away.
 pub const STANDBY_METADATA: &str = "balsa-standby";
 
+/// The gRPC metadata with which `MemberList` includes the read replicas, as learners.
+pub const READ_REPLICAS_METADATA: &str = "balsa-read-replicas";
+
+/// A request for all members, including the read replicas.
+pub fn all_members_request(linearizable: bool) -> tonic::Request<etcdserverpb::MemberListRequest> {
+    let mut request = tonic::Request::new(etcdserverpb::MemberListRequest { linearizable });
+    let value = tonic::metadata::MetadataValue::from_static("true");
+    request.metadata_mut().insert(READ_REPLICAS_METADATA, value);
+    request
+}
+
 /// The encoded `FileDescriptorSet` of all files, for gRPC reflection.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("generated/descriptors.bin");

@@ -20,7 +20,7 @@ use balsa_proto::etcdserverpb::watch_client::WatchClient;
 use balsa_proto::etcdserverpb::{
     AuthRoleGetRequest, AuthRoleListRequest, AuthStatusRequest, AuthUserGetRequest,
     AuthUserListRequest, HashKvRequest, HashKvResponse, LeaseLeasesRequest, LeaseTimeToLiveRequest,
-    Member, MemberListRequest, RangeRequest, RangeResponse, ResponseHeader, StatusRequest,
+    Member, RangeRequest, RangeResponse, ResponseHeader, StatusRequest,
 };
 use balsa_proto::mvccpb::KeyValue;
 use bytes::Bytes;
@@ -320,7 +320,7 @@ impl<'a> Cluster<'a> {
     /// Connects to every member, at one of its client URLs or else at one of the endpoints.
     pub(crate) async fn connect_to_members(&self) -> Result<Vec<MemberConnection>, Error> {
         let mut client = ClusterClient::new(self.connect().await?.transport());
-        let list = call(client.member_list(MemberListRequest { linearizable: true })).await?;
+        let list = call(client.member_list(balsa_proto::all_members_request(true))).await?;
         let cluster = list.header.unwrap_or_default().cluster_id;
 
         let mut members = Vec::new();

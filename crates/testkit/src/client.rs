@@ -15,9 +15,9 @@ use balsa_proto::etcdserverpb::kv_client::KvClient;
 use balsa_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use balsa_proto::etcdserverpb::{
     AlarmRequest, CompactionRequest, DefragmentRequest, DeleteRangeRequest, DeleteRangeResponse,
-    HashKvRequest, HashKvResponse, Member, MemberAddRequest, MemberListRequest,
-    MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, StatusRequest, StatusResponse, TxnRequest, TxnResponse,
+    HashKvRequest, HashKvResponse, Member, MemberAddRequest, MemberPromoteRequest,
+    MemberRemoveRequest, MoveLeaderRequest, PutRequest, PutResponse, RangeRequest, RangeResponse,
+    StatusRequest, StatusResponse, TxnRequest, TxnResponse,
 };
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
@@ -142,7 +142,7 @@ impl Connection {
     ///
     /// The node's error, or `DeadlineExceeded` after `timeout`.
     pub async fn members(&mut self, timeout: Duration) -> Result<Vec<Member>, Status> {
-        let request = MemberListRequest { linearizable: true };
+        let request = balsa_proto::all_members_request(true);
         Ok(with_timeout(timeout, self.cluster.member_list(request)).await?.members)
     }
 

@@ -27,7 +27,8 @@ pub(crate) async fn run(globals: &GlobalFlags, args: EndpointArgs) -> Result<(),
     };
 
     let settings = Settings::resolve_with_cluster(globals, args.cluster)?;
-    let endpoints = endpoints(&settings).await?;
+    let includes_replicas = matches!(command, EndpointCommand::Hashkv { .. });
+    let endpoints = find_endpoints(&settings, includes_replicas).await?;
     match command {
         EndpointCommand::Status { .. } => status(&settings, endpoints).await,
         EndpointCommand::Hashkv { rev, .. } => hash(&settings, endpoints, rev).await,
@@ -38,14 +39,25 @@ pub(crate) async fn run(globals: &GlobalFlags, args: EndpointArgs) -> Result<(),
     }
 }
 
-/// The given endpoints, or with `--cluster` those of all members.
+/// The given endpoints, or with `--cluster` those of all voters and learners.
 pub(crate) async fn endpoints(settings: &Settings) -> Result<Vec<String>, Failure> {
+    find_endpoints(settings, false).await
+}
+
+async fn find_endpoints(
+    settings: &Settings,
+    includes_replicas: bool,
+) -> Result<Vec<String>, Failure> {
     if !settings.cluster {
         return Ok(settings.endpoints.clone());
     }
 
     let list = run_request(settings, &settings.endpoints, RequestKind::Read, async |connection| {
-        member::list(connection, true).await
+        if includes_replicas {
+            member::list_all(connection, true).await
+        } else {
+            member::list(connection, true).await
+        }
     })
     .await
     .map_err(|failure| {

@@ -77,13 +77,22 @@ pub(crate) async fn list(
     Ok(client.member_list(MemberListRequest { linearizable }).await?.into_inner())
 }
 
+/// Like [`list`], with the read replicas.
+pub(crate) async fn list_all(
+    connection: Connection,
+    linearizable: bool,
+) -> Result<MemberListResponse, Failure> {
+    let mut client = ClusterClient::new(connection);
+    Ok(client.member_list(balsa_proto::all_members_request(linearizable)).await?.into_inner())
+}
+
 /// Returns the ID of the member that `word` names, with its name or with its ID in hexadecimal.
 ///
 /// # Errors
 /// The word is not an ID, and the members cannot be listed or not exactly one has that name.
 pub(super) async fn resolve(connection: &Connection, word: &str) -> Result<u64, Failure> {
     // An outdated list does no harm, since IDs are never reused.
-    match list(connection.clone(), false).await {
+    match list_all(connection.clone(), false).await {
         Ok(response) => select(word, &response.members),
         // As in etcdctl, an ID works without the list.
         Err(failure) => parse_uint(word, 16).map_err(|_| failure),

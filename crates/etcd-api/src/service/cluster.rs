@@ -2,11 +2,14 @@
 //!
 //! `peer_ur_ls` is the generated name of the field `peerURLs`. Memberships have no revision, so the
 //! headers of all responses have revision 0.
+//!
+//! The responses leave out the read replicas, since etcd's tools expect every listed member to run.
 
 use std::sync::Arc;
 
 use balsa_kv_service::{Consistency, Error};
 use balsa_kv_statemachine::Revision;
+use balsa_proto::READ_REPLICAS_METADATA;
 use balsa_proto::etcdserverpb::{self as wire, cluster_server::Cluster};
 use balsa_raft_core::NodeId;
 use balsa_raft_net::MemberStatus;
@@ -39,8 +42,14 @@ impl Cluster for ClusterHandler {
         } else {
             Consistency::Serializable
         };
-        let (header, members) =
-            self.header_and_members(context.backend.cluster().members(consistency).await)?;
+        let members =
+            context.backend.cluster().members(consistency).await.map_err(status::from_error)?;
+        let members = if request.metadata().contains_key(READ_REPLICAS_METADATA) {
+            members.into_iter().map(convert::member).collect()
+        } else {
+            without_read_replicas(members)
+        };
+        let header = Some(context.header(Revision::NONE));
         Ok(Response::new(wire::MemberListResponse { header, members }))
     }
 
@@ -62,7 +71,7 @@ impl Cluster for ClusterHandler {
         Ok(Response::new(wire::MemberAddResponse {
             header: Some(context.header(Revision::NONE)),
             member: Some(convert::member(member)),
-            members: members.into_iter().map(convert::member).collect(),
+            members: without_read_replicas(members),
         }))
     }
 
@@ -105,9 +114,13 @@ impl ClusterHandler {
         outcome: Result<Vec<MemberStatus>, Error>,
     ) -> Result<HeaderAndMembers, Status> {
         let members = outcome.map_err(status::from_error)?;
-        let members = members.into_iter().map(convert::member).collect();
+        let members = without_read_replicas(members);
         Ok((Some(self.context.header(Revision::NONE)), members))
     }
 }
 
 type HeaderAndMembers = (Option<wire::ResponseHeader>, Vec<wire::Member>);
+
+fn without_read_replicas(members: Vec<MemberStatus>) -> Vec<wire::Member> {
+    members.into_iter().filter(|member| !member.is_read_replica).map(convert::member).collect()
+}
