@@ -75,17 +75,17 @@ recorder:
   # A Secret with the bucket's variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and,
   # except for Amazon S3, AWS_ENDPOINT.
   bucketSecret: ""
-  # A name that no other installation has, such as "production". With it, the members rebuild the cluster
-  # from the bucket after all have lost their volumes. Writes that it has not received are lost.
-  rebuildAs: ""
-  # With rebuildAs: begin without data if the bucket has no archive. Set it only for the first install.
+  # Members that have all lost their volumes wait until `kvctl backup rebuild` lets them rebuild the cluster
+  # from the bucket. Without this, they begin an empty cluster.
+  rebuild: false
+  # With rebuild: begin without data if the bucket has no archive. Set it only for the first install.
   firstInstallation: false
   # Flags for `kvctl backup record`, without "--", such as `retention: 168h`.
   flags: {}
   resources:
     requests: {cpu: 100m, memory: 256Mi}
 # A file in backup.claim to restore a new installation from. It has no effect while any member has data.
-# It takes precedence over recorder.rebuildAs.
+# It takes precedence over recorder.rebuild.
 restore: ""
 
 # Restricts who may connect. Only members and read replicas may use the peer port. It needs a

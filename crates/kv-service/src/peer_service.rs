@@ -23,10 +23,16 @@ impl PeerService {
 
 #[async_trait]
 impl ApplicationService for PeerService {
-    async fn call(&self, _: NodeId, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
+    async fn call(&self, sender: NodeId, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
         let request = PeerRequest::decode(method, request)?;
         let backend = self.0.upgrade().map(Backend::for_node);
         let backend = backend.ok_or_else(|| unavailable("it has stopped"))?;
+        // The sender has checked its client's permissions against its own data.
+        if matches!(request, PeerRequest::Leases(_) | PeerRequest::Transfer { .. })
+            && backend.inner.replica.doubts_history_of(sender)
+        {
+            return Err(unavailable("the caller may have another history"));
+        }
         Ok(handle(&backend, request).await?.encode())
     }
 

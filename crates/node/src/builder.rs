@@ -481,6 +481,9 @@ impl NodeBuilder {
             && !machine.install_unfinished()
             && let Some(inconsistent) = find_inconsistency(&opened, machine.reader().view()).await?
         {
+            if opened.settings.cluster.read_replica {
+                return Err(opened.yield_to_voters().into());
+            }
             return Err(inconsistent.into());
         }
 

@@ -7,12 +7,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use balsa_kv_statemachine::backup::BackupError;
-use balsa_raft_core::{Membership, SnapshotMeta};
+use balsa_raft_core::{Membership, NodeId, SnapshotMeta};
+use balsa_raft_net::Caller;
 use balsa_raft_replica::directory::{DataDir, Origin, member_dir};
 use balsa_raft_replica::{Availability, InitialState, StartError};
 use balsa_raft_storage::SnapshotStore;
-use balsa_standby::{Archive, Rebuild, RebuildConfig, RebuildState};
-use tokio::time::sleep;
+use balsa_standby::{Archive, Rebuild, RebuildConfig, RebuildState, Survivor};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::builder::{BackupSource, NodeBuilder};
@@ -24,17 +25,21 @@ const BACKOFF: Duration = Duration::from_millis(500);
 /// How often a claim is tried. The start then begins again, and asks the other nodes again too.
 const CLAIM_ATTEMPTS: u32 = 5;
 
+/// How long a member with data waits for an archive that does not respond.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+
 const NEEDS_JOIN: &str =
     "a cluster is rebuilt from an archive only if its members join by themselves";
 
 impl NodeBuilder {
-    /// If all members have lost their data, the cluster comes back with the latest moment of this
-    /// archive. **Writes that the archive has not received are lost.** The setting replaces
-    /// [`NodeBuilder::restore_from`], and can stay.
+    /// If all members have lost their data, they wait until [`Archive::approve_rebuild`] lets the cluster
+    /// come back with the latest moment of this archive. **Writes that the archive has not received are
+    /// lost.** The setting replaces [`NodeBuilder::restore_from`], and should stay.
     ///
-    /// Only the [bootstrap member](crate::config::ClusterConfig::bootstrap_member) uses the archive,
+    /// The [bootstrap member](crate::config::ClusterConfig::bootstrap_member) logs the id to approve,
     /// once all nodes of [`join`](crate::config::ClusterConfig::join) have reported empty directories.
-    /// It also writes to it.
+    /// It also writes to the archive. A member with data only checks that no rebuild has taken the
+    /// place of its cluster.
     pub fn rebuild_from(mut self, archive: Archive, config: RebuildConfig) -> NodeBuilder {
         self.backup = Some(BackupSource::Archive(archive, config));
         self
@@ -48,7 +53,9 @@ impl NodeBuilder {
         let data_dir = self.settings.data_dir.path();
         let state = InitialArchive {
             location: archive.location(),
-            rebuild: Mutex::new(Rebuild::new(archive, config)),
+            rebuild: Mutex::new(Rebuild::new(archive.clone(), config)),
+            archive,
+            has_claimed: AtomicBool::new(false),
             is_empty: AtomicBool::new(false),
             scratch: data_dir.map_or_else(std::env::temp_dir, |root| member_dir(&root)),
             // The database is bumped already.
@@ -65,6 +72,9 @@ impl NodeBuilder {
 struct InitialArchive {
     location: String,
     rebuild: Mutex<Rebuild>,
+    archive: Archive,
+    /// Whether this start has rebuilt the cluster.
+    has_claimed: AtomicBool,
     /// Whether the last poll has allowed a first installation.
     is_empty: AtomicBool,
     /// The directory for the download.
@@ -85,6 +95,56 @@ impl InitialArchive {
         outcome.ok_or(StartError::Cancelled)
     }
 
+    /// Spends the approval of the rebuild that this start has made, however long that takes. Returns
+    /// `false` if another cluster has been recorded since the claim.
+    async fn finish(&self, cluster: u64) -> bool {
+        let attempt = async || {
+            let is_current = self.archive.finish_rebuild(cluster).await?;
+            if !is_current {
+                self.archive.supersede(cluster).await?;
+            }
+            Ok::<_, balsa_standby::Error>(is_current)
+        };
+        loop {
+            match attempt().await {
+                Ok(is_current) => return is_current,
+                Err(error) => tracing::warn!(%error, "cannot record the rebuild in the archive"),
+            }
+            sleep(BACKOFF).await;
+        }
+    }
+
+    /// Whether another cluster has taken this one's place. The cluster must not depend on its archive,
+    /// so the answer is no if that does not respond.
+    async fn is_superseded(&self, cluster: u64, is_new: bool) -> Result<bool, StartError> {
+        let deadline = Instant::now() + CHECK_TIMEOUT;
+        match until(deadline, self.archive.may_be_superseded(cluster)).await {
+            Ok(false) => {}
+            Ok(true) => {
+                let current = self.archive.current_cluster().await;
+                if current.map_err(|error| self.unusable(error))? != cluster {
+                    return Ok(true);
+                }
+            }
+            Err(error) => {
+                tracing::warn!(error, "starting without checking the archive for a rebuild");
+                return Ok(false);
+            }
+        }
+
+        let spend_approvals = async {
+            // A crash may have come between a rebuild and its finish.
+            if is_new {
+                self.archive.finish_rebuild(cluster).await?;
+            }
+            self.archive.withdraw_approvals().await
+        };
+        if let Err(error) = until(deadline, spend_approvals).await {
+            tracing::warn!(error, "cannot withdraw the approvals of rebuilds from the archive");
+        }
+        Ok(false)
+    }
+
     fn rebuild(&self) -> MutexGuard<'_, Rebuild> {
         balsa_panics::lock(&self.rebuild)
     }
@@ -99,9 +159,10 @@ impl InitialState for InitialArchive {
         Origin::Backup
     }
 
-    fn fetch(&self) -> Result<Availability, StartError> {
+    fn fetch(&self, id: NodeId, callers: &[Caller]) -> Result<Availability, StartError> {
         let log = |line: &str| tracing::warn!(archive = self.location, "{line}");
-        let state = self.run(self.rebuild().poll(&self.scratch, &log))?;
+        let survivors: Vec<_> = callers.iter().filter_map(survivor).collect();
+        let state = self.run(self.rebuild().poll(id.0, &survivors, &self.scratch, &log))?;
         let state = state.map_err(|error| self.unusable(error))?;
         self.is_empty.store(state == RebuildState::FirstInstallation, Ordering::Relaxed);
 
@@ -149,7 +210,10 @@ impl InitialState for InitialArchive {
     fn claim(&self, cluster: u64) -> Result<bool, StartError> {
         for _ in 0..CLAIM_ATTEMPTS {
             match self.run(self.rebuild().claim(cluster))? {
-                Ok(true) => return Ok(true),
+                Ok(true) => {
+                    self.has_claimed.store(true, Ordering::Relaxed);
+                    return Ok(true);
+                }
                 Ok(false) => {
                     tracing::warn!("the archive has changed during the rebuild: beginning again");
                     break;
@@ -160,4 +224,37 @@ impl InitialState for InitialArchive {
         }
         Ok(false)
     }
+
+    fn confirm(&self, cluster: u64, is_new: bool) -> Result<(), StartError> {
+        let is_superseded = if self.has_claimed.load(Ordering::Relaxed) {
+            !self.run(self.finish(cluster))?
+        } else {
+            self.run(self.is_superseded(cluster, is_new))??
+        };
+        if !is_superseded {
+            return Ok(());
+        }
+        Err(StartError::Superseded(self.archive.explain_superseded(cluster)))
+    }
+}
+
+async fn until<T>(
+    deadline: Instant,
+    call: impl Future<Output = Result<T, balsa_standby::Error>>,
+) -> Result<T, String> {
+    match timeout_at(deadline, call).await {
+        Ok(result) => result.map_err(|error| error.to_string()),
+        Err(_) => Err(format!("no response within {CHECK_TIMEOUT:?}")),
+    }
+}
+
+/// `None` for a read replica that has not opened its state yet.
+fn survivor(caller: &Caller) -> Option<Survivor> {
+    let cluster = caller.cluster;
+    Some(match caller.read_replica.clone() {
+        Some((name, progress)) => {
+            Survivor::ReadReplica { cluster, name, revision: progress.state_version? }
+        }
+        None => Survivor::Voter { cluster, member: caller.member.0 },
+    })
 }

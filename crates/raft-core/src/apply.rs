@@ -224,7 +224,7 @@ impl Raft {
         self.config.apply_ahead_after.is_some_and(|slow| writes.write_time(self.now) >= slow)
             && self.apply.installing.is_none()
             && self.apply.passed >= writes.durable()
-            && self.log.summary().membership_index() <= writes.durable()
+            && self.log.summary().history.index() <= writes.durable()
     }
 
     /// Tells the state machine which of the entries that it got ahead have reached the disk.

@@ -262,6 +262,9 @@ pub enum StopReason {
     /// It has committed another entry than its leader at the same index. Raft rules that out, so
     /// other members have lost data, as when all volumes are rolled back to different times.
     Forked,
+    /// It is a read replica, and its voters have other data, as after a restore. The core never
+    /// reports this itself, since it receives no entry from them.
+    Diverged,
     /// The kind of an entry, or the format of a membership, is unknown. This node must be upgraded.
     UnknownEntry(LogId),
 }
@@ -281,6 +284,9 @@ impl fmt::Display for StopReason {
                 "the cluster's history has forked: the leader has committed other entries than \
                  this member, so the other members must have lost data",
             ),
+            StopReason::Diverged => {
+                f.write_str("the voters have other data than this read replica")
+            }
             StopReason::UnknownEntry(position) => write!(
                 f,
                 "the log's entry {position} is of a kind or format that this version does not \

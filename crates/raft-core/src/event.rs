@@ -110,6 +110,9 @@ pub enum Event {
         /// entries that it keeps for members that are catching up.
         is_low_on_disk: bool,
     },
+    /// The disk has no space to spare. The core purges the entries that it keeps only for read
+    /// replicas that are catching up. Repeat this for as long as it is true.
+    NoSpaceForReplicas,
     /// A snapshot was received completely, verified and synced. The caller keeps it until it is
     /// installed ([`WriteOp::Install`](crate::WriteOp::Install)) or discarded
     /// ([`Effect::DiscardSnapshot`](crate::Effect::DiscardSnapshot)).
@@ -213,6 +216,7 @@ impl fmt::Display for Event {
             }
             Event::SnapshotTaken(meta) => write!(f, "SnapshotTaken {meta}"),
             Event::SnapshotFailed => f.write_str("SnapshotFailed"),
+            Event::NoSpaceForReplicas => f.write_str("NoSpaceForReplicas"),
             Event::ReclaimSpace { is_low_on_disk: false } => f.write_str("ReclaimSpace"),
             Event::ReclaimSpace { is_low_on_disk: true } => {
                 f.write_str("ReclaimSpace, space is short")

@@ -38,8 +38,8 @@ pub(crate) struct Leader {
 }
 
 impl Raft {
-    /// Becomes the leader and appends a no-op entry. A leader does not know which entries are
-    /// committed until it has committed one from its own term (Raft paper, section 8).
+    /// Becomes the leader and appends an entry that changes nothing. A leader does not know which
+    /// entries are committed until it has committed one from its own term (Raft paper, section 8).
     pub(crate) fn become_leader(&mut self, fx: &mut Effects) {
         let applied = self.apply.applied();
         let unapplied = self.log.cache().cached(applied.next(), self.log.last_index());
@@ -60,7 +60,11 @@ impl Raft {
         self.snapshots.assume_readable();
         self.update_peers();
         self.assume_catching_up();
-        self.append_entry(EntryKind::NOOP, 0, Bytes::new(), fx);
+        if self.membership().records_term_starts() {
+            self.append_membership(&self.membership().clone(), fx);
+        } else {
+            self.append_entry(EntryKind::NOOP, 0, Bytes::new(), fx);
+        }
     }
 
     /// Appends one entry of this term and writes it. Returns its index.
@@ -95,9 +99,8 @@ impl Raft {
         let next = self.log.last_index().next();
         let membership: &Membership = self.log.summary().membership();
         for id in membership.members.keys().filter(|id| **id != self.config.id) {
-            let peer = leader.peers.entry(*id).or_insert_with(|| Progress::new(next, self.now));
-            peer.removal = None;
-            peer.is_read_replica = membership.is_read_replica(*id);
+            let new = || Progress::new(next, self.now, membership.is_read_replica(*id));
+            leader.peers.entry(*id).or_insert_with(new).removal = None;
         }
 
         for (id, peer) in &mut leader.peers {

@@ -238,6 +238,7 @@ mod effect;
 mod election;
 mod entry;
 mod event;
+mod history;
 mod invariant;
 mod leader;
 mod leadership;
@@ -268,6 +269,7 @@ pub use effect::{
 };
 pub use entry::{Entry, EntryKind};
 pub use event::{Delivery, Event, Proposal};
+pub use history::{HistoryMark, TermStart};
 #[cfg(feature = "planted-bugs")]
 pub use invariant::count_broken_invariants;
 pub use leadership::{Fitness, PendingWork, RecentTransfers, is_much_longer};

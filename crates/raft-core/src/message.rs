@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::entry::{Entry, EntryList};
+use crate::history::HistoryMark;
 use crate::leadership::RecentTransfers;
 use crate::types::{Index, LogId, NodeId, RequestId, Term, TransferId};
 
@@ -113,6 +114,8 @@ pub enum Body {
         applied: Index,
         /// How long the last write to the follower's log took, or the current one if that is longer.
         write_time: Duration,
+        /// The last entry of a read replica.
+        history: Option<HistoryMark>,
     },
     /// Tests the path of the appends: it is queued behind them, and its response behind whatever the
     /// follower sends to the leader.
@@ -241,7 +244,7 @@ impl fmt::Display for Body {
                 write!(f, "Heartbeat {round} commit={commit}")?;
                 keep_log_from.map_or(Ok(()), |index| write!(f, " needed={index}"))
             }
-            Body::HeartbeatAck { round, verified, health, applied, write_time } => {
+            Body::HeartbeatAck { round, verified, health, applied, write_time, .. } => {
                 write!(f, "HeartbeatAck {round} verified={verified} applied={applied}")?;
                 if write_time.as_millis() > 0 {
                     write!(f, " write={}ms", write_time.as_millis())?;
@@ -296,6 +299,7 @@ mod tests {
                 health: Health::Healthy,
                 applied: matched,
                 write_time: Duration::ZERO,
+                history: None,
             },
             Body::Vote { last: prev, transfer: false },
             Body::TimeoutNow { recent: RecentTransfers::default() },

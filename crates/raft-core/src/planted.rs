@@ -114,6 +114,8 @@ pub enum Bug {
     VotesForAnyLog,
     /// A follower goes on although a heartbeat commits entries that it has lost.
     IgnoresRollback,
+    /// A leader takes a read replica's entries for its own wherever index and term agree.
+    IgnoresReplicaHistory,
     /// The election timer runs while votes are being synced, and never grows.
     ElectionIgnoresSyncs,
     /// A leader stays for as long as its heartbeats arrive, even if its entries do not.
@@ -163,6 +165,7 @@ impl Bug {
         Bug::RespondsBeforeSync,
         Bug::VotesForAnyLog,
         Bug::IgnoresRollback,
+        Bug::IgnoresReplicaHistory,
         Bug::ElectionIgnoresSyncs,
         Bug::LeaderIgnoresLinks,
     ];
@@ -210,6 +213,7 @@ impl Bug {
             Bug::RespondsBeforeSync => "responds-before-sync",
             Bug::VotesForAnyLog => "votes-for-any-log",
             Bug::IgnoresRollback => "ignores-rollback",
+            Bug::IgnoresReplicaHistory => "ignores-replica-history",
             Bug::ElectionIgnoresSyncs => "election-ignores-syncs",
             Bug::LeaderIgnoresLinks => "leader-ignores-links",
         }
@@ -258,6 +262,7 @@ impl Bug {
             Bug::RespondsBeforeSync => 66,
             Bug::VotesForAnyLog => 67,
             Bug::IgnoresRollback => 74,
+            Bug::IgnoresReplicaHistory => 82,
             Bug::ElectionIgnoresSyncs => 77,
             Bug::LeaderIgnoresLinks => 78,
         }

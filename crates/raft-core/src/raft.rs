@@ -11,6 +11,7 @@ use crate::config::Config;
 use crate::effect::{Effect, Effects, IgnoreReason, Rejection, Reply, RoleName};
 use crate::election::Transfer;
 use crate::event::Event;
+use crate::history::PeerHistory;
 use crate::invariant::invariant;
 use crate::leadership::TransferBackoff;
 use crate::log::{Log, PersistentState, RestoreError};
@@ -142,6 +143,7 @@ impl Raft {
             Event::SnapshotTaken(meta) => self.on_snapshot_taken(&meta, effects),
             Event::SnapshotFailed => self.on_snapshot_failed(),
             Event::ReclaimSpace { is_low_on_disk } => self.on_reclaim_space(is_low_on_disk),
+            Event::NoSpaceForReplicas => self.on_no_space_for_replicas(effects),
             Event::SnapshotReceived { from, term, id, meta } => {
                 self.on_snapshot_received(from, term, id, meta, effects);
             }
@@ -178,6 +180,11 @@ impl Raft {
         }
 
         if term > self.hard_state.term && adopts_term(&body) {
+            if !self.trusts_term_of(from, &body) {
+                self.ignore(from, IgnoreReason::WrongRole, fx);
+                return;
+            }
+
             let is_deposed = matches!(self.role, Role::Leader(_)) && self.transfer.is_none();
             self.report_if_deposed(from, fx);
             self.follow_term(term, fx);
@@ -206,7 +213,10 @@ impl Raft {
             }
             Body::AppendAccepted { matched } => self.on_append_accepted(from, matched, fx),
             Body::AppendRejected { prev, hint } => self.on_append_rejected(from, prev, hint, fx),
-            Body::HeartbeatAck { round, verified, health, applied, write_time } => {
+            Body::HeartbeatAck { round, verified, health, applied, write_time, history } => {
+                if self.check_history(from, history) == PeerHistory::Diverged {
+                    return;
+                }
                 if let Some((_, peer)) = self.peer(from) {
                     peer.health = Some(health);
                     peer.applied = applied;

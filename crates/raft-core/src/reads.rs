@@ -154,6 +154,13 @@ impl Raft {
     /// time.
     pub(crate) fn on_read_index(&mut self, from: NodeId, id: RequestId, fx: &mut Effects) {
         planted!(ReadRequestConfirmsRound, self.confirm_next_round(from));
+        // An index means nothing to a node with another history. A replica that is not checked yet
+        // repeats its request.
+        if self.doubts_history_of(from) {
+            self.ignore(from, IgnoreReason::WrongRole, fx);
+            return;
+        }
+
         let own = self.config.id;
         let is_quorum = |member: NodeId| member == own || member == from;
         if self.has_committed_in_term() && self.log.summary().membership().has_quorum(is_quorum) {

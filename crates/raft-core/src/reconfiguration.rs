@@ -102,8 +102,8 @@ impl Raft {
     }
 
     /// Appends a membership, which takes effect immediately.
-    fn append_membership(&mut self, next: &Membership, fx: &mut Effects) -> LogId {
-        let payload = next.encode();
+    pub(crate) fn append_membership(&mut self, next: &Membership, fx: &mut Effects) -> LogId {
+        let payload = self.with_term_start(next.clone()).encode();
         let index = self.append_entry(EntryKind::MEMBERSHIP, Membership::FORMAT, payload, fx);
         LogId { term: self.hard_state.term, index }
     }

@@ -230,7 +230,7 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
                     self.snapshot = Some((self.applied.index, WaitingSnapshot::Requested));
                     self.advance_snapshot(out);
                 }
-                ApplyItem::SnapshotWritten(meta) => self.announce_snapshot(meta, out)?,
+                ApplyItem::SnapshotWritten(meta) => self.announce_snapshot(*meta, out)?,
                 ApplyItem::InstallSnapshot(index) => {
                     self.apply(out)?;
                     self.install_snapshot(index, out)?;

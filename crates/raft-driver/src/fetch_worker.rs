@@ -132,6 +132,7 @@ impl FetchWorker {
                 out.completions.push(Event::Fetched { id, epoch, entries });
             }
             FetchItem::SendSnapshot { to, term, id } => self.begin_sending(now, to, term, id, out),
+            FetchItem::AbortIfOutdated(to) => self.abort_if_outdated(now, to, out),
             FetchItem::Header(from, header) => {
                 self.received.on_header(from, header, self.snapshots.as_ref(), out);
             }
@@ -182,6 +183,14 @@ impl FetchWorker {
                 let delivery = Delivery::Unreadable;
                 out.completions.push(Event::SnapshotSent { to, id, delivery });
             }
+        }
+    }
+
+    fn abort_if_outdated<R>(&mut self, now: Time, to: NodeId, out: &mut Output<R>) {
+        let Some(sending) = self.sending.get(&to) else { return };
+        if self.snapshots.newest().is_some_and(|newest| newest != sending.header.meta) {
+            out.outgoing.notices.push(Notice::SnapshotAborted(to));
+            self.end_transfer_if_done(now, to, FAILED, out);
         }
     }
 
@@ -357,7 +366,7 @@ impl OutgoingSnapshot {
     fn ask(&mut self) -> (NodeId, Frame) {
         self.is_asking = true;
         self.ask_at = Time::NEVER;
-        (self.to, Frame::new(FrameBody::SnapshotHeader(self.header.clone())))
+        (self.to, Frame::new(FrameBody::SnapshotHeader(self.header.clone().into())))
     }
 
     /// Handles a broken connection. Chunks may be lost, so the receiver's progress is polled, after

@@ -20,9 +20,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use balsa_raft_core::{Index, NodeId, PeerState, RoleName, Status, Step, Time, planted};
+use balsa_raft_core::{
+    Index, Membership, NodeId, PeerState, RoleName, Status, Step, Time, planted,
+};
 use balsa_raft_net::{
-    Application, ClusterView, EmptyNode, HandshakeError, Health, JoinRequest, JoinStatus,
+    Application, ClusterView, EmptyNode, HandshakeError, Health, JoinRequest, JoinStatus, Lineage,
     MemberStatus, NodeReport,
 };
 use bytes::Bytes;
@@ -54,16 +56,16 @@ pub enum Discovery<'a> {
     /// The addresses lead to more than one cluster: probe again.
     Ambiguous,
     /// The settings are wrong: give up.
-    Mistake(AddressError<'a>),
+    Mistake(AddressError),
 }
 
 /// What is wrong with the addresses that a node with an empty directory was given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AddressError<'a> {
+pub enum AddressError {
     /// They lead to nodes of this other application.
     OtherApplication(Application),
-    /// They lead to nodes with this other cluster token.
-    OtherToken(&'a str),
+    /// They lead to nodes with another cluster token.
+    OtherToken,
     /// They do not lead to one node each, with distinct names and URLs, and with the node itself
     /// among them.
     NotOneUrlEach,
@@ -72,8 +74,8 @@ pub enum AddressError<'a> {
 /// Decides from the probes of all given addresses whether to join a cluster. `may_bootstrap` says
 /// that the operator chose this node to bootstrap it.
 ///
-/// A node bootstraps only if every address has reported that it has no data. Silence proves
-/// nothing: the cluster may be down or cut off, and there would be two once it returns.
+/// A node bootstraps only if every address has reported that it has no data, or is a read replica.
+/// Silence proves nothing: the cluster may be down or cut off, and there would be two once it returns.
 pub fn find_cluster<'a>(
     node: &EmptyNode,
     may_bootstrap: bool,
@@ -82,10 +84,12 @@ pub fn find_cluster<'a>(
     let mut views = Vec::new();
     let mut newcomers = Vec::new();
     let mut mistake = None;
+    let mut read_replicas = 0;
     for report in probes.iter().flatten() {
         match report {
             NodeReport::Empty(newcomer) => newcomers.push(newcomer),
             NodeReport::Waiting(_) => {}
+            NodeReport::ReadReplica(_) => read_replicas += 1,
             NodeReport::Running(view) => match compare(node, view.lineage.application, &view.token)
             {
                 None => views.push(view),
@@ -111,7 +115,7 @@ pub fn find_cluster<'a>(
         return Discovery::Mistake(mistake);
     }
 
-    let are_empty = newcomers.len() == probes.len();
+    let are_empty = newcomers.len() + read_replicas == probes.len();
     planted!(BootstrapsWhenAlone, let are_empty = true);
     if may_bootstrap && are_empty { bootstrap(node, newcomers) } else { Discovery::NotFound }
 }
@@ -127,6 +131,7 @@ pub fn is_cluster_lost(member: NodeId, probes: &[Probe]) -> bool {
     for probe in probes {
         match probe {
             Some(NodeReport::Empty(_)) => has_empty_node = true,
+            Some(NodeReport::ReadReplica(_)) => {}
             Some(NodeReport::Running(view)) if view.membership.members.is_empty() => {
                 is_listed |= view.responder == member;
             }
@@ -158,15 +163,81 @@ fn bootstrap<'a>(node: &EmptyNode, nodes: Vec<&'a EmptyNode>) -> Discovery<'a> {
     Discovery::Bootstrap(nodes.into_iter().filter(|node| !node.is_read_replica).collect())
 }
 
-fn compare<'a>(
-    node: &EmptyNode,
-    application: Application,
-    token: &'a str,
-) -> Option<AddressError<'a>> {
+fn compare(node: &EmptyNode, application: Application, token: &str) -> Option<AddressError> {
     if application != node.application {
         return Some(AddressError::OtherApplication(application));
     }
-    (token != node.token).then_some(AddressError::OtherToken(token))
+    (token != node.token).then_some(AddressError::OtherToken)
+}
+
+/// What has become of the voters of a read replica that no leader knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VotersFate {
+    /// They may only be down or cut off.
+    Unknown,
+    /// They were restored, rebuilt, forced or rolled back. The replica follows them.
+    Recovered,
+    /// They run a cluster that has begun without any data. The replica may have the last copy.
+    BegunEmpty,
+    /// They have another application or cluster token.
+    Foreign,
+}
+
+/// What a read replica knows when it looks for its voters.
+#[derive(Clone, Copy, Debug)]
+pub struct ReplicaView<'a> {
+    /// Its member id.
+    pub member: NodeId,
+    /// The history of its log.
+    pub lineage: Lineage,
+    /// The cluster token with which it would join.
+    pub token: &'a str,
+    /// The last membership in its log.
+    pub membership: &'a Membership,
+    /// Whether a leader with its lineage has responded with [`JoinStatus::UnknownMember`].
+    pub is_unknown: bool,
+}
+
+/// Judges the probes of the addresses through which a read replica would join again.
+pub fn find_voters_fate(own: ReplicaView<'_>, probes: &[Probe]) -> VotersFate {
+    let views = probes.iter().filter_map(|probe| match probe {
+        Some(NodeReport::Running(view)) => Some(view),
+        _ => None,
+    });
+    // A voter without a leader may be left over from an earlier cluster.
+    let newest = views
+        .clone()
+        .filter(|view| view.has_leader && view.has_committed())
+        .max_by_key(|view| view.commit);
+    let Some(voters) = newest else { return VotersFate::Unknown };
+    let is_ambiguous = views.clone().any(|view| view.lineage != voters.lineage);
+    if is_ambiguous || (voters.lineage == own.lineage && !own.is_unknown) {
+        return VotersFate::Unknown;
+    }
+    if voters.lineage.application != own.lineage.application || voters.token != own.token {
+        return VotersFate::Foreign;
+    }
+
+    // Empty voters with the same initial members get the same ids again, but other storage ids.
+    let shares_directory = voters.membership.members.iter().any(|(id, voter)| {
+        let known = own.membership.members.get(id).and_then(|member| member.storage_id);
+        known.is_some() && known == voter.storage_id
+    });
+    let has_had = |membership: &Membership| {
+        membership.members.contains_key(&own.member) || membership.removed.contains(&own.member)
+    };
+    // After a rebuild was undone, the voters know the replica under its earlier id.
+    let context = |membership: &Membership, id| Some(membership.members.get(id)?.context.clone());
+    let mut replicas = voters.membership.read_replicas.iter();
+    let has_former_self =
+        replicas.any(|id| context(&voters.membership, id) == context(own.membership, &own.member));
+    let is_related = shares_directory || has_former_self || has_had(&voters.membership);
+    // A replica that has not reached the entry that added it has never served.
+    if voters.is_restored || is_related || !has_had(own.membership) {
+        VotersFate::Recovered
+    } else {
+        VotersFate::BegunEmpty
+    }
 }
 
 /// Why a sole voter must not serve.
@@ -253,9 +324,10 @@ pub fn decide(request: &JoinRequest, context: Bytes, cluster: LeaderView<'_>) ->
     if status.commit < status.membership_index || status.membership.is_joint() {
         return Decision::Respond(JoinStatus::Busy);
     }
-    let own = request.replaces.unwrap_or(request.member);
-    if request.is_read_replica && status.membership.evicted.contains(&own) {
-        return Decision::Respond(JoinStatus::Evicted);
+    if request.is_read_replica
+        && let Some(decision) = check_read_replica(request, status)
+    {
+        return decision;
     }
     if status.membership.removed.contains(&request.member) {
         return Decision::Respond(JoinStatus::Removed);
@@ -269,6 +341,31 @@ pub fn decide(request: &JoinRequest, context: Bytes, cluster: LeaderView<'_>) ->
     };
 
     steps.map_or_else(Decision::Respond, Decision::Change)
+}
+
+/// Decides about a read replica that must copy the data again. The leader must have confirmed its
+/// leadership since the request arrived, so that it has every entry that the replica may have.
+fn check_read_replica(request: &JoinRequest, status: &Status) -> Option<Decision> {
+    let membership = &status.membership;
+    let id = request.replaces.unwrap_or(request.member);
+    let has_diverged = membership.diverged.contains(&id)
+        || request
+            .progress
+            .history
+            .is_some_and(|mark| !membership.has_history(mark, status.last.index));
+
+    if membership.evicted.contains(&id) {
+        let status = if has_diverged { JoinStatus::Diverged } else { JoinStatus::Evicted };
+        Some(Decision::Respond(status))
+    } else if !membership.is_read_replica(id) {
+        None
+    } else if has_diverged {
+        Some(Decision::Change(vec![Step::EvictDiverged(id)]))
+    } else {
+        // With a term from an election that was undone, it would ignore this leader.
+        (request.progress.term > status.hard_state.term)
+            .then(|| Decision::Change(vec![Step::Evict(id)]))
+    }
 }
 
 impl LeaderView<'_> {
@@ -547,6 +644,7 @@ impl Joiner {
             }
             JoinStatus::Removed
             | JoinStatus::Evicted
+            | JoinStatus::Diverged
             | JoinStatus::OtherRole
             | JoinStatus::OtherDirectory
             | JoinStatus::Invalid

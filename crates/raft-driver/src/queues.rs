@@ -24,7 +24,7 @@ use balsa_raft_net::{
 };
 use balsa_raft_storage::{SnapshotJob, StorageError};
 
-use crate::request::{Request, Response, Waiter};
+use crate::request::{Request, Response, Timeout, Waiter};
 
 /// Identifies a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -155,7 +155,7 @@ pub enum ApplyItem {
     /// Prepare a snapshot.
     TakeSnapshot,
     /// A snapshot of this node's state is complete.
-    SnapshotWritten(SnapshotMeta),
+    SnapshotWritten(Box<SnapshotMeta>),
     /// Replace the state by the newest snapshot, which ends at this index.
     InstallSnapshot(Index),
     /// Flush the state, unless that has happened while the log has grown by
@@ -196,6 +196,8 @@ pub enum FetchItem {
         /// The id of the transfer.
         id: TransferId,
     },
+    /// End the transfer to this peer if it keeps a snapshot on the disk that is no longer the newest.
+    AbortIfOutdated(NodeId),
     /// A peer begins or resumes a snapshot.
     Header(NodeId, SnapshotHeader),
     /// A peer sent a chunk of a snapshot.
@@ -218,6 +220,7 @@ impl fmt::Debug for FetchItem {
         match self {
             FetchItem::Read { id, first, last, .. } => write!(f, "Read {id} {first}..={last}"),
             FetchItem::SendSnapshot { to, id, .. } => write!(f, "SendSnapshot to={to} id={id}"),
+            FetchItem::AbortIfOutdated(to) => write!(f, "AbortIfOutdated to={to}"),
             FetchItem::Header(from, header) => write!(f, "Header from={from} id={}", header.id),
             FetchItem::Chunk(from, chunk) => {
                 write!(f, "Chunk from={from} id={} #{}", chunk.id, chunk.number)
@@ -381,6 +384,8 @@ pub struct Outgoing<R> {
     pub probes: Vec<NodeId>,
     /// Responses to clients.
     pub responses: Vec<Response<R>>,
+    /// Errors for clients that must not wait for their responses.
+    pub timeouts: Vec<Timeout>,
     /// Events for logs and metrics.
     pub notices: Vec<Notice>,
     /// The node must stop and not restart. It first applies and sends what is already queued.
@@ -393,16 +398,18 @@ impl<R> Outgoing<R> {
         self.frames.is_empty()
             && self.probes.is_empty()
             && self.responses.is_empty()
+            && self.timeouts.is_empty()
             && self.notices.is_empty()
             && self.stop.is_none()
     }
 
     /// Adds the output of a later run.
     pub fn append(&mut self, later: Outgoing<R>) {
-        let Outgoing { frames, probes, responses, notices, stop } = later;
+        let Outgoing { frames, probes, responses, timeouts, notices, stop } = later;
         self.frames.extend(frames);
         self.probes.extend(probes);
         self.responses.extend(responses);
+        self.timeouts.extend(timeouts);
         self.notices.extend(notices);
         self.stop = self.stop.take().or(stop);
     }
@@ -414,6 +421,7 @@ impl<R> Default for Outgoing<R> {
             frames: Vec::new(),
             probes: Vec::new(),
             responses: Vec::new(),
+            timeouts: Vec::new(),
             notices: Vec::new(),
             stop: None,
         }
@@ -490,6 +498,8 @@ pub enum Notice {
         /// Why the leader wanted to leave.
         reason: StepDownReason,
     },
+    /// The transfer of a snapshot to this read replica was aborted to free disk space.
+    SnapshotAborted(NodeId),
     /// See [`balsa_raft_core::Effect::NeedsAnotherSnapshot`].
     NeedsAnotherSnapshot(NodeId),
     /// Taking a snapshot failed. The core tries again later.

@@ -42,7 +42,7 @@ use bytes::Bytes;
 use crate::queues::{ApplyItem, FetchItem, Notice, Output, RaftInbox};
 use crate::request::{
     Completion, IndeterminateReason, LogTail, MAX_COMMAND_BYTES, RejectReason, Request,
-    RequestBody, RequestError, Response, Waiter,
+    RequestBody, RequestError, Response, Timeout, Waiter,
 };
 
 /// Owns the core, and the requests that wait for it.
@@ -150,8 +150,13 @@ impl RaftWorker {
         inbox.responded.drain(..).for_each(|ticket| self.requests.remove_deadline(ticket));
 
         while let Some(event) = inbox.completions.pop_front() {
-            if let Event::Applied(index) = event {
-                self.applied = self.applied.max(index);
+            match event {
+                Event::Applied(index) => self.applied = self.applied.max(index),
+                Event::NoSpaceForReplicas => {
+                    let replicas = self.membership.read_replicas.iter().copied();
+                    out.fetch.extend(replicas.map(FetchItem::AbortIfOutdated));
+                }
+                _ => {}
             }
             self.step(now, event, out);
         }
@@ -226,7 +231,7 @@ impl RaftWorker {
                     self.on_forward_rejected(from, request, reason, out);
                 }
                 FrameBody::SnapshotHeader(header) => {
-                    out.fetch.push(FetchItem::Header(from, header));
+                    out.fetch.push(FetchItem::Header(from, *header));
                 }
                 FrameBody::SnapshotChunk(chunk) => out.fetch.push(FetchItem::Chunk(from, chunk)),
                 FrameBody::SnapshotProgress(progress) => {
@@ -261,8 +266,8 @@ impl RaftWorker {
         }
     }
 
-    /// Rejects forwarded writes that are for another term or cannot be decoded, and returns the rest.
-    /// Call this after all messages of a run, since they can change the term.
+    /// Rejects forwarded writes that are for another term or history or cannot be decoded, and returns
+    /// the rest. Call this after all messages of a run, since they can change the term.
     fn check_forwarded<R>(
         &mut self,
         now: Time,
@@ -271,8 +276,9 @@ impl RaftWorker {
     ) -> Vec<Proposal> {
         let mut proposals = Vec::with_capacity(forwarded.len());
         for (term, proposal) in forwarded {
-            let Proposal { format, payload, .. } = &proposal;
-            let reason = if term != self.term {
+            let Proposal { format, payload, request, .. } = &proposal;
+            let is_doubtful = request.is_some_and(|id| self.raft.doubts_history_of(id.node));
+            let reason = if term != self.term || is_doubtful {
                 Rejection::NotLeader
             } else if !self.validator.knows_format(*format)
                 || !self.validator.can_decode(*format, payload)
@@ -342,7 +348,13 @@ impl RaftWorker {
                 continue;
             }
 
-            self.requests.set_deadline(ticket, deadline);
+            let error = match body {
+                RequestBody::Read | RequestBody::ReadLog { .. } => {
+                    RequestError::Rejected(RejectReason::TimedOut)
+                }
+                _ => RequestError::Unknown(IndeterminateReason::TimedOut),
+            };
+            self.requests.set_deadline(ticket, deadline, Timeout { call, error });
             match body {
                 RequestBody::Write { format, payload } => {
                     if self.role == RoleName::Leader {
@@ -433,26 +445,15 @@ impl RaftWorker {
 
     /// Fails the requests whose deadline has passed.
     fn expire<R>(&mut self, now: Time, out: &mut Output<R>) {
-        while let Some(ticket) = self.requests.take_expired(now) {
-            let (client, error) = match self.requests.take(ticket) {
-                None => {
-                    out.apply.push(ApplyItem::Expired(ticket));
-                    continue;
-                }
-                Some(PendingRequest::Read(client) | PendingRequest::ReadLog(client, _)) => {
-                    (client, RequestError::Rejected(RejectReason::TimedOut))
-                }
-                Some(
-                    PendingRequest::Entry(client)
-                    | PendingRequest::Commit(client)
-                    | PendingRequest::Transfer(client),
-                ) => (client, RequestError::Unknown(IndeterminateReason::TimedOut)),
-                Some(PendingRequest::Forwarded(..) | PendingRequest::StorageIds) => {
-                    panic!("only requests of this node's clients have deadlines");
-                }
-            };
-
-            out.outgoing.responses.push(client.respond(Err(error)));
+        while let Some((ticket, timeout)) = self.requests.take_expired(now) {
+            if self.requests.take(ticket).is_some() {
+                out.outgoing
+                    .responses
+                    .push(Response { call: timeout.call, result: Err(timeout.error) });
+            } else {
+                out.apply.push(ApplyItem::Expired(ticket));
+                out.outgoing.timeouts.push(timeout);
+            }
         }
     }
 
@@ -525,8 +526,12 @@ impl RaftWorker {
             }
             Effect::MembershipChanged { index, membership } => {
                 self.storage_ids.update_unrecorded(&membership);
-                self.membership = membership.clone();
-                out.outgoing.notices.push(Notice::MembershipChanged { index, membership });
+                // The start of a term is no news to the caller.
+                self.membership.term_starts.clone_from(&membership.term_starts);
+                if self.membership != membership {
+                    self.membership = membership.clone();
+                    out.outgoing.notices.push(Notice::MembershipChanged { index, membership });
+                }
             }
             Effect::Probe(peer) => out.outgoing.probes.push(peer),
             Effect::Ignored { from, reason } => {
@@ -662,7 +667,7 @@ fn rejection_of(rejection: ForwardRejection) -> Rejection {
 struct PendingRequests {
     last_ticket: u64,
     pending: BTreeMap<Ticket, PendingRequest>,
-    deadlines: BTreeMap<Ticket, Time>,
+    deadlines: BTreeMap<Ticket, (Time, Timeout)>,
     by_deadline: BTreeSet<(Time, Ticket)>,
 }
 
@@ -704,14 +709,14 @@ impl PendingRequests {
     }
 
     /// Sets the deadline of a client's request.
-    fn set_deadline(&mut self, ticket: Ticket, deadline: Time) {
-        self.deadlines.insert(ticket, deadline);
+    fn set_deadline(&mut self, ticket: Ticket, deadline: Time, timeout: Timeout) {
+        self.deadlines.insert(ticket, (deadline, timeout));
         self.by_deadline.insert((deadline, ticket));
     }
 
     /// Removes the deadline of a completed request.
     fn remove_deadline(&mut self, ticket: Ticket) {
-        if let Some(deadline) = self.deadlines.remove(&ticket) {
+        if let Some((deadline, _)) = self.deadlines.remove(&ticket) {
             self.by_deadline.remove(&(deadline, ticket));
         }
     }
@@ -722,13 +727,14 @@ impl PendingRequests {
     }
 
     /// Removes an expired deadline, and returns its request's ticket.
-    fn take_expired(&mut self, now: Time) -> Option<Ticket> {
+    fn take_expired(&mut self, now: Time) -> Option<(Ticket, Timeout)> {
         let (deadline, ticket) = *self.by_deadline.first()?;
         if deadline > now {
             return None;
         }
+        let (_, timeout) = self.deadlines[&ticket];
         self.remove_deadline(ticket);
-        Some(ticket)
+        Some((ticket, timeout))
     }
 
     /// Removes all requests.
@@ -852,14 +858,16 @@ mod tests {
         let first = requests.next_ticket();
         let second = requests.next_ticket();
         let third = requests.next_ticket();
-        requests.set_deadline(first, Time(30));
-        requests.set_deadline(second, Time(10));
-        requests.set_deadline(third, Time(20));
+        let error = RequestError::Rejected(RejectReason::TimedOut);
+        let timeout = Timeout { call: crate::request::CallId(1), error };
+        requests.set_deadline(first, Time(30), timeout);
+        requests.set_deadline(second, Time(10), timeout);
+        requests.set_deadline(third, Time(20), timeout);
         assert_eq!(requests.next_deadline(), Time(10));
         assert_eq!(requests.take_expired(Time(9)), None);
         requests.remove_deadline(third);
-        assert_eq!(requests.take_expired(Time(30)), Some(second));
-        assert_eq!(requests.take_expired(Time(30)), Some(first));
+        assert_eq!(requests.take_expired(Time(30)), Some((second, timeout)));
+        assert_eq!(requests.take_expired(Time(30)), Some((first, timeout)));
         assert_eq!(requests.take_expired(Time(30)), None);
         assert_eq!(requests.next_deadline(), Time::NEVER);
     }

@@ -92,6 +92,18 @@ pub struct Response<R> {
     pub result: Result<Completion<R>, RequestError>,
 }
 
+/// A request whose deadline has passed while it waits for the state machine, which may hang.
+///
+/// Give its client this error now. The request still gets its [`Response`] and is pending until then,
+/// so that the limits on pending requests keep bounding the queue of the apply worker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timeout {
+    /// The request's id.
+    pub call: CallId,
+    /// The error for its client.
+    pub error: RequestError,
+}
+
 /// The result of a successful request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Completion<R> {
@@ -263,6 +275,11 @@ impl<C> PendingCalls<C> {
         let (caller, bytes) = self.calls.remove(&call)?;
         self.bytes -= bytes;
         Some(caller)
+    }
+
+    /// The caller of a pending request.
+    pub fn caller_mut(&mut self, call: CallId) -> Option<&mut C> {
+        self.calls.get_mut(&call).map(|(caller, _)| caller)
     }
 
     /// The number of pending requests.

@@ -31,7 +31,7 @@ impl SnapshotWorker {
     pub fn run<R>(&mut self, inbox: &mut SnapshotInbox, out: &mut Output<R>) {
         let Some(PreparedSnapshot(job)) = inbox.prepared.pop_front() else { return };
         match self.write(job) {
-            Ok(Some(meta)) => out.apply.push(ApplyItem::SnapshotWritten(meta)),
+            Ok(Some(meta)) => out.apply.push(ApplyItem::SnapshotWritten(meta.into())),
             Ok(None) => out.completions.push(Event::SnapshotFailed),
             Err(error) => {
                 out.outgoing.notices.push(Notice::SnapshotFailed(error));

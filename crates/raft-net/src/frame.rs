@@ -70,7 +70,7 @@ pub enum FrameBody {
         reason: ForwardRejection,
     },
     /// Begins or resumes a snapshot.
-    SnapshotHeader(SnapshotHeader),
+    SnapshotHeader(Box<SnapshotHeader>),
     /// A chunk of a snapshot.
     SnapshotChunk(SnapshotChunk),
     /// The receiver's progress with a snapshot.
@@ -232,7 +232,8 @@ impl fmt::Display for Frame {
             FrameBody::ForwardRejected { request, reason } => {
                 write!(f, "ForwardRejected {request}: {reason}")
             }
-            FrameBody::SnapshotHeader(SnapshotHeader { id, term, meta, .. }) => {
+            FrameBody::SnapshotHeader(header) => {
+                let SnapshotHeader { id, term, meta, .. } = &**header;
                 write!(f, "SnapshotHeader {id} term={term} {meta}")
             }
             FrameBody::SnapshotChunk(SnapshotChunk { id, number, chunk }) => write!(

@@ -30,6 +30,8 @@ pub struct Identity {
     pub incarnation: Incarnation,
     /// The random id of its data directory.
     pub storage_id: u64,
+    /// Whether it is a read replica.
+    pub is_read_replica: bool,
 }
 
 /// The first message of the node that connects.
@@ -161,6 +163,10 @@ pub enum HandshakeError {
          from two restores of one backup. Keep one side, and empty the directories of the other"
     )]
     UnrelatedLogs,
+    /// One of the two nodes is a read replica, and they disagree about the epoch or the members. This
+    /// replaces the reasons for which a node would stop.
+    #[error("a read replica disagrees with a voter about the cluster, and must ask the leader")]
+    ReplicaDisagrees,
     /// The removal of the member is committed. Its id is never used again.
     #[error(
         "member {member:x} was removed from the cluster permanently: stop it; to rejoin, add it \
@@ -176,7 +182,12 @@ impl HandshakeError {
     /// Whether the cause may be only that a node lacks entries. For example, a new member can have
     /// the address of a removed one, and some nodes may not know that yet.
     pub fn may_be_transient(&self) -> bool {
-        matches!(self, HandshakeError::Receiver { .. } | HandshakeError::UnrelatedLogs)
+        matches!(
+            self,
+            HandshakeError::Receiver { .. }
+                | HandshakeError::UnrelatedLogs
+                | HandshakeError::ReplicaDisagrees
+        )
     }
 
     /// The same reason, as the other side sees it.
@@ -193,7 +204,20 @@ impl HandshakeError {
             OwnStorage { expected, found } => Storage { expected, found },
             HandshakeError::Receiver { .. }
             | HandshakeError::UnrelatedLogs
+            | HandshakeError::ReplicaDisagrees
             | HandshakeError::Removed { .. } => self,
+        }
+    }
+
+    /// The reason that is reported if one of the two nodes is a read replica.
+    pub(crate) fn for_read_replica(self) -> HandshakeError {
+        match self {
+            HandshakeError::Epoch { .. }
+            | HandshakeError::Storage { .. }
+            | HandshakeError::OwnStorage { .. }
+            | HandshakeError::UnrelatedLogs
+            | HandshakeError::Removed { .. } => HandshakeError::ReplicaDisagrees,
+            other => other,
         }
     }
 
@@ -284,6 +308,7 @@ mod tests {
             node: NodeId(node),
             incarnation: Incarnation(node + 100),
             storage_id: node + 200,
+            is_read_replica: false,
         }
     }
 

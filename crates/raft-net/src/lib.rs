@@ -92,8 +92,9 @@ pub use handshake::{
 pub use health::{DiskPressure, Health};
 pub use lineage::{Application, Epoch, InvalidEpoch, Lineage};
 pub use members::{
-    ChangeFailure, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, EmptyNode,
-    JoinRequest, JoinStatus, MemberChange, MemberRecord, MemberStatus, NodeReport, member_label,
+    Caller, ChangeFailure, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, EmptyNode,
+    JoinRequest, JoinStatus, MemberChange, MemberRecord, MemberStatus, NodeReport, ReplicaProgress,
+    member_label,
 };
 pub use service::{ApplicationService, MemberService, Page, PeerService};
 pub use transport::{

@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use balsa_raft_core::{Incarnation, Index, Membership, NodeId};
+use balsa_raft_core::{HistoryMark, Incarnation, Index, Membership, NodeId, Term};
 
 use crate::lineage::{Application, Lineage};
 
@@ -34,8 +34,11 @@ pub enum NodeReport {
     Empty(EmptyNode),
     /// It has data, and is checking whether it may start.
     Waiting(ClusterView),
-    /// Its replica is running.
+    /// It runs as a voter or a learner.
     Running(ClusterView),
+    /// It runs as a read replica. Its view may be of a history that the voters have left, so no voter
+    /// may stop or wait because of it.
+    ReadReplica(ClusterView),
 }
 
 /// A node with an empty data directory.
@@ -76,6 +79,10 @@ pub struct ClusterView {
     pub membership_index: Index,
     /// The same members with their published names and URLs; empty if the state cannot be read.
     pub members: Vec<MemberStatus>,
+    /// Whether the cluster has begun with a backup.
+    pub is_restored: bool,
+    /// Whether it knows a leader.
+    pub has_leader: bool,
 }
 
 impl ClusterView {
@@ -222,6 +229,30 @@ pub struct JoinRequest {
     /// The node is this damaged member, and asks to be replaced by `member`, which has no directory
     /// yet.
     pub replaces: Option<NodeId>,
+    /// How far a read replica has come. Other nodes send the default.
+    pub progress: ReplicaProgress,
+}
+
+/// What a read replica has received from its voters.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReplicaProgress {
+    /// Its last entry; see [`Membership::history_mark`].
+    pub history: Option<HistoryMark>,
+    /// Its term.
+    pub term: Term,
+    /// The application's version of its state, if it has one and the state is open.
+    pub state_version: Option<i64>,
+}
+
+/// A member of some cluster that has called a node which is waiting to start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Caller {
+    /// Its cluster.
+    pub cluster: u64,
+    /// Its member id.
+    pub member: NodeId,
+    /// The name and the progress of a read replica; `None` for a voter or a learner.
+    pub read_replica: Option<(String, ReplicaProgress)>,
 }
 
 /// The response to a [`JoinRequest`].
@@ -249,6 +280,8 @@ pub enum JoinStatus {
     Removed,
     /// The leader has evicted the read replica. The node may discard its data and join again.
     Evicted,
+    /// The read replica's data differs from the voters'. The node may set it aside and join again.
+    Diverged,
     /// Of the node and the member with its name, id or URL, only one is a read replica.
     OtherRole,
     /// Another directory is recorded for the member.
@@ -269,8 +302,9 @@ impl fmt::Display for JoinStatus {
         f.write_str(match self {
             JoinStatus::Voter => "this node is a voter",
             JoinStatus::Learner => "this node is a learner, and is promoted once it has caught up",
-JoinStatus::ReadReplica => "this node is a read replica",
-JoinStatus::Evicted => "the leader has evicted this read replica",
+            JoinStatus::ReadReplica => "this node is a read replica",
+            JoinStatus::Evicted => "the leader has evicted this read replica",
+            JoinStatus::Diverged => "the voters have other data than this read replica",
             JoinStatus::OtherRole => {
                 "the member with this node's name, address or data directory has another role, and \
                  a read replica never takes a voter's place; correct the settings, or remove that \

@@ -25,7 +25,8 @@ use prost::Message;
 use crate::codec::calls;
 use crate::handshake::{HandshakeError, HandshakeResponse, Hello, check_version};
 use crate::members::{
-    ChangeOutcome, ClusterView, JoinRequest, JoinStatus, MemberChange, MemberRecord, NodeReport,
+    Caller, ChangeOutcome, ClusterView, JoinRequest, JoinStatus, MemberChange, MemberRecord,
+    NodeReport,
 };
 use crate::transport::PeerError;
 
@@ -41,7 +42,7 @@ const MAX_CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
 pub struct PeerService(State);
 
 enum State {
-    Waiting(NodeReport),
+    Waiting(Box<NodeReport>, Box<dyn Fn(Caller) + Send + Sync>),
     Running(RunningNode),
 }
 
@@ -97,8 +98,12 @@ pub type Page = http::Response<String>;
 impl PeerService {
     /// The service of a node that is waiting to start. It only describes the node, so that nodes
     /// that start together can tell that none of them has data, or that their data conflicts.
-    pub fn waiting(report: NodeReport) -> PeerService {
-        PeerService(State::Waiting(report))
+    /// `on_call` learns of the members that look for a peer at this address. It must not block.
+    pub fn waiting(
+        report: NodeReport,
+        on_call: impl Fn(Caller) + Send + Sync + 'static,
+    ) -> PeerService {
+        PeerService(State::Waiting(Box::new(report), Box::new(on_call)))
     }
 
     /// The service of a running node, which replies to handshakes with `handshake`.
@@ -117,10 +122,25 @@ impl PeerService {
     /// [`PeerError::NotStarted`], or [`PeerError::Rejected`] with the reason as this node sees it.
     /// The other side reports its [reverse](HandshakeError::reversed).
     pub fn accept(&self, hello: &Hello) -> Result<HandshakeResponse, PeerError> {
-        let State::Running(node) = &self.0 else { return Err(PeerError::NotStarted) };
-        let rejected = |error| PeerError::Rejected { by_peer: false, error };
-
         let sender = hello.sender.node;
+        let node = match &self.0 {
+            State::Running(node) => node,
+            State::Waiting(_, on_call) => {
+                // A read replica says more about itself when it asks to join.
+                if !hello.sender.is_read_replica {
+                    let cluster = hello.sender.lineage.cluster;
+                    on_call(Caller { cluster, member: sender, read_replica: None });
+                }
+                return Err(PeerError::NotStarted);
+            }
+        };
+
+        let has_read_replica = hello.sender.is_read_replica || node.is_read_replica();
+        let rejected = |error: HandshakeError| {
+            let error = if has_read_replica { error.for_read_replica() } else { error };
+            PeerError::Rejected { by_peer: false, error }
+        };
+
         let record = node.members.record(sender);
         node.handshake.sender.check_hello(hello, record.storage_id).map_err(rejected)?;
 
@@ -158,10 +178,17 @@ impl PeerService {
 
         let node = match &self.0 {
             State::Running(node) => node,
-            State::Waiting(report) if method == MEMBERS => {
-                return Ok(encode(&calls::report_to_wire(report.clone())));
+            State::Waiting(report, _) if method == MEMBERS => {
+                return Ok(encode(&calls::report_to_wire(NodeReport::clone(report))));
             }
-            State::Waiting(_) => return Err(PeerError::NotStarted),
+            State::Waiting(_, on_call) if method == JOIN => {
+                let JoinRequest { lineage, member, name, is_read_replica, progress, .. } =
+                    calls::join_from_wire(decode(request)?).map_err(invalid)?;
+                let read_replica = is_read_replica.then_some((name, progress));
+                on_call(Caller { cluster: lineage.cluster, member, read_replica });
+                return Err(PeerError::NotStarted);
+            }
+            State::Waiting(..) => return Err(PeerError::NotStarted),
         };
 
         match method {
@@ -183,17 +210,23 @@ impl PeerService {
 impl fmt::Debug for PeerService {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            State::Waiting(report) => f.debug_tuple("Waiting").field(report).finish(),
+            State::Waiting(report, _) => f.debug_tuple("Waiting").field(report).finish(),
             State::Running(node) => f.debug_tuple("Running").field(&node.handshake).finish(),
         }
     }
 }
 
 impl RunningNode {
+    fn is_read_replica(&self) -> bool {
+        self.handshake.sender.is_read_replica
+    }
+
     fn describe(&self) -> Result<wire::MembersReply, PeerError> {
         let view = self.members.view();
         let view = view.ok_or_else(|| PeerError::Failed("the node has shut down".to_owned()))?;
-        Ok(calls::report_to_wire(NodeReport::Running(view)))
+        let report =
+            if self.is_read_replica() { NodeReport::ReadReplica } else { NodeReport::Running };
+        Ok(calls::report_to_wire(report(view)))
     }
 
     fn inquire(&self, request: wire::InquireRequest) -> Result<wire::InquireReply, PeerError> {
@@ -204,7 +237,11 @@ impl RunningNode {
             return Err(invalid(HandshakeError::Cluster { expected, found: request.cluster }));
         }
 
-        let record = self.members.record(NodeId(request.member));
+        let record = if self.is_read_replica() {
+            MemberRecord { storage_id: None, is_removed: false }
+        } else {
+            self.members.record(NodeId(request.member))
+        };
         Ok(wire::InquireReply {
             sender: own.node.0,
             incarnation: own.incarnation.0,
@@ -217,6 +254,7 @@ impl RunningNode {
         let request = calls::join_from_wire(request).map_err(invalid)?;
         // The caller needs the reason, since a later epoch means that it must stop.
         if let Err(error) = self.handshake.sender.lineage.check(&request.lineage) {
+            let error = if self.is_read_replica() { error.for_read_replica() } else { error };
             let rejection = Some(calls::rejection_to_wire(&error));
             return Ok(wire::JoinReply { rejection, ..wire::JoinReply::default() });
         }

@@ -9,6 +9,7 @@
 //!       record       how far the directory has come, and its place in a cluster
 //!       …            other metadata
 //!     member.damaged/  the previous member, until its repair is complete
+//!     member.diverged-N/  data of a read replica that its voters lack, until the operator deletes it
 //! ```
 //!
 //! Everything that a node remembers is below `member`, so moving, deleting or replacing that one
@@ -45,6 +46,8 @@ use crate::space::DiskReserve;
 
 pub(crate) const MEMBER: &str = "member";
 pub(crate) const SET_ASIDE: &str = "member.damaged";
+/// The name of a read replica's directory that is set aside, before its number.
+pub(crate) const DIVERGED: &str = "member.diverged-";
 pub(crate) const LOG: &str = "log";
 pub(crate) const SNAPSHOTS: &str = "snapshots";
 pub(crate) const STATE: &str = "state";
@@ -62,9 +65,9 @@ pub fn member_dir(data_dir: &Path) -> PathBuf {
     data_dir.join(MEMBER)
 }
 
-/// The directory of a damaged member that has been replaced, until its repair is complete.
-pub fn replaced_member_dir(data_dir: &Path) -> PathBuf {
-    data_dir.join(SET_ASIDE)
+/// Whether this name in a data directory is that of an earlier member, which the node has set aside.
+pub fn is_set_aside(name: &str) -> bool {
+    name == SET_ASIDE || name.starts_with(DIVERGED)
 }
 
 /// The directory in which an on-disk state machine keeps its files.
@@ -449,6 +452,18 @@ impl DataDir {
         self.exists(&member(name))
     }
 
+    /// The numbers of the directories that a read replica has set aside.
+    pub(crate) fn diverged_numbers(&self) -> Result<Vec<u32>, StorageError> {
+        let names = self.files.list("").map_err(self.failed("list", ""))?;
+        Ok(names.iter().filter_map(|name| name.strip_prefix(DIVERGED)?.parse().ok()).collect())
+    }
+
+    /// The name for the next of those directories.
+    pub(crate) fn next_diverged_name(&self) -> Result<String, StorageError> {
+        let last = self.diverged_numbers()?.into_iter().max().unwrap_or(0);
+        Ok(format!("{DIVERGED}{}", u64::from(last) + 1))
+    }
+
     /// Whether a running node has the directory open.
     pub fn is_in_use(&self) -> bool {
         PARTS.iter().any(|part| {
@@ -669,7 +684,7 @@ impl Restore {
             log_store: settings.storage.log_store.clone(),
             snapshot_store: settings.storage.snapshot_store.clone(),
             disk_reserve: settings.storage.disk_reserve,
-            record: ClusterRecord::new(settings),
+            record: ClusterRecord { is_restored: true, ..ClusterRecord::new(settings) },
             _lock: lock,
         }
     }

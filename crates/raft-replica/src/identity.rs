@@ -32,11 +32,12 @@ const DISMISSED: &str = "dismissed";
 const INVALID: &str = "its contents are invalid";
 
 /// The reasons for which a member must not run again, as they are written in [`DISMISSED`].
-const DISMISSALS: [(StopReason, &str); 4] = [
+const DISMISSALS: [(StopReason, &str); 5] = [
     (StopReason::Removed, "removed\n"),
     (StopReason::Superseded, "superseded\n"),
     (StopReason::RolledBack, "rolled back\n"),
     (StopReason::Forked, "forked\n"),
+    (StopReason::Diverged, "diverged\n"),
 ];
 
 /// The stages, as they are written in [`RECORD`].
@@ -90,6 +91,8 @@ pub struct ClusterRecord {
     /// The epoch of a cluster that was forced although this member kept its quorum, or else
     /// [`Epoch::FIRST`].
     pub(crate) outlived: Epoch,
+    /// Whether the cluster has begun with a backup.
+    pub(crate) is_restored: bool,
 }
 
 /// The progress of [`force_new_cluster`](crate::config::ClusterConfig::force_new_cluster).
@@ -172,6 +175,7 @@ impl ClusterRecord {
             application: settings.application,
             epoch: Epoch::FIRST,
             token: settings.cluster.token.clone(),
+            is_restored: false,
             is_initial_voter: false,
             force: Force::Off,
             abandoned_urls: Vec::new(),
@@ -185,6 +189,7 @@ impl ClusterRecord {
             application: cluster.lineage.application,
             epoch: cluster.lineage.epoch,
             token: cluster.token.clone(),
+            is_restored: cluster.is_restored,
             is_initial_voter: false,
             force: Force::Off,
             abandoned_urls: Vec::new(),
@@ -238,18 +243,19 @@ impl ClusterRecord {
         };
         format!(
             "application {}\nepoch {:x}\ninitial-voter {}\nforce {force}\nabandoned {}\n\
-             outlived {:x}\ntoken {}\n",
+             outlived {:x}\nrestored {}\ntoken {}\n",
             self.application,
             self.epoch.0,
             self.is_initial_voter,
             self.abandoned_urls.join("\t"),
             self.outlived.0,
+            self.is_restored,
             self.token
         )
     }
 
     fn decode(text: &str) -> Option<ClusterRecord> {
-        let mut lines = text.strip_suffix('\n')?.splitn(7, '\n');
+        let mut lines = text.strip_suffix('\n')?.splitn(8, '\n');
         let mut value = || lines.next()?.split_once(' ').map(|(_name, value)| value);
         Some(ClusterRecord {
             application: Application::new(value()?),
@@ -262,6 +268,7 @@ impl ClusterRecord {
             },
             abandoned_urls: value()?.split_terminator('\t').map(str::to_owned).collect(),
             outlived: Epoch(u64::from_str_radix(value()?, 16).ok()?),
+            is_restored: value()?.parse().ok()?,
             token: value()?.to_owned(),
         })
     }
@@ -324,6 +331,11 @@ pub(crate) fn forget_previous_member(data_dir: &DataDir) -> Result<(), StorageEr
     remove_if_present(data_dir, DISMISSED)
 }
 
+/// Lets the directory's member start again.
+pub(crate) fn forget_dismissal(data_dir: &DataDir) -> Result<(), StorageError> {
+    remove_if_present(data_dir, DISMISSED)
+}
+
 fn remove_if_present(data_dir: &DataDir, name: &str) -> Result<(), StorageError> {
     match data_dir.read_metadata(name)? {
         Some(_) => data_dir.remove_metadata(name),
@@ -349,6 +361,7 @@ mod tests {
             force: Force::Begun,
             abandoned_urls: vec!["http://a:1".to_owned(), "unix:///b c".to_owned()],
             outlived: Epoch(3),
+            is_restored: true,
         };
         let announced = Some((NodeId(7), "node one".to_owned()));
         for (stage, _) in STAGES {

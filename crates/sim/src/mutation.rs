@@ -209,6 +209,7 @@ pub const IN_WHOLE_NODES: &[&str] = &[
     "tunnels-to-clone",
     "repairs-without-quorum",
     "replica-reads-locally",
+    "ignores-replica-history",
     "obeys-expiry-of-earlier-term",
     "obeys-expiry-of-earlier-grant",
     "renews-unconfirmed",

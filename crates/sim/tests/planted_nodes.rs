@@ -57,6 +57,11 @@ fn a_stale_read_at_a_read_replica_is_caught() {
     assert_caught("replica-reads-locally", property::ACKNOWLEDGED_WRITES, 15);
 }
 
+#[test]
+fn a_replica_that_follows_another_history_is_caught() {
+    assert_caught("ignores-replica-history", property::REPLICAS_AGREE, 15);
+}
+
 /// Searches for a seed that violates the property with the bug, and passes without it.
 fn assert_caught(bug: &'static str, property: &str, chaos_seconds: u64) {
     assert!(IN_WHOLE_NODES.contains(&bug), "{bug} is not listed");

@@ -279,7 +279,7 @@ impl<'a> Cutover<'a> {
         revision: i64,
     ) -> Result<(), Error> {
         let cluster = self.standby.cluster.connect().await?.header().await?.cluster_id;
-        let claim = Some(Claim { cluster, revision, is_promotion: true });
+        let claim = Some(Claim { cluster, revision, is_promotion: true, approval: 0 });
         let append = async {
             loop {
                 let End { head, damage } = archive.end().await?;

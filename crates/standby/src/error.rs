@@ -14,8 +14,9 @@ pub(crate) const RETRY_BACKOFF: Duration = Duration::from_millis(250);
 /// How often an outage is logged while it lasts.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What a cluster with authentication says to a client without a user.
-const NO_LOGIN: &str = "user name is empty";
+/// What only a cluster with authentication says: to a client without a user, to one whose user or
+/// certificate lacks a role, and to a wrong password.
+const LOCKOUTS: [&str; 3] = ["user name is empty", "permission denied", "authentication failed"];
 
 /// Why an operation failed.
 #[derive(Debug, thiserror::Error)]
@@ -74,21 +75,20 @@ impl Error {
     /// What an operator must change, if the error suggests a wrong setting.
     pub(crate) fn advice(&self) -> Option<&'static str> {
         use io::ErrorKind::{NotADirectory, PermissionDenied, ReadOnlyFilesystem};
-        let logins = [NO_LOGIN, "permission denied", "authentication failed"];
         match self {
             Error::Storage { source, .. } => {
                 matches!(source.kind(), NotADirectory | PermissionDenied | ReadOnlyFilesystem)
                     .then_some("Check the archive's location and permissions")
             }
-            _ if logins.iter().any(|login| self.to_string().contains(login)) => {
-                Some("Log in as a user with the role root")
-            }
+            _ if self.is_lockout() => Some("Log in as a user with the role root"),
             _ => None,
         }
     }
 
-    pub(crate) fn lacks_login(&self) -> bool {
-        self.to_string().contains(NO_LOGIN)
+    /// Whether a cluster has rejected the caller, which proves that it has authentication.
+    pub(crate) fn is_lockout(&self) -> bool {
+        matches!(self, Error::Unavailable(_) | Error::Call(_))
+            && LOCKOUTS.iter().any(|text| self.to_string().contains(text))
     }
 
     pub(crate) fn broken(problem: String) -> Error {

@@ -42,7 +42,7 @@
 //! | `history` | whether a source still has the recorded history |
 //! | `record` | the watch, the polls and the snapshots that fill an archive |
 //! | `restore` | from an archive to a snapshot file |
-//! | `rebuild` | whether a cluster that has lost all disks may come back from its archive |
+//! | `rebuild` | how a cluster that has lost all disks comes back from its archive, once that is approved |
 //! | `standby` | from an archive to a standby; comparing hashes |
 //! | `fence`, `cutover` | freezing the source, and handing its clients over |
 
@@ -64,7 +64,7 @@ pub use cluster::{Connection, Connector};
 pub use cutover::Cutover;
 pub use error::Error;
 pub use fence::{fence, unfence};
-pub use rebuild::{Rebuild, RebuildConfig, RebuildState};
+pub use rebuild::{Rebuild, RebuildConfig, RebuildPlan, RebuildState, Survivor};
 pub use record::{Recorder, RecorderConfig, RecorderStatus};
 pub use restore::{REVISION_BUMP, RestorePoint, RestoreReport, RestoreRequest};
 pub use standby::{Standby, lag};

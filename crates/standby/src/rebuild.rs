@@ -1,14 +1,19 @@
-//! Brings a cluster that has lost all its disks back from its archive.
+//! Brings a cluster that has lost all its disks back from its archive, once the operator approves.
 //!
 //! ```text
-//!   poll ─▶ decide ─▶ restore the latest moment ─▶ (the server imports it) ─▶ claim ─▶ serve
+//!   poll ─▶ decide ─▶ restore the latest moment ─▶ (the server imports it) ─▶ claim ─▶ finish ─▶ serve
 //!    ▲        │ wait                                                            │ the archive has moved
 //!    └────────┴─────────────────────────────────────────────────────────────────┘
 //! ```
 //!
+//! An empty directory does not prove a lost disk: the volume may be unmounted, or the machine a copy.
+//! So the member waits for an *approval*, which names the random id in its directory and the archive's
+//! last segment. Any further segment shows that the source has been alive since, and voids it.
+//!
 //! The *claim* is the segment after the one that was restored, and names the new cluster. It is written
 //! only if its number is free. So it fails if a recorder has stored more, a standby was promoted, or
-//! another rebuild was faster. The recorder recognizes the cluster by it, and continues.
+//! another rebuild was faster. The recorder recognizes the cluster by it, and continues. The claim
+//! carries the approval on, so that the member can begin again after a crash, until *finish* spends it.
 //!
 //! A claim may be all that is left of its cluster, so a later rebuild supersedes it, with higher
 //! revisions. docs/operations/starting.md has the decision as a table.
@@ -21,17 +26,58 @@ use balsa_proto::balsa::standby::v1::{Claim, SnapshotManifest};
 use tokio::time::Instant;
 
 use crate::Log;
-use crate::archive::{Archive, End, Head, MISSED_POLLS, Snapshots, has_auth};
+use crate::archive::{Archive, End, Head, RebuildMarker, Snapshots, has_auth};
 use crate::error::Error;
 use crate::restore::{REVISION_BUMP, Restore, scratch_file};
+use crate::time::Timestamp;
 
 /// The settings of a [`Rebuild`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RebuildConfig {
-    /// The name that the archive's recorder was [given](crate::Recorder::with_installation).
-    pub installation: String,
     /// Whether the cluster may begin without data if the archive is empty.
     pub is_first_installation: bool,
+}
+
+/// What a rebuild would restore now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RebuildPlan {
+    /// The id of the cluster that it replaces.
+    pub cluster: u64,
+    /// The last recorded revision.
+    pub revision: i64,
+    /// The number of keys at that revision.
+    pub keys: i64,
+    /// Writes after this time are lost. It is by the recorder's clock.
+    pub time: Timestamp,
+    /// Whether authentication is enabled.
+    pub has_auth: bool,
+    /// Whether the last changes of users or roles are in no snapshot, and are lost.
+    pub has_outdated_users: bool,
+    /// For how long the member must see no new segment before it begins.
+    pub silence: Duration,
+    segment: u64,
+}
+
+/// A member of an earlier cluster that still calls the one that waits for a rebuild.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Survivor {
+    /// A voter or a learner. It prevents the rebuild, since it may have later writes.
+    Voter {
+        /// Its cluster.
+        cluster: u64,
+        /// Its member id.
+        member: u64,
+    },
+    /// A read replica. It prevents nothing, and sets its data aside after the rebuild.
+    ReadReplica {
+        /// Its cluster.
+        cluster: u64,
+        /// Its name.
+        name: String,
+        /// The revision of its data.
+        revision: i64,
+    },
 }
 
 /// How far a [`Rebuild`] has come.
@@ -57,9 +103,93 @@ pub struct Rebuild {
 
 #[derive(Debug)]
 struct Restored {
+    id: u64,
     head: Head,
     database: File,
     first_revision: i64,
+}
+
+/// Rebuilds, as the operator and the members with data see them.
+impl Archive {
+    /// Describes what a rebuild would restore. This reads only the end of the archive.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Storage`], or [`Error::Rejected`] if the operator must restore by hand.
+    pub async fn plan_rebuild(&self) -> Result<RebuildPlan, Error> {
+        self.check_format().await?;
+        Ok(plan(&self.end().await?, &self.snapshots().await?)?)
+    }
+
+    /// Lets the member that waits with this id carry out the plan, unless the archive grows first.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Archive::initialize`]. The call is safe to repeat.
+    pub async fn approve_rebuild(&self, plan: &RebuildPlan, id: u64) -> Result<(), Error> {
+        self.initialize().await?;
+        self.write_marker(RebuildMarker::Approved { id, segment: plan.segment }).await
+    }
+
+    /// Spends the approval of a rebuilt cluster. Call it once that is durable, and before it serves.
+    /// Returns whether the archive's end belongs to this cluster.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Storage`]. The call is safe to repeat.
+    pub async fn finish_rebuild(&self, cluster: u64) -> Result<bool, Error> {
+        loop {
+            let mut head = self.end().await?.head.unwrap_or_default();
+            if !head.claim.is_some_and(|claim| claim.cluster == cluster && claim.approval != 0) {
+                return Ok(head.current_cluster() == cluster);
+            }
+            head.spend_approval();
+            match self.append(head).await {
+                Err(Error::SecondRecorder(_)) => {}
+                appended => return appended.map(|()| true),
+            }
+        }
+    }
+
+    /// Records that this cluster must not start while the archive's end belongs to another one.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Storage`]. The call is safe to repeat.
+    pub async fn supersede(&self, cluster: u64) -> Result<(), Error> {
+        self.write_marker(RebuildMarker::Superseded { cluster }).await
+    }
+
+    /// Whether another cluster has ever taken this one's place. It still has it, unless this is the
+    /// [current cluster](Archive::current_cluster). This lists no segments.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Storage`], or [`Error::Rejected`] if there is no archive.
+    pub async fn may_be_superseded(&self, cluster: u64) -> Result<bool, Error> {
+        self.check_format().await?;
+        self.has_marker(RebuildMarker::Superseded { cluster }).await
+    }
+
+    /// Tells the operator why a member of this superseded cluster does not start, and what to do.
+    pub fn explain_superseded(&self, cluster: u64) -> String {
+        format!(
+            "this data directory belongs to the cluster {cluster:x}, but the archive {} says that another \
+             cluster has its place. To join that one, move the directory `member` aside and start again. \
+             To override this and lose the other cluster's writes, stop all its members, and start this \
+             one without --restore-from (docs/operations/backups.md#old-disks)",
+            self.location()
+        )
+    }
+
+    /// The id of the cluster that was recorded or rebuilt last; 0 if there is none.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Storage`].
+    pub async fn current_cluster(&self) -> Result<u64, Error> {
+        Ok(self.end().await?.head.unwrap_or_default().current_cluster())
+    }
 }
 
 impl Rebuild {
@@ -68,15 +198,22 @@ impl Rebuild {
         Rebuild { archive, config, seen: None, restored: None }
     }
 
-    /// Looks at the archive, and restores it once that is allowed. `directory` needs the room that
-    /// [`Archive::restore`] does, for files without names. This blocks the thread while it writes.
+    /// Looks at the archive, and restores it once that is approved for `id`, which is random and not 0.
+    /// `directory` needs the room that [`Archive::restore`] does, for files without names. This blocks
+    /// the thread while it writes.
     ///
     /// # Errors
     ///
     /// [`Error::Rejected`] if the operator must restore by hand, or [`Error::File`]. An outage of the
     /// archive is not an error.
-    pub async fn poll(&mut self, directory: &Path, log: Log<'_>) -> Result<RebuildState, Error> {
-        match self.advance(directory, log).await {
+    pub async fn poll(
+        &mut self,
+        id: u64,
+        survivors: &[Survivor],
+        directory: &Path,
+        log: Log<'_>,
+    ) -> Result<RebuildState, Error> {
+        match self.advance(id, survivors, directory, log).await {
             Err(error) if error.is_transient() => {
                 // The recorder may be cut off too, and must get the time to store what it holds.
                 self.seen = None;
@@ -99,57 +236,97 @@ impl Rebuild {
     ///
     /// [`Error::Storage`]. The call is safe to repeat.
     pub async fn claim(&mut self, cluster: u64) -> Result<bool, Error> {
-        let Some(Restored { head, first_revision, .. }) = &self.restored else { return Ok(false) };
-        let claim = Some(Claim { cluster, revision: *first_revision, is_promotion: false });
-        let is_claimed = match self.archive.append(Head { claim, ..head.clone() }).await {
-            Ok(()) => true,
-            Err(Error::SecondRecorder(_)) => false,
-            Err(error) => return Err(error),
+        let Some(Restored { id, head, first_revision, .. }) = &self.restored else {
+            return Ok(false);
         };
+        let revision = *first_revision;
+        let claim = Some(Claim { cluster, revision, is_promotion: false, approval: *id });
+        let is_claimed =
+            match self.archive.append(Head { claim, lockout: String::new(), ..head.clone() }).await
+            {
+                Ok(()) => true,
+                Err(Error::SecondRecorder(_)) => false,
+                Err(error) => return Err(error),
+            };
+        if is_claimed {
+            self.archive.supersede(head.replaced_cluster()).await?;
+            self.archive.supersede(head.current_cluster()).await?;
+        }
         self.restored = None;
         Ok(is_claimed)
     }
 
-    async fn advance(&mut self, directory: &Path, log: Log<'_>) -> Result<RebuildState, Error> {
+    async fn advance(
+        &mut self,
+        id: u64,
+        survivors: &[Survivor],
+        directory: &Path,
+        log: Log<'_>,
+    ) -> Result<RebuildState, Error> {
         // A slow response proves no silence.
         let asked_at = Instant::now();
         let end =
             if self.archive.exists().await? { self.archive.end().await? } else { End::default() };
-        let head = end.head.clone().unwrap_or_default();
+        let Some(head) = end.head.clone() else { return self.begin_empty().await };
         self.restored.take_if(|restored| restored.head.number != head.number);
         self.seen.take_if(|(number, _)| *number != head.number);
-        let (_, since) = self.seen.get_or_insert((head.number, Instant::now()));
+        let (_, since) = *self.seen.get_or_insert((head.number, Instant::now()));
 
-        match decide(&end, asked_at.saturating_duration_since(*since), &self.config)? {
-            Decision::BeginEmpty if self.archive.has_leftovers().await? => {
-                Err(Refusal::Damaged("its segments are missing".to_owned()).into())
-            }
-            Decision::BeginEmpty => Ok(RebuildState::FirstInstallation),
-            Decision::Wait(silence) => Ok(RebuildState::Waiting(format!(
-                "the archive must stay unchanged for {silence:?}, or its cluster may still be running"
-            ))),
-            Decision::Restore if self.restored.is_some() => Ok(RebuildState::Restored),
+        let snapshots = self.archive.snapshots().await?;
+        let plan = plan(&end, &snapshots)?;
+        let is_approved = head.claim.is_some_and(|claim| claim.approval == id)
+            || self
+                .archive
+                .has_marker(RebuildMarker::Approved { id, segment: head.number })
+                .await?;
+        let unchanged = asked_at.saturating_duration_since(since);
+
+        let why = match decide(&plan, survivors, is_approved, unchanged) {
+            Decision::VoterIsAlive(member) => format!(
+                "the rebuild is refused, since member {member:x} of the old cluster is still calling, and \
+                 may have later writes. Recover from that member (docs/operations/lost-quorum.md), or \
+                 stop it"
+            ),
+            Decision::AwaitApproval => format!(
+                "no member has data, but the archive holds a cluster. If the volumes are only missing, \
+                 mount them and restart. If they are lost, run \
+                 `kvctl backup rebuild {} --approve {id:016x}`",
+                self.archive.location()
+            ),
+            Decision::AwaitSilence => format!(
+                "the rebuild is approved. The archive must stay unchanged for {:?}, or its cluster may \
+                 still be running",
+                plan.silence
+            ),
+            Decision::Restore if self.restored.is_some() => return Ok(RebuildState::Restored),
             Decision::Restore => {
-                self.restored = Some(self.restore(head, directory, log).await?);
-                let why = "the archive is downloaded; checking that nothing has changed meanwhile";
-                Ok(RebuildState::Waiting(why.to_owned()))
+                self.restored =
+                    Some(self.restore(id, head, &snapshots.complete, directory, log).await?);
+                "the archive is downloaded; checking that nothing has changed meanwhile".to_owned()
             }
+        };
+        Ok(RebuildState::Waiting(why + &describe_replicas_ahead(&plan, survivors)))
+    }
+
+    async fn begin_empty(&self) -> Result<RebuildState, Error> {
+        if self.archive.has_leftovers().await? {
+            Err(Refusal::Damaged("its segments are missing".to_owned()).into())
+        } else if self.config.is_first_installation {
+            Ok(RebuildState::FirstInstallation)
+        } else {
+            Err(Refusal::Empty.into())
         }
     }
 
-    async fn restore(&self, head: Head, directory: &Path, log: Log<'_>) -> Result<Restored, Error> {
-        let Snapshots { complete: snapshots, mut damaged } = self.archive.snapshots().await?;
+    async fn restore(
+        &self,
+        id: u64,
+        head: Head,
+        snapshots: &[SnapshotManifest],
+        directory: &Path,
+        log: Log<'_>,
+    ) -> Result<Restored, Error> {
         let newest = snapshots.last().ok_or(Refusal::NoSnapshot)?;
-        if has_auth(head.users) && !has_auth(newest.users) {
-            return Err(Refusal::NoAuthentication.into());
-        }
-        // Deleted users would come back.
-        if let Some((number, problem)) = damaged.pop()
-            && number > newest.segment
-            && head.users != newest.users
-        {
-            return Err(Refusal::Damaged(problem).into());
-        }
 
         // Before the download: the storage must accept a claim, and reject a second one.
         self.archive.initialize().await?;
@@ -180,7 +357,7 @@ impl Rebuild {
         let first_revision = self.archive.reserve(highest, REVISION_BUMP).await?;
         let database = scratch_file(directory)?;
         replayed.write(&database, directory, first_revision)?;
-        Ok(Restored { head, database, first_revision })
+        Ok(Restored { id, head, database, first_revision })
     }
 
     async fn replay(
@@ -199,19 +376,17 @@ impl Rebuild {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Decision {
-    /// Until the archive has been unchanged for this long.
-    Wait(Duration),
-    BeginEmpty,
+    VoterIsAlive(u64),
+    AwaitApproval,
+    AwaitSilence,
     Restore,
 }
 
 /// Why only an operator can decide how the cluster begins.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum Refusal {
-    #[error("the archive is empty")]
+    #[error("it is missing, or an empty archive")]
     Empty,
-    #[error("the archive belongs to the installation {0:?}, by its recorder's --installation")]
-    OtherInstallation(String),
     #[error("the recorder has halted, because {0}")]
     Halted(String),
     #[error("a standby, the cluster {0:x}, was promoted in this cluster's place")]
@@ -229,39 +404,86 @@ enum Refusal {
 impl From<Refusal> for Error {
     fn from(refusal: Refusal) -> Error {
         let remedy = if refusal == Refusal::Empty {
-            "Check its location. If this cluster has never had any data, start it once with \
-             --first-installation"
+            "Check its location and its mount. If this cluster has never had any data, start it once \
+             with --first-installation"
         } else {
             "To restore it by hand, write a file with `kvctl backup restore`, and name that with \
-             --restore-from, without --installation (docs/operations/backups.md)"
+             --restore-from instead of the archive (docs/operations/backups.md)"
         };
         Error::Rejected(format!("{refusal}. {remedy}"))
     }
 }
 
-/// Decides about an archive whose end has not moved for the time `unchanged`.
-fn decide(end: &End, unchanged: Duration, config: &RebuildConfig) -> Result<Decision, Refusal> {
-    let Some(head) = &end.head else {
-        return if config.is_first_installation {
-            Ok(Decision::BeginEmpty)
-        } else {
-            Err(Refusal::Empty)
-        };
-    };
-
-    // A recorder notices only at its next tick that a segment is due, so one interval is too short.
-    let silence = head.poll_interval.saturating_mul(MISSED_POLLS);
+/// What a rebuild would restore from an archive with this end and these snapshots.
+fn plan(end: &End, snapshots: &Snapshots) -> Result<RebuildPlan, Refusal> {
+    let head = end.head.as_ref().ok_or(Refusal::Empty)?;
     if let Some(damage) = &end.damage {
-        Err(Refusal::Damaged(damage.clone()))
-    } else if head.installation != config.installation {
-        Err(Refusal::OtherInstallation(head.installation.clone()))
-    } else if let Some(claim) = head.claim.filter(|claim| claim.is_promotion) {
-        Err(Refusal::Promoted(claim.cluster))
-    } else if let Some(halt) = &head.halt {
-        Err(Refusal::Halted(halt.reason.clone()))
-    } else if unchanged < silence {
-        Ok(Decision::Wait(silence))
-    } else {
-        Ok(Decision::Restore)
+        return Err(Refusal::Damaged(damage.clone()));
     }
+    if let Some(claim) = head.claim.filter(|claim| claim.is_promotion) {
+        return Err(Refusal::Promoted(claim.cluster));
+    }
+    if let Some(halt) = &head.halt {
+        return Err(Refusal::Halted(halt.reason.clone()));
+    }
+
+    let newest = snapshots.complete.last().ok_or(Refusal::NoSnapshot)?;
+    if has_auth(head.users) && !has_auth(newest.users) {
+        return Err(Refusal::NoAuthentication);
+    }
+    let has_outdated_users = head.users != newest.users || !head.lockout.is_empty();
+    // Deleted users would come back.
+    if let Some((number, problem)) = snapshots.damaged.last()
+        && *number > newest.segment
+        && has_outdated_users
+    {
+        return Err(Refusal::Damaged(problem.clone()));
+    }
+
+    Ok(RebuildPlan {
+        cluster: head.replaced_cluster(),
+        revision: head.revision,
+        keys: head.fingerprint.as_ref().map_or(0, |fingerprint| fingerprint.key_count),
+        time: head.time,
+        has_auth: has_auth(newest.users),
+        has_outdated_users,
+        silence: head.silence(),
+        segment: head.number,
+    })
+}
+
+/// Decides about an archive whose end has not moved for the time `unchanged`.
+fn decide(
+    plan: &RebuildPlan,
+    survivors: &[Survivor],
+    is_approved: bool,
+    unchanged: Duration,
+) -> Decision {
+    let voter = survivors.iter().find_map(|survivor| match survivor {
+        Survivor::Voter { cluster, member } if *cluster == plan.cluster => Some(*member),
+        _ => None,
+    });
+    match voter {
+        Some(member) => Decision::VoterIsAlive(member),
+        None if !is_approved => Decision::AwaitApproval,
+        None if unchanged < plan.silence => Decision::AwaitSilence,
+        None => Decision::Restore,
+    }
+}
+
+/// A further sentence for each read replica that has writes which the archive lacks.
+fn describe_replicas_ahead(plan: &RebuildPlan, survivors: &[Survivor]) -> String {
+    let sentence = |survivor: &Survivor| match survivor {
+        Survivor::ReadReplica { cluster, name, revision }
+            if *cluster == plan.cluster && *revision > plan.revision =>
+        {
+            Some(format!(
+                ". The read replica {name:.100} is ahead of the archive, at revision {revision} \
+                 instead of {}",
+                plan.revision
+            ))
+        }
+        _ => None,
+    };
+    survivors.iter().filter_map(sentence).collect()
 }

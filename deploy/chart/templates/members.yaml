@@ -20,10 +20,10 @@
 {{- if and .Values.restore (not .Values.backup.claim) }}
 {{- fail "restore needs backup.claim" }}
 {{- end }}
-{{- if and .Values.recorder.rebuildAs (not (and .Values.recorder.enabled .Values.recorder.bucket)) }}
-{{- fail "recorder.rebuildAs needs recorder.enabled and recorder.bucket" }}
+{{- if and .Values.recorder.rebuild (not (and .Values.recorder.enabled .Values.recorder.bucket)) }}
+{{- fail "recorder.rebuild needs recorder.enabled and recorder.bucket" }}
 {{- end }}
-{{- $rebuilds := and .Values.recorder.rebuildAs (not .Values.restore) }}
+{{- $rebuilds := and .Values.recorder.rebuild (not .Values.restore) }}
 # A pod with an empty volume joins the others. The first pod bootstraps the cluster only if all pods
 # report an empty volume. These settings are outside the StatefulSet, so that scaling restarts no pod.
 apiVersion: v1
@@ -100,7 +100,6 @@ spec:
             {{- end }}
             {{- if $rebuilds }}
             - {{ printf "--restore-from=%s" .Values.recorder.bucket | quote }}
-            - {{ printf "--installation=%s" .Values.recorder.rebuildAs | quote }}
             {{- end }}
             {{- include "balsa.flags" .Values.flags | trim | nindent 12 }}
           envFrom:

@@ -43,8 +43,8 @@ spec:
   replicas: {{ int $replicas.count }}
   serviceName: {{ $name }}-replica-pods
   podManagementPolicy: Parallel
-  # The data is only a copy, and a restored cluster would refuse it.
-  persistentVolumeClaimRetentionPolicy: {whenScaled: Delete, whenDeleted: Delete}
+  # A restore begins with an uninstall, and a replica may then have the last copy of some writes.
+  persistentVolumeClaimRetentionPolicy: {whenScaled: Delete, whenDeleted: Retain}
   selector:
     matchLabels: {{- $selector | nindent 6 }}
   template:

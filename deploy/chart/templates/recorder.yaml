@@ -34,9 +34,6 @@ spec:
           args:
             - {{ .Values.recorder.bucket | default "/backups/archive" | quote }}
             - --listen-metrics=0.0.0.0:2381
-            {{- with .Values.recorder.rebuildAs }}
-            - {{ printf "--installation=%s" . | quote }}
-            {{- end }}
             {{- include "balsa.flags" .Values.recorder.flags | trim | nindent 12 }}
           {{- with .Values.recorder.bucketSecret }}
           envFrom:
@@ -50,7 +47,7 @@ spec:
           ports:
             - {name: metrics, containerPort: 2381}
           readinessProbe:
-            httpGet: {path: /metrics, port: metrics}
+            httpGet: {path: /readyz, port: metrics}
             periodSeconds: 3
             timeoutSeconds: 3
           resources: {{ toJson .Values.recorder.resources }}

@@ -71,6 +71,9 @@ pub struct Hello {
     /// Whether that membership has one for the sender.
     #[prost(bool, tag = "15")]
     pub is_sender_recorded: bool,
+    /// Whether the sender is a read replica.
+    #[prost(bool, tag = "16")]
+    pub read_replica: bool,
 }
 /// The node that accepted the connection.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -91,6 +94,8 @@ pub struct HandshakeResponse {
     pub leader_priority: u32,
     #[prost(message, optional, tag = "8")]
     pub lineage: ::core::option::Option<Lineage>,
+    #[prost(bool, tag = "9")]
+    pub read_replica: bool,
 }
 /// Why the connection is rejected.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -134,6 +139,7 @@ pub mod rejection {
         Epoch = 7,
         OwnStorage = 8,
         UnrelatedLogs = 9,
+        ReplicaDisagrees = 10,
     }
     impl Reason {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -152,6 +158,7 @@ pub mod rejection {
                 Self::Epoch => "REASON_EPOCH",
                 Self::OwnStorage => "REASON_OWN_STORAGE",
                 Self::UnrelatedLogs => "REASON_UNRELATED_LOGS",
+                Self::ReplicaDisagrees => "REASON_REPLICA_DISAGREES",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -167,6 +174,7 @@ pub mod rejection {
                 "REASON_EPOCH" => Some(Self::Epoch),
                 "REASON_OWN_STORAGE" => Some(Self::OwnStorage),
                 "REASON_UNRELATED_LOGS" => Some(Self::UnrelatedLogs),
+                "REASON_REPLICA_DISAGREES" => Some(Self::ReplicaDisagrees),
                 _ => None,
             }
         }
@@ -202,7 +210,7 @@ pub struct MembersRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MembersReply {
-    #[prost(oneof = "members_reply::Report", tags = "1, 2, 3")]
+    #[prost(oneof = "members_reply::Report", tags = "1, 2, 3, 4")]
     pub report: ::core::option::Option<members_reply::Report>,
 }
 /// Nested message and enum types in `MembersReply`.
@@ -248,6 +256,11 @@ pub mod members_reply {
         pub members: ::prost::alloc::vec::Vec<super::Member>,
         #[prost(fixed64, tag = "9")]
         pub incarnation: u64,
+        /// Whether the cluster has begun with a backup.
+        #[prost(bool, tag = "10")]
+        pub restored: bool,
+        #[prost(bool, tag = "11")]
+        pub has_leader: bool,
     }
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Report {
@@ -257,6 +270,8 @@ pub mod members_reply {
         Waiting(ClusterView),
         #[prost(message, tag = "3")]
         Running(ClusterView),
+        #[prost(message, tag = "4")]
+        ReadReplica(ClusterView),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -439,6 +454,13 @@ pub struct JoinRequest {
     /// The caller is configured as a read replica.
     #[prost(bool, tag = "12")]
     pub read_replica: bool,
+    /// The last entry of a read replica, its term, and the application's version of its state if that is known.
+    #[prost(message, optional, tag = "13")]
+    pub history: ::core::option::Option<HistoryMark>,
+    #[prost(uint64, tag = "14")]
+    pub term: u64,
+    #[prost(int64, optional, tag = "15")]
+    pub state_version: ::core::option::Option<i64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinReply {
@@ -484,6 +506,7 @@ pub mod join_reply {
         ReadReplica = 15,
         Evicted = 16,
         OtherRole = 17,
+        Diverged = 18,
     }
     impl Status {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -510,6 +533,7 @@ pub mod join_reply {
                 Self::ReadReplica => "STATUS_READ_REPLICA",
                 Self::Evicted => "STATUS_EVICTED",
                 Self::OtherRole => "STATUS_OTHER_ROLE",
+                Self::Diverged => "STATUS_DIVERGED",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -533,6 +557,7 @@ pub mod join_reply {
                 "STATUS_READ_REPLICA" => Some(Self::ReadReplica),
                 "STATUS_EVICTED" => Some(Self::Evicted),
                 "STATUS_OTHER_ROLE" => Some(Self::OtherRole),
+                "STATUS_DIVERGED" => Some(Self::Diverged),
                 _ => None,
             }
         }
@@ -775,6 +800,9 @@ pub struct HeartbeatAck {
     /// How long the last write to its log took, or the current one if that is longer.
     #[prost(uint64, tag = "5")]
     pub write_time_us: u64,
+    /// Set by a read replica.
+    #[prost(message, optional, tag = "6")]
+    pub history: ::core::option::Option<HistoryMark>,
 }
 /// Nested message and enum types in `HeartbeatAck`.
 pub mod heartbeat_ack {
@@ -819,6 +847,15 @@ pub mod heartbeat_ack {
             }
         }
     }
+}
+/// The last entry of a read replica.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryMark {
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// The incarnation of the leader that has appended it.
+    #[prost(fixed64, tag = "2")]
+    pub leader: u64,
 }
 /// Travels behind the appends.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

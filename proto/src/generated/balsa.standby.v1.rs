@@ -566,7 +566,7 @@ pub struct Segment {
     #[prost(message, optional, tag = "2")]
     pub generation: ::core::option::Option<Generation>,
     /// Random for each run of a recorder, which thus recognizes its own segments. 0 in a segment that
-    /// only adds a claim or accepts a halt.
+    /// only changes a claim, reports a lockout or accepts a halt.
     #[prost(uint64, tag = "3")]
     pub recorder: u64,
     /// The revisions that follow those of the previous segment. There may be none.
@@ -604,9 +604,9 @@ pub struct Segment {
     /// Set from the claim until the next revision or generation.
     #[prost(message, optional, tag = "15")]
     pub claim: ::core::option::Option<Claim>,
-    /// The operator's name for the source; empty if no recorder was given one.
+    /// Why the source rejects the recorder, if it does. Later writes are not recorded.
     #[prost(string, tag = "16")]
-    pub installation: ::prost::alloc::string::String,
+    pub lockout: ::prost::alloc::string::String,
     /// While its source responds, the recorder stores a segment at least this often.
     #[prost(uint64, tag = "17")]
     pub poll_interval_ms: u64,
@@ -625,6 +625,9 @@ pub struct Claim {
     /// Whether it is a promoted standby. Otherwise it is rebuilt from the archive.
     #[prost(bool, tag = "3")]
     pub is_promotion: bool,
+    /// The id of the member that may still repeat this rebuild; 0 once its approval is spent.
+    #[prost(uint64, tag = "4")]
+    pub approval: u64,
 }
 /// By this a source's history is recognized; see crates/standby/src/history.rs.
 #[derive(Clone, PartialEq, ::prost::Message)]

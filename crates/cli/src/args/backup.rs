@@ -35,6 +35,15 @@ pub(crate) enum BackupCommand {
         #[arg(long, value_name = "ID")]
         source: Option<String>,
     },
+    /// Shows what a cluster that has lost all its disks would come back with, and approves that.
+    Rebuild {
+        /// The archive.
+        #[command(flatten)]
+        archive: ArchiveArg,
+        /// The id that the waiting bootstrap member has logged. Without it, nothing is changed.
+        #[arg(long, value_name = "ID", value_parser = rebuild_id)]
+        approve: Option<u64>,
+    },
     /// Writes a snapshot file of any recorded moment, for `balsa restore` or `etcdutl`.
     Restore(RestoreArgs),
     /// Writes the newest archived snapshot to a file, for `balsa restore --standby`.
@@ -79,11 +88,7 @@ pub(crate) struct RecordArgs {
     #[arg(long, default_value = "10s", value_parser = positive_duration)]
     pub poll_interval: Duration,
 
-    /// A name for the cluster. Only members with the same --installation rebuild it from the archive.
-    #[arg(long, value_name = "NAME")]
-    pub installation: Option<String>,
-
-    /// Serve Prometheus metrics at this address, such as 127.0.0.1:2382.
+    /// Serve Prometheus metrics and /readyz at this address, such as 127.0.0.1:2382.
     #[arg(long, value_name = "IP:PORT", value_parser = listen_address)]
     pub listen_metrics: Option<SocketAddr>,
 }
@@ -203,6 +208,11 @@ fn listen_address(text: &str) -> Result<SocketAddr, std::net::AddrParseError> {
 }
 
 /// Go's syntax, or a number of days.
+fn rebuild_id(text: &str) -> Result<u64, &'static str> {
+    let id = u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16);
+    id.ok_or("expected the 16 hexadecimal digits from the bootstrap member's log")
+}
+
 fn positive_duration(text: &str) -> Result<Duration, String> {
     let days = text.strip_suffix('d').and_then(|days| days.parse::<u16>().ok());
     let parsed = match days {

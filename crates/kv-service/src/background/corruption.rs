@@ -15,7 +15,7 @@
 //! A member can run the same check at startup, and fails to start if its hash differs.
 //!
 //! Read replicas have no say in the majority, and raise no alarm. The leader evicts one that differs.
-//! Only if the leader has nobody else to compare with do they count for the majority.
+//! That replica keeps its old data, since a sole voter may itself be the corrupt one.
 //!
 //! The hash also depends on the compact revision, so hashes with different compact revisions are
 //! not compared. A member is skipped if it is compacting, far behind or unreachable; the next check
@@ -96,10 +96,7 @@ async fn compare(node: &Arc<Inner>) -> Result<(), Error> {
     let member = node.replica.member;
     let revision = view.revision();
 
-    let (mut replicas, mut others) = split_peers(&membership, member);
-    if others.is_empty() {
-        others.append(&mut replicas);
-    }
+    let (replicas, others) = split_peers(&membership, member);
     let request = |peers| request_hashes(&node.runtime, &node.peers(), peers, &view, HASH_TIMEOUT);
     let others = request(others);
     let replicas = request(replicas);
@@ -112,9 +109,7 @@ async fn compare(node: &Arc<Inner>) -> Result<(), Error> {
         let id = format!("{member:x}");
         tracing::error!(member = id, revision, hashes = found, "found hash mismatch");
         let alarm = Alarm { kind: AlarmKind::CORRUPT, member };
-        if membership.is_read_replica(member) {
-            node.replica.evict(&[member], "their data differs from the majority's").await;
-        } else if node.reader.alarms().source(alarm).is_none() {
+        if node.reader.alarms().source(alarm).is_none() {
             Backend::for_node(Arc::clone(node)).maintenance().raise_alarm(alarm).await?;
         }
     }
@@ -123,8 +118,8 @@ async fn compare(node: &Arc<Inner>) -> Result<(), Error> {
     let compared = hashes.values().flatten().count();
     tracing::info!(revision, members, compared, "finished peer corruption check");
 
-    // Unless another member has confirmed this one's data, a replica may have the intact copy.
-    if compared > 1 && corrupt(&hashes).is_empty() {
+    // If there are other voters, one of them must confirm this one's data.
+    if (compared > 1 || members == 1) && corrupt(&hashes).is_empty() {
         evict_corrupt_replicas(node, own, replicas).await;
     }
     Ok(())
@@ -135,7 +130,7 @@ async fn evict_corrupt_replicas(node: &Inner, own: HashKv, responses: HashRespon
         if hash.is_some_and(|hash| hash != own.hash) {
             let member = format!("{replica:x}");
             tracing::error!(member, "found hash mismatch in a read replica");
-            node.replica.evict(&[replica], "their data differs from the voters'").await;
+            node.replica.evict_diverged(replica).await;
         }
     }
 }

@@ -232,6 +232,10 @@ impl MemberRecords for PublishedMembers {
         members(&self.0.view(), membership)
     }
 
+    fn state_version(&self) -> Option<i64> {
+        Some(self.0.view().revision())
+    }
+
     fn is_removed(&self, id: NodeId) -> bool {
         self.0.view().membership().is_ok_and(|membership| membership.removed.contains(&id))
     }

@@ -68,16 +68,21 @@ impl Backend {
         if must_fit && !self.inner.has_room_for_any_delete() {
             delete = Some(Box::pin(self.admit_delete(operation)).await?);
         }
-        let mut quota = None;
-        if put_bytes > 0 {
-            let admitted = self.inner.admit_put(put_bytes).await;
-            quota = admitted.map_err(|error| self.inner.explain_no_space(error))?;
-        }
 
         // A small entry can write a lot (`ignore_value`), and the free disk space reflects that
         // only once it is applied. So this limit protects the disk too.
         let bytes = payload.len() as u64 + rewritten_bytes + operation.steps() * STEP_BYTES;
-        let in_flight = self.accounts.proposals.acquire(bytes.max(SMALL_BYTES)).await;
+        let turn = async {
+            let quota = if put_bytes > 0 { self.inner.admit_put(put_bytes).await? } else { None };
+            Ok((quota, self.accounts.proposals.acquire(bytes.max(SMALL_BYTES)).await))
+        };
+        // Both wait for earlier writes to be applied, and apply may hang.
+        let timeout = async { self.inner.replica.sleep(self.inner.replica.timeout).await };
+        let (quota, in_flight) = tokio::select! {
+            biased;
+            turn = turn => turn.map_err(|error| self.inner.explain_no_space(error))?,
+            () = timeout => return Err(Error::TimedOut),
+        };
 
         if put_bytes > 0 && is_short() {
             return Err(KvError::NoSpace.into());

@@ -35,7 +35,13 @@ async fn intrude(cluster: &Cluster, node: usize) -> (Arc<GrpcTransport>, Cluster
     let record = async || client.inquire(&peer, lineage.cluster, peer.id).await.ok()?.storage_id;
     peer.storage_id = Some(until("the member's storage id", record).await);
 
-    let own = Identity { lineage, node: INTRUDER, incarnation: INCARNATION, storage_id: 7 };
+    let own = Identity {
+        lineage,
+        node: INTRUDER,
+        incarnation: INCARNATION,
+        storage_id: 7,
+        is_read_replica: false,
+    };
     transport.connect(own, Box::new(drop)).await;
     transport.set_peers(vec![peer]);
     (transport, view)
@@ -97,7 +103,7 @@ async fn a_snapshot_that_cannot_be_opened_is_discarded() {
         let chunk = Chunk::new(file, 0, Bytes::from_static(b"junk"), true, true);
 
         let chunk = SnapshotChunk { id, number: 0, chunk };
-        for body in [FrameBody::SnapshotHeader(header), FrameBody::SnapshotChunk(chunk)] {
+        for body in [FrameBody::SnapshotHeader(header.into()), FrameBody::SnapshotChunk(chunk)] {
             transport.send(view.responder, Frame::new(body));
         }
         cluster.wait_for_log_lines(follower, &["complete a snapshot"], counter as usize).await;

@@ -27,7 +27,7 @@ const FORCED_ELSEWHERE: &str = "a new cluster was forced from another member";
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_another_token_is_not_admitted() {
     let mut cluster = joining_nodes(2, 1);
-    set(&mut cluster, 0, "--initial-cluster-token", "prod");
+    set(&mut cluster, 0, "--initial-cluster-token", "open-sesame");
     cluster.start_node(0).await;
     // As in etcd, only the first start needs the flag.
     cluster.kill_node(0);
@@ -36,10 +36,11 @@ async fn a_node_with_another_token_is_not_admitted() {
     cluster.start_node(0).await;
 
     set(&mut cluster, 1, "--initial-cluster-token", "staging");
-    assert_exits(&mut cluster, 1, 1, &["prod", "staging", "--initial-cluster-token"]);
+    assert_exits(&mut cluster, 1, 1, &["another cluster token", "--initial-cluster-token"]);
+    assert!(!cluster.log(1).contains("open-sesame"), "the error reveals the token");
     wait_for_voters(&mut cluster, 1).await;
 
-    set(&mut cluster, 1, "--initial-cluster-token", "prod");
+    set(&mut cluster, 1, "--initial-cluster-token", "open-sesame");
     start(&mut cluster, &[1]);
     wait_for_voters(&mut cluster, 2).await;
 }

@@ -4,12 +4,13 @@ use balsa_proto::etcdserverpb::watch_client::WatchClient;
 use balsa_proto::etcdserverpb::{AlarmType, PutRequest, WatchRequest};
 use balsa_testkit::client::http_get;
 use balsa_testkit::process::joining::{add_read_replica, set, unset};
-use balsa_testkit::process::{Cluster, FAST_ELECTIONS, Link, Network, STEP_TIMEOUT};
+use balsa_testkit::process::{Cluster, FAST_ELECTIONS, Link, Network, STEP_TIMEOUT, cli};
 use balsa_testkit::wait::until;
 use tonic::Request;
 use tonic::codegen::tokio_stream::pending;
 
-use crate::joining::assert_exits;
+use crate::identity::{get, put};
+use crate::joining::{assert_exits, copy_directory, wipe};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_replica_returns_after_an_eviction_but_not_after_a_removal() {
@@ -102,4 +103,48 @@ async fn a_replica_follows_the_only_voter_to_a_new_address() {
     unset(&mut cluster, 0, "--initial-cluster");
     cluster.start_all().await;
     cluster.write_large_values(replica, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_member_list_leaves_a_replica_out_but_kvctl_still_knows_it() {
+    let mut cluster = Cluster::unstarted(1, &[], &[]);
+    let replica = add_read_replica(&mut cluster);
+    cluster.start_all().await;
+    let endpoint = cluster.endpoints().swap_remove(0);
+    let lines = |command| cli::run(&endpoint, command).lines().count();
+    until("both hashes", async || lines("endpoint hashkv --cluster") == 2).await;
+
+    cluster.kill_node(replica);
+    assert_eq!(lines("member list"), 1);
+    cli::run(&endpoint, "endpoint health --cluster");
+    cli::run(&endpoint, "member remove n2");
+    assert_eq!(lines("endpoint hashkv --cluster"), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_with_a_wal_directory_follows_a_rollback_and_its_old_data_can_be_forced() {
+    let mut cluster = Cluster::unstarted(1, &[FAST_ELECTIONS], &[]);
+    let replica = add_read_replica(&mut cluster);
+    cluster.add_flags(replica, "--wal-dir=@/wal");
+    cluster.start_all().await;
+    put(&mut cluster, 0, "copied").await;
+    cluster.kill_node(0);
+    copy_directory(&cluster, "n1", "copy");
+    cluster.start_node(0).await;
+    put(&mut cluster, replica, "undone").await;
+
+    wipe(&mut cluster, 0);
+    copy_directory(&cluster, "copy", "n1");
+    cluster.start_node(0).await;
+    assert_eq!(get(&mut cluster, replica).await, "copied");
+    let data_dir = cluster.directory().join("n2");
+    assert!(data_dir.join("member/log").is_symlink());
+
+    cluster.kill().expect("kill both nodes");
+    for (from, to) in [("member", "member.new"), ("member.diverged-1", "member")] {
+        std::fs::rename(data_dir.join(from), data_dir.join(to)).expect("rename");
+    }
+    cluster.add_flags(replica, "--read-replica=false --force-new-cluster");
+    cluster.start_node(replica).await;
+    assert_eq!(get(&mut cluster, replica).await, "undone");
 }

@@ -109,29 +109,50 @@ async fn a_read_replica_that_differs_is_evicted_without_an_alarm() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sole_voter_and_a_read_replica_outvote_a_damaged_replica() {
-    let mut cluster = clusters::start_stable(1, &["--corrupt-check-time", "100ms"]).await;
-    let intact = add_read_replica(&mut cluster);
-    cluster.start_node(intact).await;
+async fn a_read_replica_that_differs_from_a_sole_voter_raises_no_alarm() {
+    let cluster = clusters::start_stable(1, &["--corrupt-check-time", "100ms"]).await;
     assert_evicts_damaged_replica(cluster).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_replica_that_differs_at_its_start_yields() {
+    // The leader reserves the replica's name for a time that depends on its election timeout.
+    let mut cluster = clusters::unstarted(1, &["--election-timeout=1000"]);
+    cluster.start_node(0).await;
+    let replica = add_damaged_replica(&mut cluster).await;
+    // The damage reaches the state when the log is replayed.
+    cluster.start_node(replica).await;
+    cluster.process(replica).stop(STEP_TIMEOUT).expect("stop node");
+
+    cluster.add_flags(replica, "--feature-gates=InitialCorruptCheck=true");
+    assert_replica_yields(&mut cluster, replica).await;
+}
+
 async fn assert_evicts_damaged_replica(mut cluster: Cluster) {
-    let replica = add_read_replica(&mut cluster);
+    let replica = add_damaged_replica(&mut cluster).await;
+    assert_replica_yields(&mut cluster, replica).await;
+}
+
+/// Adds a read replica, stops it, and damages its data.
+async fn add_damaged_replica(cluster: &mut Cluster) -> usize {
+    let replica = add_read_replica(cluster);
     cluster.add_flags(replica, "--election-timeout=1000");
     cluster.start_node(replica).await;
-    write(&cluster, replica).await;
+    write(cluster, replica).await;
     cluster.process(replica).stop(STEP_TIMEOUT).expect("stop node");
     damage(&cluster.directory().join(format!("n{}", replica + 1)));
+    replica
+}
 
+async fn assert_replica_yields(cluster: &mut Cluster, replica: usize) {
     cluster.process(replica).start().expect("start node");
-    cluster.wait_for_log(replica, &["was evicted"]).await;
+    cluster.wait_for_log(replica, &["sets its own aside"]).await;
     cluster.start_node(replica).await;
     assert_eq!(cluster.connection(replica).alarms(STEP_TIMEOUT).await.expect("list alarms"), []);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn read_replicas_outvote_a_damaged_sole_voter() {
+async fn read_replicas_yield_to_a_damaged_sole_voter_and_keep_the_intact_data() {
     let mut cluster = clusters::start_stable(1, &[]).await;
     for _ in 0..2 {
         let replica = add_read_replica(&mut cluster);
@@ -144,14 +165,11 @@ async fn read_replicas_outvote_a_damaged_sole_voter() {
     cluster.add_flags(0, "--corrupt-check-time=100ms");
     cluster.process(0).start().expect("start node");
     cluster.wait_for_log(0, &["found hash mismatch"]).await;
-    let expected = (cluster.id(0).await, AlarmType::Corrupt as i32);
     for replica in [1, 2] {
-        let has_alarm = async |cluster: &Cluster| {
-            let alarms = cluster.connection(replica).alarms(STEP_TIMEOUT).await?;
-            Ok(alarms.contains(&expected).then_some(()))
-        };
-        cluster.until("the voter's alarm", STEP_TIMEOUT, has_alarm).await.expect("alarm is raised");
+        cluster.wait_for_log(replica, &["sets its own aside"]).await;
+        assert!(cluster.directory().join(format!("n{}/member.diverged-1", replica + 1)).is_dir());
     }
+    assert_eq!(cluster.connection(0).alarms(STEP_TIMEOUT).await.expect("list alarms"), []);
 }
 
 #[tokio::test(flavor = "multi_thread")]

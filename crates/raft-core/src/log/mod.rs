@@ -85,7 +85,7 @@ impl Log {
     pub(crate) fn append(&mut self, now: Time, entries: Vec<Entry>) -> Result<Write, BrokenLog> {
         self.summary.check(&entries)?;
         let first = entries.first().map_or(self.last_index().next(), |entry| entry.index);
-        let membership_before = self.summary.membership_index();
+        let membership_before = self.summary.history.index();
 
         if first <= self.last_index() {
             self.writes.clip(first);
@@ -94,7 +94,7 @@ impl Log {
 
         self.extend_summary(&entries)?;
         self.cache.append(first, &entries);
-        if self.summary.membership_index() != membership_before || membership_before >= first {
+        if self.summary.history.index() != membership_before || membership_before >= first {
             self.membership_version += 1;
         }
 

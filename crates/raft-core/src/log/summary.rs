@@ -165,15 +165,17 @@ impl LogSummary {
         self.history.current()
     }
 
-    /// The index of the entry with the current membership, or of the base.
+    /// The index of the last membership change, or of the base. An entry that only records a
+    /// [`TermStart`](crate::TermStart) is no change.
     pub fn membership_index(&self) -> Index {
-        self.history.index()
+        let change =
+            self.history.list.iter().rfind(|(index, membership)| !membership.is_term_start(*index));
+        change.map_or(self.base.index, |(index, _)| *index)
     }
 
-    /// The membership before the last membership entry; the current one if the log has no such
-    /// entry.
+    /// The membership before the last change; that of the base if the log has no change.
     pub fn membership_before_last(&self) -> &Membership {
-        self.history.at(self.history.index().prev().max(self.base.index))
+        self.history.at(self.membership_index().prev().max(self.base.index))
     }
 
     /// LogId and membership as of an index in the log; `None` outside it.

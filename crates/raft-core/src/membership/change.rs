@@ -55,6 +55,9 @@ pub enum Step {
     /// Removes a read replica, and records that no operator has asked for that. Its node may then
     /// discard its data, and join again under a new id.
     Evict(NodeId),
+    /// Like [`Step::Evict`], for a read replica whose data differs from the voters'. Its node must keep
+    /// that data, which may be the last copy of some writes.
+    EvictDiverged(NodeId),
     /// Replaces the caller's data about a member.
     SetContext {
         /// The member.
@@ -190,6 +193,11 @@ impl Membership {
                 self.evicted.insert(*id);
                 Ok(())
             }
+            Step::EvictDiverged(id) => {
+                self.take_step(&Step::Evict(*id))?;
+                self.diverged.insert(*id);
+                Ok(())
+            }
             Step::SetContext { id, context } => {
                 self.member_mut(*id)?.context = context.clone();
                 Ok(())
@@ -292,6 +300,7 @@ impl fmt::Display for Step {
             Step::Demote(id) => write!(f, "demote {id}"),
             Step::Remove(id) => write!(f, "remove {id}"),
             Step::Evict(id) => write!(f, "evict {id}"),
+            Step::EvictDiverged(id) => write!(f, "evict-diverged {id}"),
             Step::SetContext { id, .. } => write!(f, "set-context {id}"),
             Step::SetStorage { id, storage_id } => write!(f, "set-storage {id} {storage_id:x}"),
         }

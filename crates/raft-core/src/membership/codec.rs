@@ -9,7 +9,11 @@
 //!   outgoing  as voters
 //!   leaving   as voters
 //!   removed   as voters
-//!   flags     u8: 1 `LeaveMode::Explicit`, 2 `read_replicas` and `evicted` follow, each as voters
+//!   flags     u8: 1 `LeaveMode::Explicit`, 2 the remaining fields follow
+//!   read_replicas, evicted, diverged
+//!             each as voters
+//!   term_starts
+//!             count u32, then for each: index u64, leader u64
 //! ```
 //!
 //! Log entries and files contain it, so this format never changes. Another encoding gets another
@@ -21,7 +25,8 @@ use std::fmt;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{LeaveMode, Member, Membership};
-use crate::types::NodeId;
+use crate::history::TermStart;
+use crate::types::{Incarnation, Index, NodeId};
 
 const LEAVES_EXPLICITLY: u8 = 1;
 const HAS_READ_REPLICAS: u8 = 2;
@@ -68,6 +73,12 @@ impl Membership {
             out.put_u8(leave | HAS_READ_REPLICAS);
             put_ids(&mut out, &self.read_replicas);
             put_ids(&mut out, &self.evicted);
+            put_ids(&mut out, &self.diverged);
+            out.put_u32_le(self.term_starts.len() as u32);
+            for start in &self.term_starts {
+                out.put_u64_le(start.index.0);
+                out.put_u64_le(start.leader.0);
+            }
         }
         out.freeze()
     }
@@ -111,9 +122,9 @@ impl Membership {
             LEAVES_EXPLICITLY => LeaveMode::Explicit,
             _ => return Err(MembershipDecodeError("unknown flags")),
         };
-        let (read_replicas, evicted) = match flags & HAS_READ_REPLICAS {
+        let (read_replicas, evicted, diverged, term_starts) = match flags & HAS_READ_REPLICAS {
             0 => Default::default(),
-            _ => (reader.ids()?, reader.ids()?),
+            _ => (reader.ids()?, reader.ids()?, reader.ids()?, reader.term_starts()?),
         };
         if flags & HAS_READ_REPLICAS != 0 && read_replicas.is_empty() && evicted.is_empty() {
             return Err(MembershipDecodeError("read replicas are announced, but none is listed"));
@@ -130,6 +141,8 @@ impl Membership {
             removed,
             read_replicas,
             evicted,
+            diverged,
+            term_starts,
             leave,
         };
         if !membership.is_valid() {
@@ -167,6 +180,14 @@ impl<'a> Reader<'a> {
 
     fn u64(&mut self) -> Result<u64, MembershipDecodeError> {
         Ok(self.take(8)?.get_u64_le())
+    }
+
+    fn term_starts(&mut self) -> Result<Vec<TermStart>, MembershipDecodeError> {
+        let mut starts = Vec::new();
+        for _ in 0..self.u32()? {
+            starts.push(TermStart { index: Index(self.u64()?), leader: Incarnation(self.u64()?) });
+        }
+        Ok(starts)
     }
 
     fn ids(&mut self) -> Result<BTreeSet<NodeId>, MembershipDecodeError> {

@@ -28,6 +28,7 @@ use bytes::Bytes;
 pub use change::{Change, InvalidChange, Step};
 pub use codec::MembershipDecodeError;
 
+use crate::history::TermStart;
 use crate::invariant::invariant;
 use crate::types::NodeId;
 
@@ -35,7 +36,7 @@ use crate::types::NodeId;
 ///
 /// Invariants: the ids in `voters`, `outgoing` and `leaving` are members, and those in `removed`
 /// are not; `leaving` is empty outside the joint phase; `read_replicas` are members without a vote,
-/// and `evicted` is a part of `removed`.
+/// `evicted` is a part of `removed`, and `diverged` a part of `evicted`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Membership {
     /// All members, with and without a vote.
@@ -52,6 +53,10 @@ pub struct Membership {
     pub read_replicas: BTreeSet<NodeId>,
     /// The removed read replicas whose nodes may join again by themselves; see [`Step::Evict`].
     pub evicted: BTreeSet<NodeId>,
+    /// The evicted read replicas whose data differs from the voters'; see [`Step::EvictDiverged`].
+    pub diverged: BTreeSet<NodeId>,
+    /// The most recent leaders, oldest first. Empty unless there are read replicas or evicted ones.
+    pub term_starts: Vec<TermStart>,
     /// How the joint phase ends.
     pub leave: LeaveMode,
 }
@@ -157,6 +162,7 @@ impl Membership {
             && self.removed.iter().all(|id| !member(id))
             && self.read_replicas.iter().all(|id| member(id) && !self.is_voter(*id))
             && self.evicted.is_subset(&self.removed)
+            && self.diverged.is_subset(&self.evicted)
             && (self.is_joint() || self.leaving.is_empty())
             && self.leaving.iter().all(|id| !self.voters.contains(id))
             && (!self.voters.is_empty() || self.members.is_empty())
@@ -197,6 +203,9 @@ impl fmt::Display for Membership {
         }
         if !self.evicted.is_empty() {
             list(f, " evicted=", self.evicted.iter())?;
+        }
+        if !self.diverged.is_empty() {
+            list(f, " diverged=", self.diverged.iter())?;
         }
         if self.is_joint() && self.leave == LeaveMode::Explicit {
             f.write_str(" leave=explicit")?;

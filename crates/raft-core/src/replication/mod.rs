@@ -20,6 +20,7 @@ use crate::config::Limits;
 use crate::effect::{Effect, Effects, IgnoreReason};
 use crate::entry::Entry;
 use crate::event::Delivery;
+use crate::history::PeerHistory;
 use crate::invariant::invariant;
 use crate::leader::Leader;
 use crate::leadership::Standing;
@@ -65,6 +66,7 @@ pub(crate) struct Progress {
     pub(crate) removal: Option<Removal>,
     pub(crate) standing: Standing,
     pub(crate) is_read_replica: bool,
+    pub(crate) history: PeerHistory,
     /// Orders the read replicas by their last snapshot or fetch; 0 for other peers.
     last_turn: u64,
 }
@@ -184,6 +186,10 @@ impl Raft {
     }
 
     fn next_action(&self, peer: &Progress) -> SendAction {
+        if peer.history != PeerHistory::Same {
+            return SendAction::Nothing;
+        }
+
         let last = if peer.is_read_replica { self.commit } else { self.log.last_index() };
         let probing = match &peer.mode {
             SendMode::Probe { waiting: true } | SendMode::Snapshot { .. } => {
@@ -500,8 +506,8 @@ impl Raft {
     /// Sends a heartbeat of the newest round to all peers.
     pub(crate) fn broadcast_heartbeat(&mut self, fx: &mut Effects) {
         let commit = self.commit;
-        let keep_log_from = self.keep_log_from();
-        self.snapshots.keep_log_from = keep_log_from;
+        let members = self.catching_up().filter(|(id, _)| !self.membership().is_read_replica(*id));
+        self.snapshots.keep_log_from = members.map(|(_, needed)| needed).min();
 
         let Role::Leader(leader) = &mut self.role else { return };
         for peer in leader.peers.values_mut() {
@@ -524,6 +530,10 @@ impl Raft {
         let keep_log_from = self.snapshots.keep_log_from;
         let Role::Leader(leader) = &self.role else { return };
         let Some(peer) = leader.peers.get(&id) else { return };
+        if peer.history == PeerHistory::Diverged {
+            return;
+        }
+
         // Cap the commit index at the match index. The follower's log may have a longer tail from
         // an earlier term (docs/rules.md, rule 1).
         let round = leader.reads.round();
@@ -628,7 +638,8 @@ impl Raft {
 ///
 /// Heartbeats carry the first index that is needed, and followers retain the same entries, since
 /// any of them may be the next leader. [`Limits::catch_up_bytes`](crate::Limits::catch_up_bytes) is
-/// the limit. Nothing is retained for a member that is away.
+/// the limit. Nothing is retained for a member that is away. For a read replica, only the leader
+/// retains entries, and only while it can spare the space.
 ///
 /// A member has caught up when it lacks only entries that every purge leaves at the end of the log
 /// ([`Limits::trailing_bytes`](crate::Limits::trailing_bytes)). It is not enough that it has the
@@ -650,6 +661,15 @@ impl Raft {
         if let Role::Leader(leader) = &mut self.role {
             leader.peers.values_mut().for_each(|peer| peer.is_catching_up = was_any_catching_up);
         }
+    }
+
+    /// Stops retaining entries for the read replicas, until they get their next snapshots.
+    pub(crate) fn on_no_space_for_replicas(&mut self, fx: &mut Effects) {
+        let Role::Leader(leader) = &mut self.role else { return };
+        for replica in leader.peers.values_mut().filter(|peer| peer.is_read_replica) {
+            replica.is_catching_up = false;
+        }
+        self.purge_kept_entries(fx);
     }
 
     /// Checks whether a peer has caught up, given its applied index.
@@ -722,7 +742,7 @@ enum SendAction {
 
 impl Progress {
     /// A new peer, about which nothing is known. `now` counts as a contact.
-    pub(crate) fn new(next: Index, now: Time) -> Progress {
+    pub(crate) fn new(next: Index, now: Time, is_read_replica: bool) -> Progress {
         Progress {
             matched: Index::ZERO,
             next,
@@ -737,7 +757,8 @@ impl Progress {
             checked_at: now,
             removal: None,
             standing: Standing::default(),
-            is_read_replica: false,
+            is_read_replica,
+            history: if is_read_replica { PeerHistory::Unchecked } else { PeerHistory::Same },
             last_turn: 0,
         }
     }

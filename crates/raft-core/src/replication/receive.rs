@@ -128,7 +128,11 @@ impl Raft {
         let health = self.health();
         let applied = self.apply.applied();
         let write_time = self.reported_write_time();
-        self.send(from, Body::HeartbeatAck { round, verified, health, applied, write_time }, fx);
+        let own = self.config.id;
+        let history = self.membership().history_mark(own, self.log.last_index());
+        let history = history.filter(|_| self.membership().is_read_replica(own));
+        let ack = Body::HeartbeatAck { round, verified, health, applied, write_time, history };
+        self.send(from, ack, fx);
         self.resend_read(fx);
         self.purge_kept_entries(fx);
     }

@@ -272,7 +272,7 @@ fn a_written_snapshot_flushes_the_state_only_if_needed() {
     for entries in [vec![entry(1, 1, "a"), entry(1, 2, "b")], vec![entry(1, 3, "c")]] {
         fixture.run(vec![ApplyItem::Entries(entries)]);
         let mut inbox = ApplyInbox::default();
-        inbox.items.push_back(ApplyItem::SnapshotWritten(written.clone()));
+        inbox.items.push_back(ApplyItem::SnapshotWritten(written.clone().into()));
         let mut out = Output::new();
         fixture.worker.run(&mut inbox, &mut out).expect("run worker");
         assert_eq!(out.purge_bounds, [bound]);

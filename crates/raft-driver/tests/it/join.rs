@@ -64,6 +64,7 @@ fn request(id: u64, name: &str, url: &str) -> JoinRequest {
         wants_vote: false,
         is_relocated: false,
         replaces: None,
+        progress: Default::default(),
     }
 }
 
@@ -118,6 +119,8 @@ fn view(responder: u64, voters: &[u64]) -> ClusterView {
         membership: Membership::from_voters(voters.iter().copied().map(NodeId)),
         membership_index: Index(5),
         members: Vec::new(),
+        is_restored: false,
+        has_leader: true,
     }
 }
 
@@ -171,7 +174,7 @@ fn wrong_addresses_are_recognized() {
         ([empty(9), empty(9)], AddressError::NotOneUrlEach),
         ([empty(7), empty(8)], AddressError::NotOneUrlEach),
         ([empty(9), Some(NodeReport::Empty(namesake))], AddressError::NotOneUrlEach),
-        ([empty(9), Some(NodeReport::Empty(staging))], AddressError::OtherToken("staging")),
+        ([empty(9), Some(NodeReport::Empty(staging))], AddressError::OtherToken),
         ([empty(9), running(foreign)], AddressError::OtherApplication(foreign.application)),
     ] {
         assert_eq!(found(&probes), Discovery::Mistake(mistake));

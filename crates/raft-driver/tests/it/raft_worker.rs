@@ -118,6 +118,7 @@ fn heartbeat_ack(round: Round) -> Body {
         health: Health::Healthy,
         applied,
         write_time: Default::default(),
+        history: None,
     }
 }
 

@@ -148,7 +148,9 @@ fn the_status_shows_an_installation_until_it_is_complete() {
     let meta = take_snapshot(&mut machine, snapshots.as_ref());
     let id = TransferId::default();
     let term = Term(1);
-    driver.deliver(frame(FrameBody::SnapshotHeader(SnapshotHeader { id, term, meta, bytes: 0 })));
+    driver.deliver(frame(FrameBody::SnapshotHeader(
+        SnapshotHeader { id, term, meta, bytes: 0 }.into(),
+    )));
     let mut source = snapshots.open_newest().expect("open newest snapshot");
     for number in 0.. {
         let Some(chunk) = source.next_chunk(1000).expect("read snapshot chunk") else { break };

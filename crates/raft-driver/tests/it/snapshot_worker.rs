@@ -42,7 +42,7 @@ fn a_snapshot_is_written_and_announced_to_the_apply_worker() {
     let job = machine.prepare_snapshot().expect("prepare snapshot");
     let out = write(PreparedSnapshot(job), &store);
     let meta = machine.applied();
-    assert_eq!(out.apply, [ApplyItem::SnapshotWritten(meta.clone())]);
+    assert_eq!(out.apply, [ApplyItem::SnapshotWritten(meta.clone().into())]);
     assert_eq!(store.newest(), Some(meta));
 }
 

@@ -1,12 +1,12 @@
 //! Converts handshake messages and membership requests to and from the generated types.
 
 use balsa_proto::balsa::raft::v1 as wire;
-use balsa_raft_core::{Incarnation, Index, LogId, Membership, NodeId};
+use balsa_raft_core::{Incarnation, Index, LogId, Membership, NodeId, Term};
 use wire::change_members_reply::{Done, Outcome, Rejection};
 use wire::change_members_request::{Add, Change, Update};
 use wire::members_reply::Report;
 
-use super::{DecodeError, byte, membership, node, required};
+use super::{DecodeError, byte, mark_from_wire, mark_to_wire, membership, node, required};
 use crate::frame::Lane;
 use crate::handshake::{
     HandshakeError, HandshakeResponse, Hello, Identity, PROTOCOL_VERSION, StorageRecords,
@@ -15,7 +15,7 @@ use crate::handshake::{
 use crate::lineage::{Application, Epoch, Lineage};
 use crate::members::{
     ChangeFailure, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, EmptyNode,
-    JoinRequest, JoinStatus, MemberChange, MemberStatus, NodeReport,
+    JoinRequest, JoinStatus, MemberChange, MemberStatus, NodeReport, ReplicaProgress,
 };
 
 pub(crate) fn lineage_to_wire(lineage: &Lineage) -> wire::Lineage {
@@ -51,6 +51,7 @@ pub(crate) fn hello_to_wire(hello: &Hello) -> wire::Hello {
         addresses: Vec::new(),
         receiver_storage_id: hello.records.receiver,
         is_sender_recorded: hello.records.has_sender,
+        read_replica: hello.sender.is_read_replica,
     }
 }
 
@@ -73,6 +74,7 @@ pub(crate) fn hello_from_wire(hello: Option<wire::Hello>) -> Result<Hello, Decod
             node: node(hello.sender)?,
             incarnation: Incarnation(hello.incarnation),
             storage_id: hello.storage_id,
+            is_read_replica: hello.read_replica,
         },
         receiver: node(hello.receiver)?,
         lane,
@@ -90,6 +92,7 @@ pub(crate) fn handshake_response_to_wire(handshake: &HandshakeResponse) -> wire:
         sender: handshake.sender.node.0,
         incarnation: handshake.sender.incarnation.0,
         storage_id: handshake.sender.storage_id,
+        read_replica: handshake.sender.is_read_replica,
         format_version: handshake.format_version,
         leader_priority: handshake.leader_priority,
     }
@@ -107,6 +110,7 @@ pub(crate) fn handshake_response_from_wire(
             node: node(handshake.sender)?,
             incarnation: Incarnation(handshake.incarnation),
             storage_id: handshake.storage_id,
+            is_read_replica: handshake.read_replica,
         },
     })
 }
@@ -132,6 +136,7 @@ pub(crate) fn rejection_to_wire(error: &HandshakeError) -> wire::Rejection {
         HandshakeError::Storage { expected, found } => (Reason::Storage, expected, found),
         HandshakeError::OwnStorage { expected, found } => (Reason::OwnStorage, expected, found),
         HandshakeError::UnrelatedLogs => (Reason::UnrelatedLogs, 0, 0),
+        HandshakeError::ReplicaDisagrees => (Reason::ReplicaDisagrees, 0, 0),
         HandshakeError::Removed { member } => (Reason::Removed, 0, member),
     };
 
@@ -167,6 +172,7 @@ pub(crate) fn rejection_from_wire(
         Reason::Storage => HandshakeError::Storage { expected, found },
         Reason::OwnStorage => HandshakeError::OwnStorage { expected, found },
         Reason::UnrelatedLogs => HandshakeError::UnrelatedLogs,
+        Reason::ReplicaDisagrees => HandshakeError::ReplicaDisagrees,
         Reason::Removed => HandshakeError::Removed { member: found },
     };
     Ok(error.reversed())
@@ -184,6 +190,7 @@ pub(crate) fn report_to_wire(report: NodeReport) -> wire::MembersReply {
         }),
         NodeReport::Waiting(view) => Report::Waiting(view_to_wire(view)),
         NodeReport::Running(view) => Report::Running(view_to_wire(view)),
+        NodeReport::ReadReplica(view) => Report::ReadReplica(view_to_wire(view)),
     };
 
     wire::MembersReply { report: Some(report) }
@@ -201,6 +208,7 @@ pub(crate) fn report_from_wire(reply: wire::MembersReply) -> Result<NodeReport, 
         }),
         Report::Waiting(view) => NodeReport::Waiting(view_from_wire(view)?),
         Report::Running(view) => NodeReport::Running(view_from_wire(view)?),
+        Report::ReadReplica(view) => NodeReport::ReadReplica(view_from_wire(view)?),
     })
 }
 
@@ -215,6 +223,8 @@ fn view_to_wire(view: ClusterView) -> wire::members_reply::ClusterView {
         membership_format: Membership::FORMAT.into(),
         membership: view.membership.encode(),
         members: members_to_wire(view.members),
+        restored: view.is_restored,
+        has_leader: view.has_leader,
     }
 }
 
@@ -230,6 +240,8 @@ fn view_from_wire(view: wire::members_reply::ClusterView) -> Result<ClusterView,
         membership: membership(at, format, &view.membership)?,
         membership_index: at.index,
         members: members_from_wire(view.members)?,
+        is_restored: view.restored,
+        has_leader: view.has_leader,
     })
 }
 
@@ -363,6 +375,9 @@ pub(crate) fn join_to_wire(request: JoinRequest) -> wire::JoinRequest {
         relocated: request.is_relocated,
         read_replica: request.is_read_replica,
         replaces: request.replaces.map(|member| member.0),
+        history: request.progress.history.map(mark_to_wire),
+        term: request.progress.term.0,
+        state_version: request.progress.state_version,
     }
 }
 
@@ -379,6 +394,11 @@ pub(crate) fn join_from_wire(request: wire::JoinRequest) -> Result<JoinRequest, 
         is_relocated: request.relocated,
         is_read_replica: request.read_replica,
         replaces: request.replaces.map(NodeId),
+        progress: ReplicaProgress {
+            history: request.history.map(mark_from_wire),
+            term: Term(request.term),
+            state_version: request.state_version,
+        },
     })
 }
 
@@ -389,6 +409,7 @@ pub(crate) fn join_status_to_wire(status: JoinStatus) -> wire::join_reply::Statu
         JoinStatus::Learner => Status::Learner,
         JoinStatus::ReadReplica => Status::ReadReplica,
         JoinStatus::Evicted => Status::Evicted,
+        JoinStatus::Diverged => Status::Diverged,
         JoinStatus::OtherRole => Status::OtherRole,
         JoinStatus::NotLeader => Status::NotLeader,
         JoinStatus::Busy => Status::Busy,
@@ -415,6 +436,7 @@ pub(crate) fn join_status_from_wire(
         Status::Learner => JoinStatus::Learner,
         Status::ReadReplica => JoinStatus::ReadReplica,
         Status::Evicted => JoinStatus::Evicted,
+        Status::Diverged => JoinStatus::Diverged,
         Status::OtherRole => JoinStatus::OtherRole,
         Status::NotLeader => JoinStatus::NotLeader,
         Status::Busy => JoinStatus::Busy,

@@ -13,8 +13,9 @@ use std::time::Duration;
 use balsa_proto::balsa::raft::v1 as wire;
 use balsa_proto::checksummed::{CHECKSUM_BYTES, ChecksumError, StreamChecksum};
 use balsa_raft_core::{
-    Body, Entry, EntryKind, Health, Incarnation, Index, LogId, Membership, MembershipDecodeError,
-    Message, NodeId, RecentTransfers, RequestId, Round, SnapshotMeta, Term, TransferId,
+    Body, Entry, EntryKind, Health, HistoryMark, Incarnation, Index, LogId, Membership,
+    MembershipDecodeError, Message, NodeId, RecentTransfers, RequestId, Round, SnapshotMeta, Term,
+    TransferId,
 };
 use balsa_raft_storage::Chunk;
 use bytes::{Buf, BufMut, Bytes};
@@ -220,13 +221,14 @@ fn message_to_wire(message: &Message) -> wire::RaftMessage {
             commit: commit.0,
             keep_log_from: keep_log_from.map(|index| index.0),
         }),
-        Body::HeartbeatAck { round, verified, health, applied, write_time } => {
+        Body::HeartbeatAck { round, verified, health, applied, write_time, history } => {
             Wire::HeartbeatAck(wire::HeartbeatAck {
                 round: round.0,
                 verified: verified.0,
                 health: health_to_wire(*health).into(),
                 applied: applied.0,
                 write_time_us: micros(*write_time),
+                history: history.map(mark_to_wire),
             })
         }
         Body::PreVote { next, last } => {
@@ -298,6 +300,14 @@ fn entry_to_wire(entry: &Entry) -> wire::Entry {
         payload: entry.payload.clone(),
         request: entry.request.map(request_id_to_wire),
     }
+}
+
+fn mark_to_wire(mark: HistoryMark) -> wire::HistoryMark {
+    wire::HistoryMark { index: mark.index.0, leader: mark.leader.0 }
+}
+
+fn mark_from_wire(mark: wire::HistoryMark) -> HistoryMark {
+    HistoryMark { index: Index(mark.index), leader: Incarnation(mark.leader) }
 }
 
 fn log_id_to_wire(position: LogId) -> wire::LogId {
@@ -377,7 +387,7 @@ pub(crate) fn frame_from_wire(frame: wire::Frame) -> Result<Frame, DecodeError> 
             reason: forward_rejection_from_wire(reply.reason())?,
         },
         Wire::SnapshotHeader(header) => {
-            FrameBody::SnapshotHeader(snapshot_header_from_wire(header)?)
+            FrameBody::SnapshotHeader(snapshot_header_from_wire(header)?.into())
         }
         Wire::SnapshotChunk(chunk) => FrameBody::SnapshotChunk(snapshot_chunk_from_wire(chunk)?),
         Wire::SnapshotProgress(progress) => {
@@ -426,6 +436,7 @@ fn message_from_wire(message: wire::RaftMessage) -> Result<Message, DecodeError>
             health: health_from_wire(body.health()),
             applied: index(body.applied)?,
             write_time: Duration::from_micros(body.write_time_us),
+            history: body.history.map(mark_from_wire),
         },
         Wire::PreVote(body) => {
             Body::PreVote { next: self::term(body.next)?, last: log_id_from_wire(body.last)? }

@@ -55,7 +55,10 @@ type ReplyStream = ReceiverStream<Result<wire::LaneReply, Status>>;
 /// Accepts the lanes of peers.
 #[derive(Clone)]
 struct LaneAcceptor {
-    shared: Arc<TransportState>,
+    /// `None` while the node has no identity.
+    shared: Option<Arc<TransportState>>,
+    counters: Arc<Counters>,
+    handshake_timeout: Duration,
     service: Arc<PeerService>,
     /// Closes all streams.
     stop: CancellationToken,
@@ -86,7 +89,7 @@ impl LaneAcceptor {
         self,
         mut requests: Streaming<wire::LaneRequest>,
     ) -> Result<Response<ReplyStream>, Status> {
-        let first = timeout(self.shared.options.handshake_timeout, requests.message())
+        let first = timeout(self.handshake_timeout, requests.message())
             .await
             .map_err(|_| Status::deadline_exceeded("no hello message arrived in time"))?
             .inspect_err(|status| self.count_damage(status))?;
@@ -101,16 +104,19 @@ impl LaneAcceptor {
         let hello = codec::calls::hello_from_wire(Some(hello)).map_err(invalid)?;
 
         let peer = hello.sender;
+        // A node that waits to start still learns who is calling.
+        let accepted = self.service.accept(&hello);
+        let shared = self.shared.ok_or_else(|| to_status(PeerError::NotStarted))?;
 
         // For the handshake, a tunnel for each lane, and an error.
         let (replies, stream) = mpsc::channel(2 + Lane::ALL.len());
-        let response = match self.service.accept(&hello) {
+        let response = match accepted {
             Ok(handshake) => {
-                self.shared.reported_addresses.record(peer.node, &addresses);
+                shared.reported_addresses.record(peer.node, &addresses);
                 let inbound = InboundLane {
-                    shared: Arc::clone(&self.shared),
-                    counters: self.shared.counters.peer(peer.node),
-                    stream: self.shared.opened(&peer),
+                    shared: Arc::clone(&shared),
+                    counters: shared.counters.peer(peer.node),
+                    stream: shared.opened(&peer),
                     peer,
                     lane: hello.lane,
                     replies: replies.clone(),
@@ -122,7 +128,7 @@ impl LaneAcceptor {
                 ))
             }
             Err(PeerError::Rejected { error, .. }) => {
-                self.shared.report_rejection(peer.node, false, error);
+                shared.report_rejection(peer.node, false, error);
                 wire::lane_reply::Message::Rejection(codec::calls::rejection_to_wire(&error))
             }
             Err(error) => return Err(to_status(error)),
@@ -133,7 +139,7 @@ impl LaneAcceptor {
         replies.try_send(Ok(response)).expect("the channel is new and has room");
         if is_accepted {
             self.connection.has_lane.cancel();
-            self.shared.tunnels.add_carrier(Carrier {
+            shared.tunnels.add_carrier(Carrier {
                 process: (peer.node, peer.incarnation),
                 lane: hello.lane,
                 route: self.connection.route,
@@ -146,7 +152,7 @@ impl LaneAcceptor {
     /// Counts a corrupt handshake for node 0, since the sender is unknown.
     fn count_damage(&self, status: &Status) {
         if balsa_proto::checksum_error(status).is_some() {
-            self.shared.counters.peer(NodeId(0)).messages_damaged.increment();
+            self.counters.peer(NodeId(0)).messages_damaged.increment();
             tracing::warn!(why = status.message(), "handshake damaged, connection refused");
         }
     }
@@ -374,9 +380,11 @@ impl PeerPort {
                     None => PeerError::UnknownMethod,
                 }
             }
-            (Some((SERVICE_NAME, OPEN_LANE)), Some(shared)) => {
+            (Some((SERVICE_NAME, OPEN_LANE)), shared) => {
                 let lanes = LaneAcceptor {
                     shared,
+                    counters: Arc::clone(&self.counters),
+                    handshake_timeout: self.handshake_timeout,
                     service: Arc::clone(&self.service),
                     stop: self.stop.clone(),
                     tasks: self.tasks.clone(),
@@ -387,7 +395,6 @@ impl PeerPort {
                     Grpc::new(ChecksumCodec::default()).apply_max_message_size_config(limit, limit);
                 return Box::pin(async move { Ok(server.streaming(lanes, request).await) });
             }
-            (Some((SERVICE_NAME, OPEN_LANE)), None) => PeerError::NotStarted,
             (Some((SERVICE_NAME, name)), _) => {
                 let method = Method { service: Arc::clone(&self.service), name: name.to_owned() };
                 let request = request.map(CheckedHeaders::new);

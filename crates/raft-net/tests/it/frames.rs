@@ -25,7 +25,7 @@ pub(crate) fn any_frame() -> impl Strategy<Value = Frame> {
             }),
         1 => (request_id(), forward_rejection())
             .prop_map(|(request, reason)| FrameBody::ForwardRejected { request, reason }),
-        1 => snapshot_header().prop_map(FrameBody::SnapshotHeader),
+        1 => snapshot_header().prop_map(Box::new).prop_map(FrameBody::SnapshotHeader),
         1 => (transfer(), number(), chunk()).prop_map(|(id, number, chunk)| {
             FrameBody::SnapshotChunk(SnapshotChunk { id, number, chunk })
         }),
@@ -235,7 +235,10 @@ fn body() -> impl Strategy<Value = Body> {
         }),
         (round(), index(), health(), index(), any::<u64>().prop_map(Duration::from_micros))
             .prop_map(|(round, verified, health, applied, write_time)| {
-                Body::HeartbeatAck { round, verified, health, applied, write_time }
+                let mark =
+                    balsa_raft_core::HistoryMark { index: verified, leader: Incarnation(round.0) };
+                let history = (applied.0 % 2 == 0).then_some(mark);
+                Body::HeartbeatAck { round, verified, health, applied, write_time, history }
             }),
         (any::<u64>(), index()).prop_map(|(number, sent)| Body::Ping {
             number,

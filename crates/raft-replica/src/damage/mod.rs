@@ -29,7 +29,9 @@ use crate::settings::Settings;
 
 pub use repair::RepairOutcome;
 use repair::Response;
-pub(crate) use repair::{Repair, delete_replaced_member, has_replaced_member};
+pub(crate) use repair::{
+    Repair, delete_replaced_member, has_replaced_member, has_room_for_copy, is_movable,
+};
 pub(crate) use scrub::{FileLister, Scrub};
 
 /// This file has the time and the description of the first finding.

@@ -21,7 +21,8 @@ use std::time::Duration;
 use balsa_raft_core::{Index, NodeId, StopReason};
 use balsa_raft_driver::join::GONE_TIMEOUTS;
 use balsa_raft_net::{
-    ClusterView, JoinRequest, JoinStatus, Lineage, NodeReport, PeerAddress, PeerClient, Target,
+    ClusterView, JoinRequest, JoinStatus, Lineage, NodeReport, PeerAddress, PeerClient,
+    ReplicaProgress, Target,
 };
 use balsa_raft_storage::files::{Files, OsFiles, read_file};
 use balsa_raft_storage::{DirectoryId, StorageError};
@@ -91,7 +92,7 @@ impl Settings {
                     // A reader of the node that has ended may still have the state open.
                     Response::Replaced(request) if !self.data_dir.is_in_use() => {
                         let data_dir = self.data_dir.clone();
-                        runtime.blocking(move || set_aside(&data_dir, request)).await?;
+                        runtime.blocking(move || set_aside(&data_dir, *request)).await?;
                         return Ok(RepairOutcome::Replaced);
                     }
                     Response::Never => return Ok(RepairOutcome::Declined),
@@ -125,7 +126,7 @@ pub(crate) struct Repair {
 /// The result of a request.
 pub(super) enum Response {
     /// This request is granted and committed.
-    Replaced(JoinRequest),
+    Replaced(Box<JoinRequest>),
     /// It may have been granted.
     Unknown,
     NotNow,
@@ -218,7 +219,7 @@ impl Repair {
         let survey = Survey::take(runtime, &self.peers, &self.join_urls).await;
         let views = survey.reports().filter_map(|report| match report {
             NodeReport::Running(view) => Some(view),
-            NodeReport::Empty(_) | NodeReport::Waiting(_) => None,
+            NodeReport::Empty(_) | NodeReport::Waiting(_) | NodeReport::ReadReplica(_) => None,
         });
         let others = views.filter(|view| remains.id.is_none_or(|id| id.node != view.responder));
         let requests = others.map(|view| (self.request_to(view, &remains), view));
@@ -253,6 +254,7 @@ impl Repair {
             wants_vote: false,
             is_relocated: false,
             replaces: Some(damaged),
+            progress: ReplicaProgress::default(),
         })
     }
 
@@ -276,7 +278,9 @@ impl Repair {
             let Ok(Ok((status, _))) = runtime.spawn(ask).await else { continue };
             return match status {
                 JoinStatus::NotLeader | JoinStatus::Busy => continue,
-                JoinStatus::Learner | JoinStatus::Evicted => Response::Replaced(request),
+                JoinStatus::Learner | JoinStatus::Evicted | JoinStatus::Diverged => {
+                    Response::Replaced(request.into())
+                }
                 JoinStatus::NoQuorum | JoinStatus::OtherLearners => {
                     self.log(Response::NotNow, status)
                 }
@@ -360,8 +364,15 @@ pub(crate) async fn delete_replaced_member<R: Send + 'static>(node: &ReplicaHand
 
     let monitor = Arc::clone(&node.damage);
     let lineage = node.lineage;
-    let delete =
-        move || delete_set_aside(&monitor.data_dir, lineage, unix_time(&monitor.environment));
+    let is_read_replica = node.is_read_replica();
+    let delete = move || {
+        let now = unix_time(&monitor.environment);
+        if is_read_replica {
+            keep_set_aside(&monitor.data_dir, now)
+        } else {
+            delete_set_aside(&monitor.data_dir, lineage, now)
+        }
+    };
     if let Ok(Err(error)) = node.runtime.spawn_blocking(delete).await {
         tracing::warn!(%error, "cannot delete the damaged data");
     }
@@ -386,6 +397,21 @@ fn set_aside(data_dir: &DataDir, request: JoinRequest) -> Result<(), StorageErro
         "the damaged member is removed and its data is set aside; this node joins as a new member"
     );
     Record { announced: Some((request.member, request.name)), ..Record::default() }.write(data_dir)
+}
+
+/// No leader has compared a damaged read replica's history with its own, so it may have writes that
+/// the voters have lost.
+fn keep_set_aside(data_dir: &DataDir, now: Duration) -> Result<(), StorageError> {
+    if !has_replaced_member(data_dir) {
+        return Ok(());
+    }
+
+    data_dir.write_metadata(REPAIRED, &format!("{}\n", now.as_secs()))?;
+    let name = data_dir.next_diverged_name()?;
+    data_dir.files().rename(SET_ASIDE, &name).map_err(data_dir.failed("rename", SET_ASIDE))?;
+    let path = data_dir.files().describe(&name);
+    tracing::warn!(path, "the repair is complete: delete the damaged data unless you need it");
+    data_dir.sync("")
 }
 
 fn delete_set_aside(
@@ -430,7 +456,7 @@ fn unless_damaged<T>(read: Result<Option<T>, StorageError>) -> Result<Option<T>,
 }
 
 /// The log may be a symlink that the application has made, and makes again.
-fn is_movable(data_dir: &DataDir) -> bool {
+pub(crate) fn is_movable(data_dir: &DataDir) -> bool {
     let Some(root) = data_dir.path() else { return true };
     let device = root.metadata().map(|root| root.dev()).ok();
     let is_plain = |name: &str| match root.join(name).symlink_metadata() {
@@ -446,7 +472,7 @@ fn is_movable(data_dir: &DataDir) -> bool {
 }
 
 /// Whether the disks could hold the log, the snapshots and the state a second time.
-fn has_room_for_copy(files: &dyn Files, reserve: DiskReserve) -> io::Result<bool> {
+pub(crate) fn has_room_for_copy(files: &dyn Files, reserve: DiskReserve) -> io::Result<bool> {
     let fits = |directory: &str, bytes: u64| {
         let disk = if files.exists(directory)? { files.disk_space(directory)? } else { None };
         io::Result::Ok(disk.is_none_or(|disk| {

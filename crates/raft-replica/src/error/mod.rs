@@ -83,6 +83,14 @@ pub enum StartError {
         /// The file that keeps the member from starting.
         record: PathBuf,
     },
+    /// The source of the cluster's initial state reports that another cluster has taken its place. The
+    /// text says what to do.
+    #[error("{0}")]
+    Superseded(String),
+    /// A read replica has set its data aside, and its log was on another disk. The application must
+    /// link a new directory for the log, and start the node again.
+    #[error("the read replica has set its data aside: link a new member/log, and start it again")]
+    SetAside,
     /// The start was [cancelled](crate::config::RuntimeConfig::cancel_start) while the node was waiting for
     /// its cluster or replaying its log.
     #[error("the start was cancelled")]
@@ -115,6 +123,7 @@ impl StartError {
                 | StartError::NotAdmitted(_)
                 | StartError::Dismissed { .. }
                 | StartError::NotForced(_)
+                | StartError::Superseded(_)
         )
     }
 
@@ -220,6 +229,12 @@ impl NodeError {
     /// have to begin or go on.
     pub fn may_need_repair(&self) -> bool {
         self.damage().is_some() || matches!(self, NodeError::Dismissed(StopReason::Removed))
+    }
+
+    /// Whether a read replica that has ended this way should be started again at once. That start asks
+    /// the leader, and copies the data again unless the operator has removed the replica.
+    pub fn restarts_read_replica(&self) -> bool {
+        matches!(self, NodeError::Dismissed(reason) if !matches!(reason, StopReason::UnknownEntry(_)))
     }
 
     /// Like [`StartError::explain`].

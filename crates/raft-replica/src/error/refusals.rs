@@ -74,8 +74,8 @@ pub enum ConfigError {
 pub enum JoinError {
     /// The other nodes run the application `found`.
     OtherApplication { found: Application, expected: Application, survey: String },
-    /// The other nodes have the cluster token `found`.
-    OtherToken { found: String, expected: String, survey: String },
+    /// The other nodes have another cluster token.
+    OtherToken { survey: String },
     /// The addresses for a bootstrap do not lead to one node each, with this one among them.
     NotOneUrlEach { advertised: Vec<String>, survey: String },
     /// No other initial member has responded.
@@ -265,9 +265,9 @@ impl JoinError {
                 let error = HandshakeError::Application { expected: *expected, found: *found };
                 format!("{error} ({survey})")
             }
-            Self::OtherToken { found, expected, survey } => format!(
-                "{join} leads to a node with the cluster token {found:?}, but this node has \
-                 {expected:?}: correct {join} or {cluster_token} ({survey})"
+            Self::OtherToken { survey } => format!(
+                "{join} leads to a node with another cluster token: correct {join} or \
+                 {cluster_token} ({survey})"
             ),
             Self::NotOneUrlEach { advertised, survey } => format!(
                 "to bootstrap a cluster, {join} needs one URL for each node, including this one at \

@@ -24,7 +24,7 @@ use balsa_raft_driver::request::{RejectReason, RequestError};
 use balsa_raft_net::async_trait::async_trait;
 use balsa_raft_net::{
     ChangeFailure, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, JoinRequest,
-    JoinStatus, MemberChange, MemberRecord, MemberService, Target,
+    JoinStatus, MemberChange, MemberRecord, MemberService, ReplicaProgress, Target,
 };
 use tokio::sync::MutexGuard;
 use tokio::time::Instant;
@@ -188,6 +188,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                     Step::Remove(id) if request.replaces.is_some() => {
                         ("remove, since it is damaged", id)
                     }
+                    Step::EvictDiverged(id) => ("evict, since it has another history", id),
                     Step::Remove(id) | Step::Evict(id) => {
                         ("remove, since it is gone and replaced", id)
                     }
@@ -223,7 +224,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
 
     /// What this node knows of its cluster.
     pub(crate) fn view(&self) -> ClusterView {
-        let Status { commit, membership, membership_index, .. } = self.workers.status();
+        let Status { commit, leader, membership, membership_index, .. } = self.workers.status();
         ClusterView {
             lineage: self.lineage,
             token: self.token.clone(),
@@ -234,6 +235,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             members: self.records.members(&membership).unwrap_or_default(),
             membership,
             membership_index,
+            is_restored: self.is_restored,
+            has_leader: leader.is_some(),
         }
     }
 
@@ -271,6 +274,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                     wants_vote: false,
                     is_relocated: false,
                     replaces: None,
+                    progress: ReplicaProgress::default(),
                 };
                 // The membership will show whether this has succeeded.
                 if leader == self.member {

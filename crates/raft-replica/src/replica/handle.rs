@@ -52,6 +52,8 @@ pub struct ReplicaHandle<R> {
     pub(crate) advertised_urls: Vec<String>,
     /// The cluster token.
     pub(crate) token: String,
+    /// Whether the cluster has begun with a backup.
+    pub(crate) is_restored: bool,
     /// Which membership changes this node accepts as the leader.
     pub(crate) policy: ChangePolicy,
     /// Held by the leader during a membership change.
@@ -91,6 +93,12 @@ pub trait MemberRecords: Send + Sync {
 
     /// Whether this id belongs to a removed member, as of the locally applied entries.
     fn is_removed(&self, id: NodeId) -> bool;
+
+    /// A number that grows with each write, if the state has one. A read replica reports it to
+    /// voters that wait for a backup, which can then tell that the backup is older.
+    fn state_version(&self) -> Option<i64> {
+        None
+    }
 }
 
 impl<R: Send + 'static> ReplicaHandle<R> {
@@ -125,6 +133,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             policy: settings.cluster.change_policy,
             change_lock: tokio::sync::Mutex::new(()),
             peers: settings.peer_client(),
+            is_restored: false,
             has_peer_port: false,
             records,
             is_read_replica: settings.cluster.read_replica,

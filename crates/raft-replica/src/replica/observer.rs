@@ -261,6 +261,13 @@ impl Observer for NodeObserver {
                     self.setting_names.catch_up_log_bytes
                 );
             }
+            Notice::SnapshotAborted(member) => {
+                tracing::warn!(
+                    member = self.label(*member),
+                    "a read replica must begin its snapshot again, since this member cannot spare the \
+                     disk space to keep it: give the voters more space, or the replica a faster link"
+                );
+            }
             Notice::LogDamaged(error) => {
                 self.damage.report(Part::LogEntries, &error.without_advice())
             }

@@ -28,17 +28,28 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         !self.is_read_replica || member == self.member || !membership.is_read_replica(member)
     }
 
+    /// Whether this node leads, and another one is not known to have its history, as a read replica after
+    /// a rollback of the voters. Do not act for the clients of such a node.
+    pub fn doubts_history_of(&self, other: NodeId) -> bool {
+        self.workers.with_core(|core| core.doubts_history_of(other))
+    }
+
     /// Whether this node is a read replica that is cut off, or so far behind that a linearizable read
     /// times out. Its clients should then move to another member.
     pub fn lagging(&self) -> watch::Receiver<bool> {
         self.is_lagging.subscribe()
     }
 
-    /// Removes read replicas, and lets their nodes join again without their data. This works only on
-    /// the leader. A failure is logged, and left to the caller's next check.
-    pub async fn evict(&self, replicas: &[NodeId], why: &str) {
+    /// Removes a read replica whose data differs from the voters'. Its node sets that data aside, and
+    /// joins again. This works only on the leader. A failure is logged, and left to the caller's next
+    /// check.
+    pub async fn evict_diverged(&self, replica: NodeId) {
+        self.evict(&[replica], Step::EvictDiverged, "their data differs from the voters'").await;
+    }
+
+    async fn evict(&self, replicas: &[NodeId], step: fn(NodeId) -> Step, why: &str) {
         let members = Vec::from_iter(replicas.iter().map(|id| format!("{id:x}"))).join(",");
-        let steps = replicas.iter().copied().map(Step::Evict).collect();
+        let steps = replicas.iter().copied().map(step).collect();
         let change = Change::Steps { steps, leave: LeaveMode::Auto };
 
         let _lock = self.change_lock.lock().await;
@@ -56,20 +67,17 @@ impl<R: Send + 'static> ReplicaHandle<R> {
 
         loop {
             let commit = self.status().commit;
-            // A read does not time out by itself while the state machine hangs.
-            let read = tokio::time::timeout(self.timeout, self.read_index()).await;
+            let read = self.read_index().await;
             if self.has_ended() {
                 return;
             }
 
             let was_lagging = *self.is_lagging.borrow();
             let is_lagging = match read {
-                Ok(Ok(())) => false,
+                Ok(()) => false,
                 // The queue was full until the timeout, which may also mean many clients.
-                Ok(Err(error)) if error.is_overload() => {
-                    was_lagging || self.status().applied < commit
-                }
-                Ok(Err(_)) | Err(_) => true,
+                Err(error) if error.is_overload() => was_lagging || self.status().applied < commit,
+                Err(_) => true,
             };
             if is_lagging != was_lagging {
                 if is_lagging {
@@ -97,7 +105,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             self.sleep(self.election_timeout).await;
             let overdue = silences.check(&self.status(), limit);
             if !overdue.is_empty() {
-                self.evict(&overdue, "they have been silent for too long").await;
+                self.evict(&overdue, Step::Evict, "they have been silent for too long").await;
             }
         }
     }

@@ -24,6 +24,9 @@
 //! The log takes a bounded share of the disk. When space runs low, the node also takes snapshots
 //! early: the log is purged only up to the newest snapshot, which may also pin files that the state
 //! has replaced.
+//!
+//! A read replica that catches up keeps a snapshot and the log after it on the leader's disk. The
+//! leader gives both up while it is still half the headroom and a reserve away from being short.
 
 mod disk;
 mod snapshots;
@@ -119,6 +122,13 @@ impl SpaceReport {
         self.has_room_for(self.flush_bytes)
     }
 
+    /// Whether the node can keep data that only read replicas need. It must give that up before it is
+    /// short, since puts are rejected from then on.
+    fn has_room_for_replicas(&self) -> bool {
+        let margin = (self.headroom_bytes / 2).saturating_add(self.reserve_bytes);
+        self.remaining_bytes().is_none_or(|remaining| remaining >= margin)
+    }
+
     /// The time until the next check, in which a disk that takes 1 GB/s loses a quarter of what remains
     /// until it is short, or else of its free space.
     fn interval(&self) -> Duration {
@@ -210,6 +220,9 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             offers = report.snapshot_offers;
             log_end = status.last;
 
+            if !report.has_room_for_replicas() && !status.membership.read_replicas.is_empty() {
+                self.workers.free_space_of_replicas();
+            }
             if !status.takes_snapshot && schedule.take_due(&report, status.applied, Instant::now())
             {
                 self.reclaim_space(report.needs_space());

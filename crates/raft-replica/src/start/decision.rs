@@ -45,8 +45,8 @@ pub(crate) enum Phase {
     Forced,
     /// It has learned that it must not run again.
     Dismissed,
-    /// It is a read replica, and was removed or rolled back. The leader may have evicted it.
-    RemovedReplica,
+    /// It is a read replica, and has learned that it must not run with its data again.
+    DismissedReplica,
 }
 
 /// What the settings ask for.
@@ -86,6 +86,8 @@ pub(crate) type Reports = BTreeMap<Check, Verdict>;
 pub(crate) enum Check {
     /// The backup in the settings is intact.
     Backup,
+    /// No other cluster was rebuilt from the archive in the settings, in place of this member's.
+    NotSuperseded,
     /// No initial member runs a cluster already, or knows this member from another directory.
     Bootstrap,
     /// The initial members run a cluster, to which this node was added.
@@ -114,8 +116,10 @@ pub(crate) enum Verdict {
     Dismissed(StopReason),
     /// No cluster has a use for the member.
     Abandoned,
-    /// The leader of its cluster and epoch has evicted the read replica.
+    /// The read replica must join again, and the voters have all its data.
     Evicted,
+    /// The read replica must join again, and the voters may lack some of its data.
+    Diverged,
 }
 
 /// What a start does next.
@@ -128,6 +132,8 @@ pub(crate) enum Step {
     Discard,
     /// Delete the member, which has no entries or was evicted.
     Clear,
+    /// Rename the directory of the read replica.
+    SetAside,
     /// Record that the member must not run again.
     Dismiss(StopReason),
     Run(ForceAction),
@@ -180,7 +186,10 @@ pub(crate) fn next_step(directory: DirectoryState, intent: Intent, reports: &Rep
         return match reports.get(&check) {
             Some(Verdict::Passed) => continue,
             Some(Verdict::Evicted) => Step::Clear,
-            Some(Verdict::Dismissed(_) | Verdict::Abandoned) if may_clear => Step::Clear,
+            Some(Verdict::Dismissed(_) | Verdict::Abandoned | Verdict::Diverged) if may_clear => {
+                Step::Clear
+            }
+            Some(Verdict::Diverged) => Step::SetAside,
             Some(Verdict::Dismissed(reason)) => Step::Dismiss(reason.clone()),
             Some(Verdict::Abandoned) | None => Step::Check(check),
         };
@@ -219,7 +228,7 @@ fn plan_for_member(phase: Phase, has_entries: bool, intent: Intent) -> Plan {
         // Without entries, the checks may still find that the directory can be cleared.
         (Phase::Dismissed, ForceRequest::None) if !has_entries => ForceAction::None,
         (Phase::Dismissed, _) => return refuse(Refusal::Dismissed),
-        (Phase::RemovedReplica, _) => {
+        (Phase::DismissedReplica, _) => {
             return (vec![Check::Admission], Step::Refuse(Refusal::Dismissed));
         }
         (Phase::Forcing, _) => ForceAction::Complete,
@@ -232,6 +241,9 @@ fn plan_for_member(phase: Phase, has_entries: bool, intent: Intent) -> Plan {
     };
 
     let mut checks = Vec::new();
+    if intent.has_backup && has_entries {
+        checks.push(Check::NotSuperseded);
+    }
     if phase == Phase::Restored {
         checks.push(Check::RestoredMembers);
     }

@@ -122,7 +122,9 @@ fn query_initial_members(
         let request = async move {
             let view = peers.report(&address, limit).await.and_then(|report| match report {
                 NodeReport::Running(view) => Ok(view),
-                NodeReport::Empty(_) | NodeReport::Waiting(_) => Err(PeerError::NotStarted),
+                NodeReport::Empty(_) | NodeReport::Waiting(_) | NodeReport::ReadReplica(_) => {
+                    Err(PeerError::NotStarted)
+                }
             });
             (view, address)
         };
@@ -540,6 +542,8 @@ mod tests {
             membership: Membership::default(),
             membership_index: Index::ZERO,
             members,
+            is_restored: false,
+            has_leader: true,
         }
     }
 

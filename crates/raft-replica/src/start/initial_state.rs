@@ -16,7 +16,8 @@
 
 use std::sync::Arc;
 
-use balsa_raft_core::{Membership, SnapshotMeta};
+use balsa_raft_core::{Membership, NodeId, SnapshotMeta};
+use balsa_raft_net::Caller;
 use balsa_raft_storage::SnapshotStore;
 
 use crate::directory::{DataDir, Origin, Owner, Restore};
@@ -34,10 +35,13 @@ pub trait InitialState: Send + Sync {
     /// Makes one attempt to obtain the state. The bootstrap member calls this whenever all nodes have
     /// reported empty directories, until the state is ready.
     ///
+    /// `id` is random, and stays in the node's directory until the state is written. `callers` are the
+    /// members of earlier clusters that have called the node in the last ten seconds.
+    ///
     /// # Errors
     ///
     /// [`StartError::Backup`] if waiting does not help, or [`StartError::Cancelled`].
-    fn fetch(&self) -> Result<Availability, StartError> {
+    fn fetch(&self, _id: NodeId, _callers: &[Caller]) -> Result<Availability, StartError> {
         Ok(Availability::Ready)
     }
 
@@ -82,6 +86,17 @@ pub trait InitialState: Send + Sync {
     fn claim(&self, _cluster: u64) -> Result<bool, StartError> {
         Ok(true)
     }
+
+    /// Asks the source whether a member of this cluster may run. Every start with data calls this, so
+    /// a source that cannot be reached must not delay it for long. `is_new` says that the node may
+    /// have written the state, and has had no leader since.
+    ///
+    /// # Errors
+    ///
+    /// [`StartError::Superseded`], or those of [`InitialState::fetch`].
+    fn confirm(&self, _cluster: u64, _is_new: bool) -> Result<(), StartError> {
+        Ok(())
+    }
 }
 
 /// The result of [`InitialState::fetch`].
@@ -98,9 +113,11 @@ pub enum Availability {
 pub(crate) async fn fetch(
     runtime: &NodeRuntime,
     settings: &Settings,
+    id: NodeId,
+    callers: Vec<Caller>,
 ) -> Result<Availability, StartError> {
     match settings.initial_state.clone() {
-        Some(state) => runtime.blocking(move || state.fetch()).await,
+        Some(state) => runtime.blocking(move || state.fetch(id, &callers)).await,
         None => Ok(Availability::Ready),
     }
 }
@@ -118,7 +135,7 @@ impl PreparedState {
         runtime: &NodeRuntime,
         settings: &Settings,
         owner: &mut Owner,
-        record: &ClusterRecord,
+        record: &mut ClusterRecord,
     ) -> Result<Option<PreparedState>, StartError> {
         let state = settings.initial_state.clone().filter(|state| !state.is_absent());
         let Some(state) = state else { return Ok(None) };
@@ -135,6 +152,7 @@ impl PreparedState {
 
         let source = Arc::clone(&state);
         runtime.blocking(move || source.verify()).await?;
+        record.is_restored = origin == Origin::Backup;
         let restore = Restore::during_start(settings, origin, record.clone())?;
 
         // A bootstrap member sends its state to the other voters.

@@ -11,13 +11,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_raft_core::{Index, NodeId, RoleName, SnapshotMeta, StopReason, Time};
+use balsa_raft_core::{Index, Membership, NodeId, RoleName, SnapshotMeta, StopReason, Time};
 use balsa_raft_driver::join::{
-    AddressError, Discovery, GONE_TIMEOUTS, JoinAction, Joiner, find_cluster,
+    AddressError, Discovery, JoinAction, Joiner, ReplicaView, VotersFate, find_cluster,
+    find_voters_fate,
 };
 use balsa_raft_net::{
     ClusterView, EmptyNode, Epoch, HandshakeError, JoinRequest, JoinStatus, MemberStatus,
-    NodeReport, PeerAddress, PeerClient, PeerError, Target, member_label,
+    NodeReport, PeerAddress, PeerClient, PeerError, ReplicaProgress, Target, member_label,
 };
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -27,16 +28,22 @@ use super::initial_state::{self, Availability};
 use super::open::Member;
 use super::port::PeerPort;
 use super::sole_voter::is_sole_voter;
-use super::survey::{Survey, WaitLog, may_share_join_url, poll_interval};
+use super::survey::{Callers, Survey, WaitLog, may_share_join_url, poll_interval};
 use crate::damage::{delete_replaced_member, has_replaced_member};
 use crate::directory::{Owner, SET_ASIDE};
 use crate::environment::Executor;
 use crate::error::{AdmissionError, JoinError, NodeError, StartError};
-use crate::identity::{ClusterRecord, announce_id};
+use crate::identity::{ClusterRecord, announce_id, dismissal};
 use crate::membership::{self, InitialMember};
 use crate::replica::ReplicaHandle;
 use crate::runtime::NodeRuntime;
 use crate::settings::Settings;
+
+const BEGUN_EMPTY: &str = "the voters have begun another cluster without any data. Give them their \
+    disks back, or restore them, for example from a backup of this replica. If the new cluster is \
+    right, start this replica with an empty directory";
+const FOREIGN: &str = "the voters now have another cluster token or application. If they are the right \
+    cluster, give this replica their token";
 
 /// Waits until there is a cluster to join, or until this node may bootstrap one. Returns what the
 /// new data directory will belong to.
@@ -57,15 +64,21 @@ pub(crate) async fn find_owner(
     let report = NodeReport::Empty(node.clone());
     // A node in the middle of a repair still has data. Its silence prevents any bootstrap.
     let is_repairing = has_replaced_member(&settings.data_dir);
+    let callers = Arc::new(Callers::default());
     let port = if is_repairing {
         PeerPort::bind(runtime, settings).await?
     } else {
-        PeerPort::waiting(runtime, settings, report.clone()).await?
+        let callers = Arc::clone(&callers);
+        let environment = settings.runtime.environment.clone();
+        let on_call = move |caller| callers.record(caller, environment.now());
+        PeerPort::waiting(runtime, settings, report.clone(), on_call).await?
     };
 
     let mut log = WaitLog::default();
     let found = loop {
-        let survey = Survey::take(runtime, &settings.peer_client(), &settings.cluster.join).await;
+        let survey =
+            Survey::take_with_voters(runtime, &settings.peer_client(), &settings.cluster.join)
+                .await;
         // A name for all members may lead to this node whenever it listens, and never to the others.
         if may_share_join_url(settings) && survey.reports().eq([&report]) {
             port.close().await?;
@@ -73,15 +86,22 @@ pub(crate) async fn find_owner(
             continue;
         }
 
+        let callers = callers.recent(settings.runtime.environment.now());
         match find_cluster(&node, may_bootstrap, &survey.probes) {
             Discovery::Join { cluster, member } => break Ok(join(cluster, member)),
-            Discovery::Bootstrap(voters) => match initial_state::fetch(threads, settings).await {
-                Ok(Availability::Ready) => {
-                    break Ok((bootstrap(node.id, &voters), ClusterRecord::new(settings)));
+            Discovery::Bootstrap(voters) => {
+                match initial_state::fetch(threads, settings, node.id, callers).await {
+                    Ok(Availability::Ready) => {
+                        break Ok((bootstrap(node.id, &voters), ClusterRecord::new(settings)));
+                    }
+                    Ok(Availability::Pending(why)) => {
+                        if log.is_due(&why) {
+                            tracing::warn!(why, "waiting to restore the cluster");
+                        }
+                    }
+                    Err(error) => break Err(error),
                 }
-                Ok(Availability::Pending(why)) => log.waits(why),
-                Err(error) => break Err(error),
-            },
+            }
             Discovery::Mistake(mistake) => break Err(error(settings, mistake, &survey)),
             Discovery::NotFound if is_repairing => log.waits(format!(
                 "found no cluster, and {SET_ASIDE} may have its last data. If the other members are \
@@ -90,7 +110,12 @@ pub(crate) async fn find_owner(
             Discovery::NotFound if may_bootstrap && may_share_join_url(settings) => {
                 break Err(error(settings, AddressError::NotOneUrlEach, &survey));
             }
-            Discovery::NotFound => log.waits(format!("found no cluster: {survey}")),
+            Discovery::NotFound => match &settings.cluster.bootstrap_member {
+                Some(name) if !may_bootstrap => log.waits(format!(
+                    "found no cluster: {survey}. The log of {name:?} says what a new one waits for"
+                )),
+                _ => log.waits(format!("found no cluster: {survey}")),
+            },
             Discovery::Ambiguous => log.waits(format!("there are several clusters: {survey}")),
         }
         settings.wait(runtime, poll_interval(settings.raft.election_timeout)).await?;
@@ -113,7 +138,7 @@ fn join(cluster: &ClusterView, node: NodeId) -> (Owner, ClusterRecord) {
 
 /// The member ids are random, so an earlier cluster at the same addresses had another cluster id.
 fn bootstrap(node: NodeId, voters: &[&EmptyNode]) -> Owner {
-    tracing::warn!(voters = voters.len(), "no node has any data: bootstrapping a new cluster");
+    tracing::warn!(voters = voters.len(), "all voters have empty directories: forming a cluster");
     balsa_raft_core::planted!(BootstrapsAsOnlyVoter, let voters = planted::only(node, voters));
     let ids = voters.iter().map(|voter| voter.id);
     let members: Vec<InitialMember> = voters
@@ -124,29 +149,60 @@ fn bootstrap(node: NodeId, voters: &[&EmptyNode]) -> Owner {
     Owner { node, cluster, bootstrap: membership::bootstrap_with_ids(ids.zip(&members)) }
 }
 
-fn error(settings: &Settings, mistake: AddressError<'_>, survey: &Survey) -> StartError {
+fn error(settings: &Settings, mistake: AddressError, survey: &Survey) -> StartError {
     let survey = survey.to_string();
     StartError::Join(match mistake {
         AddressError::OtherApplication(found) => {
             JoinError::OtherApplication { found, expected: settings.application, survey }
         }
-        AddressError::OtherToken(found) => JoinError::OtherToken {
-            found: found.to_owned(),
-            expected: settings.cluster.token.clone(),
-            survey,
-        },
+        AddressError::OtherToken => JoinError::OtherToken { survey },
         AddressError::NotOneUrlEach => {
             JoinError::NotOneUrlEach { advertised: settings.cluster.addresses.clone(), survey }
         }
     })
 }
 
+/// What becomes of the data of a starting read replica; `None` if the response does not decide that.
+fn judge_read_replica(
+    settings: &Settings,
+    response: Option<JoinStatus>,
+) -> Result<Option<Verdict>, StartError> {
+    let verdict = match (response, dismissal(&settings.data_dir)?) {
+        (Some(JoinStatus::Diverged), _)
+        | (
+            Some(JoinStatus::ReadReplica | JoinStatus::Evicted),
+            Some(StopReason::Forked | StopReason::Diverged),
+        ) => Verdict::Diverged,
+        // With these responses, the leader confirms that it has all of the replica's entries.
+        (Some(JoinStatus::Evicted | JoinStatus::RolledBack), _)
+        | (Some(JoinStatus::ReadReplica), Some(_)) => Verdict::Evicted,
+        _ => return Ok(None),
+    };
+
+    // The snapshots in a custom store would outlive the member.
+    if settings.storage.snapshot_store.is_some() {
+        let reason =
+            if verdict == Verdict::Diverged { StopReason::Diverged } else { StopReason::Removed };
+        return Ok(Some(Verdict::Dismissed(reason)));
+    }
+    if verdict == Verdict::Evicted {
+        tracing::warn!(
+            "this read replica was evicted or rolled back: it deletes its data and joins again"
+        );
+    }
+    Ok(Some(verdict))
+}
+
 /// A node that asks the leader to be a voter or a read replica at its current address.
 pub(crate) struct JoinTask {
     request: JoinRequest,
     joiner: Joiner,
-    /// Whether the node wants to be promoted. Otherwise it only changes its address.
-    joins: bool,
+    /// The addresses for joining. Without any, the node only changes its address, and is not promoted.
+    join_urls: Vec<String>,
+    /// The cluster token with which it would join under a new id.
+    configured_token: String,
+    /// The last membership in its log.
+    membership: Membership,
     /// Whether the cluster does not count on the node yet, so that it may give up its id.
     is_dispensable: bool,
     /// Whether a node of a later epoch has rejected the last request.
@@ -163,6 +219,7 @@ pub(crate) struct JoinTask {
     election_timeout: Duration,
     began: Instant,
     log: WaitLog,
+    remedy_log: WaitLog,
 }
 
 impl JoinTask {
@@ -183,8 +240,8 @@ impl JoinTask {
             || is_relocated
             || is_sole_voter(log.membership(), identity.node)
             || (record.is_initial_voter && recorded.is_none());
-        // Only the leader knows whether the removal was an eviction.
-        let may_run_unconfirmed = may_run_unconfirmed && member.phase != Phase::RemovedReplica;
+        // Only the leader knows what is to become of its data.
+        let may_run_unconfirmed = may_run_unconfirmed && member.phase != Phase::DismissedReplica;
 
         let relocated_urls = settings.cluster.relocate.iter().flat_map(|member| &member.peer_urls);
         let mut urls: BTreeSet<_> = relocated_urls.chain(&settings.cluster.join).cloned().collect();
@@ -196,6 +253,12 @@ impl JoinTask {
         }
 
         let log_end = log.last().index;
+        let mut progress = ReplicaProgress::default();
+        if settings.cluster.read_replica {
+            progress.history = log.membership().history_mark(identity.node, log_end);
+            progress.term = recovered.hard_state.term;
+        }
+
         JoinTask {
             request: JoinRequest {
                 lineage: identity.lineage,
@@ -209,9 +272,12 @@ impl JoinTask {
                 wants_vote: false,
                 is_relocated,
                 replaces: None,
+                progress,
             },
             joiner: Joiner::new(settings.raft.election_timeout, may_run_unconfirmed),
-            joins: !settings.cluster.join.is_empty(),
+            join_urls: settings.cluster.join.clone(),
+            configured_token: settings.cluster.token.clone(),
+            membership: log.membership().clone(),
             is_dispensable: log_end == Index::ZERO
                 && members.is_empty()
                 && !record.is_initial_voter,
@@ -224,6 +290,7 @@ impl JoinTask {
             election_timeout: settings.raft.election_timeout,
             began: Instant::now(),
             log: WaitLog::default(),
+            remedy_log: WaitLog::default(),
         }
     }
 
@@ -236,21 +303,17 @@ impl JoinTask {
         tracing::debug!(member = format!("{:x}", self.request.member), "asking to join");
         loop {
             let response = self.ask(runtime).await;
-            if response.is_none() && self.is_superseded {
+            if self.request.is_read_replica
+                && let Some(verdict) = judge_read_replica(settings, response)?
+            {
+                return Ok(verdict);
+            }
+            if response.is_none() && self.is_superseded && !self.request.is_read_replica {
                 return Ok(Verdict::Dismissed(StopReason::Superseded));
             }
             match self.on_response(response) {
                 JoinAction::Run | JoinAction::Done => return Ok(Verdict::Passed),
-                // The snapshots in a custom store would outlive the member.
-                JoinAction::Fail(JoinStatus::Evicted)
-                    if settings.storage.snapshot_store.is_none() =>
-                {
-                    tracing::warn!(
-                        "this read replica was evicted: it deletes its data and joins again"
-                    );
-                    return Ok(Verdict::Evicted);
-                }
-                JoinAction::Fail(JoinStatus::Removed | JoinStatus::Evicted) => {
+                JoinAction::Fail(JoinStatus::Removed) => {
                     return Ok(Verdict::Dismissed(StopReason::Removed));
                 }
                 JoinAction::Fail(JoinStatus::RolledBack) => {
@@ -267,7 +330,11 @@ impl JoinTask {
             }
 
             let has_no_leader = matches!(response, None | Some(JoinStatus::NotLeader));
-            if has_no_leader && !self.is_dispensable && self.log.is_fresh {
+            if has_no_leader
+                && !self.is_dispensable
+                && !self.request.is_read_replica
+                && self.log.is_fresh
+            {
                 tracing::warn!(
                     "if most members have new addresses, see {}. To make a second cluster from \
                      copies of their directories, restore a backup instead",
@@ -281,11 +348,16 @@ impl JoinTask {
     /// member.
     pub(crate) async fn finish<R: Send + 'static>(mut self, node: Arc<ReplicaHandle<R>>) {
         self.request.log_end = None;
+        if node.is_read_replica {
+            tokio::join!(delete_replaced_member(&node), self.follow_voters(&node));
+            return;
+        }
+
         while !node.workers.has_ended() {
             // A learner has caught up if it applies all committed entries within an election
             // timeout (Raft thesis, section 4.2.1).
             let is_current = node.workers.read_index(self.election_timeout).await.is_ok();
-            self.request.wants_vote = self.joins && is_current;
+            self.request.wants_vote = !self.join_urls.is_empty() && is_current;
 
             let role = node.workers.leadership().borrow().role;
             let response = match role {
@@ -301,14 +373,12 @@ impl JoinTask {
                 },
             };
             match self.on_response(response) {
-                JoinAction::Done | JoinAction::Fail(JoinStatus::Evicted)
-                    if node.is_read_replica =>
+                JoinAction::Done => return delete_replaced_member(&node).await,
+                JoinAction::Run
+                    if self.join_urls.is_empty() && response == Some(JoinStatus::Learner) =>
                 {
-                    tokio::join!(delete_replaced_member(&node), self.stop_if_evicted(&node));
                     return;
                 }
-                JoinAction::Done => return delete_replaced_member(&node).await,
-                JoinAction::Run if !self.joins && response == Some(JoinStatus::Learner) => return,
                 // The transport learns of a removal too, and reports it.
                 JoinAction::Fail(JoinStatus::Removed) => return,
                 JoinAction::Fail(why) => {
@@ -324,16 +394,83 @@ impl JoinTask {
         }
     }
 
-    /// The transport reports an eviction only if it reaches a member that this node knows. After a long
-    /// partition, or before the first entry, there may be none.
-    async fn stop_if_evicted<R: Send + 'static>(&mut self, node: &ReplicaHandle<R>) {
+    /// Asks until the leader has confirmed a read replica, and again whenever it has no leader. Stops
+    /// the node if the voters have gone on without it.
+    async fn follow_voters<R: Send + 'static>(&mut self, node: &ReplicaHandle<R>) {
+        let mut is_confirmed = false;
         while !node.has_ended() {
-            let has_leader = node.leadership().borrow().leader.is_some();
-            if !has_leader && self.ask(&node.runtime).await == Some(JoinStatus::Evicted) {
-                return node.workers.stop_because(NodeError::Dismissed(StopReason::Removed));
+            if !is_confirmed || node.leadership().borrow().leader.is_none() {
+                let status = node.status();
+                self.request.progress = ReplicaProgress {
+                    history: status.membership.history_mark(node.member, status.last.index),
+                    term: status.hard_state.term,
+                    state_version: node.records.state_version(),
+                };
+                self.learn_voters(&status.membership);
+                self.membership = status.membership;
+
+                let response = match self.ask_leader(node).await {
+                    None | Some(JoinStatus::NotLeader | JoinStatus::UnknownMember) => {
+                        self.ask(&node.runtime).await
+                    }
+                    response => response,
+                };
+                let error = match self.on_response(response) {
+                    JoinAction::Fail(JoinStatus::Diverged) => {
+                        Some(NodeError::Dismissed(StopReason::Diverged))
+                    }
+                    JoinAction::Fail(JoinStatus::Evicted | JoinStatus::Removed) => {
+                        Some(NodeError::Dismissed(StopReason::Removed))
+                    }
+                    JoinAction::Fail(why) => {
+                        Some(NodeError::Conflict(Arc::new(self.rejection(why))))
+                    }
+                    JoinAction::Done | JoinAction::Run | JoinAction::Wait => None,
+                };
+                if let Some(error) = error {
+                    return node.workers.stop_because(error);
+                }
+                is_confirmed = response == Some(JoinStatus::ReadReplica);
             }
-            node.sleep(self.election_timeout * GONE_TIMEOUTS).await;
+            node.sleep(self.election_timeout).await;
         }
+    }
+
+    /// The voters may all have moved since this node has started.
+    fn learn_voters(&mut self, membership: &Membership) {
+        let members = membership::members(membership).into_iter();
+        let voters = members.filter(|(id, _)| membership.is_voter(*id));
+        self.urls.extend(voters.flat_map(|(_, voter)| voter.peer_urls));
+    }
+
+    /// Returns the leader's response; `None` if no member of the cluster responds. A read replica that
+    /// no leader knows also looks for a cluster that has taken the place of its own.
+    async fn ask(&mut self, runtime: &Executor) -> Option<JoinStatus> {
+        let response = self.ask_all(runtime).await;
+        let is_unknown = response == Some(JoinStatus::UnknownMember);
+        let is_lost = is_unknown || matches!(response, None | Some(JoinStatus::NotLeader));
+        if !self.request.is_read_replica || !is_lost {
+            return response;
+        }
+
+        let survey = Survey::take_with_voters(runtime, &self.peers, &self.join_urls).await;
+        let own = ReplicaView {
+            member: self.request.member,
+            lineage: self.request.lineage,
+            token: &self.configured_token,
+            membership: &self.membership,
+            is_unknown,
+        };
+        let remedy = match find_voters_fate(own, &survey.probes) {
+            VotersFate::Recovered => return Some(JoinStatus::Diverged),
+            VotersFate::Unknown => return response.map(|_| JoinStatus::NotLeader),
+            VotersFate::BegunEmpty => BEGUN_EMPTY,
+            VotersFate::Foreign => FOREIGN,
+        };
+        if self.remedy_log.is_due(remedy) {
+            tracing::error!(remedy, %survey, "this read replica keeps its data, and is not ready");
+        }
+        Some(JoinStatus::NotLeader)
     }
 
     /// Sends the request on the connection to the leader, if there is one.
@@ -352,9 +489,8 @@ impl JoinTask {
         self.peers.transport().handshake_timeout() + self.election_timeout
     }
 
-    /// Sends the request to all known addresses, and returns the leader's response. `None` if no
-    /// member of the cluster responds.
-    async fn ask(&mut self, runtime: &Executor) -> Option<JoinStatus> {
+    /// Sends the request to all known addresses.
+    async fn ask_all(&mut self, runtime: &Executor) -> Option<JoinStatus> {
         let limit = self.timeout();
         let mut responses = JoinSet::new();
         for address in self.urls.iter().filter_map(|url| url.parse::<PeerAddress>().ok()) {

@@ -3,7 +3,7 @@
 //! `cp -r` reads one file after another, so the copied log may end before the point that its
 //! store has recorded as durable. Refusing such a log protects other members from one that has
 //! forgotten a vote or an entry. A sole member has nobody to protect, and a refusal would not bring
-//! its data back.
+//! its data back. Read replicas do not count: they set aside what it has lost.
 //!
 //! The log is then what a member that was stopped at its last entry would have, and it is treated
 //! as that. In particular it keeps its epoch: if the cluster has grown since the copy, the other
@@ -65,7 +65,9 @@ pub(crate) fn open_log(
     let snapshot = data_dir.newest_snapshot(snapshots.as_deref())?;
     let log = rescued.recovered.log;
     let newer = snapshot.filter(|snapshot| snapshot.position.index > log.last().index);
-    let is_sole = |membership: &Membership| membership.members.keys().eq([&owner.node]);
+    let is_sole = |membership: &Membership| {
+        membership.all_voters().chain(membership.learners()).eq([owner.node])
+    };
     if !is_sole(log.membership()) || newer.is_some_and(|newer| !is_sole(&newer.membership)) {
         return Err(error);
     }

@@ -20,6 +20,7 @@ mod join;
 mod live_copy;
 mod open;
 mod port;
+mod read_replica;
 mod sole_voter;
 mod survey;
 
@@ -27,7 +28,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
 
-use balsa_raft_core::{Index, LogId, NodeId, Random, SnapshotMeta};
+use balsa_raft_core::{Index, LogId, NodeId, Random, SnapshotMeta, StopReason};
 use balsa_raft_driver::recovery::{Stores, install_newest_snapshot};
 use balsa_raft_driver::{DriverConfig, RecoveryReport};
 use balsa_raft_net::{ApplicationService, Identity, Lineage, PeerService};
@@ -36,8 +37,8 @@ use balsa_raft_storage::{LogStore, RawStateMachine, SnapshotStore, SpaceNeeds, S
 
 use crate::damage::{DamageMonitor, FileLister, Repair, Scrub};
 use crate::directory::Owner;
-use crate::error::StartError;
-use crate::identity::ClusterRecord;
+use crate::error::{NodeError, StartError};
+use crate::identity::{ClusterRecord, record_dismissal};
 use crate::membership;
 use crate::replica::{MemberRecords, NodeMemberService, NodeObserver, Replica, ReplicaHandle};
 use crate::runtime::NodeRuntime;
@@ -130,6 +131,15 @@ impl OpenedNode {
         self.force.takes_effect()
     }
 
+    /// Ends the start of a read replica whose state differs from the voters', and returns its error. The
+    /// next start sets the data aside, and joins again.
+    pub fn yield_to_voters(&self) -> StartError {
+        match record_dismissal(&self.settings.data_dir, &StopReason::Diverged) {
+            Ok(()) => StartError::Ended(NodeError::Dismissed(StopReason::Diverged)),
+            Err(error) => error.into(),
+        }
+    }
+
     /// The snapshots. The reference is weak, so that a node that has ended releases them.
     pub fn snapshots(&self) -> Weak<dyn SnapshotStore> {
         Arc::downgrade(&self.snapshots)
@@ -213,6 +223,7 @@ impl OpenedNode {
 
         let handle = Arc::new(ReplicaHandle {
             token: record.token.clone(),
+            is_restored: record.is_restored,
             has_peer_port: !port.addresses.is_empty(),
             lost_tail: self.lost_tail,
             ..ReplicaHandle::new(
@@ -417,6 +428,7 @@ fn spawn_monitors<R: Send + 'static>(
         handle.runtime.spawn(Arc::clone(handle).sample_metrics_regularly());
     }
     if handle.is_read_replica {
+        read_replica::report_set_aside(&settings.data_dir);
         handle.runtime.spawn(Arc::clone(handle).track_lag());
     } else if handle.has_peer_port {
         handle.runtime.spawn(Arc::clone(handle).evict_silent_read_replicas());

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use balsa_raft_core::{Incarnation, Index, NodeId, StopReason};
-use balsa_raft_net::{Identity, Peer};
+use balsa_raft_core::{Incarnation, Index, NodeId};
+use balsa_raft_net::{Identity, NodeReport, Peer};
 use balsa_raft_storage::{DirectoryId, LogStore, RecoveredLog};
 
 use super::decision::{
@@ -15,7 +15,9 @@ use super::initial_state::PreparedState;
 use super::join::JoinTask;
 use super::live_copy::{self, LostTail, OpenedLog};
 use super::port::PeerPort;
-use super::{OpenedNode, address, checks, force_new_cluster, initial_members, join, sole_voter};
+use super::{
+    OpenedNode, address, checks, force_new_cluster, initial_members, join, read_replica, sole_voter,
+};
 use crate::damage::Repair;
 use crate::directory::{Origin, Owner};
 use crate::error::{ConfigError, ForceError, StartError};
@@ -91,6 +93,12 @@ pub(crate) async fn open(
                 start.settings.data_dir.begin_clearing()?;
                 start.read_directory().await?;
             }
+            Step::SetAside => {
+                // This closes the log.
+                start.directory = Directory::default();
+                read_replica::set_aside(&start.runtime, &start.settings).await?;
+                start.read_directory().await?;
+            }
             Step::Dismiss(reason) => return Err(checks::dismiss(&start.settings, reason)),
             Step::Refuse(refusal) => return Err(start.error(refusal)?),
             Step::Run(force) => return start.finish(force).await,
@@ -119,10 +127,10 @@ impl Start {
         };
 
         let dismissal = identity::dismissal(&data_dir)?;
-        let may_be_evicted =
-            matches!(dismissal, Some(StopReason::Removed | StopReason::RolledBack));
         let phase = match record.force {
-            _ if may_be_evicted && self.settings.cluster.read_replica => Phase::RemovedReplica,
+            _ if dismissal.is_some() && self.settings.cluster.read_replica => {
+                Phase::DismissedReplica
+            }
             _ if dismissal.is_some() => Phase::Dismissed,
             Force::Begun => Phase::Forcing,
             Force::Done => Phase::Forced,
@@ -203,6 +211,18 @@ impl Start {
                 let backup = settings.initial_state.clone().expect("the settings name a backup");
                 self.runtime.blocking(move || backup.verify()).await.map(|()| Verdict::Passed)
             }
+            // A read replica follows the cluster that has taken the place of its own.
+            Check::NotSuperseded if settings.cluster.read_replica => Ok(Verdict::Passed),
+            Check::NotSuperseded => {
+                let backup = settings.initial_state.clone().expect("the settings name a backup");
+                let cluster = member().owner.cluster;
+                let log = &member().recovered.log;
+                let is_new = settings.is_bootstrap_member() && log.last() == log.base();
+                self.runtime
+                    .blocking(move || backup.confirm(cluster, is_new))
+                    .await
+                    .map(|()| Verdict::Passed)
+            }
             Check::Bootstrap => {
                 let owner = settings.bootstrap_owner()?;
                 let others = peers(&owner.bootstrap.membership);
@@ -222,7 +242,16 @@ impl Start {
             Check::SoleVoter => sole_voter::check_before_start(runtime, settings, member()).await,
             Check::Admission => {
                 let task = self.directory.join_task.insert(JoinTask::new(settings, member()));
-                task.admit(runtime, settings).await
+                if !settings.cluster.read_replica {
+                    return task.admit(runtime, settings).await;
+                }
+
+                // The voters may be waiting for this node's report before they can bootstrap.
+                let report = NodeReport::ReadReplica(sole_voter::own_view(member()));
+                let port = PeerPort::waiting(runtime, settings, report, drop).await?;
+                let verdict = task.admit(runtime, settings).await;
+                port.close().await?;
+                verdict
             }
             Check::SameMember => {
                 let identity = &member().identity;
@@ -244,13 +273,13 @@ impl Start {
     async fn prepare_member(
         &mut self,
         mut owner: Owner,
-        record: ClusterRecord,
+        mut record: ClusterRecord,
         others: Vec<Peer>,
     ) -> Result<Verdict, StartError> {
         let runtime = &self.runtime.handle();
         let settings = &self.settings;
         let initial_state =
-            PreparedState::new(&self.runtime, settings, &mut owner, &record).await?;
+            PreparedState::new(&self.runtime, settings, &mut owner, &mut record).await?;
         PeerPort::check_is_free(runtime, settings).await?;
 
         let identity = self.identity(&owner, &record);
@@ -362,7 +391,13 @@ impl Start {
     /// The identity of a member that has no log yet.
     fn identity(&self, owner: &Owner, record: &ClusterRecord) -> Identity {
         let lineage = record.lineage(owner.cluster);
-        Identity { lineage, node: owner.node, incarnation: self.incarnation, storage_id: 0 }
+        Identity {
+            lineage,
+            node: owner.node,
+            incarnation: self.incarnation,
+            storage_id: 0,
+            is_read_replica: self.settings.cluster.read_replica,
+        }
     }
 }
 

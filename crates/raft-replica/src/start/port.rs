@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use balsa_raft_net::{EventSink, Identity, NodeReport, PeerService, Transport};
+use balsa_raft_net::{Caller, EventSink, Identity, NodeReport, PeerService, Transport};
 
 use crate::environment::Executor;
 use crate::error::{ConfigError, StartError};
@@ -48,9 +48,10 @@ impl PeerPort {
         runtime: &Executor,
         settings: &Settings,
         report: NodeReport,
+        on_call: impl Fn(Caller) + Send + Sync + 'static,
     ) -> Result<PeerPort, StartError> {
         let port = PeerPort::bind(runtime, settings).await?;
-        port.listen(PeerService::waiting(report)).await?;
+        port.listen(PeerService::waiting(report, on_call)).await?;
         Ok(port)
     }
 

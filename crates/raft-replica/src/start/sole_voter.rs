@@ -102,7 +102,8 @@ impl SoleVoterCheck {
             recovered.hard_state.vote.is_none() && log_end == recovered.log.base().index;
         let own = own_view(member);
 
-        let port = PeerPort::waiting(runtime, settings, NodeReport::Waiting(own.clone())).await?;
+        let port =
+            PeerPort::waiting(runtime, settings, NodeReport::Waiting(own.clone()), drop).await?;
         if may_share_join_url(settings) {
             // The node could take its own response for that of the others.
             port.close().await?;
@@ -207,7 +208,7 @@ async fn lags_a_learner(runtime: &Executor, settings: &Settings, member: &Member
     let own = own_view(member);
     let log_end = member.recovered.log.last().index;
     let mut learners = membership::members(&own.membership);
-    learners.remove(&own.responder);
+    learners.retain(|id, _| own.membership.is_learner(*id));
 
     let urls: Vec<_> = learners.values().flat_map(|learner| learner.peer_urls.clone()).collect();
     let survey = Survey::take(runtime, &settings.peer_client(), &urls).await;
@@ -218,7 +219,7 @@ async fn lags_a_learner(runtime: &Executor, settings: &Settings, member: &Member
 }
 
 /// What a member that has not started yet knows of its cluster.
-fn own_view(member: &Member) -> ClusterView {
+pub(super) fn own_view(member: &Member) -> ClusterView {
     let Member { identity, record, recovered, .. } = member;
     ClusterView {
         lineage: identity.lineage,
@@ -229,19 +230,21 @@ fn own_view(member: &Member) -> ClusterView {
         membership: recovered.log.membership().clone(),
         membership_index: recovered.log.membership_index(),
         members: Vec::new(),
+        is_restored: record.is_restored,
+        has_leader: false,
     }
 }
 
 fn any_view(report: &NodeReport) -> Option<&ClusterView> {
     match report {
         NodeReport::Waiting(view) | NodeReport::Running(view) => Some(view),
-        NodeReport::Empty(_) => None,
+        NodeReport::Empty(_) | NodeReport::ReadReplica(_) => None,
     }
 }
 
 fn running_view(report: &NodeReport) -> Option<&ClusterView> {
     match report {
         NodeReport::Running(view) => Some(view),
-        NodeReport::Empty(_) | NodeReport::Waiting(_) => None,
+        NodeReport::Empty(_) | NodeReport::Waiting(_) | NodeReport::ReadReplica(_) => None,
     }
 }

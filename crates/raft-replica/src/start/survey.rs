@@ -1,13 +1,14 @@
 //! How nodes find out about each other before their replicas start: each asks the others to
 //! describe themselves, and describes itself on its peer port meanwhile.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::fmt::{self, Display};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use balsa_panics::lock;
 use balsa_raft_driver::join::{GONE_TIMEOUTS, Probe, is_cluster_lost};
-use balsa_raft_net::{NodeReport, PeerAddress, PeerClient, PeerError};
+use balsa_raft_net::{Caller, NodeReport, PeerAddress, PeerClient, PeerError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -21,6 +22,11 @@ use crate::settings::Settings;
 
 /// How often a node logs that it is still waiting for the same reason.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A member that has not called for this long counts as stopped.
+const CALLER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How many callers a waiting node remembers.
+const MAX_CALLERS: usize = 256;
 
 /// What was found at a list of URLs. It is displayed with the result for each.
 pub(crate) struct Survey {
@@ -53,6 +59,34 @@ impl Survey {
         survey
     }
 
+    /// Like [`Survey::take`]. If only read replicas know of a cluster, this adds those of their voters
+    /// that may have data. So a node can join through a replica, and bootstraps no second cluster.
+    pub(crate) async fn take_with_voters(
+        runtime: &Executor,
+        peers: &PeerClient,
+        urls: &[String],
+    ) -> Survey {
+        let mut survey = Survey::take(runtime, peers, urls).await;
+        let is_running = |probe: &Probe| matches!(probe, Some(NodeReport::Running(_)));
+        if survey.probes.iter().any(is_running) {
+            return survey;
+        }
+
+        let mut referred = BTreeSet::new();
+        for report in survey.reports() {
+            let NodeReport::ReadReplica(view) = report else { continue };
+            let voters = view.members.iter().filter(|member| !member.is_learner);
+            referred.extend(voters.flat_map(|voter| voter.peer_urls.clone()));
+        }
+        referred.retain(|url| !urls.contains(url));
+
+        let voters = Survey::take(runtime, peers, &Vec::from_iter(referred)).await;
+        let may_have_data = |probe: &Probe| !matches!(probe, Some(NodeReport::Empty(_)));
+        survey.probes.extend(voters.probes.into_iter().filter(may_have_data));
+        survey.results.extend(voters.results);
+        survey
+    }
+
     /// The reports of the nodes that have responded.
     pub(crate) fn reports(&self) -> impl Iterator<Item = &NodeReport> {
         self.probes.iter().flatten()
@@ -70,6 +104,9 @@ fn describe(response: &Result<NodeReport, PeerError>) -> String {
         Ok(NodeReport::Empty(node)) => format!("{:?} has no data yet", node.name),
         Ok(NodeReport::Waiting(view) | NodeReport::Running(view)) => {
             format!("cluster {:x} in epoch {}", view.lineage.cluster, view.lineage.epoch)
+        }
+        Ok(NodeReport::ReadReplica(view)) => {
+            format!("a read replica of cluster {:x}", view.lineage.cluster)
         }
         Err(PeerError::UnknownMethod) => "this is not a peer port (2380 by default)".to_owned(),
         Err(error) => error.to_string(),
@@ -90,7 +127,7 @@ pub(crate) async fn contact_members<R: Send + 'static>(
             continue;
         }
 
-        let survey = Survey::take(&node.runtime, &node.peers, &urls).await;
+        let survey = Survey::take_with_voters(&node.runtime, &node.peers, &urls).await;
         let views = survey.reports().filter_map(|report| match report {
             NodeReport::Running(view) if view.lineage == node.lineage => Some(view),
             _ => None,
@@ -147,6 +184,28 @@ pub(crate) fn poll_interval(election_timeout: Duration) -> Duration {
     election_timeout / 4
 }
 
+/// The members that have recently called a node while it waits for its cluster.
+#[derive(Default)]
+pub(crate) struct Callers(Mutex<VecDeque<(Caller, Instant)>>);
+
+impl Callers {
+    pub(crate) fn record(&self, caller: Caller, now: Instant) {
+        let mut calls = lock(&self.0);
+        calls.retain(|(known, _)| known.member != caller.member);
+        calls.push_front((caller, now));
+        calls.truncate(MAX_CALLERS);
+    }
+
+    /// In the order of their ids.
+    pub(crate) fn recent(&self, now: Instant) -> Vec<Caller> {
+        let mut calls = lock(&self.0);
+        calls.retain(|(_, at)| now - *at < CALLER_TIMEOUT);
+        let mut callers: Vec<_> = calls.iter().map(|(caller, _)| caller.clone()).collect();
+        callers.sort_by_key(|caller| caller.member);
+        callers
+    }
+}
+
 /// Logs why a node waits, when the reason changes and at intervals.
 #[derive(Default)]
 pub(crate) struct WaitLog {
@@ -158,12 +217,19 @@ pub(crate) struct WaitLog {
 impl WaitLog {
     pub(crate) fn waits(&mut self, why: impl Display) {
         let why = why.to_string();
-        let is_stale = |(last, at): &(_, Instant)| *last != why || at.elapsed() >= LOG_INTERVAL;
+        if self.is_due(&why) {
+            tracing::info!(why, "waiting to join the cluster");
+        }
+    }
+
+    /// Returns whether a line is due for this reason, and if so records that it is written.
+    pub(crate) fn is_due(&mut self, why: &str) -> bool {
+        let is_stale = |(last, at): &(String, Instant)| last != why || at.elapsed() >= LOG_INTERVAL;
         self.is_fresh = self.last.as_ref().is_none_or(is_stale);
         if self.is_fresh {
-            tracing::info!(why, "waiting to join the cluster");
-            self.last = Some((why, Instant::now()));
+            self.last = Some((why.to_owned(), Instant::now()));
         }
+        self.is_fresh
     }
 
     pub(crate) fn has_waited(&self) -> bool {

@@ -111,7 +111,8 @@ impl EventMetrics {
             Notice::MembershipChanged { membership, .. } => self.count_promotions(membership),
             Notice::SnapshotOffered { .. }
             | Notice::TransferFailed { .. }
-            | Notice::NeedsAnotherSnapshot(_) => {}
+            | Notice::NeedsAnotherSnapshot(_)
+            | Notice::SnapshotAborted(_) => {}
             Notice::RoundBegun(_) => self.read_rounds.increment(1),
             Notice::Ignored { .. } => self.ignored.increment(1),
             Notice::PeerRejected { .. } => self.rejected_peers.increment(1),

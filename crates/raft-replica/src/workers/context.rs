@@ -61,8 +61,8 @@ const IDLE_STEP_PAUSE: Duration = Duration::from_millis(1);
 /// How long committed entries may wait for the apply worker while no caller waits for them.
 const APPLY_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Sends the response to the caller of a request.
-type Caller<R> = (oneshot::Sender<Result<Completion<R>, RequestError>>, Option<Guard>);
+/// Sends the response to the caller of a request, unless that has timed out.
+type Caller<R> = (Option<oneshot::Sender<Result<Completion<R>, RequestError>>>, Option<Guard>);
 
 /// This node's role, and the leader as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -478,8 +478,14 @@ impl<R> WorkerContext<R> {
             drop(calls);
             for ((caller, _guard), result) in completed {
                 // The caller may be gone.
-                let _ = caller.send(result);
+                let _ = caller.map(|caller| caller.send(result));
             }
+        }
+        for timeout in outgoing.timeouts.drain(..) {
+            let caller = lock(&self.calls)
+                .as_mut()
+                .and_then(|calls| calls.caller_mut(timeout.call)?.0.take());
+            let _ = caller.map(|caller| caller.send(Err(timeout.error)));
         }
         if let Some(reason) = outgoing.stop.take() {
             self.stop_because(NodeError::Dismissed(reason));

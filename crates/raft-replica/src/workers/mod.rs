@@ -326,6 +326,11 @@ impl<R: Send + 'static> WorkerHandle<R> {
         self.context.notify(Event::ReclaimSpace { is_low_on_disk });
     }
 
+    /// Frees the log and the old snapshots that are kept for read replicas.
+    pub(crate) fn free_space_of_replicas(&self) {
+        self.context.notify(Event::NoSpaceForReplicas);
+    }
+
     /// Whether the snapshot for [`WorkerHandle::reclaim_space`] is unfinished.
     pub fn is_reclaiming_space(&self) -> bool {
         self.with_core(Raft::is_reclaiming_space)
@@ -356,7 +361,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
         guard: Option<Guard>,
     ) -> Result<Completion<R>, CallError> {
         let (caller, response) = oneshot::channel();
-        let is_alone = self.context.submit(body, timeout, (caller, guard))?;
+        let is_alone = self.context.submit(body, timeout, (Some(caller), guard))?;
         if !is_alone {
             // Batch requests that arrive together into one run of the Raft worker: one log write,
             // one frame to each peer, one ReadIndex round.

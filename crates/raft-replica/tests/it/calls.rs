@@ -66,7 +66,7 @@ async fn a_call_ends_at_its_deadline_while_the_disk_hangs() {
     let unknown = CallError::Request(RequestError::Unknown(IndeterminateReason::TimedOut));
     assert_eq!(late, Err(unknown), "the write may still be done");
     assert!(took >= timeout, "it ended before its deadline, after {took:?}");
-    assert_eq!(handle.pending_calls(), 0, "the call has completed");
+    until("the call to complete", async || handle.pending_calls() == 0).await;
 
     node.log_faults.writes.unblock();
     write(&handle, "after").await.expect("the write completes after the hang");

@@ -34,7 +34,7 @@ pub enum Observation {
     /// The state up to this entry is durable, or may become so at any time.
     Storing(LogId),
     /// A snapshot replaced the state.
-    Installed(SnapshotMeta),
+    Installed(Box<SnapshotMeta>),
     /// The node has completed a snapshot of its state.
     SnapshotTaken,
     /// The process has become ready, with its state at this index.
@@ -308,7 +308,7 @@ impl RawStateMachine for ObservedMachine {
     fn install(&mut self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
         self.inner.install(snapshot)?;
         self.observe_durable()?;
-        self.observations.add(Observation::Installed(self.inner.applied()));
+        self.observations.add(Observation::Installed(Box::new(self.inner.applied())));
         self.hash()
     }
 

@@ -317,6 +317,10 @@ async fn serve(world: &World, machine: &Machine, process: &Process) -> Exit {
     world.trace(machine.id, "started", format!("member {:x} of {}", node.member, node.history));
     world.reach(machine.id, Milestone::Started);
 
+    // As in the server, the next start finds out what becomes of a read replica.
+    let restarts = |outcome: &Result<(), NodeError>| {
+        machine.is_read_replica() && outcome.as_ref().is_err_and(NodeError::restarts_read_replica)
+    };
     let become_ready = async {
         if node.client.wait_until_ready().await.is_ok() {
             on_ready(world, machine, &node);
@@ -327,21 +331,23 @@ async fn serve(world: &World, machine: &Machine, process: &Process) -> Exit {
     tokio::select! {
         biased;
         outcome = running.wait() => {
+            if restarts(&outcome) {
+                world.count("read replicas removed while running");
+                return Exit::Stopped;
+            }
             if !outcome.as_ref().is_err_and(NodeError::may_need_repair) {
                 return outcome.into();
             }
         }
-        () = process.stopping.cancelled() => return running.stop().await.into(),
+        () = process.stopping.cancelled() => {
+            let outcome = running.stop().await;
+            return if restarts(&outcome) { Exit::Stopped } else { outcome.into() };
+        }
         () = become_ready => {}
     }
 
     node.is_ready.set(false);
     let error = running.stop().await.expect_err("the node has ended with an error");
-    // As in the server, the next start finds out why a read replica was removed.
-    if machine.is_read_replica() && error.damage().is_none() {
-        world.count("read replicas removed while running");
-        return Exit::Stopped;
-    }
     let exit = repair(world, machine, process, error.damage()).await;
     exit.unwrap_or_else(|| Err(error).into())
 }

@@ -50,12 +50,15 @@ pub(super) enum Mistake {
     Misdirect,
     /// Puts back snapshots of all volumes, which were taken at different times.
     RestoreVolumes,
+    /// Stops and copies all voters, lets them run for a while, and puts all copies back.
+    RollBackAll,
     /// Copies the files of the only member while it runs, and later starts it from that copy.
     StartFromLiveCopy,
 }
 
 impl Mistake {
-    pub(crate) const OF_A_CLUSTER: [Mistake; 12] = [
+    pub(crate) const OF_A_CLUSTER: [Mistake; 13] = [
+        Mistake::RollBackAll,
         Mistake::Rot,
         Mistake::Wipe,
         Mistake::RollBack,
@@ -69,10 +72,8 @@ impl Mistake {
         Mistake::Misdirect,
         Mistake::RestoreVolumes,
     ];
-    pub(crate) const OF_A_SOLE_MEMBER: [Mistake; 1] = [Mistake::StartFromLiveCopy];
-    /// The checks of the other mistakes expect the voters to have the only copies of the data.
-    pub(crate) const WITH_READ_REPLICAS: [Mistake; 5] =
-        [Mistake::Rot, Mistake::Wipe, Mistake::Clone, Mistake::SetPriority, Mistake::Force];
+    pub(crate) const OF_A_SOLE_MEMBER: [Mistake; 2] =
+        [Mistake::RollBackAll, Mistake::StartFromLiveCopy];
 
     /// In how many of a hundred runs the operator makes this mistake. Those that can lose data are
     /// in most.
@@ -171,6 +172,10 @@ impl<'a> CarelessOperator<'a> {
             Mistake::Restore => self.restore(target).await,
             Mistake::Misdirect => self.misdirect(target).await,
             Mistake::RestoreVolumes => self.restore_volumes().await,
+            Mistake::RollBackAll => {
+                self.copies.clear();
+                self.operator.roll_back_all().await;
+            }
             Mistake::StartFromLiveCopy => self.start_from_live_copy(target).await,
         }
     }
@@ -308,7 +313,7 @@ impl<'a> CarelessOperator<'a> {
         let operator = self.operator;
         let Operator { world, cluster, .. } = *operator;
         operator.recover().await;
-        let origin = acknowledged_now(world);
+        let origin = world.acknowledged_now();
 
         let mut volumes = Vec::new();
         let mut terms = BTreeSet::new();
@@ -318,7 +323,7 @@ impl<'a> CarelessOperator<'a> {
             terms.insert(machine.node().map(|node| node.status().hard_state.term));
             world.pause(0, 1500).await;
         }
-        if terms.len() > 1 || !operator.is_healthy() {
+        if terms.len() > 1 || !operator.advance_read_replicas().await || !operator.is_healthy() {
             return;
         }
 
@@ -340,9 +345,12 @@ impl<'a> CarelessOperator<'a> {
         let operator = self.operator;
         let world = operator.world;
         operator.recover().await;
-        let origin = acknowledged_now(world);
+        let origin = world.acknowledged_now();
         let copy = LiveCopy::take(world, machine).await;
         world.pause(0, 1000).await;
+        if !operator.advance_read_replicas().await {
+            return;
+        }
 
         world.count("live copies of a sole member");
         machine.turn_off(world, Outage::Kill);
@@ -364,6 +372,7 @@ impl<'a> CarelessOperator<'a> {
             world.count("live copies of a sole member rejected");
             world.trace(machine.id, "operator", "puts the original back".to_owned());
             world.origin.set(None);
+            world.restores.borrow_mut().insert(origin.parent.cluster, origin.parent.restore);
             machine.replace_disk(world, original, Some(origin.parent));
             machine.standing.set(Standing::New);
             self.start_soon(machine);
@@ -372,13 +381,9 @@ impl<'a> CarelessOperator<'a> {
 
     /// Announces a history that has the lineage of its parent, and returns its id.
     fn begin_history(&mut self, origin: Origin) -> HistoryId {
-        let world = self.operator.world;
         // No node could tell that an earlier copy belongs to another history.
         self.copies.clear();
-        let history = HistoryId { restore: world.tick(), ..origin.parent };
-        world.restores.borrow_mut().insert(history.cluster, history.restore);
-        world.origin.set(Some(origin));
-        history
+        self.operator.world.announce_history(origin)
     }
 
     async fn start_clone(&self, original: &Machine) {
@@ -565,10 +570,4 @@ impl DirectoryCopy {
 fn urls_of_others(machines: &[Machine], machine: &Machine) -> BTreeSet<String> {
     let others = machines.iter().filter(|other| other.id != machine.id);
     others.map(|other| other.settings.borrow().url.clone()).collect()
-}
-
-/// The point of the current history up to which all writes are acknowledged.
-fn acknowledged_now(world: &World) -> Origin {
-    let parent = world.current.get().expect("a healthy cluster has a history");
-    Origin { parent, revision: world.history(parent).acknowledged() }
 }

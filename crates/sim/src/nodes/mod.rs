@@ -55,6 +55,9 @@ use world::{Clock, World};
 
 /// The names of the properties.
 pub mod property {
+    /// A linearizable read at a read replica agrees with the voters, even after they were rolled back.
+    pub const REPLICAS_AGREE: &str =
+        "a read replica confirms only reads that agree with the voters";
     /// Nodes with the same cluster id and epoch show the same change in each revision, and nodes
     /// that differ in these exchange no frame.
     pub const SAME_HISTORY: &str = "members that accept each other have the same history";

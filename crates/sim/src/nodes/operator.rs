@@ -2,7 +2,7 @@
 //!
 //! The operator follows docs/operations/members.md. It replaces the nodes that report an error, and
 //! those that it has abandoned itself. It never touches a node that is merely stuck, so that such a
-//! node fails the run.
+//! node fails the run. Read replicas must follow whatever it does to the voters, without its help.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::machine::{ComplaintKind, Machine, Settings, Standing};
 use super::process::{Backup, Node, restore};
 use super::world::World;
-use super::{faults, property};
+use super::{clients, faults, property};
 
 /// How long a cluster without faults may take to become healthy, repairs included.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -112,7 +112,7 @@ impl Operator<'_> {
 
     /// Takes the next step for each machine that needs one.
     pub async fn repair(&self) {
-        for machine in self.machines() {
+        for machine in self.cluster {
             self.repair_machine(machine);
         }
         self.correct_settings();
@@ -195,6 +195,14 @@ impl Operator<'_> {
                 settings.relocated.clear();
             }
         }
+
+        let voters: Vec<_> = self.cluster.iter().map(Machine::url).collect();
+        for replica in self.world.read_replicas() {
+            if std::mem::replace(&mut replica.settings.borrow_mut().join, voters.clone()) != voters
+            {
+                replica.restart(self.world, Outage::Kill, Duration::ZERO);
+            }
+        }
     }
 
     /// Empties a machine's directory, so that it returns as a new member.
@@ -203,6 +211,9 @@ impl Operator<'_> {
         self.world.trace(machine.id, "operator", "empties the directory for a new member".into());
         machine.wipe(self.world);
         machine.settings.borrow_mut().relocated.clear();
+        if machine.is_read_replica() {
+            machine.standing.set(Standing::New);
+        }
         // Otherwise it stays off until it is added.
         if self.style == Style::Join || machine.is_read_replica() {
             machine.restart(self.world, Outage::Kill, Duration::ZERO);
@@ -234,6 +245,61 @@ impl Operator<'_> {
             }
             machine.restart(world, Outage::Kill, world.duration(0, 300));
         }
+    }
+
+    /// Stops and copies all voters, as before a risky change, and later puts all copies back. They then
+    /// use the same terms again. No voter may complain, and no read replica may pass off its data
+    /// as current.
+    pub async fn roll_back_all(&self) {
+        let Operator { world, cluster, .. } = *self;
+        self.recover().await;
+        let origin = world.acknowledged_now();
+        let members = || Vec::from_iter(cluster.iter().map(|machine| machine.member.get()));
+        let copied_members = members();
+        cluster.iter().for_each(|machine| machine.restart(world, Outage::Kill, Duration::ZERO));
+        let copies: Vec<_> = cluster.iter().map(Machine::copy_disk).collect();
+
+        // The copies will not know its successor.
+        if let Some(replica) = world.read_replicas().nth(1).filter(|_| world.percent(50)) {
+            self.replace(replica);
+        }
+        self.recover().await;
+        if !self.advance_read_replicas().await || members() != copied_members {
+            return;
+        }
+
+        world.count("rollbacks of all voters");
+        let history = world.announce_history(origin);
+        for (machine, copy) in cluster.iter().zip(copies) {
+            machine.replace_disk(world, copy, Some(history));
+            machine.standing.set(Standing::New);
+            machine.restart(world, Outage::Kill, Duration::ZERO);
+        }
+        for replica in world.read_replicas().filter_map(Machine::ready_node) {
+            if replica.history != history
+                && replica.call(replica.client.read_barrier()).await.is_ok()
+            {
+                let what = "it confirms a read of data that the voters have undone".to_owned();
+                world.fail(replica.machine, property::REPLICAS_AGREE, what);
+            }
+        }
+    }
+
+    /// Gives each read replica a write that no earlier copy of a voter has. Returns whether that has
+    /// worked. A replica without one would rightly go on in the next history, but the checks assign a
+    /// process to a single history.
+    pub async fn advance_read_replicas(&self) -> bool {
+        for replica in self.world.read_replicas() {
+            let Some(node) = replica.ready_node() else { return false };
+            if clients::put(self.world, &node, clients::key(0)).await.is_err() {
+                return false;
+            }
+            let applied = node.reader.view().applied().index;
+            if !self.world.wait_for(COMMAND_TIMEOUT, || node.status().durable >= applied).await {
+                return false;
+            }
+        }
+        true
     }
 
     fn join_urls(&self) -> Vec<String> {

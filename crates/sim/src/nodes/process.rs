@@ -110,7 +110,8 @@ impl Process {
         if client.cluster().replica().lost_tail.is_some() {
             world.count("starts from a log without its tail");
         }
-        let restore = match machine.history.get() {
+        let has_rejoined = machine.is_read_replica() && machine.member.get() != Some(header.member);
+        let restore = match machine.history.get().filter(|_| !has_rejoined) {
             Some(known) if known.cluster == header.cluster => known.restore,
             _ => world.restores.borrow().get(&header.cluster).copied().unwrap_or_default(),
         };

@@ -127,8 +127,11 @@ impl Recorder {
         let text = || format!("from {}: {frame}", from.id);
         self.trace.record_value(at, to.id, "receive", &from.id, text);
 
+        // A leader compares its history with that of a read replica through heartbeats.
         if let (Some(sender), Some(receiver)) = (from.node(), to.node())
             && sender.history != receiver.history
+            && !from.is_read_replica()
+            && !to.is_read_replica()
         {
             let what = format!("it is in {}, and accepts {}", receiver.history, sender.history);
             world.fail(to.id, property::SAME_HISTORY, what);

@@ -12,7 +12,7 @@ use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
 use super::faults::{self, Fault};
-use super::machine::{Machine, Settings, Standing};
+use super::machine::{Machine, Settings};
 use super::mistakes::{CarelessOperator, Mistake};
 use super::operator::{Operator, Style, read_replica};
 use super::process::Node;
@@ -54,13 +54,11 @@ impl Plan {
         let possible =
             if voters == 1 { &Mistake::OF_A_SOLE_MEMBER[..] } else { &Mistake::OF_A_CLUSTER[..] };
         let mistakes = possible.iter().copied().filter(is_made);
-        let mut mistakes: Vec<_> = mistakes.collect();
+        let mistakes: Vec<_> = mistakes.collect();
         let has_drift = random.percent(40);
         let has_sick_minority = voters > 1 && random.percent(70);
 
-        let read_replicas = if random.percent(25) { 2 } else { 0 };
-        mistakes
-            .retain(|mistake| read_replicas == 0 || Mistake::WITH_READ_REPLICAS.contains(mistake));
+        let read_replicas = if random.percent(35) { 2 } else { 0 };
         Plan {
             style,
             voters,
@@ -106,10 +104,6 @@ impl Plan {
         let second_cluster = self.mistakes.contains(&Mistake::Misdirect).then_some(foreign);
         for machine in cluster.iter().chain(second_cluster).chain(replicas) {
             machine.restart(world, Outage::Kill, world.duration(0, 300));
-        }
-        // A force leaves them behind.
-        if self.mistakes.contains(&Mistake::Force) {
-            replicas.iter().for_each(|replica| replica.standing.set(Standing::Damaged));
         }
         start_clients(world);
 

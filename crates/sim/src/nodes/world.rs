@@ -262,6 +262,20 @@ impl World {
         })
     }
 
+    /// The point of the current history up to which all writes are acknowledged.
+    pub fn acknowledged_now(&self) -> Origin {
+        let parent = self.current.get().expect("a healthy cluster has a history");
+        Origin { parent, revision: self.history(parent).acknowledged() }
+    }
+
+    /// Announces a history that has the lineage of its parent, and returns its id.
+    pub fn announce_history(&self, origin: Origin) -> HistoryId {
+        let history = HistoryId { restore: self.tick(), ..origin.parent };
+        self.restores.borrow_mut().insert(history.cluster, history.restore);
+        self.origin.set(Some(origin));
+        history
+    }
+
     /// Checks something that a node has shown against its history.
     pub fn check(&self, node: &Node, check: impl FnOnce(&mut History) -> Result<(), Violation>) {
         let result = check(&mut self.history(node.history));

@@ -413,5 +413,11 @@ impl Node {
 
 fn identity(id: NodeId, node: &Node) -> Option<Identity> {
     let storage_id = node.process.as_ref()?.storage_id();
-    Some(Identity { lineage: lineage(), node: id, incarnation: node.incarnation, storage_id })
+    Some(Identity {
+        lineage: lineage(),
+        node: id,
+        incarnation: node.incarnation,
+        storage_id,
+        is_read_replica: false,
+    })
 }

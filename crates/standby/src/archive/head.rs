@@ -31,7 +31,7 @@ pub(crate) struct Head {
     pub recorded: Duration,
     pub halt: Option<Halt>,
     pub claim: Option<Claim>,
-    pub installation: String,
+    pub lockout: String,
     pub poll_interval: Duration,
     /// The [`Head::highest_revision`] of the segment that this head was read from.
     pub earlier_highest: i64,
@@ -54,6 +54,33 @@ impl Head {
         self.earlier_highest.max(self.revision).max(halted).max(claimed)
     }
 
+    /// The cluster that was recorded, rebuilt or accepted last.
+    pub(crate) fn current_cluster(&self) -> u64 {
+        if let Some(halt) = self.halt.as_ref().filter(|halt| halt.is_accepted) {
+            return halt.source_cluster;
+        }
+        let is_recorded = self.recorder != NO_RECORDER && self.halt.is_none();
+        let rebuilt = self.claim.filter(|claim| !claim.is_promotion && !is_recorded);
+        rebuilt.map_or(self.generation.source_cluster, |claim| claim.cluster)
+    }
+
+    /// The cluster whose place a rebuild takes. That of an unfinished rebuild has never served.
+    pub(crate) fn replaced_cluster(&self) -> u64 {
+        let is_unfinished = self.claim.is_some_and(|claim| claim.approval != 0);
+        if is_unfinished { self.generation.source_cluster } else { self.current_cluster() }
+    }
+
+    /// The time without a segment after which the recorder or its source is taken for stopped. A
+    /// recorder notices only at its next tick that a segment is due, so one interval is too short.
+    pub(crate) fn silence(&self) -> Duration {
+        self.poll_interval.saturating_mul(MISSED_POLLS)
+    }
+
+    /// Withdraws the approval of the claim, so that the rebuild is not repeated.
+    pub(crate) fn spend_approval(&mut self) {
+        self.claim = self.claim.map(|claim| Claim { approval: 0, ..claim });
+    }
+
     /// The revision and the number of keys, for an operator.
     pub(crate) fn describe(&self) -> String {
         let keys = self.fingerprint.as_ref().map(|known| format!(" with {} keys", known.key_count));
@@ -74,7 +101,7 @@ impl Head {
             recorded_ms: u64::try_from(self.recorded.as_millis()).unwrap_or(u64::MAX),
             halt: self.halt.clone(),
             claim: self.claim,
-            installation: self.installation.clone(),
+            lockout: self.lockout.clone(),
             poll_interval_ms: u64::try_from(self.poll_interval.as_millis()).unwrap_or(u64::MAX),
             highest_revision: self.highest_revision(),
             ..Segment::default()
@@ -96,7 +123,7 @@ impl From<Segment> for Head {
             recorded: Duration::from_millis(segment.recorded_ms),
             halt: segment.halt,
             claim: segment.claim,
-            installation: segment.installation,
+            lockout: segment.lockout,
             poll_interval: Duration::from_millis(segment.poll_interval_ms),
             earlier_highest: segment.highest_revision,
             session: 0,
@@ -149,6 +176,9 @@ impl Archive {
         }
 
         if !halt.is_accepted {
+            if cluster != head.current_cluster() {
+                self.supersede(head.current_cluster()).await?;
+            }
             self.append(Head { halt: Some(Halt { is_accepted: true, ..halt }), ..head }).await?;
         }
         Ok(description)

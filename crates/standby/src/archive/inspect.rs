@@ -4,7 +4,7 @@ use std::{env, io};
 
 use balsa_proto::balsa::standby::v1::{Segment, SnapshotManifest};
 
-use super::{Archive, Next, SegmentReader};
+use super::{Archive, Next, SegmentReader, has_auth};
 use crate::error::Error;
 use crate::time::Timestamp;
 
@@ -44,6 +44,8 @@ pub struct VerifyReport {
     pub last_revision: Option<i64>,
     /// The archive has all that the source had at this time, by the recorder's clock.
     pub recorded_at: Timestamp,
+    /// Whether that is several of the recorder's polls ago, by this machine's clock.
+    pub is_stale: bool,
     /// An [`Error::Broken`] for each damaged snapshot, and for the first broken segment after each
     /// snapshot. If there is none, why the latest writes cannot be restored.
     pub problems: Vec<Error>,
@@ -92,8 +94,10 @@ impl Archive {
         self.check_format().await?;
         let snapshots = self.snapshots().await?;
 
-        let recorded_at = self.end().await?.head.unwrap_or_default().time;
-        let mut report = VerifyReport { recorded_at, ..VerifyReport::default() };
+        let head = self.end().await?.head.unwrap_or_default();
+        let is_stale = head.time.elapsed() > head.silence();
+        let mut report =
+            VerifyReport { recorded_at: head.time, is_stale, ..VerifyReport::default() };
         report.problems.extend(snapshots.damaged.into_iter().map(|(_, why)| Error::broken(why)));
 
         let mut intact = Vec::new();
@@ -123,6 +127,18 @@ impl Archive {
                 }
                 Err(error) => return Err(error),
             }
+        }
+
+        if !head.lockout.is_empty() {
+            report.problems.push(Error::Rejected(format!(
+                "the source rejects the recorder ({}), so its later writes are missing: give the \
+                 recorder a user or a certificate with the role root",
+                head.lockout
+            )));
+        } else if has_auth(head.users) && intact.last().is_some_and(|last| !has_auth(last.users)) {
+            let why =
+                "authentication was enabled after the last snapshot, so a restore would lack it";
+            report.problems.push(Error::Rejected(why.to_owned()));
         }
         Ok(report)
     }

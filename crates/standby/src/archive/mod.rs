@@ -6,6 +6,8 @@
 //!   snapshots/SEGMENT                a manifest: the snapshot is complete, and SEGMENT precedes it
 //!   parts/SEGMENT-ID-NUMBER          8 MiB of a snapshot in etcd's format, in a Zstandard frame
 //!   reservations/REVISION            a restored cluster may have begun with this revision
+//!   rebuilds/approved-ID-SEGMENT     the member ID may rebuild while SEGMENT is the last one
+//!   rebuilds/superseded-CLUSTER      another cluster has taken this one's place, at least for a time
 //! ```
 //!
 //! `proto/balsa/standby/v1/archive.proto` has their contents. Segments have consecutive numbers
@@ -54,6 +56,7 @@ const SEGMENTS: &str = "segments";
 const SNAPSHOTS: &str = "snapshots";
 const PARTS: &str = "parts";
 const RESERVATIONS: &str = "reservations";
+const REBUILDS: &str = "rebuilds";
 
 /// Zstandard's fastest ordinary level, so that a snapshot does not delay the segments.
 const COMPRESSION_LEVEL: i32 = 1;
@@ -88,6 +91,24 @@ pub trait Storage: fmt::Debug + fmt::Display + Send + Sync {
 #[derive(Clone, Debug)]
 pub struct Archive {
     storage: Arc<dyn Storage>,
+}
+
+/// An object that says something about a rebuild by its presence.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum RebuildMarker {
+    Approved { id: u64, segment: u64 },
+    Superseded { cluster: u64 },
+}
+
+impl RebuildMarker {
+    fn name(self) -> String {
+        match self {
+            RebuildMarker::Approved { id, segment } => {
+                format!("{REBUILDS}/approved-{id:016x}-{segment}")
+            }
+            RebuildMarker::Superseded { cluster } => format!("{REBUILDS}/superseded-{cluster:x}"),
+        }
+    }
 }
 
 /// The manifests of an archive.
@@ -144,8 +165,10 @@ impl Archive {
     ///
     /// [`Error::Storage`], or [`Error::Rejected`] if the storage or the format is not supported.
     pub async fn initialize(&self) -> Result<(), Error> {
-        let directories =
-            self.storage.create_directories(&[SEGMENTS, SNAPSHOTS, PARTS, RESERVATIONS]).await;
+        let directories = self
+            .storage
+            .create_directories(&[SEGMENTS, SNAPSHOTS, PARTS, RESERVATIONS, REBUILDS])
+            .await;
         directories.map_err(failed("create", &format!("the directories of {}", self.storage)))?;
 
         let create = || self.storage.create(MARKER, Bytes::from_static(MARKER_TEXT));
@@ -208,6 +231,27 @@ impl Archive {
     /// Writes a segment that [`seal`] has encoded. This and the other writes are safe to repeat.
     pub(crate) async fn write_segment(&self, number: u64, sealed: Bytes) -> Result<(), Error> {
         self.create(&numbered(SEGMENTS, number), sealed).await
+    }
+
+    pub(crate) async fn write_marker(&self, marker: RebuildMarker) -> Result<(), Error> {
+        self.create(&marker.name(), "yes\n".into()).await
+    }
+
+    /// Voids the approvals of rebuilds that have not claimed the archive. A member that starts with data
+    /// calls this, or an old approval could rebuild its cluster the next time that the volumes
+    /// are missing.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Storage`].
+    pub async fn withdraw_approvals(&self) -> Result<(), Error> {
+        let files = self.files_if_present(REBUILDS).await?.into_iter();
+        let approvals = files.filter(|file| file.starts_with("approved-"));
+        self.delete(approvals.map(|file| format!("{REBUILDS}/{file}"))).await
+    }
+
+    pub(crate) async fn has_marker(&self, marker: RebuildMarker) -> Result<bool, Error> {
+        Ok(self.get(&marker.name()).await?.is_some())
     }
 
     /// Returns `None` if the segment does not exist.

@@ -67,6 +67,8 @@ pub struct RecorderStatus {
     /// Whether nothing is recorded because the source has another history; see
     /// [`Archive::accept_history`].
     pub is_halted: bool,
+    /// Whether the last attempt to read the source and to store a segment has succeeded.
+    pub is_recording: bool,
     /// The size of the segments and snapshots that this recorder has stored.
     pub written_bytes: u64,
     /// The number of failed attempts.
@@ -78,8 +80,6 @@ pub struct Recorder<'a> {
     source: Cluster<'a>,
     archive: Archive,
     settings: RecorderConfig,
-    /// Empty if the archive keeps the name that it has.
-    installation: String,
     log: Log<'a>,
     /// Labels revisions, segments and snapshots.
     clock: &'a (dyn Fn() -> Timestamp + Sync),
@@ -110,7 +110,7 @@ impl<'a> Recorder<'a> {
             source: Cluster::source(source),
             archive,
             settings,
-            installation: String::new(),
+
             log,
             clock: &Timestamp::now,
             id: random_id(),
@@ -118,13 +118,6 @@ impl<'a> Recorder<'a> {
             status: Mutex::default(),
             prune_due: Notify::new(),
         }
-    }
-
-    /// Names the source in the archive. Only a cluster with this name is [rebuilt](crate::Rebuild)
-    /// from it, and a recorder with another name is rejected.
-    #[must_use]
-    pub fn with_installation(self, installation: String) -> Recorder<'a> {
-        Recorder { installation, ..self }
     }
 
     /// Replaces the system's wall clock, for tests.
@@ -167,8 +160,9 @@ impl<'a> Recorder<'a> {
             match self.run_session(&mut gap, &mut retries).await {
                 Ok(found) => gap = found.or(gap),
                 Err(error) => {
-                    if error.lacks_login()
-                        && let Err(failure) = self.record_authentication().await
+                    self.status_mut().is_recording = false;
+                    if error.is_lockout()
+                        && let Err(failure) = self.record_lockout(&error).await
                     {
                         self.retry(&mut retries, failure).await?;
                     }
@@ -178,16 +172,20 @@ impl<'a> Recorder<'a> {
         }
     }
 
-    /// Enabling authentication locks out a recorder without a login. The archive must learn of that,
-    /// or a rebuild would bring the data back without any protection.
-    async fn record_authentication(&self) -> Result<(), Error> {
+    /// Enabling authentication locks out a recorder without the role `root`. The archive must learn of
+    /// that, or a rebuild would bring the data back without any protection.
+    async fn record_lockout(&self, error: &Error) -> Result<(), Error> {
         // A segment after damage would hide it, and a rebuild refuses such an archive anyway.
         let End { head: Some(mut head), damage: None } = self.archive.end().await? else {
             return Ok(());
         };
-        if std::mem::replace(&mut head.users.get_or_insert_default().is_auth_enabled, true) {
+        if !head.lockout.is_empty() {
             return Ok(());
         }
+
+        head.lockout = error.to_string();
+        head.users.get_or_insert_default().is_auth_enabled = true;
+        head.spend_approval();
         self.archive.append(head).await
     }
 

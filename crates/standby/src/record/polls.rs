@@ -83,7 +83,10 @@ impl<'a> Polls<'a> {
 
     async fn poll_revision(&self, send: &impl Fn(Observation)) -> Result<Infallible, Error> {
         loop {
-            send(self.observe().await?);
+            // A rebuild must know of authentication as soon as of the writes. In etcd this call
+            // costs a write, so it waits for the slower poll.
+            let users = self.users_if(self.is_balsa).await?;
+            send(Observation { users, ..self.observe().await? });
             sleep(SEGMENT_INTERVAL.min(self.interval) / 2).await;
         }
     }
@@ -94,7 +97,7 @@ impl<'a> Polls<'a> {
         mut compacted: i64,
     ) -> Result<Infallible, Error> {
         loop {
-            let users = Some(self.connection.users_version().await?);
+            let users = self.users_if(!self.is_balsa).await?;
             let leases = Some(self.list_leases().await?);
             let observation = self.observe().await?;
             let revision = observation.revision;
@@ -108,6 +111,10 @@ impl<'a> Polls<'a> {
             }
             sleep(self.interval).await;
         }
+    }
+
+    async fn users_if(&self, is_due: bool) -> Result<Option<UsersVersion>, Error> {
+        if is_due { self.connection.users_version().await.map(Some) } else { Ok(None) }
     }
 
     async fn observe(&self) -> Result<Observation, Error> {

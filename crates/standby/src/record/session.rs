@@ -72,7 +72,6 @@ impl Recorder<'_> {
         let users = connection.users_version().await?;
         // In this order, since a rebuilt source writes its claim before it responds.
         let End { head: last, damage } = self.archive.end().await?;
-        let installation = self.installation_for(last.as_ref())?;
         let source = self.read_source(&connection, last.as_ref()).await?;
 
         let is_known_halt = match last.as_ref().and_then(Head::halted_at) {
@@ -119,17 +118,18 @@ impl Recorder<'_> {
         };
 
         // The first segment must not wait if it changes the state of the archive.
-        let is_due = next.is_some() || last.halt.is_some();
+        let is_due = next.is_some() || last.halt.is_some() || !last.lockout.is_empty();
         let session = random_id();
         let mut head = Head {
             recorder: self.id,
             session,
             users: Some(users),
             halt: None,
-            installation,
+            lockout: String::new(),
             poll_interval: self.settings.poll_interval,
             ..last
         };
+        head.spend_approval();
         let mut message = format!("resuming after revision {}", head.revision);
         if let Some((history, reason)) = next {
             let is_accepted = history != head.generation.history;
@@ -164,18 +164,6 @@ impl Recorder<'_> {
         let read = async { Ok(segmenter.run(watch, polling, observations, is_due).await) };
         let (ended, ()) = tokio::try_join!(read, self.store_segments(queued))?;
         ended.map(Some)
-    }
-
-    /// The installation's name for the next segments.
-    fn installation_for(&self, last: Option<&Head>) -> Result<String, Error> {
-        let recorded = last.map_or("", |last| &last.installation);
-        match (recorded, self.installation.as_str()) {
-            ("", name) | (name, "") => Ok(name.to_owned()),
-            (recorded, own) if recorded == own => Ok(own.to_owned()),
-            (recorded, own) => Err(Error::Rejected(format!(
-                "the archive belongs to the installation {recorded:?}: give {own:?} another archive"
-            ))),
-        }
     }
 
     async fn read_source(
@@ -271,6 +259,7 @@ impl Recorder<'_> {
     async fn store(&self, head: &Head, sealed: &Bytes) -> Result<(), Error> {
         let mut retries = Retries::new(self.log, "store a segment", RETRY_BACKOFF);
         while let Err(error) = self.archive.write_segment(head.number, sealed.clone()).await {
+            self.status_mut().is_recording = false;
             if matches!(error, Error::SecondRecorder(_)) {
                 self.check_is_of_recorder(head.number).await?;
             }
@@ -285,6 +274,7 @@ impl Recorder<'_> {
         status.generation = head.generation.number;
         status.revision = head.revision;
         status.recorded_at = head.time;
+        status.is_recording = head.halt.is_none();
         status.written_bytes += sealed.len() as u64;
         self.stored.send_replace(Some(head.clone()));
         Ok(())
@@ -354,6 +344,8 @@ struct Segmenter<'a> {
     /// The last recorded list of leases, unless other leases have been recorded since.
     listed: Option<Vec<LeaseGrant>>,
     closed_at: Instant,
+    /// Whether the users have changed since the last segment.
+    has_new_users: bool,
     /// When the watch last sent a revision, or was not behind.
     progressed_at: Instant,
     queue: mpsc::UnboundedSender<QueuedSegment>,
@@ -378,6 +370,7 @@ impl<'a> Segmenter<'a> {
             observations: VecDeque::new(),
             listed: None,
             closed_at: Instant::now(),
+            has_new_users: false,
             progressed_at: Instant::now(),
             queue,
             queue_space: Arc::new(Semaphore::new(QUEUE_BYTES)),
@@ -404,7 +397,7 @@ impl<'a> Segmenter<'a> {
             let step = tokio::select! {
                 biased;
                 Some(observation) = observations.recv() => {
-                    self.observations.push_back(observation);
+                    self.observe(observation);
                     Ok(None)
                 }
                 failed = &mut polling => failed.map(|never| match never {}),
@@ -418,7 +411,10 @@ impl<'a> Segmenter<'a> {
 
         // The source may be gone for good, and then these are its last writes.
         drop(responses);
-        if !self.open.revisions.is_empty() {
+        while let Ok(observation) = observations.try_recv() {
+            self.observe(observation);
+        }
+        if !self.open.revisions.is_empty() || self.has_new_users {
             self.close_segment().await?;
         }
         ended
@@ -502,6 +498,7 @@ impl<'a> Segmenter<'a> {
         }
 
         let is_due = self.open != Segment::default()
+            || self.has_new_users
             || self.closed_at.elapsed() >= self.recorder.settings.poll_interval;
         // A slow archive gets fewer and larger segments. At a fixed rate they would pile up.
         let is_queue_empty = self.queue_space.available_permits() == QUEUE_BYTES;
@@ -511,12 +508,21 @@ impl<'a> Segmenter<'a> {
         Ok(())
     }
 
+    /// The users do not wait for the watch, or writes could be stored without the authentication that
+    /// protects them.
+    fn observe(&mut self, observation: Observation) {
+        if observation.users.is_some() && observation.users != self.head.users {
+            self.head.users = observation.users;
+            self.has_new_users = true;
+        }
+        self.observations.push_back(observation);
+    }
+
     /// Moves the observations whose revisions have arrived into the segment.
     fn take_observations(&mut self) {
         while self.observations.front().is_some_and(|first| first.revision <= self.head.revision) {
             let observation = self.observations.pop_front().expect("there is a first one");
             self.head.time = observation.time;
-            self.head.users = observation.users.or(self.head.users);
             self.open.compactions.extend(observation.compaction);
 
             if let Some(leases) = observation.leases
@@ -534,6 +540,7 @@ impl<'a> Segmenter<'a> {
         let open = std::mem::take(&mut self.open);
         let attached = std::mem::take(&mut self.attached);
         self.open_bytes = 0;
+        self.has_new_users = false;
         self.head.recorded += self.closed_at.elapsed();
         self.closed_at = Instant::now();
 

@@ -67,6 +67,8 @@ pub(crate) struct State {
     pub lacks_snapshots: bool,
     /// Whether it says that authentication is enabled.
     pub reports_auth: bool,
+    /// The error with which it rejects its clients' logins.
+    pub lockout: Option<&'static str>,
     /// How many TTLs were looked up while it was fenced.
     pub fenced_lookups: u64,
     is_balsa: bool,
@@ -99,6 +101,7 @@ impl Server {
             lacks_leader: false,
             lacks_snapshots: false,
             reports_auth: false,
+            lockout: None,
             fenced_lookups: 0,
             is_balsa,
             connections: Some(JoinSet::new()),
@@ -327,6 +330,9 @@ impl State {
             }
             "Alarm" => {
                 etcd::AlarmResponse { header, alarms: self.alarm(decode(request)) }.encode_to_vec()
+            }
+            "AuthStatus" if self.lockout.is_some() => {
+                return Err(Status::permission_denied(self.lockout.unwrap_or_default()));
             }
             "AuthStatus" if !self.is_old => {
                 let auth_revision = view.auth().status().revision;

@@ -21,7 +21,6 @@ use tokio::time::{Instant, sleep};
 use crate::server::{Revisions, Server, all_keys, empty_machine, restored_machine};
 use crate::storage::Objects;
 
-pub(crate) const INSTALLATION: &str = "production";
 pub(crate) const DAY_MS: i64 = 86_400_000;
 
 /// The timeout of the standby's commands.
@@ -205,15 +204,19 @@ impl World {
         Ok(report)
     }
 
-    /// Polls a rebuild until it has restored the archive.
+    /// Approves a rebuild, and polls it until it has restored the archive.
     pub(crate) async fn prepare_rebuild(&self) -> Result<Rebuild, Error> {
-        let config =
-            RebuildConfig { installation: INSTALLATION.to_owned(), is_first_installation: false };
-        let mut rebuild = Rebuild::new(self.archive(), config);
+        let archive = self.archive();
+        let mut rebuild = Rebuild::new(self.archive(), RebuildConfig::default());
         let journal = &self.journal;
         let log = |line: &str| journal.log(&format!("rebuild: {line}"));
         let start = Instant::now();
-        while let RebuildState::Waiting(why) = rebuild.poll(&std::env::temp_dir(), &log).await? {
+        while let RebuildState::Waiting(why) =
+            rebuild.poll(1, &[], &std::env::temp_dir(), &log).await?
+        {
+            if why.contains("--approve") {
+                archive.approve_rebuild(&archive.plan_rebuild().await?, 1).await?;
+            }
             if start.elapsed() > PATIENCE / 6 {
                 return Err(Error::Unavailable(why));
             }
@@ -291,11 +294,8 @@ impl World {
         self.recorder = Some(Process::spawn(async move {
             let log = |line: &str| journal.log(&format!("record: {line}"));
             let clock = || journal.clock();
-            let Err(error) = Recorder::new(&source, archive, settings, &log)
-                .with_clock(&clock)
-                .with_installation(INSTALLATION.to_owned())
-                .run()
-                .await;
+            let Err(error) =
+                Recorder::new(&source, archive, settings, &log).with_clock(&clock).run().await;
             log(&error.to_string());
             error
         }));

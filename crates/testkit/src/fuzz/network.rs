@@ -400,8 +400,13 @@ async fn call_peer(call: u8, address: PeerAddress) {
             let _ = client.change(&peer, lineage, change, STEP_TIMEOUT).await;
         }
         _ => {
-            let own =
-                Identity { lineage, node: NodeId(1), incarnation: Incarnation(1), storage_id: 1 };
+            let own = Identity {
+                lineage,
+                node: NodeId(1),
+                incarnation: Incarnation(1),
+                storage_id: 1,
+                is_read_replica: false,
+            };
             transport.connect(own, Box::new(drop)).await;
             transport.set_peers(vec![peer]);
             std::future::pending().await

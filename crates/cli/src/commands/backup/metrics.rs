@@ -1,4 +1,4 @@
-//! The recorder's metrics, in Prometheus' text format.
+//! The recorder's readiness, and its metrics in Prometheus' text format.
 
 use std::convert::Infallible;
 use std::future::{pending, ready};
@@ -8,7 +8,7 @@ use std::time::Duration;
 use balsa_standby::{RecorderConfig, RecorderStatus, Timestamp};
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::http::{Response, header};
+use hyper::http::{Request, Response, StatusCode, header};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -23,8 +23,12 @@ use crate::failure::{ExitKind, Failure};
 const MAX_CONNECTIONS: usize = 16;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Responds to every request with the metrics. Returns only if it cannot listen.
-pub(crate) async fn serve(address: Option<SocketAddr>, render: &dyn Fn() -> String) -> Failure {
+/// Responds to `/readyz`, and to every other request with the metrics. Returns only if it cannot listen.
+pub(crate) async fn serve(
+    address: Option<SocketAddr>,
+    status: &dyn Fn() -> RecorderStatus,
+    settings: &RecorderConfig,
+) -> Failure {
     let Some(address) = address else { return pending().await };
     let listener = match TcpListener::bind(address).await {
         Ok(listener) => listener,
@@ -43,11 +47,20 @@ pub(crate) async fn serve(address: Option<SocketAddr>, render: &dyn Fn() -> Stri
             continue;
         };
 
-        let page = Bytes::from(render());
-        let respond = service_fn(move |_| {
+        let status = status();
+        let metrics = Bytes::from(render(&status, settings));
+        let respond = service_fn(move |request: Request<_>| {
+            let (code, page) = match request.uri().path() {
+                "/readyz" if status.is_recording => (StatusCode::OK, "ok\n".into()),
+                "/readyz" => {
+                    (StatusCode::SERVICE_UNAVAILABLE, "not recording; see the log\n".into())
+                }
+                _ => (StatusCode::OK, metrics.clone()),
+            };
             let response =
                 Response::builder().header(header::CONTENT_TYPE, "text/plain; version=0.0.4");
-            let response = response.body(Full::new(page.clone())).expect("the header is valid");
+            let response =
+                response.status(code).body(Full::new(page)).expect("the header is valid");
             ready(Ok::<_, Infallible>(response))
         });
         let connection =
@@ -57,7 +70,7 @@ pub(crate) async fn serve(address: Option<SocketAddr>, render: &dyn Fn() -> Stri
 }
 
 /// The page.
-pub(crate) fn render(status: &RecorderStatus, settings: &RecorderConfig) -> String {
+fn render(status: &RecorderStatus, settings: &RecorderConfig) -> String {
     let seconds = |time: Timestamp| Duration::from_millis(time.0).as_secs_f64();
     let metrics = [
         (

@@ -2,10 +2,13 @@
 
 mod metrics;
 
+use std::time::Duration;
+
+use balsa_go_syntax::format_duration;
 use balsa_progress::ProgressBar;
 use balsa_standby::{
-    Archive, PruneReport, Recorder, RecorderConfig, RestorableRange, RestorePoint, RestoreReport,
-    RestoreRequest, Timestamp,
+    Archive, PruneReport, RebuildPlan, Recorder, RecorderConfig, RestorableRange, RestorePoint,
+    RestoreReport, RestoreRequest, Timestamp,
 };
 use serde_json::json;
 
@@ -43,6 +46,9 @@ pub(crate) async fn run(globals: &GlobalFlags, command: BackupCommand) -> Result
             );
             terminal::print(text.as_bytes())
         }
+        BackupCommand::Rebuild { archive, approve } => {
+            rebuild(&Archive::at(&archive.location)?, approve).await
+        }
         BackupCommand::Restore(args) => restore(&args).await,
         BackupCommand::Download { archive, file } => {
             let archive = Archive::at(&archive.location)?;
@@ -69,15 +75,14 @@ async fn record(globals: &GlobalFlags, args: &RecordArgs) -> Result<(), Failure>
         poll_interval: args.poll_interval,
     };
 
-    let recorder = Recorder::new(&source, archive, settings, &log)
-        .with_installation(args.installation.clone().unwrap_or_default());
-    let render = || metrics::render(&recorder.status(), &settings);
+    let recorder = Recorder::new(&source, archive, settings, &log);
+    let status = || recorder.status();
     let mut signals = ShutdownSignals::receive()?;
 
     tokio::select! {
         biased;
         _ = signals.next() => Ok(()),
-        failure = metrics::serve(args.listen_metrics, &render) => Err(failure),
+        failure = metrics::serve(args.listen_metrics, &status, &settings) => Err(failure),
         failed = recorder.run() => match failed? {},
     }
 }
@@ -129,6 +134,14 @@ async fn verify(archive: &Archive) -> Result<(), Failure> {
         terminal::print_error(format_args!("Error: {problem}"));
     }
 
+    if report.is_stale && report.last_revision.is_some() {
+        terminal::print_error(format_args!(
+            "Warning: nothing was recorded for {}. The recorder has stopped, or cannot reach the source \
+             or the archive",
+            age(report.recorded_at)
+        ));
+    }
+
     let nothing = || Failure::new(ExitKind::Error, "the archive has no intact snapshot to restore");
     let text = format!(
         "Intact snapshots: {}, segments: {}. The source was recorded until {}\n\
@@ -140,6 +153,41 @@ async fn verify(archive: &Archive) -> Result<(), Failure> {
     );
     terminal::print(text.as_bytes())?;
     if report.problems.is_empty() { Ok(()) } else { Err(Failure::reported()) }
+}
+
+async fn rebuild(archive: &Archive, approve: Option<u64>) -> Result<(), Failure> {
+    let plan = archive.plan_rebuild().await?;
+    let RebuildPlan { cluster, revision, keys, time, .. } = plan;
+    let auth = match (plan.has_auth, plan.has_outdated_users) {
+        (false, _) => "disabled",
+        (true, false) => "enabled",
+        (true, true) => "enabled, but the last changes of users and roles are lost",
+    };
+    let text = format!(
+        "Cluster: {cluster:x}, revision: {revision}, keys: {keys}\n\
+         Recorded until {time}, {} ago. Any later write is lost\n\
+         Authentication is {auth}\n",
+        age(time)
+    );
+    terminal::print(text.as_bytes())?;
+
+    let Some(id) = approve else {
+        return terminal::print(
+            b"To rebuild this, add --approve with the id from the bootstrap member's log\n",
+        );
+    };
+    archive.approve_rebuild(&plan, id).await?;
+    let text = format!(
+        "Approved for the id {id:016x}. If a member waits with that id, its log shows the progress\n\
+         It begins once it has seen no new segment for {}. If the old cluster is recorded again, this \
+         approval is void\n",
+        format_duration(plan.silence)
+    );
+    terminal::print(text.as_bytes())
+}
+
+fn age(time: Timestamp) -> String {
+    format_duration(Duration::from_secs(time.elapsed().as_secs()))
 }
 
 async fn restore(args: &RestoreArgs) -> Result<(), Failure> {

@@ -1,7 +1,8 @@
 //! Runs a node until a signal stops it.
 //!
-//! A repair or an interrupted rebuild ends the node. The program then executes itself again, under
-//! the same process id, so that nothing of the old node is left and no supervisor is needed.
+//! A repair, an interrupted rebuild or a read replica that must join again ends the node. The program
+//! then executes itself again, under the same process id, so that nothing of the old node is left and
+//! no supervisor is needed.
 
 use std::future::pending;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -111,13 +112,14 @@ impl RunError {
         }
     }
 
-    /// Whether the node has learned of its removal while it ran, as opposed to before it started.
-    fn is_removal(&self) -> bool {
-        let ended = match (self, self.start_error()) {
-            (RunError::Ended(error), _) | (_, Some(replica::StartError::Ended(error))) => error,
-            _ => return false,
-        };
-        matches!(ended, NodeError::Dismissed(StopReason::Removed))
+    /// Whether a read replica goes on with another start.
+    fn restarts_read_replica(&self) -> bool {
+        match (self, self.start_error()) {
+            (RunError::Ended(error), _) | (_, Some(replica::StartError::Ended(error))) => {
+                error.restarts_read_replica()
+            }
+            (_, error) => matches!(error, Some(replica::StartError::SetAside)),
+        }
     }
 
     /// Logs the error, and returns the exit code.
@@ -162,8 +164,7 @@ async fn serve_and_repair(mut config: Settings) -> Result<ExitCode, RunError> {
         Err(error) => Err(error),
     };
     let error = match served {
-        // The next start finds out whether that was an eviction, a repair or the operator.
-        Err(error) if config.cluster.read_replica && error.is_removal() => {
+        Err(error) if config.cluster.read_replica && error.restarts_read_replica() => {
             return Ok(restart(program));
         }
         Err(error) if config.cluster.replace_if_damaged && error.may_need_repair() => error,
@@ -351,7 +352,11 @@ async fn serve(config: &mut Settings, stop: &mut StopRequests) -> Result<ExitCod
     drop(pid_file);
     // systemd would kill a process that stays for another start.
     let may_restart = match &ended {
-        Some(Err(error)) => error.may_need_repair() || matches!(error, NodeError::ClusterLost),
+        Some(Err(error)) => {
+            error.may_need_repair()
+                || matches!(error, NodeError::ClusterLost)
+                || (config.cluster.read_replica && error.restarts_read_replica())
+        }
         _ => false,
     };
     if !may_restart {

@@ -22,7 +22,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::symlink;
 use std::path::{self, Path, PathBuf};
 
-use balsa_raft_replica::directory::{member_dir, replaced_member_dir};
+use balsa_raft_replica::directory::{is_set_aside, member_dir};
 use balsa_raft_storage::files::{Files as _, OsFiles};
 
 const PREFIX: &str = "balsa-log-";
@@ -105,12 +105,17 @@ fn follow_log(member: &Path, wanted: &Path) -> Result<(), WalDirError> {
 
 fn move_log(data_dir: &Path, wal_dir: &Path) -> Result<(), WalDirError> {
     let member = &member_dir(data_dir);
-    let replaced = linked_name(&replaced_member_dir(data_dir).join(LOG));
+    // A member that is set aside keeps its log.
+    let siblings = OsFiles::new(data_dir)?.list("")?.into_iter();
+    let set_aside = siblings.filter(|name| is_set_aside(name));
+    let kept: Vec<_> =
+        set_aside.filter_map(|name| linked_name(&data_dir.join(name).join(LOG))).collect();
+
     let random = || format!("{PREFIX}{:016x}", RandomState::new().hash_one(member)).into();
     let target = wal_dir.join(linked_name(&member.join(NEW_LINK)).unwrap_or_else(random));
     for name in OsFiles::new(wal_dir)?.list("")? {
         let other = wal_dir.join(&name);
-        let is_own = other == target || other.file_name() == replaced.as_deref();
+        let is_own = other == target || kept.iter().any(|kept| *kept == *name);
         if name.starts_with(PREFIX) && !is_own && other.join("identity").exists() {
             return Err(WalDirError::OtherLog(other));
         }

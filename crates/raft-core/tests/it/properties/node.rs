@@ -185,6 +185,7 @@ impl NodeHarness {
             health: Health::Healthy,
             applied: Index::ZERO,
             write_time: Duration::ZERO,
+            history: None,
         };
         let term = self.raft.status().hard_state.term;
         let message = Message { from, to: self.config.id, term, body };
@@ -336,6 +337,7 @@ impl NodeHarness {
                     health,
                     applied: index(e),
                     write_time: Duration::from_millis(f),
+                    history: None,
                 }
             }
             7 => Body::PreVote { next: Term(b), last: self.position(c, d) },

@@ -92,7 +92,7 @@ impl Fixture {
     /// The frames that the worker has sent, as items for the inbox of the receiver.
     fn frames(&mut self, from: NodeId) -> Vec<FetchItem> {
         let item = |(_, frame): (NodeId, Frame)| match frame.body {
-            FrameBody::SnapshotHeader(header) => FetchItem::Header(from, header),
+            FrameBody::SnapshotHeader(header) => FetchItem::Header(from, *header),
             FrameBody::SnapshotChunk(chunk) => FetchItem::Chunk(from, chunk),
             FrameBody::SnapshotProgress(progress) => FetchItem::Progress(from, progress),
             FrameBody::Raft(_)

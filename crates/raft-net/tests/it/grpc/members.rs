@@ -44,6 +44,8 @@ fn view() -> ClusterView {
         membership: Membership::from_voters([NodeId(1)]),
         membership_index: Index(3),
         members: vec![member()],
+        is_restored: false,
+        has_leader: true,
     }
 }
 

@@ -90,6 +90,7 @@ impl peer_server::Peer for Service {
             protocol_version: PROTOCOL_VERSION,
             format_version: 0,
             leader_priority: 0,
+            read_replica: false,
             lineage: super::support::wire_lineage(),
             sender: self.identity.node.0,
             incarnation: self.identity.incarnation.0,

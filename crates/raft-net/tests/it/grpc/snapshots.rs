@@ -26,7 +26,7 @@ fn frame(node: &TestNode) -> FrameBody {
 fn header() -> FrameBody {
     let membership = Membership::from_voters([NodeId(1), NodeId(2)]);
     let meta = SnapshotMeta { position: LogId::new(3, 1000), membership };
-    FrameBody::SnapshotHeader(SnapshotHeader { id: ID, term: Term(4), meta, bytes: 0 })
+    FrameBody::SnapshotHeader(SnapshotHeader { id: ID, term: Term(4), meta, bytes: 0 }.into())
 }
 
 /// One of `count` chunks of this size.

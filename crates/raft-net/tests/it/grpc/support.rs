@@ -60,6 +60,7 @@ pub(crate) fn identity(node: u64, incarnation: u64) -> Identity {
         node: NodeId(node),
         incarnation: Incarnation(incarnation),
         storage_id: 0x5000 + node,
+        is_read_replica: false,
     }
 }
 

@@ -102,7 +102,7 @@ fn all_inputs() -> Vec<(DirectoryState, Intent)> {
         PendingOperation::Conversion,
     ];
     directories.extend(operation.map(DirectoryState::Unfinished));
-    for phase in [Created, Restored, Started, Forcing, Forced, Dismissed, RemovedReplica] {
+    for phase in [Created, Restored, Started, Forcing, Forced, Dismissed, DismissedReplica] {
         directories
             .extend([false, true].map(|has_entries| DirectoryState::Member { phase, has_entries }));
     }
@@ -153,6 +153,12 @@ impl Row {
     /// The checks, with the usual ones spelled out as the page defines them.
     fn checks_for(&self, directory: DirectoryState, intent: Intent) -> Vec<&str> {
         let mut checks: Vec<&str> = self.checks.iter().map(String::as_str).collect();
+        if intent.has_backup
+            && has_entries(directory) == Some(true)
+            && !self.outcome.starts_with("refuses")
+        {
+            checks.insert(0, "not superseded");
+        }
         if checks.pop_if(|check| *check == "usual").is_some() {
             checks.extend(["no copy", "sole voter"]);
             if is_given("join", intent) || is_given("relocate", intent) {
@@ -217,13 +223,14 @@ fn directory_name(directory: DirectoryState) -> &'static str {
             Phase::Forcing => "half forced",
             Phase::Forced => "forced",
             Phase::Dismissed => "dismissed",
-            Phase::RemovedReplica => "removed replica",
+            Phase::DismissedReplica => "dismissed replica",
         },
     }
 }
 
 fn check_name(check: Check) -> &'static str {
     match check {
+        Check::NotSuperseded => "not superseded",
         Check::Backup => "backup",
         Check::Bootstrap => "bootstrap",
         Check::MemberList => "member list",
@@ -252,6 +259,8 @@ fn outcome_name(step: &Step) -> &'static str {
         Step::Refuse(Refusal::RelocateWithoutData) => "refuses: nothing to move",
         Step::Refuse(Refusal::OtherEpoch) => "refuses: wrong epoch",
         Step::Refuse(Refusal::Dismissed) => "refuses: dismissed",
-        Step::Check(_) | Step::Clear | Step::Dismiss(_) => panic!("{step:?} follows no row"),
+        Step::Check(_) | Step::Clear | Step::SetAside | Step::Dismiss(_) => {
+            panic!("{step:?} follows no row")
+        }
     }
 }

@@ -1,7 +1,9 @@
 //! The configuration of a server, and the rules that involve several flags.
 
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::sync::mpsc;
+use std::thread;
 use std::time::Duration;
 
 use balsa_node::NodeBuilder;
@@ -185,27 +187,35 @@ impl Settings {
 /// The archive of `--restore-from`, if that names one. A mistake must show now, not after a disaster.
 fn rebuild(values: &Values) -> Result<Option<(Archive, RebuildConfig)>, FlagError> {
     let location = values.get(RESTORE_FROM);
-    let path = Path::new(location.text);
-    let installation = values.text(INSTALLATION).to_owned();
     let is_first_installation = values.get(FIRST_INSTALLATION).switch()?;
+    let may_rebuild = values.is_given(BOOTSTRAP_MEMBER);
 
-    if installation.is_empty() {
-        if location.text.contains("://") || path.is_dir() {
-            return Err(
-                location.invalid("an archive needs --installation, as given to its recorder")
-            );
-        }
+    // The directory of an archive may be missing or hang, while its mount is down.
+    let is_archive = !location.text.is_empty()
+        && (location.text.contains("://")
+            || is_directory(location.text.into()).unwrap_or(may_rebuild));
+    if !is_archive && is_first_installation {
+        let why = "--first-installation needs an archive in --restore-from";
+        return Err(FlagError::Invalid(why.to_owned()));
+    }
+    if !is_archive {
         return Ok(None);
     }
-    if location.text.is_empty() || path.is_file() || !values.is_given(BOOTSTRAP_MEMBER) {
-        let why =
-            "--installation needs an archive in --restore-from, --join and --bootstrap-member";
+    if !may_rebuild {
+        let why = "an archive in --restore-from needs --join and --bootstrap-member";
         return Err(FlagError::Invalid(why.to_owned()));
     }
 
     let archive =
         Archive::at(location.text).map_err(|error| location.invalid(error.to_string()))?;
-    Ok(Some((archive, RebuildConfig { installation, is_first_installation })))
+    Ok(Some((archive, RebuildConfig { is_first_installation })))
+}
+
+/// `None` if the path does not exist, or its file system does not respond within two seconds.
+fn is_directory(path: PathBuf) -> Option<bool> {
+    let (sender, result) = mpsc::channel();
+    thread::spawn(move || sender.send(path.metadata().map(|found| found.is_dir())));
+    result.recv_timeout(Duration::from_secs(2)).ok()?.ok()
 }
 
 /// The members in `--initial-cluster`, or else only this one. This member must be among them. Its

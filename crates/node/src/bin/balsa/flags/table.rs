@@ -382,12 +382,10 @@ flags! {
     /// like --force-new-cluster, but only if the member is in this epoch; works after a force too
     FORCE_FROM_EPOCH: Text("force-from-epoch", ""),
         given => config.cluster.force_from_epoch = Some(parse::epoch(value)?);
-    /// a backup or an archive for a new cluster; ignored if the node has data or joins a cluster
+    /// a backup file for a new cluster, or an archive from which `kvctl backup rebuild` can rebuild it
     RESTORE_FROM: Text("restore-from", ""),
         given => config.restore_from = value.path();
-    /// rebuild from the archive of --restore-from, if recorded under this name; later writes are lost
-    INSTALLATION: Text("installation", "");
-    /// with --installation: begin without data if the archive is empty; remove it afterwards
+    /// with an archive in --restore-from: begin without data if it is empty; remove this afterwards
     FIRST_INSTALLATION: Bool("first-installation", "false");
     /// with --force-new-cluster or --restore-from: amount to add to the revision
     BUMP_REVISION: Number("bump-revision", "0");

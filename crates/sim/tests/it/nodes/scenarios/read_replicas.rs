@@ -6,13 +6,16 @@ use balsa_kv_service::{Consistency, Error};
 use balsa_raft_core::Membership;
 use balsa_raft_driver::{DriverLimits, Worker};
 use balsa_raft_net::ChangeRejection;
+use balsa_raft_storage::files::Files;
+use balsa_sim::network::Bottleneck;
+use balsa_sim::nodes::history::Origin;
 use balsa_sim::nodes::machine::Settings;
-use balsa_sim::nodes::operator::{read_replica, url};
+use balsa_sim::nodes::operator::{Style, read_replica, url};
 use balsa_sim::nodes::{clients, faults, property};
 use tokio::time::{sleep, timeout};
 
 use super::safeguards::catches;
-use super::{A_WHILE, FORCED_ELSEWHERE, Scene, joining, scenario};
+use super::{A_WHILE, Scene, joining, scenario};
 
 #[test]
 fn a_replica_that_is_cut_off_serves_no_stale_read() {
@@ -187,11 +190,12 @@ fn a_damaged_replica_comes_back_as_a_replica() {
         scene.until("the repair", || scene.count("repairs") == 1 && scene.are_voters(3)).await;
         let successor = scene.ready(4).await.member;
         assert_eq!(scene.membership().read_replicas, [successor].into());
+        scene.until("the old data to be kept", || scene.set_aside(4) == 1).await;
     });
 }
 
 #[test]
-fn a_replica_can_be_forced_and_the_others_keep_their_data() {
+fn a_replica_can_be_forced_and_the_others_follow_it() {
     scenario(with_replicas(2), async |scene| {
         scene.start_with_replicas().await;
         scene.crash(&[5]);
@@ -204,7 +208,227 @@ fn a_replica_can_be_forced_and_the_others_keep_their_data() {
         scene.put(4).await;
 
         scene.settings(5).join = vec![url(4)];
-        scene.assert_reports(5, &[FORCED_ELSEWHERE]).await;
+        scene.start(&[5]);
+        scene.get(5).await;
+        assert_eq!(scene.set_aside(5), 1);
+    });
+}
+
+#[test]
+fn a_replica_never_serves_what_a_rollback_of_all_voters_has_undone() {
+    for voters in [1, 3] {
+        let machines = [joining(voters, voters), vec![read_replica(voters + 1, voters)]].concat();
+        catches("ignores-replica-history", property::REPLICAS_AGREE, machines, async |scene| {
+            scene.start(&Vec::from_iter(1..=voters + 1));
+            for rollbacks in 1..=3 {
+                scene.operator(voters as usize).roll_back_all().await;
+                scene.wait_for_voters(voters as usize).await;
+                scene.put(1).await;
+                scene.get(voters + 1).await;
+                assert_eq!(scene.set_aside(voters + 1), rollbacks);
+            }
+        });
+    }
+}
+
+#[test]
+fn elections_and_restarts_cause_no_copy() {
+    scenario(with_replicas(2), async |scene| {
+        (1..=5).for_each(|number| scene.settings(number).snapshot_entries = 3);
+        scene.start_with_replicas().await;
+        let replicas = scene.membership().read_replicas;
+        for _ in 0..4 {
+            for crashed in [&[scene.leader()][..], &[1, 2, 3], &[4], &[1, 2, 3, 4, 5]] {
+                scene.crash(crashed);
+                scene.start(crashed);
+                scene.wait_for_voters(3).await;
+                scene.put(4).await;
+            }
+        }
+        assert_eq!(scene.membership().read_replicas, replicas);
+    });
+}
+
+#[test]
+fn replicas_follow_two_restores_of_one_backup() {
+    scenario(with_replicas(2), async |scene| {
+        scene.start_with_replicas().await;
+        let backup = scene.ready(1).await.backup().await.expect("take a backup");
+        for restores in 1..=2 {
+            scene.put(4).await;
+            scene.crash(&[5]);
+            scene.operator(3).restore(&backup, None);
+            scene.put(1).await;
+            scene.start(&[5]);
+            scene.wait_for_voters(3).await;
+            for replica in [4, 5] {
+                scene.get(replica).await;
+                assert_eq!(scene.set_aside(replica), restores);
+            }
+        }
+    });
+}
+
+#[test]
+fn a_replica_keeps_its_data_while_the_voters_run_an_empty_cluster() {
+    for style in [Style::Join, Style::InitialMembers] {
+        scenario(
+            [style.settings(3, 3, 100_000), vec![read_replica(4, 3)]].concat(),
+            async |scene| {
+                let world = scene.world;
+                scene.start_with_replicas().await;
+                scene.put(4).await;
+                let replica = scene.ready(4).await;
+                scene.crash(&[1, 2, 3]);
+                let volumes = [1, 2, 3].map(|number| scene.machine(number).copy_disk());
+
+                world.announce_history(Origin { parent: replica.history, revision: 1 });
+                (1..=3).for_each(|number| scene.machine(number).wipe(world));
+                scene.start(&[1, 2, 3]);
+                scene.assert_serves(&*scene.ready(1).await, A_WHILE * 2).await;
+                assert!(scene.is_lagging(4));
+                replica.backup().await.expect("take a backup");
+
+                scene.start(&[4]);
+                sleep(A_WHILE).await;
+                assert!(scene.machine(4).ready_node().is_none());
+
+                for (number, volume) in (1..).zip(volumes) {
+                    scene.machine(number).replace_disk(world, volume, Some(replica.history));
+                }
+                scene.start(&[1, 2, 3]);
+                scene.get(4).await;
+                assert_eq!((scene.ready(4).await.member, scene.set_aside(4)), (replica.member, 0));
+            },
+        );
+    }
+}
+
+#[test]
+fn a_replica_does_not_follow_an_old_voter_without_a_quorum() {
+    scenario(with_replicas(1), async |scene| {
+        scene.start_with_replicas().await;
+        scene.crash(&[1, 2, 3]);
+        scene.force(1).await;
+        scene.wait_for_voters(1).await;
+
+        scene.crash(&[1]);
+        scene.start(&[2]);
+        sleep(A_WHILE).await;
+        assert_eq!(scene.set_aside(4), 1);
+    });
+}
+
+#[test]
+fn a_replica_follows_voters_that_go_back_to_their_disks_from_before_a_restore() {
+    scenario(with_replicas(1), async |scene| {
+        scene.start_with_replicas().await;
+        let voter = scene.ready(1).await;
+        let backup = voter.backup().await.expect("take a backup");
+        scene.crash(&[1, 2, 3]);
+        let volumes = [1, 2, 3].map(|number| scene.machine(number).copy_disk());
+        scene.operator(3).restore(&backup, None);
+        scene.wait_for_voters(3).await;
+
+        for (number, volume) in (1..).zip(volumes) {
+            scene.machine(number).replace_disk(scene.world, volume, Some(voter.history));
+        }
+        scene.world.current.set(Some(voter.history));
+        scene.start(&[1, 2, 3]);
+        scene.wait_for_voters(3).await;
+        assert_eq!(scene.set_aside(4), 2);
+    });
+}
+
+#[test]
+fn a_replica_without_room_for_both_copies_keeps_its_data_and_waits() {
+    scenario(with_replicas(1), async |scene| {
+        scene.start_with_replicas().await;
+        let backup = scene.ready(1).await.backup().await.expect("take a backup");
+        scene.ready(4).await.client.put("large", vec![7; 500_000]).await.expect("put");
+        scene.machine(4).leave_free(100_000);
+        scene.operator(3).restore(&backup, None);
+        sleep(A_WHILE * 2).await;
+        assert!(scene.machine(4).node().is_none() && scene.set_aside(4) == 0);
+
+        scene.machine(4).disk.borrow().limit_space(None);
+        scene.wait_for_voters(3).await;
+        assert_eq!(scene.set_aside(4), 1);
+    });
+}
+
+#[test]
+fn a_power_loss_at_any_step_of_following_a_restore_keeps_the_old_data() {
+    scenario(with_replicas(1), async |scene| {
+        scene.start_with_replicas().await;
+        let backup = scene.ready(1).await.backup().await.expect("take a backup");
+        for (operations, restores) in (1..40).step_by(2).zip(1..) {
+            scene.crash(&[4]);
+            scene.operator(3).restore(&backup, None);
+            scene.put(1).await;
+
+            let disk = scene.machine(4).disk.borrow().clone();
+            disk.crash_at(Some(disk.counters().operations + operations));
+            scene.start(&[4]);
+            scene.wait_for_voters(3).await;
+            assert_eq!(scene.set_aside(4), restores);
+        }
+    });
+}
+
+#[test]
+fn a_replica_whose_own_volume_is_rolled_back_copies_the_data_again() {
+    scenario(with_replicas(1), async |scene| {
+        scene.start_with_replicas().await;
+        let copy = scene.machine(4).copy_disk();
+        scene.put(4).await;
+        sleep(A_WHILE).await;
+        scene.machine(4).replace_disk(scene.world, copy, scene.world.current.get());
+        scene.start(&[4]);
+        scene.get(4).await;
+        assert_eq!(scene.set_aside(4), 0);
+    });
+}
+
+#[test]
+fn a_slow_replica_gets_only_the_space_that_the_voter_can_spare() {
+    scenario([joining(1, 1), vec![read_replica(2, 1)]].concat(), async |scene| {
+        scene.machine(1).leave_free(120 << 20);
+        scene.start(&[1]);
+        let client = &scene.ready(1).await.client;
+        let value = bytes::Bytes::from(vec![7; 500_000]);
+        for key in 0..60 {
+            client.put(format!("large/{key}"), value.clone()).await.expect("put");
+            sleep(Duration::from_millis(200)).await;
+        }
+
+        scene.world.set_bottlenecks(vec![(url(2), Bottleneck::Bandwidth(700_000))]);
+        scene.start(&[2]);
+        for _ in 0..100 {
+            let revision = client.put("large/0", value.clone()).await.expect("put").revision;
+            client.compact(revision).await.expect("compact");
+            sleep(Duration::from_millis(200)).await;
+        }
+        assert!(scene.machine(2).ready_node().is_none());
+
+        faults::heal(scene.world);
+        scene.get(2).await;
+    });
+}
+
+#[test]
+fn calls_end_at_their_timeout_while_apply_hangs() {
+    scenario(with_replicas(1), async |scene| {
+        scene.start_with_replicas().await;
+        for number in [4, scene.leader() % 3 + 1] {
+            let client = &scene.ready(number).await.client;
+            scene.delay(number, Worker::Apply, A_WHILE * 10);
+            scene.put(scene.leader()).await;
+
+            let calls = async { tokio::join!(client.read_barrier(), client.put("probe", "")) };
+            let (read, put) = timeout(A_WHILE, calls).await.expect("the calls end");
+            assert!(read.is_err() && put.is_err());
+        }
     });
 }
 
@@ -220,6 +444,15 @@ impl Scene<'_> {
 
     fn membership(&self) -> Membership {
         self.machine(1).node().expect("the first node is running").status().membership
+    }
+
+    /// The number of directories that a replica has set aside.
+    fn set_aside(&self, number: u64) -> usize {
+        let disk = self.machine(number).disk.borrow();
+        let has_log = |number: &u32| {
+            disk.exists(&format!("member.diverged-{number}/log/identity")).unwrap_or(false)
+        };
+        (1..).take_while(has_log).count()
     }
 
     fn is_lagging(&self, number: u64) -> bool {
