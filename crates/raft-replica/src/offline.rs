@@ -211,6 +211,23 @@ impl StoppedMember {
         self.history.start().index
     }
 
+    /// Passes each entry of the log to `visit`, in order. This call blocks.
+    ///
+    /// # Errors
+    ///
+    /// If the log cannot be read.
+    pub fn read_entries(&self, mut visit: impl FnMut(&Entry)) -> Result<(), StorageError> {
+        let ReadOnlyLog { recovered, reader, .. } = &self.history.log;
+        let mut next = recovered.log.first_index();
+        while next <= recovered.log.last().index {
+            for entry in reader.read(next, recovered.log.last().index, READ_BYTES)? {
+                visit(&entry);
+                next = entry.index.next();
+            }
+        }
+        Ok(())
+    }
+
     /// Runs `read` on the snapshot and the log. The member cannot start until it returns.
     pub fn with_history<T>(self, read: impl FnOnce(ReplaySource) -> T) -> T {
         read(self.history)

@@ -72,6 +72,7 @@ fn read_replicas_serve_and_their_number_may_change() {
     });
     cluster.stop();
 
+    wipe(&cluster, "r2");
     start(&mut cluster, port, "--nodes=1 --read-replicas=1");
     cluster.wait_for_log(STARTED);
     assert_eq!(cli::run(&first, "get colour --print-value-only").trim(), "green");

@@ -13,7 +13,9 @@
 //! No node starts while `.restoring` exists. So if a restore is interrupted, that file still has all
 //! data, and the next start repeats the restore, whatever its flags are.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
@@ -106,7 +108,11 @@ impl<'a> ClusterDirectory<'a> {
             }
         }
 
-        match plan::decide(self.settings, &directories).map_err(|why| self.explain(why))? {
+        let plan = plan::decide(self.settings, &directories);
+        if plan.is_err() {
+            plan::describe_unusable(&directories).iter().for_each(|line| print_line(line));
+        }
+        match plan.map_err(|why| self.explain(why))? {
             Plan::Bootstrap => {
                 print_line(&format!(
                     "Creating an empty cluster in {}.",
@@ -173,6 +179,9 @@ impl<'a> ClusterDirectory<'a> {
             },
             Obstacle::TwoClusters(one, other) => {
                 DevError::TwoClusters(self.path(&one), self.path(&other))
+            }
+            Obstacle::TwoHistories(one, other) => {
+                DevError::TwoHistories(self.path(&one), self.path(&other))
             }
             Obstacle::Unreadable { name, error } => {
                 DevError::Unreadable { path: self.path(&name), error }
@@ -267,12 +276,19 @@ fn read_contents(path: &Path) -> Result<Option<Contents>, StorageError> {
     if record.as_ref().is_some_and(|record| record.token != TOKEN) {
         return Ok(None);
     }
+
+    let hasher = BuildHasherDefault::<DefaultHasher>::new();
+    let mut entries = BTreeMap::new();
+    member.read_entries(|entry| {
+        entries.insert(entry.index, (entry.term, hasher.hash_one(entry)));
+    })?;
     Ok(Some(Contents::Member(Box::new(Member {
         id: member.id().node,
         cluster: member.id().cluster,
         epoch: record.map_or(Epoch::FIRST, |record| record.epoch),
         last: member.last(),
         committed: member.committed(),
+        entries,
         membership: member.membership().clone(),
         members: members(member.membership()),
         dismissal: member.dismissal()?,

@@ -68,6 +68,11 @@ enum DevError {
     #[error("{0} and {1} belong to different clusters; move away the one that you do not want")]
     TwoClusters(PathBuf, PathBuf),
     #[error(
+        "{0} and {1} are from copies of the cluster that have run separately, and each may have writes \
+         that the other lacks; move away the directories of the copy that you do not want"
+    )]
+    TwoHistories(PathBuf, PathBuf),
+    #[error(
         "cannot read {path}, and no other node has intact data: {error}. `balsa export` saves what \
          is left. For an empty cluster, delete the nodes' directories"
     )]
@@ -124,7 +129,9 @@ async fn wait_for_release(
     settings: &DevConfig,
     directory: &ClusterDirectory<'_>,
 ) -> Result<(), DevError> {
-    let is_free = || directory.check_is_stopped().is_ok() && try_ports(settings).is_ok();
+    let is_port_taken =
+        || try_ports(settings).is_err_and(|(_, error)| error.kind() == ErrorKind::AddrInUse);
+    let is_free = || directory.check_is_stopped().is_ok() && !is_port_taken();
     if directory.is_used() && !is_free() {
         print_line("A port or a directory is in use. Waiting in case an earlier node is stopping.");
         let start = Instant::now();
@@ -203,6 +210,14 @@ impl LocalCluster {
         sleep(POLL).await;
         let mut ready = Vec::new();
         for node in &mut self.0 {
+            if let Some(path) = node.poll_set_aside() {
+                print_line(&format!(
+                    "\n{} copies the data again, because its own is damaged or differs from the voters'. \
+                     That is now in {}.",
+                    node.name,
+                    path.display()
+                ));
+            }
             match node.poll().await {
                 Some(State::Ended(status)) => {
                     print_line(&format!("\n{}\n", node.describe_exit(status)))

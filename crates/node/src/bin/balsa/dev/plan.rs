@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use balsa_node::cluster::{Epoch, InitialMember};
-use balsa_raft_core::{Index, LogId, Membership, NodeId, StopReason};
+use balsa_raft_core::{Index, LogId, Membership, NodeId, StopReason, Term};
 
 use crate::flags::DevConfig;
 
@@ -38,6 +38,8 @@ pub(super) struct Member {
     pub last: LogId,
     /// The commit index that it has recorded.
     pub committed: Index,
+    /// The term and a hash of each entry in its log.
+    pub entries: BTreeMap<Index, (Term, u64)>,
     /// The membership as of its last entry.
     pub membership: Membership,
     /// The names and addresses in that membership.
@@ -69,6 +71,8 @@ pub(super) enum Obstacle {
     NoQuorum { intact: Vec<String>, voters: usize, newest: String },
     /// These two directories belong to different clusters.
     TwoClusters(String, String),
+    /// These two directories are from copies of one cluster that have run separately.
+    TwoHistories(String, String),
     /// This directory cannot be read, and no other one has any data.
     Unreadable { name: String, error: String },
 }
@@ -90,13 +94,23 @@ pub(super) fn decide(settings: &DevConfig, directories: &Directories) -> Result<
         }
     }
 
+    if let Some((other, _)) = usable.values().find(|(_, member)| has_forked(member, newest)) {
+        return Err(Obstacle::TwoHistories(source.clone(), other.to_string()));
+    }
+
     let Member { membership, members, .. } = newest;
     let has_other_shape = usable.iter().any(|(id, (name, _))| {
         settings
             .index_of(name)
             .is_none_or(|node| members[id].peer_urls != [settings.peer_url(node)])
     });
-    let needs_restore = has_other_shape || may_fork(usable.values().map(|(_, member)| *member));
+    let has_surplus_replica = membership.read_replicas.iter().any(|id| {
+        let name = &members[id].name;
+        settings.index_of(name).is_none() && DevConfig::all_names().any(|own| own == *name)
+    });
+    let needs_restore = has_other_shape
+        || has_surplus_replica
+        || may_fork(usable.values().map(|(_, member)| *member));
     let has_quorum = membership.has_quorum(|id| usable.contains_key(&id));
     if settings.force_new_cluster || (needs_restore && has_quorum) {
         return Ok(Plan::Restore { source: source.clone() });
@@ -127,6 +141,15 @@ pub(super) fn decide(settings: &DevConfig, directories: &Directories) -> Result<
     Err(Obstacle::NoQuorum { intact, voters, newest: source.clone() })
 }
 
+/// A sentence for each directory that no node can run with.
+pub(super) fn describe_unusable(directories: &Directories) -> Vec<String> {
+    let Ok(Some((_, newest))) = find_newest(directories) else { return Vec::new() };
+    let describe = |(name, contents): (&String, _)| {
+        Some(format!("{name} {}.", check_usable(name, contents, newest).err()?))
+    };
+    directories.iter().filter_map(describe).collect()
+}
+
 /// Whether members that lack a committed entry could elect one of themselves, and overwrite it. Raft
 /// rules that out, unless somebody has put back an old copy of a directory.
 fn may_fork<'a>(members: impl Iterator<Item = &'a Member> + Clone) -> bool {
@@ -135,6 +158,17 @@ fn may_fork<'a>(members: impl Iterator<Item = &'a Member> + Clone) -> bool {
     let is_behind = |id| behind.iter().any(|member| member.id == id);
     behind.iter().any(|member| {
         member.membership.is_voter(member.id) && member.membership.has_quorum(is_behind)
+    })
+}
+
+/// Whether two logs differ where Raft guarantees that they agree: in committed entries, or in entries
+/// of one term (Raft paper, figure 3). The nodes would not notice the latter.
+fn has_forked(one: &Member, other: &Member) -> bool {
+    let committed = one.committed.min(other.committed);
+    one.entries.iter().any(|(index, (term, hash))| {
+        other.entries.get(index).is_some_and(|(other_term, other_hash)| {
+            hash != other_hash && (term == other_term || *index <= committed)
+        })
     })
 }
 
@@ -190,8 +224,6 @@ fn check_usable<'a>(
 
 #[cfg(test)]
 mod tests {
-    use balsa_raft_core::Term;
-
     use super::*;
 
     fn settings(line: &str) -> DevConfig {
@@ -210,6 +242,7 @@ mod tests {
             epoch: Epoch::FIRST,
             last: LogId { term: Term(2), index: Index(10) },
             committed: Index(10),
+            entries: BTreeMap::new(),
             membership: Membership::from_voters(members.keys().copied()),
             members: members.clone(),
             dismissal: None,
@@ -231,6 +264,16 @@ mod tests {
 
     fn restores(source: &str) -> Result<Plan, Obstacle> {
         Ok(Plan::Restore { source: source.to_owned() })
+    }
+
+    #[test]
+    fn logs_may_differ_only_in_uncommitted_entries_of_different_terms() {
+        for (index, term, is_fork) in [(11, 3, false), (11, 2, true), (10, 3, true)] {
+            let mut directories = cluster(3);
+            member(&mut directories, "n1").entries.insert(Index(index), (Term(2), 0xa));
+            member(&mut directories, "n3").entries.insert(Index(index), (Term(term), 0xb));
+            assert_eq!(decide(&settings(""), &directories).is_err(), is_fork, "{index}@{term}");
+        }
     }
 
     #[test]

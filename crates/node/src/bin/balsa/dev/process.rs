@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use balsa_node::replica::directory::member_dir;
-use balsa_node::replica::offline::StoppedMember;
+use balsa_node::replica::directory::{DataDir, is_set_aside, member_dir};
+use balsa_node::replica::identity::dismissal;
 use balsa_raft_core::StopReason;
 use rustix::process::Signal;
 use serde_json::{Map, Value};
@@ -53,6 +53,8 @@ pub(super) struct NodeProcess {
     command: String,
     /// The log offset at which this run starts.
     log_start: u64,
+    /// The directories that the node has set aside.
+    set_aside: Vec<PathBuf>,
 }
 
 impl NodeProcess {
@@ -88,7 +90,18 @@ impl NodeProcess {
         let child = child.spawn().map_err(system(format!("cannot start {name}")))?;
         let client = SocketAddr::new(settings.host, settings.client_port(index));
         let state = State::Starting;
-        Ok(NodeProcess { name, client, log, child, state, data_dir, command, log_start })
+        let set_aside = list_set_aside(&data_dir);
+        Ok(NodeProcess { name, client, log, child, state, data_dir, command, log_start, set_aside })
+    }
+
+    /// Returns a directory that the node has set aside since the last call. It is then starting again.
+    pub(super) fn poll_set_aside(&mut self) -> Option<PathBuf> {
+        let known = std::mem::replace(&mut self.set_aside, list_set_aside(&self.data_dir));
+        let new = self.set_aside.iter().find(|path| !known.contains(path))?;
+        if !matches!(self.state, State::Ended(_)) {
+            self.state = State::Starting;
+        }
+        Some(new.clone())
     }
 
     /// Updates the state, and returns it if it has changed.
@@ -115,8 +128,7 @@ impl NodeProcess {
     /// Says why the node has exited, and how to bring it back.
     pub(super) fn describe_exit(&self, status: ExitStatus) -> String {
         let NodeProcess { name, command, .. } = self;
-        let dismissal = StoppedMember::open(&self.data_dir).and_then(|member| member.dismissal());
-        match dismissal {
+        match dismissal(&DataDir::from(&self.data_dir)) {
             Ok(Some(StopReason::Removed)) => {
                 return format!(
                     "{name} ended, because it was removed. It joins as a new member when you restart \
@@ -217,4 +229,10 @@ fn readable(line: &str) -> String {
         .map(|name| fields.remove(name).map(text).unwrap_or_default());
     let fields = fields.into_iter().map(|(name, value)| format!("; {name}: {}", text(value)));
     format!("{level}: {message}{}", fields.collect::<String>())
+}
+
+fn list_set_aside(data_dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(data_dir).into_iter().flatten().flatten();
+    let set_aside = entries.filter(|entry| is_set_aside(&entry.file_name().to_string_lossy()));
+    set_aside.map(|entry| entry.path()).collect()
 }
