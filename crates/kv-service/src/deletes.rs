@@ -3,10 +3,13 @@
 //! A delete writes its keys again, as history, which a compaction removes later. A member keeps
 //! space only for a small batch or for the largest lease, so a larger delete could end all members
 //! at once. Usually the disks could take the deletion of every key, and nothing is measured.
+//!
+//! Every member admits deletes without asking the others, so each gets an equal share of the space.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use balsa_kv_statemachine::Operation;
 use balsa_kv_statemachine::limits::{MAX_DELETION_BYTES, SMALL_DELETION_BYTES};
 use tokio::time::Instant;
 
@@ -15,12 +18,30 @@ const REPORT_DELAY: Duration = Duration::from_millis(600);
 
 /// What the deletes at this member may write. It does no I/O.
 pub(crate) struct DeleteBudget {
-    /// What the disks of a majority can take, in bytes.
-    room_bytes: u64,
-    voters: u64,
+    room: DeleteRoom,
     admitted: Vec<AdmittedDelete>,
     /// Their sum.
     admitted_bytes: u64,
+}
+
+/// The disk space for deletes, and who shares it.
+#[derive(Clone, Copy)]
+pub(crate) struct DeleteRoom {
+    /// What the disks of a majority can take.
+    pub bytes: u64,
+    /// The number of members, including learners and read replicas.
+    pub members: usize,
+    /// Whether this member is a voter.
+    pub is_voter: bool,
+}
+
+/// Whether a delete may be proposed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Admission {
+    Admitted,
+    /// It fits only without the deletes in flight.
+    Wait,
+    TooLarge,
 }
 
 struct AdmittedDelete {
@@ -35,13 +56,13 @@ pub(crate) type DeleteGuard = Arc<()>;
 
 impl DeleteBudget {
     pub(crate) fn unlimited() -> DeleteBudget {
-        DeleteBudget { room_bytes: u64::MAX, voters: 1, admitted: Vec::new(), admitted_bytes: 0 }
+        let room = DeleteRoom { bytes: u64::MAX, members: 1, is_voter: true };
+        DeleteBudget { room, admitted: Vec::new(), admitted_bytes: 0 }
     }
 
-    /// Takes in a check of the disks.
-    pub(crate) fn update(&mut self, room_bytes: u64, voters: usize, now: Instant) {
-        self.room_bytes = room_bytes;
-        self.voters = voters.max(1) as u64;
+    /// Updates the free space, and forgets the deletes that it already reflects.
+    pub(crate) fn update(&mut self, room: DeleteRoom, now: Instant) {
+        self.room = room;
         self.admitted.retain_mut(|delete| {
             delete.guard.strong_count() > 0
                 || now < *delete.ended_at.get_or_insert(now) + REPORT_DELAY
@@ -51,7 +72,7 @@ impl DeleteBudget {
 
     /// Whether this many bytes fit beside the admitted deletes.
     pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
-        self.admitted_bytes.saturating_add(bytes) <= self.room_bytes
+        self.admitted_bytes.saturating_add(bytes) <= self.room.bytes
     }
 
     /// Whether the largest delete that any state allows would fit.
@@ -59,45 +80,67 @@ impl DeleteBudget {
         self.share_bytes() >= MAX_DELETION_BYTES
     }
 
-    /// The limit for the deletes of leases, which cannot be split.
-    pub(crate) fn room_bytes(&self) -> u64 {
-        self.room_bytes
+    /// The most that an operation and the admitted deletes may write together.
+    ///
+    /// A long key or a lease cannot be split, and may exceed a share. Only voters admit those, so
+    /// that the excess does not grow with the number of read replicas.
+    pub(crate) fn limit_bytes(&self, operation: &Operation) -> u64 {
+        match operation {
+            _ if !self.room.is_voter => self.share_bytes(),
+            Operation::RevokeLease { .. } | Operation::LeaseTime(_) => self.room.bytes,
+            _ => self.share_bytes().max(SMALL_DELETION_BYTES).min(self.room.bytes),
+        }
     }
 
-    /// The limit for the deletes of ranges. Each of the other voters may be admitting as much.
-    pub(crate) fn share_bytes(&self) -> u64 {
-        (self.room_bytes / self.voters).max(SMALL_DELETION_BYTES).min(self.room_bytes)
-    }
-
-    /// Admits a delete, if all admitted ones then stay within `limit`.
-    pub(crate) fn admit(&mut self, bytes: u64, limit: u64, guard: &DeleteGuard) -> bool {
+    /// Admits an operation whose deletes write this many bytes, if they fit now.
+    pub(crate) fn admit(
+        &mut self,
+        operation: &Operation,
+        bytes: u64,
+        guard: &DeleteGuard,
+    ) -> Admission {
         if bytes == 0 {
-            return true;
+            return Admission::Admitted;
         }
-        let fits = self.admitted_bytes.saturating_add(bytes) <= limit;
-        if fits {
-            let guard = Arc::downgrade(guard);
-            self.admitted.push(AdmittedDelete { bytes, guard, ended_at: None });
-            self.admitted_bytes += bytes;
+        let limit = self.limit_bytes(operation);
+        if bytes > limit {
+            return Admission::TooLarge;
         }
-        fits
+        if self.admitted_bytes > limit - bytes {
+            return Admission::Wait;
+        }
+
+        self.admitted.push(AdmittedDelete { bytes, guard: Arc::downgrade(guard), ended_at: None });
+        self.admitted_bytes += bytes;
+        Admission::Admitted
+    }
+
+    fn share_bytes(&self) -> u64 {
+        self.room.bytes / self.room.members.max(1) as u64
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use balsa_kv_statemachine::{LeaseId, TxnRequest};
+
     use super::*;
+
+    const REVOKE: Operation = Operation::RevokeLease { lease: LeaseId(1) };
 
     #[test]
     fn a_delete_counts_until_the_reports_can_include_it() {
         let start = Instant::now();
+        let room = DeleteRoom { bytes: 100, members: 1, is_voter: true };
         let mut budget = DeleteBudget::unlimited();
+        budget.update(room, start);
         let guard = DeleteGuard::default();
-        assert!(budget.admit(60, 100, &guard));
-        assert!(!budget.admit(41, 100, &guard));
+        assert_eq!(budget.admit(&REVOKE, 60, &guard), Admission::Admitted);
+        assert_eq!(budget.admit(&REVOKE, 41, &guard), Admission::Wait);
+        assert_eq!(budget.admit(&REVOKE, 101, &guard), Admission::TooLarge);
 
         let mut has_room_at = |delays| {
-            budget.update(100, 1, start + REPORT_DELAY * delays);
+            budget.update(room, start + REPORT_DELAY * delays);
             budget.has_room_for(41)
         };
         assert!(!has_room_at(0) && !has_room_at(10));
@@ -107,12 +150,18 @@ mod tests {
     }
 
     #[test]
-    fn the_voters_share_the_room_but_each_may_delete_a_small_batch() {
+    fn only_a_voter_exceeds_its_share_for_a_small_batch_or_a_lease() {
         let small = SMALL_DELETION_BYTES;
-        for (room, share) in [(9 * small, 3 * small), (2 * small, small), (7, 7)] {
+        for (bytes, is_voter, for_keys, for_lease) in [
+            (8 * small, true, 2 * small, 8 * small),
+            (2 * small, true, small, 2 * small),
+            (7, true, 7, 7),
+            (2 * small, false, small / 2, small / 2),
+        ] {
             let mut budget = DeleteBudget::unlimited();
-            budget.update(room, 3, Instant::now());
-            assert_eq!(budget.share_bytes(), share);
+            budget.update(DeleteRoom { bytes, members: 4, is_voter }, Instant::now());
+            assert_eq!(budget.limit_bytes(&Operation::Txn(TxnRequest::default())), for_keys);
+            assert_eq!(budget.limit_bytes(&REVOKE), for_lease);
         }
     }
 }

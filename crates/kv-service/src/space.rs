@@ -26,7 +26,7 @@ use tokio::sync::{Mutex, OwnedRwLockReadGuard, RwLock};
 use tokio::time::Instant;
 
 use crate::client::Inner;
-use crate::deletes::{DeleteBudget, DeleteGuard};
+use crate::deletes::{Admission, DeleteBudget, DeleteGuard, DeleteRoom};
 use crate::error::Error;
 use crate::memory::MemoryLimit;
 
@@ -112,9 +112,11 @@ impl Inner {
 
         // Deletes must leave room for the compaction that frees their data. It rewrites one
         // keyspace at a time, so it does not need the store's whole headroom.
-        let room = self.replica.spare_bytes_of_majority().saturating_sub(needs.headroom_bytes / 2);
-        let voters = self.replica.status().membership.voters.len();
-        lock(&self.space.deletes).update(room, voters, Instant::now());
+        let bytes = self.replica.spare_bytes_of_majority().saturating_sub(needs.headroom_bytes / 2);
+        let membership = &self.replica.status().membership;
+        let is_voter = membership.voters.contains(&self.replica.member);
+        let room = DeleteRoom { bytes, members: membership.members.len(), is_voter };
+        lock(&self.space.deletes).update(room, Instant::now());
     }
 
     /// Whether the disks could take the deletion of all keys.
@@ -162,9 +164,7 @@ impl Inner {
             let view = self.reader.view();
             operations.retain(|operation| {
                 let bytes = view.deletion_bytes(operation, u64::MAX);
-                let mut budget = lock(&self.space.deletes);
-                let limit = budget.room_bytes();
-                budget.admit(bytes, limit, &guard)
+                lock(&self.space.deletes).admit(operation, bytes, &guard) == Admission::Admitted
             });
         }
 

@@ -17,7 +17,7 @@ use balsa_panics::lock;
 use bytes::Bytes;
 
 use super::{Backend, MeteredResponse};
-use crate::deletes::DeleteGuard;
+use crate::deletes::{Admission, DeleteGuard};
 use crate::error::Error;
 use crate::space::QuotaGuard;
 
@@ -46,8 +46,7 @@ impl Backend {
         self.authorize_write(operation).await?;
 
         // A member that lags would measure a delete without the newest keys.
-        let deletes_in_bulk = operation.deletes_in_bulk();
-        if deletes_in_bulk && !lock(&self.inner.space.deletes).is_ample() {
+        if operation.deletes_in_bulk() && !lock(&self.inner.space.deletes).is_ample() {
             Box::pin(self.inner.replica.read_index()).await?;
         }
 
@@ -62,10 +61,8 @@ impl Backend {
         let put_bytes = cost_bytes(operation) + rewritten_bytes;
 
         // Both waits for space come before the permits, which other writes may need meanwhile.
-        let is_short = || self.inner.replica.disk_pressure().is_some();
-        let must_fit = deletes_in_bulk || put_bytes == 0 && is_short();
         let mut delete = None;
-        if must_fit && !self.inner.has_room_for_any_delete() {
+        if operation.deletes() && !self.inner.has_room_for_any_delete() {
             delete = Some(Box::pin(self.admit_delete(operation)).await?);
         }
 
@@ -84,7 +81,7 @@ impl Backend {
             () = timeout => return Err(Error::TimedOut),
         };
 
-        if put_bytes > 0 && is_short() {
+        if put_bytes > 0 && self.inner.replica.disk_pressure().is_some() {
             return Err(KvError::NoSpace.into());
         }
 
@@ -169,26 +166,29 @@ impl Backend {
     /// it waits to see what they leave. This reads the keys of its ranges.
     async fn admit_delete(&self, operation: &Operation) -> Result<DeleteGuard, Error> {
         let budget = || lock(&self.inner.space.deletes);
-        let is_lease = matches!(operation, Operation::RevokeLease { .. });
-        let current_limit =
-            || if is_lease { budget().room_bytes() } else { budget().share_bytes() };
-
-        let mut limit = current_limit();
+        let limit = budget().limit_bytes(operation);
         let measured = operation.clone();
         let measure = move |view: &KvView, _: &mut Meter| Ok(view.deletion_bytes(&measured, limit));
         let bytes = self.scan(measure).await?.response;
+        // The scan has stopped early, so the real size is unknown.
+        if bytes > limit {
+            return Err(KvError::TooLarge.into());
+        }
 
+        // Other deletes may have used up `limit` while the scan was waiting for its turn.
         let guard = DeleteGuard::default();
         let mut reports = self.inner.replica.space_reports();
         let mut timeout = std::pin::pin!(self.inner.replica.sleep(self.inner.replica.timeout));
-        while bytes <= limit {
-            if budget().admit(bytes, limit, &guard) {
-                return Ok(guard);
+        loop {
+            match budget().admit(operation, bytes, &guard) {
+                Admission::Admitted => return Ok(guard),
+                Admission::TooLarge => break,
+                Admission::Wait => {}
             }
             tokio::select! {
                 biased;
                 () = &mut timeout => break,
-                Ok(()) = reports.changed() => limit = current_limit(),
+                Ok(()) = reports.changed() => {}
             }
         }
         Err(KvError::TooLarge.into())

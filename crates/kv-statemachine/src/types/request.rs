@@ -73,6 +73,13 @@ pub enum Operation {
 }
 
 impl Operation {
+    /// Whether it is a client's request that may delete keys.
+    pub fn deletes(&self) -> bool {
+        let deletes = |step: &RequestOp| u64::from(matches!(step, RequestOp::DeleteRange(_)));
+        matches!(self, Operation::RevokeLease { .. } | Operation::DeleteRange(_))
+            || matches!(self, Operation::Txn(txn) if txn.max_branch_cost(&deletes) > 0)
+    }
+
     /// Whether it may delete keys that it does not name one by one.
     pub fn deletes_in_bulk(&self) -> bool {
         let ranges = |step: &RequestOp| {
