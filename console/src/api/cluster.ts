@@ -46,6 +46,7 @@ export interface Status {
   revision: string;
   keys?: string;
   state_bytes?: string;
+  quota_used_bytes?: string;
   quota_bytes?: string;
   free_disk_bytes?: string;
   clients?: ClientLoad[];

@@ -209,7 +209,7 @@ function problemsOf(member: Member, cluster: Cluster): Problem[] {
   problems.push(...slowness(member, cluster), ...blockedConnections(member, cluster));
   const [lag, used, quota] = [
     lagOf(status, cluster),
-    int(status.state_bytes),
+    int(status.quota_used_bytes),
     int(status.quota_bytes),
   ];
   if (lag > MAX_LAG) {

@@ -151,7 +151,9 @@ export function MemberTable() {
                 <td class="number">
                   {size(int(status.state_bytes))}
                   {status.quota_bytes && (
-                    <span class="muted"> of {size(int(status.quota_bytes))}</span>
+                    <div class="muted">
+                      quota: {size(int(status.quota_used_bytes))} of {size(int(status.quota_bytes))}
+                    </div>
                   )}
                 </td>
                 <td class="number">

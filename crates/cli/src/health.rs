@@ -226,7 +226,7 @@ fn member_problems(member: &Member, cluster: &MembersResponse) -> Vec<Problem> {
         return problems;
     }
     let quota = status.quota_bytes;
-    if quota > 0 && status.state_bytes as f64 > MAX_QUOTA_SHARE * quota as f64 {
+    if quota > 0 && status.quota_used_bytes as f64 > MAX_QUOTA_SHARE * quota as f64 {
         let details = format!("is close to its quota of {}", format_size(quota));
         problems.push(warning("Low on space", "near its quota", &details));
     }

@@ -46,7 +46,8 @@
 //! | `client` | every request, one file for each feature; follow a write from `client/mod.rs` |
 //! | `memory` | the memory budget: how it is sized and divided |
 //! | `background` | automatic compaction, corruption checks, the alarm `NOSPACE` |
-//! | `space` | which puts and deletes fit on the disk and into the quota |
+//! | `space` | which puts and deletes fit on the disk |
+//! | `quota` | which puts fit into the quota, and who raises its alarm |
 //! | `calls`, `peer_service` | calls between members: lease renewals, hashes, status, timelines, leader transfers |
 //!
 //! What must be the same on all replicas is in [`balsa_kv_statemachine`]. This crate adds what is local
@@ -64,6 +65,7 @@ mod memory;
 mod peer_service;
 #[cfg(feature = "planted-bugs")]
 mod planted;
+mod quota;
 mod service;
 mod space;
 
@@ -78,8 +80,9 @@ pub use error::{Error, SharedError};
 pub use memory::MemoryLimit;
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
+pub use quota::Quota;
 pub use service::{KvConfig, KvService};
-pub use space::{Quota, SpaceLimit};
+pub use space::SpaceLimit;
 
 // The crates whose types appear in this crate's signatures.
 pub use {

@@ -17,7 +17,8 @@ use crate::bump::PendingBump;
 use crate::client::{AuthConfig, Backend, BackendConfig, Client, ClientLimits, PublishedMembers};
 use crate::memory::MemoryLimit;
 use crate::peer_service::PeerService;
-use crate::space::{Quota, space_needs};
+use crate::quota::Quota;
+use crate::space::space_needs;
 
 /// The settings of the key-value store.
 #[derive(Clone, Debug, Default)]

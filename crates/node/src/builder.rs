@@ -327,8 +327,8 @@ impl NodeBuilder {
         self
     }
 
-    /// The maximum size of the state and its history, in bytes, before puts are rejected and the
-    /// alarm NOSPACE is raised. `None` means no limit.
+    /// The maximum uncompressed size of the keys, values and history, in bytes, before puts are
+    /// rejected and the alarm NOSPACE is raised. `None` means no limit.
     ///
     /// By default, a state in memory may take an eighth of the [memory
     /// limit](NodeBuilder::memory_limit), and further puts fail with

@@ -217,15 +217,6 @@ pub trait StateStore: Send + Sync {
         Ok(())
     }
 
-    /// Starts a flush in the background, unless the store is too busy for that. Does not wait.
-    ///
-    /// # Errors
-    ///
-    /// [`StorageError::Io`] if an I/O operation fails. The error is fatal.
-    fn begin_flush(&self) -> Result<(), StorageError> {
-        Ok(())
-    }
-
     /// Estimates how much of [`StateStore::size_bytes`] is live data. [`StateStore::reclaim`] frees
     /// the rest. `live` has the sum of [`Keyspace::row_bytes`] over the rows that exist in each
     /// keyspace. One that is missing from it counts as entirely live.

@@ -295,12 +295,13 @@ pub struct MemberStatus {
     /// 0 unless the caller has the role `root`.
     #[prost(uint64, tag = "9")]
     pub keys: u64,
-    /// The size of the state on disk, and how much of it is in use.
+    /// The size of the state on disk.
     #[prost(uint64, tag = "10")]
     pub state_bytes: u64,
+    /// The logical size of the state: its keys, values and history, uncompressed.
     #[prost(uint64, tag = "11")]
-    pub state_bytes_in_use: u64,
-    /// The maximum size of the state; 0 if there is no quota.
+    pub quota_used_bytes: u64,
+    /// The limit on the logical size; 0 if there is no quota.
     #[prost(uint64, tag = "12")]
     pub quota_bytes: u64,
     /// Unset if unknown.

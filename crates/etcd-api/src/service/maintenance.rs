@@ -252,6 +252,7 @@ mod tests {
             commit: Index(4),
             applied: Index(4),
             revision: Revision(5),
+            disk_bytes: 5,
             db_bytes: 6,
             db_bytes_in_use: 2,
             lacks_space_for_snapshot: false,

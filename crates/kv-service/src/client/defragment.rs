@@ -53,6 +53,8 @@ impl Backend {
         // Deletes that were applied ahead of a slow log are not in the store yet.
         let applied = inner.replica.status().applied;
         self.wait_until(|| inner.replica.status().durable >= applied).await;
+        // A compaction responds before its rows are removed, and until then they count as in use.
+        self.wait_until(|| inner.reader.view().is_compaction_finished()).await;
 
         let before_bytes = inner.store.size_bytes();
         let mut free_before = self.free_for_compactions().await;

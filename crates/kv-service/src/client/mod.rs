@@ -60,7 +60,8 @@ use self::reads::{QUICK_READ_BYTES, is_point_read};
 use crate::calls::PeerCaller;
 use crate::error::Error;
 use crate::memory::MemoryLimit;
-use crate::space::{Quota, SpaceLimit, WriteLimits};
+use crate::quota::Quota;
+use crate::space::{SpaceLimit, WriteLimits};
 
 pub use auth::{Auditor, AuthConfig, Identity};
 pub use backup::Backup;
@@ -140,11 +141,13 @@ pub struct NodeStatus {
     pub applied: Index,
     /// The latest revision of the store.
     pub revision: Revision,
-    /// The size of the state, in bytes: its files and its write buffers. A flush compresses the
-    /// buffers, so the size can fall although nothing was deleted.
+    /// The size of the state on disk, in bytes: its files and its write buffers. A flush compresses
+    /// the buffers, so the size can fall although nothing was deleted.
+    pub disk_bytes: u64,
+    /// etcd's `dbSize`: `db_bytes_in_use`, plus an estimate of what [`Maintenance::defragment`]
+    /// would free.
     pub db_bytes: u64,
-    /// How much of that is in use, in bytes (an estimate).
-    /// [`Maintenance::defragment`] frees the rest.
+    /// The logical size of the state, in bytes, which the [`Quota`] counts.
     pub db_bytes_in_use: u64,
     /// Whether this node needs a snapshot that does not fit on its disk. Until there is space,
     /// its state does not change.
@@ -735,10 +738,10 @@ impl Maintenance<'_> {
 
         let buffered = inner.store.space_needs().flush_bytes;
         let stored = inner.store.size_bytes();
-        // A disk error is reported by the next write. Here the whole size is returned instead.
-        let in_use = inner.store.bytes_in_use(&view.keyspace_bytes()).unwrap_or(stored) + buffered;
-        // A state in memory can be empty, and etcdctl divides by this size.
-        let db_bytes = (stored + buffered).max(1);
+        // A disk error is reported by the next write. Here all files count as in use instead.
+        let in_use = inner.store.bytes_in_use(&view.keyspace_bytes()).unwrap_or(stored);
+        // A state can be empty, and etcdctl divides by its size.
+        let counted = inner.counted_bytes().max(1);
 
         NodeStatus {
             header: self.backend.header_in(status.hard_state.term),
@@ -748,11 +751,12 @@ impl Maintenance<'_> {
             commit: status.commit,
             applied: status.applied,
             revision: Revision(view.revision()),
-            db_bytes,
-            db_bytes_in_use: in_use.clamp(1, db_bytes),
+            disk_bytes: stored + buffered,
+            db_bytes: counted.saturating_add(stored.saturating_sub(in_use)),
+            db_bytes_in_use: counted,
             lacks_space_for_snapshot: space.lacks_space_for_snapshot,
             keys: view.key_count(),
-            quota_bytes: inner.space.quota,
+            quota_bytes: inner.space.quota.limit_bytes,
             free_bytes: space.free_bytes,
             disk_limit: inner.disk_limit(),
             quota_limit: inner.quota_limit(),

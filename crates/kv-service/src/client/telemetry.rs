@@ -68,9 +68,11 @@ fn set_status(registry: &Registry, status: &NodeStatus) {
     set_leases(registry, &status.leases);
     set_watches(registry, &status.watches);
 
-    let help = "The size of the state with its write buffers, in bytes.";
+    let help = "The size of the state's files and write buffers, in bytes.";
+    number("balsa_state_disk_bytes", help, status.disk_bytes);
+    let help = "The logical size of the state plus what defragmenting would free, in bytes.";
     number("etcd_mvcc_db_total_size_in_bytes", help, status.db_bytes);
-    let help = "The part of the state that is in use, in bytes.";
+    let help = "The logical size of the state, which the quota counts, in bytes.";
     number("etcd_mvcc_db_total_size_in_use_in_bytes", help, status.db_bytes_in_use);
     let help = "The maximum size of the state, in bytes: the quota, or the disk space.";
     number("etcd_server_quota_backend_bytes", help, max_state_bytes(status));
@@ -217,6 +219,7 @@ mod tests {
             applied: Index(39),
             is_ready: true,
             revision: Revision(5),
+            disk_bytes: 400,
             db_bytes: 600,
             db_bytes_in_use: 500,
             lacks_space_for_snapshot: false,

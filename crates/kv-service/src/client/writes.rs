@@ -19,7 +19,7 @@ use bytes::Bytes;
 use super::{Backend, MeteredResponse};
 use crate::deletes::{Admission, DeleteGuard};
 use crate::error::Error;
-use crate::space::QuotaGuard;
+use crate::quota::QuotaGuard;
 
 /// The memory that each step of a write takes while it is applied, in bytes.
 const STEP_BYTES: u64 = 3 * CHANGED_ROW_OVERHEAD;

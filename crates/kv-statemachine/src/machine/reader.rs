@@ -59,6 +59,19 @@ impl KvReader {
         self.0.latest.read().alarms.clone()
     }
 
+    /// The uncompressed size of the keys, values, history and leases, in bytes. It includes compacted
+    /// rows until this replica has removed them. As cheap as [`KvReader::alarms`].
+    pub fn logical_bytes(&self) -> u64 {
+        self.0
+            .latest
+            .read()
+            .applied
+            .live
+            .by_keyspace()
+            .map(|(_, bytes)| bytes)
+            .fold(0, u64::saturating_add)
+    }
+
     /// Returns the current authentication status. As cheap as [`KvReader::alarms`].
     pub fn auth_status(&self) -> AuthStatus {
         self.0.latest.read().auth.status()

@@ -1,4 +1,5 @@
-//! The size of the rows that exist, from which a store tells how much of its files is garbage.
+//! The size of the rows that exist. The quota counts it, and a store tells from it how much of its
+//! files is garbage.
 //!
 //! A store cannot know this itself: it overwrites and deletes rows without reading them. The state
 //! machine has the old row at hand, so it keeps the totals, and commits them with the rows
@@ -15,7 +16,7 @@ const CHANGE_FIELDS_BYTES: usize = 16;
 
 /// The size of the rows of each keyspace except `meta`, as [`Keyspace::row_bytes`] counts them.
 ///
-/// The totals only decide about disk space, so they saturate instead of stopping the node.
+/// The totals only decide about space, so they saturate instead of stopping the node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LiveBytes([u64; KEYSPACE_COUNT - 1]);
 

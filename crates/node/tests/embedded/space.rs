@@ -2,8 +2,10 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Waker};
 
 use balsa_kv_statemachine::{
     DeleteRangeRequest, KeyRange, KvError, PutRequest, RequestOp, TxnRequest,
@@ -16,6 +18,7 @@ use balsa_raft_storage::files::{DiskSpace, File, Files, Lock, OsFiles};
 use balsa_testkit::wait::until;
 use tempfile::TempDir;
 
+use super::stalls::StallingStore;
 use super::support::{Cluster, node_in};
 
 /// The free space that a node must keep in these tests, in bytes.
@@ -264,14 +267,7 @@ async fn puts_are_rejected_when_the_state_reaches_its_quota() {
     };
     assert_eq!(rejected, Error::Request(KvError::NoSpace));
     assert!(keys > 8, "{keys} keys are a small part of the quota");
-    // Between two checks, puts are charged an estimate that is a little too high. So the first
-    // rejection may come one put early, without an alarm.
-    until("the alarm to be active", async || {
-        keys += i32::from(client.put(format!("k{keys:03}"), vec![0; 8 << 10]).await.is_ok());
-        assert!(keys < 64, "the quota was exceeded");
-        alarms(&client).await == [own_alarm(&client)]
-    })
-    .await;
+    assert_eq!(alarms(&client).await, [own_alarm(&client)]);
     assert_eq!(client.maintenance().status().quota_bytes, quota);
     for key in 0..keys {
         assert!(client.delete(format!("k{key:03}")).await.expect("delete under an alarm"));
@@ -280,6 +276,49 @@ async fn puts_are_rejected_when_the_state_reaches_its_quota() {
     until_accepted(&client).await;
     assert_eq!(alarms(&client).await, []);
     node.stop().await.expect("stop the node");
+}
+
+/// A damaged member pauses its storage compactions, so its files keep growing.
+#[tokio::test(flavor = "multi_thread")]
+async fn garbage_in_the_files_of_a_follower_stops_no_puts() {
+    let mut store = StallingStore::new();
+    store.garbage_bytes = 2 << 20;
+    let cluster = with_quota_and_store_of_n2(Arc::new(store)).await;
+
+    for client in cluster.nodes.values().map(Node::client) {
+        client.put("k", "").await.expect("put within the quota");
+        assert_eq!(alarms(&client).await, []);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_that_has_missed_a_compaction_raises_no_alarm() {
+    let store = Arc::new(StallingStore::new());
+    let cluster = with_quota_and_store_of_n2(Arc::clone(&store)).await;
+    let leader = cluster.nodes["n1"].client();
+    let follower = cluster.nodes["n2"].client();
+    let value = vec![0; 600 << 10];
+    follower.put("k", value.clone()).await.expect("put within the quota");
+
+    let stall = store.stall();
+    leader.delete("k").await.expect("delete");
+    leader.compact_physical(leader.revision()).await.expect("compact");
+    let mut put = pin!(follower.put("k", value));
+    assert!(put.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+
+    drop(stall);
+    let is_small = async || follower.maintenance().status().db_bytes_in_use < 1000;
+    until("the follower to remove the value", is_small).await;
+    put.await.expect("put after catching up");
+}
+
+/// Three members with a quota of 1 MiB.
+async fn with_quota_and_store_of_n2(store: Arc<StallingStore>) -> Cluster {
+    Cluster::start_with(|name, builder| {
+        let builder = builder.quota_bytes(Some(1 << 20));
+        if name == "n2" { builder.state_store(store.clone()) } else { builder }
+    })
+    .await
 }
 
 #[tokio::test]

@@ -110,12 +110,14 @@ async fn stall(stalled: Stalled, duration: Duration, writes: usize) {
 pub(crate) struct StallingStore {
     inner: MemoryState,
     gate: Arc<tokio::sync::Mutex<()>>,
+    /// What it adds to its size, like files whose garbage is never reclaimed.
+    pub garbage_bytes: u64,
 }
 
 impl StallingStore {
     pub(crate) fn new() -> StallingStore {
         let inner = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES);
-        StallingStore { inner: inner.expect("open store"), gate: Arc::default() }
+        StallingStore { inner: inner.expect("open store"), gate: Arc::default(), garbage_bytes: 0 }
     }
 
     /// Blocks writes until the result is dropped.
@@ -171,6 +173,6 @@ impl StateStore for StallingStore {
     }
 
     fn size_bytes(&self) -> u64 {
-        self.inner.size_bytes()
+        self.inner.size_bytes() + self.garbage_bytes
     }
 }

@@ -37,7 +37,7 @@ async fn a_snapshot_transfer_continues_after_a_broken_connection() {
     let record = load.stop().await;
     cluster.write_large_values(leader, VALUES).await;
     cluster.write_past_snapshots(&[leader]).await;
-    let whole = cluster.status(leader).await.expect("get status").db_size.unsigned_abs();
+    let whole = cluster.metric(leader, "balsa_state_disk_bytes").await as u64;
 
     let sent_before = cluster.metric(leader, SENT).await;
     let directory = cluster.directory().join(format!("n{}/member/snapshots", stopped + 1));

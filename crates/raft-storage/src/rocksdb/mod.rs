@@ -435,16 +435,6 @@ impl StateStore for RocksState {
         self.database().keep_compactions_within(free_bytes)
     }
 
-    fn begin_flush(&self) -> Result<(), StorageError> {
-        let Ok(mut writer) = self.writer.try_lock() else { return Ok(()) };
-        // Capturing a pinned state would block commits, and it is about to be flushed anyway.
-        let is_pinned = writer.pin.strong_count() > 0;
-        if writer.failed || is_pinned || !self.database().can_flush_without_stall()? {
-            return Ok(());
-        }
-        self.database().flush(false).inspect_err(|_| writer.failed = true)
-    }
-
     fn bytes_in_use(&self, live: &[(Keyspace, u64)]) -> Result<u64, StorageError> {
         self.database().bytes_in_use(live)
     }

@@ -85,6 +85,7 @@ fn describe(member: etcdserverpb::Member, status: Result<StatusResponse, Failure
         commit_index: status.raft_index,
         applied_index: status.raft_applied_index,
         state_bytes: status.db_size.try_into().unwrap_or(0),
+        quota_used_bytes: status.db_size.try_into().unwrap_or(0),
         quota_bytes: status.db_size_quota.try_into().unwrap_or(0),
         ..MemberStatus::default()
     };

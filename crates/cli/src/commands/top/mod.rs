@@ -310,6 +310,7 @@ fn member_to_json(member: &MemberView) -> Value {
             "lag": status.lag,
             "keys": status.keys,
             "state_bytes": status.state_bytes,
+            "quota_used_bytes": status.quota_used_bytes,
             "quota_bytes": status.quota_bytes,
             "free_disk_bytes": status.free_disk_bytes,
             "per_second": status.recent.as_ref().map(recent_to_json),

@@ -45,6 +45,7 @@ pub(crate) struct StatusView {
     pub lag: Option<u64>,
     pub keys: u64,
     pub state_bytes: u64,
+    pub quota_used_bytes: u64,
     pub quota_bytes: u64,
     pub free_disk_bytes: Option<u64>,
     /// `None` if there is no earlier sample from the same process.
@@ -105,6 +106,7 @@ impl Rates {
             lag,
             keys: now.keys,
             state_bytes: now.state_bytes,
+            quota_used_bytes: now.quota_used_bytes,
             quota_bytes: now.quota_bytes,
             free_disk_bytes: now.free_disk_bytes,
             recent: self.earlier.get(&id).and_then(|earlier| recent(earlier, &now)),

@@ -502,6 +502,7 @@ mod tests {
             lag: Some(0),
             keys: 1_200_000,
             state_bytes: 3_200_000_000,
+            quota_used_bytes: 0,
             quota_bytes: 0,
             free_disk_bytes: None,
             recent: Some(recent),

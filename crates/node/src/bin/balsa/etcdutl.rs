@@ -76,8 +76,8 @@ fn defrag(values: &Values) -> Result<String, FlagError> {
     let data_dir = values.text(DATA_DIR);
     std::fs::read_dir(data_dir).map_err(|error| values.get(DATA_DIR).invalid(error))?;
     Ok(format!(
-        "{data_dir} is unchanged: a running member reclaims space before it reaches its quota, and \
-         `etcdctl defrag` does so at once, without blocking it\n"
+        "{data_dir} is unchanged: unused space does not count toward the quota, and \
+         `etcdctl defrag` frees it on a running member, without blocking it\n"
     ))
 }
 

@@ -22,6 +22,8 @@ const VALUE_BYTES: usize = 256 << 10;
 const SEED: u64 = 23;
 
 const STATE_SIZE_METRIC: &str = "etcd_mvcc_db_total_size_in_bytes";
+const IN_USE_METRIC: &str = "etcd_mvcc_db_total_size_in_use_in_bytes";
+const DISK_SIZE_METRIC: &str = "balsa_state_disk_bytes";
 
 /// After a deletion and a compaction, puts must be accepted again with no further action.
 #[tokio::test(flavor = "multi_thread")]
@@ -68,28 +70,28 @@ async fn after_the_steps_of_etcds_manual_a_full_state_accepts_puts_at_once() {
     }
 }
 
-/// Write buffers hold uncompressed rows, so they are larger than the files that they become.
+/// The alert `etcdDatabaseQuotaLowSpace` fires above 95%, however well the values compress.
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_files_count_toward_the_quota() {
-    const SMALL_QUOTA: usize = 4 << 20;
-    let mut cluster =
-        clusters::start_stable(1, &[&format!("--quota-backend-bytes={SMALL_QUOTA}")]).await;
+async fn the_quota_counts_uncompressed_bytes_and_etcds_alert_precedes_it() {
+    let mut cluster = clusters::start_stable(1, &["--quota-backend-bytes=4000000"]).await;
     cluster.wait_leader().await;
     let mut connection = cluster.connection(0);
-    for number in 0..4 * SMALL_QUOTA / VALUE_BYTES {
-        let key = format!("zeros/{number}").into();
-        let value = vec![0; VALUE_BYTES].into();
-        let put = connection.put(PutRequest { key, value, ..PutRequest::default() }, STEP_TIMEOUT);
-        put.await.unwrap_or_else(|status| panic!("put {number}: {status}"));
+    let zeros = PutRequest { key: "k".into(), value: vec![0; 99_000].into(), ..Default::default() };
+    for _ in 0..39 {
+        connection.put(zeros.clone(), STEP_TIMEOUT).await.expect("put within the quota");
     }
+
     // This flushes the write buffers.
     connection.defragment(STEP_TIMEOUT).await.expect("defragment");
-    assert!(cluster.metric(0, STATE_SIZE_METRIC).await < SMALL_QUOTA as f64 / 4.0);
-    assert_eq!(fill(&mut connection).await, NO_SPACE);
-    let size = cluster.metric(0, STATE_SIZE_METRIC).await as usize;
-    assert!(size.abs_diff(SMALL_QUOTA) <= 2 * VALUE_BYTES, "the state has {size} bytes");
+    let quota = cluster.metric(0, "etcd_server_quota_backend_bytes").await;
+    assert!(cluster.metric(0, DISK_SIZE_METRIC).await < quota / 4.0);
+    assert!(cluster.metric(0, STATE_SIZE_METRIC).await > quota * 0.95);
     let remaining = cluster.metric(0, r#"balsa_space_remaining_bytes{limit="quota"}"#).await;
-    assert!(remaining <= 2.0 * VALUE_BYTES as f64, "{remaining} bytes remain");
+    assert_eq!(cluster.metric(0, IN_USE_METRIC).await + remaining, quota);
+
+    connection.put(zeros.clone(), STEP_TIMEOUT).await.expect("put after the alert");
+    let rejected = connection.put(zeros, STEP_TIMEOUT).await.expect_err("the quota is full");
+    assert_eq!(rejected.message(), NO_SPACE);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -98,8 +100,6 @@ async fn concurrent_puts_do_not_overshoot_the_quota() {
     let mut cluster =
         clusters::start_stable(1, &[&format!("--quota-backend-bytes={SMALL_QUOTA}")]).await;
     cluster.wait_leader().await;
-    // This waits for a space check. Nothing is limited before the first one.
-    cluster.connection(0).defragment(STEP_TIMEOUT).await.expect("defragment");
     let mut puts = tokio::task::JoinSet::new();
     for number in 0..64 {
         let mut connection = cluster.connection(0);
@@ -108,9 +108,7 @@ async fn concurrent_puts_do_not_overshoot_the_quota() {
         puts.spawn(async move { put_value(&mut connection, key, VALUE_BYTES, &mut random).await });
     }
     let accepted = puts.join_all().await.iter().filter(|put| put.is_ok()).count();
-    println!("{accepted} puts were accepted");
-    // A check may miss a put that is just being admitted.
-    assert!((4..=16).contains(&accepted), "{accepted} puts were accepted; the quota holds 8");
+    assert_eq!(accepted, 7, "the eighth value would fill the quota without its key");
 }
 
 /// As in etcd, a script can write and then see the size grow.
@@ -145,7 +143,7 @@ async fn the_status_shows_how_much_space_is_in_use() {
             .await
             .expect("put within the quota");
     }
-    // This flushes the write buffers, which count as entirely in use.
+    // This flushes the write buffers, whose garbage is not estimated.
     connection.defragment(STEP_TIMEOUT).await.expect("defragment");
     let full = connection.status(STEP_TIMEOUT).await.expect("get status");
     assert!(full.db_size_in_use > full.db_size / 10 * 9, "{full:?}");
@@ -229,6 +227,7 @@ async fn deleted_values_free_space_in_the_state_the_log_and_snapshots() {
     let mut connection = cluster.connection(0);
     assert_eq!(fill(&mut connection).await, NO_SPACE);
     delete_and_compact(&mut connection).await;
+    connection.defragment(STEP_TIMEOUT).await.expect("defragment");
     // The tail of the log is retained, so not all space is freed.
     until("free space", async || disk.free() >= before - SMALL_QUOTA / 2 * 3).await;
     until_put_error_is(&cluster, 0, None).await;
@@ -238,7 +237,7 @@ async fn deleted_values_free_space_in_the_state_the_log_and_snapshots() {
 async fn until_states_are_small(cluster: &Cluster) {
     for node in 0..3 {
         until(&format!("node {node} to free the deleted values"), async || {
-            cluster.metric(node, STATE_SIZE_METRIC).await <= QUOTA as f64 / 2.0
+            cluster.metric(node, IN_USE_METRIC).await <= QUOTA as f64 / 2.0
         })
         .await;
     }

@@ -183,8 +183,8 @@ flags! {
     /// minimum interval between a client's pings
     GRPC_KEEPALIVE_MIN_TIME: Time("grpc-keepalive-min-time", "5s"),
         given => config.api.keepalive_min_time = value.time()?;
-    /// state size, in bytes, at which puts are rejected; negative: no limit; 0: no limit on disk,
-    /// 1/8 of --memory-limit in memory
+    /// uncompressed size of the keys, values and history, in bytes, at which puts are rejected;
+    /// negative: no limit; 0: no limit on disk, 1/8 of --memory-limit in memory
     QUOTA_BACKEND_BYTES: Text("quota-backend-bytes", "0"),
         given => config.quota_bytes = value.number()?;
 

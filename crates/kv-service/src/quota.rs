@@ -1,0 +1,236 @@
+//! Admits puts into the quota (docs/adr/0008-sick-members.md).
+//!
+//! The quota counts the logical size of the state: its keys, values and history, uncompressed. As in
+//! etcd, a member at which a put would exceed it raises the alarm `NOSPACE` in the log, which stops
+//! the puts at all members. It clears the alarm once the state is down to 90% of the quota.
+//!
+//! Each member removes compacted rows at its own pace, so their counts differ. Apply therefore never
+//! consults the count, and a member whose count may be too high rejects only its own puts.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use balsa_kv_statemachine::auth::Caller;
+use balsa_kv_statemachine::{
+    Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, KvError, Operation, codec,
+};
+
+use crate::client::Inner;
+use crate::error::Error;
+use crate::memory::MemoryLimit;
+use crate::space::SpaceLimit;
+
+/// The maximum logical size of the state: its keys, values and history, uncompressed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Quota {
+    /// Only the disk limits the state.
+    #[default]
+    Unlimited,
+    /// This many bytes. Puts beyond them fail with [`KvError::NoSpace`].
+    Bytes(u64),
+    /// [`MemoryLimit::quota_bytes`], for a state in memory. Puts beyond that fail with
+    /// [`Error::MemoryFull`].
+    Memory,
+}
+
+/// A member's quota, and the puts that it has admitted.
+pub(crate) struct QuotaBudget {
+    /// `None` if there is no quota.
+    pub limit_bytes: Option<u64>,
+    /// Whether that is a [`Quota::Memory`].
+    is_for_memory: bool,
+    /// The sum over all [`QuotaGuard`]s.
+    in_flight_bytes: Arc<AtomicU64>,
+}
+
+impl QuotaBudget {
+    pub(crate) fn new(quota: Quota, memory_limit: MemoryLimit) -> QuotaBudget {
+        let limit_bytes = match quota {
+            Quota::Unlimited => None,
+            Quota::Bytes(bytes) => Some(bytes),
+            Quota::Memory => Some(memory_limit.quota_bytes()),
+        };
+        QuotaBudget {
+            limit_bytes,
+            is_for_memory: quota == Quota::Memory,
+            in_flight_bytes: Arc::default(),
+        }
+    }
+
+    /// Reserves space for a put. Also returns the size of all puts in flight, including this one.
+    fn reserve(&self, bytes: u64) -> (QuotaGuard, u64) {
+        let earlier_bytes = self.in_flight_bytes.fetch_add(bytes, Ordering::Acquire);
+        let guard = QuotaGuard { bytes, in_flight_bytes: Arc::clone(&self.in_flight_bytes) };
+        (guard, earlier_bytes + bytes)
+    }
+}
+
+/// Held from the admission of a put until it is applied.
+pub(crate) struct QuotaGuard {
+    bytes: u64,
+    in_flight_bytes: Arc<AtomicU64>,
+}
+
+impl Drop for QuotaGuard {
+    fn drop(&mut self) {
+        self.in_flight_bytes.fetch_sub(self.bytes, Ordering::Release);
+    }
+}
+
+impl Inner {
+    /// The size of the state that counts toward the quota. Small keys take ten times their size in
+    /// memory, so a [`Quota::Memory`] would not protect the process without their overhead.
+    pub(crate) fn counted_bytes(&self) -> u64 {
+        let overhead = if self.space.quota.is_for_memory { self.store.overhead_bytes() } else { 0 };
+        self.reader.logical_bytes().saturating_add(overhead)
+    }
+
+    /// The limit of the quota, if there is one.
+    pub(crate) fn quota_limit(&self) -> Option<SpaceLimit> {
+        let total_bytes = self.space.quota.limit_bytes?;
+        let remaining_bytes = total_bytes.saturating_sub(self.counted_bytes());
+        Some(SpaceLimit { total_bytes, remaining_bytes })
+    }
+
+    /// Admits a put of this size. If it fits only without the puts in flight, it waits to see what
+    /// they leave.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Inner::enforce_quota`].
+    pub(crate) async fn admit_put(&self, bytes: u64) -> Result<Option<QuotaGuard>, Error> {
+        let Some(quota) = self.space.quota.limit_bytes else { return Ok(None) };
+        // The voters' quota decides, and they raise the alarm for a read replica's puts too.
+        if self.replica.is_read_replica() && !self.space.quota.is_for_memory {
+            return Ok(None);
+        }
+        // Until the node is ready, its state may be much smaller than the cluster's.
+        if self.replica.check_ready().is_err() {
+            Box::pin(self.replica.read_index()).await?;
+        }
+
+        loop {
+            // In this order, a put that is applied in between counts twice instead of never.
+            let (guard, in_flight_bytes) = self.space.quota.reserve(bytes);
+            if self.counted_bytes().saturating_add(in_flight_bytes) < quota {
+                return Ok(Some(guard));
+            }
+            drop(guard);
+
+            Box::pin(self.enforce_quota(bytes)).await?;
+            self.replica.space_reports().changed().await.map_err(|_| Error::Stopped)?;
+        }
+    }
+
+    /// Checks that the cluster's current state has room for this many bytes. If not, it raises the
+    /// alarm, provided that this member can speak for the others.
+    ///
+    /// # Errors
+    ///
+    /// [`KvError::NoSpace`], or the errors of a linearizable read.
+    pub(crate) async fn enforce_quota(&self, bytes: u64) -> Result<(), Error> {
+        let has_alarm = || self.reader.alarms().is_raised(AlarmKind::NO_SPACE);
+        // A member that is behind may have missed a compaction.
+        if !has_alarm() {
+            self.replica.read_index().await?;
+        }
+        if has_alarm() {
+            return Err(KvError::NoSpace.into());
+        }
+
+        // This comes before the count, which a removal that finishes in between would outdate.
+        let member = MemberCondition {
+            is_removing_rows: !self.reader.view().is_compaction_finished(),
+            is_damaged: self.replica.damage().is_some(),
+            is_read_replica: self.replica.is_read_replica(),
+        };
+        if self.quota_limit().is_none_or(|limit| bytes < limit.remaining_bytes) {
+            return Ok(());
+        }
+
+        if member.may_raise_alarm() {
+            self.change_own_alarm(AlarmAction::Raise).await;
+        }
+        Err(KvError::NoSpace.into())
+    }
+
+    /// How this member's alarm must change without a put. The leader raises it for the puts at read
+    /// replicas, which no voter admits.
+    pub(crate) fn due_alarm_action(&self) -> Option<AlarmAction> {
+        let quota = self.space.quota.limit_bytes.unwrap_or(u64::MAX);
+        let alarms = self.reader.alarms();
+        let own = Alarm { kind: AlarmKind::NO_SPACE, member: self.replica.member };
+        if alarms.source(own) == Some(AlarmSource::Member) {
+            return (self.counted_bytes() <= quota / 10 * 9).then_some(AlarmAction::Clear);
+        }
+
+        let is_due = self.counted_bytes() >= quota
+            && !alarms.is_raised(AlarmKind::NO_SPACE)
+            && self.leading_term().is_some()
+            && !self.replica.status().membership.read_replicas.is_empty();
+        is_due.then_some(AlarmAction::Raise)
+    }
+
+    /// Replaces etcd's error for a full quota with [`Error::MemoryFull`], where that is the cause.
+    pub(crate) fn explain_no_space(&self, error: Error) -> Error {
+        if !self.space.quota.is_for_memory || error != Error::Request(KvError::NoSpace) {
+            return error;
+        }
+        let is_raised_by_operator = self.reader.alarms().iter().any(|(alarm, source)| {
+            alarm.kind == AlarmKind::NO_SPACE && source != AlarmSource::Member
+        });
+        if is_raised_by_operator { error } else { Error::MemoryFull }
+    }
+
+    /// Raises or clears this member's alarm `NOSPACE`, and logs the outcome.
+    pub(crate) async fn change_own_alarm(&self, action: AlarmAction) {
+        if action == AlarmAction::Raise {
+            tracing::warn!(
+                logical_bytes = self.counted_bytes(),
+                quota_bytes = self.space.quota.limit_bytes,
+                "the state has reached its quota: puts are rejected; delete keys and compact, or \
+                 start all members with a larger quota"
+            );
+        }
+
+        let alarm = Alarm { kind: AlarmKind::NO_SPACE, member: self.replica.member };
+        let request = AlarmRequest { action, alarm, source: AlarmSource::Member };
+        let command = codec::encode_as(&Caller::Node, &Operation::Alarm(request));
+
+        match self.replica.write(codec::FORMAT, command, None).await {
+            Ok(_) => tracing::info!(?action, alarm = %alarm.kind, "alarm changed"),
+            Err(error) => tracing::debug!(?action, %error, "alarm not changed yet"),
+        }
+    }
+}
+
+/// The reasons why a member may reach its quota while the others have room.
+#[derive(Clone, Copy, Default)]
+struct MemberCondition {
+    /// It still counts rows that a compaction has made obsolete.
+    is_removing_rows: bool,
+    /// It may be unable to remove rows, and so to clear its alarm.
+    is_damaged: bool,
+    /// It may have less memory than the voters.
+    is_read_replica: bool,
+}
+
+impl MemberCondition {
+    fn may_raise_alarm(self) -> bool {
+        !(self.is_removing_rows || self.is_damaged || self.is_read_replica)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_that_may_be_the_only_full_one_raises_no_alarm() {
+        let healthy = MemberCondition::default();
+        assert!(healthy.may_raise_alarm());
+        assert!(!MemberCondition { is_removing_rows: true, ..healthy }.may_raise_alarm());
+        assert!(!MemberCondition { is_damaged: true, ..healthy }.may_raise_alarm());
+        assert!(!MemberCondition { is_read_replica: true, ..healthy }.may_raise_alarm());
+    }
+}
