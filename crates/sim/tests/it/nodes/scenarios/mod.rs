@@ -1,6 +1,7 @@
 //! Directed tests of joining, identity, leases, priorities and sick members. They go where the random operator
 //! does not, and assert which error a node reports. All properties are checked meanwhile.
 
+mod deletes;
 mod firewalls;
 mod read_replicas;
 mod repairs;
