@@ -57,10 +57,7 @@ impl WriteLimits {
 impl Inner {
     /// Updates the delete budget from the free disk space.
     pub(crate) fn update_delete_budget(&self) {
-        let needs = self.store.space_needs();
-        // Deletes must leave room for the compaction that frees their data. It rewrites one
-        // keyspace at a time, so it does not need the store's whole headroom.
-        let bytes = self.replica.spare_bytes_of_majority().saturating_sub(needs.headroom_bytes / 2);
+        let bytes = self.replica.spare_bytes_of_majority();
         let membership = &self.replica.status().membership;
         let is_voter = membership.voters.contains(&self.replica.member);
         let room = DeleteRoom { bytes, members: membership.members.len(), is_voter };

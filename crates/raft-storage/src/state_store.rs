@@ -204,7 +204,8 @@ pub trait StateStore: Send + Sync {
     /// How much disk space the store may need on top of [`StateStore::size_bytes`]. The default
     /// suits a store in memory, whose snapshots are copies.
     fn space_needs(&self) -> SpaceNeeds {
-        SpaceNeeds { flush_bytes: 0, headroom_bytes: self.size_bytes() }
+        let headroom_bytes = self.size_bytes();
+        SpaceNeeds { flush_bytes: 0, headroom_bytes, reclaim_bytes: headroom_bytes / 2 }
     }
 
     /// Pauses background compactions if they might need more than `free_bytes`, or else resumes them.
@@ -237,6 +238,8 @@ pub struct SpaceNeeds {
     pub flush_bytes: u64,
     /// Everything that may be written at the same time, such as a snapshot and compactions.
     pub headroom_bytes: u64,
+    /// The part of the headroom that even deletes must leave, so that their space can be reclaimed.
+    pub reclaim_bytes: u64,
 }
 
 /// A point-in-time state that is retained until it is written to a snapshot.

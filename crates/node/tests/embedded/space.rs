@@ -292,6 +292,18 @@ async fn garbage_in_the_files_of_a_follower_stops_no_puts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_files_of_a_follower_do_not_count_against_the_space_of_the_majority() {
+    let mut store = StallingStore::new();
+    store.garbage_bytes = 1 << 60;
+    let cluster = with_quota_and_store_of_n2(Arc::new(store)).await;
+    let follower = cluster.nodes["n2"].client();
+
+    // Both need the health reports of the other two.
+    until_accepted(&follower).await;
+    until("a delete to be accepted", async || follower.delete("probe").await == Ok(true)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_follower_that_has_missed_a_compaction_raises_no_alarm() {
     let store = Arc::new(StallingStore::new());
     let cluster = with_quota_and_store_of_n2(Arc::clone(&store)).await;

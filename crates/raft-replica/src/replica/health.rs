@@ -119,10 +119,11 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         self.health.disk_pressure.borrow().clone()
     }
 
-    /// How much the states of a majority may still write, in bytes; `u64::MAX` if there is no limit.
+    /// How much the states of a majority may still write and yet be able to reclaim space, in bytes;
+    /// `u64::MAX` if there is no limit.
     pub fn spare_bytes_of_majority(&self) -> u64 {
         let known = lock(&self.health.known);
-        let own = self.space().spare_bytes.unwrap_or(u64::MAX);
+        let own = self.space().spare_bytes_for_commands().unwrap_or(u64::MAX);
         spare_bytes_of_majority(&self.status().membership, own, |id| {
             if id == self.member {
                 return Some(own);
@@ -360,7 +361,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             is_repairing: self.damage.has_replaced_member
                 && !status.membership.is_voter(self.member),
             is_low_on_disk: space.needs_space(),
-            spare_bytes: space.spare_bytes,
+            spare_bytes: space.spare_bytes_for_commands(),
             disk_pressure: self.disk_pressure().filter(|_| leads),
             sync_delay: known.sync_delays.percentile(50),
             quorum_delay: self.quorum_delay(status, known),

@@ -72,7 +72,8 @@ impl StateMeter {
             *measured = Some((snapshot.meta().position, snapshot.size_bytes()));
         }
         let snapshot_bytes = measured.map_or(0, |(_, bytes)| bytes);
-        SpaceNeeds { flush_bytes: 0, headroom_bytes: snapshot_bytes + log_bytes_after_snapshot }
+        let headroom_bytes = snapshot_bytes + log_bytes_after_snapshot;
+        SpaceNeeds { headroom_bytes, ..SpaceNeeds::default() }
     }
 }
 
@@ -124,7 +125,8 @@ impl Disk {
         needs: SpaceNeeds,
         measure: impl Fn(&str) -> io::Result<Option<DiskSpace>>,
     ) -> io::Result<SpaceReport> {
-        let mut report = SpaceReport { flush_bytes: needs.flush_bytes, ..SpaceReport::default() };
+        let SpaceNeeds { flush_bytes, reclaim_bytes, .. } = needs;
+        let mut report = SpaceReport { flush_bytes, reclaim_bytes, ..SpaceReport::default() };
         let mut least_margin = i128::MAX;
         for directory in [MEMBER, LOG].into_iter().chain(STATE_DIRECTORIES) {
             let Some(disk) = measure(directory)? else { continue };
@@ -229,7 +231,7 @@ mod tests {
     /// A disk whose state needs a headroom of 5,000 bytes.
     fn open(files: &SimFiles, reserve: DiskReserve) -> Disk {
         files.create_dir(MEMBER).expect("create a directory");
-        let needs = || SpaceNeeds { flush_bytes: 0, headroom_bytes: 5000 };
+        let needs = || SpaceNeeds { headroom_bytes: 5000, ..SpaceNeeds::default() };
         Disk::new(DataDir::new(files.clone()), reserve, StateMeter::Application(Box::new(needs)))
     }
 
@@ -290,7 +292,7 @@ mod tests {
                 let free_bytes = if directory == LOG { log } else { others };
                 Ok(Some(DiskSpace { free_bytes, total_bytes: 1 << 40 }))
             };
-            let needs = SpaceNeeds { flush_bytes: 0, headroom_bytes: 5000 };
+            let needs = SpaceNeeds { headroom_bytes: 5000, ..SpaceNeeds::default() };
             let report = disk.assess(needs, measure).expect("assess the disk");
             (report.is_low_on_disk, report.free_bytes, report.spare_bytes)
         };

@@ -97,6 +97,8 @@ pub struct SpaceReport {
     pub lacks_space_for_snapshot: bool,
     /// What a flush of the state would write.
     flush_bytes: u64,
+    /// What the state would write to reclaim the space of deleted data.
+    reclaim_bytes: u64,
 }
 
 impl SpaceReport {
@@ -120,6 +122,12 @@ impl SpaceReport {
     /// Whether the state may flush its write buffers. A flush that fails ends the node.
     pub fn has_room_for_flush(&self) -> bool {
         self.has_room_for(self.flush_bytes)
+    }
+
+    /// What commands may add to the state, so that it can still reclaim space afterwards. Other
+    /// members cannot compute this, since their files and write buffers differ.
+    pub(crate) fn spare_bytes_for_commands(&self) -> Option<u64> {
+        self.spare_bytes.map(|bytes| bytes.saturating_sub(self.reclaim_bytes))
     }
 
     /// Whether the node can keep data that only read replicas need. It must give that up before it is

@@ -428,7 +428,9 @@ impl StateStore for RocksState {
             CaptureMethod::Link => 0,
             CaptureMethod::Copy => self.size_bytes() + flush_bytes,
         };
-        SpaceNeeds { flush_bytes, headroom_bytes: flush_bytes + compaction_bytes + snapshot_bytes }
+        let headroom_bytes = flush_bytes + compaction_bytes + snapshot_bytes;
+        // Reclaiming rewrites one keyspace at a time, so it does not need the whole headroom.
+        SpaceNeeds { flush_bytes, headroom_bytes, reclaim_bytes: headroom_bytes / 2 }
     }
 
     fn keep_compactions_within(&self, free_bytes: u64) -> Result<(), StorageError> {
