@@ -2,7 +2,8 @@
 //!
 //! The quota counts the logical size of the state: its keys, values and history, uncompressed. As in
 //! etcd, a member at which a put would exceed it raises the alarm `NOSPACE` in the log, which stops
-//! the puts at all members. It clears the alarm once the state is down to 90% of the quota.
+//! the puts at all members. It clears the alarm once the state has shrunk, to at most 90% of the
+//! quota.
 //!
 //! Each member removes compacted rows at its own pace, so their counts differ. Apply therefore never
 //! consults the count, and a member whose count may be too high rejects only its own puts.
@@ -41,6 +42,9 @@ pub(crate) struct QuotaBudget {
     is_for_memory: bool,
     /// The sum over all [`QuotaGuard`]s.
     in_flight_bytes: Arc<AtomicU64>,
+    /// The counted size when this process last raised the alarm. A large put does that below 90% of a
+    /// small quota, and the alarm must not vanish before anybody has seen it.
+    alarm_raised_at_bytes: AtomicU64,
 }
 
 impl QuotaBudget {
@@ -54,6 +58,7 @@ impl QuotaBudget {
             limit_bytes,
             is_for_memory: quota == Quota::Memory,
             in_flight_bytes: Arc::default(),
+            alarm_raised_at_bytes: AtomicU64::new(u64::MAX),
         }
     }
 
@@ -144,11 +149,13 @@ impl Inner {
             is_damaged: self.replica.damage().is_some(),
             is_read_replica: self.replica.is_read_replica(),
         };
-        if self.quota_limit().is_none_or(|limit| bytes < limit.remaining_bytes) {
+        let counted = self.counted_bytes();
+        if self.space.quota.limit_bytes.is_none_or(|quota| counted.saturating_add(bytes) < quota) {
             return Ok(());
         }
 
         if member.may_raise_alarm() {
+            self.space.quota.alarm_raised_at_bytes.store(counted, Ordering::Relaxed);
             self.change_own_alarm(AlarmAction::Raise).await;
         }
         Err(KvError::NoSpace.into())
@@ -159,12 +166,15 @@ impl Inner {
     pub(crate) fn due_alarm_action(&self) -> Option<AlarmAction> {
         let quota = self.space.quota.limit_bytes.unwrap_or(u64::MAX);
         let alarms = self.reader.alarms();
+        let counted = self.counted_bytes();
         let own = Alarm { kind: AlarmKind::NO_SPACE, member: self.replica.member };
         if alarms.source(own) == Some(AlarmSource::Member) {
-            return (self.counted_bytes() <= quota / 10 * 9).then_some(AlarmAction::Clear);
+            let raised_at = self.space.quota.alarm_raised_at_bytes.load(Ordering::Relaxed);
+            return (counted < raised_at && counted <= quota / 10 * 9)
+                .then_some(AlarmAction::Clear);
         }
 
-        let is_due = self.counted_bytes() >= quota
+        let is_due = counted >= quota
             && !alarms.is_raised(AlarmKind::NO_SPACE)
             && self.leading_term().is_some()
             && !self.replica.status().membership.read_replicas.is_empty();

@@ -408,6 +408,13 @@ async fn values_that_are_written_again_count_against_the_quota() {
     assert_eq!(rejected, Err(Error::Request(KvError::NoSpace)));
     assert_eq!(client.put_with(rewrite).await, Err(Error::Request(KvError::NoSpace)));
     assert_eq!(client.revision(), revision, "nothing was written");
+
+    // The state is far below its quota, but it has not shrunk.
+    for check in 1..=2 {
+        disk.set(free + check);
+        until_noticed(&client, free + check).await;
+    }
+    assert_eq!(alarms(&client).await, [own_alarm(&client)]);
     node.stop().await.expect("stop the node");
 }
 
