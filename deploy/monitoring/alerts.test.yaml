@@ -271,10 +271,8 @@ tests:
   - interval: 1m
     input_series:
       - {series: 'balsa_member_degraded{job="balsa", instance="bad", cause="damage"}', values: 1x5}
-      - {series: 'balsa_member_repaired{job="balsa", instance="repaired"}', values: 1x5}
-      - {series: 'balsa_member_repaired{job="balsa", instance="good"}', values: 1x5}
-      - {series: 'process_start_time_seconds{job="balsa", instance="repaired"}', values: 0x5}
-      - {series: 'process_start_time_seconds{job="balsa", instance="good"}', values: -4000x5}
+      - {series: 'balsa_last_repair_timestamp_seconds{job="balsa", instance="repaired"}', values: 1x5}
+      - {series: 'balsa_last_repair_timestamp_seconds{job="balsa", instance="good"}', values: -4000x5}
       - {series: 'balsa_member_degraded{job="balsa", instance="good", cause="damage"}', values: 0x5}
     promql_expr_test:
       - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaMemberDamaged", alertstate="firing"})

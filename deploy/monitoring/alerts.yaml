@@ -91,7 +91,7 @@ groups:
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#a-sick-member
       # A repair may be over before the next scrape, but its disk still needs a look.
       - alert: BalsaMemberDamaged
-        expr: balsa_member_degraded{job=~".*balsa.*", cause="damage"} == 1 or (balsa_member_repaired{job=~".*balsa.*"} == 1 and time() - process_start_time_seconds < 3600)
+        expr: balsa_member_degraded{job=~".*balsa.*", cause="damage"} == 1 or time() - balsa_last_repair_timestamp_seconds{job=~".*balsa.*"} < 3600
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has found damage in its data."

@@ -95,7 +95,7 @@ pub(crate) async fn serve<S: HttpService>(
     let pings = connection.ping_pong().expect("the pings of a new connection are not taken");
     let mut silent = pin!(until_silent(pings, &endpoint.connection, &handler.settings));
 
-    let mut stop = pin!(handler.stop.cancelled());
+    let mut stop = pin!(handler.until_draining());
     let endpoint = Arc::new(endpoint.clone());
     let mut is_stopping = false;
 

@@ -30,6 +30,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
@@ -141,8 +142,8 @@ pub struct ConnectionHandler<S> {
     pub settings: Arc<ConnectionConfig>,
     /// The budget and the table.
     pub port: Arc<Port>,
-    /// If set, the HTTP/2 handshake waits until this is cancelled.
-    pub http2_after: Option<CancellationToken>,
+    /// While this is false, HTTP/2 handshakes wait, and open HTTP/2 connections get `GOAWAY`.
+    pub serves_http2: Option<watch::Receiver<bool>>,
     /// After this is cancelled, only open requests are completed.
     pub stop: CancellationToken,
 }
@@ -178,7 +179,7 @@ impl<S: HttpService> ConnectionHandler<S> {
             http2: service,
             settings: Arc::new(settings),
             port,
-            http2_after: None,
+            serves_http2: None,
             stop: CancellationToken::new(),
         }
     }
@@ -198,6 +199,19 @@ impl<S: HttpService> ConnectionHandler<S> {
         let backlog = Arc::clone(&self.port.backlog);
         let accept = move |incoming, entry| self.clone().accept(incoming, entry);
         listener.serve(runtime, tasks, &stop, &backlog, accept)
+    }
+
+    /// Waits until HTTP/2 clients must make their next calls elsewhere.
+    pub(crate) async fn until_draining(&self) {
+        let is_paused = async {
+            let Some(mut serves) = self.serves_http2.clone() else { return false };
+            serves.wait_for(|serves| !serves).await.is_ok()
+        };
+        tokio::select! {
+            biased;
+            () = self.stop.cancelled() => {}
+            true = is_paused => {}
+        }
     }
 
     /// Waits for room in the table, performs the TLS handshake, and serves the connection.
@@ -280,10 +294,10 @@ impl<S: HttpService> ConnectionHandler<S> {
 
         // A gRPC balancer sends calls to every server that has completed the handshake. Closing the
         // connection instead would make the client back off, for up to two minutes.
-        if is_http2 && let Some(ready) = &self.http2_after {
+        if is_http2 && let Some(mut serves) = self.serves_http2.clone() {
             tokio::select! {
                 biased;
-                () = ready.cancelled() => {}
+                true = async { serves.wait_for(|serves| *serves).await.is_ok() } => {}
                 () = socket.closed() => return None,
             }
         }

@@ -114,6 +114,7 @@ use balsa_raft_net::listener::Backlog;
 use balsa_raft_net::socket::ListenAddress;
 use balsa_raft_replica::OwnedRuntime;
 use tokio::runtime::{Builder, Handle};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -299,10 +300,10 @@ impl Server {
         };
 
         // While HTTP/2 is withheld, probes and browsers must not choose it.
-        let ready = CancellationToken::new();
-        let prefer_http1 = |listener: Listener| listener.prefer_http1_until(ready.clone());
+        let (set_ready, ready) = watch::channel(false);
+        let prefer_http1 = |listener: Listener| listener.prefer_http1_unless(ready.clone());
         let with_grpc = listeners.clients.into_iter().map(prefer_http1).collect();
-        server.spawn(follow_node(backend.clone(), ready.clone(), server.health.clone()));
+        server.spawn(follow_node(backend.clone(), set_ready, server.health.clone()));
 
         let slow =
             SlowCalls { log: Arc::clone(&metrics.slow_log), thresholds: options.slow_requests };
@@ -310,7 +311,7 @@ impl Server {
             ConnectionConfig { observer: Some(Arc::new(slow)), ..options.connection_config() };
         let settings = Arc::new(settings);
 
-        for (listeners, http1, http2, port, http2_after) in [
+        for (listeners, http1, http2, port, serves_http2) in [
             (with_grpc, http1, http2, &for_clients, Some(ready)),
             (listeners.http, routers.http.clone(), routers.http, &for_clients, None),
             (listeners.metrics, routers.metrics.clone(), routers.metrics, &for_metrics, None),
@@ -320,7 +321,7 @@ impl Server {
                 http2,
                 settings: Arc::clone(&settings),
                 port: Arc::clone(port),
-                http2_after,
+                serves_http2,
                 stop: server.stop.clone(),
             };
 
@@ -407,14 +408,19 @@ impl Server {
     }
 }
 
-/// Cancels `ready` once the node is ready, and reports the node's end to gRPC's health service. Like
-/// every service, that one is silent until the node is ready.
-async fn follow_node(backend: Backend, ready: CancellationToken, health: HealthReporter) {
-    if backend.wait_until_ready().await.is_ok() {
-        ready.cancel();
+/// Keeps `ready` true while the node can serve clients, and reports the node's end to gRPC's health
+/// service. Like every service, that one is silent until the node is ready.
+async fn follow_node(backend: Backend, ready: watch::Sender<bool>, health: HealthReporter) {
+    let mut out_of_service = backend.cluster().replica().out_of_service();
+    let mut is_running = backend.wait_until_ready().await.is_ok();
+    while is_running {
+        ready.send_replace(!*out_of_service.borrow_and_update());
+        is_running = tokio::select! {
+            changed = out_of_service.changed() => changed.is_ok(),
+            () = backend.wait_until_ended() => false,
+        };
     }
 
-    backend.wait_until_ended().await;
     health.set_service_status("", ServingStatus::NotServing).await;
 }
 

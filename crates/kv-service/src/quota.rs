@@ -3,23 +3,31 @@
 //! The quota counts the logical size of the state: its keys, values and history, uncompressed. As in
 //! etcd, a member at which a put would exceed it raises the alarm `NOSPACE` in the log, which stops
 //! the puts at all members. It clears the alarm once the state has shrunk, to at most 90% of the
-//! quota.
+//! quota. The leader does that for a member that is down or removed.
 //!
 //! Each member removes compacted rows at its own pace, so their counts differ. Apply therefore never
 //! consults the count, and a member whose count may be too high rejects only its own puts.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use balsa_kv_statemachine::auth::Caller;
 use balsa_kv_statemachine::{
     Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, KvError, Operation, codec,
 };
+use balsa_panics::lock;
+use balsa_raft_core::NodeId;
+use tokio::time::Instant;
 
 use crate::client::Inner;
 use crate::error::Error;
 use crate::memory::MemoryLimit;
 use crate::space::SpaceLimit;
+
+/// An alarm lasts at least this long, so that a client whose put was rejected can still list and disarm
+/// it. A large put may raise it while the state is already small enough to clear it.
+const MIN_ALARM_DURATION: Duration = Duration::from_secs(5);
 
 /// The maximum logical size of the state: its keys, values and history, uncompressed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,9 +50,8 @@ pub(crate) struct QuotaBudget {
     is_for_memory: bool,
     /// The sum over all [`QuotaGuard`]s.
     in_flight_bytes: Arc<AtomicU64>,
-    /// The counted size when this process last raised the alarm. A large put does that below 90% of a
-    /// small quota, and the alarm must not vanish before anybody has seen it.
-    alarm_raised_at_bytes: AtomicU64,
+    /// When this process last raised the alarm.
+    alarm_raised_at: Mutex<Option<Instant>>,
 }
 
 impl QuotaBudget {
@@ -58,7 +65,7 @@ impl QuotaBudget {
             limit_bytes,
             is_for_memory: quota == Quota::Memory,
             in_flight_bytes: Arc::default(),
-            alarm_raised_at_bytes: AtomicU64::new(u64::MAX),
+            alarm_raised_at: Mutex::new(None),
         }
     }
 
@@ -155,30 +162,40 @@ impl Inner {
         }
 
         if member.may_raise_alarm() {
-            self.space.quota.alarm_raised_at_bytes.store(counted, Ordering::Relaxed);
-            self.change_own_alarm(AlarmAction::Raise).await;
+            *lock(&self.space.quota.alarm_raised_at) = Some(self.runtime.environment().now());
+            self.change_alarm(AlarmAction::Raise, self.replica.member).await;
         }
         Err(KvError::NoSpace.into())
     }
 
-    /// How this member's alarm must change without a put. The leader raises it for the puts at read
-    /// replicas, which no voter admits.
-    pub(crate) fn due_alarm_action(&self) -> Option<AlarmAction> {
+    /// Which member's alarm must change without a put, and how. The leader raises its own for the puts
+    /// at read replicas, which no voter admits.
+    pub(crate) fn due_alarm_action(&self) -> Option<(AlarmAction, NodeId)> {
         let quota = self.space.quota.limit_bytes.unwrap_or(u64::MAX);
         let alarms = self.reader.alarms();
         let counted = self.counted_bytes();
-        let own = Alarm { kind: AlarmKind::NO_SPACE, member: self.replica.member };
-        if alarms.source(own) == Some(AlarmSource::Member) {
-            let raised_at = self.space.quota.alarm_raised_at_bytes.load(Ordering::Relaxed);
-            return (counted < raised_at && counted <= quota / 10 * 9)
-                .then_some(AlarmAction::Clear);
+        if counted <= quota / 10 * 9 {
+            let obsolete = alarms.iter().find(|(alarm, source)| {
+                alarm.kind == AlarmKind::NO_SPACE
+                    && *source == AlarmSource::Member
+                    && self.may_clear_alarm_of(alarm.member)
+            });
+            return obsolete.map(|(alarm, _)| (AlarmAction::Clear, alarm.member));
         }
 
         let is_due = counted >= quota
             && !alarms.is_raised(AlarmKind::NO_SPACE)
             && self.leading_term().is_some()
             && !self.replica.status().membership.read_replicas.is_empty();
-        is_due.then_some(AlarmAction::Raise)
+        is_due.then_some((AlarmAction::Raise, self.replica.member))
+    }
+
+    /// A member that runs decides for itself, since its quota may be smaller than the leader's.
+    fn may_clear_alarm_of(&self, member: NodeId) -> bool {
+        if member != self.replica.member {
+            return self.leading_term().is_some() && !self.replica.hears(member);
+        }
+        lock(&self.space.quota.alarm_raised_at).is_none_or(|at| at.elapsed() >= MIN_ALARM_DURATION)
     }
 
     /// Replaces etcd's error for a full quota with [`Error::MemoryFull`], where that is the cause.
@@ -192,8 +209,8 @@ impl Inner {
         if is_raised_by_operator { error } else { Error::MemoryFull }
     }
 
-    /// Raises or clears this member's alarm `NOSPACE`, and logs the outcome.
-    pub(crate) async fn change_own_alarm(&self, action: AlarmAction) {
+    /// Raises or clears a member's alarm `NOSPACE`, and logs the outcome.
+    pub(crate) async fn change_alarm(&self, action: AlarmAction, member: NodeId) {
         if action == AlarmAction::Raise {
             tracing::warn!(
                 logical_bytes = self.counted_bytes(),
@@ -203,7 +220,7 @@ impl Inner {
             );
         }
 
-        let alarm = Alarm { kind: AlarmKind::NO_SPACE, member: self.replica.member };
+        let alarm = Alarm { kind: AlarmKind::NO_SPACE, member };
         let request = AlarmRequest { action, alarm, source: AlarmSource::Member };
         let command = codec::encode_as(&Caller::Node, &Operation::Alarm(request));
 

@@ -18,7 +18,7 @@ use balsa_raft_replica::config::{
 };
 use balsa_raft_replica::directory::{DataDir, Owner, PendingOperation};
 use balsa_raft_replica::environment::BoxFuture;
-use balsa_raft_replica::{ConfigError, RepairOutcome, Settings, StartError};
+use balsa_raft_replica::{ConfigError, ReplacementOutcome, Settings, StartError};
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use balsa_raft_storage::{RawStateMachine, StateStore, StorageError};
 
@@ -428,13 +428,16 @@ impl NodeBuilder {
     }
 
     /// Has a damaged member replaced, after its node has ended or has failed to start. See
-    /// [`Settings::repair`] and [`ClusterConfig::replace_if_damaged`].
+    /// [`Settings::replace_member`] and [`ClusterConfig::replace_if_damaged`].
     ///
     /// # Errors
     ///
     /// If the data directory cannot be read or changed, or the start is cancelled.
-    pub async fn repair(self, damage: Option<String>) -> Result<RepairOutcome, NodeStartError> {
-        Ok(self.settings.repair(damage).await?)
+    pub async fn replace_member(
+        self,
+        damage: Option<String>,
+    ) -> Result<ReplacementOutcome, NodeStartError> {
+        Ok(self.settings.replace_member(damage).await?)
     }
 
     async fn open_and_run(mut self) -> Result<Node, NodeStartError> {
@@ -459,32 +462,43 @@ impl NodeBuilder {
         let NodeBuilder { settings, kv, in_memory, store, .. } = self;
         let opened = settings.open().await?;
 
-        let data_dir = opened.settings.data_dir.clone();
-        let owner = opened.owner.clone();
-        let seed = opened.seed;
-        let bootstrap = opened.bootstrap();
-        let memory = kv.memory_limit;
-
-        let open = move || {
-            etcd_files::create_guard(&data_dir)?;
-            let store = match store {
-                Some(store) => store,
-                None => open_store(&data_dir, &owner, seed, memory, in_memory, StorePurpose::Node)?,
-            };
-            let machine = KvStateMachine::open(Arc::clone(&store), bootstrap)?;
-            Ok::<_, StorageError>((store, machine))
+        let open = |purpose| {
+            let data_dir = opened.settings.data_dir.clone();
+            let owner = opened.owner.clone();
+            let seed = opened.seed;
+            let bootstrap = opened.bootstrap();
+            let memory = kv.memory_limit;
+            let store = store.clone();
+            move || {
+                etcd_files::create_guard(&data_dir)?;
+                let store = match store {
+                    Some(store) => store,
+                    None => open_store(&data_dir, &owner, seed, memory, in_memory, purpose)?,
+                };
+                let machine = KvStateMachine::open(Arc::clone(&store), bootstrap)?;
+                Ok::<_, StorageError>((store, machine))
+            }
         };
-        let (store, machine) = opened.runtime.blocking(open).await?;
+        let [open, open_for_repair] = [StorePurpose::Node, StorePurpose::Repair].map(open);
+        let (store, machine) = match opened.runtime.blocking(open).await {
+            Err(StartError::Storage(error)) => {
+                opened.tolerate_damage(error)?;
+                opened.runtime.blocking(open_for_repair).await?
+            }
+            result => result?,
+        };
 
         // An incomplete state is about to be replaced by a snapshot, so it is not compared.
-        if kv.corruption_checks.at_start
-            && !machine.install_unfinished()
-            && let Some(inconsistent) = find_inconsistency(&opened, machine.reader().view()).await?
-        {
-            if opened.settings.cluster.read_replica {
-                return Err(opened.yield_to_voters().into());
+        if kv.corruption_checks.at_start && !machine.install_unfinished() {
+            match find_inconsistency(&opened, machine.reader().view()).await {
+                Ok(None) => {}
+                Ok(Some(_)) if opened.settings.cluster.read_replica => {
+                    return Err(opened.yield_to_voters().into());
+                }
+                Ok(Some(inconsistent)) => return Err(inconsistent.into()),
+                Err(StartError::Storage(error)) => opened.tolerate_damage(error)?,
+                Err(error) => return Err(error.into()),
             }
-            return Err(inconsistent.into());
         }
 
         Ok(Node(KvService::start(opened, machine, store, kv).await?))
@@ -532,6 +546,8 @@ impl NodeBuilder {
 pub(crate) enum StorePurpose {
     /// A running node, whose checks of the disk space allow compactions.
     Node,
+    /// A node whose state is too damaged to open. The store is empty until a snapshot is installed.
+    Repair,
     /// A restore or an export. Compactions are always allowed.
     Temporary,
     /// An export of a damaged state. A compaction could fail it, so there are none.
@@ -590,5 +606,10 @@ fn open_rocksdb(
     config.options.appended_keyspaces = vec!["values".to_owned()];
     config.options.compactions_wait_for_space = used_by != StorePurpose::Temporary;
 
-    Ok(Arc::new(RocksState::open(&state_dir(data_dir), &KvStateMachine::KEYSPACES, config)?))
+    let open = if used_by == StorePurpose::Repair {
+        RocksState::open_for_repair
+    } else {
+        RocksState::open
+    };
+    Ok(Arc::new(open(&state_dir(data_dir), &KvStateMachine::KEYSPACES, config)?))
 }

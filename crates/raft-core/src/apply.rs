@@ -48,6 +48,10 @@ pub(crate) struct ApplyCursor {
     /// The id of the in-flight fetch of entries for the state machine.
     fetch: Option<u64>,
     unsynced: Option<Unsynced>,
+    /// See [`Event::RepairState`](crate::Event::RepairState).
+    pub(crate) wants_repair: bool,
+    /// See [`Event::StateFailed`](crate::Event::StateFailed).
+    pub(crate) has_failed: bool,
 }
 
 /// The entries that were passed ahead of the disk, and that no [`Effect::Synced`] covers yet.
@@ -70,6 +74,8 @@ impl ApplyCursor {
             installing: None,
             fetch: None,
             unsynced: None,
+            wants_repair: false,
+            has_failed: false,
         }
     }
 
@@ -82,6 +88,16 @@ impl ApplyCursor {
         invariant!(installation.index > self.applied, "a snapshot is never older than the state");
         self.installing = Some(installation);
         self.passed = installation.index;
+        self.forget_in_flight();
+    }
+
+    /// Records that the state machine applies nothing more, including what it was already passed.
+    pub(crate) fn fail(&mut self) {
+        self.has_failed = true;
+        self.forget_in_flight();
+    }
+
+    fn forget_in_flight(&mut self) {
         self.in_flight.clear();
         self.bytes_in_flight = 0;
         self.fetch = None;
@@ -148,7 +164,10 @@ impl ApplyCursor {
         let is_new = index > self.applied;
         if is_new {
             self.applied = index;
-            self.installing.take_if(|installation| installation.index <= index);
+            if self.installing.take_if(|installation| installation.index <= index).is_some() {
+                self.wants_repair = false;
+                self.has_failed = false;
+            }
             self.busy_since = now;
             self.busy_up_to = self.passed;
         }
@@ -156,7 +175,7 @@ impl ApplyCursor {
     }
 
     /// The next entry to pass.
-    fn next(&self) -> Index {
+    pub(crate) fn next(&self) -> Index {
         self.passed.next()
     }
 
@@ -179,6 +198,7 @@ impl Raft {
         let end = self.may_apply_to();
         let limit = self.config.limits.applying_bytes;
         while self.apply.installing.is_none()
+            && !self.is_apply_paused()
             && self.apply.passed < end
             && self.apply.bytes_in_flight < limit
         {
@@ -223,6 +243,7 @@ impl Raft {
         let writes = self.log.writes();
         self.config.apply_ahead_after.is_some_and(|slow| writes.write_time(self.now) >= slow)
             && self.apply.installing.is_none()
+            && !self.is_apply_paused()
             && self.apply.passed >= writes.durable()
             && self.log.summary().history.index() <= writes.durable()
     }
@@ -315,12 +336,13 @@ impl Raft {
 
     /// Evicts entries that are no longer needed from the cache.
     ///
-    /// While a snapshot replaces the state, which may take minutes, a follower also evicts
+    /// While its state waits for a snapshot, which may take minutes, a follower also evicts
     /// committed entries that are not applied yet. That makes room for new entries, and the old
     /// ones are read back from disk later. A leader keeps them, since it limits proposals by the
     /// bytes in memory.
     pub(crate) fn evict_cached_entries(&mut self) {
-        let fetches_later = self.is_installing() && !matches!(self.role, Role::Leader(_));
+        let awaits_snapshot = self.is_installing() || self.is_apply_paused();
+        let fetches_later = awaits_snapshot && !matches!(self.role, Role::Leader(_));
         let last_removable = if fetches_later { self.commit } else { self.apply.applied() };
         self.log.evict(last_removable, &self.config.limits);
     }

@@ -113,6 +113,19 @@ pub enum Event {
     /// The disk has no space to spare. The core purges the entries that it keeps only for read
     /// replicas that are catching up. Repeat this for as long as it is true.
     NoSpaceForReplicas,
+    /// Whether to ask the leader for a snapshot that replaces a damaged state. A follower applies no
+    /// entries while it asks, but it still votes and stores them. It stops asking once any snapshot is
+    /// installed.
+    RepairState(bool),
+    /// The state machine has met damage, and ignores all entries until the next
+    /// [`Effect::ApplySnapshot`](crate::Effect::ApplySnapshot). Report this in order with `Applied`.
+    StateFailed,
+    /// Take a snapshot even if none is due, because the newest one or the log is damaged.
+    RenewSnapshot {
+        /// The entries up to here are then purged even if a peer lacks them, as far as the snapshot
+        /// covers them.
+        purge_through: Index,
+    },
     /// A snapshot was received completely, verified and synced. The caller keeps it until it is
     /// installed ([`WriteOp::Install`](crate::WriteOp::Install)) or discarded
     /// ([`Effect::DiscardSnapshot`](crate::Effect::DiscardSnapshot)).
@@ -216,6 +229,11 @@ impl fmt::Display for Event {
             }
             Event::SnapshotTaken(meta) => write!(f, "SnapshotTaken {meta}"),
             Event::SnapshotFailed => f.write_str("SnapshotFailed"),
+            Event::RepairState(is_wanted) => write!(f, "RepairState {is_wanted}"),
+            Event::StateFailed => f.write_str("StateFailed"),
+            Event::RenewSnapshot { purge_through } => {
+                write!(f, "RenewSnapshot purge_through={purge_through}")
+            }
             Event::NoSpaceForReplicas => f.write_str("NoSpaceForReplicas"),
             Event::ReclaimSpace { is_low_on_disk: false } => f.write_str("ReclaimSpace"),
             Event::ReclaimSpace { is_low_on_disk: true } => {

@@ -97,7 +97,7 @@
 //!                         self.log.truncate(entries[0].index.0 as usize - 1);
 //!                         self.log.extend(entries);
 //!                     }
-//!                     WriteOp::Purge(_) | WriteOp::Install { .. } => unreachable!("no snapshots"),
+//!                     _ => unreachable!("no snapshots"),
 //!                 }
 //!                 // A real node reports this only after fsync has returned.
 //!                 self.inbox.push_back(Event::Persisted(write.seq));
@@ -252,6 +252,7 @@ mod raft;
 mod random;
 mod reads;
 mod reconfiguration;
+mod repair;
 mod replication;
 mod role;
 mod snapshot;

@@ -52,6 +52,8 @@ pub enum Health {
     SnapshotUnreadable,
     /// The state machine is hung, so the node completes no writes or linearizable reads.
     StateHangs,
+    /// The state is damaged, and the node applies nothing until it has installed a snapshot.
+    AwaitsSnapshot,
 }
 
 impl fmt::Display for Health {
@@ -60,6 +62,7 @@ impl fmt::Display for Health {
             Health::Healthy => "healthy",
             Health::SnapshotUnreadable => "snapshot unreadable",
             Health::StateHangs => "state hangs",
+            Health::AwaitsSnapshot => "awaits snapshot",
         })
     }
 }
@@ -116,6 +119,8 @@ pub enum Body {
         write_time: Duration,
         /// The last entry of a read replica.
         history: Option<HistoryMark>,
+        /// Set if the follower's state is damaged, and it asks for a snapshot that reaches this index.
+        needs_snapshot: Option<Index>,
     },
     /// Tests the path of the appends: it is queued behind them, and its response behind whatever the
     /// follower sends to the leader.
@@ -244,10 +249,21 @@ impl fmt::Display for Body {
                 write!(f, "Heartbeat {round} commit={commit}")?;
                 keep_log_from.map_or(Ok(()), |index| write!(f, " needed={index}"))
             }
-            Body::HeartbeatAck { round, verified, health, applied, write_time, .. } => {
+            Body::HeartbeatAck {
+                round,
+                verified,
+                health,
+                applied,
+                write_time,
+                needs_snapshot,
+                ..
+            } => {
                 write!(f, "HeartbeatAck {round} verified={verified} applied={applied}")?;
                 if write_time.as_millis() > 0 {
                     write!(f, " write={}ms", write_time.as_millis())?;
+                }
+                if let Some(index) = needs_snapshot {
+                    write!(f, " needs_snapshot={index}")?;
                 }
                 if *health == Health::Healthy { Ok(()) } else { write!(f, " {health}") }
             }
@@ -300,6 +316,7 @@ mod tests {
                 applied: matched,
                 write_time: Duration::ZERO,
                 history: None,
+                needs_snapshot: None,
             },
             Body::Vote { last: prev, transfer: false },
             Body::TimeoutNow { recent: RecentTransfers::default() },

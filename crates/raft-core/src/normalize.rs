@@ -61,6 +61,7 @@ impl Raft {
 fn reset_times(peer: &mut Progress) {
     peer.contact = Time(0);
     peer.checked_at = Time(0);
+    peer.repair.not_before = Time(0);
     peer.standing = Standing::default();
     if let SendMode::Replicate(inflight) = &mut peer.mode {
         inflight.received = Index::ZERO;

@@ -116,6 +116,8 @@ pub enum Bug {
     IgnoresRollback,
     /// A leader takes a read replica's entries for its own wherever index and term agree.
     IgnoresReplicaHistory,
+    /// A snapshot that repairs a damaged state also resets the log.
+    RepairResetsLog,
     /// The election timer runs while votes are being synced, and never grows.
     ElectionIgnoresSyncs,
     /// A leader stays for as long as its heartbeats arrive, even if its entries do not.
@@ -168,6 +170,7 @@ impl Bug {
         Bug::IgnoresReplicaHistory,
         Bug::ElectionIgnoresSyncs,
         Bug::LeaderIgnoresLinks,
+        Bug::RepairResetsLog,
     ];
 
     /// The name that selects the bug.
@@ -216,6 +219,7 @@ impl Bug {
             Bug::IgnoresReplicaHistory => "ignores-replica-history",
             Bug::ElectionIgnoresSyncs => "election-ignores-syncs",
             Bug::LeaderIgnoresLinks => "leader-ignores-links",
+            Bug::RepairResetsLog => "repair-resets-log",
         }
     }
 
@@ -265,6 +269,7 @@ impl Bug {
             Bug::IgnoresReplicaHistory => 82,
             Bug::ElectionIgnoresSyncs => 77,
             Bug::LeaderIgnoresLinks => 78,
+            Bug::RepairResetsLog => 83,
         }
     }
 }
@@ -430,6 +435,20 @@ impl Raft {
             peer.next = first;
         }
         fetch.id
+    }
+
+    /// [`Bug::RepairResetsLog`]: installs the snapshot like any other.
+    pub(crate) fn repair_with_reset(
+        &mut self,
+        from: NodeId,
+        id: TransferId,
+        meta: SnapshotMeta,
+        fx: &mut Effects,
+    ) {
+        if let Some(follower) = self.follower() {
+            follower.verified = meta.position.index;
+        }
+        self.install(from, id, meta, fx);
     }
 
     /// [`Bug::SnapshotOverNewer`]: installs any snapshot that is ahead of the state, and returns

@@ -104,6 +104,24 @@ impl Raft {
         })
     }
 
+    /// Like [`Raft::restore`], for a node whose state is lost. It starts as after
+    /// [`Event::StateFailed`], and [`PersistentState::applied`] is ignored.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Raft::restore`].
+    pub fn restore_without_state(
+        config: Config,
+        saved: PersistentState,
+        now: Time,
+    ) -> Result<Raft, RestoreError> {
+        let applied = saved.log.base().index;
+        let mut raft = Raft::restore(config, PersistentState { applied, ..saved }, now)?;
+        raft.apply = ApplyCursor::new(Index::ZERO);
+        raft.apply.fail();
+        Ok(raft)
+    }
+
     /// Handles one event. Appends to `effects` what the caller may do now. Input from other nodes
     /// never causes a panic.
     ///
@@ -143,6 +161,9 @@ impl Raft {
             Event::SnapshotTaken(meta) => self.on_snapshot_taken(&meta, effects),
             Event::SnapshotFailed => self.on_snapshot_failed(),
             Event::ReclaimSpace { is_low_on_disk } => self.on_reclaim_space(is_low_on_disk),
+            Event::RepairState(is_wanted) => self.apply.wants_repair = is_wanted,
+            Event::StateFailed => self.apply.fail(),
+            Event::RenewSnapshot { purge_through } => self.snapshots.request(purge_through),
             Event::NoSpaceForReplicas => self.on_no_space_for_replicas(effects),
             Event::SnapshotReceived { from, term, id, meta } => {
                 self.on_snapshot_received(from, term, id, meta, effects);
@@ -213,17 +234,27 @@ impl Raft {
             }
             Body::AppendAccepted { matched } => self.on_append_accepted(from, matched, fx),
             Body::AppendRejected { prev, hint } => self.on_append_rejected(from, prev, hint, fx),
-            Body::HeartbeatAck { round, verified, health, applied, write_time, history } => {
+            Body::HeartbeatAck {
+                round,
+                verified,
+                health,
+                applied,
+                write_time,
+                history,
+                needs_snapshot,
+            } => {
                 if self.check_history(from, history) == PeerHistory::Diverged {
                     return;
                 }
                 if let Some((_, peer)) = self.peer(from) {
                     peer.health = Some(health);
                     peer.applied = applied;
+                    peer.repair.needs_snapshot = needs_snapshot;
                     peer.standing.update(verified, write_time);
                 }
                 self.note_caught_up(from, applied);
                 self.on_heartbeat_ack(from, round, verified, fx);
+                self.advance_repair(from, fx);
             }
             Body::PreVote { next, last } => self.on_pre_vote(from, next, last, fx),
             Body::PreVoteReply { next, granted } => {

@@ -41,6 +41,10 @@ pub(crate) struct SnapshotSchedule {
     space_wanted: Option<bool>,
     /// The value of `space_wanted` when the last snapshot started.
     for_space: Option<bool>,
+    /// Whether a repair needs a snapshot, here or on a peer.
+    is_requested: bool,
+    /// The entries up to here are damaged, so they are not kept for peers.
+    damaged_through: Index,
     /// After a failure, the next snapshot waits until this entry is applied.
     not_before: Index,
     /// The number of consecutive failures to read the newest snapshot for a peer.
@@ -60,6 +64,8 @@ impl SnapshotSchedule {
             bytes_since: 0,
             space_wanted: None,
             for_space: None,
+            is_requested: false,
+            damaged_through: Index::ZERO,
             not_before: Index::ZERO,
             unreadable: 0,
         }
@@ -69,9 +75,15 @@ impl SnapshotSchedule {
         self.bytes_since += bytes;
     }
 
-    /// Whether a snapshot is being taken, or will be taken to free disk space.
+    /// Whether a snapshot is being taken, or will be taken although none is due.
     pub(crate) fn is_pending(&self) -> bool {
-        self.taking || self.space_wanted.is_some()
+        self.taking || self.space_wanted.is_some() || self.is_requested
+    }
+
+    /// Requests a snapshot for a repair. The log is then purged at least through this index.
+    pub(crate) fn request(&mut self, purge_through: Index) {
+        self.is_requested = true;
+        self.damaged_through = self.damaged_through.max(purge_through);
     }
 
     /// A snapshot from the leader became the newest one.
@@ -109,7 +121,10 @@ impl Raft {
     /// a snapshot would know no voters.
     pub(crate) fn take_snapshot_if_due(&mut self, fx: &mut Effects) {
         let applied = self.apply.applied();
-        if self.is_installing() || !self.log.summary().knows_members_at(applied) {
+        if self.is_installing()
+            || self.is_apply_paused()
+            || !self.log.summary().knows_members_at(applied)
+        {
             return;
         }
 
@@ -125,12 +140,13 @@ impl Raft {
             snapshots.bytes_since >= limits.snapshot_bytes && applied > snapshots.newest;
         let due_by_entries = applied.distance_from(snapshots.newest) >= limits.snapshot_entries;
         let is_due = (due_by_bytes || due_by_entries) && applied >= snapshots.not_before;
-        if snapshots.taking || !(is_due || snapshots.space_wanted.is_some()) {
+        if snapshots.taking || !(is_due || snapshots.is_pending()) {
             return;
         }
 
         snapshots.for_space = snapshots.space_wanted.take();
         snapshots.taking = true;
+        snapshots.is_requested = false;
         if is_due {
             snapshots.bytes_since = 0;
         }
@@ -173,6 +189,7 @@ impl Raft {
         let backoff = (self.config.limits.snapshot_entries / 8).max(1);
         self.snapshots.taking = false;
         self.snapshots.not_before = Index(self.apply.applied().0 + backoff);
+        self.postpone_repairs();
     }
 
     /// Purges the log up to the newest snapshot, except for some entries at its end:
@@ -200,7 +217,7 @@ impl Raft {
         let end =
             unneeded_up_to.max(summary.before_last_bytes(limits.catch_up_bytes)).min(purgeable);
         self.snapshots.purgeable = purgeable;
-        self.purge_through(end, fx);
+        self.purge_through(end.max(self.snapshots.damaged_through.min(newest)), fx);
     }
 
     /// Purges the entries retained for members that were catching up, once no member needs them.
@@ -244,7 +261,8 @@ pub(crate) struct Installation {
 impl Raft {
     /// Handles a received snapshot, which is complete, verified and synced. It is installed only if
     /// it is ahead of the commit index and the log does not hold its last entry. An older snapshot
-    /// would delete newer entries, and a log that holds the entry needs no snapshot.
+    /// would delete newer entries, and a log that holds the entry needs no snapshot. The exception
+    /// is a snapshot that this node has asked for, to [repair its state](crate::repair).
     pub(crate) fn on_snapshot_received(
         &mut self,
         from: NodeId,
@@ -302,9 +320,12 @@ impl Raft {
         }
 
         let index = meta.position.index;
-        // There is one installation at a time. With two, it would be unknown which snapshot the
-        // state holds. The leader continues with the entries after the first snapshot.
-        if index <= self.commit || self.is_installing() {
+        let is_needed = self.needed_snapshot().is_some_and(|needed| needed <= index);
+        if is_needed && self.log.summary().holds(meta.position) {
+            self.repair_state(from, id, meta, fx);
+        } else if index <= self.commit.max(self.snapshots.newest) || self.is_installing() {
+            // There is one installation at a time. With two, it would be unknown which snapshot the
+            // state holds. The leader continues with the entries after the first snapshot.
             fx.push(discard);
         } else if self.log.summary().holds(meta.position) {
             fx.push(discard);

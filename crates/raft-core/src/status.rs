@@ -31,7 +31,7 @@ pub struct Status {
     pub last: LogId,
     /// The index of the newest complete snapshot.
     pub snapshot: Index,
-    /// Whether a snapshot is being taken, or will be taken to free disk space.
+    /// Whether a snapshot is being taken, or will be taken although none is due.
     pub takes_snapshot: bool,
     /// The current membership.
     pub membership: Membership,

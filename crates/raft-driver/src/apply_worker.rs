@@ -7,6 +7,9 @@
 //! While the log's disk is slow, entries arrive before they are synced here (docs/rules.md, rule 2).
 //! The state machine applies those that it can keep from its own disk. The others, and snapshots,
 //! wait in this worker for [`ApplyItem::Synced`]. The worker never blocks on the log.
+//!
+//! If the state machine meets damaged data, the node keeps running, because its vote does not depend on
+//! its state. This worker then drops all entries until a snapshot replaces the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -45,6 +48,10 @@ pub struct ApplyWorker<S: RawStateMachine + ?Sized> {
     /// A buffer reused by all batches.
     replies: Vec<Option<S::Reply>>,
     failed: bool,
+    /// The state machine has met damage. It is not called again, except to install a snapshot.
+    pub(crate) is_damaged: bool,
+    /// That damage, until the next run reports it.
+    unreported_damage: Option<StorageError>,
 }
 
 /// A snapshot waits for the log twice, since one that is ahead of the log would pass for a snapshot
@@ -79,17 +86,19 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
             has_background_work: true,
             replies: Vec::new(),
             failed: false,
+            is_damaged: false,
+            unreported_damage: None,
         }
     }
 
     /// Whether a run would do something.
     pub fn has_work(&self, inbox: &ApplyInbox) -> bool {
-        !self.failed && !inbox.items.is_empty()
+        !self.failed && (!inbox.items.is_empty() || self.unreported_damage.is_some())
     }
 
     /// Whether [`ApplyWorker::idle`] would do something.
     pub fn has_idle_work(&self, inbox: &ApplyInbox) -> bool {
-        self.has_background_work && !self.failed && !self.has_work(inbox)
+        self.has_background_work && !self.failed && !self.is_damaged && !self.has_work(inbox)
     }
 
     /// Lets the state machine do some background work. Call this when the inbox is empty, since it
@@ -102,9 +111,9 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
         if self.failed {
             return Ok(());
         }
-        let result = self.machine.idle();
+        let result = self.unless_damaged(|worker| worker.machine.idle());
         self.failed = result.is_err();
-        self.has_background_work = result.map_err(FatalError::State)?;
+        self.has_background_work = result.map_err(FatalError::State)?.unwrap_or(false);
         Ok(())
     }
 
@@ -149,7 +158,7 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
         if self.failed {
             return Ok(());
         }
-        let result = self.machine.flush();
+        let result = self.unless_damaged(|worker| worker.machine.flush()).map(drop);
         self.failed = result.is_err();
         result.map_err(FatalError::State)
     }
@@ -230,7 +239,12 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
                     self.snapshot = Some((self.applied.index, WaitingSnapshot::Requested));
                     self.advance_snapshot(out);
                 }
-                ApplyItem::SnapshotWritten(meta) => self.announce_snapshot(*meta, out)?,
+                ApplyItem::SnapshotWritten(meta) => {
+                    if self.unless_damaged(|worker| worker.announce_snapshot(*meta, out))?.is_none()
+                    {
+                        out.completions.push(Event::SnapshotFailed);
+                    }
+                }
                 ApplyItem::InstallSnapshot(index) => {
                     self.apply(out)?;
                     self.install_snapshot(index, out)?;
@@ -241,9 +255,28 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
 
         self.apply(out)?;
         if flush {
-            self.flush_for_the_log(out)?;
+            self.unless_damaged(|worker| worker.flush_for_the_log(out))?;
         }
         Ok(())
+    }
+
+    /// Runs a step that uses the state machine. Returns `None` if the state is damaged, whether that was
+    /// known before or the step has found it.
+    fn unless_damaged<T>(
+        &mut self,
+        step: impl FnOnce(&mut Self) -> Result<T, StorageError>,
+    ) -> Result<Option<T>, StorageError> {
+        if self.is_damaged {
+            return Ok(None);
+        }
+        match step(self) {
+            Err(error @ StorageError::Corrupt { .. }) => {
+                self.is_damaged = true;
+                self.unreported_damage = Some(error);
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
     }
 
     fn add_entries(&mut self, mut entries: Vec<Entry>) {
@@ -256,7 +289,7 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
 
     fn on_synced(&mut self, index: Index) -> Result<(), StorageError> {
         if self.applied.index > self.synced {
-            self.machine.log_synced(index)?;
+            self.unless_damaged(|worker| worker.machine.log_synced(index))?;
             self.has_background_work = true;
         }
         self.synced = index;
@@ -266,6 +299,18 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
 
     /// Applies the entries that have arrived, as far as the log and the state machine allow.
     fn apply(&mut self, out: &mut Output<S::Reply>) -> Result<(), StorageError> {
+        if self.unless_damaged(|worker| worker.apply_entries(out))?.is_none() {
+            self.entries.clear();
+            self.advance_snapshot(out);
+        }
+        if let Some(error) = self.unreported_damage.take() {
+            out.completions.push(Event::StateFailed);
+            out.outgoing.notices.push(Notice::StateFailed(error));
+        }
+        Ok(())
+    }
+
+    fn apply_entries(&mut self, out: &mut Output<S::Reply>) -> Result<(), StorageError> {
         let synced = self.entries.partition_point(|entry| entry.index <= self.synced);
         if synced > 0 {
             let applied = self.apply_batch(synced, out)?;
@@ -383,6 +428,7 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
     fn advance_snapshot(&mut self, out: &mut Output<S::Reply>) {
         while let Some((_, snapshot)) = self.snapshot.take_if(|(index, _)| *index <= self.synced) {
             match snapshot {
+                _ if self.is_damaged => out.completions.push(Event::SnapshotFailed),
                 WaitingSnapshot::Requested => self.prepare_snapshot(out),
                 WaitingSnapshot::Prepared(prepared) => out.snapshots.push(prepared),
             }
@@ -435,9 +481,8 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
         Ok(())
     }
 
-    /// Replaces the state by the snapshot after which the log begins. If the node crashes before
-    /// this is complete, the next start finds that the state ends before the log begins, and
-    /// repeats this.
+    /// Replaces the state by the newest snapshot. If the node crashes before this is complete, the next
+    /// start finds that the state is older than that snapshot, and repeats this.
     fn install_snapshot(
         &mut self,
         index: Index,
@@ -450,6 +495,7 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
         self.machine.install(source.as_mut())?;
         assert_eq!(self.machine.applied(), meta, "the state is that of the snapshot");
         self.machine.finish_install()?;
+        self.is_damaged = false;
         self.synced = index;
         self.has_background_work = true;
         self.respond_for_covered(meta.position, out);

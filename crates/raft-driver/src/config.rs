@@ -5,6 +5,8 @@ use std::time::Duration;
 use balsa_raft_core::Config;
 use balsa_raft_net::codec::{MAX_CHUNK_BYTES, MAX_CONTENT_BYTES, MAX_ENTRIES};
 
+use crate::recovery::Loss;
+
 /// The driver's configuration, which is fixed while it runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DriverConfig {
@@ -16,6 +18,8 @@ pub struct DriverConfig {
     /// Removes all other members at startup, without their votes, to recover a cluster that has
     /// permanently lost quorum. The other members must be stopped first.
     pub force_new_cluster: bool,
+    /// What the node starts without, because the caller has found it damaged and will repair it.
+    pub loss: Option<Loss>,
     /// Limits.
     pub limits: DriverLimits,
 }
@@ -27,6 +31,7 @@ impl DriverConfig {
             raft,
             storage_id: None,
             force_new_cluster: false,
+            loss: None,
             limits: DriverLimits::default(),
         }
     }

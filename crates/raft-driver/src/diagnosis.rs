@@ -121,7 +121,7 @@ pub fn reason_to_avoid<'a>(
 }
 
 /// Whether a member can stand in for a damaged one.
-pub(crate) fn is_sound(health: &Health) -> bool {
+pub fn is_sound(health: &Health) -> bool {
     !health.is_damaged && health.pending_sync < HUNG_AFTER
 }
 
@@ -134,6 +134,7 @@ pub fn fitness(
     let usual_sync_delay = median(voters().filter_map(|(_, member)| member.health.sync_delay));
     let fitness = |Member { priority, health }: &Member| Fitness {
         is_damaged: health.is_damaged,
+        is_state_damaged: health.is_state_damaged,
         has_slow_disk: is_much_longer(health.sync_delay, usual_sync_delay),
         // Equal disks fill up at slightly different times. Once a leader has stopped the writes, it
         // is in no danger.

@@ -213,7 +213,10 @@ impl<S: RawStateMachine> Driver<S> {
     pub fn is_replacement_waiting(&self, last: Index) -> bool {
         self.inboxes.log.writes.iter().any(|write| match &write.op {
             WriteOp::Append(entries) => entries.first().is_some_and(|first| first.index <= last),
-            WriteOp::HardState(_) | WriteOp::Install { .. } | WriteOp::Purge(_) => false,
+            WriteOp::HardState(_)
+            | WriteOp::Install { .. }
+            | WriteOp::KeepSnapshot { .. }
+            | WriteOp::Purge(_) => false,
         })
     }
 

@@ -511,7 +511,9 @@ impl ReceivedSnapshots {
 
         self.drop_current(store, out);
         let checked = store.check_space(header.bytes);
-        out.outgoing.notices.push(Notice::SnapshotOffered { fits: checked.is_ok() });
+        out.outgoing
+            .notices
+            .push(Notice::SnapshotOffered { bytes: header.bytes, fits: checked.is_ok() });
 
         let received = checked.and_then(|()| store.receive(from, id, header.meta.clone()));
         match received {

@@ -449,11 +449,8 @@ impl LeaderView<'_> {
         }
         check_role(member, request)?;
 
-        let reports_damage = self.reports.get(&damaged).is_some_and(|health| health.is_damaged);
-        if !reports_damage || !shares_url(member, request) {
-            self.check_is_gone(damaged)?;
-            self.check_urls_are_free(request)?;
-        }
+        self.check_is_gone(damaged)?;
+        self.check_urls_are_free(request)?;
 
         // The successor gets the leader's data.
         let is_healthy = |id| id != damaged && self.is_healthy(id);

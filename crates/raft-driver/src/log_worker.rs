@@ -137,7 +137,11 @@ impl LogWorker {
             assert_eq!(seq.0, self.last.0 + 1, "writes come in order, without gaps");
             match op {
                 WriteOp::Install { from, id, meta } => {
-                    install = Some((seq, from, id, meta));
+                    install = Some((seq, from, id, Some(meta)));
+                    break;
+                }
+                WriteOp::KeepSnapshot { from, id, .. } => {
+                    install = Some((seq, from, id, None));
                     break;
                 }
                 WriteOp::HardState(hard_state) => {
@@ -167,8 +171,11 @@ impl LogWorker {
             out.apply.push(ApplyItem::Flush);
         }
 
-        if let Some((seq, from, id, meta)) = install {
-            self.install(from, id, meta)?;
+        if let Some((seq, from, id, new_base)) = install {
+            match new_base {
+                Some(meta) => self.install(from, id, meta)?,
+                None => self.promote(from, id)?,
+            }
             self.last = seq;
             out.completions.push(Event::Persisted(seq));
             // The received snapshot is this node's newest one now, so the fetch worker can forget

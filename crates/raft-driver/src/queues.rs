@@ -485,8 +485,10 @@ pub enum Notice {
     SnapshotTaken(SnapshotMeta),
     /// A snapshot has replaced the state.
     SnapshotInstalled(SnapshotMeta),
-    /// The leader offers a snapshot. This node gets no entries until one is installed.
+    /// The leader offers a snapshot, because this node is far behind or has a damaged state.
     SnapshotOffered {
+        /// Its size.
+        bytes: u64,
         /// Whether the disk has enough space for it. If not, the snapshot is rejected, and offered
         /// again later.
         fits: bool,
@@ -504,6 +506,9 @@ pub enum Notice {
     NeedsAnotherSnapshot(NodeId),
     /// Taking a snapshot failed. The core tries again later.
     SnapshotFailed(StorageError),
+    /// The state machine has met damage, and applies nothing until a snapshot replaces its state. The
+    /// caller must request one with [`Event::RepairState`], or stop the node.
+    StateFailed(StorageError),
     /// Entries that a peer needs are corrupt in this node's log.
     LogDamaged(StorageError),
     /// The snapshot that a peer needs is corrupt.

@@ -11,8 +11,9 @@
 //! | gap between state and log, and no snapshot closes it | durable parts of the state are lost | rejected |
 //! | gap between the newest snapshot and the log | a snapshot is lost | rejected |
 //!
-//! Rejected means that the member must be removed and added again, since it may have acknowledged
-//! entries that it no longer has.
+//! After the first of these rejections, the member must be removed and added again, since it may have
+//! acknowledged entries that it no longer has. In the other two the log is intact, so the caller may
+//! declare a [`Loss`], and start the node for a repair.
 
 use std::fmt;
 use std::sync::Arc;
@@ -41,6 +42,16 @@ impl<S: ?Sized> fmt::Debug for Stores<S> {
     }
 }
 
+/// A damaged part that a node can start without.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    /// The newest snapshot. The state continues with the log, and a new snapshot repairs the node.
+    Snapshot,
+    /// The state, and any snapshot from which it could be rebuilt. The node votes and stores entries,
+    /// but applies none until the leader has sent a snapshot.
+    State,
+}
+
 /// The result of [`recover`].
 #[derive(Debug)]
 pub struct RecoveredState {
@@ -66,6 +77,47 @@ pub fn recover<S: RawStateMachine + ?Sized>(
     stores: &mut Stores<S>,
 ) -> Result<RecoveredState, OpenError> {
     install_newest_snapshot(stores)?;
+    compare_stores(stores)
+}
+
+/// Like [`recover`], but installs no snapshot, and accepts that the lost part does not fit the log.
+pub(crate) fn recover_despite<S: RawStateMachine + ?Sized>(
+    loss: Loss,
+    stores: &mut Stores<S>,
+) -> Result<RecoveredState, OpenError> {
+    let mut recovered = match loss {
+        Loss::Snapshot => {
+            finish_install_unless_log_differs(stores)?;
+            compare_stores(stores)?
+        }
+        Loss::State => {
+            let RecoveredLog { hard_state, log, committed, cut_off_bytes } =
+                stores.log.recovered().clone();
+            let saved = PersistentState {
+                hard_state,
+                log,
+                applied: Index::ZERO,
+                committed,
+                snapshot: Index::ZERO,
+            };
+            RecoveredState {
+                saved,
+                purge_bound: PurgeBound::default(),
+                finished_install: false,
+                cut_off_bytes,
+            }
+        }
+    };
+
+    // The store keeps the snapshot with the highest index, so the core must know even a damaged one.
+    let newest = stores.snapshots.newest().map_or(Index::ZERO, |meta| meta.position.index);
+    recovered.saved.snapshot = newest.max(recovered.saved.log.base().index);
+    Ok(recovered)
+}
+
+fn compare_stores<S: RawStateMachine + ?Sized>(
+    stores: &mut Stores<S>,
+) -> Result<RecoveredState, OpenError> {
     let RecoveredLog { hard_state, mut log, committed, cut_off_bytes } =
         stores.log.recovered().clone();
 
@@ -118,12 +170,19 @@ pub fn install_newest_snapshot<S: RawStateMachine + ?Sized>(
     if newest.is_some() {
         stores.machine.install(stores.snapshots.open_newest()?.as_mut())?;
     }
-    // If the log has to be reset, the installation stays unfinished until `recover` has done that.
+    finish_install_unless_log_differs(stores)?;
+    Ok(newest)
+}
+
+/// If the log has to be reset, the installation stays unfinished until [`recover`] has done that.
+fn finish_install_unless_log_differs<S: RawStateMachine + ?Sized>(
+    stores: &mut Stores<S>,
+) -> Result<(), StorageError> {
     let covered = stores.machine.applied().position;
     if stores.machine.install_unfinished() && !must_be_reset(&stores.log.recovered().log, covered) {
         stores.machine.finish_install()?;
     }
-    Ok(newest)
+    Ok(())
 }
 
 /// Resets the log to begin after the state. The snapshot up to there is already the newest one. If

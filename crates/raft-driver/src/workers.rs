@@ -13,7 +13,7 @@ use crate::force_new_cluster::force_new_cluster;
 use crate::log_worker::LogWorker;
 use crate::queues::{Inboxes, Output, Worker};
 use crate::raft_worker::RaftWorker;
-use crate::recovery::{RecoveredState, Stores, recover};
+use crate::recovery::{Loss, RecoveredState, Stores, recover, recover_despite};
 use crate::snapshot_worker::SnapshotWorker;
 
 /// The workers of a node.
@@ -62,13 +62,18 @@ impl<S: RawStateMachine + ?Sized> Workers<S> {
     ) -> Result<(Workers<S>, RecoveryReport), OpenError> {
         config.check_messages()?;
         let own = (config.raft.id, config.raft.incarnation);
-        let recovered = recover(&mut stores)?;
+        let recovered = match config.loss {
+            Some(loss) => recover_despite(loss, &mut stores)?,
+            None => recover(&mut stores)?,
+        };
         let RecoveredState { mut saved, purge_bound, finished_install, cut_off_bytes } = recovered;
         if config.force_new_cluster {
             force_new_cluster(stores.log.as_mut(), &mut saved, config.raft.id)?;
         }
 
-        let raft = Raft::restore(config.raft.clone(), saved, now)?;
+        let is_state_lost = config.loss == Some(Loss::State);
+        let restore = if is_state_lost { Raft::restore_without_state } else { Raft::restore };
+        let raft = restore(config.raft.clone(), saved, now)?;
         let Status { base, last, hard_state, .. } = raft.status();
         let report =
             RecoveryReport { finished_install, cut_off_bytes, base, last, term: hard_state.term };
@@ -79,11 +84,13 @@ impl<S: RawStateMachine + ?Sized> Workers<S> {
         let log = LogWorker::new(log, snapshots.clone(), purge_bound, unflushed);
 
         let validator = machine.validator();
+        let mut apply = ApplyWorker::new(machine, snapshots.clone(), own);
+        apply.is_damaged = is_state_lost;
 
         let workers = Workers {
             raft: RaftWorker::new(raft, &config.raft, config.storage_id, validator.clone()),
             log,
-            apply: ApplyWorker::new(machine, snapshots.clone(), own),
+            apply,
             fetch: FetchWorker::new(reader, snapshots.clone(), validator, config.limits.clone()),
             snapshot: SnapshotWorker::new(snapshots),
         };

@@ -13,6 +13,8 @@ use crate::codec::micros;
 pub struct Health {
     /// Whether it has found damage in its data.
     pub is_damaged: bool,
+    /// Whether that damage may affect the snapshots that it sends.
+    pub is_state_damaged: bool,
     /// Whether it has replaced a damaged member, and is not a voter yet.
     pub is_repairing: bool,
     /// Whether its disk is too full for more data.
@@ -62,6 +64,7 @@ impl Health {
         });
         wire::Health {
             is_damaged: self.is_damaged,
+            is_state_damaged: self.is_state_damaged,
             is_repairing: self.is_repairing,
             is_low_on_disk: self.is_low_on_disk,
             spare_bytes: self.spare_bytes,
@@ -84,6 +87,7 @@ impl Health {
         let heard = health.heard.iter();
         Health {
             is_damaged: health.is_damaged,
+            is_state_damaged: health.is_state_damaged,
             is_repairing: health.is_repairing,
             is_low_on_disk: health.is_low_on_disk,
             spare_bytes: health.spare_bytes,

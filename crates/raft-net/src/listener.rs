@@ -22,6 +22,7 @@ use rustix::net::{RecvFlags, recv};
 use tokio::io::Interest;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tokio_util::either::Either;
@@ -62,7 +63,7 @@ pub enum Encryption {
 pub struct Listener {
     socket: StdListener,
     tls: Option<(Tls, Encryption)>,
-    prefers_http1_until: Option<CancellationToken>,
+    serves_http2: Option<watch::Receiver<bool>>,
 }
 
 /// A listener that is not on a runtime yet.
@@ -96,7 +97,7 @@ impl BoundSocket {
 
 impl Listener {
     fn new(socket: StdListener) -> Listener {
-        Listener { socket, tls: None, prefers_http1_until: None }
+        Listener { socket, tls: None, serves_http2: None }
     }
 
     /// Sets whether connections use TLS, and with which certificates.
@@ -113,9 +114,9 @@ impl Listener {
         Ok(Listener { tls, ..self })
     }
 
-    /// Until `end` is cancelled, a TLS client that offers both HTTP/2 and HTTP/1.1 gets HTTP/1.1.
-    pub fn prefer_http1_until(self, end: CancellationToken) -> Listener {
-        Listener { prefers_http1_until: Some(end), ..self }
+    /// While `serves_http2` is false, a TLS client that offers both HTTP/2 and HTTP/1.1 gets HTTP/1.1.
+    pub fn prefer_http1_unless(self, serves_http2: watch::Receiver<bool>) -> Listener {
+        Listener { serves_http2: Some(serves_http2), ..self }
     }
 
     pub(crate) fn requires_tls(&self) -> bool {
@@ -149,7 +150,7 @@ impl Listener {
         handler: impl Fn(Incoming, BacklogEntry) -> S + Send + 'static,
     ) -> io::Result<()> {
         let tls = self.tls.clone();
-        let http1_until = self.prefers_http1_until.clone();
+        let serves_http2 = self.serves_http2.clone();
 
         let listener = self.open(runtime)?;
         let tracker = tasks.clone();
@@ -173,7 +174,7 @@ impl Listener {
                     socket,
                     address,
                     tls: tls.clone(),
-                    prefers_http1: http1_until.as_ref().is_some_and(|end| !end.is_cancelled()),
+                    prefers_http1: serves_http2.as_ref().is_some_and(|serves| !*serves.borrow()),
                     backlog: Arc::clone(&backlog),
                 };
                 tracker.spawn(contain(Scope::Connection, handler(incoming, entry)));

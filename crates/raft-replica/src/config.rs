@@ -75,10 +75,11 @@ pub struct ClusterConfig {
     /// store, which the node cannot empty.
     pub read_replica: bool,
 
-    /// Lets a member that [joins](Self::join) by itself ask to be replaced when its data is damaged.
-    /// The leader then removes it, if the other voters are a healthy quorum, and the node ends. So
-    /// set this only if the program then calls [`Settings::repair`](crate::Settings::repair), as
-    /// `balsa-node`'s builder can, and starts the node again. All data must be in the data directory.
+    /// Lets a member that [joins](Self::join) by itself be replaced when its log or its identity is
+    /// damaged. Its node then ends, so set this only if the program calls
+    /// [`Settings::replace_member`](crate::Settings::replace_member), as `balsa-node`'s builder can, and
+    /// starts the node again. All data must be in the data directory. A damaged state or snapshot is
+    /// repaired in place, without this setting.
     pub replace_if_damaged: bool,
 
     /// Lets the node with this name bootstrap the cluster if the nodes at all addresses of

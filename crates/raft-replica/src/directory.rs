@@ -26,6 +26,7 @@
 
 use std::fmt;
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -55,6 +56,8 @@ pub(crate) const STATE: &str = "state";
 const PARTS: [&str; 3] = [LOG, SNAPSHOTS, STATE];
 /// This file in [`LOG`] has the name of the log's store.
 const STORE: &str = "store";
+/// If [`LOG`] is a symlink, this file in it has the path of the directory `member` that uses the log.
+const LINKED_FROM: &str = "linked-from";
 /// This directory holds the temporary files of a [`Restore`].
 const TEMPORARY: &str = "temporary";
 /// The root of a file system has this directory.
@@ -266,11 +269,26 @@ impl DataDir {
         &self,
         reserve: DiskReserve,
     ) -> Result<Arc<dyn SnapshotStore>, StorageError> {
-        let files = self.part(SNAPSHOTS)?;
+        Ok(self.with_reserve(FileSnapshots::open(self.part(SNAPSHOTS)?)?, reserve))
+    }
+
+    /// Like [`DataDir::open_snapshots`], if the newest snapshot is damaged.
+    pub(crate) fn open_snapshots_for_repair(
+        &self,
+        reserve: DiskReserve,
+    ) -> Result<Arc<dyn SnapshotStore>, StorageError> {
+        Ok(self.with_reserve(FileSnapshots::open_for_repair(self.part(SNAPSHOTS)?)?, reserve))
+    }
+
+    fn with_reserve(
+        &self,
+        snapshots: FileSnapshots,
+        reserve: DiskReserve,
+    ) -> Arc<dyn SnapshotStore> {
         // If the size of the disk is unknown, its free space is unknown too.
-        let disk_space = files.disk_space("").unwrap_or_default();
+        let disk_space = self.files.disk_space(&member(SNAPSHOTS)).unwrap_or_default();
         let reserve = disk_space.map_or(0, |disk_space| reserve.bytes(disk_space.total_bytes) / 2);
-        Ok(Arc::new(FileSnapshots::open(files)?.with_reserve(reserve)))
+        Arc::new(snapshots.with_reserve(reserve))
     }
 
     /// The directory of an on-disk state machine, which is created if it does not exist.
@@ -353,6 +371,55 @@ impl DataDir {
             ))),
             _ => Ok(()),
         }
+    }
+
+    /// Rejects a directory without a log that still has a member's data. A new log would not fit that
+    /// data, and an export would then take the two for files of different members.
+    pub(crate) fn check_has_lost_no_log(&self) -> Result<(), StorageError> {
+        let has_state = self.has(STATE)? && DirectoryId::read(&*self.part(STATE)?)?.is_some();
+        // The state of a new member may be an application's existing data.
+        let has_run = ClusterRecord::read(self)?.is_some();
+        if (has_state && has_run) || self.read_newest_snapshot()?.is_some() {
+            let what = "the log or its identity is missing, although the member has data";
+            return Err(StorageError::corrupt(self.files.describe(&member(LOG)), what));
+        }
+        Ok(())
+    }
+
+    /// Records in a log on another disk that this directory uses it.
+    pub(crate) fn claim_log(&self) -> Result<(), StorageError> {
+        let Some(owner) = self.linking_member() else { return Ok(()) };
+        let log = self.part(LOG)?;
+        let owner = owner.to_string_lossy();
+        if read_text(&*log, LINKED_FROM).is_ok_and(|text| text.as_deref() == Some(&owner)) {
+            return Ok(());
+        }
+        replace_file(&*log, LINKED_FROM, &unfinished_metadata(LINKED_FROM), owner.as_bytes())
+    }
+
+    /// Rejects a copy of a directory whose symlink still leads to the log of the original. A directory
+    /// that was moved is accepted, since nothing at its old path links to the log.
+    pub(crate) fn check_log_is_own(&self) -> Result<(), StorageError> {
+        let Some(own) = self.linking_member() else { return Ok(()) };
+        let Ok(Some(owner)) = self.read_metadata(&format!("{LOG}/{LINKED_FROM}")) else {
+            return Ok(());
+        };
+
+        let inode = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
+        let original = Path::new(&owner);
+        if inode(original) != inode(&own) && inode(&original.join(LOG)) == inode(&own.join(LOG)) {
+            return Err(self.rejected(&format!(
+                "it is a copy, and its member/log links to the log of the original, {owner}: make that \
+                 link lead to a copy of the log"
+)));
+        }
+        Ok(())
+    }
+
+    /// The real path of `member`, if its log is a symlink.
+    fn linking_member(&self) -> Option<PathBuf> {
+        let member = self.files.real_path(MEMBER)?;
+        member.join(LOG).is_symlink().then(|| member.canonicalize().ok())?
     }
 
     /// The error for using a directory with unfinished work.

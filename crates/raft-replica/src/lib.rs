@@ -43,7 +43,7 @@ pub mod telemetry;
 mod workers;
 
 pub use balsa_raft_net::DiskPressure;
-pub use damage::RepairOutcome;
+pub use damage::ReplacementOutcome;
 pub use directory::DataDir;
 pub use error::{
     AdmissionError, ConfigError, ForceError, JoinError, MemberMismatch, NodeError, Rival,

@@ -141,6 +141,7 @@ impl StoppedMember {
     /// Keeps the member from starting; `None` if the directory has no log.
     fn lock_log(data_dir: &DataDir) -> Result<Option<LogDirectory>, StorageError> {
         data_dir.check_is_no_member_dir()?;
+        data_dir.check_log_is_own()?;
         // The data may be intact although the record is not.
         if let Ok(Some(work)) = data_dir.pending_operation() {
             return Err(data_dir.unfinished_error(work));
@@ -348,6 +349,12 @@ impl Rescue {
     /// What was found to be damaged or missing. It need not affect the best history.
     pub fn damage(&self) -> &[String] {
         &self.damage
+    }
+
+    /// The membership at the end of the longest history, committed or not.
+    pub(crate) fn newest_membership(&self) -> Option<Membership> {
+        let longest = self.histories.iter().max_by_key(|history| history.last().index)?;
+        Some(longest.log.recovered.log.membership().clone())
     }
 
     /// Removes the histories and returns them, the best first. Damage within a snapshot shows only
@@ -585,7 +592,7 @@ impl fmt::Debug for ReplaySource {
     }
 }
 
-fn missing_snapshot(base: Index) -> StorageError {
+pub(crate) fn missing_snapshot(base: Index) -> StorageError {
     StorageError::Missing { what: format!("the snapshot of the entries up to {base}") }
 }
 

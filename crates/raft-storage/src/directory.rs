@@ -25,7 +25,7 @@ use crate::files::{Files, Lock};
 
 const IDENTITY: &str = "identity";
 const IDENTITY_TEMPORARY: &str = "identity.tmp";
-const LOCK: &str = "lock";
+pub(crate) const LOCK: &str = "lock";
 const MAGIC: &[u8; 8] = b"BALSADIR";
 const LENGTH: usize = 40;
 

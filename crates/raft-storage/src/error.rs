@@ -4,6 +4,8 @@ use std::io;
 
 use balsa_raft_core::{BrokenLog, Index};
 
+use crate::files::bad_sectors::is_bad_sector;
+
 /// An error returned by a store.
 ///
 /// After a failed *write*, the contents of the disk are unknown, so the write is never retried and
@@ -118,8 +120,12 @@ impl StorageError {
         }
     }
 
-    /// Wraps an I/O error with the operation and the file.
+    /// Wraps an I/O error with the operation and the file. A bad sector that
+    /// [`OsFiles`](crate::files::OsFiles) has confirmed becomes [`StorageError::Corrupt`].
     pub fn io(operation: &'static str, file: impl Into<String>, source: io::Error) -> StorageError {
+        if is_bad_sector(&source) {
+            return StorageError::corrupt(file, &source.to_string());
+        }
         StorageError::Io { operation, file: file.into(), source }
     }
 
@@ -139,5 +145,7 @@ impl StorageError {
 
 fn fmt_damage(file: &str, offset: &u64, index: &Option<Index>, what: &str) -> String {
     let entry = index.map_or(String::new(), |index| format!(" (entry {index})"));
-    format!("{file} is corrupt at byte {offset}{entry}: {what}")
+    // Damage to a whole file, such as its loss, has the offset 0.
+    let position = if *offset == 0 { String::new() } else { format!(" at byte {offset}") };
+    format!("{file} is corrupt{position}{entry}: {what}")
 }

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use balsa_raft_core::Index;
 
 use crate::error::StorageError;
+use crate::files::bad_sectors::is_bad_sector;
 use crate::files::{File, Files};
 
 const FILE_NAME: &str = "progress";
@@ -28,6 +29,8 @@ pub(crate) struct ProgressFile {
     file: Option<Arc<dyn File>>,
     storage_id: u64,
     current: LogProgress,
+    /// The file has a bad sector, which would fail a partial write too. So it is replaced.
+    is_unreadable: bool,
 }
 
 /// Lower bounds on how far the log is synced and committed.
@@ -52,11 +55,10 @@ impl ProgressFile {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Err(error) => return Err(failed(error)),
         };
-        let current = match &file {
-            Some(file) => read(file.as_ref(), storage_id).map_err(failed)?,
-            None => None,
-        };
-        Ok(ProgressFile { file, storage_id, current: current.unwrap_or_default() })
+        let found = file.as_ref().map_or(Ok(None), |file| read(file.as_ref(), storage_id));
+        let is_unreadable = found.as_ref().is_err_and(is_bad_sector);
+        let current = if is_unreadable { None } else { found.map_err(failed)? };
+        Ok(ProgressFile { file, storage_id, current: current.unwrap_or_default(), is_unreadable })
     }
 
     /// Durably removes the file, which makes both bounds 0.
@@ -84,6 +86,10 @@ impl ProgressFile {
         }
 
         let failed = |error| StorageError::io("write", files.describe(FILE_NAME), error);
+        if std::mem::take(&mut self.is_unreadable) {
+            self.file = None;
+            files.remove(FILE_NAME).map_err(failed)?;
+        }
         let file = match &mut self.file {
             Some(file) => file,
             none => none.insert(files.create(FILE_NAME).map_err(failed)?),

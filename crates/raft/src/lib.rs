@@ -151,7 +151,7 @@ pub use balsa_raft_replica::{
     DataDir, FormatVersions, NodeError, NotReady, Span, StartError, Trace, config,
 };
 pub use machine::{
-    Batch, BoxError, Codec, MessagePack, Migration, Postcard, Replicated, Resolution, Row,
+    Batch, BoxError, Codec, Damaged, MessagePack, Migration, Postcard, Replicated, Resolution, Row,
     RowChanges, SnapshotWriter, StateMachine, Transient, UnresolvedWrite,
 };
 pub use node::{BackupError, Builder, CompareError, ErrorSource, ReplicatedNode, ReplicationError};

@@ -208,6 +208,7 @@ pub const IN_WHOLE_NODES: &[&str] = &[
     // With a script: tests/it/nodes/scenarios.
     "tunnels-to-clone",
     "repairs-without-quorum",
+    "repair-resets-log",
     "replica-reads-locally",
     "ignores-replica-history",
     "obeys-expiry-of-earlier-term",

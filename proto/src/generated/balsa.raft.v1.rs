@@ -621,6 +621,9 @@ pub struct Health {
     /// The newest format version that it and its peers allow.
     #[prost(uint32, tag = "14")]
     pub common_version: u32,
+    /// Whether the damage may affect the snapshots that the sender would send.
+    #[prost(bool, tag = "15")]
+    pub is_state_damaged: bool,
 }
 /// Nested message and enum types in `Health`.
 pub mod health {
@@ -803,6 +806,9 @@ pub struct HeartbeatAck {
     /// Set by a read replica.
     #[prost(message, optional, tag = "6")]
     pub history: ::core::option::Option<HistoryMark>,
+    /// Set if the sender's state is damaged: the index that a snapshot must reach to replace it.
+    #[prost(uint64, optional, tag = "7")]
+    pub needs_snapshot: ::core::option::Option<u64>,
 }
 /// Nested message and enum types in `HeartbeatAck`.
 pub mod heartbeat_ack {
@@ -824,6 +830,7 @@ pub mod heartbeat_ack {
         Unspecified = 0,
         SnapshotUnreadable = 1,
         StateHangs = 2,
+        AwaitsSnapshot = 3,
     }
     impl Health {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -835,6 +842,7 @@ pub mod heartbeat_ack {
                 Self::Unspecified => "HEALTH_UNSPECIFIED",
                 Self::SnapshotUnreadable => "HEALTH_SNAPSHOT_UNREADABLE",
                 Self::StateHangs => "HEALTH_STATE_HANGS",
+                Self::AwaitsSnapshot => "HEALTH_AWAITS_SNAPSHOT",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -843,6 +851,7 @@ pub mod heartbeat_ack {
                 "HEALTH_UNSPECIFIED" => Some(Self::Unspecified),
                 "HEALTH_SNAPSHOT_UNREADABLE" => Some(Self::SnapshotUnreadable),
                 "HEALTH_STATE_HANGS" => Some(Self::StateHangs),
+                "HEALTH_AWAITS_SNAPSHOT" => Some(Self::AwaitsSnapshot),
                 _ => None,
             }
         }

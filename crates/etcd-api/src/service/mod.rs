@@ -177,18 +177,21 @@ impl Context {
     }
 
     /// Waits until a long-lived stream must end, and returns the status for its client. That
-    /// happens when the server stops, or when the client requires a leader and there has been none
-    /// for three election timeouts. The status is always an error: some clients do not reconnect
-    /// after a clean end.
+    /// happens when the server stops or waits for a repair, or when the client requires a leader and
+    /// there has been none for three election timeouts. The status is always an error: some clients do
+    /// not reconnect after a clean end.
     pub(crate) fn end_of_stream(&self, metadata: &MetadataMap) -> StreamEnd {
         let stop = self.stop.clone();
         let leadership = self.leadership.clone();
         let mut lagging = self.lagging.clone();
+        let mut out_of_service = self.backend.cluster().replica().out_of_service();
         let timeout = requires_leader(metadata).then_some(3 * self.backend.election_timeout());
         Box::pin(async move {
             let falls_behind = async { lagging.wait_for(|is_lagging| *is_lagging).await.is_ok() };
+            let is_repairing = async { out_of_service.wait_for(|is_out| *is_out).await.is_ok() };
             tokio::select! {
                 () = stop.cancelled() => status::stopped(),
+                true = is_repairing => status::stopped(),
                 true = falls_behind, if timeout.is_some() => status::no_leader(),
                 () = leader_missing(leadership, timeout) => status::no_leader(),
             }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_kv_statemachine::AlarmAction;
+use balsa_raft_core::NodeId;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
@@ -35,11 +36,12 @@ pub(crate) async fn keep_limits(backend: Backend) {
         // Look at it first: if it finished after the alarms were read, it would be made twice.
         proposal.take_if(|proposal| proposal.is_finished());
         if proposal.is_none()
-            && let Some(action) = inner.due_alarm_action()
+            && let Some((action, member)) = inner.due_alarm_action()
         {
             let proposer = Arc::clone(inner);
-            let change =
-                async move { timeout(ALARM_TIMEOUT, change_alarm(&proposer, action)).await };
+            let change = async move {
+                timeout(ALARM_TIMEOUT, change_alarm(&proposer, action, member)).await
+            };
             proposal = Some(inner.runtime.spawn(change));
         }
 
@@ -114,19 +116,19 @@ impl DefragmentSchedule {
     }
 }
 
-async fn change_alarm(inner: &Inner, action: AlarmAction) {
+async fn change_alarm(inner: &Inner, action: AlarmAction, member: NodeId) {
     if action == AlarmAction::Raise {
         // There is no put to reject, and a failure is retried after the next check.
         let _ = inner.enforce_quota(0).await;
     } else {
-        inner.change_own_alarm(action).await;
+        inner.change_alarm(action, member).await;
     }
 }
 
 /// If another program has taken the headroom, a compaction would use up the space of the ballast.
 /// And one that meets a damaged block would end a node that can still serve the rest.
 async fn limit_compactions(inner: &Inner, spare_bytes: u64) {
-    let spare_bytes = if inner.replica.damage().is_some() { 0 } else { spare_bytes };
+    let spare_bytes = if inner.replica.is_state_suspect() { 0 } else { spare_bytes };
     let store = Arc::clone(&inner.store);
     let limit = move || store.keep_compactions_within(spare_bytes);
     if let Ok(Err(error)) = inner.runtime.spawn_blocking(limit).await {

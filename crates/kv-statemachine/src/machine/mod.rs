@@ -426,6 +426,8 @@ impl RawStateMachine for KvStateMachine {
     fn install(&mut self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
         self.recent = RowCache::default();
         self.store.install(snapshot)?;
+        // Commits are left over if damage has stopped the machine.
+        self.unsynced = UnsyncedCommits::default();
         self.compactions.clear();
         (self.applied, self.current) = load(self.store.as_ref(), self.avoids_damage)?;
         self.reader.publish(&self.current, Vec::new());

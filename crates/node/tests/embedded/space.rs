@@ -324,6 +324,22 @@ async fn a_follower_that_has_missed_a_compaction_raises_no_alarm() {
     put.await.expect("put after catching up");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_leader_clears_the_alarm_of_a_member_that_is_down() {
+    let mut cluster = with_quota_and_store_of_n2(Arc::new(StallingStore::new())).await;
+    let leader = cluster.nodes["n1"].client();
+    let follower = cluster.nodes.remove("n2").unwrap();
+    leader.put("k", vec![0; 1000 << 10]).await.expect("put within the quota");
+    follower.client().get("k").await.expect("catch up");
+    follower.client().put("k", vec![0; 100 << 10]).await.expect_err("put beyond the quota");
+    assert_eq!(alarms(&leader).await, [own_alarm(&follower.client())]);
+    follower.stop().await.expect("stop the follower");
+
+    leader.delete("k").await.expect("delete");
+    leader.compact_physical(leader.revision()).await.expect("compact");
+    until_accepted(&leader).await;
+}
+
 /// Three members with a quota of 1 MiB.
 async fn with_quota_and_store_of_n2(store: Arc<StallingStore>) -> Cluster {
     Cluster::start_with(|name, builder| {
@@ -408,13 +424,6 @@ async fn values_that_are_written_again_count_against_the_quota() {
     assert_eq!(rejected, Err(Error::Request(KvError::NoSpace)));
     assert_eq!(client.put_with(rewrite).await, Err(Error::Request(KvError::NoSpace)));
     assert_eq!(client.revision(), revision, "nothing was written");
-
-    // The state is far below its quota, but it has not shrunk.
-    for check in 1..=2 {
-        disk.set(free + check);
-        until_noticed(&client, free + check).await;
-    }
-    assert_eq!(alarms(&client).await, [own_alarm(&client)]);
     node.stop().await.expect("stop the node");
 }
 

@@ -15,7 +15,7 @@ use super::monitor::timeline;
 use super::offline::{commands, fingerprint, put_keys, run, succeed};
 
 const SHORT_LOG: &str = "the log ends earlier than it once did";
-const FIRST_SEGMENT: &str = "member/log/0000000000000001-*.log";
+const FIRST_SEGMENT: &str = "member/log/0000000000000001-*.seg";
 const NO_BALLAST: &str = "--disk-reserve-bytes=0";
 const WARNING: &str = "Warning: the history ends at index";
 
@@ -108,7 +108,7 @@ async fn a_log_that_is_damaged_in_the_middle_is_exported_up_to_there() {
     // With nothing left of the log, there is still the snapshot that the restore has written.
     put(&mut cluster, 0, "only in the log").await;
     cluster.kill_node(0);
-    let exported = succeed(&home, "rm n1/member/log/*.log; balsa export db --data-dir n1");
+    let exported = succeed(&home, "rm n1/member/log/*.seg; balsa export db --data-dir n1");
     assert!(exported.contains("no segments") && exported.contains("keys: 1,"), "{exported}");
 }
 
@@ -155,11 +155,11 @@ async fn a_copy_that_raced_with_a_snapshot_is_exported() {
             "{exported}"
         );
     }
-    let error = export_after(&home, "rm -rf state log/*.log snapshots").expect_err("export");
+    let error = export_after(&home, "rm -rf state log/*.seg snapshots").expect_err("export");
     assert!(error.contains("nothing can be rescued"), "{error}");
 
     succeed(&home, &format!("cd n1/member; {older}"));
-    assert_start_points_to_export(&mut cluster, "are lost");
+    assert_start_points_to_export(&mut cluster, "the snapshot of the entries");
     succeed(&home, "rm n1/member/snapshots/own-*/balsa-manifest");
     assert_start_points_to_export(&mut cluster, "it is missing");
 }
@@ -192,7 +192,7 @@ async fn the_files_of_another_cluster_are_not_exported() {
 
     for script in [
         format!("cp -r {theirs}/. ."),
-        format!("cp {theirs}/log/*.log log"),
+        format!("cp {theirs}/log/*.seg log"),
         format!("rm -r snapshots; cp -r {theirs}/snapshots ."),
     ] {
         let error = export_after(home, &script).expect_err(&script);
@@ -230,7 +230,7 @@ async fn member_with_snapshots(flags: &[&str]) -> Cluster {
     until("a snapshot", async || run(&home, "ls n1/member/snapshots/own-*")).await;
     until("the end of the first segment", async || {
         cluster.write_large_values(0, 1).await;
-        succeed(&home, "ls n1/member/log/*.log").lines().count() > 1
+        succeed(&home, "ls n1/member/log/*.seg").lines().count() > 1
     })
     .await;
     cluster.process(0).stop(STEP_TIMEOUT).expect("stop the node");

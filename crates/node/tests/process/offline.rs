@@ -47,7 +47,7 @@ async fn a_killed_member_is_read_without_a_change() {
 
     // A start would repair all of this.
     cluster.kill_node(0);
-    let segment = home.join(succeed(&home, "ls n1/member/log/*.log").trim());
+    let segment = home.join(succeed(&home, "ls n1/member/log/*.seg").trim());
     let segment = File::options().write(true).open(segment).expect("open the segment");
     segment.write_all_at(&[0xa5; 100], 512 * 1024).expect("tear the tail");
     succeed(&home, "cd n1/member/snapshots; cp -r own-* own-00000000000000ff; mkdir new-1");

@@ -5,7 +5,6 @@ mod broken_streams;
 mod builds;
 mod clusters;
 mod corruption;
-mod damage;
 mod log_stores;
 mod read_replicas;
 mod upgrades;
@@ -13,6 +12,8 @@ mod upgrades;
 // These need `LD_PRELOAD`, mount namespaces or `/proc`.
 #[cfg(target_os = "linux")]
 mod catch_up;
+#[cfg(target_os = "linux")]
+mod damage;
 #[cfg(target_os = "linux")]
 mod disks;
 #[cfg(target_os = "linux")]

@@ -35,7 +35,7 @@ impl Raft {
                 self.become_follower(None, fx);
                 self.retry_soon_if_leader_gone();
             }
-        } else if self.health() == Health::StateHangs && self.known_leader().is_some() {
+        } else if self.health() >= Health::StateHangs && self.known_leader().is_some() {
             // The state machine is hung, so let a healthier node campaign first. This node
             // campaigns at the next timeout if there is still no leader.
             self.become_follower(None, fx);

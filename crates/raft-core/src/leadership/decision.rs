@@ -51,6 +51,7 @@ impl Voters<'_> {
             (
                 (*reason == StepDownReason::LinksStalled).then_some(without_links),
                 peer.health,
+                fitness.is_state_damaged,
                 fitness.is_damaged,
                 fitness.is_low_on_disk,
                 Reverse(fitness.reached_voters),
@@ -90,6 +91,7 @@ impl Voters<'_> {
             (Ordering::Less, Health::StateHangs) => {
                 (peer.applied >= leader.applied).then_some(StepDownReason::StateHangs)
             }
+            (Ordering::Less, Health::AwaitsSnapshot) => Some(StepDownReason::Damaged),
             (Ordering::Less, _) => Some(StepDownReason::SnapshotUnreadable),
             (Ordering::Equal, _) => self.preference(&leader.fitness?, &peer.fitness?),
         }
@@ -101,6 +103,7 @@ impl Voters<'_> {
         let is_faster = self.config.transfer_slow_leader
             && delays.is_some_and(|(own, other)| is_much_longer(own, other));
         let criteria = [
+            (StepDownReason::Damaged, leader.is_state_damaged.cmp(&peer.is_state_damaged)),
             (StepDownReason::Damaged, leader.is_damaged.cmp(&peer.is_damaged)),
             (StepDownReason::LowOnDisk, leader.is_low_on_disk.cmp(&peer.is_low_on_disk)),
             (StepDownReason::ReachesFewer, peer.reached_voters.cmp(&leader.reached_voters)),

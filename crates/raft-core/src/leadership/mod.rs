@@ -54,6 +54,8 @@ pub struct Fitness {
     pub has_slow_disk: bool,
     /// Whether it has found damage in its data.
     pub is_damaged: bool,
+    /// Whether that damage may affect the snapshots that it sends.
+    pub is_state_damaged: bool,
     /// Whether its disk will soon be full.
     pub is_low_on_disk: bool,
     /// With how many other voters it exchanges messages.
@@ -152,7 +154,9 @@ impl Raft {
 
     fn health_after(&self, apply_timeout: Duration, is_snapshot_needed: bool) -> Health {
         let busy_since = self.apply.busy_since().unwrap_or(Time::NEVER);
-        if self.is_installing() || busy_since.after(apply_timeout) <= self.now {
+        if self.is_apply_paused() && !self.is_installing() {
+            Health::AwaitsSnapshot
+        } else if self.is_installing() || busy_since.after(apply_timeout) <= self.now {
             Health::StateHangs
         } else if is_snapshot_needed && self.snapshots.are_unreadable() {
             Health::SnapshotUnreadable
@@ -161,7 +165,7 @@ impl Raft {
         }
     }
 
-    fn apply_timeout(&self) -> Duration {
+    pub(crate) fn apply_timeout(&self) -> Duration {
         self.config.apply_timeout.max(self.config.election_timeout * 2)
     }
 

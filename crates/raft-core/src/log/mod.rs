@@ -139,6 +139,18 @@ impl Log {
         Write { seq, op: WriteOp::Install { from, id, meta } }
     }
 
+    /// Makes a received snapshot the newest one, and keeps all entries.
+    pub(crate) fn keep_snapshot(
+        &mut self,
+        now: Time,
+        from: NodeId,
+        id: TransferId,
+        meta: SnapshotMeta,
+    ) -> Write {
+        let seq = self.writes.issue(now, None);
+        Write { seq, op: WriteOp::KeepSnapshot { from, id, meta } }
+    }
+
     /// Records that all writes up to `seq` are durable, and returns whether that is news.
     pub(crate) fn persisted(&mut self, now: Time, seq: WriteSeq) -> bool {
         let durable = self.writes.durable();

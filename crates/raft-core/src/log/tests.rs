@@ -87,6 +87,7 @@ impl ListLog {
                 self.entries.retain(|entry| entry.index > meta.position.index);
                 self.base = meta.position.index.0;
             }
+            WriteOp::KeepSnapshot { .. } => {}
             WriteOp::Install { meta, .. } => {
                 self.base = meta.position.index.0;
                 self.entries.clear();

@@ -37,6 +37,15 @@ pub enum WriteOp {
         /// What the snapshot covers. This write leaves the log empty and the hard state unchanged.
         meta: SnapshotMeta,
     },
+    /// Like [`WriteOp::Install`], but leave the log unchanged. It holds the snapshot's last entry.
+    KeepSnapshot {
+        /// The sender of the snapshot.
+        from: NodeId,
+        /// The transfer.
+        id: TransferId,
+        /// What the snapshot covers.
+        meta: SnapshotMeta,
+    },
 }
 
 impl fmt::Display for WriteOp {
@@ -45,6 +54,9 @@ impl fmt::Display for WriteOp {
             WriteOp::HardState(hard_state) => write!(f, "hard state {hard_state}"),
             WriteOp::Append(entries) => write!(f, "append {}", EntryList(entries)),
             WriteOp::Purge(meta) => write!(f, "purge through {}", meta.position),
+            WriteOp::KeepSnapshot { from, id, meta } => {
+                write!(f, "keep snapshot {} from {from} id {id}", meta.position)
+            }
             WriteOp::Install { from, id, meta } => write!(f, "install {meta} from {from} id {id}"),
         }
     }

@@ -26,6 +26,7 @@ use crate::leader::Leader;
 use crate::leadership::Standing;
 use crate::message::{Body, Health, Round};
 use crate::raft::Raft;
+use crate::repair::PeerRepair;
 use crate::role::Role;
 use crate::status::PeerState;
 use crate::types::{Index, LogId, NodeId, Time, TransferId};
@@ -65,6 +66,7 @@ pub(crate) struct Progress {
     /// Set if the peer was removed from the cluster.
     pub(crate) removal: Option<Removal>,
     pub(crate) standing: Standing,
+    pub(crate) repair: PeerRepair,
     pub(crate) is_read_replica: bool,
     pub(crate) history: PeerHistory,
     /// Orders the read replicas by their last snapshot or fetch; 0 for other peers.
@@ -168,11 +170,17 @@ impl Raft {
     }
 
     /// Whether a read replica may get what it needs now. A paused one must not keep the others waiting.
-    fn has_turn(&self, leader: &Leader, replica: &Progress, action: &SendAction) -> bool {
+    pub(crate) fn has_turn(
+        &self,
+        leader: &Leader,
+        replica: &Progress,
+        action: &SendAction,
+    ) -> bool {
         let responds =
             |peer: &Progress| self.now < peer.contact.after(self.config.election_timeout);
         let gets_snapshot = |peer: &&Progress| {
-            matches!(peer.mode, SendMode::Snapshot { delivered_at: None, .. }) && responds(peer)
+            let is_catching_up = matches!(peer.mode, SendMode::Snapshot { delivered_at: None, .. });
+            (is_catching_up || peer.repair.transfer.is_some()) && responds(peer)
         };
 
         let peers = leader.peers.values();
@@ -288,6 +296,7 @@ impl Raft {
         let is_retry = peer.is_catching_up;
         peer.mode = SendMode::Snapshot { id: transfer, index, delivered_at: None, is_retry };
         peer.fetch = None;
+        peer.repair = PeerRepair::default();
         peer.is_catching_up = true;
         peer.take_turn(transfer.counter);
         fx.push(Effect::SendSnapshot { to: id, term, id: transfer });
@@ -448,7 +457,7 @@ impl Raft {
         };
 
         // The reported health may be outdated, since the peer may be replacing its state now.
-        peer.health.take_if(|health| *health < Health::StateHangs);
+        peer.health.take_if(|health| *health != Health::StateHangs);
         let is_current = matches!(peer.mode, SendMode::Snapshot { id: sent, .. } if sent == id);
         planted!(SnapshotAckByTermAlone, let (is_current, matched) = peer.accept_any_ack(matched));
 
@@ -458,8 +467,8 @@ impl Raft {
             peer.matched = peer.matched.max(matched);
             peer.replicate();
         } else {
-            // The response belongs to an earlier transfer, but still proves that the entries up to
-            // `matched` are durable.
+            // The response belongs to an earlier transfer or to a repair, but still proves that the
+            // entries up to `matched` are durable.
             peer.acknowledge(matched);
             self.ignore(from, IgnoreReason::Stale, fx);
         }
@@ -473,6 +482,10 @@ impl Raft {
         delivery: Delivery,
         fx: &mut Effects,
     ) {
+        if self.end_repair_transfer(to, id) {
+            return self.snapshots.on_sent(delivery);
+        }
+
         let now = self.now;
         match self.peer(to) {
             Some((_, peer)) => match &mut peer.mode {
@@ -726,7 +739,7 @@ impl Raft {
 }
 
 /// What a peer needs next.
-enum SendAction {
+pub(crate) enum SendAction {
     /// Nothing for now: the in-flight window is full, a response is pending, or the peer is up to
     /// date.
     Nothing,
@@ -757,6 +770,7 @@ impl Progress {
             checked_at: now,
             removal: None,
             standing: Standing::default(),
+            repair: PeerRepair::default(),
             is_read_replica,
             history: if is_read_replica { PeerHistory::Unchecked } else { PeerHistory::Same },
             last_turn: 0,
@@ -808,7 +822,7 @@ impl Progress {
     /// Whether the peer can install a snapshot now. During an installation it would discard a
     /// second snapshot.
     fn can_install(&self) -> bool {
-        self.health.is_some() && self.can_lead()
+        self.health.is_some_and(|health| health != Health::StateHangs)
     }
 
     /// See [`PeerStatus::is_stalled`](crate::PeerStatus::is_stalled).

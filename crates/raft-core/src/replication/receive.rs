@@ -131,7 +131,16 @@ impl Raft {
         let own = self.config.id;
         let history = self.membership().history_mark(own, self.log.last_index());
         let history = history.filter(|_| self.membership().is_read_replica(own));
-        let ack = Body::HeartbeatAck { round, verified, health, applied, write_time, history };
+        let needs_snapshot = self.needed_snapshot();
+        let ack = Body::HeartbeatAck {
+            round,
+            verified,
+            health,
+            applied,
+            write_time,
+            history,
+            needs_snapshot,
+        };
         self.send(from, ack, fx);
         self.resend_read(fx);
         self.purge_kept_entries(fx);

@@ -119,6 +119,7 @@ fn heartbeat_ack(round: Round) -> Body {
         applied,
         write_time: Default::default(),
         history: None,
+        needs_snapshot: None,
     }
 }
 

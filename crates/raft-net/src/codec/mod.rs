@@ -221,16 +221,23 @@ fn message_to_wire(message: &Message) -> wire::RaftMessage {
             commit: commit.0,
             keep_log_from: keep_log_from.map(|index| index.0),
         }),
-        Body::HeartbeatAck { round, verified, health, applied, write_time, history } => {
-            Wire::HeartbeatAck(wire::HeartbeatAck {
-                round: round.0,
-                verified: verified.0,
-                health: health_to_wire(*health).into(),
-                applied: applied.0,
-                write_time_us: micros(*write_time),
-                history: history.map(mark_to_wire),
-            })
-        }
+        Body::HeartbeatAck {
+            round,
+            verified,
+            health,
+            applied,
+            write_time,
+            history,
+            needs_snapshot,
+        } => Wire::HeartbeatAck(wire::HeartbeatAck {
+            round: round.0,
+            verified: verified.0,
+            health: health_to_wire(*health).into(),
+            applied: applied.0,
+            write_time_us: micros(*write_time),
+            history: history.map(mark_to_wire),
+            needs_snapshot: needs_snapshot.map(|index| index.0),
+        }),
         Body::PreVote { next, last } => {
             Wire::PreVote(wire::PreVote { next: next.0, last: Some(log_id_to_wire(*last)) })
         }
@@ -288,6 +295,7 @@ fn health_to_wire(health: Health) -> wire::heartbeat_ack::Health {
         Health::Healthy => Wire::Unspecified,
         Health::SnapshotUnreadable => Wire::SnapshotUnreadable,
         Health::StateHangs => Wire::StateHangs,
+        Health::AwaitsSnapshot => Wire::AwaitsSnapshot,
     }
 }
 
@@ -437,6 +445,7 @@ fn message_from_wire(message: wire::RaftMessage) -> Result<Message, DecodeError>
             applied: index(body.applied)?,
             write_time: Duration::from_micros(body.write_time_us),
             history: body.history.map(mark_from_wire),
+            needs_snapshot: body.needs_snapshot.map(index).transpose()?,
         },
         Wire::PreVote(body) => {
             Body::PreVote { next: self::term(body.next)?, last: log_id_from_wire(body.last)? }
@@ -477,6 +486,7 @@ fn health_from_wire(health: wire::heartbeat_ack::Health) -> Health {
         Wire::Unspecified => Health::Healthy,
         Wire::SnapshotUnreadable => Health::SnapshotUnreadable,
         Wire::StateHangs => Health::StateHangs,
+        Wire::AwaitsSnapshot => Health::AwaitsSnapshot,
     }
 }
 

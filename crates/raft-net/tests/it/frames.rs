@@ -62,6 +62,7 @@ fn health_report() -> impl Strategy<Value = balsa_raft_net::Health> {
             balsa_raft_net::Health {
                 common_version: reached_voters % 5,
                 is_damaged: reached_voters % 2 == 1,
+                is_state_damaged: reached_voters % 6 == 0,
                 is_repairing: reached_voters % 3 == 1,
                 is_low_on_disk,
                 spare_bytes,
@@ -223,7 +224,12 @@ fn append() -> impl Strategy<Value = Message> {
 }
 
 fn health() -> impl Strategy<Value = Health> {
-    prop::sample::select(vec![Health::Healthy, Health::SnapshotUnreadable, Health::StateHangs])
+    prop::sample::select(vec![
+        Health::Healthy,
+        Health::SnapshotUnreadable,
+        Health::StateHangs,
+        Health::AwaitsSnapshot,
+    ])
 }
 
 fn body() -> impl Strategy<Value = Body> {
@@ -238,7 +244,16 @@ fn body() -> impl Strategy<Value = Body> {
                 let mark =
                     balsa_raft_core::HistoryMark { index: verified, leader: Incarnation(round.0) };
                 let history = (applied.0 % 2 == 0).then_some(mark);
-                Body::HeartbeatAck { round, verified, health, applied, write_time, history }
+                let needs_snapshot = (health == Health::AwaitsSnapshot).then_some(verified);
+                Body::HeartbeatAck {
+                    round,
+                    verified,
+                    health,
+                    applied,
+                    write_time,
+                    history,
+                    needs_snapshot,
+                }
             }),
         (any::<u64>(), index()).prop_map(|(number, sent)| Body::Ping {
             number,

@@ -1,75 +1,106 @@
-//! What a member does about damage to its data (docs/adr/0008-sick-members.md).
+//! What a member does about damage to its data (docs/adr/0027-repairs.md).
 //!
 //! ```text
-//!   a read, the scrub ─┐            ┌─▶ the file `damaged`, which outlasts a restart
-//!   a snapshot, fetch ─┼─▶ report ──┼─▶ its health: probes, metrics, and who leads
-//!   the node's end ────┘            ├─▶ the node stops, if the damage is in its log
-//!                                   └─▶ a request for a repair, if that is enabled
+//!   a read, apply, the scrub ─┐             ┌─▶ the file `damaged`, which outlasts a restart
+//!   a snapshot, a fetch ──────┼─▶ monitor ──┼─▶ its health: probes, metrics, and who leads
+//!   the start ────────────────┘             └─▶ repair ─▶ in place, or else the node stops
+//!                                                         for a replacement
 //! ```
 //!
-//! Only a repair deletes anything. A member also counts as intact again after a whole scrub without
-//! a finding, since a snapshot or a compaction may have replaced the file.
+//! The monitor keeps one finding for each [`Part`]. A finding ends when a snapshot has replaced the
+//! part, or when a whole scrub no longer finds damage in it.
 
 mod repair;
+mod replacement;
 mod scrub;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
-use balsa_raft_core::StopReason;
-use balsa_raft_driver::diagnosis::Cause;
-use balsa_raft_net::Backoff;
 use balsa_raft_storage::{DamageObserver, StorageError};
 
 use crate::directory::{DataDir, LOG};
 use crate::environment::{Environment, watch};
-use crate::error::NodeError;
 use crate::replica::ReplicaHandle;
 use crate::settings::Settings;
+use crate::space::DiskReserve;
 
-pub use repair::RepairOutcome;
-use repair::Response;
-pub(crate) use repair::{
-    Repair, delete_replaced_member, has_replaced_member, has_room_for_copy, is_movable,
+pub use replacement::ReplacementOutcome;
+pub(crate) use replacement::{
+    Replacement, delete_replaced_member, has_replaced_member, has_room_for_copy, is_movable,
+    peers_of_replaced_member,
 };
 pub(crate) use scrub::{FileLister, Scrub};
 
 /// This file has the time and the description of the first finding.
 pub(crate) const DAMAGED: &str = "damaged";
+/// This file has the time at which the last repair was finished.
+const REPAIRED: &str = "repaired";
 
-const REMEDY: &str = "if the other members are intact and a quorum, replace this member. Otherwise \
-    delete nothing. Take a backup, or if that fails, export the data without the damaged blocks \
-    (docs/operations/disk-failures.md#damaged-data)";
+/// Damage that returns within this time suggests a failing disk, which no repair cures.
+const PROBATION: Duration = Duration::from_secs(24 * 3600);
 
 /// Where damage is, from the least to the most serious place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Part {
-    /// Anything that the member's votes and acknowledgements do not depend on.
-    Other,
+    /// An earlier process has found the damage. A scrub shows where it is now.
+    Unknown,
+    /// The newest snapshot.
+    Snapshot,
+    /// The state.
+    State,
     /// Old entries cannot be read. The running node still knows its term, its vote and the shape of
     /// its log, and new entries still reach the disk.
     LogEntries,
+    /// The files that name the member and its cluster. Only a start needs them.
+    Identity,
     /// What the node writes to its log may not last.
     LogFiles,
 }
 
-/// Damage that a member has found.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Finding {
-    /// Since the Unix epoch.
+/// The damage that a member knows of.
+#[derive(Clone, Debug, Default)]
+struct Findings {
+    /// What is wrong with each damaged part.
+    parts: BTreeMap<Part, String>,
+    /// The parts that were reported since the current scrub began.
+    confirmed: BTreeSet<Part>,
+    /// When the first of them was found, since the Unix epoch.
     found_at: Duration,
-    what: String,
-    part: Part,
-    /// Whether it was reported since the current scrub began.
-    is_confirmed: bool,
-    /// Whether a whole scrub has passed since it was last reported.
-    is_gone: bool,
+    /// Whether the state machine applies no entries.
+    has_state_failed: bool,
+    /// Whether a snapshot has replaced a damaged state, which is not recorded yet.
+    is_state_repaired: bool,
+    /// The size of the last snapshot that the leader has offered, if that did not fit on the disk.
+    refused_bytes: Option<u64>,
+    /// How often the scrub was told to begin again. What an older pass finds is outdated.
+    scrub_generation: u64,
+    scrub: ScrubStatus,
+}
+
+/// Whether the findings are known to be all the damage that there is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum ScrubStatus {
+    #[default]
+    Needed,
+    /// The scrub runs at full speed.
+    Urgent,
+    /// An error has spoiled that pass. The next one runs at the usual rate.
+    Failed,
+    Complete,
 }
 
 /// Knows whether this member is damaged.
 pub(crate) struct DamageMonitor {
-    finding: watch::Sender<Option<Finding>>,
+    findings: watch::Sender<Findings>,
+    /// See [`ReplicaHandle::out_of_service`].
+    is_out_of_service: watch::Sender<bool>,
+    /// When the last repair was finished, in seconds since the Unix epoch; 0 if there was none.
+    repaired_at_s: AtomicU64,
     data_dir: DataDir,
+    reserve: DiskReserve,
     environment: Environment,
     /// Whether the directory of a member that this one has replaced was still there at the start.
     pub has_replaced_member: bool,
@@ -79,80 +110,134 @@ impl DamageMonitor {
     /// Reads what an earlier process has found. This blocks.
     pub(crate) fn open(settings: &Settings) -> Result<DamageMonitor, StorageError> {
         let data_dir = settings.data_dir.clone();
-        let finding = data_dir.read_metadata(DAMAGED)?.map(|text| {
+        let mut findings = Findings::default();
+        if let Some(text) = unless_damaged(data_dir.read_metadata(DAMAGED))? {
             let (seconds, what) = text.trim_end().split_once('\n').unwrap_or_default();
-            // Each start verifies the whole log, and fails if that is still damaged.
-            Finding::new(Duration::from_secs(seconds.parse().unwrap_or(0)), what, Part::Other)
-        });
+            findings.found_at = Duration::from_secs(seconds.parse().unwrap_or(0));
+            findings.parts.insert(Part::Unknown, what.to_owned());
+        }
+
         Ok(DamageMonitor {
-            finding: watch::Sender::new(finding),
+            findings: watch::Sender::new(findings),
+            is_out_of_service: watch::Sender::new(false),
+            repaired_at_s: AtomicU64::new(last_repair(&data_dir)?.unwrap_or_default().as_secs()),
             has_replaced_member: has_replaced_member(&data_dir),
+            reserve: settings.storage.disk_reserve,
             environment: settings.runtime.environment.clone(),
             data_dir,
         })
     }
 
     pub(crate) fn is_damaged(&self) -> bool {
-        self.finding.borrow().is_some()
+        !self.findings.borrow().parts.is_empty()
     }
 
-    /// Takes note of damage. This does not block.
+    /// Whether this part is known to be damaged.
+    pub(crate) fn has(&self, part: Part) -> bool {
+        self.findings.borrow().parts.contains_key(&part)
+    }
+
+    pub(crate) fn repaired_at_s(&self) -> u64 {
+        self.repaired_at_s.load(Ordering::Relaxed)
+    }
+
+    /// Records a finding. This does not block.
     pub(crate) fn report(&self, part: Part, what: &str) {
         let now = unix_time(&self.environment);
-        self.finding.send_modify(|finding| {
-            let known = finding.get_or_insert_with(|| Finding::new(now, what, part));
-            if part > known.part {
-                *known = Finding::new(known.found_at, what, part);
-            }
-            known.is_confirmed = true;
-            known.is_gone = false;
+        self.findings.send_modify(|findings| findings.add(part, what, now));
+    }
+
+    /// Records that the state is too damaged to apply entries.
+    pub(crate) fn report_failed_state(&self, what: &str) {
+        let now = unix_time(&self.environment);
+        self.findings.send_modify(|findings| {
+            findings.add(Part::State, what, now);
+            findings.has_state_failed = true;
         });
     }
 
-    /// Durably records the finding, if there is one. This blocks.
+    /// Records that the leader has offered a snapshot, with its size if it does not fit.
+    pub(crate) fn on_snapshot_offer(&self, refused_bytes: Option<u64>) {
+        self.findings.send_modify(|findings| findings.refused_bytes = refused_bytes);
+    }
+
+    /// Records that a verified snapshot has become the newest one, and has replaced the state.
+    pub(crate) fn on_snapshot_installed(&self) {
+        self.findings.send_modify(|findings| {
+            let before = findings.parts.len();
+            findings.parts.retain(|part, _| *part > Part::State);
+            findings.has_state_failed = false;
+            if findings.parts.len() < before {
+                findings.is_state_repaired = true;
+                findings.restart_scrub(ScrubStatus::Needed);
+            }
+        });
+    }
+
+    /// Durably records the findings, if there are any. This blocks.
     pub(crate) fn save(&self) -> Result<(), StorageError> {
-        let Some(Finding { found_at, what, .. }) = self.finding() else { return Ok(()) };
+        let findings = self.findings.borrow().clone();
+        let Some(what) = findings.worst() else { return Ok(()) };
         // The directory may have been moved away, and must not come back with only this file.
         if self.data_dir.has(DAMAGED)? || !self.data_dir.has(LOG)? {
             return Ok(());
         }
-        self.data_dir.write_metadata(DAMAGED, &format!("{}\n{what}\n", found_at.as_secs()))
+        self.data_dir.write_metadata(DAMAGED, &format!("{}\n{what}\n", findings.found_at.as_secs()))
     }
 
-    fn finding(&self) -> Option<Finding> {
-        self.finding.borrow().clone()
-    }
-
-    fn on_scrub_begun(&self) {
-        self.finding.send_modify(|finding| {
-            if let Some(finding) = finding {
-                finding.is_confirmed = false;
-            }
-        });
-    }
-
-    fn on_scrub_passed(&self) {
-        self.finding.send_modify(|finding| {
-            if let Some(finding) = finding {
-                finding.is_gone = !finding.is_confirmed;
-            }
-        });
-    }
-
-    /// Forgets a finding that a scrub has not confirmed. This blocks.
-    fn forget_if_gone(&self) -> Result<(), StorageError> {
-        if self.finding().is_some_and(|finding| finding.is_gone) {
+    /// Durably records that the member is intact again. This blocks.
+    fn save_recovery(&self, is_repaired: bool) -> Result<(), StorageError> {
+        // In the other order, a crash would make the old finding look like one that has returned.
+        if self.data_dir.has(DAMAGED)? {
             self.data_dir.remove_metadata(DAMAGED)?;
-            self.finding.send_modify(|finding| drop(finding.take_if(|finding| finding.is_gone)));
-            tracing::warn!("a whole scrub has found no damage: this member counts as intact again");
+        }
+        if is_repaired {
+            let now = unix_time(&self.environment);
+            self.repaired_at_s.store(now.as_secs(), Ordering::Relaxed);
+            record_repair(&self.data_dir, now)?;
         }
         Ok(())
     }
 }
 
-impl Finding {
-    fn new(found_at: Duration, what: &str, part: Part) -> Finding {
-        Finding { found_at, what: what.to_owned(), part, is_confirmed: true, is_gone: false }
+impl Findings {
+    fn add(&mut self, part: Part, what: &str, now: Duration) {
+        if self.parts.is_empty() {
+            self.found_at = now;
+            self.scrub = ScrubStatus::Needed;
+        }
+        if !self.parts.contains_key(&part) && self.scrub == ScrubStatus::Complete {
+            self.scrub = ScrubStatus::Needed;
+        }
+        self.confirmed.insert(part);
+        self.parts.entry(part).or_insert_with(|| what.to_owned());
+    }
+
+    /// The description of the most serious finding.
+    fn worst(&self) -> Option<&String> {
+        self.parts.values().next_back()
+    }
+
+    fn restart_scrub(&mut self, status: ScrubStatus) {
+        self.scrub_generation += 1;
+        self.scrub = status;
+    }
+
+    fn on_scrub_failed(&mut self) {
+        if self.scrub == ScrubStatus::Urgent {
+            self.scrub = ScrubStatus::Failed;
+        }
+    }
+
+    /// Forgets what a whole scrub has not confirmed. A compaction may have replaced the file.
+    fn on_scrub_complete(&mut self) {
+        if self.has_state_failed {
+            self.confirmed.insert(Part::State);
+        }
+        self.parts.retain(|part, _| self.confirmed.contains(part));
+        if self.scrub != ScrubStatus::Needed {
+            self.scrub = ScrubStatus::Complete;
+        }
     }
 }
 
@@ -160,83 +245,48 @@ impl Finding {
 impl<R: Send + 'static> ReplicaHandle<R> {
     /// What this member has found to be damaged, if anything.
     pub fn damage(&self) -> Option<String> {
-        self.damage.finding().map(|finding| finding.what)
+        self.damage.findings.borrow().worst().cloned()
+    }
+
+    /// Whether the state is damaged, or may be. Work that rewrites the state should then wait, since it
+    /// would fail a state that can still serve most requests.
+    pub fn is_state_suspect(&self) -> bool {
+        self.damage.has(Part::State) || self.damage.has(Part::Unknown)
+    }
+
+    /// True while this member applies no entries because its state is damaged, and another member
+    /// leads. Writes and linearizable reads then wait for the repair, so a server should send its
+    /// clients to the other members.
+    pub fn out_of_service(&self) -> watch::Receiver<bool> {
+        self.damage.is_out_of_service.subscribe()
     }
 
     /// The function through which the store of the state reports damage that a reader has met.
     pub fn damage_observer(&self) -> DamageObserver {
         let monitor = Arc::clone(&self.damage);
-        Box::new(move |error| monitor.report(Part::Other, &error.without_advice()))
+        Box::new(move |error| monitor.report(Part::State, &error.without_advice()))
     }
+}
 
-    /// Acts on each finding, until the node has ended.
-    pub(crate) async fn contain_damage(self: Arc<Self>, repair: Option<Repair>) {
-        tokio::select! {
-            biased;
-            () = self.wait_until_ended() => {}
-            reason = self.wait_until_unfit_to_vote() => self.workers.stop_because(reason),
-            () = self.wait_until_replaced(repair) => {
-                self.workers.stop_because(NodeError::Dismissed(StopReason::Removed));
-            }
-        }
-    }
+fn record_repair(data_dir: &DataDir, now: Duration) -> Result<(), StorageError> {
+    data_dir.write_metadata(REPAIRED, &format!("{}\n", now.as_secs()))
+}
 
-    /// A node with a damaged log does not start again. So while its votes are still true, it stays
-    /// until the others can do without it. Nobody relies on the votes of the only voter.
-    async fn wait_until_unfit_to_vote(&self) -> NodeError {
-        let mut findings = self.damage.finding.subscribe();
-        loop {
-            // This handle keeps the sender.
-            let _ = findings.wait_for(Option::is_some).await.map(drop);
-            let Some(Finding { part, what, .. }) = self.damage.finding() else { continue };
-            let is_unfit = match part {
-                Part::Other => false,
-                Part::LogEntries => self.reason_to_avoid() == Some(Cause::Damage),
-                Part::LogFiles => !self.status().membership.all_voters().eq([self.member]),
-            };
-            if is_unfit {
-                return NodeError::LogDamaged(what);
-            }
-            self.sleep(self.election_timeout / 4).await;
-        }
-    }
+/// When the last repair was finished, since the Unix epoch. This blocks.
+fn last_repair(data_dir: &DataDir) -> Result<Option<Duration>, StorageError> {
+    let text = unless_damaged(data_dir.read_metadata(REPAIRED))?;
+    Ok(text.and_then(|text| text.trim().parse().ok()).map(Duration::from_secs))
+}
 
-    /// Records each finding, and asks for a repair while it lasts.
-    async fn wait_until_replaced(&self, mut repair: Option<Repair>) {
-        let mut findings = self.damage.finding.subscribe();
-        loop {
-            let _ = findings.wait_for(Option::is_some).await.map(drop);
-            tracing::error!(error = self.damage(), remedy = REMEDY, "this member is damaged");
+/// Whether damage was found so soon after a repair that the operator must check the disk.
+fn has_returned(repaired_at: Option<Duration>, found_at: Duration) -> bool {
+    repaired_at.is_some_and(|at| found_at.saturating_sub(at) < PROBATION)
+}
 
-            let mut backoff = Backoff::new(self.election_timeout / 2, self.election_timeout * 5);
-            while let Some(finding) = self.damage.finding() {
-                // Without the file, a repair would look like a removal by the operator.
-                let is_saved = self.update_record(DamageMonitor::save).await;
-                let response = match repair.as_mut().filter(|_| is_saved) {
-                    Some(repair) => repair.request(&self.runtime, finding.found_at).await,
-                    None => Response::Never,
-                };
-
-                match response {
-                    Response::Replaced(_) => return,
-                    Response::Unknown => {}
-                    Response::NotNow | Response::Never => {
-                        self.update_record(DamageMonitor::forget_if_gone).await;
-                    }
-                }
-                self.sleep(backoff.next_delay()).await;
-            }
-        }
-    }
-
-    /// Returns whether the update has succeeded.
-    async fn update_record(&self, update: fn(&DamageMonitor) -> Result<(), StorageError>) -> bool {
-        let monitor = Arc::clone(&self.damage);
-        let result = self.runtime.spawn_blocking(move || update(&monitor)).await;
-        if let Ok(Err(error)) = &result {
-            tracing::warn!(%error, "cannot update the record of the damage");
-        }
-        matches!(result, Ok(Ok(())))
+fn unless_damaged<T>(read: Result<Option<T>, StorageError>) -> Result<Option<T>, StorageError> {
+    match read {
+        Err(error) if error.is_damage() => Ok(None),
+        read => read,
     }
 }
 

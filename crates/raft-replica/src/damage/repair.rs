@@ -1,572 +1,422 @@
-//! A damaged member replaces itself (docs/adr/0009-joining.md).
+//! A running member repairs itself in place, and keeps its id and its vote.
 //!
-//! ```text
-//!   request     the leader removes the member and adds its successor, in one change
-//!   set aside   the node has ended; `member` becomes `member.damaged`
-//!   join        an ordinary start, with an empty directory and the successor's id
-//!   delete      the successor is a voter; `member.damaged` goes
-//! ```
+//! | Damaged | Repair |
+//! |---|---|
+//! | the state | install a snapshot from an intact leader |
+//! | the snapshot | verify the state, then take a new snapshot |
+//! | old entries | verify the state, take a new snapshot, and purge the entries |
+//! | the log's files, or the identity | none: the node stops for a [replacement](super::replacement) |
 //!
-//! No step records progress. The successor's id follows from the member's, so after a crash the same
-//! request finds out whether it was granted. A node that crashes right after the rename joins under
-//! a random id, as any wiped member does.
+//! The state is verified first because it becomes the only copy on this member, and because a snapshot
+//! may share its files. [`next_step`] makes the decision, and the task here performs it.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt;
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
-use balsa_raft_core::{Index, NodeId, StopReason};
-use balsa_raft_driver::join::GONE_TIMEOUTS;
-use balsa_raft_net::{
-    ClusterView, JoinRequest, JoinStatus, Lineage, NodeReport, PeerAddress, PeerClient,
-    ReplicaProgress, Target,
-};
-use balsa_raft_storage::files::{Files, OsFiles, read_file};
-use balsa_raft_storage::{DirectoryId, StorageError};
+use balsa_raft_core::Index;
+use balsa_raft_driver::FatalError;
+use balsa_raft_net::Backoff;
+use balsa_raft_storage::StorageError;
+use tokio::time::Instant;
 
-use super::{DamageMonitor, Part, unix_time};
-use crate::directory::{DataDir, LOG, MEMBER, SET_ASIDE, STATE};
-use crate::environment::{BoxFuture, Executor};
-use crate::error::StartError;
-use crate::identity::{self, ClusterRecord, Record};
-use crate::membership::short_hash;
-use crate::replica::ReplicaHandle;
-use crate::runtime::NodeRuntime;
-use crate::settings::Settings;
-use crate::space::DiskReserve;
-use crate::start::{Survey, poll_interval};
+use super::replacement::{Obstacle, Replacement, has_room_for_snapshot};
+use super::{DamageMonitor, Findings, PROBATION, Part, ScrubStatus, has_returned, last_repair};
+use crate::directory::{LOG, SNAPSHOTS};
+use crate::error::NodeError;
+use crate::replica::{MAX_REPORT_AGE, ReplicaHandle};
 
-/// The name of [`SET_ASIDE`] while it is being deleted.
-const DELETED: &str = "member.deleted";
-/// This file in [`SET_ASIDE`] names the history in which the member was replaced.
-const REPLACED_IN: &str = "replaced-in";
-/// This file has the time at which the last repair was finished.
-const REPAIRED: &str = "repaired";
+const REMEDY: &str = "keep its data, and see docs/operations/disk-failures.md#damaged-data";
 
-/// Damage that returns within this time suggests a failing disk, which no repair cures.
-const PROBATION: Duration = Duration::from_secs(24 * 3600);
+/// What a damaged member knows about itself and its cluster.
+#[derive(Clone, Debug, Default)]
+struct Situation {
+    parts: BTreeSet<Part>,
+    has_state_failed: bool,
+    /// Whether a scrub has just read all data.
+    is_verified: bool,
+    is_sole_voter: bool,
+    has_room_for_flush: bool,
+    /// Whether another member leads, and can send a snapshot.
+    has_intact_leader: bool,
+    /// Whether the other voters are a healthy quorum, and have had the time to report damage too.
+    is_dispensable: bool,
+    disk: DiskFacts,
+}
 
-/// The result of [`Settings::repair`], which has logged the reason.
+/// What the data directory allows.
+#[derive(Clone, Copy, Debug, Default)]
+struct DiskFacts {
+    has_returned: bool,
+    has_room_for_snapshot: bool,
+    /// What would prevent a replacement.
+    replacement_obstacle: Option<Obstacle>,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RepairOutcome {
-    /// The member is removed, and its directory is set aside. Start the node again: it joins as a new
-    /// member.
-    Replaced,
-    /// The cluster cannot do without the member now. Start the node again: it runs if its damage
-    /// allows that, and otherwise fails as before.
-    Postponed,
-    /// The member is not damaged, or the operator must act.
-    Declined,
+enum Step {
+    /// Ask the leader for a snapshot.
+    CopyState,
+    /// Scrub all data at full speed.
+    Verify,
+    /// Take a snapshot, and purge the log if that is damaged.
+    RenewSnapshot,
+    /// End the node.
+    Stop,
+    Wait(Obstacle),
 }
 
-impl Settings {
-    /// Has a damaged member [replaced](crate::config::ClusterConfig::replace_if_damaged). Call this
-    /// when a node has [failed to start](StartError::may_need_repair) or has
-    /// [ended](crate::NodeError::may_need_repair), with the `damage` that its error reports. It takes
-    /// up to ten election timeouts, and is safe to cancel.
-    ///
-    /// # Errors
-    ///
-    /// [`StartError::Storage`] if the directory cannot be read or changed, or
-    /// [`StartError::Cancelled`].
-    pub fn repair(self, damage: Option<String>) -> BoxFuture<Result<RepairOutcome, StartError>> {
-        Box::pin(async move {
-            let Some(mut repair) = Repair::new(&self) else { return Ok(RepairOutcome::Declined) };
-            let monitor = DamageMonitor::open(&self)?;
-            if let Some(what) = damage {
-                monitor.report(Part::Other, &what);
-            }
-            let Some(finding) = monitor.finding() else { return Ok(RepairOutcome::Declined) };
+fn next_step(situation: &Situation) -> Step {
+    let Situation { has_state_failed, is_sole_voter, is_dispensable, disk, .. } = *situation;
+    let has = |part| situation.parts.contains(&part);
 
-            let runtime = NodeRuntime::new(&self.runtime.environment)?;
-            runtime.blocking(move || monitor.save()).await?;
-
-            // The leader may first have to see that the member is gone.
-            let environment = &self.runtime.environment;
-            let deadline = environment.now() + self.raft.election_timeout * 2 * GONE_TIMEOUTS;
-            while environment.now() < deadline {
-                match repair.request(&runtime.handle(), finding.found_at).await {
-                    // A reader of the node that has ended may still have the state open.
-                    Response::Replaced(request) if !self.data_dir.is_in_use() => {
-                        let data_dir = self.data_dir.clone();
-                        runtime.blocking(move || set_aside(&data_dir, *request)).await?;
-                        return Ok(RepairOutcome::Replaced);
-                    }
-                    Response::Never => return Ok(RepairOutcome::Declined),
-                    Response::Replaced(_) | Response::NotNow | Response::Unknown => {}
-                }
-                self.wait(&runtime.handle(), poll_interval(self.raft.election_timeout)).await?;
-            }
-            Ok(RepairOutcome::Postponed)
-        })
+    // A node that stops now does not start again, and its open files may be the last copy of the data.
+    if has(Part::LogFiles) {
+        return if is_dispensable { Step::Stop } else { Step::Wait(Obstacle::Needed) };
     }
-}
-
-/// Asks for a repair, while the node runs or after it has ended.
-pub(crate) struct Repair {
-    data_dir: DataDir,
-    reserve: DiskReserve,
-    /// The application and the token in the settings.
-    configured: ClusterRecord,
-    name: String,
-    peer_urls: Vec<String>,
-    is_read_replica: bool,
-    asks_to_force: bool,
-    /// The addresses through which the successor will look for the cluster.
-    join_urls: Vec<String>,
-    peers: PeerClient,
-    election_timeout: Duration,
-    /// Why the last request was not granted.
-    logged: String,
-}
-
-/// The result of a request.
-pub(super) enum Response {
-    /// This request is granted and committed.
-    Replaced(Box<JoinRequest>),
-    /// It may have been granted.
-    Unknown,
-    NotNow,
-    /// Not before the operator has acted.
-    Never,
-}
-
-/// What can still be read in a damaged directory.
-#[derive(Debug, Default)]
-struct Remains {
-    id: Option<DirectoryId>,
-    record: Option<ClusterRecord>,
-    dismissal: Option<StopReason>,
-    /// When the last repair was finished, since the Unix epoch.
-    repaired_at: Option<Duration>,
-    has_replaced_member: bool,
-    /// Whether renaming `member` moves everything, and leaves the successor the same disks.
-    is_movable: bool,
-    has_room_for_copy: bool,
-}
-
-/// Why a member must wait for the operator.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-enum Obstacle {
-    #[error("it knows no other member's address for joining")]
-    Alone,
-    #[error("its settings still force a new cluster: restart it without that")]
-    Forced,
-    #[error(
-        "it was dismissed, or its cluster is no longer the running one, so its data may be unique"
-    )]
-    OtherHistory,
-    #[error(
-        "{SET_ASIDE} is left from an earlier repair: check the disk, then delete that directory"
-    )]
-    Unfinished,
-    #[error(
-        "the damage has returned within a day of a repair: check the disk, then delete \
-         {MEMBER}/{REPAIRED}"
-    )]
-    Returned,
-    #[error("the directory {MEMBER} cannot be renamed, or has symlinks or mount points")]
-    NotMovable,
-    #[error("the disk has no room for a second copy of the data")]
-    NoRoom,
-}
-
-impl Repair {
-    /// `None` unless the settings allow repairs.
-    pub(crate) fn new(settings: &Settings) -> Option<Repair> {
-        let cluster = &settings.cluster;
-        let is_allowed = cluster.replace_if_damaged
-            && !cluster.join.is_empty()
-            && settings.storage.snapshot_store.is_none();
-        is_allowed.then(|| Repair {
-            data_dir: settings.data_dir.clone(),
-            reserve: settings.storage.disk_reserve,
-            configured: ClusterRecord::new(settings),
-            name: settings.name.clone(),
-            peer_urls: cluster.addresses.clone(),
-            is_read_replica: cluster.read_replica,
-            asks_to_force: cluster.force_new_cluster,
-            join_urls: settings.other_join_urls(),
-            peers: settings.peer_client(),
-            election_timeout: settings.raft.election_timeout,
-            logged: String::new(),
-        })
+    if has(Part::Identity) && is_dispensable && disk.replacement_obstacle.is_none() {
+        return Step::Stop;
+    }
+    // Nobody can send a snapshot, but a restart gets over a failed compaction.
+    if has_state_failed && is_sole_voter {
+        return Step::Stop;
     }
 
-    /// Asks the leader once, unless the successor could not join afterwards.
-    pub(super) async fn request(&mut self, runtime: &Executor, found_at: Duration) -> Response {
-        if self.join_urls.is_empty() {
-            return self.log(Response::Never, Obstacle::Alone);
-        }
-        if self.asks_to_force {
-            return self.log(Response::Never, Obstacle::Forced);
-        }
-        let data_dir = self.data_dir.clone();
-        let reserve = self.reserve;
-        let remains = match runtime.spawn_blocking(move || Remains::read(&data_dir, reserve)).await
-        {
-            Ok(Ok(remains)) => remains,
-            Ok(Err(error)) => return self.log(Response::Never, error),
-            Err(_cancelled) => return Response::Unknown,
-        };
-        if let Some(obstacle) = remains.obstacle(found_at) {
-            return self.log(Response::Never, obstacle);
-        }
-
-        let survey = Survey::take(runtime, &self.peers, &self.join_urls).await;
-        let views = survey.reports().filter_map(|report| match report {
-            NodeReport::Running(view) => Some(view),
-            NodeReport::Empty(_) | NodeReport::Waiting(_) | NodeReport::ReadReplica(_) => None,
-        });
-        let others = views.filter(|view| remains.id.is_none_or(|id| id.node != view.responder));
-        let requests = others.map(|view| (self.request_to(view, &remains), view));
-        match requests.max_by_key(|(request, view)| (request.is_some(), view.commit)) {
-            None => self.log(Response::NotNow, format!("no other member runs: {survey}")),
-            Some((None, _)) => self.log(Response::Never, Obstacle::OtherHistory),
-            Some((Some(request), view)) => self.send(runtime, request, view).await,
-        }
-    }
-
-    /// The request to a cluster; `None` if the directory does not belong to it.
-    fn request_to(&self, cluster: &ClusterView, remains: &Remains) -> Option<JoinRequest> {
-        let Remains { id, record, .. } = remains;
-        let lineage = cluster.lineage;
-        let is_own = lineage.application == self.configured.application
-            && id.is_none_or(|id| id.cluster == lineage.cluster)
-            && record.as_ref().is_none_or(|record| record.epoch == lineage.epoch);
-
-        let namesake = || cluster.members.iter().find(|member| member.name == self.name);
-        let damaged = id.map(|id| id.node).or_else(|| Some(namesake()?.id)).filter(|_| is_own)?;
-        let parts = [b"successor".as_slice(), &damaged.0.to_be_bytes()];
-        Some(JoinRequest {
-            lineage,
-            // The successor has no record, so it will present this token.
-            token: self.configured.token.clone(),
-            log_end: Some(Index::ZERO),
-            member: NodeId(short_hash(parts.into_iter()).max(1)),
-            storage_id: 0,
-            name: self.name.clone(),
-            peer_urls: self.peer_urls.clone(),
-            is_read_replica: self.is_read_replica,
-            wants_vote: false,
-            is_relocated: false,
-            replaces: Some(damaged),
-            progress: ReplicaProgress::default(),
-        })
-    }
-
-    /// Tries the other members until one responds as the leader.
-    async fn send(
-        &mut self,
-        runtime: &Executor,
-        request: JoinRequest,
-        cluster: &ClusterView,
-    ) -> Response {
-        let may_lead = cluster.members.iter().filter(|member| !member.is_read_replica);
-        let urls = may_lead.flat_map(|member| &member.peer_urls);
-        let urls: BTreeSet<_> = urls.chain(&self.join_urls).collect();
-        let addresses: Vec<PeerAddress> = urls.iter().filter_map(|url| url.parse().ok()).collect();
-        let timeout = self.peers.transport().handshake_timeout() + self.election_timeout;
-
-        for address in addresses {
-            let peers = self.peers.clone();
-            let sent = request.clone();
-            let ask = async move { peers.join(Target::Address(&address), sent, timeout).await };
-            let Ok(Ok((status, _))) = runtime.spawn(ask).await else { continue };
-            return match status {
-                JoinStatus::NotLeader | JoinStatus::Busy => continue,
-                JoinStatus::Learner | JoinStatus::Evicted | JoinStatus::Diverged => {
-                    Response::Replaced(request.into())
-                }
-                JoinStatus::NoQuorum | JoinStatus::OtherLearners => {
-                    self.log(Response::NotNow, status)
-                }
-                JoinStatus::InUse | JoinStatus::RecentlyInUse => {
-                    self.log(Response::NotNow, JoinStatus::RecentlyInUse)
-                }
-                _ => self.log(Response::Never, status),
-            };
-        }
-        self.log(Response::Unknown, JoinStatus::NotLeader)
-    }
-
-    /// Logs the reason for a response, if it is new.
-    fn log(&mut self, response: Response, why: impl Display) -> Response {
-        let why = why.to_string();
-        match response {
-            _ if why == self.logged => {}
-            Response::Never => tracing::error!(why, "this member cannot replace itself"),
-            _ => tracing::warn!(why, "waiting to replace this damaged member"),
-        }
-        self.logged = why;
-        response
-    }
-}
-
-impl Remains {
-    /// This blocks.
-    fn read(data_dir: &DataDir, reserve: DiskReserve) -> Result<Remains, StorageError> {
-        let mut id = None;
-        for part in [LOG, STATE] {
-            if id.is_none() && data_dir.has(part)? {
-                id = unless_damaged(DirectoryId::read(&*data_dir.part(part)?))?;
-            }
-        }
-
-        let repaired_at =
-            data_dir.read_metadata(REPAIRED)?.and_then(|text| text.trim().parse().ok());
-        let has_room = has_room_for_copy(data_dir.files(), reserve);
-        Ok(Remains {
-            id,
-            record: unless_damaged(ClusterRecord::read(data_dir))?,
-            dismissal: identity::dismissal(data_dir)?,
-            repaired_at: repaired_at.map(Duration::from_secs),
-            has_replaced_member: has_replaced_member(data_dir),
-            is_movable: is_movable(data_dir),
-            has_room_for_copy: has_room.map_err(data_dir.failed("measure", MEMBER))?,
-        })
-    }
-
-    /// What speaks against a repair of damage that was found at this time.
-    fn obstacle(&self, found_at: Duration) -> Option<Obstacle> {
-        match self.dismissal {
-            // A request can only confirm a repair that has begun.
-            Some(StopReason::Removed) => return None,
-            Some(_) => return Some(Obstacle::OtherHistory),
-            None => {}
-        }
-
-        let has_returned =
-            self.repaired_at.is_some_and(|at| found_at.saturating_sub(at) < PROBATION);
+    if has(Part::State) {
         let obstacles = [
-            (Obstacle::Unfinished, self.has_replaced_member),
-            (Obstacle::Returned, has_returned),
-            (Obstacle::NoRoom, !self.has_room_for_copy),
-            (Obstacle::NotMovable, !self.is_movable),
+            (Obstacle::Returned, disk.has_returned),
+            (Obstacle::NoIntactLeader, !situation.has_intact_leader),
+            (Obstacle::NoRoom, !disk.has_room_for_snapshot),
         ];
-        obstacles.into_iter().find_map(|(obstacle, holds)| holds.then_some(obstacle))
-    }
-}
-
-/// Whether the directory of a replaced member is still there.
-pub(crate) fn has_replaced_member(data_dir: &DataDir) -> bool {
-    data_dir.files().exists(SET_ASIDE).unwrap_or(false)
-}
-
-/// Finishes a repair, if there is one. Call this once the node is a voter or a read replica.
-pub(crate) async fn delete_replaced_member<R: Send + 'static>(node: &ReplicaHandle<R>) {
-    if node.wait_until_ready().await.is_err() {
-        return;
-    }
-
-    let monitor = Arc::clone(&node.damage);
-    let lineage = node.lineage;
-    let is_read_replica = node.is_read_replica();
-    let delete = move || {
-        let now = unix_time(&monitor.environment);
-        if is_read_replica {
-            keep_set_aside(&monitor.data_dir, now)
+        obstacles
+            .into_iter()
+            .find(|(_, holds)| *holds)
+            .map_or(Step::CopyState, |(obstacle, _)| Step::Wait(obstacle))
+    } else if !situation.is_verified {
+        Step::Verify
+    } else if has(Part::Snapshot) || has(Part::LogEntries) {
+        // This does not wait if damage has returned: it burdens no other member, and a restart with the
+        // damaged entries would cost the vote.
+        if situation.has_room_for_flush {
+            Step::RenewSnapshot
         } else {
-            delete_set_aside(&monitor.data_dir, lineage, now)
+            Step::Wait(Obstacle::NoRoom)
         }
-    };
-    if let Ok(Err(error)) = node.runtime.spawn_blocking(delete).await {
-        tracing::warn!(%error, "cannot delete the damaged data");
+    } else {
+        Step::Wait(disk.replacement_obstacle.unwrap_or(Obstacle::Needed))
     }
 }
 
-/// Leaves an empty directory for the successor in a granted request.
-fn set_aside(data_dir: &DataDir, request: JoinRequest) -> Result<(), StorageError> {
-    let files = data_dir.files();
-    let lock = data_dir.lock_member()?;
-    // Another process with the same settings may have been faster.
-    if !data_dir.has(super::DAMAGED)? && data_dir.has(LOG)? {
-        return Err(data_dir.rejected("it has changed during the repair: start again"));
-    }
-
-    data_dir.write_metadata(REPLACED_IN, &history(request.lineage))?;
-    files.rename(MEMBER, SET_ASIDE).map_err(data_dir.failed("rename", MEMBER))?;
-    data_dir.sync("")?;
-    drop(lock);
-
-    tracing::warn!(
-        path = files.describe(SET_ASIDE),
-        "the damaged member is removed and its data is set aside; this node joins as a new member"
-    );
-    Record { announced: Some((request.member, request.name)), ..Record::default() }.write(data_dir)
+/// One repair, from the first finding until the member is intact.
+struct Repair<'a, R> {
+    node: &'a ReplicaHandle<R>,
+    replacement: Option<Arc<Replacement>>,
+    last_step: Option<Step>,
+    /// Since when the other voters have been a healthy quorum.
+    dispensable_since: Option<Instant>,
+    renewal: Renewal,
+    /// Each failed renewal costs a scrub at full speed, so they become rare.
+    renewal_backoff: Backoff,
 }
 
-/// No leader has compared a damaged read replica's history with its own, so it may have writes that
-/// the voters have lost.
-fn keep_set_aside(data_dir: &DataDir, now: Duration) -> Result<(), StorageError> {
-    if !has_replaced_member(data_dir) {
-        return Ok(());
-    }
-
-    data_dir.write_metadata(REPAIRED, &format!("{}\n", now.as_secs()))?;
-    let name = data_dir.next_diverged_name()?;
-    data_dir.files().rename(SET_ASIDE, &name).map_err(data_dir.failed("rename", SET_ASIDE))?;
-    let path = data_dir.files().describe(&name);
-    tracing::warn!(path, "the repair is complete: delete the damaged data unless you need it");
-    data_dir.sync("")
+/// How far [`Step::RenewSnapshot`] has come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Renewal {
+    NotBegun,
+    /// The snapshot must cover this index.
+    Applying(Index),
+    Writing,
+    /// A scrub checks the result. If the damage is still there, the next attempt begins at this time.
+    Done(Instant),
 }
 
-fn delete_set_aside(
-    data_dir: &DataDir,
-    lineage: Lineage,
-    now: Duration,
-) -> Result<(), StorageError> {
-    let files = data_dir.files();
-    let failed = data_dir.failed("delete", SET_ASIDE);
-
-    let finish_deleting =
-        || if files.exists(DELETED)? { files.remove_all(DELETED) } else { Ok(()) };
-    // A power failure may have brought an earlier one back, which would block the rename.
-    finish_deleting().map_err(&failed)?;
-
-    // A cluster that was forced or restored meanwhile may lack what the old directory has.
-    let replaced_in = read_file(files, &format!("{SET_ASIDE}/{REPLACED_IN}")).map_err(&failed)?;
-    if replaced_in == Some(history(lineage).into_bytes()) {
-        data_dir.write_metadata(REPAIRED, &format!("{}\n", now.as_secs()))?;
-        let log = files.real_path(&format!("{SET_ASIDE}/{LOG}"));
-        if let Some(target) = log.and_then(|link| link.read_link().ok()).filter(|to| to.exists()) {
-            OsFiles::at(target).remove_all("").map_err(&failed)?;
-        }
-
-        files.rename(SET_ASIDE, DELETED).map_err(&failed)?;
-        data_dir.sync("")?;
-        tracing::info!("the repair is complete: deleting the damaged data");
-    }
-
-    finish_deleting().map_err(&failed)
-}
-
-fn history(lineage: Lineage) -> String {
-    format!("cluster {:x}, epoch {}\n", lineage.cluster, lineage.epoch)
-}
-
-fn unless_damaged<T>(read: Result<Option<T>, StorageError>) -> Result<Option<T>, StorageError> {
-    match read {
-        Err(error) if error.is_damage() => Ok(None),
-        read => read,
-    }
-}
-
-/// The log may be a symlink that the application has made, and makes again.
-pub(crate) fn is_movable(data_dir: &DataDir) -> bool {
-    let Some(root) = data_dir.path() else { return true };
-    let device = root.metadata().map(|root| root.dev()).ok();
-    let is_plain = |name: &str| match root.join(name).symlink_metadata() {
-        Ok(found) if found.is_symlink() => name == "member/log",
-        Ok(found) => Some(found.dev()) == device,
-        Err(error) => error.kind() == ErrorKind::NotFound,
-    };
-
-    // Only an attempt tells whether the parent can be written.
-    let files = data_dir.files();
-    [MEMBER, "member/log", "member/snapshots", "member/state"].into_iter().all(is_plain)
-        && files.create_dir(DELETED).and_then(|()| files.remove_all(DELETED)).is_ok()
-}
-
-/// Whether the disks could hold the log, the snapshots and the state a second time.
-pub(crate) fn has_room_for_copy(files: &dyn Files, reserve: DiskReserve) -> io::Result<bool> {
-    let fits = |directory: &str, bytes: u64| {
-        let disk = if files.exists(directory)? { files.disk_space(directory)? } else { None };
-        io::Result::Ok(disk.is_none_or(|disk| {
-            bytes.saturating_add(reserve.bytes(disk.total_bytes)) <= disk.free_bytes
-        }))
-    };
-
-    let log_bytes = size_bytes(files, &["member/log"])?;
-    let mut member_bytes = size_bytes(files, &["member/snapshots", "member/state"])?;
-    if !files.real_path("member/log").is_some_and(|log| log.is_symlink()) {
-        member_bytes += log_bytes;
-    }
-    Ok(fits("member/log", log_bytes)? && fits(MEMBER, member_bytes)?)
-}
-
-/// The size of the files below some directories. Hard links with the same name count once.
-fn size_bytes(files: &dyn Files, directories: &[&str]) -> io::Result<u64> {
-    let mut pending: Vec<String> = directories.iter().map(|name| (*name).to_owned()).collect();
-    let mut paths_by_name = BTreeMap::new();
-    let mut bytes = 0;
-    while let Some(path) = pending.pop() {
-        match files.list(&path) {
-            Ok(names) => pending.extend(names.iter().map(|name| format!("{path}/{name}"))),
-            Err(error) if error.kind() == ErrorKind::NotADirectory => {
-                let name = path.rsplit('/').next().unwrap_or_default().to_owned();
-                // Closing RocksDB's lock file would release the lock of this process.
-                let length = match files.real_path(&path) {
-                    Some(real) => real.metadata().map(|file| file.len()),
-                    None => files.open(&path).and_then(|file| file.length()),
-                };
-                let namesake = paths_by_name.insert(name, path.clone());
-                if !namesake.is_some_and(|other| files.is_same_file(&other, &path).unwrap_or(false))
-                {
-                    bytes += length.unwrap_or(0);
-                }
+impl<R: Send + 'static> ReplicaHandle<R> {
+    /// Repairs all damage that is found, until the node has ended.
+    pub(crate) async fn repair_damage(self: Arc<Self>, replacement: Option<Replacement>) {
+        let replacement = replacement.map(Arc::new);
+        let repair_each = async {
+            let mut findings = self.damage.findings.subscribe();
+            let has_news = |found: &Findings| !found.parts.is_empty() || found.is_state_repaired;
+            while findings.wait_for(has_news).await.is_ok() {
+                Repair::new(&self, replacement.clone()).run().await;
             }
-            // A running node deletes files.
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => return Err(error),
+        };
+        tokio::select! {
+            biased;
+            () = self.wait_until_ended() => {}
+            () = repair_each => {}
         }
     }
-    Ok(bytes)
+
+    pub(crate) fn is_sole_voter(&self) -> bool {
+        self.workers.with_core(|core| core.membership().all_voters().eq([self.member]))
+    }
+}
+
+impl<'a, R: Send + 'static> Repair<'a, R> {
+    fn new(node: &'a ReplicaHandle<R>, replacement: Option<Arc<Replacement>>) -> Repair<'a, R> {
+        Repair {
+            node,
+            replacement,
+            last_step: None,
+            dispensable_since: None,
+            renewal: Renewal::NotBegun,
+            renewal_backoff: Backoff::new(node.election_timeout, PROBATION),
+        }
+    }
+
+    async fn run(mut self) {
+        let node = self.node;
+        let mut findings = node.damage.findings.subscribe();
+        let mut logged = None;
+        while let Some(what) = node.damage() {
+            if logged.as_ref() != Some(&what) {
+                tracing::error!(error = what, "this member is damaged");
+                logged = Some(what);
+            }
+
+            let disk = self.examine_disk().await;
+            let situation = self.situation(disk);
+            if situation.parts.is_empty() {
+                break;
+            }
+            self.perform(next_step(&situation), &situation);
+
+            tokio::select! {
+                biased;
+                _ = findings.wait_for(|found| found.parts.is_empty()) => {}
+                () = node.sleep(node.election_timeout / 4) => {}
+            }
+        }
+        self.finish().await;
+    }
+
+    /// Saves the findings, and reads what the directory allows. A disk that fails here allows nothing.
+    async fn examine_disk(&self) -> DiskFacts {
+        let monitor = Arc::clone(&self.node.damage);
+        let replacement = self.replacement.clone();
+        // The snapshot that is arriving has taken some of the room.
+        let is_copying = self.last_step == Some(Step::CopyState);
+        let examine = move || {
+            // If this fails, the next process has to find the damage again.
+            let _ = monitor.save();
+            // The loss of this directory may be the damage, and every repair needs it.
+            if monitor.data_dir.has(LOG).unwrap_or(false) {
+                let _ = monitor.data_dir.part(SNAPSHOTS);
+            }
+            DiskFacts::read(&monitor, replacement.as_deref(), is_copying)
+        };
+
+        let unknown =
+            DiskFacts { replacement_obstacle: Some(Obstacle::Unreadable), ..DiskFacts::default() };
+        self.node.runtime.spawn_blocking(examine).await.unwrap_or(unknown)
+    }
+
+    fn situation(&mut self, disk: DiskFacts) -> Situation {
+        let node = self.node;
+        // Two members that find damage at the same moment must not each rely on the other.
+        let since = self.dispensable_since.unwrap_or_else(Instant::now);
+        self.dispensable_since = node.are_others_a_healthy_quorum().then_some(since);
+        let is_dispensable =
+            self.dispensable_since.is_some_and(|since| since.elapsed() >= MAX_REPORT_AGE);
+
+        let firewall = (!node.dial_errors().is_empty()).then_some(Obstacle::Firewall);
+        let findings = node.damage.findings.borrow().clone();
+        Situation {
+            parts: findings.parts.into_keys().collect(),
+            has_state_failed: findings.has_state_failed,
+            is_verified: findings.scrub == ScrubStatus::Complete,
+            is_sole_voter: node.is_sole_voter(),
+            has_room_for_flush: node.space().has_room_for_flush(),
+            has_intact_leader: node.has_intact_leader(),
+            is_dispensable,
+            disk: DiskFacts {
+                replacement_obstacle: disk.replacement_obstacle.or(firewall),
+                ..disk
+            },
+        }
+    }
+
+    fn perform(&mut self, step: Step, situation: &Situation) {
+        if self.last_step.replace(step) != Some(step) {
+            log_step(step);
+        }
+
+        let node = self.node;
+        let is_copying = step == Step::CopyState;
+        node.workers.repair_state(is_copying);
+        let is_follower = node.status().leader.is_some_and(|leader| leader != node.member);
+        self.set_out_of_service(is_copying || (situation.has_state_failed && is_follower));
+        match step {
+            Step::Verify => self.verify(),
+            Step::RenewSnapshot => self.renew_snapshot(situation.parts.contains(&Part::LogEntries)),
+            Step::Stop => {
+                let what = node.damage().unwrap_or_default();
+                node.workers.stop_because(if situation.is_sole_voter {
+                    NodeError::Failed(Arc::new(FatalError::State(StorageError::corrupt(
+                        "the state",
+                        &what,
+                    ))))
+                } else {
+                    NodeError::LogDamaged(what)
+                });
+            }
+            Step::CopyState | Step::Wait(_) => {}
+        }
+    }
+
+    fn verify(&self) {
+        self.node.damage.findings.send_modify(|findings| {
+            if matches!(findings.scrub, ScrubStatus::Needed | ScrubStatus::Complete) {
+                findings.restart_scrub(ScrubStatus::Urgent);
+            }
+        });
+    }
+
+    fn renew_snapshot(&mut self, purges_log: bool) {
+        let status = self.node.status();
+        self.renewal = match self.renewal {
+            Renewal::Done(retry_at) if Instant::now() < retry_at => return,
+            // The log store has begun a new segment by now, so no later entry is in a damaged one.
+            Renewal::NotBegun | Renewal::Done(_) if purges_log => {
+                Renewal::Applying(status.last.index)
+            }
+            Renewal::NotBegun | Renewal::Done(_) => Renewal::Applying(status.snapshot),
+            Renewal::Applying(index) if status.applied < index.min(status.last.index) => return,
+            Renewal::Applying(index) => {
+                self.node.workers.renew_snapshot(if purges_log { index } else { Index::ZERO });
+                Renewal::Writing
+            }
+            Renewal::Writing if status.takes_snapshot => return,
+            Renewal::Writing => {
+                self.verify();
+                Renewal::Done(Instant::now() + self.renewal_backoff.next_delay())
+            }
+        };
+    }
+
+    fn set_out_of_service(&self, is_out: bool) {
+        self.node
+            .damage
+            .is_out_of_service
+            .send_if_modified(|was_out| std::mem::replace(was_out, is_out) != is_out);
+    }
+
+    async fn finish(self) {
+        let monitor = Arc::clone(&self.node.damage);
+        self.node.workers.repair_state(false);
+        self.set_out_of_service(false);
+
+        let mut is_repaired = matches!(self.renewal, Renewal::Writing | Renewal::Done(_));
+        monitor
+            .findings
+            .send_modify(|findings| is_repaired |= std::mem::take(&mut findings.is_state_repaired));
+        let saved =
+            self.node.runtime.spawn_blocking(move || monitor.save_recovery(is_repaired)).await;
+        if let Ok(Err(error)) = saved {
+            tracing::warn!(%error, "cannot update the record of the damage");
+        }
+
+        if is_repaired {
+            tracing::warn!("the repair is complete: check this member's disk");
+        } else {
+            tracing::warn!("a whole scrub has found no damage: this member counts as intact again");
+        }
+    }
+}
+
+impl DiskFacts {
+    /// This blocks.
+    fn read(
+        monitor: &DamageMonitor,
+        replacement: Option<&Replacement>,
+        is_copying: bool,
+    ) -> DiskFacts {
+        let DamageMonitor { data_dir, reserve, .. } = monitor;
+        let Findings { found_at, refused_bytes, .. } = *monitor.findings.borrow();
+        let has_room =
+            || has_room_for_snapshot(data_dir.files(), *reserve, refused_bytes).unwrap_or(false);
+        DiskFacts {
+            has_returned: has_returned(last_repair(data_dir).unwrap_or_default(), found_at),
+            has_room_for_snapshot: (is_copying && refused_bytes.is_none())
+                || (monitor.has(Part::State) && has_room()),
+            replacement_obstacle: match replacement.filter(|_| monitor.has(Part::Identity)) {
+                Some(replacement) => replacement.check(found_at).err(),
+                None => Some(Obstacle::Disabled),
+            },
+        }
+    }
+}
+
+fn log_step(step: Step) {
+    match step {
+        Step::CopyState => tracing::warn!("repairing the state with a snapshot from the leader"),
+        Step::Verify => tracing::info!("verifying all data of this member"),
+        Step::RenewSnapshot => tracing::warn!("the state is intact: repairing with a new snapshot"),
+        Step::Stop => {}
+        Step::Wait(why) => {
+            tracing::warn!(%why, remedy = REMEDY, "this member cannot repair itself yet")
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_repair_waits_for_the_operator_if_it_could_do_harm() {
-        let now = PROBATION * 10;
-        let obstacle = |change: &dyn Fn(&mut Remains)| {
-            let mut remains =
-                Remains { is_movable: true, has_room_for_copy: true, ..Remains::default() };
-            change(&mut remains);
-            remains.obstacle(now)
+    /// The step for these damaged parts, in a healthy cluster that `change` has modified.
+    fn step(parts: &[Part], change: fn(&mut Situation)) -> Step {
+        let mut situation = Situation {
+            parts: parts.iter().copied().collect(),
+            is_verified: true,
+            has_room_for_flush: true,
+            has_intact_leader: true,
+            is_dispensable: true,
+            disk: DiskFacts { has_room_for_snapshot: true, ..DiskFacts::default() },
+            ..Situation::default()
         };
+        change(&mut situation);
+        next_step(&situation)
+    }
 
-        assert_eq!(obstacle(&|_| {}), None);
-        assert_eq!(obstacle(&|found| found.repaired_at = Some(now - PROBATION)), None);
+    #[test]
+    fn apply_is_paused_only_for_a_copy_that_can_succeed() {
+        let state = [Part::State];
+        assert_eq!(step(&state, |found| found.is_dispensable = false), Step::CopyState);
         assert_eq!(
-            obstacle(&|found| found.repaired_at = Some(now - PROBATION / 2)),
-            Some(Obstacle::Returned)
+            step(&state, |found| found.has_intact_leader = false),
+            Step::Wait(Obstacle::NoIntactLeader)
         );
-        assert_eq!(obstacle(&|found| found.has_replaced_member = true), Some(Obstacle::Unfinished));
-        assert_eq!(obstacle(&|found| found.has_room_for_copy = false), Some(Obstacle::NoRoom));
         assert_eq!(
-            obstacle(&|found| found.dismissal = Some(StopReason::Forked)),
-            Some(Obstacle::OtherHistory)
+            step(&state, |found| found.disk.has_room_for_snapshot = false),
+            Step::Wait(Obstacle::NoRoom)
+        );
+        assert_eq!(
+            step(&state, |found| found.disk.has_returned = true),
+            Step::Wait(Obstacle::Returned)
         );
     }
 
     #[test]
-    fn a_state_on_another_disk_is_not_moved() {
-        let root = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::from(root.path());
-        data_dir.part(LOG).unwrap();
-        assert!(is_movable(&data_dir));
-
-        std::os::unix::fs::symlink(root.path(), root.path().join("member/state")).unwrap();
-        assert!(!is_movable(&data_dir));
+    fn nothing_is_purged_unless_the_state_is_known_to_be_intact() {
+        assert_eq!(
+            step(&[Part::LogEntries], |found| found.disk.has_returned = true),
+            Step::RenewSnapshot
+        );
+        assert_eq!(step(&[Part::LogEntries], |found| found.is_verified = false), Step::Verify);
+        assert_eq!(step(&[Part::LogEntries, Part::State], |_| {}), Step::CopyState);
     }
 
     #[test]
-    fn the_old_directory_is_kept_in_another_history() {
-        let root = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::from(root.path());
-        let lineage = Lineage::new("test", 1);
-        data_dir.write_metadata(REPLACED_IN, &history(lineage)).unwrap();
-        data_dir.files().rename(MEMBER, SET_ASIDE).unwrap();
-
-        delete_set_aside(&data_dir, Lineage::new("test", 2), Duration::ZERO).unwrap();
-        assert!(has_replaced_member(&data_dir));
-        delete_set_aside(&data_dir, lineage, Duration::ZERO).unwrap();
-        assert_eq!(data_dir.files().list("").unwrap(), [MEMBER]);
+    fn a_valid_vote_is_given_up_only_for_a_replacement_that_can_succeed() {
+        let identity = [Part::Identity];
+        assert_eq!(step(&identity, |_| {}), Step::Stop);
+        assert_eq!(
+            step(&identity, |found| found.is_dispensable = false),
+            Step::Wait(Obstacle::Needed)
+        );
+        assert_eq!(
+            step(&identity, |found| found.disk.replacement_obstacle = Some(Obstacle::Disabled)),
+            Step::Wait(Obstacle::Disabled)
+        );
     }
 }

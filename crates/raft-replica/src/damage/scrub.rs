@@ -8,6 +8,8 @@
 //! A pass may take longer than a process runs, so its position is saved now and then. Files are taken
 //! in the order of their checksums: unlike a name, that survives the move into a new snapshot, and new
 //! files do not keep the end out of reach. The log needs no position, since every start verifies it.
+//!
+//! A repair needs a whole pass at once. That pass has no pauses, and runs even if the scrub is turned off.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -20,9 +22,10 @@ use balsa_raft_driver::queues::Notice;
 use balsa_raft_storage::files::ChecksummedFile;
 use balsa_raft_storage::{DirectoryId, LogReader, SnapshotStore, StorageError};
 
-use super::{DamageMonitor, Part};
+use super::{DamageMonitor, Findings, Part, ScrubStatus, unix_time, unless_damaged};
 use crate::directory::{LOG, checked_text, with_checksum};
 use crate::identity::ClusterRecord;
+use crate::offline::missing_snapshot;
 use crate::replica::{NodeObserver, ReplicaHandle};
 use crate::settings::Settings;
 use crate::workers::Observer;
@@ -32,9 +35,6 @@ const STEP_BYTES: u64 = 128 << 10;
 /// The position is saved each time that this many bytes were read. The rest before a pass takes as
 /// long as reading them, so that a small store is not read constantly.
 const SAVE_INTERVAL_BYTES: u64 = 64 << 20;
-
-/// The number of this error on all Unix systems.
-const EIO: i32 = 5;
 
 /// The file with the [`Position`].
 const POSITION: &str = "scrub";
@@ -50,19 +50,21 @@ pub(crate) struct Scrub {
     monitor: Arc<DamageMonitor>,
     bytes_per_second: u64,
     log: Arc<dyn LogReader>,
-    list: FileLister,
+    listers: [(Part, FileLister); 3],
     verify: Verifier,
     /// What is left of the current pass.
     tasks: VecDeque<Task>,
-    /// Whether this process has read all of the pass so far, without an error.
-    is_clean: bool,
+    /// Whether this process has read all of the pass so far, with no error except for damage.
+    is_complete: bool,
+    /// The [`Findings::scrub_generation`] of the pass.
+    generation: u64,
     unsaved_bytes: u64,
 }
 
 enum Task {
     LogFiles,
     Metadata,
-    File(ChecksummedFile, Position),
+    File(Part, ChecksummedFile, Position),
     ForgetPosition,
     Entries(Range<Index>),
 }
@@ -78,37 +80,51 @@ struct Position {
 }
 
 impl Scrub {
-    /// `None` if the settings turn it off.
+    /// `log_base` is the index after which the log begins.
     pub(crate) fn new(
         settings: &Settings,
         monitor: Arc<DamageMonitor>,
         log: Arc<dyn LogReader>,
         snapshots: Arc<dyn SnapshotStore>,
         state: FileLister,
-    ) -> Option<Scrub> {
+        log_base: Index,
+    ) -> Scrub {
         let data_dir = settings.data_dir.clone();
         let log_store = settings.storage.log_store.clone();
-        let list = move || {
+        let verify_identity = move || {
             ClusterRecord::verify(&data_dir)?;
             if data_dir.has(LOG)? {
                 let log = data_dir.part(LOG)?;
                 DirectoryId::verify(&*log)?;
                 data_dir.log_factory(&*log, log_store.clone())?;
             }
-            Ok([state()?, snapshots.checksummed_files()?].concat())
+            Ok(Vec::new())
+        };
+        let list_snapshot = move || {
+            let files = snapshots.checksummed_files()?;
+            if snapshots.newest().unwrap_or_default().position.index < log_base {
+                return Err(missing_snapshot(log_base));
+            }
+            Ok(files)
         };
 
-        let bytes_per_second = settings.storage.scrub_bytes_per_second;
-        (bytes_per_second > 0).then(|| Scrub {
+        let generation = monitor.findings.borrow().scrub_generation;
+        Scrub {
             monitor,
-            bytes_per_second,
+            bytes_per_second: settings.storage.scrub_bytes_per_second,
             log,
-            list: Box::new(list),
+            // A file that the state shares with the snapshot counts as the state's, since that comes first.
+            listers: [
+                (Part::Identity, Box::new(verify_identity)),
+                (Part::State, state),
+                (Part::Snapshot, Box::new(list_snapshot)),
+            ],
             verify: Box::new(ChecksummedFile::verify),
             tasks: VecDeque::new(),
-            is_clean: false,
+            is_complete: false,
+            generation,
             unsaved_bytes: 0,
-        })
+        }
     }
 
     /// Takes steps until the node has ended, and its observer has dropped the scrub.
@@ -117,9 +133,14 @@ impl Scrub {
         node: Arc<ReplicaHandle<R>>,
         observer: Arc<NodeObserver>,
     ) {
+        let mut findings = node.damage.findings.subscribe();
         let mut pause = lock(&scrub).as_ref().map(|scrub| scrub.time_for(SAVE_INTERVAL_BYTES));
         while let Some(time) = pause {
-            node.sleep(time).await;
+            tokio::select! {
+                biased;
+                _ = findings.wait_for(|found| found.scrub == ScrubStatus::Urgent) => {}
+                () = async { node.sleep(time).await }, if time < Duration::MAX => {}
+            }
             let status = node.status();
             let entries = status.base.index.next()..status.durable.next();
             let observer = Arc::clone(&observer);
@@ -131,72 +152,105 @@ impl Scrub {
 
     /// Takes one step, while the log has these entries. Returns the pause before the next one.
     fn step(&mut self, entries: Range<Index>, observer: &dyn Observer) -> Duration {
-        let Some(task) = self.tasks.pop_front() else {
-            self.monitor.on_scrub_begun();
-            self.is_clean = true;
+        let generation = self.monitor.findings.borrow().scrub_generation;
+        let is_outdated = std::mem::replace(&mut self.generation, generation) != generation;
+        let Some(task) = self.tasks.pop_front().filter(|_| !is_outdated) else {
+            self.update(|findings| findings.confirmed.clear());
+            self.is_complete = true;
             self.tasks = [Task::LogFiles, Task::Metadata, Task::Entries(entries)].into();
+            if is_outdated {
+                self.tasks.push_front(Task::ForgetPosition);
+            }
             return Duration::ZERO;
         };
 
         let (part, read_bytes) = match task {
             Task::LogFiles => (Part::LogFiles, self.log.verify_files().map(|()| 0)),
-            Task::Metadata => (Part::Other, self.plan_files().map(|()| 0)),
-            Task::File(file, position) => (Part::Other, self.read_file(file, position)),
-            Task::ForgetPosition => (Part::Other, self.forget_position().map(|()| 0)),
+            Task::Metadata => (Part::Unknown, self.plan_files(observer).map(|()| 0)),
+            Task::File(part, file, position) => (part, self.read_file(part, file, position)),
+            Task::ForgetPosition => (Part::Unknown, self.forget_position().map(|()| 0)),
             Task::Entries(left) => {
                 (Part::LogEntries, self.read_entries(left.start.max(entries.start)..left.end))
             }
         };
         let read_bytes = read_bytes.unwrap_or_else(|error| {
-            self.is_clean = false;
-            if error.is_damage() {
-                self.monitor.report(part, &error.without_advice());
-            } else {
-                observer.notice(&Notice::Failed { what: "scrub the data", error });
-            }
+            self.on_error(part, error, observer);
             0
         });
         if !self.tasks.is_empty() {
             return self.time_for(read_bytes.max(STEP_BYTES));
         }
 
-        if self.is_clean {
-            self.monitor.on_scrub_passed();
+        if self.is_complete {
+            self.update(Findings::on_scrub_complete);
+        } else {
+            self.update(Findings::on_scrub_failed);
         }
         tracing::info!(is_damaged = self.monitor.is_damaged(), "scrub finished");
         self.time_for(SAVE_INTERVAL_BYTES)
     }
 
-    /// Adds the files from the saved position on.
-    fn plan_files(&mut self) -> Result<(), StorageError> {
-        // A store may replace its metadata while that is being read.
-        let mut files = (self.list)().or_else(|_| (self.list)())?;
-        files.sort_by_key(|file| (file.checksum, file.length));
-        files.dedup_by(|file, earlier| file.is_same_file(earlier));
+    fn on_error(&mut self, part: Part, error: StorageError, observer: &dyn Observer) {
+        if let Some(what) = error.damage() {
+            let now = unix_time(&self.monitor.environment);
+            self.update(|findings| findings.add(part, &what, now));
+        } else {
+            self.is_complete = false;
+            observer.notice(&Notice::Failed { what: "scrub the data", error });
+        }
+    }
 
-        let text = self.monitor.data_dir.read_metadata(POSITION)?;
+    /// Changes the findings, unless this pass is outdated. It may have read files that a repair has replaced.
+    fn update(&self, change: impl FnOnce(&mut Findings)) {
+        self.monitor.findings.send_modify(|findings| {
+            if findings.scrub_generation == self.generation {
+                change(findings);
+            }
+        });
+    }
+
+    /// Adds the files from the saved position on.
+    fn plan_files(&mut self, observer: &dyn Observer) -> Result<(), StorageError> {
+        // A store may replace its metadata while that is being read.
+        let lists = self.listers.each_ref().map(|(part, list)| (*part, list().or_else(|_| list())));
+        let mut files = Vec::new();
+        for (part, list) in lists {
+            match list {
+                Ok(list) => files.extend(list.into_iter().map(|file| (part, file))),
+                Err(error) => self.on_error(part, error, observer),
+            }
+        }
+        files.sort_by_key(|(_, file)| (file.checksum, file.length));
+        files.dedup_by(|(_, file), (_, earlier)| file.is_same_file(earlier));
+
+        let text = unless_damaged(self.monitor.data_dir.read_metadata(POSITION))?;
         let saved = text.as_deref().and_then(Position::decode).unwrap_or_default();
-        self.is_clean &= saved == Position::default();
+        self.is_complete &= saved == Position::default();
 
         self.tasks.push_front(Task::ForgetPosition);
-        for file in files.into_iter().rev() {
+        for (part, file) in files.into_iter().rev() {
             let start = Position { file: (file.checksum, file.length), ..Position::default() };
             if start.file >= saved.file {
                 let position = if start.file == saved.file { saved } else { start };
-                self.tasks.push_front(Task::File(file, position));
+                self.tasks.push_front(Task::File(part, file, position));
             }
         }
         Ok(())
     }
 
-    fn read_file(&mut self, file: ChecksummedFile, from: Position) -> Result<u64, StorageError> {
+    fn read_file(
+        &mut self,
+        part: Part,
+        file: ChecksummedFile,
+        from: Position,
+    ) -> Result<u64, StorageError> {
         let offset = file.length.min(from.offset + STEP_BYTES);
-        let Some(checksum) = self.verify_range(&file, from, offset)? else {
+        let Some(checksum) = (self.verify)(&file, from.offset..offset, from.checksum)? else {
             return Ok(0);
         };
         let position = Position { offset, checksum, ..from };
         if offset < file.length {
-            self.tasks.push_front(Task::File(file, position));
+            self.tasks.push_front(Task::File(part, file, position));
         }
 
         self.unsaved_bytes += STEP_BYTES;
@@ -205,30 +259,6 @@ impl Scrub {
             self.monitor.data_dir.write_metadata(POSITION, &position.encode())?;
         }
         Ok(offset - from.offset)
-    }
-
-    /// A bad sector fails each read with `EIO`. So does a volume that is away for a while, but that
-    /// takes no write in between.
-    fn verify_range(
-        &mut self,
-        file: &ChecksummedFile,
-        from: Position,
-        end: u64,
-    ) -> Result<Option<u32>, StorageError> {
-        let mut verify = || (self.verify)(file, from.offset..end, from.checksum);
-        match verify() {
-            Err(error) if is_eio(&error) => {}
-            result => return result,
-        }
-
-        self.monitor.data_dir.write_metadata(POSITION, &from.encode())?;
-        match verify() {
-            Err(error) if is_eio(&error) => Err(StorageError::corrupt(
-                file.files.describe(&file.name),
-                "the disk cannot read it",
-            )),
-            result => result,
-        }
     }
 
     fn forget_position(&mut self) -> Result<(), StorageError> {
@@ -252,8 +282,10 @@ impl Scrub {
         Ok(entries.iter().map(|entry| entry.size()).sum())
     }
 
+    /// [`Duration::MAX`] if the scrub is turned off.
     fn time_for(&self, bytes: u64) -> Duration {
-        Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64)
+        Duration::try_from_secs_f64(bytes as f64 / self.bytes_per_second as f64)
+            .unwrap_or(Duration::MAX)
     }
 }
 
@@ -272,10 +304,6 @@ impl Position {
             checksum: words.next()?.parse().ok()?,
         })
     }
-}
-
-fn is_eio(error: &StorageError) -> bool {
-    matches!(error, StorageError::Io { source, .. } if source.raw_os_error() == Some(EIO))
 }
 
 #[cfg(test)]
@@ -312,7 +340,7 @@ mod tests {
 
         let monitor = Arc::new(DamageMonitor::open(settings).unwrap());
         let list = Box::new(move || Ok(files.clone()));
-        Scrub::new(settings, monitor, log.reader(), snapshots, list).unwrap()
+        Scrub::new(settings, monitor, log.reader(), snapshots, list, Index::ZERO)
     }
 
     /// Runs the default scrub on files of these lengths, with a restart after each `uptime`. Returns
@@ -348,23 +376,6 @@ mod tests {
         assert_eq!(verified_in_a_week(&tables, DAY), tables.len());
         assert_eq!(verified_in_a_week(&[30_000_000_000], DAY), 1);
         assert_eq!(verified_in_a_week(&[45_000_000_000], DAY * 7), 0, "it keeps to its rate");
-    }
-
-    #[test]
-    fn only_a_read_error_that_lasts_is_damage() {
-        const EACCES: i32 = 13;
-        for (code, failures, is_damage) in [(EIO, 1, false), (EIO, 2, true), (EACCES, 2, false)] {
-            let mut scrub = start(&Settings::new(DataDir::in_memory()), &[1]);
-            let mut errors = (0..failures).map(move |_| std::io::Error::from_raw_os_error(code));
-            scrub.verify = Box::new(move |_, _, _| {
-                errors.next().map_or(Ok(Some(0)), |error| Err(StorageError::io("read", "0", error)))
-            });
-
-            while scrub.step(Index(1)..Index(1), &NoopObserver)
-                < scrub.time_for(SAVE_INTERVAL_BYTES)
-            {}
-            assert_eq!(scrub.monitor.is_damaged(), is_damage, "{failures} times {code}");
-        }
     }
 
     #[test]

@@ -137,11 +137,11 @@ impl StartError {
         }
     }
 
-    /// Like [`NodeError::may_need_repair`].
-    pub fn may_need_repair(&self) -> bool {
+    /// Like [`NodeError::may_need_replacement`].
+    pub fn may_need_replacement(&self) -> bool {
         match self {
             StartError::Dismissed { reason, .. } => *reason == StopReason::Removed,
-            StartError::Ended(error) => error.may_need_repair(),
+            StartError::Ended(error) => error.may_need_replacement(),
             error => error.damage().is_some(),
         }
     }
@@ -204,7 +204,7 @@ pub enum NodeError {
     /// A disk or the state machine has failed.
     #[error(transparent)]
     Failed(Arc<FatalError>),
-    /// The log is damaged, so the member must no longer vote or acknowledge entries.
+    /// The files of the log or the identity are damaged, so the member must be replaced.
     #[error("{0}; {advice}", advice = StorageError::REPLACE_MEMBER)]
     LogDamaged(String),
     /// The state machine has panicked, or an invariant is broken. This is the panic's message.
@@ -225,9 +225,9 @@ impl NodeError {
         }
     }
 
-    /// Whether the member is damaged or removed, so that [a repair](crate::Settings::repair) may
+    /// Whether the member is damaged or removed, so that [a replacement](crate::Settings::replace_member) may
     /// have to begin or go on.
-    pub fn may_need_repair(&self) -> bool {
+    pub fn may_need_replacement(&self) -> bool {
         self.damage().is_some() || matches!(self, NodeError::Dismissed(StopReason::Removed))
     }
 

@@ -309,7 +309,12 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let members = self.records.members(&status.membership);
         let members = members.map_err(|_| ChangeFailure::NotMade)?;
 
-        let is_connected = |id: NodeId| self.handshake(id).is_some();
+        // A member with a damaged state counts as absent, or the last intact voter could be removed.
+        let reports = self.current_reports(status);
+        let is_connected = |id: NodeId| {
+            self.handshake(id).is_some()
+                && reports.get(&id).is_none_or(|health| !health.is_state_damaged)
+        };
         let matched: BTreeMap<_, _> =
             status.peers.iter().map(|peer| (peer.id, peer.matched)).collect();
         let cluster = Cluster {

@@ -22,7 +22,7 @@ use std::time::Duration;
 use balsa_panics::lock;
 use balsa_raft_core::{Incarnation, NodeId, Raft, Random, Status};
 use balsa_raft_driver::diagnosis::{
-    Cause, Diagnosis, Measurements, Member, diagnose, fitness, reason_to_avoid,
+    Cause, Diagnosis, Measurements, Member, diagnose, fitness, is_sound, reason_to_avoid,
 };
 use balsa_raft_driver::disk_pressure::{find_disk_pressure, spare_bytes_of_majority};
 use balsa_raft_net::{
@@ -34,6 +34,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::ReplicaHandle;
 use super::incarnations::Incarnations;
+use crate::damage::Part;
 use crate::environment::watch;
 use crate::membership;
 
@@ -41,7 +42,7 @@ use crate::membership;
 /// not fall into step with the period of a CPU quota.
 const INTERVAL_MS: (u64, u64) = (200, 300);
 /// A member is out of reach once its last report is this old.
-pub(super) const MAX_REPORT_AGE: Duration = Duration::from_millis(1500);
+pub(crate) const MAX_REPORT_AGE: Duration = Duration::from_millis(1500);
 /// How many of the latest measurements make up a delay.
 const SAMPLES: usize = 12;
 /// The percentile of round trips and of scheduling delays. It leaves out one outlier, and no more:
@@ -156,10 +157,31 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     /// readiness probe should then fail, so that no further member is restarted. It still serves what
     /// it can.
     pub fn reason_to_avoid(&self) -> Option<Cause> {
+        if *self.out_of_service().borrow() {
+            return Some(Cause::Damage);
+        }
+
         let known = lock(&self.health.known);
         let status = self.status();
         let others = |id| self.current_peer(&known, id).map(|peer| &peer.health);
         reason_to_avoid(&self.own_health(&status, &known), &status.membership, others)
+    }
+
+    /// Whether the other voters that report intact data and a working disk are a quorum.
+    pub(crate) fn are_others_a_healthy_quorum(&self) -> bool {
+        let known = lock(&self.health.known);
+        self.status().membership.has_quorum(|id| {
+            self.current_peer(&known, id).is_some_and(|peer| is_sound(&peer.health))
+        })
+    }
+
+    /// Whether another member leads, and has reported an intact state and room for a snapshot. That report
+    /// may be of any age: one that a snapshot has delayed must not interrupt the repair.
+    pub(crate) fn has_intact_leader(&self) -> bool {
+        let known = lock(&self.health.known);
+        let leader = self.status().leader.and_then(|leader| known.peers.get(&leader));
+        leader
+            .is_some_and(|leader| !leader.health.is_state_damaged && !leader.health.is_low_on_disk)
     }
 
     /// The members that this node hears but cannot dial, each with the reason. The two then depend on
@@ -169,6 +191,11 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let heard = known.incarnations.settled(self.health.start.elapsed());
         let members = heard.filter(|id| known.peers.contains_key(id));
         members.filter_map(|id| Some((id, self.peers.transport().dial_error(id)?))).collect()
+    }
+
+    /// Whether the health reports of this member still arrive.
+    pub fn hears(&self, member: NodeId) -> bool {
+        self.current_reports(&self.status()).contains_key(&member)
     }
 
     /// The health of this node, and of the members whose reports still arrive.
@@ -246,6 +273,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     /// other events on to `workers`. The node owns the transport, so the reference to it is weak.
     pub(crate) fn events(self: &Arc<Self>, workers: EventSink) -> EventSink {
         let node = Arc::downgrade(self);
+        let damage = Arc::clone(&self.damage);
         Box::new(move |event| match event {
             TransportEvent::Frame {
                 from,
@@ -256,6 +284,11 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                     node.receive_report(from, incarnation, health);
                 }
             }
+            // A log whose files are gone would forget its votes and acknowledgements, so the core must not
+            // hear of any request. Nobody relies on the promises of the only voter.
+            TransportEvent::Frame { .. }
+                if damage.has(Part::LogFiles)
+                    && node.upgrade().is_some_and(|node| !node.is_sole_voter()) => {}
             event => workers(event),
         })
     }
@@ -358,6 +391,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         };
         Health {
             is_damaged: self.damage.is_damaged(),
+            is_state_damaged: self.is_state_suspect() || self.damage.has(Part::Snapshot),
             is_repairing: self.damage.has_replaced_member
                 && !status.membership.is_voter(self.member),
             is_low_on_disk: space.needs_space(),

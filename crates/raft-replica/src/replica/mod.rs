@@ -24,7 +24,7 @@ use crate::workers::WorkerSet;
 
 pub(crate) use changes::NodeMemberService;
 pub use handle::{MemberRecords, RETRY_BACKOFF, ReplicaHandle};
-pub(crate) use health::HealthMonitor;
+pub(crate) use health::{HealthMonitor, MAX_REPORT_AGE};
 pub use observer::NodeObserver;
 pub use readiness::NotReady;
 pub(crate) use readiness::Readiness;

@@ -68,7 +68,7 @@ impl NodeObserver {
         names: BTreeMap<NodeId, String>,
         settings: &Settings,
         space: Arc<SpaceMonitor>,
-        damage: DamageMonitor,
+        damage: Arc<DamageMonitor>,
     ) -> NodeObserver {
         let registry = Arc::new(Registry::new(&settings.name));
         NodeObserver {
@@ -77,7 +77,7 @@ impl NodeObserver {
             is_read_replica: settings.cluster.read_replica,
             names: Mutex::new(names),
             space,
-            damage: Arc::new(damage),
+            damage,
             scrub: OnceLock::new(),
             health: Arc::new(HealthMonitor::new(settings.runtime.environment.now())),
             event_metrics: EventMetrics::new(Arc::clone(&registry)),
@@ -251,8 +251,12 @@ impl Observer for NodeObserver {
             }
             Notice::SnapshotInstalled(meta) => {
                 tracing::info!(position = %meta.position, "snapshot installed");
+                self.damage.on_snapshot_installed();
             }
-            Notice::SnapshotOffered { fits } => self.space.on_snapshot_offer(*fits),
+            Notice::SnapshotOffered { bytes, fits } => {
+                self.space.on_snapshot_offer(*fits);
+                self.damage.on_snapshot_offer((!fits).then_some(*bytes));
+            }
             Notice::NeedsAnotherSnapshot(member) => {
                 tracing::warn!(
                     member = self.label(*member),
@@ -268,15 +272,16 @@ impl Observer for NodeObserver {
                      disk space to keep it: give the voters more space, or the replica a faster link"
                 );
             }
+            Notice::StateFailed(error) => self.damage.report_failed_state(&error.without_advice()),
             Notice::LogDamaged(error) => {
                 self.damage.report(Part::LogEntries, &error.without_advice())
             }
             Notice::SnapshotDamaged(error) => {
-                self.damage.report(Part::Other, &error.without_advice())
+                self.damage.report(Part::Snapshot, &error.without_advice())
             }
             Notice::SnapshotFailed(error) => {
                 if matches!(error, StorageError::Corrupt { .. }) {
-                    self.damage.report(Part::Other, &error.without_advice());
+                    self.damage.report(Part::State, &error.without_advice());
                 }
                 tracing::warn!(what = "take a snapshot", %error, "operation failed, will retry");
             }
@@ -316,7 +321,7 @@ impl Observer for NodeObserver {
             lock(&scrub).take();
         }
         if let Some(what) = error.and_then(NodeError::damage) {
-            self.damage.report(Part::Other, &what);
+            self.damage.report(Part::Unknown, &what);
         }
         if let Err(error) = self.damage.save() {
             tracing::error!(%error, "cannot record that this member is damaged");

@@ -17,7 +17,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_raft_core::Index;
+use balsa_raft_core::{Index, Raft};
 use tokio::sync::SetOnce;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -42,6 +42,9 @@ pub enum NotReady {
         /// The commit index that it had recorded.
         commit: Index,
     },
+    /// Its state is damaged, and it needs a snapshot from an intact leader.
+    #[error("waiting for the repair of its damaged state, which needs an intact leader")]
+    Damaged,
     /// It knows no leader.
     #[error("waiting for a leader: a majority of the voters must be running and reachable")]
     NoLeader,
@@ -140,6 +143,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let commit = self.readiness.recorded_commit;
         Err(if self.workers.has_ended() {
             NotReady::Stopped
+        } else if self.workers.with_core(Raft::is_apply_paused) {
+            NotReady::Damaged
         } else if status.applied < commit {
             NotReady::Replaying { applied: status.applied, commit }
         } else if status.leader.is_none() {

@@ -22,6 +22,7 @@ mod open;
 mod port;
 mod read_replica;
 mod sole_voter;
+mod state;
 mod survey;
 
 use std::collections::BTreeMap;
@@ -29,13 +30,13 @@ use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
 
 use balsa_raft_core::{Index, LogId, NodeId, Random, SnapshotMeta, StopReason};
-use balsa_raft_driver::recovery::{Stores, install_newest_snapshot};
+use balsa_raft_driver::recovery::Stores;
 use balsa_raft_driver::{DriverConfig, RecoveryReport};
 use balsa_raft_net::{ApplicationService, Identity, Lineage, PeerService};
 use balsa_raft_storage::files::ChecksummedFile;
 use balsa_raft_storage::{LogStore, RawStateMachine, SnapshotStore, SpaceNeeds, StorageError};
 
-use crate::damage::{DamageMonitor, FileLister, Repair, Scrub};
+use crate::damage::{DamageMonitor, FileLister, Part, Replacement, Scrub};
 use crate::directory::Owner;
 use crate::error::{NodeError, StartError};
 use crate::identity::{ClusterRecord, record_dismissal};
@@ -75,7 +76,8 @@ pub struct OpenedNode {
     snapshots: Arc<dyn SnapshotStore>,
     state_meter: StateMeter,
     state_files: FileLister,
-    repair: Option<Repair>,
+    damage: Arc<DamageMonitor>,
+    replacement: Option<Replacement>,
 }
 
 /// A node whose replica runs, and whose peer port is not open yet.
@@ -140,6 +142,27 @@ impl OpenedNode {
         }
     }
 
+    /// Reports an error from opening or reading the state. If this succeeds, the error was damage, and
+    /// the node will repair it. Go on with the damaged state if it can apply entries, or else with an
+    /// empty one that leaves the damaged files alone until a snapshot is installed.
+    ///
+    /// # Errors
+    ///
+    /// The same error, if it is no damage, or if no other voter could send a snapshot.
+    pub fn tolerate_damage(&self, error: StorageError) -> Result<(), StorageError> {
+        let Some(what) = error.damage().filter(|_| self.has_other_voters()) else {
+            return Err(error);
+        };
+        tracing::error!(error = what, "the state is damaged: starting for a repair");
+        self.damage.report(Part::State, &what);
+        Ok(())
+    }
+
+    fn has_other_voters(&self) -> bool {
+        let voters = self.log.recovered().log.membership().all_voters();
+        !voters.eq([self.owner.node]) && !self.force.takes_effect()
+    }
+
     /// The snapshots. The reference is weak, so that a node that has ended releases them.
     pub fn snapshots(&self) -> Weak<dyn SnapshotStore> {
         Arc::downgrade(&self.snapshots)
@@ -193,10 +216,15 @@ impl OpenedNode {
         records: Arc<dyn MemberRecords>,
         member_names: &mut (dyn FnMut() -> Result<BTreeMap<NodeId, String>, StorageError> + Send),
     ) -> Result<StartedNode<R>, StartError> {
+        let has_other_voters = self.has_other_voters();
         let OpenedNode { settings, runtime, owner, mut identity, mut record, force, port, .. } =
             self;
-        let stores = Stores { log: self.log, machine, snapshots: self.snapshots };
-        let stores = runtime.blocking(move || recover_state(stores)).await?;
+        let mut stores = Stores { log: self.log, machine, snapshots: self.snapshots };
+        let damage = Arc::clone(&self.damage);
+        let recover = move || {
+            state::recover(&mut stores, &damage, has_other_voters).map(|loss| (stores, loss))
+        };
+        let (stores, loss) = runtime.blocking(recover).await?;
         let applied = stores.machine.applied().position.index;
 
         let last = force_new_cluster::last_known(stores.log.recovered(), stores.snapshots.newest());
@@ -205,17 +233,26 @@ impl OpenedNode {
             .await?;
         identity.lineage = record.lineage(owner.cluster);
 
-        let mut names = member_names()?;
+        let mut names = match member_names() {
+            Err(error) if error.is_damage() => {
+                self.damage.report(Part::State, &error.without_advice());
+                BTreeMap::new()
+            }
+            names => names?,
+        };
         names.insert(identity.node, settings.name.clone());
         let observer =
-            open_observer(&runtime, &settings, identity.node, names, self.state_meter).await?;
+            open_observer(&runtime, &settings, identity.node, names, self.state_meter, self.damage)
+                .await?;
         let damage = Arc::clone(&observer.damage);
         let snapshots = Arc::clone(&stores.snapshots);
-        let scrub = Scrub::new(&settings, damage, stores.log.reader(), snapshots, self.state_files);
-        let scrub = Arc::new(Mutex::new(scrub));
+        let base = stores.log.recovered().log.base().index;
+        let scrub =
+            Scrub::new(&settings, damage, stores.log.reader(), snapshots, self.state_files, base);
+        let scrub = Arc::new(Mutex::new(Some(scrub)));
         observer.scrub.get_or_init(|| Arc::downgrade(&scrub));
 
-        let config = driver_config(&settings, &identity, force);
+        let config = DriverConfig { loss, ..driver_config(&settings, &identity, force) };
         let environment = settings.runtime.environment.clone();
         let workers_observer = Arc::clone(&observer);
         let start = move || WorkerSet::start(&config, stores, &environment, workers_observer);
@@ -241,7 +278,7 @@ impl OpenedNode {
             return Err(node.abandon(error).await);
         }
 
-        spawn_monitors(&node, &settings, &record, force, self.repair);
+        spawn_monitors(&node, &settings, &record, force, self.replacement);
         let scrubbing = Scrub::run(scrub, Arc::clone(&node.handle), Arc::clone(&node.observer));
         node.handle.runtime.spawn(scrubbing);
         Ok(StartedNode { node, report, settings, port, owner, join_task: self.join_task, record })
@@ -337,16 +374,6 @@ impl<R> fmt::Debug for StartedNode<R> {
     }
 }
 
-/// Installs the newest snapshot, if the state is older. This blocks.
-fn recover_state<S: RawStateMachine + ?Sized>(
-    mut stores: Stores<S>,
-) -> Result<Stores<S>, StartError> {
-    if let Some(SnapshotMeta { position, .. }) = install_newest_snapshot(&mut stores)? {
-        tracing::info!(%position, "the state was read from the newest snapshot");
-    }
-    Ok(stores)
-}
-
 /// Creates the observer, with the first check of the disk.
 async fn open_observer(
     runtime: &NodeRuntime,
@@ -354,16 +381,11 @@ async fn open_observer(
     member: NodeId,
     names: BTreeMap<NodeId, String>,
     state_meter: StateMeter,
+    damage: Arc<DamageMonitor>,
 ) -> Result<Arc<NodeObserver>, StartError> {
     let disk = Disk::new(settings.data_dir.clone(), settings.storage.disk_reserve, state_meter);
     let space = runtime.blocking::<_, StartError>(|| Ok(SpaceMonitor::open(disk))).await?;
-    Ok(Arc::new(NodeObserver::new(
-        member,
-        names,
-        settings,
-        Arc::new(space),
-        DamageMonitor::open(settings)?,
-    )))
+    Ok(Arc::new(NodeObserver::new(member, names, settings, Arc::new(space), damage)))
 }
 
 fn driver_config(settings: &Settings, identity: &Identity, force: ForceAction) -> DriverConfig {
@@ -398,7 +420,7 @@ fn spawn_monitors<R: Send + 'static>(
     settings: &Settings,
     record: &ClusterRecord,
     force: ForceAction,
-    repair: Option<Repair>,
+    replacement: Option<Replacement>,
 ) {
     let Replica { handle, observer, .. } = node;
     if force == ForceAction::Ignore {
@@ -418,7 +440,7 @@ fn spawn_monitors<R: Send + 'static>(
         settings.data_dir.clone(),
     ));
 
-    handle.runtime.spawn(Arc::clone(handle).contain_damage(repair));
+    handle.runtime.spawn(Arc::clone(handle).repair_damage(replacement));
 
     handle.update_disk_pressure();
     handle.runtime.spawn(Arc::clone(handle).monitor_space());

@@ -18,7 +18,7 @@ use super::port::PeerPort;
 use super::{
     OpenedNode, address, checks, force_new_cluster, initial_members, join, read_replica, sole_voter,
 };
-use crate::damage::Repair;
+use crate::damage::{DamageMonitor, Part, Replacement, peers_of_replaced_member};
 use crate::directory::{Origin, Owner};
 use crate::error::{ConfigError, ForceError, StartError};
 use crate::identity::{self, ClusterRecord, Force, Record, Stage};
@@ -68,11 +68,16 @@ struct Directory {
 
 /// Identifies the data directory, checks this node with its peers, and opens the log and snapshots.
 pub(crate) async fn open(
-    settings: Settings,
+    mut settings: Settings,
     runtime: NodeRuntime,
 ) -> Result<OpenedNode, StartError> {
     space::free_space_for_start(&settings.data_dir, settings.storage.disk_reserve);
     settings.data_dir.sync_metadata()?;
+    if !settings.cluster.join.is_empty() {
+        let mut urls = peers_of_replaced_member(&settings.data_dir);
+        urls.retain(|url| !settings.cluster.join.contains(url));
+        settings.cluster.join.append(&mut urls);
+    }
     let incarnation = Incarnation(settings.random()?);
     let mut start = Start { settings, runtime, incarnation, directory: Directory::default() };
 
@@ -119,6 +124,10 @@ impl Start {
         }
 
         let id = data_dir.identify()?;
+        data_dir.check_log_is_own()?;
+        if id.is_none() {
+            data_dir.check_has_lost_no_log()?;
+        }
         self.settings.complete_members(id.is_some() && stage != Stage::Restored)?;
         let Some(DirectoryId { node, cluster, .. }) = id else { return Ok(()) };
         let Some(record) = ClusterRecord::for_start(&self.directory.record, &self.settings)? else {
@@ -358,14 +367,27 @@ impl Start {
         let port = PeerPort::bind(&runtime.handle(), &settings).await?;
         // From now on the directory no longer counts as restored, or as a former application's.
         member.record.save(&settings.data_dir)?;
+        settings.data_dir.claim_log()?;
 
-        let repair = Repair::new(&settings);
+        let damage = Arc::new(DamageMonitor::open(&settings)?);
+
+        let replacement = Replacement::new(&settings);
         let snapshots = match settings.storage.snapshot_store.take() {
             Some(snapshots) => snapshots,
             None => {
                 let data_dir = settings.data_dir.clone();
                 let reserve = settings.storage.disk_reserve;
-                runtime.blocking(move || data_dir.open_snapshots(reserve)).await?
+                let damage = Arc::clone(&damage);
+                // The snapshot of a live copy may have had the entries that its log lacks.
+                let has_whole_log = member.lost_tail.is_none();
+                let open = move || match data_dir.open_snapshots(reserve) {
+                    Err(error) if error.is_damage() && has_whole_log => {
+                        damage.report(Part::Snapshot, &error.without_advice());
+                        data_dir.open_snapshots_for_repair(reserve)
+                    }
+                    opened => opened,
+                };
+                runtime.blocking(open).await?
             }
         };
         let Member { owner, identity, record, lost_tail, .. } = member;
@@ -380,7 +402,8 @@ impl Start {
             lost_tail,
             port,
             join_task,
-            repair,
+            replacement,
+            damage,
             log,
             state_files: Box::new(|| Ok(Vec::new())),
             state_meter: StateMeter::Snapshots { store: Arc::clone(&snapshots), measured: None },

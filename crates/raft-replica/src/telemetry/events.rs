@@ -127,9 +127,10 @@ impl EventMetrics {
                 self.snapshots_failed.increment(1);
                 self.disk_failures.increment(1);
             }
-            Notice::Failed { .. } | Notice::LogDamaged(_) | Notice::SnapshotDamaged(_) => {
-                self.disk_failures.increment(1)
-            }
+            Notice::Failed { .. }
+            | Notice::StateFailed(_)
+            | Notice::LogDamaged(_)
+            | Notice::SnapshotDamaged(_) => self.disk_failures.increment(1),
             _ => {}
         }
     }

@@ -24,7 +24,7 @@
 //! | `raft_snapshots_failed_total` | snapshots that could not be written; the log grows until one succeeds |
 //! | `raft_disk_failures_total` | all disk operations that failed and are retried |
 //! | `raft_pending_work_seconds` | the [age of unfinished work](balsa_raft_core::PendingWork), by `stage` |
-//! | `raft_member_repaired` | 1 if this process has started in place of a damaged member |
+//! | `raft_last_repair_timestamp_seconds` | when this member last repaired damage; 0 if never |
 //! | `raft_member_degraded`, `raft_member_delay_seconds` | the [diagnosis](crate::ReplicaHandle::diagnosis), by `cause`; a delay is NaN while it is unknown |
 //! | `raft_peer_known`, `raft_peer_connected`, `raft_peer_round_trip_seconds` | the members, by `peer` |
 //! | `raft_peer_sent_bytes_total`, `raft_peer_sent_frames_total`, `raft_peer_received_bytes_total`, `raft_peer_received_frames_total` | the traffic, by `peer` |

@@ -75,8 +75,9 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         set("raft_commit_index", "The commit index.", status.commit.0);
         set("raft_applied_index", "The applied index of this member.", status.applied.0);
         set("raft_pending_requests", "Requests waiting for a response.", self.pending_calls());
-        let help = "1 if this process has started in place of a damaged member.";
-        set("raft_member_repaired", help, self.damage.has_replaced_member.into());
+        let help =
+            "When this member last repaired damage, in seconds since the Unix epoch; 0 if never.";
+        set("raft_last_repair_timestamp_seconds", help, self.damage.repaired_at_s());
         set_diagnosis(registry, &self.diagnosis());
         set_pending_work(registry, self.workers.with_core(Raft::pending_work));
 

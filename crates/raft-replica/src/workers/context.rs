@@ -644,6 +644,10 @@ impl<R> WorkerThread<R> {
         let is_apply = self.name == Worker::Apply;
         if self.worker.has_idle_work(inboxes) && (is_apply || until_quiet.is_zero()) {
             self.worker.idle(inboxes)?;
+            // It may have found something that a run must report.
+            if self.worker.has_work(inboxes, self.context.clock.now()) {
+                return Ok(());
+            }
         }
         if self.worker.has_idle_work(inboxes) {
             let pause = if is_apply { until_quiet.min(IDLE_STEP_PAUSE) } else { until_quiet };

@@ -336,6 +336,16 @@ impl<R: Send + 'static> WorkerHandle<R> {
         self.with_core(Raft::is_reclaiming_space)
     }
 
+    /// See [`Event::RepairState`].
+    pub fn repair_state(&self, is_wanted: bool) {
+        self.context.notify(Event::RepairState(is_wanted));
+    }
+
+    /// See [`Event::RenewSnapshot`].
+    pub(crate) fn renew_snapshot(&self, purge_through: Index) {
+        self.context.notify(Event::RenewSnapshot { purge_through });
+    }
+
     /// See [`Event::Fitness`].
     pub(crate) fn report_fitness(&self, fitness: BTreeMap<NodeId, Fitness>) {
         self.context.notify(Event::Fitness(fitness));

@@ -108,7 +108,7 @@ fn entries_that_a_lost_frame_may_have_replaced_are_not_rescued() {
 
         let files = fs::read_dir(home.path().join("member/log")).expect("list the log");
         let mut paths = files.map(|file| file.expect("read the directory").path());
-        let segment = paths.find(|path| path.extension() == Some("log".as_ref()));
+        let segment = paths.find(|path| path.extension() == Some("seg".as_ref()));
         let segment = segment.expect("the log has a segment");
         let mut bytes = fs::read(&segment).expect("read the segment");
         let text = bytes.windows(11).position(|window| window == b"replacement");

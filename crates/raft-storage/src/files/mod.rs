@@ -11,6 +11,7 @@
 //! [`Files::sync_dir`] for a directory's entries. Any other change may or may not survive a power
 //! loss, in any order.
 
+pub(crate) mod bad_sectors;
 mod checksummed;
 mod os;
 mod partial;

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use balsa_panics::lock;
 
-use super::{File, Files, Lock};
+use super::{File, Files, Lock, bad_sectors};
 
 /// A real directory.
 #[derive(Clone, Debug)]
@@ -54,12 +54,12 @@ impl Files for OsFiles {
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
         let file =
             fs::OpenOptions::new().read(true).write(true).create_new(true).open(self.path(name))?;
-        Ok(Arc::new(OsFile { file }))
+        Ok(Arc::new(OsFile { file, root: self.root.clone() }))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
         let file = fs::OpenOptions::new().read(true).write(true).open(self.path(name))?;
-        Ok(Arc::new(OsFile { file }))
+        Ok(Arc::new(OsFile { file, root: self.root.clone() }))
     }
 
     fn create_dir(&self, name: &str) -> io::Result<()> {
@@ -146,11 +146,13 @@ impl Files for OsFiles {
 
 pub(super) struct OsFile {
     pub(super) file: fs::File,
+    /// A directory on the same disk.
+    pub(super) root: PathBuf,
 }
 
 impl File for OsFile {
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        self.file.read_exact_at(into, offset)
+        bad_sectors::read_at(&self.file, &self.root, offset, into)
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {

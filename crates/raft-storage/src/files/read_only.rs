@@ -35,7 +35,7 @@ impl Files for ReadOnlyFiles {
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        Ok(Arc::new(OsFile { file: fs::File::open(self.0.path(name))? }))
+        Ok(Arc::new(OsFile { file: fs::File::open(self.0.path(name))?, root: self.0.path("") }))
     }
 
     fn directory(&self, name: &str) -> io::Result<Arc<dyn Files>> {

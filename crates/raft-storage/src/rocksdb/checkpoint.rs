@@ -294,10 +294,11 @@ impl Checkpoint for RocksCheckpoint {
     }
 }
 
-/// The files of a captured state, excluding the WAL, which is always empty.
+/// The files of a captured state, excluding the WAL, which is always empty, and the options, which
+/// nothing reads. Those may be a hard link, so damage in them would spread to every new snapshot.
 fn files_of(captured: &Path) -> Result<Vec<String>, StorageError> {
     let mut names = directory::list(captured)?;
-    names.retain(|name| !name.ends_with(".log"));
+    names.retain(|name| !name.ends_with(".log") && !name.starts_with("OPTIONS-"));
     Ok(names)
 }
 

@@ -20,6 +20,7 @@ use super::manifest::Manifest;
 use super::memtable_bytes_of;
 use super::options::StoreOptions;
 use crate::error::StorageError;
+use crate::files::bad_sectors::find_bad_sector;
 use crate::files::{ChecksummedFile, Files, OsFiles};
 use crate::state_store::{Keyspace, Mutation, Order, Scan, StateView};
 
@@ -129,10 +130,12 @@ impl Database {
         self.directory.path()
     }
 
-    /// Converts an error of this database, and reports it if it is damage.
+    /// Converts an error of this database, and reports it if it is damage. An old view may still read a
+    /// database that a repair has replaced, which says nothing about the current one.
     fn failed(&self, operation: &'static str, error: &rocksdb::Error) -> StorageError {
         let error = failed(operation, self.directory(), error);
         if error.is_damage()
+            && !self.directory.is_temporary()
             && let Some(observer) = &*lock(&self.setup.damage_observer)
         {
             observer(&error);
@@ -515,11 +518,21 @@ pub(super) fn failed(
         ErrorKind::Corruption if !is_refused_access(error.as_ref()) => {
             corrupt(directory, error.as_ref())
         }
-        ErrorKind::IOError if error.as_ref().contains(".sst: No such file") => {
-            corrupt(directory, error.as_ref())
-        }
-        _ => StorageError::io(operation, directory.display().to_string(), other(error)),
+        ErrorKind::IOError if is_missing_file(error.as_ref()) => corrupt(directory, error.as_ref()),
+        _ => bad_sector_in(directory, error.as_ref()).unwrap_or_else(|| {
+            StorageError::io(operation, directory.display().to_string(), other(error))
+        }),
     }
+}
+
+/// Looks for a bad sector in the file that a message of RocksDB names. The message has no error number,
+/// and may come from a compaction that has failed earlier.
+fn bad_sector_in(directory: &Path, message: &str) -> Option<StorageError> {
+    let (_, rest) = message.split_once(&format!("{}/", directory.display()))?;
+    // Closing the lock file would release the lock of this process.
+    let name = rest.split([':', ' ']).next().filter(|name| *name != "LOCK")?;
+    let path = directory.join(name);
+    Some(StorageError::io("read", path.display().to_string(), find_bad_sector(&path)?))
 }
 
 /// Converts an error from opening a database that should exist, so a missing file is corruption.
@@ -538,6 +551,12 @@ pub(super) fn failed_to_open(directory: &Path, error: &rocksdb::Error) -> Storag
     };
 
     if missing { corrupt(directory, error.as_ref()) } else { failed("open", directory, error) }
+}
+
+/// Whether a message reports the loss of a file that an open database needs for reads or checkpoints.
+fn is_missing_file(message: &str) -> bool {
+    message.contains(".sst: No such file")
+        || (message.contains("/OPTIONS-") && message.contains("No such file"))
 }
 
 /// RocksDB may wrap any error of the operating system in one that suggests damage. A limit on open

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::error::StorageError;
+use crate::files::bad_sectors::find_bad_sector;
 
 /// A directory that can be removed automatically when this value is dropped.
 pub(super) struct Directory {
@@ -31,6 +32,11 @@ impl Directory {
     /// Removes the directory when this value is dropped.
     pub(super) fn remove_on_drop(&self) {
         self.removed_on_drop.store(true, Ordering::Release);
+    }
+
+    /// Whether the directory is removed when this value is dropped.
+    pub(super) fn is_temporary(&self) -> bool {
+        self.removed_on_drop.load(Ordering::Acquire)
     }
 
     /// Drops this value without removing the directory.
@@ -104,6 +110,7 @@ pub(super) fn sync(directory: &Path) -> Result<(), StorageError> {
 
 /// Wraps an I/O error with the operation and the path.
 pub(super) fn failed(operation: &'static str, path: &Path, error: io::Error) -> StorageError {
+    let error = find_bad_sector(path).unwrap_or(error);
     StorageError::io(operation, path.display().to_string(), error)
 }
 

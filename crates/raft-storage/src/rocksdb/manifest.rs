@@ -18,6 +18,7 @@ use std::path::Path;
 use super::checkpoint::CURRENT;
 use super::database::corrupt;
 use crate::error::StorageError;
+use crate::files::bad_sectors::find_bad_sector;
 
 const BLOCK_BYTES: usize = 32 * 1024;
 const RECORD_HEADER_BYTES: usize = 7;
@@ -58,8 +59,12 @@ impl Manifest {
     /// Reads the current manifest of a database, and verifies its records.
     pub(super) fn read(directory: &Path) -> Result<Manifest, StorageError> {
         let read = |path: &Path| {
-            fs::read(path)
-                .map_err(|error| StorageError::unreadable(path.display().to_string(), error))
+            fs::read(path).map_err(|error| {
+                StorageError::unreadable(
+                    path.display().to_string(),
+                    find_bad_sector(path).unwrap_or(error),
+                )
+            })
         };
         let current = directory.join(CURRENT);
         let text = String::from_utf8(read(&current)?).unwrap_or_default();

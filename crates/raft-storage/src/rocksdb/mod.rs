@@ -34,7 +34,8 @@
 //!
 //! Corruption is detected when the database is opened (missing files, wrong lengths), when a block
 //! is read, and when a table enters a snapshot (checksums; see the `manifest` module). All return
-//! [`StorageError::Corrupt`]. After a failed write, the store rejects all further writes.
+//! [`StorageError::Corrupt`]. After a failed write, the store rejects all further writes. If damage
+//! was the cause, it still accepts an install, which repairs it.
 
 mod checkpoint;
 mod compaction;
@@ -61,7 +62,7 @@ use bytes::Bytes;
 use self::checkpoint::{CaptureMethod, PinnedState, RocksCheckpoint};
 use self::compaction::compact;
 use self::database::{Database, RocksView, TAILS_FAMILY, corrupt};
-use self::directory::failed;
+use self::directory::{Directory, failed};
 use self::options::{MAX_TOMBSTONES, StoreOptions};
 use self::pointer::{POINTER, POINTER_TEMPORARY, Pointer};
 use crate::directory::DirectoryId;
@@ -80,6 +81,8 @@ pub use self::stopped::StoppedState;
 /// The name prefixes of database and checkpoint directories.
 const DATABASE: &str = "db-";
 const CHECKPOINT: &str = "pin-";
+/// The empty database that stands in for a damaged one. No pointer ever names this number.
+const PLACEHOLDER: u64 = 0;
 
 /// An upper bound on the memtable overhead of a mutation beyond its key and value, in bytes.
 const ROW_OVERHEAD: u64 = 64;
@@ -111,7 +114,7 @@ impl RocksConfig {
 pub struct RocksState {
     files: OsFiles,
     root: PathBuf,
-    storage_id: u64,
+    id: DirectoryId,
     names: Arc<Vec<String>>,
     /// The numbers of the [`RocksOptions::scanned_keyspaces`].
     scanned: Vec<u8>,
@@ -129,6 +132,8 @@ pub struct RocksState {
 /// The writer's state. Writes are serialized.
 struct Writer {
     failed: bool,
+    /// What is damaged, if that has made a write fail.
+    damage: Option<String>,
     pointer: Pointer,
     /// The last pinned state, if it still exists.
     pin: Weak<PinnedState>,
@@ -160,6 +165,30 @@ impl RocksState {
         keyspaces: &[&str],
         config: RocksConfig,
     ) -> Result<RocksState, StorageError> {
+        RocksState::open_database(directory, keyspaces, config, false)
+    }
+
+    /// Like [`RocksState::open`], for a state that is too damaged to open. The store begins empty, and
+    /// forgets its contents when it is closed. The damaged files stay untouched until a snapshot is
+    /// [installed](StateStore::install), from when on the store is an ordinary one.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`RocksState::open`], but none for damage.
+    pub fn open_for_repair(
+        directory: &Path,
+        keyspaces: &[&str],
+        config: RocksConfig,
+    ) -> Result<RocksState, StorageError> {
+        RocksState::open_database(directory, keyspaces, config, true)
+    }
+
+    fn open_database(
+        directory: &Path,
+        keyspaces: &[&str],
+        config: RocksConfig,
+        is_damaged: bool,
+    ) -> Result<RocksState, StorageError> {
         assert!(!keyspaces.contains(&TAILS_FAMILY), "the keyspace {TAILS_FAMILY:?} is reserved");
 
         let files = OsFiles::new(directory).map_err(|error| failed("create", directory, error))?;
@@ -167,21 +196,35 @@ impl RocksState {
         let names = Arc::new(keyspaces.iter().map(|name| (*name).to_owned()).collect());
         let setup = StoreOptions::new(config.options.clone());
 
-        let storage_id = match DirectoryId::read(&files)? {
-            Some(id) => {
-                id.check(&files, config.node, config.cluster)?;
-                id.storage_id
-            }
-            None => create(&files, directory, &names, &setup, &config)?,
+        let new_id = DirectoryId {
+            storage_id: Random::new(config.seed).bits(),
+            node: config.node,
+            cluster: config.cluster,
         };
+        let id = match DirectoryId::read(&files) {
+            Ok(Some(id)) => id,
+            Ok(None) | Err(StorageError::Corrupt { .. }) if is_damaged => new_id,
+            Ok(None) => {
+                create(&files, directory, &names, &setup, new_id)?;
+                new_id
+            }
+            Err(error) => return Err(error),
+        };
+        id.check(&files, config.node, config.cluster)?;
 
-        let pointer = read_pointer(&files)?;
-        remove_all_but(directory, pointer.database)?;
-
-        let database = Database::open(database_dir(directory, pointer.database), &names, &setup)?;
+        let (pointer, database) = if is_damaged {
+            (
+                Pointer { database: PLACEHOLDER, installing: false },
+                create_placeholder(directory, &names, &setup)?,
+            )
+        } else {
+            let pointer = read_pointer(&files)?;
+            remove_all_but(directory, pointer.database)?;
+            (pointer, Database::open(database_dir(directory, pointer.database), &names, &setup)?)
+        };
         let pin = Weak::new();
 
-        let capture_method = if directory::has_hard_links(&directory.join(POINTER)) {
+        let capture_method = if directory::has_hard_links(&directory.join(crate::directory::LOCK)) {
             CaptureMethod::Link
         } else {
             CaptureMethod::Copy
@@ -190,7 +233,7 @@ impl RocksState {
         Ok(RocksState {
             files,
             root: directory.to_owned(),
-            storage_id,
+            id,
             names,
             scanned: (0..=u8::MAX)
                 .zip(keyspaces)
@@ -202,6 +245,7 @@ impl RocksState {
             current: Mutex::new(Arc::new(database)),
             writer: Mutex::new(Writer {
                 failed: false,
+                damage: None,
                 pointer,
                 pin,
                 bytes_since_pin: 0,
@@ -209,14 +253,14 @@ impl RocksState {
                 is_compacting: false,
             }),
             compaction_lock: Mutex::new(()),
-            next_dir: AtomicU64::new(pointer.database + 1),
+            next_dir: AtomicU64::new(highest_number(directory)? + 1),
             _lock: lock,
         })
     }
 
     /// The random id of the directory, chosen when it was created.
     pub fn storage_id(&self) -> u64 {
-        self.storage_id
+        self.id.storage_id
     }
 
     fn database(&self) -> Arc<Database> {
@@ -226,6 +270,9 @@ impl RocksState {
     /// Locks the writer. Fails if an earlier write failed.
     fn writer(&self) -> Result<MutexGuard<'_, Writer>, StorageError> {
         let writer = lock(&self.writer);
+        if let Some(what) = &writer.damage {
+            return Err(corrupt(&self.root, what));
+        }
         if writer.failed {
             return Err(StorageError::rejected_after_error(self.files.describe("")));
         }
@@ -238,9 +285,7 @@ impl RocksState {
         step: impl FnOnce(&mut Writer) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         let mut writer = self.writer()?;
-        let done = step(&mut writer);
-        writer.failed = done.is_err();
-        done
+        step(&mut writer).inspect_err(|error| writer.fail(error))
     }
 
     /// Writes a batch to the memtables, and counts its tombstones.
@@ -259,6 +304,42 @@ impl RocksState {
         self.database().commit(batch)
     }
 
+    fn replace_database(
+        &self,
+        writer: &mut Writer,
+        snapshot: &mut dyn SnapshotSource,
+    ) -> Result<(), StorageError> {
+        // The loss of the whole directory may be the damage that this repairs.
+        self.files.create_dir("").map_err(|error| failed("create", &self.root, error))?;
+        let number = self.next_number();
+        let target = database_dir(&self.root, number);
+        let received = install::create_from_snapshot(snapshot, target, &self.names, &self.setup)?;
+        directory::sync(&self.root)?;
+        let database = Database::open(received.path().to_owned(), &self.names, &self.setup)?;
+
+        // Even if the next step fails, the pointer may name this directory.
+        received.keep();
+        let pointer = Pointer { database: number, installing: true };
+        pointer.write(&self.files)?;
+        if DirectoryId::verify(&self.files).is_err() {
+            self.id.write(&self.files)?;
+        }
+
+        let replaced = std::mem::replace(&mut writer.pointer, pointer);
+        writer.failed = false;
+        writer.damage = None;
+        std::mem::replace(&mut *lock(&self.current), Arc::new(database)).remove_on_drop();
+        if replaced.database == PLACEHOLDER {
+            for name in directory::list(&self.root)? {
+                if number_of(&name, DATABASE).is_some_and(|old| old != PLACEHOLDER && old < number)
+                {
+                    drop(Directory::temporary(self.root.join(name)));
+                }
+            }
+        }
+        Ok(())
+    }
+
     fn next_number(&self) -> u64 {
         self.next_dir.fetch_add(1, Ordering::Relaxed)
     }
@@ -268,13 +349,18 @@ impl fmt::Debug for RocksState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RocksState")
             .field("root", &self.root)
-            .field("storage_id", &self.storage_id)
+            .field("storage_id", &self.id.storage_id)
             .field("keyspaces", &self.names)
             .finish_non_exhaustive()
     }
 }
 
 impl Writer {
+    fn fail(&mut self, error: &StorageError) {
+        self.failed = true;
+        self.damage = error.damage();
+    }
+
     /// Captures the pinned state before later commits can be flushed.
     fn capture_pin(&mut self) {
         if let Some(pin) = std::mem::take(&mut self.pin).upgrade() {
@@ -356,27 +442,11 @@ impl StateStore for RocksState {
     }
 
     fn install(&self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
-        self.guarded(|writer| {
-            let number = self.next_number();
-            let received = install::create_from_snapshot(
-                snapshot,
-                database_dir(&self.root, number),
-                &self.names,
-                &self.setup,
-            )?;
-
-            directory::sync(&self.root)?;
-            let database = Database::open(received.path().to_owned(), &self.names, &self.setup)?;
-            // Even if the next step fails, the pointer may name this directory.
-            received.keep();
-            let pointer = Pointer { database: number, installing: true };
-            pointer.write(&self.files)?;
-            writer.pointer = pointer;
-
-            let mut current = lock(&self.current);
-            std::mem::replace(&mut *current, Arc::new(database)).remove_on_drop();
-            Ok(())
-        })
+        let mut writer = lock(&self.writer);
+        if writer.failed && writer.damage.is_none() {
+            return Err(StorageError::rejected_after_error(self.files.describe("")));
+        }
+        self.replace_database(&mut writer, snapshot).inspect_err(|error| writer.fail(error))
     }
 
     fn install_unfinished(&self) -> bool {
@@ -409,7 +479,11 @@ impl StateStore for RocksState {
     fn checksummed_files(&self) -> Result<Vec<ChecksummedFile>, StorageError> {
         DirectoryId::verify(&self.files)?;
         read_pointer(&self.files)?;
-        self.database().checksummed_tables()
+        let database = self.database();
+        if database.directory() == database_dir(&self.root, PLACEHOLDER) {
+            return Err(corrupt(&self.root, "its database cannot be opened"));
+        }
+        database.checksummed_tables()
     }
 
     fn observe_damage(&self, observer: DamageObserver) {
@@ -451,15 +525,15 @@ impl Drop for CompactionGuard<'_> {
     }
 }
 
-/// Creates a state in a directory that has no identity, and returns its storage id. The identity is
-/// written last, and the next attempt cleans up after a crash before that.
+/// Creates a state in a directory that has no identity. The identity is written last, and the next
+/// attempt cleans up after a crash before that.
 fn create(
     files: &OsFiles,
     root: &Path,
     names: &Arc<Vec<String>>,
     setup: &StoreOptions,
-    config: &RocksConfig,
-) -> Result<u64, StorageError> {
+    id: DirectoryId,
+) -> Result<(), StorageError> {
     for name in directory::list(root)?.iter().filter(|name| name.starts_with(DATABASE)) {
         let path = root.join(name);
         if directory::list(&path)?.iter().any(|file| file.ends_with(".sst")) {
@@ -474,9 +548,30 @@ fn create(
     directory::sync(root)?;
     pointer.write(files)?;
 
-    let storage_id = Random::new(config.seed).bits();
-    DirectoryId { storage_id, node: config.node, cluster: config.cluster }.write(files)?;
-    Ok(storage_id)
+    id.write(files)
+}
+
+/// Creates the [`PLACEHOLDER`], after removing that of an earlier process.
+fn create_placeholder(
+    root: &Path,
+    names: &Arc<Vec<String>>,
+    setup: &StoreOptions,
+) -> Result<Database, StorageError> {
+    let path = database_dir(root, PLACEHOLDER);
+    drop(Directory::temporary(path.clone()));
+    let database = Database::create(path, names, setup)?;
+    database.remove_on_drop();
+    Ok(database)
+}
+
+/// The highest number of a database or a checkpoint in the directory.
+fn highest_number(root: &Path) -> Result<u64, StorageError> {
+    let number = |name: &String| number_of(name, DATABASE).or(number_of(name, CHECKPOINT));
+    Ok(directory::list(root)?.iter().filter_map(number).max().unwrap_or(PLACEHOLDER))
+}
+
+fn number_of(name: &str, prefix: &str) -> Option<u64> {
+    u64::from_str_radix(name.strip_prefix(prefix)?, 16).ok()
 }
 
 fn read_pointer(files: &OsFiles) -> Result<Pointer, StorageError> {

@@ -6,8 +6,8 @@
 //!
 //! ```text
 //!   identity   lock   progress
-//!   0000000000000001-6b1f….log   [header][frame 1][frame 2]…[frame 812]
-//!   000000000000032d-90c4….log   [header][frame 813][frame 814][marker]000000
+//!   0000000000000001-6b1f….seg   [header][frame 1][frame 2]…[frame 812]
+//!   000000000000032d-90c4….seg   [header][frame 813][frame 814][marker]000000
 //! ```
 //!
 //! **Torn writes.** After each fsync, the frame's sequence number is written to `progress`. When
@@ -328,8 +328,11 @@ impl SegmentLog {
         parts.iter().for_each(|part| part.put(&mut bytes));
 
         let length = frame::padded_length(frame::payload_length(&bytes));
+        let first_seq = self.active().name.first_seq;
+        let is_suspect =
+            self.index.lock().suspect_segment == Some(first_seq) && first_seq < self.chain.next_seq;
         // There must always be space for a marker after the frame.
-        if self.end + length + SECTOR > self.active().length {
+        if is_suspect || self.end + length + SECTOR > self.active().length {
             self.begin_segment(length)?;
         }
 

@@ -72,7 +72,12 @@ pub(super) struct LiveReader {
 
 impl LogReader for LiveReader {
     fn read(&self, first: Index, last: Index, max_bytes: u64) -> Result<Vec<Entry>, StorageError> {
-        self.index.read(first, last, max_bytes)
+        let read = self.index.read(first, last, max_bytes);
+        if matches!(read, Err(StorageError::Corrupt { .. })) {
+            let mut index = self.index.lock();
+            index.suspect_segment = index.segments.keys().next_back().copied();
+        }
+        read
     }
 
     fn verify_files(&self) -> Result<(), StorageError> {
@@ -194,6 +199,9 @@ pub(super) struct LogIndex {
     pub(super) last: Index,
     spans: VecDeque<EntrySpan>,
     segments: BTreeMap<u64, SegmentFile>,
+    /// The segment that was active when a read last met damage. It gets no further frames, so that a
+    /// purge can remove the damage.
+    pub(super) suspect_segment: Option<u64>,
 }
 
 impl LogIndex {

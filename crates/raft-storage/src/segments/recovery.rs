@@ -57,6 +57,8 @@ pub(super) struct Tail {
     cut_off: Option<(u64, u64)>,
     /// A segment whose creation did not finish.
     unfinished: Option<SegmentName>,
+    /// A damaged segment whose entries are all purged, and the segments before it.
+    purged: Vec<SegmentName>,
 }
 
 /// Reads all segments, truncates a tail that was never synced, and makes the rest durable. Nothing
@@ -69,10 +71,13 @@ pub(super) fn recover(
     storage_id: u64,
     synced: u64,
 ) -> Result<Recovery, StorageError> {
-    let (recovered, tail) = scan(files, storage_id, synced)?;
+    let (recovered, tail) = scan_without_purged_damage(files, storage_id, synced)?;
     let active = recovered.segments.last().expect("a log has a segment");
     repair(active, &tail.end, tail.cut_off)?;
-    remove_unfinished(files, tail.unfinished)?;
+    for name in tail.purged {
+        remove_segment(files, Some(name))?;
+    }
+    remove_segment(files, tail.unfinished)?;
     Ok(recovered)
 }
 
@@ -82,7 +87,37 @@ pub(super) fn scan(
     storage_id: u64,
     synced: u64,
 ) -> Result<(Recovery, Tail), StorageError> {
-    let mut segments = open_all(files)?;
+    scan_segments(files, open_all(files)?, storage_id, synced)
+}
+
+/// Like [`scan`], but leaves out a damaged segment that the log no longer needs.
+fn scan_without_purged_damage(
+    files: &dyn Files,
+    storage_id: u64,
+    synced: u64,
+) -> Result<(Recovery, Tail), StorageError> {
+    let segments = open_all(files)?;
+    let error = match scan_segments(files, segments.clone(), storage_id, synced) {
+        Err(error) => error,
+        scanned => return scanned,
+    };
+
+    // A repair purges the entries of a damaged segment, and a crash may come before its removal. The
+    // later segments form a log without a gap only if that purge is durable.
+    let is_damaged = |segment: &SegmentFile| matches!(&error, StorageError::Corrupt { file, .. } if *file == segment.path);
+    let Some(damaged) = segments.iter().position(is_damaged) else { return Err(error) };
+    let (purged, rest) = segments.split_at(damaged + 1);
+    let (recovered, tail) =
+        scan_segments(files, rest.to_vec(), storage_id, synced).map_err(|_| error)?;
+    Ok((recovered, Tail { purged: purged.iter().map(|segment| segment.name).collect(), ..tail }))
+}
+
+fn scan_segments(
+    files: &dyn Files,
+    mut segments: Vec<SegmentFile>,
+    storage_id: u64,
+    synced: u64,
+) -> Result<(Recovery, Tail), StorageError> {
     let unfinished = take_unfinished(&mut segments, storage_id)?;
     let Some((oldest, _)) = segments.split_first() else {
         return Err(no_segments(files));
@@ -144,7 +179,7 @@ pub(super) fn scan(
         has_marker: end.has_marker,
         cut_off_bytes,
     };
-    Ok((recovered, Tail { end, cut_off, unfinished }))
+    Ok((recovered, Tail { end, cut_off, unfinished, purged: Vec::new() }))
 }
 
 /// Lists the segments in a directory, in order.
@@ -273,13 +308,10 @@ fn rewrite(segment: &SegmentFile, offset: u64, length: u64) -> Result<(), Storag
     segment.file.write_at(offset, &bytes).map_err(failed)
 }
 
-/// Removes a segment whose creation did not finish. Always syncs the directory, because the
-/// previous process may have been killed before doing so.
-fn remove_unfinished(
-    files: &dyn Files,
-    unfinished: Option<SegmentName>,
-) -> Result<(), StorageError> {
-    if let Some(name) = unfinished {
+/// Removes a segment, if there is one. Always syncs the directory, because the previous process may have
+/// been killed before doing so.
+fn remove_segment(files: &dyn Files, segment: Option<SegmentName>) -> Result<(), StorageError> {
+    if let Some(name) = segment {
         let file = name.file_name();
         files
             .remove(&file)

@@ -16,6 +16,9 @@
 //! If the entries do not reach the end of the log, they are a log that the member once had. A lost
 //! frame or a reset may have discarded its last entries.
 
+use std::io;
+use std::sync::Arc;
+
 use balsa_raft_core::{Index, LogId, LogSummary, SnapshotMeta};
 
 use super::buffered::BufferedFile;
@@ -24,7 +27,8 @@ use super::reader::{Location, LogIndex};
 use super::recovery;
 use super::segment::SegmentFile;
 use crate::error::StorageError;
-use crate::files::Files;
+use crate::files::bad_sectors::is_bad_sector;
+use crate::files::{File, Files};
 
 /// The entries after a state, as far as the frames that were read so far have them.
 pub(super) struct Salvage {
@@ -49,6 +53,7 @@ impl Salvage {
         let mut salvage = Salvage { log, index, next_seq: 0, is_attached: false };
 
         for segment in recovery::open_all(files)? {
+            let segment = SegmentFile { file: Arc::new(SkipBadSectors(segment.file)), ..segment };
             match segment.header(storage_id) {
                 Ok(Ok(header)) => {
                     // Only the log records the initial members.
@@ -150,5 +155,42 @@ impl Salvage {
     /// Removes the entries from `first` on, which the log has replaced.
     fn truncate(&mut self, first: Index) {
         self.log.truncate(first.max(self.log.first_index()));
+    }
+}
+
+/// A file whose bad sectors read as zeros. The checksums of the frames then show what is lost.
+struct SkipBadSectors(Arc<dyn File>);
+
+impl File for SkipBadSectors {
+    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
+        match self.0.read_at(offset, into) {
+            Err(error) if is_bad_sector(&error) => {}
+            read => return read,
+        }
+
+        let sectors = into.len().div_ceil(SECTOR as usize);
+        if sectors <= 1 {
+            into.fill(0);
+            return Ok(());
+        }
+        let (front, back) = into.split_at_mut(sectors / 2 * SECTOR as usize);
+        self.read_at(offset, front)?;
+        self.read_at(offset + front.len() as u64, back)
+    }
+
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.0.write_at(offset, bytes)
+    }
+
+    fn preallocate(&self, length: u64) -> io::Result<()> {
+        self.0.preallocate(length)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.0.sync()
+    }
+
+    fn length(&self) -> io::Result<u64> {
+        self.0.length()
     }
 }

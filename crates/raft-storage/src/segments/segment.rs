@@ -25,7 +25,7 @@
 //!    n  checksum   u32      CRC-32C of everything before
 //! ```
 //!
-//! The file is named `<first seq>-<segment>.log`, in hexadecimal. It is created after the preceding
+//! The file is named `<first seq>-<segment>.seg`, in hexadecimal. It is created after the preceding
 //! frames were synced, so its existence proves that they are durable.
 
 use std::io;
@@ -53,11 +53,11 @@ pub(super) struct SegmentName {
 
 impl SegmentName {
     pub(super) fn file_name(self) -> String {
-        format!("{:016x}-{:016x}.log", self.first_seq, self.id)
+        format!("{:016x}-{:016x}.seg", self.first_seq, self.id)
     }
 
     pub(super) fn from_file_name(name: &str) -> Option<SegmentName> {
-        let (first_seq, id) = name.strip_suffix(".log")?.split_once('-')?;
+        let (first_seq, id) = name.strip_suffix(".seg")?.split_once('-')?;
         let number = |text: &str| u64::from_str_radix(text, 16).ok();
         let parsed = SegmentName { first_seq: number(first_seq)?, id: number(id)? };
         (parsed.file_name() == name).then_some(parsed)

@@ -65,7 +65,7 @@ fn written(entries: u64, has_marker: bool) -> SimFiles {
 
 fn segments(files: &SimFiles) -> Vec<String> {
     let mut names = files.list("").unwrap();
-    names.retain(|name| name.ends_with(".log"));
+    names.retain(|name| name.ends_with(".seg"));
     names
 }
 
@@ -140,6 +140,38 @@ fn segments_double_up_to_the_configured_length() {
 
     let lengths = segments(&files).into_iter().map(|name| files.contents(&name).unwrap().len());
     assert_eq!(lengths.collect::<Vec<_>>(), [4 << 20, 8 << 20, 10 << 20]);
+}
+
+#[test]
+fn a_damaged_segment_is_dropped_once_its_purge_is_durable() {
+    let mut outcomes = Vec::new();
+    for operations in 1.. {
+        let files = written(3 * GROUP, true);
+        let mut store = open(&files, 2).unwrap();
+        let damaged = segments(&files).remove(0);
+        files.damage(&damaged, 2 * SECTOR + 100, b"bad").unwrap();
+        assert!(
+            store
+                .reader()
+                .read(Index(1), Index(GROUP), u64::MAX)
+                .is_err_and(|error| error.is_damage())
+        );
+
+        let base = SnapshotMeta { position: entry(3 * GROUP).position(), ..bootstrap() };
+        files.crash_at(Some(files.counters().operations + operations));
+        if store.write(&[LogWrite::Purge(base.clone())]).is_ok() {
+            break;
+        }
+        drop(store);
+
+        let files = files.restart(Outage::PowerLoss);
+        let was_left = segments(&files).contains(&damaged);
+        let reopened = open(&files, 3).map(|store| store.recovered().log.base());
+        assert_eq!(reopened.is_ok(), !segments(&files).contains(&damaged));
+        outcomes
+            .push((was_left, reopened.inspect(|found| assert_eq!(*found, base.position)).is_ok()));
+    }
+    assert!(outcomes.contains(&(true, false)) && outcomes.contains(&(true, true)), "{outcomes:?}");
 }
 
 #[test]
@@ -533,7 +565,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes[..length].iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-const GOLDEN_NAME: &str = "0000000000000001-853b559647364cea.log";
+const GOLDEN_NAME: &str = "0000000000000001-853b559647364cea.seg";
 
 const GOLDEN_IDENTITY: &str =
     "42414c534144495201000000c510c70f6daff2b301000000000000000700000000000000d5a50aeb";

@@ -56,7 +56,18 @@ impl FileSnapshots {
     /// [`StorageError::Io`] if an I/O operation fails.
     pub fn open(files: Arc<dyn Files>) -> Result<FileSnapshots, StorageError> {
         let lock = directory::lock(&*files)?;
-        Ok(FileSnapshots { registry: Arc::new(Registry::open(files, lock)?), reserve: 0 })
+        Ok(FileSnapshots { registry: Arc::new(Registry::open(files, lock, false)?), reserve: 0 })
+    }
+
+    /// Like [`FileSnapshots::open`], but ignores a newest snapshot that is corrupt. Its files stay until
+    /// another snapshot is complete, and [`SnapshotStore::checksummed_files`] fails until then.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`FileSnapshots::open`], but none for damage.
+    pub fn open_for_repair(files: Arc<dyn Files>) -> Result<FileSnapshots, StorageError> {
+        let lock = directory::lock(&*files)?;
+        Ok(FileSnapshots { registry: Arc::new(Registry::open(files, lock, true)?), reserve: 0 })
     }
 
     /// Opens the newest complete snapshot in a directory, if there is one, and removes nothing. The
@@ -71,7 +82,7 @@ impl FileSnapshots {
         files: Arc<dyn Files>,
     ) -> Result<Option<Box<dyn SnapshotSource>>, StorageError> {
         let lock = directory::lock(&*files)?;
-        let (registry, _) = Registry::load(files, lock)?;
+        let (registry, _) = Registry::load(files, lock, false)?;
         let Some(newest) = registry.newest() else { return Ok(None) };
         Ok(Some(Box::new(FileSource::new(Arc::new(registry), newest)?)))
     }
@@ -126,6 +137,10 @@ impl SnapshotStore for FileSnapshots {
 
     fn checksummed_files(&self) -> Result<Vec<ChecksummedFile>, StorageError> {
         let _cleanup = CleanupGuard(Arc::clone(&self.registry));
+        if let Some(damaged) = self.registry.damaged() {
+            Manifest::read(&*self.registry.files, &damaged)?;
+        }
+
         let Some(newest) = self.registry.newest() else { return Ok(Vec::new()) };
         let directory = newest.directory();
         let records = Manifest::read(&*self.registry.files, &directory)?.files.into_iter();

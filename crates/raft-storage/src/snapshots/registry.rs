@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use balsa_panics::lock;
-use balsa_raft_core::{NodeId, TransferId};
+use balsa_raft_core::{NodeId, SnapshotMeta, TransferId};
 
 use super::manifest::Manifest;
 use crate::error::StorageError;
@@ -51,6 +51,8 @@ struct Contents {
     received: BTreeMap<(NodeId, TransferId), Arc<StoredSnapshot>>,
     /// Snapshots to remove once they have no readers.
     replaced: Vec<Arc<StoredSnapshot>>,
+    /// The directories of damaged snapshots that no other one has superseded yet.
+    damaged: Vec<String>,
 }
 
 impl Contents {
@@ -79,8 +81,9 @@ impl Registry {
     pub(super) fn open(
         files: Arc<dyn Files>,
         lock: Box<dyn Lock>,
+        accepts_damage: bool,
     ) -> Result<Registry, StorageError> {
-        let (registry, leftovers) = Registry::load(files, lock)?;
+        let (registry, leftovers) = Registry::load(files, lock, accepts_damage)?;
         let files = &*registry.files;
         for name in &leftovers.incomplete {
             remove_dir(files, name)?;
@@ -101,6 +104,7 @@ impl Registry {
     pub(super) fn load(
         files: Arc<dyn Files>,
         lock: Box<dyn Lock>,
+        accepts_damage: bool,
     ) -> Result<(Registry, StaleDirectories), StorageError> {
         let failed = |error| StorageError::io("list", files.describe(""), error);
         let mut contents = Contents::default();
@@ -130,10 +134,13 @@ impl Registry {
         let newest = contents.own.keys().map(|(_, number)| *number).max();
         for (number, name, error) in damaged {
             // A corrupt snapshot is an error only if it is the newest.
-            if newest < Some(number) {
+            if newest > Some(number) {
+                leftovers.damaged.push(name);
+            } else if accepts_damage {
+                contents.damaged.push(name);
+            } else {
                 return Err(error);
             }
-            leftovers.damaged.push(name);
         }
 
         Ok((Registry { files, _lock: lock, contents: Mutex::new(contents) }, leftovers))
@@ -159,6 +166,11 @@ impl Registry {
 
     pub(super) fn newest(&self) -> Option<Arc<StoredSnapshot>> {
         self.contents().own.values().next_back().cloned()
+    }
+
+    /// The directory of a damaged snapshot that is newer than all intact ones.
+    pub(super) fn damaged(&self) -> Option<String> {
+        self.contents().damaged.last().cloned()
     }
 
     pub(super) fn received(&self, from: NodeId, id: TransferId) -> Option<Arc<StoredSnapshot>> {
@@ -234,6 +246,12 @@ impl Registry {
         let mut contents = self.contents();
         contents.own.insert((index, number), stored);
         contents.replace_older();
+        for name in std::mem::take(&mut contents.damaged) {
+            let manifest = Manifest { meta: SnapshotMeta::default(), files: Vec::new() };
+            contents
+                .replaced
+                .push(Arc::new(StoredSnapshot { manifest, directory: Mutex::new(name) }));
+        }
         Ok(())
     }
 
@@ -246,7 +264,10 @@ impl Registry {
         contents.replaced = in_use;
         drop(contents);
         for stored in unused {
-            self.remove(&stored.directory())?;
+            // The loss of its directory may be the reason why the snapshot was replaced.
+            if self.files.exists(&stored.directory()).unwrap_or(true) {
+                self.remove(&stored.directory())?;
+            }
         }
         Ok(())
     }

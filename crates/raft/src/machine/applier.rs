@@ -17,7 +17,7 @@ use super::checks::{SnapshotHealth, StateChecks};
 use super::reply_table::{Outcome, ReplyTable};
 use super::session::{FORMAT, Header, MARK_FORMAT};
 use super::snapshot::InvalidState;
-use super::{AnyProgram, AnyState, BoxError, Release, Row, SnapshotWriter, decode};
+use super::{AnyProgram, AnyState, BoxError, Damaged, Release, Row, SnapshotWriter, decode};
 
 const STATE_FILE: &str = "replicated-state";
 /// This file comes first, so that the version is checked before the state is replaced.
@@ -327,7 +327,15 @@ fn read_table(file: &[u8], release: Release) -> Result<ReplyTable, BoxError> {
 }
 
 fn failed(operation: &'static str) -> impl Fn(BoxError) -> StorageError {
-    move |error| StorageError::io(operation, "the state machine", io::Error::other(error))
+    move |error| machine_error(operation, "the state machine", error)
+}
+
+/// Converts an error of the user's code, and keeps a report of damage recognizable.
+pub(super) fn machine_error(operation: &'static str, place: &str, error: BoxError) -> StorageError {
+    match error.downcast_ref::<Damaged>() {
+        Some(Damaged(what)) => StorageError::corrupt("the state machine", &what.to_string()),
+        None => StorageError::io(operation, place, io::Error::other(error)),
+    }
 }
 
 /// An error for data that this program cannot use, although the disk is sound.

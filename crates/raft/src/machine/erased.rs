@@ -5,13 +5,13 @@
 //! objects. That costs one virtual call for each batch, and one allocation for each entry.
 
 use std::any::Any;
-use std::io::{self, Read};
+use std::io::Read;
 use std::sync::Arc;
 
 use balsa_raft_core::{Entry, EntryKind};
 use balsa_raft_storage::StorageError;
 
-use super::applier::rejected;
+use super::applier::{machine_error, rejected};
 use super::checks::StateChecks;
 use super::reply_table::{Outcome, ReplyTable};
 use super::session::{Header, MARK_FORMAT, Proposal};
@@ -131,11 +131,7 @@ impl<S: StateMachine> AnyState for TypedState<S> {
             if error.is::<InvalidState>() {
                 return rejected(&entry)(error);
             }
-            StorageError::io(
-                "apply",
-                format!("{entry} to the state machine"),
-                io::Error::other(error),
-            )
+            machine_error("apply", &format!("{entry} to the state machine"), error)
         })
     }
 

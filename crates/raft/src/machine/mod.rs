@@ -35,7 +35,7 @@ pub use codec::{Codec, MessagePack, Postcard};
 pub use migration::Migration;
 pub use replicated::Replicated;
 pub use session::{Resolution, UnresolvedWrite};
-pub use state_machine::{Batch, BoxError, Row, RowChanges, SnapshotWriter, StateMachine};
+pub use state_machine::{Batch, BoxError, Damaged, Row, RowChanges, SnapshotWriter, StateMachine};
 pub use transient::Transient;
 
 pub(crate) use applier::{Applier, SnapshotCheck, SnapshotPurpose};

@@ -1,7 +1,7 @@
 //! Shares a state machine between the apply worker and readers.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -37,6 +37,8 @@ pub(crate) struct SharedState {
     /// `None` once it is closed. The lock is held while user code runs, which may take arbitrarily
     /// long.
     applier: StateLock<Option<Applier>>,
+    /// Whether damage has interrupted a change. Nobody may read the state until it is replaced.
+    is_damaged: AtomicBool,
     /// Locked separately, because the transport reads it: a node whose state is locked for a long
     /// time must still talk to its peers.
     membership: Mutex<Membership>,
@@ -67,6 +69,7 @@ impl Machine {
             data_version: AtomicU32::new(applier.data_version()),
             snapshot_health: Arc::clone(&applier.checks.health),
             applier: StateLock::new(Some(applier)),
+            is_damaged: AtomicBool::new(false),
             applied,
             key_window: Mutex::new(key_window),
             environment,
@@ -126,7 +129,8 @@ impl Machine {
         })
     }
 
-    /// Changes the state. After an error or a panic it may be incomplete, so it is closed.
+    /// Changes the state. After an error or a panic it may be incomplete, so it is closed, or hidden if
+    /// it can be repaired.
     fn change(
         &self,
         changes_membership: bool,
@@ -135,7 +139,11 @@ impl Machine {
         let (index, table_bytes) = self.shared.applier.write(|slot| {
             let applier = slot.as_mut().expect(NOT_CLOSED);
             match catch_unwind(AssertUnwindSafe(|| change(applier))) {
-                Ok(Ok(())) => {}
+                Ok(Ok(())) => self.shared.is_damaged.store(false, Ordering::Relaxed),
+                Ok(Err(error @ StorageError::Corrupt { .. })) => {
+                    self.shared.is_damaged.store(true, Ordering::Relaxed);
+                    return Err(error);
+                }
                 Ok(Err(error)) => {
                     *slot = None;
                     return Err(error);
@@ -239,14 +247,30 @@ impl Drop for Machine {
 }
 
 impl SharedState {
-    /// Reads the state between two batches; `None` if it is closed.
+    /// Reads the state between two batches; `None` if it is closed. Waits while it is damaged.
     pub(crate) async fn read<T>(&self, read: impl FnOnce(&Applier) -> T) -> Option<T> {
-        self.applier.read(|applier| applier.as_ref().map(read)).await
+        let mut read = Some(read);
+        loop {
+            let seen = *self.applied.borrow();
+            let attempt = |applier: &Option<Applier>| {
+                Some(read.take_if(|_| !self.is_damaged())?(applier.as_ref()?))
+            };
+            let result = self.applier.read(attempt).await;
+            if read.is_none() {
+                return result;
+            }
+            self.applied.clone().wait_for(|applied| *applied > seen).await.ok()?;
+        }
     }
 
-    /// Like [`SharedState::read`], on a thread that may block.
+    /// Like [`SharedState::read`], on a thread that may block. Also `None` while it is damaged.
     pub(crate) fn read_blocking<T>(&self, read: impl FnOnce(&Applier) -> T) -> Option<T> {
-        self.applier.read_blocking(|applier| applier.as_ref().map(read))
+        self.applier
+            .read_blocking(|applier| applier.as_ref().filter(|_| !self.is_damaged()).map(read))
+    }
+
+    fn is_damaged(&self) -> bool {
+        self.is_damaged.load(Ordering::Relaxed)
     }
 
     /// The version of the local state; 0 until a node that joins has received data.

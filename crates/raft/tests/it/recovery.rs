@@ -1,12 +1,14 @@
 //! Follows the steps of docs/tutorials/recovery.md.
 
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 
 use balsa_raft::testing::TestCluster;
 use balsa_raft::{Builder, CompareError, DataDir, Replicated};
 use balsa_testkit::wait::until;
 use serde_json::{Value, json};
 
+use crate::support::file_counter::FileCounter;
 use crate::support::hosts::{single, url};
 use crate::support::in_time;
 use crate::support::machines::{assert_fails, data, machine};
@@ -49,6 +51,24 @@ impl Replicated for Fixed {
     fn command_version(command: &Command) -> u32 {
         if matches!(command, Command::Book(_)) { 1 } else { 2 }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_damaged_databases_are_repaired_from_the_third() {
+    let cluster = TestCluster::start_with(3, FileCounter::open, |builder| builder).await;
+    let leader = cluster.leader().await;
+    let damaged = [leader, (leader + 1) % 3].map(|number| cluster.node(number));
+    for node in damaged {
+        node.read(|counter| counter.is_damaged.store(true, Ordering::Relaxed)).await.expect("read");
+    }
+
+    assert_eq!(cluster.node((leader + 2) % 3).write(5).await.expect("write"), 5);
+    for node in damaged {
+        let changed =
+            async || node.read_local(FileCounter::total).await.ok().filter(|total| *total > 0);
+        assert_eq!(until("the repair", changed).await, 5, "no reader sees the failed batch");
+    }
+    assert_eq!(damaged[0].write(1).await.expect("write"), 6);
 }
 
 #[tokio::test(flavor = "multi_thread")]

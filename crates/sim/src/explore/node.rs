@@ -301,7 +301,9 @@ impl Node {
     pub(super) fn write_oldest(&mut self) {
         let Some(op) = self.writes.pop_front() else { return };
         let installed = match &op {
-            WriteOp::Install { from, id, .. } => self.received_snapshots.remove(&(*from, *id)),
+            WriteOp::Install { from, id, .. } | WriteOp::KeepSnapshot { from, id, .. } => {
+                self.received_snapshots.remove(&(*from, *id))
+            }
             WriteOp::HardState(_) | WriteOp::Append(_) | WriteOp::Purge(_) => None,
         };
         self.disk.write(op, installed);
@@ -383,7 +385,7 @@ impl EventHandler<'_> {
             Effect::Persist(write) => {
                 match &write.op {
                     WriteOp::Append(entries) => replace_end(&mut node.log, entries),
-                    WriteOp::Install { from, id, .. } => {
+                    WriteOp::Install { from, id, .. } | WriteOp::KeepSnapshot { from, id, .. } => {
                         let snapshot = node.received_snapshots.get(&(*from, *id));
                         let snapshot = snapshot.expect("the snapshot was received");
                         node.log.clone_from(&snapshot.entries);
@@ -573,6 +575,7 @@ impl Disk {
             WriteOp::HardState(hard_state) => self.hard_state = hard_state,
             WriteOp::Append(entries) => replace_end(&mut self.log, &entries),
             WriteOp::Purge(meta) => self.base = meta,
+            WriteOp::KeepSnapshot { .. } => unreachable!("the model has no damage"),
             WriteOp::Install { meta, .. } => {
                 let snapshot = installed.expect("the snapshot was received");
                 self.base = meta;

@@ -211,7 +211,7 @@ impl Disks {
     /// if the marker follows it. Returns `false` if there is no log.
     pub fn corrupt_log_end(&mut self) -> bool {
         let names = self.files.list("log").unwrap_or_default();
-        let Some(last) = names.iter().filter(|name| name.contains(".log")).max() else {
+        let Some(last) = names.iter().filter(|name| name.contains(".seg")).max() else {
             return false;
         };
         let path = format!("log/{last}");

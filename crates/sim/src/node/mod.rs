@@ -254,9 +254,9 @@ impl Process {
                 Notice::SnapshotFailed(error) => {
                     output.failures.push(format!("take a snapshot: {error}"))
                 }
-                Notice::LogDamaged(error) | Notice::SnapshotDamaged(error) => {
-                    output.failures.push(error.to_string())
-                }
+                Notice::StateFailed(error)
+                | Notice::LogDamaged(error)
+                | Notice::SnapshotDamaged(error) => output.failures.push(error.to_string()),
                 Notice::Failed { what, error } => output.failures.push(format!("{what}: {error}")),
                 // A stale notice without a sender refers to fetched entries.
                 Notice::Ignored { from: None, reason: IgnoreReason::Stale } => {

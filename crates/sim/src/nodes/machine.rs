@@ -16,10 +16,11 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use balsa_node::NodeStartError;
-use balsa_raft_core::NodeId;
+use balsa_raft_core::{Index, NodeId};
 use balsa_raft_driver::OpenError;
-use balsa_raft_replica::{NodeError, RepairOutcome, StartError};
+use balsa_raft_replica::{NodeError, ReplacementOutcome, StartError};
 use balsa_raft_storage::StorageError;
+use balsa_raft_storage::files::Files;
 use balsa_raft_storage::testing::{Outage, SimFiles};
 use tokio::time::sleep;
 
@@ -27,6 +28,7 @@ use super::clients::watch_node;
 use super::history::HistoryId;
 use super::process::{Node, Process};
 use super::property;
+use super::state::StateDamage;
 use super::world::{Milestone, World};
 
 /// How often a supervisor looks at its machine.
@@ -249,6 +251,30 @@ impl Machine {
         self.has_rotted.set(true);
     }
 
+    /// Damages the state of its node, if that is ready.
+    pub fn damage_state(&self, damage: StateDamage) {
+        if let Some(process) = self.process().filter(|_| self.ready_node().is_some()) {
+            process.state.set_damage(Some(damage));
+            self.has_rotted.set(true);
+        }
+    }
+
+    /// Whether its node is ready, and has neither a damaged state nor a finding.
+    pub fn is_intact(&self) -> bool {
+        let has_intact_state =
+            self.process().is_some_and(|process| process.state.damage().is_none());
+        has_intact_state && self.ready_node().is_some() && !self.knows_of_damage()
+    }
+
+    /// Allows another repair within a day, as an operator does who has checked the disk.
+    pub fn allow_repair(&self) {
+        let disk = self.disk.borrow();
+        if disk.exists("member/repaired").unwrap_or(false) {
+            // The machine may lose power at any time.
+            let _ = disk.remove("member/repaired").and_then(|()| disk.sync_dir("member"));
+        }
+    }
+
     /// Whether its node has found damage.
     pub fn knows_of_damage(&self) -> bool {
         self.node().is_some_and(|node| node.client.cluster().replica().damage().is_some())
@@ -304,7 +330,7 @@ async fn serve(world: &World, machine: &Machine, process: &Process) -> Exit {
     let is_forced = machine.settings.borrow().force;
     let (running, node) = match process.start(world, machine).await {
         Ok(started) => started,
-        Err(NodeStartError::Replica(error)) if error.may_need_repair() => {
+        Err(NodeStartError::Replica(error)) if error.may_need_replacement() => {
             let exit = repair(world, machine, process, error.damage()).await;
             return exit.unwrap_or_else(|| NodeStartError::Replica(error).into());
         }
@@ -335,7 +361,7 @@ async fn serve(world: &World, machine: &Machine, process: &Process) -> Exit {
                 world.count("read replicas removed while running");
                 return Exit::Stopped;
             }
-            if !outcome.as_ref().is_err_and(NodeError::may_need_repair) {
+            if !outcome.as_ref().is_err_and(NodeError::may_need_replacement) {
                 return outcome.into();
             }
         }
@@ -364,10 +390,10 @@ async fn repair(
     }
 
     match process.repair(world, machine, damage).await {
-        Ok(RepairOutcome::Declined) => return None,
-        Ok(RepairOutcome::Postponed) => return Some(Exit::Stopped),
+        Ok(ReplacementOutcome::Declined) => return None,
+        Ok(ReplacementOutcome::Postponed) => return Some(Exit::Stopped),
         Err(error) => return Some(error.into()),
-        Ok(RepairOutcome::Replaced) => world.count("repairs"),
+        Ok(ReplacementOutcome::Replaced) => world.count("replacements"),
     }
     world.trace(machine.id, "repair", "has set its directory aside".to_owned());
 
@@ -399,9 +425,17 @@ fn on_ready(world: &World, machine: &Machine, node: &Node) {
 
 /// Checks the node's state at intervals. Returns when the machine has lost power in a disk operation.
 async fn monitor(world: &World, machine: &Machine) {
+    let mut committed = Index::ZERO;
     while !machine.disk.borrow().is_down() {
         if let Some(node) = machine.ready_node() {
             world.check_state(&node);
+            let status = node.status();
+            committed = committed.max(status.commit);
+            if status.last.index < committed {
+                let what = format!("its log has lost the committed entries up to {committed}");
+                world.fail(machine.id, property::ACKNOWLEDGED_WRITES, what);
+            }
+
             let damage = node.client.cluster().replica().damage();
             if let Some(what) = damage.filter(|_| !machine.may_be_damaged()) {
                 world.fail(machine.id, property::NO_FALSE_ALARMS, what);
@@ -452,7 +486,7 @@ impl From<NodeStartError> for Exit {
             StartError::Ended(error) => return Exit::from(Err(error)),
             StartError::Dismissed { .. } => ComplaintKind::Dismissed,
             StartError::NotForced(_) => ComplaintKind::NotForced,
-            StartError::Storage(StorageError::Corrupt { .. })
+            StartError::Storage(StorageError::Corrupt { .. } | StorageError::Missing { .. })
             | StartError::Open(OpenError::Restore(_)) => ComplaintKind::Corrupt,
             StartError::Config(_) | StartError::Join(_) => ComplaintKind::Other,
             error if error.needs_operator() => ComplaintKind::Other,

@@ -20,6 +20,7 @@ use super::machine::{Machine, Settings, Standing};
 use super::operator::{Operator, RECOVERY_TIMEOUT, Style, url};
 use super::process::Backup;
 use super::property;
+use super::state::StateDamage;
 use super::world::World;
 
 /// How long a node in a healthy cluster may take to notice a mistake.
@@ -32,6 +33,8 @@ pub(super) enum Mistake {
     Wipe,
     /// Uses a disk that damages one file, and may lose power during the repair.
     Rot,
+    /// Uses disks that damage the states of up to all members but one. Other faults meet the repairs.
+    DamageStates,
     /// Puts an old copy of a directory back.
     RollBack,
     /// Starts a second node with a member's name, and often with a copy of its directory.
@@ -57,9 +60,10 @@ pub(super) enum Mistake {
 }
 
 impl Mistake {
-    pub(crate) const OF_A_CLUSTER: [Mistake; 13] = [
+    pub(crate) const OF_A_CLUSTER: [Mistake; 14] = [
         Mistake::RollBackAll,
         Mistake::Rot,
+        Mistake::DamageStates,
         Mistake::Wipe,
         Mistake::RollBack,
         Mistake::Clone,
@@ -149,6 +153,7 @@ impl<'a> CarelessOperator<'a> {
         self.has_acted = true;
         match mistake {
             Mistake::Wipe => self.wipe(target),
+            Mistake::DamageStates => self.damage_states(target).await,
             Mistake::Rot => self.rot(target).await,
             Mistake::RollBack => self.roll_back(target).await,
             Mistake::Clone => self.start_clone(target).await,
@@ -208,7 +213,7 @@ impl<'a> CarelessOperator<'a> {
         let files = Vec::from_iter(file_names(target));
         let is_read = |name: &&String| {
             name.contains("/own-")
-                || ["record", "identity", "store", ".log"].iter().any(|end| name.ends_with(end))
+                || ["record", "identity", "store", ".seg"].iter().any(|end| name.ends_with(end))
         };
         let was_repaired = files.iter().any(|name| name.ends_with("repaired"))
             || target.disk.borrow().exists("member.damaged").unwrap_or(true);
@@ -218,14 +223,19 @@ impl<'a> CarelessOperator<'a> {
         world.count("damaged files");
         world.trace(target.id, "damage", file.clone());
         let member = target.member.get();
-        target.standing.set(Standing::Damaged);
+        // A snapshot is repaired in place, whatever the settings are.
+        let is_snapshot = file.contains("/own-");
+        if !is_snapshot {
+            target.standing.set(Standing::Damaged);
+        }
         target.rot(file, world.below(8));
         if world.percent(50) {
             Fault::CrashInDiskOperation.inject(world, cluster, target);
         }
 
         let needs_operator = || {
-            (style == Style::InitialMembers || target.was_forced.get())
+            !is_snapshot
+                && (style == Style::InitialMembers || target.was_forced.get())
                 && (target.knows_of_damage() || target.complaint().is_some())
         };
         // A new snapshot may replace the file before anything reads it.
@@ -240,6 +250,40 @@ impl<'a> CarelessOperator<'a> {
         }
         if needs_operator() {
             self.operator.replace(target);
+        }
+    }
+
+    async fn damage_states(&self, intact: &Machine) {
+        let Operator { world, cluster, .. } = *self.operator;
+        self.operator.recover().await;
+
+        let machines = || self.operator.machines();
+        let members = || Vec::from_iter(cluster.iter().map(|machine| machine.member.get()));
+        let before = members();
+        for machine in machines().filter(|machine| machine.id != intact.id && world.percent(70)) {
+            let damage = if world.percent(60) { StateDamage::Commits } else { StateDamage::Scrubs };
+            world.count("damaged states");
+            world.trace(machine.id, "damage", format!("its state, for {damage:?}"));
+            machine.allow_repair();
+            machine.damage_state(damage);
+        }
+
+        for _ in 0..world.below(4) {
+            world.pause(0, 1500).await;
+            if let Some((fault, target)) = world.pick(&Fault::ALL).zip(world.pick(cluster)) {
+                fault.inject(world, cluster, target);
+            }
+        }
+
+        world.pause(0, 3000).await;
+        self.operator.recover().await;
+        let are_repaired = || {
+            // An earlier repair may have been recorded only just now.
+            machines().for_each(Machine::allow_repair);
+            machines().all(Machine::is_intact) && members() == before
+        };
+        if !world.wait_for(RECOVERY_TIMEOUT, are_repaired).await {
+            self.operator.give_up("a state was not repaired in place").await;
         }
     }
 

@@ -10,7 +10,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `process`, `machine` | one run of a real node; its disk, settings and supervisor |
+//! | `process`, `machine`, `state` | one run of a real node; its disk, settings and supervisor; its store |
 //! | `clients`, `leases` | writes, reads, watches and users; leases and a lock |
 //! | `faults`, `mistakes`, `copies`, `operator` | what goes wrong, and the repairs that the errors ask for |
 //! | `sickness` | the check that a majority serves while the other members are sick |
@@ -35,6 +35,7 @@ pub mod process;
 pub mod recorder;
 mod run;
 pub mod sickness;
+pub mod state;
 pub mod world;
 
 use std::collections::BTreeMap;

@@ -15,7 +15,7 @@ use balsa_node::{NodeBuilder, NodeStartError};
 use balsa_raft_core::{NodeId, Random, Status};
 use balsa_raft_driver::Worker;
 use balsa_raft_net::{Epoch, Lineage, MemberStatus};
-use balsa_raft_replica::RepairOutcome;
+use balsa_raft_replica::ReplacementOutcome;
 use balsa_raft_replica::config::{DataDir, InitialMember};
 use balsa_raft_replica::environment::SimulatedProcess;
 use bytes::Bytes;
@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::history::{HistoryId, Origin};
 use super::machine::{Machine, Settings};
+use super::state::DamageableState;
 use super::world::{MAX_DRIFT_PER_MILLE, World};
 
 /// Half as many heartbeats as by default. They are most of the cost of a run.
@@ -39,6 +40,7 @@ pub struct Process {
     pub simulated: SimulatedProcess,
     pub url: String,
     pub node: OnceCell<Rc<Node>>,
+    pub state: Arc<DamageableState>,
     /// Cancel this to stop the node gracefully.
     pub stopping: CancellationToken,
     pub ended: CancellationToken,
@@ -89,6 +91,7 @@ impl Process {
             simulated,
             url: machine.url(),
             node: OnceCell::new(),
+            state: Arc::default(),
             stopping: CancellationToken::new(),
             ended: CancellationToken::new(),
         }
@@ -136,13 +139,14 @@ impl Process {
         world: &World,
         machine: &Machine,
         damage: Option<String>,
-    ) -> Result<RepairOutcome, NodeStartError> {
-        let repair = self.builder(world, machine).repair(damage);
+    ) -> Result<ReplacementOutcome, NodeStartError> {
+        let repair = self.builder(world, machine).replace_member(damage);
         self.simulated.spawn(repair).await.expect("the repair has panicked")
     }
 
     fn builder(&self, world: &World, machine: &Machine) -> NodeBuilder {
         builder(machine, &machine.settings.borrow())
+            .state_store(self.state.clone())
             .runtime(|runtime| runtime.environment = self.simulated.environment())
             .network(|config| config.transport = Some(world.network.transport(&self.url)))
             .runtime(|runtime| runtime.cancel_start = self.stopping.clone())
@@ -253,6 +257,9 @@ fn builder(machine: &Machine, settings: &Settings) -> NodeBuilder {
             raft.leader_priority = settings.priority;
             raft.heartbeat_interval = HEARTBEAT_INTERVAL;
             raft.limits.snapshot_entries = settings.snapshot_entries;
+            // With frequent snapshots the log is short too, so that members depend on them.
+            raft.limits.trailing_bytes =
+                raft.limits.trailing_bytes.min(settings.snapshot_entries << 10);
         })
         .storage(|storage| storage.scrub_bytes_per_second = SCRUB_BYTES_PER_SECOND)
         // As in the `balsa` binary. The default would depend on the host's memory.

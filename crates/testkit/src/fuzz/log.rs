@@ -312,7 +312,7 @@ fn fresh() -> SimFiles {
 
 fn segment(files: &SimFiles) -> String {
     let names = files.list("").expect("list directory");
-    names.into_iter().find(|name| name.ends_with(".log")).expect("find segment")
+    names.into_iter().find(|name| name.ends_with(".seg")).expect("find segment")
 }
 
 fn open(files: &SimFiles) -> Result<SegmentLog, StorageError> {

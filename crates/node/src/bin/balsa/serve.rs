@@ -16,7 +16,7 @@ use std::{env, io};
 
 use balsa_node::api::{Listener, Listeners, Metrics, ServeError, Server, StartupProbes, Traces};
 use balsa_node::config::{Encryption, ListenAddress, PortSharing, Tls, TlsError};
-use balsa_node::replica::{self, DataDir, NodeError, RepairOutcome};
+use balsa_node::replica::{self, DataDir, NodeError, ReplacementOutcome};
 use balsa_node::{Client, Node, NodeStartError};
 use balsa_raft_core::StopReason;
 use balsa_raft_driver::FatalError;
@@ -105,10 +105,10 @@ impl RunError {
         }
     }
 
-    fn may_need_repair(&self) -> bool {
+    fn may_need_replacement(&self) -> bool {
         match self {
-            RunError::Ended(error) => error.may_need_repair(),
-            error => error.start_error().is_some_and(replica::StartError::may_need_repair),
+            RunError::Ended(error) => error.may_need_replacement(),
+            error => error.start_error().is_some_and(replica::StartError::may_need_replacement),
         }
     }
 
@@ -167,7 +167,7 @@ async fn serve_and_repair(mut config: Settings) -> Result<ExitCode, RunError> {
         Err(error) if config.cluster.read_replica && error.restarts_read_replica() => {
             return Ok(restart(program));
         }
-        Err(error) if config.cluster.replace_if_damaged && error.may_need_repair() => error,
+        Err(error) if config.cluster.replace_if_damaged && error.may_need_replacement() => error,
         Err(RunError::Ended(NodeError::ClusterLost)) => return Ok(restart(program)),
         served => return served,
     };
@@ -189,8 +189,8 @@ async fn serve_and_repair(mut config: Settings) -> Result<ExitCode, RunError> {
     };
 
     match outcome {
-        Ok(RepairOutcome::Replaced | RepairOutcome::Postponed) => Ok(restart(program)),
-        Ok(RepairOutcome::Declined) => Err(error),
+        Ok(ReplacementOutcome::Replaced | ReplacementOutcome::Postponed) => Ok(restart(program)),
+        Ok(ReplacementOutcome::Declined) => Err(error),
         Err(failure) => {
             tracing::error!(error = %failure, "the repair has failed: start this node again");
             Ok(ExitCode::from(EXIT_FAILURE))
@@ -221,7 +221,10 @@ fn prepare_data_dir(config: &mut Settings) -> Result<(), RunError> {
 }
 
 /// Has a damaged member replaced, and responds to probes meanwhile.
-async fn repair(config: &mut Settings, damage: Option<String>) -> Result<RepairOutcome, RunError> {
+async fn repair(
+    config: &mut Settings,
+    damage: Option<String>,
+) -> Result<ReplacementOutcome, RunError> {
     if let Some(error) = &damage {
         tracing::error!(
             error,
@@ -236,7 +239,7 @@ async fn repair(config: &mut Settings, damage: Option<String>) -> Result<RepairO
     // The ports may not be free yet, which is no reason to give up.
     let listeners = bind("metrics", &config.listen_metrics, client_tls.as_ref(), sharing);
     let _probes = StartupProbes::serve(listeners.unwrap_or_default(), &Handle::current());
-    Ok(config.node().repair(damage).await?)
+    Ok(config.node().replace_member(damage).await?)
 }
 
 /// Loads the certificates of both ports, and returns those for clients.
@@ -353,7 +356,7 @@ async fn serve(config: &mut Settings, stop: &mut StopRequests) -> Result<ExitCod
     // systemd would kill a process that stays for another start.
     let may_restart = match &ended {
         Some(Err(error)) => {
-            error.may_need_repair()
+            error.may_need_replacement()
                 || matches!(error, NodeError::ClusterLost)
                 || (config.cluster.read_replica && error.restarts_read_replica())
         }

@@ -22,7 +22,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::symlink;
 use std::path::{self, Path, PathBuf};
 
-use balsa_raft_replica::directory::{is_set_aside, member_dir};
+use balsa_raft_replica::directory::member_dir;
 use balsa_raft_storage::files::{Files as _, OsFiles};
 
 const PREFIX: &str = "balsa-log-";
@@ -49,6 +49,11 @@ pub(crate) enum WalDirError {
          must not use the log of its original; restore a backup instead"
     )]
     NoFlag(PathBuf),
+    #[error(
+        "--wal-dir holds etcd's log {0}, but the data directory is empty: mount or name etcd's data \
+         directory. To start without that data, move etcd's log away"
+    )]
+    EtcdLog(PathBuf),
     #[error("--wal-dir must not be within member/log of the data directory")]
     WithinLog,
     #[error("cannot move the log to --wal-dir: another process is using the data directory")]
@@ -105,16 +110,19 @@ fn follow_log(member: &Path, wanted: &Path) -> Result<(), WalDirError> {
 
 fn move_log(data_dir: &Path, wal_dir: &Path) -> Result<(), WalDirError> {
     let member = &member_dir(data_dir);
-    // A member that is set aside keeps its log.
-    let siblings = OsFiles::new(data_dir)?.list("")?.into_iter();
-    let set_aside = siblings.filter(|name| is_set_aside(name));
+    // A member that the node or the operator has set aside keeps its log.
+    let set_aside = OsFiles::new(data_dir)?.list("")?.into_iter();
     let kept: Vec<_> =
         set_aside.filter_map(|name| linked_name(&data_dir.join(name).join(LOG))).collect();
 
     let random = || format!("{PREFIX}{:016x}", RandomState::new().hash_one(member)).into();
     let target = wal_dir.join(linked_name(&member.join(NEW_LINK)).unwrap_or_else(random));
+    let is_empty = kept.is_empty() && !member.exists();
     for name in OsFiles::new(wal_dir)?.list("")? {
         let other = wal_dir.join(&name);
+        if is_empty && name.ends_with(".wal") {
+            return Err(WalDirError::EtcdLog(other));
+        }
         let is_own = other == target || kept.iter().any(|kept| *kept == *name);
         if name.starts_with(PREFIX) && !is_own && other.join("identity").exists() {
             return Err(WalDirError::OtherLog(other));

@@ -76,8 +76,8 @@ async fn a_damaged_record_in_the_middle_of_the_log_is_rejected() {
     let middle = (written / 2..).find(|at| bytes[*at] != 0).expect("a record follows");
     overwrite(&file, middle, &[!bytes[middle]]);
     let name = file.display().to_string();
-    assert_rejects(cluster.process(0), &[&name, "is corrupt at byte", SOLUTION]);
-    assert_rejects(cluster.process(0), &["is corrupt at byte"]);
+    assert_rejects(cluster.process(0), &[&name, "is corrupt", SOLUTION]);
+    assert_rejects(cluster.process(0), &["is corrupt"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -105,7 +105,7 @@ async fn a_log_without_its_last_records_is_rejected() {
     // The last record may not have been synced, but the ones before it were.
     overwrite(&file, written.next_multiple_of(SECTOR as usize) - BLOCK, &[0; BLOCK]);
     let name = file.display().to_string();
-    assert_rejects(cluster.process(0), &[&name, "is corrupt at byte", SOLUTION]);
+    assert_rejects(cluster.process(0), &[&name, "is corrupt", SOLUTION]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -129,7 +129,7 @@ async fn a_damaged_state_is_rejected() {
         overwrite(table, middle.saturating_sub(64), &[0xa5; 128]);
     }
     let state = directory.join("member/state").display().to_string();
-    assert_rejects(cluster.process(0), &[&state, "is corrupt at byte", SOLUTION]);
+    assert_rejects(cluster.process(0), &[&state, "is corrupt", SOLUTION]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

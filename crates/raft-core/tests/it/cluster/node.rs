@@ -184,7 +184,9 @@ impl Node {
             if up_to.is_some_and(|up_to| write.seq > up_to) {
                 return;
             }
-            if let WriteOp::Install { from, id, .. } = &write.op {
+            if let WriteOp::Install { from, id, .. } | WriteOp::KeepSnapshot { from, id, .. } =
+                &write.op
+            {
                 let received = self.received_snapshots.remove(&(*from, *id));
                 self.snapshot = received.expect("the snapshot was received");
             }
@@ -264,6 +266,7 @@ impl LogView {
                 self.entries.retain(|entry| entry.index > meta.position.index);
                 self.base = meta.clone();
             }
+            WriteOp::KeepSnapshot { .. } => {}
             WriteOp::Install { meta, .. } => {
                 self.entries.clear();
                 self.base = meta.clone();

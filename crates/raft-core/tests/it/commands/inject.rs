@@ -52,6 +52,7 @@ fn body(kind: &str, args: &mut Args, incarnation: Incarnation) -> Parsed<Body> {
             write_time: Default::default(),
             applied: Index(args.optional("applied")?.unwrap_or(0)),
             history: None,
+            needs_snapshot: None,
         },
         "pre-vote" => {
             Body::PreVote { next: Term(args.required("next")?), last: args.position("last")? }

@@ -45,6 +45,7 @@
 //! gone 2 1             report to node 2 that a process of node 1 has ended (the last one that did)
 //! unreachable 1 2      report to node 1 that the stream to node 2 broke
 //! reclaim-space 1      ask node 1 to free disk space (short=true: there is very little)
+//! repair-state 1       let node 1 ask for a snapshot that replaces its state
 //! fitness 1 low=1/0/0 reach=2/2/1              tell node 1 about all (also priority, delay, slow)
 //! inject 1 2 term=3 append prev=1@1 commit=1 2@3=x     deliver a message that no node sent
 //! inject 1 2 term=3 snapshot at=2@1                    or a snapshot (with node 2's membership)
@@ -107,7 +108,7 @@ impl Runner {
             "auto" => self.set_auto(args, true),
             "persist" | "apply" | "fetch" | "snapshot" => self.work_command(name, args),
             "propose" | "read" | "transfer" | "change" => self.request_command(name, args),
-            "crash" | "restart" | "gone" | "unreachable" | "reclaim-space" => {
+            "crash" | "restart" | "gone" | "unreachable" | "reclaim-space" | "repair-state" => {
                 self.process_command(name, args)
             }
             "damage" | "repair" => {
@@ -399,6 +400,7 @@ impl Runner {
                 self.cluster.crash(id)?;
                 self.cluster.boot(id)
             }
+            "repair-state" => self.cluster.step(id, Event::RepairState(true)),
             "reclaim-space" => {
                 let is_low_on_disk = args.optional("short")?.unwrap_or(false);
                 self.cluster.step(id, Event::ReclaimSpace { is_low_on_disk })

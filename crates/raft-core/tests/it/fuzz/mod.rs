@@ -31,9 +31,10 @@ const EVENTS: u64 = 1_500;
 const SHOWN: usize = 40;
 /// Each of these strings must occur in the output of a run with the default number of seeds.
 /// Otherwise the random events have too little coverage.
-const EXPECTED_OUTPUT: [&str; 9] = [
+const EXPECTED_OUTPUT: [&str; 10] = [
     "RoleChanged leader",
     " install ",
+    " keep snapshot ",
     " purge ",
     "Fetch ",
     " read at ",

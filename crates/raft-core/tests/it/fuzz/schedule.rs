@@ -143,13 +143,13 @@ impl FuzzRun {
     fn request(&mut self, id: NodeId) -> Outcome {
         // Other nodes reject most requests.
         let id = self.any_leader().filter(|_| self.rng.percent(75)).unwrap_or(id);
-        match self.rng.below(20) {
+        match self.rng.below(24) {
             0..=8 => {
                 let count = 1 + self.rng.below(3);
                 self.propose(id, count)
             }
-            9..=15 => self.read(id),
-            16 => {
+            9..=13 => self.read(id),
+            14..=16 => {
                 let to = Some(*self.rng.pick(&self.ids).unwrap()).filter(|_| self.rng.percent(50));
                 let ticket = self.ticket(id);
                 self.cluster.step(id, Event::TransferLeadership { ticket, to })
@@ -157,6 +157,14 @@ impl FuzzRun {
             17 => {
                 let is_low_on_disk = self.rng.percent(50);
                 self.cluster.step(id, Event::ReclaimSpace { is_low_on_disk })
+            }
+            18 => {
+                let is_wanted = self.rng.percent(80);
+                self.cluster.step(id, Event::RepairState(is_wanted))
+            }
+            19 => {
+                let purge_through = Index(self.rng.below(20));
+                self.cluster.step(id, Event::RenewSnapshot { purge_through })
             }
             _ => self.change(id),
         }

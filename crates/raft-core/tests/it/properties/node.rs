@@ -141,6 +141,7 @@ impl NodeHarness {
                 log.purge(meta.position.index);
                 self.entries.retain(|old| old.index > meta.position.index);
             }
+            WriteOp::KeepSnapshot { meta, .. } => self.saved.snapshot = meta.position.index,
             WriteOp::Install { meta, .. } => {
                 *log = LogSummary::new(meta.clone());
                 self.entries.clear();
@@ -186,6 +187,7 @@ impl NodeHarness {
             applied: Index::ZERO,
             write_time: Duration::ZERO,
             history: None,
+            needs_snapshot: None,
         };
         let term = self.raft.status().hard_state.term;
         let message = Message { from, to: self.config.id, term, body };
@@ -225,6 +227,7 @@ impl NodeHarness {
                 self.step(Event::Propose((0..1 + b % 3).map(one).collect()));
             }
             10 if a % 8 == 3 => self.step(Event::ReclaimSpace { is_low_on_disk: b % 2 == 0 }),
+            10 if a % 8 == 4 => self.step(Event::RepairState(b % 3 > 0)),
             10 => self.step(Event::Read(vec![Ticket(a)])),
             11 => {
                 let change = change(dice);
@@ -338,6 +341,7 @@ impl NodeHarness {
                     applied: index(e),
                     write_time: Duration::from_millis(f),
                     history: None,
+                    needs_snapshot: None,
                 }
             }
             7 => Body::PreVote { next: Term(b), last: self.position(c, d) },

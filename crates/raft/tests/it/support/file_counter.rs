@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use balsa_raft::{Batch, BoxError, Row, SnapshotWriter, StateMachine};
+use balsa_raft::{Batch, BoxError, Damaged, Row, SnapshotWriter, StateMachine};
 use serde::{Deserialize, Serialize};
 
 /// A counter that writes its file only when it is flushed. Like a copy of a database, its snapshots
@@ -16,6 +17,8 @@ pub(crate) struct FileCounter {
     contents: Contents,
     /// The total that the file had at the start.
     pub opened_with: u64,
+    /// Makes each batch fail halfway, until a snapshot is restored.
+    pub is_damaged: AtomicBool,
 }
 
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -31,7 +34,12 @@ impl FileCounter {
             Err(error) if error.kind() == ErrorKind::NotFound => Contents::default(),
             bytes => postcard::from_bytes(&bytes?)?,
         };
-        Ok(FileCounter { path, opened_with: contents.total, contents })
+        Ok(FileCounter {
+            path,
+            opened_with: contents.total,
+            contents,
+            is_damaged: AtomicBool::new(false),
+        })
     }
 
     pub(crate) fn total(&self) -> u64 {
@@ -52,6 +60,10 @@ impl StateMachine for FileCounter {
             self.contents.total += amount;
             Ok(self.contents.total)
         })?;
+        if self.is_damaged.load(Ordering::Relaxed) {
+            self.contents.total = u64::MAX;
+            return Err(Damaged("a page is corrupt".into()).into());
+        }
         for (key, value) in changes {
             match value {
                 Some(value) => self.contents.rows.insert(key, value),
@@ -70,6 +82,7 @@ impl StateMachine for FileCounter {
         let mut bytes = Vec::new();
         snapshot.read_to_end(&mut bytes)?;
         self.contents = postcard::from_bytes(&bytes)?;
+        self.is_damaged.store(false, Ordering::Relaxed);
         Ok(())
     }
 

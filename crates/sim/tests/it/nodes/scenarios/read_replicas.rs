@@ -187,7 +187,7 @@ fn a_damaged_replica_comes_back_as_a_replica() {
     scenario(with_replicas(1), async |scene| {
         scene.start_with_replicas().await;
         scene.machine(4).rot("member/record", 1);
-        scene.until("the repair", || scene.count("repairs") == 1 && scene.are_voters(3)).await;
+        scene.until("the repair", || scene.count("replacements") == 1 && scene.are_voters(3)).await;
         let successor = scene.ready(4).await.member;
         assert_eq!(scene.membership().read_replicas, [successor].into());
         scene.until("the old data to be kept", || scene.set_aside(4) == 1).await;
