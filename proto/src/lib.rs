@@ -120,6 +120,7 @@ pub const STANDBY_METADATA: &str = "balsa-standby";
 pub const READ_REPLICAS_METADATA: &str = "balsa-read-replicas";
 
 /// A request for all members, including the read replicas.
+#[cfg(feature = "grpc")]
 pub fn all_members_request(linearizable: bool) -> tonic::Request<etcdserverpb::MemberListRequest> {
     let mut request = tonic::Request::new(etcdserverpb::MemberListRequest { linearizable });
     let value = tonic::metadata::MetadataValue::from_static("true");
