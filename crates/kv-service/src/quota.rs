@@ -1,12 +1,12 @@
 //! Admits puts into the quota (docs/adr/0008-sick-members.md).
 //!
-//! The quota counts the logical size of the state: its keys, values and history, uncompressed. As in
-//! etcd, a member at which a put would exceed it raises the alarm `NOSPACE` in the log, which stops
-//! the puts at all members. It clears the alarm once the state has shrunk, to at most 90% of the
-//! quota. The leader does that for a member that is down or removed.
+//! The quota counts the logical size of the state: its keys, values and history, uncompressed. As
+//! in etcd, a member at which a put would exceed it raises the alarm `NOSPACE` in the log, which
+//! stops the puts at all members. It clears the alarm once the state has shrunk, to at most 90% of
+//! the quota. The leader does that for a member that is down or removed.
 //!
-//! Each member removes compacted rows at its own pace, so their counts differ. Apply therefore never
-//! consults the count, and a member whose count may be too high rejects only its own puts.
+//! Each member removes compacted rows at its own pace, so their counts differ. Apply therefore
+//! never consults the count, and a member whose count may be too high rejects only its own puts.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -25,8 +25,8 @@ use crate::error::Error;
 use crate::memory::MemoryLimit;
 use crate::space::SpaceLimit;
 
-/// An alarm lasts at least this long, so that a client whose put was rejected can still list and disarm
-/// it. A large put may raise it while the state is already small enough to clear it.
+/// An alarm lasts at least this long, so that a client whose put was rejected can still list and
+/// disarm it. A large put may raise it while the state is already small enough to clear it.
 const MIN_ALARM_DURATION: Duration = Duration::from_secs(5);
 
 /// The maximum logical size of the state: its keys, values and history, uncompressed.
@@ -168,8 +168,8 @@ impl Inner {
         Err(KvError::NoSpace.into())
     }
 
-    /// Which member's alarm must change without a put, and how. The leader raises its own for the puts
-    /// at read replicas, which no voter admits.
+    /// Which member's alarm must change without a put, and how. The leader raises its own for the
+    /// puts at read replicas, which no voter admits.
     pub(crate) fn due_alarm_action(&self) -> Option<(AlarmAction, NodeId)> {
         let quota = self.space.quota.limit_bytes.unwrap_or(u64::MAX);
         let alarms = self.reader.alarms();

@@ -113,12 +113,13 @@ pub enum Event {
     /// The disk has no space to spare. The core purges the entries that it keeps only for read
     /// replicas that are catching up. Repeat this for as long as it is true.
     NoSpaceForReplicas,
-    /// Whether to ask the leader for a snapshot that replaces a damaged state. A follower applies no
-    /// entries while it asks, but it still votes and stores them. It stops asking once any snapshot is
-    /// installed.
+    /// Whether to ask the leader for a snapshot that replaces a damaged state. A follower applies
+    /// no entries while it asks, but it still votes and stores them. It stops asking once any
+    /// snapshot is installed.
     RepairState(bool),
     /// The state machine has met damage, and ignores all entries until the next
-    /// [`Effect::ApplySnapshot`](crate::Effect::ApplySnapshot). Report this in order with `Applied`.
+    /// [`Effect::ApplySnapshot`](crate::Effect::ApplySnapshot). Report this in order with
+    /// `Applied`.
     StateFailed,
     /// Take a snapshot even if none is due, because the newest one or the log is damaged.
     RenewSnapshot {

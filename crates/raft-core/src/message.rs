@@ -119,7 +119,8 @@ pub enum Body {
         write_time: Duration,
         /// The last entry of a read replica.
         history: Option<HistoryMark>,
-        /// Set if the follower's state is damaged, and it asks for a snapshot that reaches this index.
+        /// Set if the follower's state is damaged, and it asks for a snapshot that reaches this
+        /// index.
         needs_snapshot: Option<Index>,
     },
     /// Tests the path of the appends: it is queued behind them, and its response behind whatever the

@@ -12,8 +12,9 @@
 //! ```
 //!
 //! The snapshot must be newer than every state that the follower has had. Otherwise its clients
-//! would see the state go back, and recovery could not tell that an installation is unfinished. That
-//! is why the follower pauses apply: on a busy cluster it would overtake every snapshot in transit.
+//! would see the state go back, and recovery could not tell that an installation is unfinished.
+//! That is why the follower pauses apply: on a busy cluster it would overtake every snapshot in
+//! transit.
 
 use bytes::Bytes;
 
@@ -53,8 +54,8 @@ impl Raft {
 
     /// Starts replacing the state with a snapshot whose last entry is in the log.
     ///
-    /// The log must stay. The leader may have committed later entries because this node acknowledged
-    /// them, and without them this node could help to elect a leader that lacks them.
+    /// The log must stay. The leader may have committed later entries because this node
+    /// acknowledged them, and without them this node could help to elect a leader that lacks them.
     pub(crate) fn repair_state(
         &mut self,
         from: NodeId,
@@ -109,8 +110,8 @@ impl Raft {
         }
     }
 
-    /// Handles the end of a transfer, and returns whether it was that of a repair. Heartbeat responses
-    /// that are still in transit ask for a snapshot too, so the next attempt waits.
+    /// Handles the end of a transfer, and returns whether it was that of a repair. Heartbeat
+    /// responses that are still in transit ask for a snapshot too, so the next attempt waits.
     pub(crate) fn end_repair_transfer(&mut self, to: NodeId, id: TransferId) -> bool {
         let not_before = self.now.after(self.config.election_timeout);
         match self.peer(to) {

@@ -8,8 +8,8 @@
 //! The state machine applies those that it can keep from its own disk. The others, and snapshots,
 //! wait in this worker for [`ApplyItem::Synced`]. The worker never blocks on the log.
 //!
-//! If the state machine meets damaged data, the node keeps running, because its vote does not depend on
-//! its state. This worker then drops all entries until a snapshot replaces the state.
+//! If the state machine meets damaged data, the node keeps running, because its vote does not
+//! depend on its state. This worker then drops all entries until a snapshot replaces the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -260,8 +260,8 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
         Ok(())
     }
 
-    /// Runs a step that uses the state machine. Returns `None` if the state is damaged, whether that was
-    /// known before or the step has found it.
+    /// Runs a step that uses the state machine. Returns `None` if the state is damaged, whether
+    /// that was known before or the step has found it.
     fn unless_damaged<T>(
         &mut self,
         step: impl FnOnce(&mut Self) -> Result<T, StorageError>,
@@ -481,8 +481,8 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
         Ok(())
     }
 
-    /// Replaces the state by the newest snapshot. If the node crashes before this is complete, the next
-    /// start finds that the state is older than that snapshot, and repeats this.
+    /// Replaces the state by the newest snapshot. If the node crashes before this is complete, the
+    /// next start finds that the state is older than that snapshot, and repeats this.
     fn install_snapshot(
         &mut self,
         index: Index,

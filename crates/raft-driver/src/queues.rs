@@ -506,8 +506,8 @@ pub enum Notice {
     NeedsAnotherSnapshot(NodeId),
     /// Taking a snapshot failed. The core tries again later.
     SnapshotFailed(StorageError),
-    /// The state machine has met damage, and applies nothing until a snapshot replaces its state. The
-    /// caller must request one with [`Event::RepairState`], or stop the node.
+    /// The state machine has met damage, and applies nothing until a snapshot replaces its state.
+    /// The caller must request one with [`Event::RepairState`], or stop the node.
     StateFailed(StorageError),
     /// Entries that a peer needs are corrupt in this node's log.
     LogDamaged(StorageError),

@@ -413,7 +413,8 @@ impl RaftWorker {
     /// Forwards a write to the leader, once (docs/rules.md, rule 11). The client is registered
     /// before the frame is sent, and thus before the entry is applied.
     fn forward<R>(&mut self, client: Waiter, format: u8, payload: Bytes, out: &mut Output<R>) {
-        // While apply is paused, this node would not learn the outcome. The client can safely retry.
+        // While apply is paused, this node would not learn the outcome. The client can safely
+        // retry.
         let Some(leader) = self.leader.filter(|_| !self.raft.is_apply_paused()) else {
             let error = RequestError::Rejected(RejectReason::NoLeader);
             self.requests.remove_deadline(client.ticket);

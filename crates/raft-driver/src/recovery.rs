@@ -11,9 +11,9 @@
 //! | gap between state and log, and no snapshot closes it | durable parts of the state are lost | rejected |
 //! | gap between the newest snapshot and the log | a snapshot is lost | rejected |
 //!
-//! After the first of these rejections, the member must be removed and added again, since it may have
-//! acknowledged entries that it no longer has. In the other two the log is intact, so the caller may
-//! declare a [`Loss`], and start the node for a repair.
+//! After the first of these rejections, the member must be removed and added again, since it may
+//! have acknowledged entries that it no longer has. In the other two the log is intact, so the
+//! caller may declare a [`Loss`], and start the node for a repair.
 
 use std::fmt;
 use std::sync::Arc;
@@ -47,8 +47,8 @@ impl<S: ?Sized> fmt::Debug for Stores<S> {
 pub enum Loss {
     /// The newest snapshot. The state continues with the log, and a new snapshot repairs the node.
     Snapshot,
-    /// The state, and any snapshot from which it could be rebuilt. The node votes and stores entries,
-    /// but applies none until the leader has sent a snapshot.
+    /// The state, and any snapshot from which it could be rebuilt. The node votes and stores
+    /// entries, but applies none until the leader has sent a snapshot.
     State,
 }
 
@@ -109,7 +109,8 @@ pub(crate) fn recover_despite<S: RawStateMachine + ?Sized>(
         }
     };
 
-    // The store keeps the snapshot with the highest index, so the core must know even a damaged one.
+    // The store keeps the snapshot with the highest index, so the core must know even a damaged
+    // one.
     let newest = stores.snapshots.newest().map_or(Index::ZERO, |meta| meta.position.index);
     recovered.saved.snapshot = newest.max(recovered.saved.log.base().index);
     Ok(recovered)

@@ -114,7 +114,8 @@ impl Listener {
         Ok(Listener { tls, ..self })
     }
 
-    /// While `serves_http2` is false, a TLS client that offers both HTTP/2 and HTTP/1.1 gets HTTP/1.1.
+    /// While `serves_http2` is false, a TLS client that offers both HTTP/2 and HTTP/1.1 gets
+    /// HTTP/1.1.
     pub fn prefer_http1_unless(self, serves_http2: watch::Receiver<bool>) -> Listener {
         Listener { serves_http2: Some(serves_http2), ..self }
     }

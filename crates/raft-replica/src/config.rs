@@ -77,9 +77,9 @@ pub struct ClusterConfig {
 
     /// Lets a member that [joins](Self::join) by itself be replaced when its log or its identity is
     /// damaged. Its node then ends, so set this only if the program calls
-    /// [`Settings::replace_member`](crate::Settings::replace_member), as `balsa-node`'s builder can, and
-    /// starts the node again. All data must be in the data directory. A damaged state or snapshot is
-    /// repaired in place, without this setting.
+    /// [`Settings::replace_member`](crate::Settings::replace_member), as `balsa-node`'s builder
+    /// can, and starts the node again. All data must be in the data directory. A damaged state or
+    /// snapshot is repaired in place, without this setting.
     pub replace_if_damaged: bool,
 
     /// Lets the node with this name bootstrap the cluster if the nodes at all addresses of

@@ -56,7 +56,8 @@ pub(crate) const STATE: &str = "state";
 const PARTS: [&str; 3] = [LOG, SNAPSHOTS, STATE];
 /// This file in [`LOG`] has the name of the log's store.
 const STORE: &str = "store";
-/// If [`LOG`] is a symlink, this file in it has the path of the directory `member` that uses the log.
+/// If [`LOG`] is a symlink, this file in it has the path of the directory `member` that uses the
+/// log.
 const LINKED_FROM: &str = "linked-from";
 /// This directory holds the temporary files of a [`Restore`].
 const TEMPORARY: &str = "temporary";
@@ -373,8 +374,8 @@ impl DataDir {
         }
     }
 
-    /// Rejects a directory without a log that still has a member's data. A new log would not fit that
-    /// data, and an export would then take the two for files of different members.
+    /// Rejects a directory without a log that still has a member's data. A new log would not fit
+    /// that data, and an export would then take the two for files of different members.
     pub(crate) fn check_has_lost_no_log(&self) -> Result<(), StorageError> {
         let has_state = self.has(STATE)? && DirectoryId::read(&*self.part(STATE)?)?.is_some();
         // The state of a new member may be an application's existing data.
@@ -397,8 +398,8 @@ impl DataDir {
         replace_file(&*log, LINKED_FROM, &unfinished_metadata(LINKED_FROM), owner.as_bytes())
     }
 
-    /// Rejects a copy of a directory whose symlink still leads to the log of the original. A directory
-    /// that was moved is accepted, since nothing at its old path links to the log.
+    /// Rejects a copy of a directory whose symlink still leads to the log of the original. A
+    /// directory that was moved is accepted, since nothing at its old path links to the log.
     pub(crate) fn check_log_is_own(&self) -> Result<(), StorageError> {
         let Some(own) = self.linking_member() else { return Ok(()) };
         let Ok(Some(owner)) = self.read_metadata(&format!("{LOG}/{LINKED_FROM}")) else {
@@ -409,9 +410,9 @@ impl DataDir {
         let original = Path::new(&owner);
         if inode(original) != inode(&own) && inode(&original.join(LOG)) == inode(&own.join(LOG)) {
             return Err(self.rejected(&format!(
-                "it is a copy, and its member/log links to the log of the original, {owner}: make that \
-                 link lead to a copy of the log"
-)));
+                "it is a copy, and its member/log links to the log of the original, {owner}: \
+                 make that link lead to a copy of the log"
+            )));
         }
         Ok(())
     }

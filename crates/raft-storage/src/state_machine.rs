@@ -17,9 +17,9 @@ use crate::snapshot_store::{SnapshotSink, SnapshotSource};
 /// the exact state after some applied entry: the data and [`RawStateMachine::applied`] change
 /// atomically.
 ///
-/// One error is not fatal: [`StorageError::Corrupt`] from any method except `install` means that the
-/// state is damaged. The node then stops using the machine until it can install a snapshot, which must
-/// succeed however damaged the old state is.
+/// One error is not fatal: [`StorageError::Corrupt`] from any method except `install` means that
+/// the state is damaged. The node then stops using the machine until it can install a snapshot,
+/// which must succeed however damaged the old state is.
 pub trait RawStateMachine: Send + 'static {
     /// The result of a command, for the client that proposed it.
     type Reply: Send + 'static;

@@ -177,9 +177,9 @@ impl Context {
     }
 
     /// Waits until a long-lived stream must end, and returns the status for its client. That
-    /// happens when the server stops or waits for a repair, or when the client requires a leader and
-    /// there has been none for three election timeouts. The status is always an error: some clients do
-    /// not reconnect after a clean end.
+    /// happens when the server stops or waits for a repair, or when the client requires a leader
+    /// and there has been none for three election timeouts. The status is always an error: some
+    /// clients do not reconnect after a clean end.
     pub(crate) fn end_of_stream(&self, metadata: &MetadataMap) -> StreamEnd {
         let stop = self.stop.clone();
         let leadership = self.leadership.clone();

@@ -59,8 +59,8 @@ impl KvReader {
         self.0.latest.read().alarms.clone()
     }
 
-    /// The uncompressed size of the keys, values, history and leases, in bytes. It includes compacted
-    /// rows until this replica has removed them. As cheap as [`KvReader::alarms`].
+    /// The uncompressed size of the keys, values, history and leases, in bytes. It includes
+    /// compacted rows until this replica has removed them. As cheap as [`KvReader::alarms`].
     pub fn logical_bytes(&self) -> u64 {
         self.0
             .latest

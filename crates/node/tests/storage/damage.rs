@@ -149,10 +149,8 @@ async fn a_start_without_the_log_leaves_the_data_for_an_export() {
     cluster.kill_node(0);
     fs::remove_dir_all(member(&cluster, 0).join("log")).expect("delete the log");
 
-    let failure = run(
-        &cluster,
-        "--data-dir n1 --listen-client-urls http://127.0.0.1:0 --advertise-client-urls http://127.0.0.1:1",
-    );
+    let urls = "--listen-client-urls http://127.0.0.1:0 --advertise-client-urls http://127.0.0.1:1";
+    let failure = run(&cluster, &format!("--data-dir n1 {urls}"));
     assert!(failure.contains("the log or its identity is missing"), "{failure}");
     let report = run(&cluster, "export db --data-dir n1");
     assert!(cluster.directory().join("db").exists(), "{report}");

@@ -248,8 +248,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         self.damage.findings.borrow().worst().cloned()
     }
 
-    /// Whether the state is damaged, or may be. Work that rewrites the state should then wait, since it
-    /// would fail a state that can still serve most requests.
+    /// Whether the state is damaged, or may be. Work that rewrites the state should then wait,
+    /// since it would fail a state that can still serve most requests.
     pub fn is_state_suspect(&self) -> bool {
         self.damage.has(Part::State) || self.damage.has(Part::Unknown)
     }

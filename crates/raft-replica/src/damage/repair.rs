@@ -7,8 +7,8 @@
 //! | old entries | verify the state, take a new snapshot, and purge the entries |
 //! | the log's files, or the identity | none: the node stops for a [replacement](super::replacement) |
 //!
-//! The state is verified first because it becomes the only copy on this member, and because a snapshot
-//! may share its files. [`next_step`] makes the decision, and the task here performs it.
+//! The state is verified first because it becomes the only copy on this member, and because a
+//! snapshot may share its files. [`next_step`] makes the decision, and the task here performs it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -69,7 +69,8 @@ fn next_step(situation: &Situation) -> Step {
     let Situation { has_state_failed, is_sole_voter, is_dispensable, disk, .. } = *situation;
     let has = |part| situation.parts.contains(&part);
 
-    // A node that stops now does not start again, and its open files may be the last copy of the data.
+    // A node that stops now does not start again, and its open files may be the last copy of the
+    // data.
     if has(Part::LogFiles) {
         return if is_dispensable { Step::Stop } else { Step::Wait(Obstacle::Needed) };
     }
@@ -94,8 +95,8 @@ fn next_step(situation: &Situation) -> Step {
     } else if !situation.is_verified {
         Step::Verify
     } else if has(Part::Snapshot) || has(Part::LogEntries) {
-        // This does not wait if damage has returned: it burdens no other member, and a restart with the
-        // damaged entries would cost the vote.
+        // This does not wait if damage has returned: it burdens no other member, and a restart with
+        // the damaged entries would cost the vote.
         if situation.has_room_for_flush {
             Step::RenewSnapshot
         } else {
@@ -125,7 +126,8 @@ enum Renewal {
     /// The snapshot must cover this index.
     Applying(Index),
     Writing,
-    /// A scrub checks the result. If the damage is still there, the next attempt begins at this time.
+    /// A scrub checks the result. If the damage is still there, the next attempt begins at this
+    /// time.
     Done(Instant),
 }
 
@@ -190,7 +192,8 @@ impl<'a, R: Send + 'static> Repair<'a, R> {
         self.finish().await;
     }
 
-    /// Saves the findings, and reads what the directory allows. A disk that fails here allows nothing.
+    /// Saves the findings, and reads what the directory allows. A disk that fails here allows
+    /// nothing.
     async fn examine_disk(&self) -> DiskFacts {
         let monitor = Arc::clone(&self.node.damage);
         let replacement = self.replacement.clone();

@@ -1,5 +1,5 @@
-//! A member whose log or identity is damaged replaces itself (docs/adr/0027-repairs.md). Its node has
-//! ended or has failed to start by then.
+//! A member whose log or identity is damaged replaces itself (docs/adr/0027-repairs.md). Its node
+//! has ended or has failed to start by then.
 //!
 //! ```text
 //!   request     the leader removes the member and adds its successor, in one change
@@ -8,9 +8,9 @@
 //!   delete      the successor is a voter; `member.damaged` goes
 //! ```
 //!
-//! No step records progress. The successor's id follows from the member's, so after a crash the same
-//! request finds out whether it was granted. A node that crashes right after the rename joins under
-//! a random id, as any wiped member does.
+//! No step records progress. The successor's id follows from the member's, so after a crash the
+//! same request finds out whether it was granted. A node that crashes right after the rename joins
+//! under a random id, as any wiped member does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -55,8 +55,8 @@ const PEERS: &str = "peers";
 /// The result of [`Settings::replace_member`], which has logged the reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplacementOutcome {
-    /// The member is removed, and its directory is set aside. Start the node again: it joins as a new
-    /// member.
+    /// The member is removed, and its directory is set aside. Start the node again: it joins as a
+    /// new member.
     Replaced,
     /// The cluster cannot do without the member now. Start the node again: it runs if its damage
     /// allows that, and otherwise fails as before.
@@ -68,8 +68,9 @@ pub enum ReplacementOutcome {
 impl Settings {
     /// Has a damaged member [replaced](crate::config::ClusterConfig::replace_if_damaged). Call this
     /// when a node has [failed to start](StartError::may_need_replacement) or has
-    /// [ended](crate::NodeError::may_need_replacement), with the `damage` that its error reports. It takes
-    /// up to ten election timeouts, or as long as necessary if the log is gone. It is safe to cancel.
+    /// [ended](crate::NodeError::may_need_replacement), with the `damage` that its error reports.
+    /// It takes up to ten election timeouts, or as long as necessary if the log is gone. It is safe
+    /// to cancel.
     ///
     /// # Errors
     ///
@@ -102,7 +103,8 @@ impl Settings {
             // The leader may first have to see that the member is gone.
             let environment = &self.runtime.environment;
             let deadline = environment.now() + self.raft.election_timeout * 2 * GONE_TIMEOUTS;
-            // Another start would take an emptied directory for a new one, and could bootstrap a cluster.
+            // Another start would take an emptied directory for a new one, and could bootstrap a
+            // cluster.
             let is_emptied = matches!(self.data_dir.identify(), Ok(None));
             while environment.now() < deadline || is_emptied {
                 match replacement.request(&runtime.handle(), found_at).await {
@@ -226,8 +228,8 @@ impl Replacement {
         })
     }
 
-    /// Checks that the settings and the directory allow a replacement for damage that was found at this
-    /// time. This blocks.
+    /// Checks that the settings and the directory allow a replacement for damage that was found at
+    /// this time. This blocks.
     pub(super) fn check(&self, found_at: Duration) -> Result<Remains, Obstacle> {
         if self.asks_to_force {
             return Err(Obstacle::Forced);
@@ -544,8 +546,8 @@ pub(crate) fn has_room_for_copy(files: &dyn Files, reserve: DiskReserve) -> io::
         && fits(files, reserve, MEMBER, member_bytes)?)
 }
 
-/// Whether a snapshot would fit beside the state. Until an offer has shown its size, this member's own
-/// files serve as an estimate.
+/// Whether a snapshot would fit beside the state. Until an offer has shown its size, this member's
+/// own files serve as an estimate.
 pub(super) fn has_room_for_snapshot(
     files: &dyn Files,
     reserve: DiskReserve,

@@ -9,7 +9,8 @@
 //! in the order of their checksums: unlike a name, that survives the move into a new snapshot, and new
 //! files do not keep the end out of reach. The log needs no position, since every start verifies it.
 //!
-//! A repair needs a whole pass at once. That pass has no pauses, and runs even if the scrub is turned off.
+//! A repair needs a whole pass at once. That pass has no pauses, and runs even if the scrub is
+//! turned off.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -113,7 +114,8 @@ impl Scrub {
             monitor,
             bytes_per_second: settings.storage.scrub_bytes_per_second,
             log,
-            // A file that the state shares with the snapshot counts as the state's, since that comes first.
+            // A file that the state shares with the snapshot counts as the state's, since that
+            // comes first.
             listers: [
                 (Part::Identity, Box::new(verify_identity)),
                 (Part::State, state),
@@ -200,7 +202,8 @@ impl Scrub {
         }
     }
 
-    /// Changes the findings, unless this pass is outdated. It may have read files that a repair has replaced.
+    /// Changes the findings, unless this pass is outdated. It may have read files that a repair has
+    /// replaced.
     fn update(&self, change: impl FnOnce(&mut Findings)) {
         self.monitor.findings.send_modify(|findings| {
             if findings.scrub_generation == self.generation {

@@ -225,8 +225,8 @@ impl NodeError {
         }
     }
 
-    /// Whether the member is damaged or removed, so that [a replacement](crate::Settings::replace_member) may
-    /// have to begin or go on.
+    /// Whether the member is damaged or removed, so that [a
+    /// replacement](crate::Settings::replace_member) may have to begin or go on.
     pub fn may_need_replacement(&self) -> bool {
         self.damage().is_some() || matches!(self, NodeError::Dismissed(StopReason::Removed))
     }

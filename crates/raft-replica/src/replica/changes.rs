@@ -309,7 +309,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let members = self.records.members(&status.membership);
         let members = members.map_err(|_| ChangeFailure::NotMade)?;
 
-        // A member with a damaged state counts as absent, or the last intact voter could be removed.
+        // A member with a damaged state counts as absent, or the last intact voter could be
+        // removed.
         let reports = self.current_reports(status);
         let is_connected = |id: NodeId| {
             self.handshake(id).is_some()

@@ -120,8 +120,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         self.health.disk_pressure.borrow().clone()
     }
 
-    /// How much the states of a majority may still write and yet be able to reclaim space, in bytes;
-    /// `u64::MAX` if there is no limit.
+    /// How much the states of a majority may still write and yet be able to reclaim space, in
+    /// bytes; `u64::MAX` if there is no limit.
     pub fn spare_bytes_of_majority(&self) -> u64 {
         let known = lock(&self.health.known);
         let own = self.space().spare_bytes_for_commands().unwrap_or(u64::MAX);
@@ -175,8 +175,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         })
     }
 
-    /// Whether another member leads, and has reported an intact state and room for a snapshot. That report
-    /// may be of any age: one that a snapshot has delayed must not interrupt the repair.
+    /// Whether another member leads, and has reported an intact state and room for a snapshot. That
+    /// report may be of any age: one that a snapshot has delayed must not interrupt the repair.
     pub(crate) fn has_intact_leader(&self) -> bool {
         let known = lock(&self.health.known);
         let leader = self.status().leader.and_then(|leader| known.peers.get(&leader));
@@ -284,8 +284,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                     node.receive_report(from, incarnation, health);
                 }
             }
-            // A log whose files are gone would forget its votes and acknowledgements, so the core must not
-            // hear of any request. Nobody relies on the promises of the only voter.
+            // A log whose files are gone would forget its votes and acknowledgements, so the core
+            // must not hear of any request. Nobody relies on the promises of the only voter.
             TransportEvent::Frame { .. }
                 if damage.has(Part::LogFiles)
                     && node.upgrade().is_some_and(|node| !node.is_sole_voter()) => {}

@@ -142,9 +142,9 @@ impl OpenedNode {
         }
     }
 
-    /// Reports an error from opening or reading the state. If this succeeds, the error was damage, and
-    /// the node will repair it. Go on with the damaged state if it can apply entries, or else with an
-    /// empty one that leaves the damaged files alone until a snapshot is installed.
+    /// Reports an error from opening or reading the state. If this succeeds, the error was damage,
+    /// and the node will repair it. Go on with the damaged state if it can apply entries, or else
+    /// with an empty one that leaves the damaged files alone until a snapshot is installed.
     ///
     /// # Errors
     ///

@@ -18,8 +18,8 @@ use crate::offline::missing_snapshot;
 /// How much of a snapshot is verified at a time, in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Installs the newest snapshot if the state is older, and returns what the node must start without.
-/// `has_other_voters` tells whether anybody could send a snapshot. This blocks.
+/// Installs the newest snapshot if the state is older, and returns what the node must start
+/// without. `has_other_voters` tells whether anybody could send a snapshot. This blocks.
 pub(super) fn recover<S: RawStateMachine + ?Sized>(
     stores: &mut Stores<S>,
     damage: &DamageMonitor,
@@ -56,8 +56,8 @@ pub(super) fn recover<S: RawStateMachine + ?Sized>(
     }
 }
 
-/// Checks that the newest snapshot reaches the log, and reads all of it if the state needs it. A state
-/// machine may change its own files before it gets to the checksum at the end.
+/// Checks that the newest snapshot reaches the log, and reads all of it if the state needs it. A
+/// state machine may change its own files before it gets to the checksum at the end.
 fn verify_snapshot(
     snapshots: &dyn SnapshotStore,
     base: Index,

@@ -2,8 +2,8 @@
 //!
 //! Both fail a read with `EIO`, and so do btrfs and ZFS if their own checksum does not match. A bad
 //! sector is damage, which a repair mends. But a network volume that is away for a minute has lost
-//! nothing. The difference is that such a volume takes no write either. So a read counts as damage if it
-//! fails, a write to the same disk then succeeds, and the read fails again.
+//! nothing. The difference is that such a volume takes no write either. So a read counts as damage
+//! if it fails, a write to the same disk then succeeds, and the read fails again.
 
 use std::fs;
 use std::io::{self, Write};
@@ -35,7 +35,8 @@ pub(super) fn read_at(
     confirm(|| file.read_exact_at(into, offset), || accepts_writes(directory))
 }
 
-/// Reads a whole file for which other code has reported an error. Returns the error of a bad sector.
+/// Reads a whole file for which other code has reported an error. Returns the error of a bad
+/// sector.
 #[cfg(feature = "rocksdb")]
 pub(crate) fn find_bad_sector(path: &Path) -> Option<io::Error> {
     let read = || io::copy(&mut fs::File::open(path)?, &mut io::sink()).map(drop);

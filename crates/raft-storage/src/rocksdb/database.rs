@@ -130,8 +130,8 @@ impl Database {
         self.directory.path()
     }
 
-    /// Converts an error of this database, and reports it if it is damage. An old view may still read a
-    /// database that a repair has replaced, which says nothing about the current one.
+    /// Converts an error of this database, and reports it if it is damage. An old view may still
+    /// read a database that a repair has replaced, which says nothing about the current one.
     fn failed(&self, operation: &'static str, error: &rocksdb::Error) -> StorageError {
         let error = failed(operation, self.directory(), error);
         if error.is_damage()
@@ -525,8 +525,8 @@ pub(super) fn failed(
     }
 }
 
-/// Looks for a bad sector in the file that a message of RocksDB names. The message has no error number,
-/// and may come from a compaction that has failed earlier.
+/// Looks for a bad sector in the file that a message of RocksDB names. The message has no error
+/// number, and may come from a compaction that has failed earlier.
 fn bad_sector_in(directory: &Path, message: &str) -> Option<StorageError> {
     let (_, rest) = message.split_once(&format!("{}/", directory.display()))?;
     // Closing the lock file would release the lock of this process.
@@ -553,7 +553,8 @@ pub(super) fn failed_to_open(directory: &Path, error: &rocksdb::Error) -> Storag
     if missing { corrupt(directory, error.as_ref()) } else { failed("open", directory, error) }
 }
 
-/// Whether a message reports the loss of a file that an open database needs for reads or checkpoints.
+/// Whether a message reports the loss of a file that an open database needs for reads or
+/// checkpoints.
 fn is_missing_file(message: &str) -> bool {
     message.contains(".sst: No such file")
         || (message.contains("/OPTIONS-") && message.contains("No such file"))

@@ -168,9 +168,9 @@ impl RocksState {
         RocksState::open_database(directory, keyspaces, config, false)
     }
 
-    /// Like [`RocksState::open`], for a state that is too damaged to open. The store begins empty, and
-    /// forgets its contents when it is closed. The damaged files stay untouched until a snapshot is
-    /// [installed](StateStore::install), from when on the store is an ordinary one.
+    /// Like [`RocksState::open`], for a state that is too damaged to open. The store begins empty,
+    /// and forgets its contents when it is closed. The damaged files stay untouched until a
+    /// snapshot is [installed](StateStore::install), from when on the store is an ordinary one.
     ///
     /// # Errors
     ///

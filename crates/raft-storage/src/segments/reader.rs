@@ -199,8 +199,8 @@ pub(super) struct LogIndex {
     pub(super) last: Index,
     spans: VecDeque<EntrySpan>,
     segments: BTreeMap<u64, SegmentFile>,
-    /// The segment that was active when a read last met damage. It gets no further frames, so that a
-    /// purge can remove the damage.
+    /// The segment that was active when a read last met damage. It gets no further frames, so that
+    /// a purge can remove the damage.
     pub(super) suspect_segment: Option<u64>,
 }
 

@@ -102,10 +102,12 @@ fn scan_without_purged_damage(
         scanned => return scanned,
     };
 
-    // A repair purges the entries of a damaged segment, and a crash may come before its removal. The
-    // later segments form a log without a gap only if that purge is durable.
-    let is_damaged = |segment: &SegmentFile| matches!(&error, StorageError::Corrupt { file, .. } if *file == segment.path);
-    let Some(damaged) = segments.iter().position(is_damaged) else { return Err(error) };
+    // A repair purges the entries of a damaged segment, and a crash may come before its removal.
+    // The later segments form a log without a gap only if that purge is durable.
+    let StorageError::Corrupt { file, .. } = &error else { return Err(error) };
+    let Some(damaged) = segments.iter().position(|segment| segment.path == *file) else {
+        return Err(error);
+    };
     let (purged, rest) = segments.split_at(damaged + 1);
     let (recovered, tail) =
         scan_segments(files, rest.to_vec(), storage_id, synced).map_err(|_| error)?;
@@ -308,8 +310,8 @@ fn rewrite(segment: &SegmentFile, offset: u64, length: u64) -> Result<(), Storag
     segment.file.write_at(offset, &bytes).map_err(failed)
 }
 
-/// Removes a segment, if there is one. Always syncs the directory, because the previous process may have
-/// been killed before doing so.
+/// Removes a segment, if there is one. Always syncs the directory, because the previous process may
+/// have been killed before doing so.
 fn remove_segment(files: &dyn Files, segment: Option<SegmentName>) -> Result<(), StorageError> {
     if let Some(name) = segment {
         let file = name.file_name();

@@ -59,8 +59,9 @@ impl FileSnapshots {
         Ok(FileSnapshots { registry: Arc::new(Registry::open(files, lock, false)?), reserve: 0 })
     }
 
-    /// Like [`FileSnapshots::open`], but ignores a newest snapshot that is corrupt. Its files stay until
-    /// another snapshot is complete, and [`SnapshotStore::checksummed_files`] fails until then.
+    /// Like [`FileSnapshots::open`], but ignores a newest snapshot that is corrupt. Its files stay
+    /// until another snapshot is complete, and [`SnapshotStore::checksummed_files`] fails until
+    /// then.
     ///
     /// # Errors
     ///

@@ -164,7 +164,8 @@ pub trait StateMachine: Send + Sync + Sized + 'static {
     /// Only for a local failure, such as a full disk: the node stops. Report an invalid command in
     /// its reply, since an error or a panic would stop every node that applies the command.
     ///
-    /// If stored data is corrupt, return [`Damaged`]. The node then repairs itself instead of stopping.
+    /// If stored data is corrupt, return [`Damaged`]. The node then repairs itself instead of
+    /// stopping.
     fn apply_batch(&mut self, batch: Batch<'_, Self>) -> Result<(), BoxError>;
 
     /// Whether a command shrinks the state, or at least never grows it. Only such commands are
@@ -315,14 +316,16 @@ impl Iterator for RowChanges {
     }
 }
 
-/// The error with which a [`StateMachine`] reports that its stored data is corrupt. It holds the cause.
+/// The error with which a [`StateMachine`] reports that its stored data is corrupt. It holds the
+/// cause.
 ///
-/// Return it from `apply_batch`, `flush` or a snapshot's writer. The node keeps voting, gets a snapshot
-/// from the leader, and passes it to [`StateMachine::restore_snapshot`], which must not depend on the
-/// old data. After a failed batch, reads on this node wait for that. The only voter of a cluster stops.
+/// Return it from `apply_batch`, `flush` or a snapshot's writer. The node keeps voting, gets a
+/// snapshot from the leader, and passes it to [`StateMachine::restore_snapshot`], which must not
+/// depend on the old data. After a failed batch, reads on this node wait for that. The only voter
+/// of a cluster stops.
 ///
-/// If the files are too damaged to open, move them away and open an empty state. The node fills it from
-/// a snapshot and the log.
+/// If the files are too damaged to open, move them away and open an empty state. The node fills it
+/// from a snapshot and the log.
 #[derive(Debug, thiserror::Error)]
 #[error("the state is damaged: {0}")]
 pub struct Damaged(pub BoxError);

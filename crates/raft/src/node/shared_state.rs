@@ -129,8 +129,8 @@ impl Machine {
         })
     }
 
-    /// Changes the state. After an error or a panic it may be incomplete, so it is closed, or hidden if
-    /// it can be repaired.
+    /// Changes the state. After an error or a panic it may be incomplete, so it is closed, or
+    /// hidden if it can be repaired.
     fn change(
         &self,
         changes_membership: bool,

@@ -33,7 +33,8 @@ pub(super) enum Mistake {
     Wipe,
     /// Uses a disk that damages one file, and may lose power during the repair.
     Rot,
-    /// Uses disks that damage the states of up to all members but one. Other faults meet the repairs.
+    /// Uses disks that damage the states of up to all members but one. Other faults meet the
+    /// repairs.
     DamageStates,
     /// Puts an old copy of a directory back.
     RollBack,

@@ -50,8 +50,8 @@ pub(crate) enum WalDirError {
     )]
     NoFlag(PathBuf),
     #[error(
-        "--wal-dir holds etcd's log {0}, but the data directory is empty: mount or name etcd's data \
-         directory. To start without that data, move etcd's log away"
+        "--wal-dir holds etcd's log {0}, but the data directory is empty: mount or name etcd's \
+         data directory. To start without that data, move etcd's log away"
     )]
     EtcdLog(PathBuf),
     #[error("--wal-dir must not be within member/log of the data directory")]
