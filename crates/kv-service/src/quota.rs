@@ -91,10 +91,13 @@ impl Drop for QuotaGuard {
 
 impl Inner {
     /// The size of the state that counts toward the quota. Small keys take ten times their size in
-    /// memory, so a [`Quota::Memory`] would not protect the process without their overhead.
+    /// memory, so a [`Quota::Memory`] also counts the indexes and the overhead of each row.
     pub(crate) fn counted_bytes(&self) -> u64 {
-        let overhead = if self.space.quota.is_for_memory { self.store.overhead_bytes() } else { 0 };
-        self.reader.logical_bytes().saturating_add(overhead)
+        if self.space.quota.is_for_memory {
+            self.reader.row_bytes().saturating_add(self.store.overhead_bytes())
+        } else {
+            self.reader.logical_bytes()
+        }
     }
 
     /// The limit of the quota, if there is one.

@@ -4,7 +4,6 @@ use balsa_raft_storage::{Order, StateView, StorageError};
 use bytes::Bytes;
 
 use crate::exec::writer::Writer;
-use crate::mvcc::live::change_bytes;
 use crate::mvcc::rows::{
     CHANGES, Change, ChangeRow, ENDED, MARKS, VALUES, Version, changes, corrupt, mark_key,
 };
@@ -86,7 +85,7 @@ pub(crate) fn remove_compacted(
         let version = ended.next_if(|version| version.ended_by == row.at);
         if let Some(version) = version.filter(|version| version.written.main < target) {
             writer.activity.removed_versions += 1;
-            overlay.live.subtract(CHANGES, change_bytes(&row.key));
+            overlay.live.subtract_change(&row.key, version.value_bytes);
             overlay.delete(CHANGES, id(version.written));
             overlay.remove(ENDED, id(row.at), version.row_bytes);
             if row.ends_value {
@@ -101,7 +100,7 @@ pub(crate) fn remove_compacted(
         }
 
         if row.kind.is_deletion() && row.at.main < target {
-            overlay.live.subtract(CHANGES, change_bytes(&row.key));
+            overlay.live.subtract_change(&row.key, 0);
             overlay.delete(CHANGES, id(row.at));
         }
     }

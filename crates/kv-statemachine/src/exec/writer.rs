@@ -26,7 +26,7 @@ use bytes::Bytes;
 
 use crate::machine::activity::Activity;
 use crate::mvcc::counts::KeyCounts;
-use crate::mvcc::live::{LiveBytes, change_bytes};
+use crate::mvcc::live::LiveBytes;
 use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::rows::{
     CHANGES, Change, ChangeKind, ChangeRow, ENDED, LATEST, MARK_INTERVAL, MARKS, VALUES, Value,
@@ -382,8 +382,8 @@ pub(crate) fn write_change(
         overlay.add(ENDED, id.clone(), row);
     }
 
-    overlay.live.add(CHANGES, change_bytes(&key));
     let ends_value = ended.is_some_and(Version::is_large);
     let header = written.map(VersionHeader::from);
+    overlay.live.add_change(&key, header);
     overlay.put(CHANGES, id, ChangeRow { at, kind, is_marked, ends_value, header, key }.encode());
 }

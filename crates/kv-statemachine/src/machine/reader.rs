@@ -59,17 +59,19 @@ impl KvReader {
         self.0.latest.read().alarms.clone()
     }
 
-    /// The uncompressed size of the keys, values, history and leases, in bytes. It includes
-    /// compacted rows until this replica has removed them. As cheap as [`KvReader::alarms`].
+    /// The size of the data, in bytes: each version counts as its key, its value and 36 bytes, and
+    /// so does each deletion and lease. That is less than etcd needs for the same data. Compacted
+    /// versions count until this replica has removed them. As cheap as [`KvReader::alarms`].
     pub fn logical_bytes(&self) -> u64 {
-        self.0
-            .latest
-            .read()
-            .applied
-            .live
-            .by_keyspace()
-            .map(|(_, bytes)| bytes)
-            .fold(0, u64::saturating_add)
+        let view = self.0.latest.read();
+        view.applied.live.logical_bytes(view.leases.count)
+    }
+
+    /// The uncompressed size of all rows, including the indexes, in bytes. As cheap as
+    /// [`KvReader::alarms`].
+    pub fn row_bytes(&self) -> u64 {
+        let live = self.0.latest.read().applied.live;
+        live.by_keyspace().map(|(_, bytes)| bytes).fold(0, u64::saturating_add)
     }
 
     /// Returns the current authentication status. As cheap as [`KvReader::alarms`].

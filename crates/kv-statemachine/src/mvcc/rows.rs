@@ -82,7 +82,7 @@ pub(crate) struct VersionHeader {
     create: i64,
     version: i64,
     lease: LeaseId,
-    value_bytes: u32,
+    pub value_bytes: u32,
 }
 
 impl From<&Version> for VersionHeader {

@@ -3,7 +3,7 @@
 //! | key | value |
 //! |---|---|
 //! | `version` | u32: the newest [format version](crate::Operation::format_version) of any applied command |
-//! | `applied` | applied term u64, applied index u64, revision u64, compact revision u64, compacted through u64, next change to compact: revision u64, sub u32; then the [live bytes](LiveBytes) of each other keyspace u64 |
+//! | `applied` | applied term u64, applied index u64, revision u64, compact revision u64, compacted through u64, next change to compact: revision u64, sub u32; then the [live bytes](LiveBytes) of each other keyspace u64, and of all values u64 |
 //! | `membership` | format u8, then the membership as of the applied index |
 //! | `member/` id u64 | name length u32, name, count u32, then each client URL: length u32, URL |
 //! | `leases` | number of leases u64, granted so far u64, ticks of the leases' replicated clock u64, index of the last entry that granted or renewed a lease u64 |

@@ -75,6 +75,8 @@ fn compare_replicas(seeds: u64) {
         assert_eq!(batched.machine.applied(), single.machine.applied(), "seed {seed}");
         batched.finish_compaction();
         assert_eq!(batched.rows(), single.rows(), "seed {seed}: removals end differently");
+        let size = |node: &Node| node.machine.reader().logical_bytes();
+        assert_eq!(size(&batched), size(&single), "seed {seed}");
         let batched = batched.view();
         let single = single.view();
         let hash = |view: &KvView| view.hash_kv(0).unwrap();

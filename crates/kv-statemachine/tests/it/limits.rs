@@ -153,6 +153,33 @@ fn a_million_keys_of_100_bytes_are_one_deletion() {
     const { assert!(1_000_000 * (CHANGED_ROW_OVERHEAD + 100) <= MAX_TOUCHED_BYTES) };
 }
 
+/// A quota that suffices for etcd must suffice here, although the indexes repeat the keys.
+#[test]
+fn the_logical_size_counts_the_key_and_the_value_of_each_version_once() {
+    const OVERHEAD: u64 = 36;
+    let key = "k".repeat(500);
+    let lease = LeaseId(1);
+    let put = |bytes| {
+        Operation::Put(PutRequest { lease, ..PutRequest::new(key.clone(), vec![0; bytes]) })
+    };
+    let compact = |revision| Operation::Compact(CompactRequest { revision: Revision(revision) });
+    let mut node = Node::new();
+    let mut size_after = |operation| {
+        node.run(operation);
+        node.finish_compaction();
+        node.restart_in_place().unwrap();
+        node.machine.reader().logical_bytes()
+    };
+
+    let grant = Operation::GrantLease(GrantLeaseRequest { lease, ttl_seconds: 10 });
+    assert_eq!(size_after(grant), OVERHEAD);
+    assert_eq!(size_after(put(10)), 2 * OVERHEAD + 510);
+    assert_eq!(size_after(put(1000)), 3 * OVERHEAD + 510 + 1500);
+    assert_eq!(size_after(compact(3)), 2 * OVERHEAD + 1500);
+    assert_eq!(size_after(Operation::RevokeLease { lease }), 2 * OVERHEAD + 1500 + 500);
+    assert_eq!(size_after(compact(4)), OVERHEAD + 500, "a watch can still see the deletion");
+}
+
 #[test]
 fn only_requests_that_need_large_values_read_them() {
     let mut node = Node::new();
