@@ -3,7 +3,7 @@
 //! The quota counts the logical size of the state: its keys, values and history, uncompressed. As
 //! in etcd, a member at which a put would exceed it raises the alarm `NOSPACE` in the log, which
 //! stops the puts at all members. It clears the alarm once the state has shrunk, to at most 90% of
-//! the quota. The leader does that for a member that is down or removed.
+//! the quota. The leader does that for a member that is down, damaged or removed.
 //!
 //! Each member removes compacted rows at its own pace, so their counts differ. Apply therefore
 //! never consults the count, and a member whose count may be too high rejects only its own puts.
@@ -193,10 +193,11 @@ impl Inner {
         is_due.then_some((AlarmAction::Raise, self.replica.member))
     }
 
-    /// A member that runs decides for itself, since its quota may be smaller than the leader's.
+    /// A member decides for itself, since its quota may be smaller than the leader's. But a damaged
+    /// one may apply nothing, and would never see the state shrink.
     fn may_clear_alarm_of(&self, member: NodeId) -> bool {
         if member != self.replica.member {
-            return self.leading_term().is_some() && !self.replica.hears(member);
+            return self.leading_term().is_some() && !self.replica.is_up_and_intact(member);
         }
         lock(&self.space.quota.alarm_raised_at).is_none_or(|at| at.elapsed() >= MIN_ALARM_DURATION)
     }

@@ -325,19 +325,28 @@ async fn a_follower_that_has_missed_a_compaction_raises_no_alarm() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_leader_clears_the_alarm_of_a_member_that_is_down() {
-    let mut cluster = with_quota_and_store_of_n2(Arc::new(StallingStore::new())).await;
-    let leader = cluster.nodes["n1"].client();
-    let follower = cluster.nodes.remove("n2").unwrap();
-    leader.put("k", vec![0; 1000 << 10]).await.expect("put within the quota");
-    follower.client().get("k").await.expect("catch up");
-    follower.client().put("k", vec![0; 100 << 10]).await.expect_err("put beyond the quota");
-    assert_eq!(alarms(&leader).await, [own_alarm(&follower.client())]);
-    follower.stop().await.expect("stop the follower");
+async fn the_leader_clears_the_alarm_of_a_member_that_is_down_or_damaged() {
+    for is_down in [true, false] {
+        let store = Arc::new(StallingStore::new());
+        let mut cluster = with_quota_and_store_of_n2(Arc::clone(&store)).await;
+        let leader = cluster.nodes["n1"].client();
+        let follower = cluster.nodes.remove("n2").unwrap();
+        leader.put("k", vec![0; 1000 << 10]).await.expect("put within the quota");
+        follower.client().get("k").await.expect("catch up");
+        follower.client().put("k", vec![0; 100 << 10]).await.expect_err("put beyond the quota");
+        assert_eq!(alarms(&leader).await, [own_alarm(&follower.client())]);
+        if is_down {
+            follower.stop().await.expect("stop the follower");
+        } else {
+            let repaired = cluster.directory.path().join("n2/member/repaired");
+            std::fs::write(repaired, u32::MAX.to_string()).expect("postpone the repair");
+            store.is_damaged.store(true, Ordering::Relaxed);
+        }
 
-    leader.delete("k").await.expect("delete");
-    leader.compact_physical(leader.revision()).await.expect("compact");
-    until_accepted(&leader).await;
+        leader.delete("k").await.expect("delete");
+        leader.compact_physical(leader.revision()).await.expect("compact");
+        until_accepted(&leader).await;
+    }
 }
 
 /// Three members with a quota of 1 MiB.

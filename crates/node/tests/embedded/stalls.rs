@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use balsa_kv_statemachine::KvStateMachine;
@@ -112,12 +113,19 @@ pub(crate) struct StallingStore {
     gate: Arc<tokio::sync::Mutex<()>>,
     /// What it adds to its size, like files whose garbage is never reclaimed.
     pub garbage_bytes: u64,
+    /// Whether its commits meet damage.
+    pub is_damaged: AtomicBool,
 }
 
 impl StallingStore {
     pub(crate) fn new() -> StallingStore {
         let inner = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES);
-        StallingStore { inner: inner.expect("open store"), gate: Arc::default(), garbage_bytes: 0 }
+        StallingStore {
+            inner: inner.expect("open store"),
+            gate: Arc::default(),
+            garbage_bytes: 0,
+            is_damaged: false.into(),
+        }
     }
 
     /// Blocks writes until the result is dropped.
@@ -129,6 +137,9 @@ impl StallingStore {
 impl StateStore for StallingStore {
     fn commit(&self, batch: Vec<Mutation>) -> Result<(), StorageError> {
         drop(self.gate.blocking_lock());
+        if self.is_damaged.load(Ordering::Relaxed) {
+            return Err(StorageError::corrupt("the state", "a checksum does not match"));
+        }
         self.inner.commit(batch)
     }
 

@@ -193,9 +193,9 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         members.filter_map(|id| Some((id, self.peers.transport().dial_error(id)?))).collect()
     }
 
-    /// Whether the health reports of this member still arrive.
-    pub fn hears(&self, member: NodeId) -> bool {
-        self.current_reports(&self.status()).contains_key(&member)
+    /// Whether the health reports of this member still arrive, and show no damage.
+    pub fn is_up_and_intact(&self, member: NodeId) -> bool {
+        self.current_reports(&self.status()).get(&member).is_some_and(|health| !health.is_damaged)
     }
 
     /// The health of this node, and of the members whose reports still arrive.
