@@ -89,7 +89,7 @@ pub use error::StorageError;
 pub use log_factory::{
     LogDirectory, LogFactory, LogLoss, ReadOnlyLog, SalvagedLog, built_in_log_store,
 };
-pub use log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
+pub use log_store::{LogReader, LogStore, LogVerifier, LogWrite, RecoveredLog};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
 pub use snapshot_store::{Chunk, ChunkSink, SnapshotSink, SnapshotSource, SnapshotStore};

@@ -106,4 +106,15 @@ pub trait LogReader: Send + Sync {
     fn verify_files(&self) -> Result<(), StorageError> {
         Ok(())
     }
+
+    /// Begins a check of all data that the next start would read. A store needs this if damage
+    /// outside its entries, such as in purged ones, fails a start. With the default of `None`, a
+    /// scrub reads the entries instead.
+    fn verify_contents(&self) -> Option<LogVerifier> {
+        None
+    }
 }
+
+/// Checks a small part of a log in each step, and yields its size in bytes. It ends at what was
+/// durable when it was created, or after an error.
+pub type LogVerifier = Box<dyn Iterator<Item = Result<u64, StorageError>> + Send>;

@@ -2,7 +2,7 @@
 //! has met yet, before a second member has some too.
 //!
 //! ```text
-//!   rest ──▶ the log's files ──▶ metadata ──▶ each checksummed file ──▶ the log's entries ──▶ rest
+//!   rest ──▶ the log's files ──▶ metadata ──▶ each checksummed file ──▶ the whole log ──▶ rest
 //! ```
 //!
 //! A pass may take longer than a process runs, so its position is saved now and then. Files are taken
@@ -21,7 +21,7 @@ use balsa_panics::lock;
 use balsa_raft_core::Index;
 use balsa_raft_driver::queues::Notice;
 use balsa_raft_storage::files::ChecksummedFile;
-use balsa_raft_storage::{DirectoryId, LogReader, SnapshotStore, StorageError};
+use balsa_raft_storage::{DirectoryId, LogReader, LogVerifier, SnapshotStore, StorageError};
 
 use super::{DamageMonitor, Findings, Part, ScrubStatus, unix_time, unless_damaged};
 use crate::directory::{LOG, checked_text, with_checksum};
@@ -67,6 +67,8 @@ enum Task {
     Metadata,
     File(Part, ChecksummedFile, Position),
     ForgetPosition,
+    /// The whole log, if its store can check that, or else the entries.
+    Log(LogVerifier),
     Entries(Range<Index>),
 }
 
@@ -159,7 +161,8 @@ impl Scrub {
         let Some(task) = self.tasks.pop_front().filter(|_| !is_outdated) else {
             self.update(|findings| findings.confirmed.clear());
             self.is_complete = true;
-            self.tasks = [Task::LogFiles, Task::Metadata, Task::Entries(entries)].into();
+            let log = self.log.verify_contents().map_or(Task::Entries(entries), Task::Log);
+            self.tasks = [Task::LogFiles, Task::Metadata, log].into();
             if is_outdated {
                 self.tasks.push_front(Task::ForgetPosition);
             }
@@ -171,6 +174,7 @@ impl Scrub {
             Task::Metadata => (Part::Unknown, self.plan_files(observer).map(|()| 0)),
             Task::File(part, file, position) => (part, self.read_file(part, file, position)),
             Task::ForgetPosition => (Part::Unknown, self.forget_position().map(|()| 0)),
+            Task::Log(verifier) => (Part::LogEntries, self.verify_log(verifier)),
             Task::Entries(left) => {
                 (Part::LogEntries, self.read_entries(left.start.max(entries.start)..left.end))
             }
@@ -268,6 +272,12 @@ impl Scrub {
         self.unsaved_bytes = 0;
         let data_dir = &self.monitor.data_dir;
         if data_dir.has(POSITION)? { data_dir.remove_metadata(POSITION) } else { Ok(()) }
+    }
+
+    fn verify_log(&mut self, mut verifier: LogVerifier) -> Result<u64, StorageError> {
+        let Some(read_bytes) = verifier.next().transpose()? else { return Ok(0) };
+        self.tasks.push_front(Task::Log(verifier));
+        Ok(read_bytes)
     }
 
     fn read_entries(&mut self, left: Range<Index>) -> Result<u64, StorageError> {

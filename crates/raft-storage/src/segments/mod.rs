@@ -257,8 +257,17 @@ impl SegmentLog {
         let storage_id = directory.id.storage_id;
         let mut progress = ProgressFile::open(files, storage_id)?;
         let LogProgress { synced, committed } = progress.current();
-        let Recovery { hard_state, log, index, segments, end, chain, has_marker, cut_off_bytes } =
-            recovery::recover(files, storage_id, synced)?;
+        let Recovery {
+            hard_state,
+            log,
+            mut index,
+            segments,
+            end,
+            chain,
+            has_marker,
+            cut_off_bytes,
+        } = recovery::recover(files, storage_id, synced)?;
+        index.next_seq = chain.next_seq;
         let last_frame = chain.next_seq - 1;
         planted!(MarksEndOnlyAfterWrite, let last_frame = synced);
 
@@ -426,6 +435,7 @@ impl SegmentLog {
         let segment = self.active().name.first_seq;
         let offset = self.end;
         let mut index = self.index.lock();
+        index.next_seq = self.chain.next_seq + 1;
 
         for (write_index, part) in parts.iter().enumerate() {
             match part {

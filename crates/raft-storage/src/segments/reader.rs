@@ -12,6 +12,7 @@
 //! most that many bytes, and the index stays small.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use balsa_panics::lock;
@@ -22,7 +23,7 @@ use super::frame::{self, DecodedWrite, RawEntry, Slot};
 use super::segment::SegmentFile;
 use crate::error::StorageError;
 use crate::files::Files;
-use crate::log_store::LogReader;
+use crate::log_store::{LogReader, LogVerifier};
 
 /// How many bytes are read at a time.
 const BUFFER_BYTES: u64 = 128 * 1024;
@@ -40,6 +41,13 @@ impl SharedIndex {
 
     pub(super) fn lock(&self) -> MutexGuard<'_, LogIndex> {
         lock(&self.index)
+    }
+
+    fn note_error(&self, error: &StorageError) {
+        if matches!(error, StorageError::Corrupt { .. }) {
+            let mut index = self.lock();
+            index.suspect_segment = index.segments.keys().next_back().copied();
+        }
     }
 }
 
@@ -72,12 +80,7 @@ pub(super) struct LiveReader {
 
 impl LogReader for LiveReader {
     fn read(&self, first: Index, last: Index, max_bytes: u64) -> Result<Vec<Entry>, StorageError> {
-        let read = self.index.read(first, last, max_bytes);
-        if matches!(read, Err(StorageError::Corrupt { .. })) {
-            let mut index = self.index.lock();
-            index.suspect_segment = index.segments.keys().next_back().copied();
-        }
-        read
+        self.index.read(first, last, max_bytes).inspect_err(|error| self.index.note_error(error))
     }
 
     fn verify_files(&self) -> Result<(), StorageError> {
@@ -93,6 +96,73 @@ impl LogReader for LiveReader {
             }
         }
         Ok(())
+    }
+
+    fn verify_contents(&self) -> Option<LogVerifier> {
+        let frames = 0..self.index.lock().next_seq;
+        let index = self.index.clone();
+        Some(Box::new(FrameVerifier { index, storage_id: self.storage_id, frames, offset: 0 }))
+    }
+}
+
+/// Checks every frame, as recovery does. The oldest segment usually begins with purged entries, and
+/// some frames hold only a vote, so a read of all entries would miss damage that fails a start.
+struct FrameVerifier {
+    index: SharedIndex,
+    storage_id: u64,
+    /// The sequence numbers of the remaining frames.
+    frames: Range<u64>,
+    /// The offset of the first of them, unless it is the first in its segment.
+    offset: u64,
+}
+
+impl Iterator for FrameVerifier {
+    type Item = Result<u64, StorageError>;
+
+    fn next(&mut self) -> Option<Result<u64, StorageError>> {
+        let index = self.index.lock();
+        // The segments that were purged meanwhile are skipped.
+        let first = self.frames.start.max(*index.segments.keys().next()?);
+        let segment = index.segments.range(..=first).next_back()?.1.clone();
+        let next_segment = index.segments.range(first + 1..).next().map(|(seq, _)| *seq);
+        drop(index);
+
+        self.frames.start = first;
+        if self.frames.is_empty() {
+            return None;
+        }
+        let end = next_segment.unwrap_or(u64::MAX).min(self.frames.end);
+        Some(self.verify(&segment, end).inspect_err(|error| {
+            self.index.note_error(error);
+            self.frames.start = self.frames.end;
+        }))
+    }
+}
+
+impl FrameVerifier {
+    /// Checks about one buffer of the frames before `end`, and returns their size in bytes.
+    fn verify(&mut self, segment: &SegmentFile, end: u64) -> Result<u64, StorageError> {
+        let corrupt = |offset, what: &str| segment.corrupt(offset, None, what.to_owned());
+        if self.frames.start == segment.name.first_seq {
+            let header = segment.header(self.storage_id)?.map_err(|what| corrupt(0, what))?;
+            self.offset = header.encode().len() as u64;
+        }
+
+        let failed = |error| StorageError::unreadable(segment.path.clone(), error);
+        let mut file =
+            BufferedFile::with_buffer(segment.file.clone(), BUFFER_BYTES).map_err(failed)?;
+        let start = self.offset;
+        while self.frames.start < end && self.offset - start < BUFFER_BYTES {
+            match frame::read(&mut file, self.offset, segment.name.id).map_err(failed)? {
+                Slot::Frame(frame) if frame.header.seq == self.frames.start => {
+                    self.frames.start += 1;
+                    self.offset += frame.padded_length;
+                }
+                Slot::Bad(what) => return Err(corrupt(self.offset, what)),
+                _ => return Err(corrupt(self.offset, "a frame is missing")),
+            }
+        }
+        Ok(self.offset - start)
     }
 }
 
@@ -197,6 +267,8 @@ pub(super) struct LogIndex {
     /// The index before the first entry that can be read.
     pub(super) base: Index,
     pub(super) last: Index,
+    /// The sequence number after that of the last durable frame. Only a live log sets it.
+    pub(super) next_seq: u64,
     spans: VecDeque<EntrySpan>,
     segments: BTreeMap<u64, SegmentFile>,
     /// The segment that was active when a read last met damage. It gets no further frames, so that

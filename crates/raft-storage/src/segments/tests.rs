@@ -143,6 +143,36 @@ fn segments_double_up_to_the_configured_length() {
 }
 
 #[test]
+fn a_verifier_finds_the_damage_in_every_frame_that_a_start_reads() {
+    const PURGED: u64 = 50 * GROUP;
+    let files = written(ENTRIES, true);
+    let mut store = open(&files, 2).unwrap();
+    let reader = store.reader();
+    let verify = || reader.verify_contents().unwrap().sum::<Result<u64, _>>();
+
+    let mut overtaken = reader.verify_contents().unwrap();
+    overtaken.next().unwrap().unwrap();
+    let base = SnapshotMeta { position: entry(PURGED).position(), ..bootstrap() };
+    store.write(&[LogWrite::Purge(base)]).unwrap();
+    assert!(overtaken.all(|step| step.is_ok()), "a purge is no damage");
+    verify().unwrap();
+
+    let mut missed_by_reads = 0;
+    for name in segments(&files) {
+        let contents = files.contents(&name).unwrap();
+        let used = contents.iter().rposition(|byte| *byte != 0).unwrap();
+        for offset in (0..used).step_by(SECTOR as usize).filter(|at| contents[*at] != 0) {
+            files.damage(&name, offset as u64, &[!contents[offset]]).unwrap();
+            assert!(verify().is_err_and(|error| error.is_damage()), "{name} at {offset}");
+            let read = reader.read(Index(PURGED + 1), Index(ENTRIES), u64::MAX);
+            missed_by_reads += u64::from(read.is_ok());
+            files.damage(&name, offset as u64, &[contents[offset]]).unwrap();
+        }
+    }
+    assert!(missed_by_reads > segments(&files).len() as u64, "no purged frame was damaged");
+}
+
+#[test]
 fn a_damaged_segment_is_dropped_once_its_purge_is_durable() {
     let mut outcomes = Vec::new();
     for operations in 1.. {
