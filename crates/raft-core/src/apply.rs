@@ -330,7 +330,7 @@ impl Raft {
     }
 
     /// Whether a snapshot is being installed.
-    pub(crate) fn is_installing(&self) -> bool {
+    pub fn is_installing(&self) -> bool {
         self.apply.installing.is_some()
     }
 

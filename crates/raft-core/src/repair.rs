@@ -20,6 +20,7 @@ use bytes::Bytes;
 
 use crate::effect::{Effect, Effects};
 use crate::entry::EntryKind;
+use crate::event::Delivery;
 use crate::history::PeerHistory;
 use crate::log::SnapshotMeta;
 use crate::raft::Raft;
@@ -124,11 +125,14 @@ impl Raft {
     }
 
     /// Delays all repairs after a failed snapshot, or every heartbeat would cause another attempt.
+    /// The failure counts like a snapshot that cannot be read, so a leader that keeps failing hands
+    /// over to a member that can send one.
     pub(crate) fn postpone_repairs(&mut self) {
         let not_before = self.now.after(self.apply_timeout());
         let Role::Leader(leader) = &mut self.role else { return };
         for peer in leader.peers.values_mut().filter(|peer| peer.repair.needs_snapshot.is_some()) {
             peer.repair.not_before = not_before;
+            self.snapshots.on_sent(Delivery::Unreadable);
         }
     }
 

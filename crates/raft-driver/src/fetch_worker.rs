@@ -511,9 +511,7 @@ impl ReceivedSnapshots {
 
         self.drop_current(store, out);
         let checked = store.check_space(header.bytes);
-        out.outgoing
-            .notices
-            .push(Notice::SnapshotOffered { bytes: header.bytes, fits: checked.is_ok() });
+        out.outgoing.notices.push(Notice::SnapshotOffered { fits: checked.is_ok() });
 
         let received = checked.and_then(|()| store.receive(from, id, header.meta.clone()));
         match received {
@@ -557,6 +555,7 @@ impl ReceivedSnapshots {
         }
 
         current.next += 1;
+        out.outgoing.notices.push(Notice::SnapshotChunkStored);
         if !chunk.chunk.ends_snapshot {
             report(from, id, current.next, TransferStatus::Receiving, out);
         }

@@ -487,12 +487,12 @@ pub enum Notice {
     SnapshotInstalled(SnapshotMeta),
     /// The leader offers a snapshot, because this node is far behind or has a damaged state.
     SnapshotOffered {
-        /// Its size.
-        bytes: u64,
         /// Whether the disk has enough space for it. If not, the snapshot is rejected, and offered
         /// again later.
         fits: bool,
     },
+    /// The next part of the leader's snapshot is on the disk.
+    SnapshotChunkStored,
     /// A transfer that this leader started by itself has timed out.
     TransferFailed {
         /// Its target.

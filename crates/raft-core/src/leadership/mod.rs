@@ -265,7 +265,10 @@ impl Raft {
             });
         }
 
-        let needs_snapshot = |peer: &Progress| peer.removal.is_none() && peer.needs_snapshot(first);
+        let needs_snapshot = |peer: &Progress| {
+            peer.removal.is_none()
+                && (peer.needs_snapshot(first) || peer.repair.needs_snapshot.is_some())
+        };
         // The wait before the transfer is a part of the apply timeout.
         let apply_timeout = self.apply_timeout() - timeout;
         let own = Voter {

@@ -15,17 +15,17 @@ mod replacement;
 mod scrub;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
+use balsa_panics::lock;
 use balsa_raft_storage::{DamageObserver, StorageError};
 
 use crate::directory::{DataDir, LOG};
 use crate::environment::{Environment, watch};
 use crate::replica::ReplicaHandle;
 use crate::settings::Settings;
-use crate::space::DiskReserve;
 
 pub use replacement::ReplacementOutcome;
 pub(crate) use replacement::{
@@ -73,8 +73,6 @@ struct Findings {
     has_state_failed: bool,
     /// Whether a snapshot has replaced a damaged state, which is not recorded yet.
     is_state_repaired: bool,
-    /// The size of the last snapshot that the leader has offered, if that did not fit on the disk.
-    refused_bytes: Option<u64>,
     /// How often the scrub was told to begin again. What an older pass finds is outdated.
     scrub_generation: u64,
     scrub: ScrubStatus,
@@ -92,15 +90,25 @@ enum ScrubStatus {
     Complete,
 }
 
+/// What has happened to a snapshot from the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TransferEvent {
+    /// More of it has arrived.
+    Progress,
+    /// It does not fit on the disk.
+    Refused,
+}
+
 /// Knows whether this member is damaged.
 pub(crate) struct DamageMonitor {
     findings: watch::Sender<Findings>,
+    /// The latest one, until the repair takes it.
+    transfer_event: Mutex<Option<TransferEvent>>,
     /// See [`ReplicaHandle::out_of_service`].
     is_out_of_service: watch::Sender<bool>,
     /// When the last repair was finished, in seconds since the Unix epoch; 0 if there was none.
     repaired_at_s: AtomicU64,
     data_dir: DataDir,
-    reserve: DiskReserve,
     environment: Environment,
     /// Whether the directory of a member that this one has replaced was still there at the start.
     pub has_replaced_member: bool,
@@ -119,10 +127,10 @@ impl DamageMonitor {
 
         Ok(DamageMonitor {
             findings: watch::Sender::new(findings),
+            transfer_event: Mutex::new(None),
             is_out_of_service: watch::Sender::new(false),
             repaired_at_s: AtomicU64::new(last_repair(&data_dir)?.unwrap_or_default().as_secs()),
             has_replaced_member: has_replaced_member(&data_dir),
-            reserve: settings.storage.disk_reserve,
             environment: settings.runtime.environment.clone(),
             data_dir,
         })
@@ -156,9 +164,9 @@ impl DamageMonitor {
         });
     }
 
-    /// Records that the leader has offered a snapshot, with its size if it does not fit.
-    pub(crate) fn on_snapshot_offer(&self, refused_bytes: Option<u64>) {
-        self.findings.send_modify(|findings| findings.refused_bytes = refused_bytes);
+    /// Records how the transfer of the leader's snapshot goes.
+    pub(crate) fn on_transfer_event(&self, event: TransferEvent) {
+        *lock(&self.transfer_event) = Some(event);
     }
 
     /// Records that a verified snapshot has become the newest one, and has replaced the state.

@@ -12,20 +12,30 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
-use balsa_raft_core::Index;
+use balsa_panics::lock;
+use balsa_raft_core::{Index, Raft};
 use balsa_raft_driver::FatalError;
 use balsa_raft_net::Backoff;
 use balsa_raft_storage::StorageError;
 use tokio::time::Instant;
 
-use super::replacement::{Obstacle, Replacement, has_room_for_snapshot};
-use super::{DamageMonitor, Findings, PROBATION, Part, ScrubStatus, has_returned, last_repair};
+use super::replacement::{Obstacle, Replacement};
+use super::{
+    DamageMonitor, Findings, PROBATION, Part, ScrubStatus, TransferEvent, has_returned, last_repair,
+};
 use crate::directory::{LOG, SNAPSHOTS};
 use crate::error::NodeError;
 use crate::replica::{MAX_REPORT_AGE, ReplicaHandle};
 
 const REMEDY: &str = "keep its data, and see docs/operations/disk-failures.md#damaged-data";
+
+/// For how many election timeouts a copy of the state may make no progress before it is given up,
+/// and for how many the member then serves before it tries again. Both double with each failure,
+/// since the leader may just need longer to take its snapshot.
+const COPY_TIMEOUTS: u32 = 30;
+const MAX_COPY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// What a damaged member knows about itself and its cluster.
 #[derive(Clone, Debug, Default)]
@@ -38,6 +48,8 @@ struct Situation {
     has_room_for_flush: bool,
     /// Whether another member leads, and can send a snapshot.
     has_intact_leader: bool,
+    /// Why the last copy of the state has failed, until the next attempt is due.
+    copy_failure: Option<Obstacle>,
     /// Whether the other voters are a healthy quorum, and have had the time to report damage too.
     is_dispensable: bool,
     disk: DiskFacts,
@@ -47,7 +59,6 @@ struct Situation {
 #[derive(Clone, Copy, Debug, Default)]
 struct DiskFacts {
     has_returned: bool,
-    has_room_for_snapshot: bool,
     /// What would prevent a replacement.
     replacement_obstacle: Option<Obstacle>,
 }
@@ -83,15 +94,13 @@ fn next_step(situation: &Situation) -> Step {
     }
 
     if has(Part::State) {
-        let obstacles = [
-            (Obstacle::Returned, disk.has_returned),
-            (Obstacle::NoIntactLeader, !situation.has_intact_leader),
-            (Obstacle::NoRoom, !disk.has_room_for_snapshot),
-        ];
-        obstacles
-            .into_iter()
-            .find(|(_, holds)| *holds)
-            .map_or(Step::CopyState, |(obstacle, _)| Step::Wait(obstacle))
+        if disk.has_returned {
+            Step::Wait(Obstacle::Returned)
+        } else if !situation.has_intact_leader {
+            Step::Wait(Obstacle::NoIntactLeader)
+        } else {
+            situation.copy_failure.map_or(Step::CopyState, Step::Wait)
+        }
     } else if !situation.is_verified {
         Step::Verify
     } else if has(Part::Snapshot) || has(Part::LogEntries) {
@@ -114,9 +123,52 @@ struct Repair<'a, R> {
     last_step: Option<Step>,
     /// Since when the other voters have been a healthy quorum.
     dispensable_since: Option<Instant>,
+    copy: CopyAttempts,
     renewal: Renewal,
     /// Each failed renewal costs a scrub at full speed, so they become rare.
     renewal_backoff: Backoff,
+}
+
+/// Ends a [`Step::CopyState`] that does not succeed, since the member serves no clients during it.
+struct CopyAttempts {
+    backoff: Backoff,
+    /// The length of the current attempt's timeout, and of the pause after it.
+    timeout: Duration,
+    /// When the attempt times out, or the pause ends.
+    deadline: Instant,
+    /// Set during the pause.
+    failure: Option<Obstacle>,
+}
+
+impl CopyAttempts {
+    fn new(election_timeout: Duration, now: Instant) -> CopyAttempts {
+        let mut backoff = Backoff::new(election_timeout * COPY_TIMEOUTS, MAX_COPY_TIMEOUT);
+        let timeout = backoff.next_delay();
+        CopyAttempts { backoff, timeout, deadline: now + timeout, failure: None }
+    }
+
+    /// Advances to `now`, given the latest event since the last call. Returns the reason for the
+    /// pause, while there is one.
+    fn update(
+        &mut self,
+        may_give_up: bool,
+        event: Option<TransferEvent>,
+        now: Instant,
+    ) -> Option<Obstacle> {
+        match self.failure {
+            Some(_) if now < self.deadline => return self.failure,
+            Some(_) => {
+                self.failure = None;
+                self.timeout = self.backoff.next_delay();
+            }
+            None if !may_give_up || event == Some(TransferEvent::Progress) => {}
+            None if event == Some(TransferEvent::Refused) => self.failure = Some(Obstacle::NoRoom),
+            None if now < self.deadline => return None,
+            None => self.failure = Some(Obstacle::NoSnapshot),
+        }
+        self.deadline = now + self.timeout;
+        self.failure
+    }
 }
 
 /// How far [`Step::RenewSnapshot`] has come.
@@ -161,6 +213,7 @@ impl<'a, R: Send + 'static> Repair<'a, R> {
             replacement,
             last_step: None,
             dispensable_since: None,
+            copy: CopyAttempts::new(node.election_timeout, Instant::now()),
             renewal: Renewal::NotBegun,
             renewal_backoff: Backoff::new(node.election_timeout, PROBATION),
         }
@@ -197,8 +250,6 @@ impl<'a, R: Send + 'static> Repair<'a, R> {
     async fn examine_disk(&self) -> DiskFacts {
         let monitor = Arc::clone(&self.node.damage);
         let replacement = self.replacement.clone();
-        // The snapshot that is arriving has taken some of the room.
-        let is_copying = self.last_step == Some(Step::CopyState);
         let examine = move || {
             // If this fails, the next process has to find the damage again.
             let _ = monitor.save();
@@ -206,7 +257,7 @@ impl<'a, R: Send + 'static> Repair<'a, R> {
             if monitor.data_dir.has(LOG).unwrap_or(false) {
                 let _ = monitor.data_dir.part(SNAPSHOTS);
             }
-            DiskFacts::read(&monitor, replacement.as_deref(), is_copying)
+            DiskFacts::read(&monitor, replacement.as_deref())
         };
 
         let unknown =
@@ -222,8 +273,15 @@ impl<'a, R: Send + 'static> Repair<'a, R> {
         let is_dispensable =
             self.dispensable_since.is_some_and(|since| since.elapsed() >= MAX_REPORT_AGE);
 
-        let firewall = (!node.dial_errors().is_empty()).then_some(Obstacle::Firewall);
         let findings = node.damage.findings.borrow().clone();
+        // A failed state could not serve during a pause either, so its copy is never given up.
+        let may_give_up = self.last_step == Some(Step::CopyState) && !findings.has_state_failed;
+        let is_installing = node.workers.with_core(Raft::is_installing);
+        let event = lock(&node.damage.transfer_event).take();
+        let event = if is_installing { Some(TransferEvent::Progress) } else { event };
+        let copy_failure = self.copy.update(may_give_up, event, Instant::now());
+
+        let firewall = (!node.dial_errors().is_empty()).then_some(Obstacle::Firewall);
         Situation {
             parts: findings.parts.into_keys().collect(),
             has_state_failed: findings.has_state_failed,
@@ -231,6 +289,7 @@ impl<'a, R: Send + 'static> Repair<'a, R> {
             is_sole_voter: node.is_sole_voter(),
             has_room_for_flush: node.space().has_room_for_flush(),
             has_intact_leader: node.has_intact_leader(),
+            copy_failure,
             is_dispensable,
             disk: DiskFacts {
                 replacement_obstacle: disk.replacement_obstacle.or(firewall),
@@ -329,19 +388,11 @@ impl<'a, R: Send + 'static> Repair<'a, R> {
 
 impl DiskFacts {
     /// This blocks.
-    fn read(
-        monitor: &DamageMonitor,
-        replacement: Option<&Replacement>,
-        is_copying: bool,
-    ) -> DiskFacts {
-        let DamageMonitor { data_dir, reserve, .. } = monitor;
-        let Findings { found_at, refused_bytes, .. } = *monitor.findings.borrow();
-        let has_room =
-            || has_room_for_snapshot(data_dir.files(), *reserve, refused_bytes).unwrap_or(false);
+    fn read(monitor: &DamageMonitor, replacement: Option<&Replacement>) -> DiskFacts {
+        let found_at = monitor.findings.borrow().found_at;
+        let repaired_at = last_repair(&monitor.data_dir).unwrap_or_default();
         DiskFacts {
-            has_returned: has_returned(last_repair(data_dir).unwrap_or_default(), found_at),
-            has_room_for_snapshot: (is_copying && refused_bytes.is_none())
-                || (monitor.has(Part::State) && has_room()),
+            has_returned: has_returned(repaired_at, found_at),
             replacement_obstacle: match replacement.filter(|_| monitor.has(Part::Identity)) {
                 Some(replacement) => replacement.check(found_at).err(),
                 None => Some(Obstacle::Disabled),
@@ -374,7 +425,6 @@ mod tests {
             has_room_for_flush: true,
             has_intact_leader: true,
             is_dispensable: true,
-            disk: DiskFacts { has_room_for_snapshot: true, ..DiskFacts::default() },
             ..Situation::default()
         };
         change(&mut situation);
@@ -390,13 +440,33 @@ mod tests {
             Step::Wait(Obstacle::NoIntactLeader)
         );
         assert_eq!(
-            step(&state, |found| found.disk.has_room_for_snapshot = false),
+            step(&state, |found| found.copy_failure = Some(Obstacle::NoRoom)),
             Step::Wait(Obstacle::NoRoom)
         );
         assert_eq!(
             step(&state, |found| found.disk.has_returned = true),
             Step::Wait(Obstacle::Returned)
         );
+    }
+
+    #[test]
+    fn a_copy_is_given_up_only_without_progress_and_gets_more_time_on_each_attempt() {
+        let start = Instant::now();
+        let mut copy = CopyAttempts::new(Duration::from_secs(1), start);
+        let mut at = |seconds, may_give_up, event| {
+            copy.update(may_give_up, event, start + Duration::from_secs(seconds))
+        };
+
+        assert_eq!(at(100, false, None), None, "the wait for a leader does not count");
+        assert_eq!(at(129, true, Some(TransferEvent::Progress)), None);
+        assert_eq!(at(158, true, None), None);
+        assert_eq!(at(159, true, None), Some(Obstacle::NoSnapshot));
+        assert_eq!(at(188, false, None), Some(Obstacle::NoSnapshot));
+        assert_eq!(at(189, false, None), None);
+        assert_eq!(at(248, true, None), None);
+        assert_eq!(at(248, true, Some(TransferEvent::Refused)), Some(Obstacle::NoRoom));
+        assert_eq!(at(307, false, None), Some(Obstacle::NoRoom));
+        assert_eq!(at(308, false, None), None);
     }
 
     #[test]

@@ -179,6 +179,8 @@ pub(super) enum Obstacle {
     Needed,
     #[error("it must be replaced: remove it from the cluster, and add it with an empty directory")]
     Disabled,
+    #[error("no snapshot has arrived: check the logs of this member and of the leader")]
+    NoSnapshot,
     #[error("it cannot open connections to all other members")]
     Firewall,
     #[error("its data directory cannot be read")]
@@ -544,18 +546,6 @@ pub(crate) fn has_room_for_copy(files: &dyn Files, reserve: DiskReserve) -> io::
     }
     Ok(fits(files, reserve, "member/log", log_bytes)?
         && fits(files, reserve, MEMBER, member_bytes)?)
-}
-
-/// Whether a snapshot would fit beside the state. Until an offer has shown its size, this member's
-/// own files serve as an estimate.
-pub(super) fn has_room_for_snapshot(
-    files: &dyn Files,
-    reserve: DiskReserve,
-    known_bytes: Option<u64>,
-) -> io::Result<bool> {
-    let bytes =
-        size_bytes(files, &["member/state"])?.max(size_bytes(files, &["member/snapshots"])?);
-    fits(files, reserve, "member/snapshots", known_bytes.unwrap_or(bytes))
 }
 
 fn fits(files: &dyn Files, reserve: DiskReserve, directory: &str, bytes: u64) -> io::Result<bool> {

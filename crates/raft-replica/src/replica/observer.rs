@@ -13,7 +13,7 @@ use balsa_raft_net::{Epoch, HandshakeError, Peer, PeerAddress, Transport, member
 use balsa_raft_storage::StorageError;
 
 use super::HealthMonitor;
-use crate::damage::{DamageMonitor, Part, Scrub};
+use crate::damage::{DamageMonitor, Part, Scrub, TransferEvent};
 use crate::directory::DataDir;
 use crate::environment::watch;
 use crate::error::NodeError;
@@ -253,10 +253,13 @@ impl Observer for NodeObserver {
                 tracing::info!(position = %meta.position, "snapshot installed");
                 self.damage.on_snapshot_installed();
             }
-            Notice::SnapshotOffered { bytes, fits } => {
+            Notice::SnapshotOffered { fits } => {
                 self.space.on_snapshot_offer(*fits);
-                self.damage.on_snapshot_offer((!fits).then_some(*bytes));
+                if !fits {
+                    self.damage.on_transfer_event(TransferEvent::Refused);
+                }
             }
+            Notice::SnapshotChunkStored => self.damage.on_transfer_event(TransferEvent::Progress),
             Notice::NeedsAnotherSnapshot(member) => {
                 tracing::warn!(
                     member = self.label(*member),

@@ -22,6 +22,8 @@ enum Victim {
     SegmentHeader,
     /// The entry that records the storage ids.
     OldEntry,
+    /// The same, after it was purged. Its segment stays for the later entries.
+    PurgedEntry,
     Snapshot,
     SnapshotManifest,
 }
@@ -108,6 +110,25 @@ fn a_member_that_waits_for_its_repair_stays_in_the_quorum_but_replaces_no_intact
 }
 
 #[test]
+fn a_member_whose_snapshot_does_not_arrive_serves_again_and_retries() {
+    scenario(listed(3), async |scene| {
+        let leader = scene.start_cluster().await;
+        let damaged = leader % 3 + 1;
+        let node = scene.ready(damaged).await;
+        let is_out = node.client.cluster().replica().out_of_service();
+        scene.delay(leader, Worker::Snapshot, A_WHILE * 100);
+        scene.machine(damaged).damage_state(StateDamage::Scrubs);
+        scene.until("the copy", || *is_out.borrow()).await;
+        scene.until("the end of the attempt", || !*is_out.borrow()).await;
+        scene.assert_serves(&node, A_WHILE).await;
+        assert!(scene.machine(damaged).knows_of_damage());
+
+        scene.crash(&[leader]);
+        scene.wait_until_intact(&[damaged]).await;
+    });
+}
+
+#[test]
 fn a_member_with_only_a_damaged_record_repairs_the_state_of_another() {
     scenario(listed(3), async |scene| {
         let leader = scene.start_cluster().await;
@@ -159,7 +180,9 @@ fn a_member_that_starts_without_its_state_votes_and_is_repaired() {
 
 #[test]
 fn a_sole_member_repairs_its_snapshot_and_its_old_entries() {
-    for victim in [Victim::Snapshot, Victim::SnapshotManifest, Victim::OldEntry] {
+    for victim in
+        [Victim::Snapshot, Victim::SnapshotManifest, Victim::OldEntry, Victim::PurgedEntry]
+    {
         scenario(listed(1), async |scene| {
             if matches!(victim, Victim::OldEntry) {
                 scene.start_cluster().await;
@@ -459,7 +482,7 @@ fn rot(machine: &Machine, victim: Victim) {
             let file = if matches!(victim, Victim::Snapshot) { "state" } else { "balsa-manifest" };
             machine.rot(&format!("member/snapshots/{}/{file}", newest.unwrap()), 20);
         }
-        Victim::OldEntry => {
+        Victim::OldEntry | Victim::PurgedEntry => {
             let bytes = disk.contents(&segment).unwrap();
             let offset = bytes.windows(4).rposition(|found| found == b"http").unwrap();
             machine.rot(&segment, offset as u64);
