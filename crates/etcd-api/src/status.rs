@@ -159,7 +159,9 @@ pub(crate) fn code(error: &Error) -> Code {
         | Error::TimedOut
         | Error::ChangeUnknown
         | Error::Stopped => Code::Unavailable,
-        Error::Storage(_) | Error::Internal(_) => Code::Internal,
+        // With this code, etcd's client repeats a read at another member, whose disk may be sound.
+        Error::Storage(_) => Code::Unavailable,
+        Error::Internal(_) => Code::Internal,
         _ => Code::Unknown,
     }
 }
@@ -360,6 +362,6 @@ mod tests {
     fn disk_errors_are_passed_on() {
         let cause = balsa_kv_service::SharedError::new(std::io::Error::other("the disk is gone"));
         let status = from_error(Error::Storage(cause));
-        assert_eq!((status.code(), status.message()), (Code::Internal, "the disk is gone"));
+        assert_eq!((status.code(), status.message()), (Code::Unavailable, "the disk is gone"));
     }
 }
