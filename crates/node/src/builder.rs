@@ -398,7 +398,8 @@ impl NodeBuilder {
     }
 
     /// Starts the node. On return it has replayed its log. That needs no quorum, so there may be no
-    /// leader yet; linearizable reads and writes wait for one.
+    /// leader yet; linearizable reads and writes wait for one. A node whose state is too damaged to
+    /// replay the log returns only after its repair, which needs the other members.
     ///
     /// After a crash, the replay may end before the last writes that the node had applied. So call
     /// [`Client::wait_until_ready`](crate::Client::wait_until_ready) before a watch or a

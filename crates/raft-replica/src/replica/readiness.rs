@@ -43,7 +43,7 @@ pub enum NotReady {
         commit: Index,
     },
     /// Its state is damaged, and it needs a snapshot from an intact leader.
-    #[error("waiting for the repair of its damaged state, which needs an intact leader")]
+    #[error("waiting for the repair of its damaged state: its log tells what that needs")]
     Damaged,
     /// It knows no leader.
     #[error("waiting for a leader: a majority of the voters must be running and reachable")]
@@ -88,7 +88,8 @@ impl Readiness {
 }
 
 impl<R: Send + 'static> Replica<R> {
-    /// Waits until the log is applied up to the recorded commit index. This needs no quorum.
+    /// Waits until the log is applied up to the recorded commit index. This needs no quorum,
+    /// unless the state is lost and must first be repaired with a snapshot from the leader.
     ///
     /// # Errors
     ///

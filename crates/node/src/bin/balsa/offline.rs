@@ -75,7 +75,7 @@ pub(crate) fn export(line: impl IntoIterator<Item = String>) -> Result<String, F
         }
         Ok(report) => Ok(describe_export(file, &report)),
         Err(error @ ExportError::NoHistory { .. }) if !skip_damaged => {
-            Err(FlagError::Unavailable(format!("{error}\n{SKIP_HINT}")))
+            Err(FlagError::Unavailable(format!("{SKIP_HINT}. Otherwise {error}")))
         }
         Err(
             error @ ExportError::Replay(
