@@ -393,15 +393,21 @@ impl<'a> CarelessOperator<'a> {
         let origin = world.acknowledged_now();
         let copy = LiveCopy::take(world, machine).await;
         world.pause(0, 1000).await;
+        let status = || machine.node().map(|node| node.status());
+        let applied = status().map(|before| before.applied);
         if !operator.advance_read_replicas().await {
             return;
         }
+        // Such a snapshot would carry the replicas' last writes into the next history.
+        let has_later_snapshot = status()
+            .is_some_and(|now| now.takes_snapshot || Some(now.snapshot) > applied)
+            && world.read_replicas().next().is_some();
 
         world.count("live copies of a sole member");
         machine.turn_off(world, Outage::Kill);
         let original = machine.disk.borrow().clone();
         // kubeadm copies it over the original, whose later files then remain.
-        let is_mixed = world.percent(50);
+        let is_mixed = world.percent(50) && !has_later_snapshot;
         let target = if is_mixed { machine.copy_disk() } else { SimFiles::new(world.bits()) };
         let may_be_corrupt = copy.has_raced || is_mixed && copy.lacks_files_of(machine);
         machine.replace_disk(world, copy.write_to(&target), Some(self.begin_history(origin)));
