@@ -110,6 +110,7 @@ impl EventMetrics {
             Notice::SteppedDown { reason, .. } => self.step_downs[*reason as usize].increment(1),
             Notice::MembershipChanged { membership, .. } => self.count_promotions(membership),
             Notice::SnapshotOffered { .. }
+            | Notice::SnapshotChunkStored
             | Notice::TransferFailed { .. }
             | Notice::NeedsAnotherSnapshot(_)
             | Notice::SnapshotAborted(_) => {}
