@@ -93,6 +93,12 @@ async fn a_member_whose_rocksdb_log_is_wiped_is_rejected() {
     assert!(log.join("db").exists(), "the log is on RocksDB");
     fs::remove_dir_all(log).expect("wipe the log");
     cluster.process(2).start().expect("start the node");
+    assert!(!cluster.process(2).wait(STEP_TIMEOUT).expect("the node exits").success());
+    assert!(cluster.log(2).contains("the log or its identity is missing"));
+
+    // Without the other files, only the peers can tell.
+    fs::remove_dir_all(cluster.directory().join("n3/member")).expect("wipe the member");
+    cluster.process(2).start().expect("start the node");
     let status = cluster.process(2).wait(STEP_TIMEOUT).expect("the node exits");
     assert_eq!(status.code(), Some(78));
     assert!(cluster.log(2).contains("was in the cluster before"));

@@ -396,18 +396,28 @@ fn files_left_by_a_crash_are_removed() {
     assert_eq!(list(&root), ["current", "db-0000000000000001", "identity", "lock"]);
 }
 
+/// If the error was damage, the rejections say so too, since a repair can then replace the state.
 #[test]
 fn after_an_error_all_writes_are_rejected() {
-    let directory = temp_dir();
-    let store = open(directory.path());
-    put(&store, 1);
-    fs::remove_dir_all(directory.path().join("state/db-0000000000000001")).unwrap();
-    store.flush().unwrap_err();
-    for rejected in [store.flush(), store.commit(vec![]), store.finish_install()] {
-        let rejected = rejected.unwrap_err().to_string();
-        assert!(rejected.contains("an earlier write failed"), "{rejected}");
+    for is_damage in [false, true] {
+        let directory = temp_dir();
+        let store = open(directory.path());
+        put(&store, 1);
+        let database = directory.path().join("state/db-0000000000000001");
+        fs::remove_dir_all(&database).unwrap();
+        if !is_damage {
+            fs::write(&database, "not a directory").unwrap();
+        }
+
+        store.flush().unwrap_err();
+        for rejected in [store.flush(), store.commit(vec![]), store.finish_install()] {
+            let rejected = rejected.unwrap_err();
+            let expected = if is_damage { "is corrupt" } else { "an earlier write failed" };
+            assert!(rejected.to_string().contains(expected), "{rejected}");
+            assert_eq!(rejected.is_damage(), is_damage);
+        }
+        assert!(store.checkpoint().is_err());
     }
-    assert!(store.checkpoint().is_err());
 }
 
 /// The members of a cluster may use different stores.
