@@ -84,7 +84,7 @@ fn file_id(facts: &fs::Metadata) -> io::Result<FileId> {
 }
 
 fn holds_log(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension == "seg")
+    path.extension().is_some_and(|extension| extension == "seg" || extension == "log")
         && path.ancestors().any(|directory| directory.ends_with("member/log"))
 }
 
