@@ -141,6 +141,9 @@ impl RunError {
 }
 
 pub(crate) fn run(config: Settings) -> ExitCode {
+    #[cfg(target_os = "linux")]
+    disable_huge_pages();
+
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let ended = runtime.map_err(RunError::Runtime).and_then(|runtime| {
         let ended = runtime.block_on(serve_and_repair(config));
@@ -516,6 +519,16 @@ fn raise_file_limit() {
     let current = maximum.or(Some(MACOS_OPEN_FILES)).max(current);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current, maximum }) {
         tracing::warn!(%error, "failed to raise the open file limit");
+    }
+}
+
+/// Disables transparent huge pages for the process. Where the kernel uses them by default, one byte
+/// in use keeps 2 MiB resident, which no budget counts. Unlike jemalloc's `thp:never`, this also
+/// covers the threads' stacks.
+#[cfg(target_os = "linux")]
+fn disable_huge_pages() {
+    if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
+        tracing::warn!(%error, "failed to disable transparent huge pages");
     }
 }
 
