@@ -54,7 +54,8 @@ pub struct ServerConfig {
     pub watch_progress_interval: Duration,
     /// How long a shutdown waits for open requests.
     pub drain_timeout: Duration,
-    /// The number of threads that serve clients, at least 1.
+    /// The number of threads that serve clients, at least 1. A memory limit below 128 MiB for each
+    /// thread lowers it.
     pub threads: usize,
     /// A collector to push all metrics to over OTLP, and the interval.
     pub pushed_metrics: Option<(Collector, Duration)>,

@@ -225,9 +225,10 @@ impl Server {
         metrics: Arc<Metrics>,
         options: &ServerConfig,
     ) -> Result<Server, ServeError> {
+        let max_threads = Backend::from(client.clone()).memory_limit().max_api_threads();
         let runtime = Builder::new_multi_thread()
             .thread_name("balsa-api")
-            .worker_threads(options.threads.max(1))
+            .worker_threads(options.threads.clamp(1, max_threads))
             .enable_all()
             .build()
             .map_err(ServeError::Threads)?;

@@ -28,6 +28,9 @@ const RESPONSE_SHARE: u64 = 64 << 20;
 /// What a connection gets from the reserve: room for a keep-alive stream, a watch and a few calls.
 const MIN_CALL_BYTES: u64 = 96 << 10;
 
+/// The memory limit allows one thread that serves clients for each this many bytes.
+const BYTES_PER_API_THREAD: u64 = 128 << 20;
+
 /// How much memory the process may use, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryLimit(u64);
@@ -61,6 +64,12 @@ impl MemoryLimit {
     /// since views and the last snapshot keep old rows, and the allocator rounds sizes up.
     pub fn quota_bytes(self) -> u64 {
         self.0 / 8
+    }
+
+    /// The maximum number of threads that serve clients, at least 1. The allocator keeps some
+    /// megabytes of freed memory for each busy thread, which no pool counts.
+    pub fn max_api_threads(self) -> usize {
+        usize::try_from(self.0 / BYTES_PER_API_THREAD).unwrap_or(usize::MAX).max(1)
     }
 }
 
@@ -160,6 +169,13 @@ mod tests {
             let file = machine.iter().chain(files).find(|(name, _)| Path::new(name) == path);
             file.map(|(_, text)| (*text).to_owned())
         })
+    }
+
+    #[test]
+    fn a_small_limit_allows_few_api_threads() {
+        for (mib, threads) in [(0, 1), (255, 1), (256, 2), (1024, 8)] {
+            assert_eq!(MemoryLimit::from_bytes(mib << 20).max_api_threads(), threads, "{mib} MiB");
+        }
     }
 
     #[test]

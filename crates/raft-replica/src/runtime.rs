@@ -71,6 +71,9 @@ impl Drop for OwnedRuntime {
 /// The number of cores for which the transport has one thread. The transport has little to do, and
 /// waking a second thread would cost more time than that thread would save.
 const CORES_PER_NET_THREAD: usize = 4;
+/// The maximum number of the transport's threads. The allocator keeps freed memory for each, so a
+/// large host would otherwise take a node beyond its memory limit.
+const MAX_NET_THREADS: usize = 8;
 /// The number of threads for slow reads. Large reads may use only some of them, so that small reads
 /// find a free thread. The application may occupy one permanently.
 const READ_THREADS: usize = 24;
@@ -131,7 +134,7 @@ impl NodeRuntime {
         let net = Builder::new_multi_thread()
             .thread_name("balsa-net")
             .thread_stack_size(STACK_BYTES)
-            .worker_threads(environment.cores().div_ceil(CORES_PER_NET_THREAD))
+            .worker_threads(environment.cores().div_ceil(CORES_PER_NET_THREAD).min(MAX_NET_THREADS))
             .enable_all()
             .build();
         let mut pool = Builder::new_current_thread();
