@@ -111,6 +111,16 @@ pub trait StateStore: Send + Sync {
         self.commit(batch)
     }
 
+    /// Starts to remove what deleted rows have left behind, so that later scans need not skip it.
+    /// This does not wait for the work. The default does nothing.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Io`] if an I/O operation fails. The error is fatal.
+    fn purge_tombstones(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     /// Makes all commits so far durable, atomically across keyspaces.
     ///
     /// # Errors

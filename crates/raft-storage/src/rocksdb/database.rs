@@ -287,14 +287,16 @@ impl Database {
     }
 
     /// Whether flushes and compactions are keeping up, so that one more flush delays no commit.
-    /// RocksDB slows writes down at 20 files in level 0.
+    /// RocksDB slows writes down at 20 files in level 0, and at three immutable memtables.
     pub(super) fn can_flush_without_stall(&self) -> Result<bool, StorageError> {
-        let newest = |family| self.property_of(family, "rocksdb.num-files-at-level0");
-        let most = self
-            .families()
-            .map(newest)
-            .try_fold(0, |most, files| files.map(|files| files.max(most)))?;
-        Ok(most < 8 && self.immutable_memtables()? == 0)
+        for family in self.families() {
+            if self.property_of(family, "rocksdb.num-files-at-level0")? >= 8
+                || self.property_of(family, "rocksdb.num-immutable-mem-table")? >= 2
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// The number of failed flushes and compactions.

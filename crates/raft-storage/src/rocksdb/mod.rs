@@ -32,6 +32,11 @@
 //! **Compactions** remove overwritten and deleted values from the SST files. RocksDB starts them
 //! automatically; [`StateStore::reclaim`] runs a manual compaction.
 //!
+//! **Tombstones** stand for deleted rows until a compaction removes them, and a scan has to skip
+//! each one. In the [scanned keyspaces](RocksOptions::scanned_keyspaces), a file with a run of them
+//! is compacted at once. The memtables are flushed early once they have very many, or on
+//! [`StateStore::purge_tombstones`].
+//!
 //! Corruption is detected when the database is opened (missing files, wrong lengths), when a block
 //! is read, and when a table enters a snapshot (checksums; see the `manifest` module). All return
 //! [`StorageError::Corrupt`]. After a failed write, the store rejects all further writes. If damage
@@ -63,7 +68,7 @@ use self::checkpoint::{CaptureMethod, PinnedState, RocksCheckpoint};
 use self::compaction::compact;
 use self::database::{Database, RocksView, TAILS_FAMILY, corrupt};
 use self::directory::{Directory, failed};
-use self::options::{MAX_TOMBSTONES, StoreOptions};
+use self::options::{MAX_TOMBSTONES, MIN_TOMBSTONES, StoreOptions};
 use self::pointer::{POINTER, POINTER_TEMPORARY, Pointer};
 use crate::directory::DirectoryId;
 use crate::error::StorageError;
@@ -141,6 +146,8 @@ struct Writer {
     bytes_since_pin: u64,
     /// The deletes in scanned keyspaces since they last caused a flush.
     tombstones: usize,
+    /// Whether [`StateStore::purge_tombstones`] waits for a chance to flush.
+    is_purge_due: bool,
     /// Whether a manual compaction is running. It may flush the memtables at any time, so a pinned
     /// state is captured immediately.
     is_compacting: bool,
@@ -250,6 +257,7 @@ impl RocksState {
                 pin,
                 bytes_since_pin: 0,
                 tombstones: 0,
+                is_purge_due: false,
                 is_compacting: false,
             }),
             compaction_lock: Mutex::new(()),
@@ -302,6 +310,24 @@ impl RocksState {
         }
 
         self.database().commit(batch)
+    }
+
+    /// Starts a flush if tombstones call for one, unless it would delay commits.
+    fn flush_tombstones(&self, writer: &mut Writer) -> Result<(), StorageError> {
+        // A purge helps only if a compaction follows, and must not fill a disk that is nearly full.
+        let is_purging = writer.is_purge_due && *lock(&self.database().compactions_allowed);
+        if !is_purging && writer.tombstones < MAX_TOMBSTONES {
+            return Ok(());
+        }
+
+        let database = self.database();
+        if database.can_flush_without_stall()? {
+            writer.capture_pin();
+            writer.tombstones = 0;
+            writer.is_purge_due = false;
+            database.flush(false)?;
+        }
+        Ok(())
     }
 
     fn replace_database(
@@ -377,16 +403,7 @@ impl StateStore for RocksState {
     fn commit(&self, batch: Vec<Mutation>) -> Result<(), StorageError> {
         self.guarded(|writer| {
             self.write(writer, batch)?;
-            if writer.tombstones < MAX_TOMBSTONES {
-                return Ok(());
-            }
-
-            writer.capture_pin();
-            if self.database().can_flush_without_stall()? {
-                writer.tombstones = 0;
-                self.database().flush(false)?;
-            }
-            Ok(())
+            self.flush_tombstones(writer)
         })
     }
 
@@ -394,6 +411,13 @@ impl StateStore for RocksState {
     /// each of which rewrites keys that are about to be deleted.
     fn commit_part(&self, batch: Vec<Mutation>) -> Result<(), StorageError> {
         self.guarded(|writer| self.write(writer, batch))
+    }
+
+    fn purge_tombstones(&self) -> Result<(), StorageError> {
+        self.guarded(|writer| {
+            writer.is_purge_due = writer.tombstones >= MIN_TOMBSTONES;
+            self.flush_tombstones(writer)
+        })
     }
 
     fn flush(&self) -> Result<(), StorageError> {

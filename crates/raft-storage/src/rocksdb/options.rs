@@ -59,9 +59,17 @@ impl Default for RocksOptions {
 /// Bloom filter bits per key. Ten bits give a false positive rate of 1%.
 const FILTER_BITS: f64 = 10.0;
 
-/// The memtables are flushed once scanned keyspaces have this many tombstones in them. A file is
-/// compacted if it has that many among twice as many adjacent rows.
+/// Fewer tombstones than this are not worth a flush or a compaction: skipping them takes about as
+/// long as the rest of a small request. A file of a scanned keyspace is compacted if it has this many
+/// among twice as many adjacent rows.
+pub(super) const MIN_TOMBSTONES: usize = 500;
+
+/// The memtables are flushed once scanned keyspaces have this many tombstones in them.
 pub(super) const MAX_TOMBSTONES: usize = 10_000;
+
+/// Removes the blocks of a deleted file from the cache. They would otherwise stay until the cache is
+/// full, however small the state is. 300 is the value that RocksDB's documentation suggests.
+const UNCACHE: &str = "uncache_aggressiveness=300";
 
 /// The options of [`RocksOptions::appended_keyspaces`] (docs/adr/0016-mvcc-layout.md).
 ///
@@ -244,8 +252,9 @@ impl StoreOptions {
     }
 
     fn family(&self, table: &BlockBasedOptions, is_scanned: bool) -> Options {
-        let mut options =
-            Options::default().get_options_from_string(BOUNDED_INDEX).expect("the option is valid");
+        let mut options = Options::default()
+            .get_options_from_string(format!("{BOUNDED_INDEX};{UNCACHE}"))
+            .expect("the options are valid");
         options.set_block_based_table_factory(table);
         options.set_compression_type(DBCompressionType::Lz4);
         options.set_write_buffer_size(self.options.write_buffer_bytes);
@@ -255,8 +264,8 @@ impl StoreOptions {
         options.set_max_compaction_bytes(self.compaction_bytes());
         if is_scanned {
             options.add_compact_on_deletion_collector_factory(
-                2 * MAX_TOMBSTONES,
-                MAX_TOMBSTONES,
+                2 * MIN_TOMBSTONES,
+                MIN_TOMBSTONES,
                 0.0,
             );
         }

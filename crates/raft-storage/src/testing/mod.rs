@@ -13,3 +13,15 @@ mod sim_files;
 
 pub use sim_disk::{Failure, Outage, SimCounters};
 pub use sim_files::SimFiles;
+
+/// Runs `read`, and returns how many tombstones its scans of RocksDB skipped on this thread.
+#[cfg(feature = "rocksdb")]
+pub fn count_skipped_tombstones(read: impl FnOnce()) -> u64 {
+    use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let mut counters = PerfContext::default();
+    counters.reset();
+    read();
+    counters.metric(PerfMetric::InternalDeleteSkippedCount)
+}

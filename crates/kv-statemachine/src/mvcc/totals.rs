@@ -1,0 +1,137 @@
+//! Totals over the rows that exist: their size, from which a store tells how much of its files is
+//! garbage, the logical size of the data, which the quota counts, and a checksum of `latest`.
+//!
+//! A store cannot know this itself: it overwrites and deletes rows without reading them. The state
+//! machine has the old row at hand, so it keeps the totals, and commits them with the rows
+//! (docs/adr/0008-sick-members.md).
+
+use balsa_raft_storage::{Keyspace, Order, StateView, StorageError};
+use bytes::{Buf, BufMut, BytesMut};
+use twox_hash::XxHash3_128;
+
+use super::rows::{CHANGES, Change, KEYSPACE_COUNT, LATEST};
+use crate::types::limits::MAX_INLINE_BYTES;
+
+/// What the fields of a row of `changes` count as, in bytes. Their real length is 5 to about 35,
+/// but such a row is removed without being read.
+const CHANGE_FIELDS_BYTES: usize = 16;
+
+/// The totals of all keyspaces except `meta`.
+///
+/// The sizes only decide about space, so they saturate instead of stopping the node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RowTotals {
+    /// The size of each keyspace, as [`Keyspace::row_bytes`] counts it.
+    rows: [u64; KEYSPACE_COUNT - 1],
+    /// The length of the values in `values`.
+    large_values: u64,
+    /// The wrapping sum of the hashes of the rows in `latest`.
+    latest_checksum: u64,
+}
+
+impl RowTotals {
+    /// The length of [`RowTotals::encode`], in bytes.
+    pub(crate) const LENGTH: usize = size_of::<RowTotals>();
+
+    /// Counts a new row, whose key and value have this length together.
+    pub(crate) fn add(&mut self, space: Keyspace, length: usize) {
+        let total = self.total(space);
+        *total = total.saturating_add(Keyspace::row_bytes(length));
+    }
+
+    /// Subtracts a row that is deleted or overwritten.
+    pub(crate) fn subtract(&mut self, space: Keyspace, length: usize) {
+        let total = self.total(space);
+        *total = total.saturating_sub(Keyspace::row_bytes(length));
+    }
+
+    /// Counts a new row of `latest`.
+    pub(crate) fn add_latest(&mut self, key: &[u8], row: &[u8]) {
+        self.add(LATEST, key.len() + row.len());
+        self.latest_checksum = self.latest_checksum.wrapping_add(row_hash(key, row));
+    }
+
+    /// Subtracts a row of `latest` that is deleted or overwritten.
+    pub(crate) fn subtract_latest(&mut self, key: &[u8], row: &[u8]) {
+        self.subtract(LATEST, key.len() + row.len());
+        self.latest_checksum = self.latest_checksum.wrapping_sub(row_hash(key, row));
+    }
+
+    /// Counts a new row of `changes`, and the value that it has written.
+    pub(crate) fn add_change(&mut self, key: &[u8], value_bytes: usize) {
+        let (inline, large) = split_value(value_bytes);
+        self.add(CHANGES, change_bytes(key) + inline);
+        self.large_values = self.large_values.saturating_add(large);
+    }
+
+    /// Subtracts a row of `changes`, and the value that it had written.
+    pub(crate) fn subtract_change(&mut self, key: &[u8], value_bytes: usize) {
+        let (inline, large) = split_value(value_bytes);
+        self.subtract(CHANGES, change_bytes(key) + inline);
+        self.large_values = self.large_values.saturating_sub(large);
+    }
+
+    /// Reads `latest`, and returns the difference between its checksum and that of the rows that
+    /// were written to it. This is 0 unless a row was lost or altered.
+    pub(crate) fn latest_deviation(&self, view: &dyn StateView) -> Result<u64, StorageError> {
+        let mut deviation = self.latest_checksum;
+        for row in view.scan(LATEST, &[], None, Order::Ascending) {
+            let (key, row) = row?;
+            deviation = deviation.wrapping_sub(row_hash(&key, &row));
+        }
+        Ok(deviation)
+    }
+
+    /// The size of all versions and deletions, and of this many leases.
+    ///
+    /// Each version and deletion has one row in `changes`, as it has one in etcd's file. The other
+    /// keyspaces repeat its key, and are left out so that the result stays below the size of that
+    /// file. A lease counts as a change without a key.
+    pub(crate) fn logical_bytes(&self, leases: u64) -> u64 {
+        let lease_bytes = leases.saturating_mul(Keyspace::row_bytes(change_bytes(&[])));
+        self.of(CHANGES).saturating_add(self.large_values).saturating_add(lease_bytes)
+    }
+
+    /// The total of one keyspace.
+    pub(crate) fn of(&self, space: Keyspace) -> u64 {
+        self.rows[usize::from(space.0) - 1]
+    }
+
+    pub(crate) fn by_keyspace(self) -> impl Iterator<Item = (Keyspace, u64)> {
+        self.rows.into_iter().zip(1..).map(|(total, number)| (Keyspace(number), total))
+    }
+
+    pub(crate) fn encode(&self, row: &mut BytesMut) {
+        self.rows.iter().for_each(|total| row.put_u64(*total));
+        row.put_u64(self.large_values);
+        row.put_u64(self.latest_checksum);
+    }
+
+    pub(crate) fn decode(mut row: &[u8]) -> Option<RowTotals> {
+        (row.len() == RowTotals::LENGTH).then(|| RowTotals {
+            rows: std::array::from_fn(|_| row.get_u64()),
+            large_values: row.get_u64(),
+            latest_checksum: row.get_u64(),
+        })
+    }
+
+    fn total(&mut self, space: Keyspace) -> &mut u64 {
+        &mut self.rows[usize::from(space.0) - 1]
+    }
+}
+
+/// The length that a row of `changes` counts as, for a change of this key, without its value.
+fn change_bytes(key: &[u8]) -> usize {
+    Change::LENGTH + CHANGE_FIELDS_BYTES + key.len()
+}
+
+/// How many bytes of a value are in its row of `changes`, and how many in `values`.
+fn split_value(bytes: usize) -> (usize, u64) {
+    if bytes > MAX_INLINE_BYTES { (0, bytes as u64) } else { (bytes, 0) }
+}
+
+/// The two hashes are multiplied, because their sum would stay the same if keys swapped their rows.
+fn row_hash(key: &[u8], row: &[u8]) -> u64 {
+    let key_hash = XxHash3_128::oneshot(key) as u64;
+    (XxHash3_128::oneshot(row) as u64).wrapping_mul(key_hash | 1)
+}
