@@ -31,6 +31,9 @@ pub struct Resources<T> {
     pub quick_reads: T,
     /// Threads for large reads.
     pub long_reads: T,
+    /// Threads on which slow watch streams read the history. However many of them wait, they take no
+    /// thread from a list.
+    pub history_reads: T,
     /// Threads for parsing and checking expensive requests. The holder of one waits for no pool.
     pub conversions: T,
 }
@@ -53,6 +56,7 @@ impl Pools {
             events: self.events.account(),
             quick_reads: self.quick_reads.account(),
             long_reads: self.long_reads.account(),
+            history_reads: self.history_reads.account(),
             conversions: self.conversions.account(),
         }
     }
@@ -70,6 +74,7 @@ impl<T> Resources<T> {
             events: new(),
             quick_reads: new(),
             long_reads: new(),
+            history_reads: new(),
             conversions: new(),
         }
     }

@@ -121,6 +121,7 @@ impl MemoryLimit {
         let threads = |common, share| Pool::new(Limits { common, reserve: 0, share, minimum: 0 });
         let cores = cores as u64;
         let long_reads = cores.clamp(2, 12);
+        let history_reads = long_reads / 2;
 
         let shared = self.0 / 3;
 
@@ -154,6 +155,7 @@ impl MemoryLimit {
             events: Pool::new(bytes(events, events / 4)),
             quick_reads: threads(4, 3),
             long_reads: threads(long_reads, long_reads - 1),
+            history_reads: threads(history_reads, (history_reads - 1).max(1)),
             conversions: threads(long_reads, long_reads - 1),
         }
     }

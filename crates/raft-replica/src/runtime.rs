@@ -75,8 +75,8 @@ const CORES_PER_NET_THREAD: usize = 4;
 /// large host would otherwise take a node beyond its memory limit.
 const MAX_NET_THREADS: usize = 8;
 /// The number of threads for slow reads. Large reads may use only some of them, so that small reads
-/// find a free thread. The application may occupy one permanently.
-const READ_THREADS: usize = 24;
+/// find a free thread. The application may occupy two permanently.
+const READ_THREADS: usize = 32;
 
 /// A node's threads other than its workers: one pool for the transport and background tasks, and
 /// one for slow reads.

@@ -1,7 +1,7 @@
 //! Watches on a node.
 //!
-//! One thread fans new changes out to all watchers. Watch streams read older changes themselves, on
-//! the threads for long reads. See [`balsa_kv_statemachine::watch`].
+//! One thread fans new changes out to all watchers, and another reads the history for those that
+//! start in the past. A slow stream reads the history itself, on a read thread. See [`balsa_kv_statemachine::watch`].
 
 use std::fmt;
 use std::future::poll_fn;
@@ -17,7 +17,7 @@ use balsa_kv_statemachine::watch::{
     Event, HistoryReader, WatchConfig, WatchMemory, WatchRequest, WatchStream, WatchUpdate,
 };
 use balsa_kv_statemachine::{KvError, KvReader};
-use balsa_raft_replica::environment::{Executor, Parker};
+use balsa_raft_replica::environment::{Environment, Executor, Parker};
 use futures_core::Stream;
 use tokio::sync::futures::OwnedNotified;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
@@ -306,7 +306,7 @@ impl NodeWatchStream {
 async fn read_history(backend: Backend, mut history: HistoryReader) -> Result<(), Error> {
     let responses = &backend.accounts.responses;
     let memory = responses.acquire(history.memory_needed(responses.largest())).await;
-    let thread = backend.accounts.long_reads.acquire(1).await;
+    let thread = backend.accounts.history_reads.acquire(1).await;
     let read = move || {
         let _thread = thread;
         history.run(memory)
@@ -340,6 +340,7 @@ pub(crate) fn distribute_changes(
     });
 
     let environment = threads.environment().clone();
+    threads.spawn_loop(catch_up_watchers(reader.clone(), stopping.clone(), environment.clone()));
     threads.spawn_loop(async move {
         let parker = Parker::new(&environment);
         let own = parker.clone();
@@ -349,23 +350,40 @@ pub(crate) fn distribute_changes(
         while !stopping.is_cancelled() {
             let view = reader.view();
             let is_busy = hub.backlog(&view) >= BUSY_REVISIONS;
-            let distributed = hub.distribute(&view);
+            let has_more = hub.distribute(&view);
 
             // Drop the view before waiting, since it pins old data on disk.
             drop(view);
-            match distributed {
-                // There are more changes.
-                Ok(true) => {}
-                Ok(false) if is_busy => parker.sleep(BATCH_DELAY).await,
-                Ok(false) => parker.park(None).await,
-                Err(error) => {
-                    tracing::error!(%error, "watches have ended: the state cannot be read");
-                    stopping.cancel();
-                }
+            if has_more {
+                continue;
+            }
+            if is_busy {
+                parker.sleep(BATCH_DELAY).await;
+            } else {
+                parker.park(None).await;
             }
         }
         hub.end();
     });
+}
+
+/// Reads the history for the watchers that are far behind, until the token is cancelled.
+async fn catch_up_watchers(
+    reader: KvReader,
+    stopping: CancellationToken,
+    environment: Environment,
+) {
+    let parker = Parker::new(&environment);
+    let own = parker.clone();
+    let hub = reader.watch_hub();
+    hub.set_catch_up_wake(move || own.unpark());
+
+    while !stopping.is_cancelled() {
+        let has_more = hub.catch_up(&reader.view());
+        if !has_more {
+            parker.park(None).await;
+        }
+    }
 }
 
 /// Ends all watches and their thread when it is dropped.

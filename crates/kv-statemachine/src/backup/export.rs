@@ -1,6 +1,5 @@
 //! Exports a view of the store as a backup.
 
-use std::cmp::Ordering;
 use std::fmt;
 use std::io::Write;
 
@@ -14,10 +13,8 @@ use super::{
     LEASES, META, ROLES, SCHEDULED_COMPACTION, STORAGE_VERSION, USERS, VERSION,
 };
 use crate::codec::backup as codec;
-use crate::mvcc::bulk::{ChangeScan, ScannedChange, ValueScan};
-use crate::mvcc::rows::{
-    Change, ChangeRow, Value, Version, changes, corrupt, latest, written_version,
-};
+use crate::mvcc::bulk::HistoryScan;
+use crate::mvcc::rows::{Change, ChangeRow, Value, Version, changes, corrupt, latest};
 use crate::read::view::KvView;
 use crate::types::response::Lease;
 
@@ -26,7 +23,7 @@ type Row = Result<(Bytes, Bytes), BackupError>;
 /// A backup of one view, with a known size.
 ///
 /// The first pages of a database record its size, so the changes are read twice: once to measure
-/// the backup, and once to write it with their versions and values. This needs no temporary file
+/// the backup, and once to write it with their large values. This needs no temporary file
 /// and little memory.
 pub struct Exporter {
     view: KvView,
@@ -45,7 +42,7 @@ impl fmt::Debug for Exporter {
 }
 
 impl Exporter {
-    /// Measures the backup of a view, with one scan of its changes. It reads no values.
+    /// Measures the backup of a view, with one scan of its changes. It reads no large values.
     ///
     /// # Errors
     ///
@@ -61,15 +58,15 @@ impl Exporter {
         };
 
         let rows = view.view.as_ref();
-        let keys = changes(rows, Change::first_of(0), view.revision()).map(|change| {
-            key_row(&view, sized_item(&view, change?)?, |key, version| {
+        let keys = HistoryScan::new(rows, &view.applied, &(0..=view.revision())).map(|change| {
+            key_row(change?, |key, version| {
                 let value = Value::Inline(placeholder(version.value_bytes()));
                 let kv = Version { value, ..version }.to_kv(rows, key)?;
                 Ok(placeholder(codec::key_value_length(kv)))
             })
         });
 
-        let meta = write_history(&view, keys.filter_map(Result::transpose), None)?;
+        let meta = write_history(&view, keys, None)?;
         Ok(Exporter { view, meta, salvaged: None })
     }
 
@@ -114,23 +111,16 @@ impl Exporter {
         }
 
         let rows = view.view.as_ref();
-        let revisions = 0..=view.revision();
-        let mut values = ValueScan::new(rows, &revisions);
-
-        let keys = ChangeScan::new(rows, &revisions).map(|item| {
-            key_row(view, item?, |key, mut version| {
-                values.load(&mut version)?;
-                Ok(codec::key_value(version.to_kv(rows, key)?))
-            })
-        });
-
-        let meta = write_history(view, keys.filter_map(Result::transpose), Some(out))?;
+        let history = HistoryScan::with_values(rows, &view.applied, &(0..=view.revision()));
+        let encode =
+            |key: &Bytes, version: Version| Ok(codec::key_value(version.to_kv(rows, key)?));
+        let meta = write_history(view, history.map(|change| key_row(change?, encode)), Some(out))?;
         if meta != self.meta {
             return Err(BackupError::Storage(StorageError::Corrupt {
                 file: "state keyspace changes".to_owned(),
                 offset: 0,
                 index: None,
-                what: "a change and its version disagree about the size of the value".to_owned(),
+                what: "two scans of the same view have returned different rows".to_owned(),
                 advice: StorageError::REPLACE_MEMBER,
             }));
         }
@@ -218,43 +208,14 @@ fn write_buckets(
     Ok(writer.finish()?)
 }
 
-/// As much of a change's version as its size in the backup depends on. The version is looked up only
-/// if it may be compacted.
-fn sized_item(view: &KvView, change: ChangeRow) -> Result<ScannedChange, StorageError> {
-    let may_be_compacted = match change.at.main.cmp(&view.compact_revision()) {
-        Ordering::Less => !view.is_compaction_finished(),
-        // The removal keeps a version that was both written and ended at the compact revision.
-        Ordering::Equal => true,
-        Ordering::Greater => false,
-    };
-
-    let version = change.written_version().filter(|_| !may_be_compacted);
-    if version.is_some() || change.kind.is_deletion() {
-        return Ok(ScannedChange { change, version, end: None });
-    }
-
-    let (version, end) = written_version(view.view.as_ref(), &change.key, change.at)?;
-    Ok(ScannedChange { change, version: Some(version), end })
-}
-
-/// Returns the row of a change, or `None` if the change is compacted and awaiting removal. As in
-/// etcd, deletions at the compact revision are kept, because a watch may start there. `encode`
-/// returns the value of a put's row.
+/// The row of a change. `encode` returns the value of a put's row.
 fn key_row(
-    view: &KvView,
-    item: ScannedChange,
+    change: ChangeRow,
     encode: impl FnOnce(&Bytes, Version) -> Result<Bytes, StorageError>,
-) -> Result<Option<(Bytes, Bytes)>, BackupError> {
-    let ChangeRow { at, kind, key, .. } = item.change;
-    let compacted = view.compact_revision();
-
-    if kind.is_deletion() {
-        return Ok((at.main >= compacted).then(|| (codec::change(at, true), codec::deletion(&key))));
-    }
-
-    let version = item.version.ok_or_else(|| corrupt("ended", &at.encode()))?;
-    if item.end.is_some_and(|end| end <= compacted) {
-        return Ok(None);
-    }
-    Ok(Some((codec::change(at, false), encode(&key, version)?)))
+) -> Row {
+    let ChangeRow { at, key, written, .. } = change;
+    Ok(match written {
+        Some(version) => (codec::change(at, false), encode(&key, version)?),
+        None => (codec::change(at, true), codec::deletion(&key)),
+    })
 }

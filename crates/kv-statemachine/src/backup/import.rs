@@ -4,7 +4,7 @@ use std::io::{Read, Seek};
 use std::sync::Arc;
 
 use balsa_raft_core::{Index, LogId, Membership, SnapshotMeta};
-use balsa_raft_storage::{Order, RawStateMachine, StateStore, StateView, StorageError};
+use balsa_raft_storage::{Order, RawStateMachine, StateStore, StorageError};
 use bytes::Bytes;
 
 use super::bolt::BoltReader;
@@ -14,12 +14,11 @@ use super::{
 };
 use crate::codec::backup as codec;
 use crate::exec::leases::grant;
-use crate::exec::writer::{Writer, write_change, write_version};
+use crate::exec::writer::{Writer, write_change, write_latest};
 use crate::machine::KvStateMachine;
 use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::rows::{
-    CHANGES, Change, ChangeKind, ChangeRow, LATEST, Version, VersionHeader, corrupt, latest,
-    read_latest,
+    CHANGES, Change, ChangeRow, LATEST, Version, change_at, latest, read_latest,
 };
 use crate::read::hash::{LargeValues, value_hash};
 use crate::state::auth::AuthState;
@@ -227,16 +226,10 @@ impl Importer<'_> {
     ) -> Result<(), StorageError> {
         let old = latest(&self.writer.overlay, &key)?;
 
-        let kind = match (&version, old.as_ref().map(|old| old.written)) {
-            (Some(_), None) => ChangeKind::Created,
-            (Some(_), Some(previous)) => ChangeKind::Updated { previous },
-            (None, Some(previous)) => ChangeKind::Deleted { previous },
-            // The deleted version is compacted, but a watch from this revision gets the deletion.
-            (None, None) if at.main == compact_revision => {
-                ChangeKind::Deleted { previous: Change::first_of(0) }
-            }
-            (None, None) => return Ok(()),
-        };
+        // The deleted version is compacted. Only a watch from the compact revision gets the deletion.
+        if version.is_none() && old.is_none() && at.main != compact_revision {
+            return Ok(());
+        }
 
         let overlay = &self.writer.overlay;
         if let Some(version) = &version {
@@ -246,11 +239,7 @@ impl Importer<'_> {
             self.value_sum = self.value_sum.wrapping_sub(value_hash(overlay, old)?);
         }
 
-        match &version {
-            Some(version) => write_version(&mut self.writer.overlay, &key, version),
-            None => self.writer.overlay.delete(LATEST, key.clone()),
-        }
-        write_change(&mut self.writer.overlay, at, kind, key, version.as_ref(), old.as_ref());
+        write_change(&mut self.writer.overlay, at, key, version, old.as_ref());
         Ok(())
     }
 
@@ -326,15 +315,11 @@ impl Importer<'_> {
 
 /// Removes the lease from the latest version of a key, and from the change that wrote it.
 fn detach(overlay: &mut Overlay, key: Bytes, version: Version) -> Result<(), StorageError> {
-    overlay.live.subtract(LATEST, key.len() + version.encode().len());
-    let version = Version { lease: LeaseId::NONE, ..version };
-    overlay.add(LATEST, key, version.encode());
+    let detached = Version { lease: LeaseId::NONE, ..version.clone() };
+    write_latest(overlay, &key, Some(&detached), Some(&version));
 
-    let id = Bytes::copy_from_slice(&version.written.encode());
-    let row = overlay.get(CHANGES, &id)?.ok_or_else(|| corrupt("changes", &id))?;
-    let header = Some(VersionHeader::from(&version));
-    let change = ChangeRow { header, ..ChangeRow::decode(&id, &row)? };
-    overlay.put(CHANGES, id, change.encode());
+    let change = ChangeRow { written: Some(detached), ..change_at(overlay, version.written)? };
+    overlay.put(CHANGES, Bytes::copy_from_slice(&change.at.encode()), change.encode());
     Ok(())
 }
 

@@ -81,11 +81,11 @@ pub(crate) fn key_names(
     // The last change of each key in the gap, and whether it was a deletion.
     let mut last_changes = BTreeMap::new();
     let unread_changes = scan_from_both_ends(view, CHANGES, &mut |id, row| {
-        let ChangeRow { at, kind, key, .. } = ChangeRow::decode(&id, &row)?;
+        let ChangeRow { at, key, written, .. } = ChangeRow::decode(&id, &row)?;
         if after.as_ref().is_none_or(|after| key > after)
             && before.as_ref().is_none_or(|before| key < before)
         {
-            let change = (at, kind.is_deletion());
+            let change = (at, written.is_none());
             let last = last_changes.entry(key).or_insert(change);
             *last = change.max(*last);
         }

@@ -4,7 +4,6 @@
 use balsa_proto::{authpb, mvccpb};
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
-use prost::encoding::{WireType, encode_key, encode_varint};
 
 use super::auth::{permission_message, read_permission};
 use crate::mvcc::rows::{Change, Value, Version};
@@ -19,12 +18,17 @@ const MAX_COUNT: i64 = 1 << 61;
 
 /// The key of a change's row.
 pub(crate) fn change(at: Change, is_deletion: bool) -> Bytes {
-    let mut key = Vec::with_capacity(18);
-    key.put_i64(at.main);
-    key.put_u8(b'_');
-    key.put_u64(at.sub.into());
-    key.extend(is_deletion.then_some(b't'));
+    let mut key = Vec::with_capacity(17 + usize::from(is_deletion));
+    put_change(&mut key, at, is_deletion);
     key.into()
+}
+
+/// Appends the key of a change's row.
+pub(crate) fn put_change(out: &mut Vec<u8>, at: Change, is_deletion: bool) {
+    out.put_i64(at.main);
+    out.put_u8(b'_');
+    out.put_u64(at.sub.into());
+    out.extend(is_deletion.then_some(b't'));
 }
 
 /// Decodes a change, and whether it is a deletion.
@@ -41,21 +45,9 @@ pub(crate) fn key_value(kv: KeyValue) -> Bytes {
     message(kv).encode_to_vec().into()
 }
 
-/// The same bytes as [`key_value`], without a copy of the value: what precedes it, the value, and
-/// what follows it.
-pub(crate) fn key_value_parts(mut kv: KeyValue) -> [Bytes; 3] {
-    /// The number of the field `value`. Only `lease` has a higher one.
-    const VALUE_FIELD: u32 = 5;
-
-    let value = std::mem::take(&mut kv.value);
-    let lease = std::mem::replace(&mut kv.lease, LeaseId::NONE);
-
-    let mut before = message(kv).encode_to_vec();
-    if !value.is_empty() {
-        encode_key(VALUE_FIELD, WireType::LengthDelimited, &mut before);
-        encode_varint(value.len() as u64, &mut before);
-    }
-    [before.into(), value, key_value(KeyValue { lease, ..KeyValue::default() })]
+/// Appends the bytes of [`key_value`].
+pub(crate) fn put_key_value(out: &mut Vec<u8>, kv: KeyValue) {
+    message(kv).encode_raw(out);
 }
 
 /// The length of [`key_value`].

@@ -1,15 +1,14 @@
 //! Executes compactions, and removes the compacted rows incrementally.
 
-use balsa_raft_storage::{Order, StateView, StorageError};
+use balsa_raft_storage::StorageError;
 use bytes::Bytes;
 
 use crate::exec::writer::Writer;
-use crate::mvcc::rows::{
-    CHANGES, Change, ChangeRow, ENDED, MARKS, VALUES, Version, changes, corrupt, mark_key,
-};
+use crate::mvcc::bulk::find_versions;
+use crate::mvcc::rows::{CHANGES, Change, ChangeRow, MARKS, VALUES, changes, mark_key};
 use crate::state::meta::RemovalProgress;
 use crate::types::error::KvError;
-use crate::types::limits::{MAX_REMOVED_BYTES, MAX_REVISION};
+use crate::types::limits::{MAX_INLINE_BYTES, MAX_REMOVED_BYTES, MAX_REVISION};
 
 /// Applies a compaction.
 ///
@@ -59,7 +58,7 @@ pub(crate) fn bump_revision(writer: &mut Writer, to: i64) -> Result<(), KvError>
 /// Examines up to `max_examined` changes (fewer if their keys are long) and removes obsolete rows.
 ///
 /// Walks the changes up to the compact revision *c*. For each change, it removes the version that
-/// the change ended, its value, and the change that wrote that version. It also removes deletions,
+/// the change ended: the row of the put that wrote it, and its value. It also removes deletions,
 /// except those at *c* itself, because a client may watch from *c*. For the same reason it keeps
 /// versions that were both written and ended at *c*. The next compaction examines *c* again and
 /// removes them.
@@ -75,21 +74,27 @@ pub(crate) fn remove_compacted(
     }
 
     let (rows, is_end) = next_changes(writer, writer.progress.next, max_examined)?;
-    let mut ended = ended_versions(&writer.overlay, &rows)?.into_iter().peekable();
+
+    // A revision is examined again only from where the removal stands, so only the changes of that
+    // revision may have lost their previous versions already.
+    let resumed = writer.progress.next.main;
+    let repeated = rows.iter().take_while(|row| row.at.main == resumed);
+    let repeated = repeated.filter_map(|row| Some(row.previous?.written));
+    let remaining = find_versions(&writer.overlay, repeated)?;
 
     let overlay = &mut writer.overlay;
     for row in &rows {
         let id = |change: Change| Bytes::copy_from_slice(&change.encode());
 
-        // A change that is examined again may have lost its version the first time.
-        let version = ended.next_if(|version| version.ended_by == row.at);
-        if let Some(version) = version.filter(|version| version.written.main < target) {
+        if let Some(previous) = row.previous
+            && previous.written.main < target
+            && (row.at.main > resumed || remaining.contains_key(&previous.written))
+        {
             writer.activity.removed_versions += 1;
-            overlay.live.subtract_change(&row.key, version.value_bytes);
-            overlay.delete(CHANGES, id(version.written));
-            overlay.remove(ENDED, id(row.at), version.row_bytes);
-            if row.ends_value {
-                overlay.remove(VALUES, id(version.written), version.value_bytes);
+            overlay.totals.subtract_change(&row.key, previous.value_bytes);
+            overlay.delete(CHANGES, id(previous.written));
+            if previous.value_bytes > MAX_INLINE_BYTES {
+                overlay.remove(VALUES, id(previous.written), previous.value_bytes);
             }
 
             // Every deletion and every eighth change of a key has a mark, a row through which reads
@@ -99,8 +104,8 @@ pub(crate) fn remove_compacted(
             }
         }
 
-        if row.kind.is_deletion() && row.at.main < target {
-            overlay.live.subtract_change(&row.key, 0);
+        if row.is_deletion() && row.at.main < target {
+            overlay.totals.subtract_change(&row.key, 0);
             overlay.delete(CHANGES, id(row.at));
         }
     }
@@ -112,40 +117,6 @@ pub(crate) fn remove_compacted(
         _ => writer.progress = RemovalProgress { through: target, next: Change::first_of(target) },
     }
     Ok(())
-}
-
-/// What the removal needs to know about a row of `ended`.
-struct EndedVersion {
-    ended_by: Change,
-    written: Change,
-    row_bytes: usize,
-    value_bytes: usize,
-}
-
-/// The versions that these consecutive changes have ended, in order. They are adjacent too.
-fn ended_versions(
-    view: &dyn StateView,
-    rows: &[ChangeRow],
-) -> Result<Vec<EndedVersion>, StorageError> {
-    let ends_version = |row: &&ChangeRow| row.kind.previous().is_some();
-    let first = rows.iter().find(ends_version);
-    let Some((first, last)) = first.zip(rows.iter().rfind(ends_version)) else {
-        return Ok(Vec::new());
-    };
-
-    let scan =
-        view.scan(ENDED, &first.at.encode(), Some(&last.at.next().encode()), Order::Ascending);
-    let read = |row: Result<(Bytes, Bytes), StorageError>| {
-        let (id, row) = row?;
-        let version = Version::decode("ended", &row)?;
-        Ok(EndedVersion {
-            ended_by: Change::decode(&id).ok_or_else(|| corrupt("ended", &id))?,
-            written: version.written,
-            row_bytes: row.len(),
-            value_bytes: version.value_bytes(),
-        })
-    };
-    scan.map(read).collect()
 }
 
 /// Returns the next changes to examine, and whether they are the last.

@@ -34,7 +34,7 @@ pub(crate) fn grant(
 
     start(writer, lease, at);
     for length in ROW_LENGTHS {
-        writer.overlay.live.add(LEASES, length);
+        writer.overlay.totals.add(LEASES, length);
     }
     writer.leases.count += 1;
     writer.leases.granted += 1;
@@ -108,7 +108,7 @@ fn delete(writer: &mut Writer, lease: Lease) -> Result<(), StorageError> {
     writer.overlay.delete(LEASES, lease_row(lease.id));
     writer.overlay.delete(LEASES, renewed_row(lease.renewed_at));
     for length in ROW_LENGTHS {
-        writer.overlay.live.subtract(LEASES, length);
+        writer.overlay.totals.subtract(LEASES, length);
     }
 
     let count = writer.leases.count.checked_sub(1);

@@ -18,7 +18,7 @@ use balsa_raft_storage::{StateView, StorageError};
 use bytes::Bytes;
 
 use crate::mvcc::range::range;
-use crate::mvcc::rows::{Change, ENDED, Version, changes, corrupt};
+use crate::mvcc::rows::{Change, Version, changes, version_at};
 use crate::mvcc::snapshot::{ReadBudget, Snapshot, read_within};
 use crate::types::error::{ExecError, KvError};
 use crate::types::ids::Revision;
@@ -237,13 +237,8 @@ impl DeferredReader<'_> {
 
         for change in changes(view, first, self.revision).take(count as usize) {
             let change = change?;
-            if change.kind.previous().is_none() {
-                continue;
-            }
-
-            let id = change.at.encode();
-            let row = view.get(ENDED, &id)?.ok_or_else(|| corrupt("ended", &id))?;
-            let version = Version::decode("ended", &row)?;
+            let Some(previous) = change.previous else { continue };
+            let version = version_at(view, previous.written)?;
             self.count(version.memory_bytes(&change.key))?;
             kvs.push(version.to_kv(view, &change.key)?);
         }

@@ -26,13 +26,13 @@ use bytes::Bytes;
 
 use crate::machine::activity::Activity;
 use crate::mvcc::counts::KeyCounts;
-use crate::mvcc::live::LiveBytes;
 use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::rows::{
-    CHANGES, Change, ChangeKind, ChangeRow, ENDED, LATEST, MARK_INTERVAL, MARKS, VALUES, Value,
-    Version, VersionHeader, corrupt, latest, mark_key,
+    CHANGES, Change, ChangeRow, LATEST, MARK_INTERVAL, MARKS, VALUES, Value, Version, corrupt,
+    latest, mark_key, version_at,
 };
 use crate::mvcc::snapshot::Snapshot;
+use crate::mvcc::totals::RowTotals;
 use crate::state::alarms::Alarms;
 use crate::state::auth::AuthState;
 use crate::state::leases::{self, LeaseTotals};
@@ -60,7 +60,7 @@ pub(crate) struct Writer {
     /// How much of the compacted history is removed.
     pub progress: RemovalProgress,
     /// The size of the rows after the last finished command, which is what a rollback restores.
-    live: LiveBytes,
+    totals: RowTotals,
     /// The active alarms.
     pub alarms: Alarms,
     /// Totals of all leases.
@@ -96,8 +96,8 @@ impl Writer {
         leases: LeaseTotals,
         auth: AuthState,
     ) -> Writer {
-        let AppliedState { position, revision, compact_revision, progress, live } = applied;
-        overlay.live = live;
+        let AppliedState { position, revision, compact_revision, progress, totals } = applied;
+        overlay.totals = totals;
         Writer {
             store,
             commit_bytes: COMMIT_BYTES,
@@ -108,7 +108,7 @@ impl Writer {
             revision,
             compact_revision,
             progress,
-            live,
+            totals,
             alarms,
             leases,
             committed_leases: leases,
@@ -121,8 +121,8 @@ impl Writer {
 
     /// The `applied` row as of the last finished entry.
     pub(crate) fn applied(&self) -> AppliedState {
-        let Writer { position, revision, compact_revision, progress, live, .. } = *self;
-        AppliedState { position, revision, compact_revision, progress, live }
+        let Writer { position, revision, compact_revision, progress, totals, .. } = *self;
+        AppliedState { position, revision, compact_revision, progress, totals }
     }
 
     /// Whether it is time to commit.
@@ -138,7 +138,7 @@ impl Writer {
 
     /// Completes the rows in the overlay, so that they can be committed between two commands.
     pub(crate) fn prepare_commit(&mut self) {
-        self.live = self.overlay.live;
+        self.totals = self.overlay.totals;
         self.write_totals();
     }
 
@@ -187,7 +187,7 @@ impl Writer {
     pub(crate) fn finish(&mut self) {
         self.revision = self.seen_revision();
         self.changes = 0;
-        self.live = self.overlay.live;
+        self.totals = self.overlay.totals;
     }
 
     /// Writes a key.
@@ -205,19 +205,15 @@ impl Writer {
         let at = self.next_change();
         let previous = latest(&self.overlay, key)?;
 
-        let (create, version, kind) = match &previous {
-            None => (at.main, 1, ChangeKind::Created),
-            Some(old) => {
-                (old.create, old.version + 1, ChangeKind::Updated { previous: old.written })
-            }
+        let (create, version) = match &previous {
+            None => (at.main, 1),
+            Some(old) => (old.create, old.version + 1),
         };
         let version = Version { create, written: at, version, lease, value: Value::Inline(value) };
 
-        write_version(&mut self.overlay, key, &version);
         leases::move_key(&mut self.overlay, key, previous.as_ref(), Some(&version))?;
-
-        self.record(at, kind, key.clone(), Some(&version), previous.as_ref());
-        if kind == ChangeKind::Created {
+        self.record(at, key.clone(), Some(version), previous.as_ref());
+        if previous.is_none() {
             self.counts.created(&self.overlay, key)?;
         }
         Ok(())
@@ -250,10 +246,9 @@ impl Writer {
             self.commit_if_full()?;
 
             let at = self.next_change();
-            self.overlay.delete(LATEST, key.clone());
             leases::move_key(&mut self.overlay, &key, Some(&old), None)?;
             self.counts.deleted(&key);
-            self.record(at, ChangeKind::Deleted { previous: old.written }, key, None, Some(&old));
+            self.record(at, key, None, Some(&old));
         }
         Ok(())
     }
@@ -265,12 +260,11 @@ impl Writer {
     fn record(
         &mut self,
         at: Change,
-        kind: ChangeKind,
         key: Bytes,
-        written: Option<&Version>,
+        written: Option<Version>,
         ended: Option<&Version>,
     ) {
-        write_change(&mut self.overlay, at, kind, key, written, ended);
+        write_change(&mut self.overlay, at, key, written, ended);
         self.changes = self.changes.checked_add(1).expect("the sub-revision fits in a u32");
     }
 }
@@ -294,8 +288,8 @@ pub(crate) fn roll_back(store: &dyn StateStore, revision: i64) -> Result<(), Sto
             return Err(corrupt("changes", &id));
         }
 
-        let ended = view.get(ENDED, &id)?.map(|row| Version::decode("ended", &row)).transpose()?;
-        undo(&mut overlay, change, ended)?;
+        let ended = change.previous.map(|previous| version_at(view.as_ref(), previous.written));
+        undo(&mut overlay, change, ended.transpose()?)?;
 
         if overlay.memory_bytes() > COMMIT_BYTES {
             overlay.commit(store)?;
@@ -314,14 +308,9 @@ fn undo(
     change: ChangeRow,
     ended: Option<Version>,
 ) -> Result<(), StorageError> {
-    let ChangeRow { at, kind, is_marked, key, .. } = change;
+    let ChangeRow { at, key, written, is_marked, .. } = change;
     let id = Bytes::copy_from_slice(&at.encode());
 
-    if ended.as_ref().map(|version| version.written) != kind.previous() {
-        return Err(corrupt("ended", &id));
-    }
-
-    let written = latest(overlay, &key)?;
     leases::move_key(overlay, &key, written.as_ref(), ended.as_ref())?;
 
     if written.is_some_and(|version| version.is_large()) {
@@ -330,60 +319,60 @@ fn undo(
     if is_marked {
         overlay.delete(MARKS, mark_key(&key, at));
     }
-
-    overlay.delete(CHANGES, id.clone());
+    overlay.delete(CHANGES, id);
 
     match ended {
-        Some(version) => {
-            overlay.delete(ENDED, id);
-            overlay.put(LATEST, key, version.encode());
-        }
+        Some(version) => overlay.put(LATEST, key, version.encode()),
         None => overlay.delete(LATEST, key),
     }
     Ok(())
 }
 
-/// Makes a version the latest one of its key. A large value gets a separate row.
-pub(crate) fn write_version(overlay: &mut Overlay, key: &Bytes, version: &Version) {
-    let row = match &version.value {
-        Value::Inline(value) if version.is_large() => {
-            overlay.add(VALUES, Bytes::copy_from_slice(&version.written.encode()), value.clone());
-            let bytes = u32::try_from(value.len()).expect("a value is smaller than a command");
-            Version { value: Value::Separate { bytes }, ..*version }.encode()
-        }
-        _ => version.encode(),
-    };
-    overlay.add(LATEST, key.clone(), row);
-}
-
-/// Writes the history of a change. `written` is the version that it wrote, and `ended` the one that
-/// it replaced or deleted.
+/// Writes all rows of a change. `written` is the version that a put writes, and `ended` the one that
+/// the change replaces or deletes.
 pub(crate) fn write_change(
     overlay: &mut Overlay,
     at: Change,
-    kind: ChangeKind,
     key: Bytes,
-    written: Option<&Version>,
+    written: Option<Version>,
     ended: Option<&Version>,
 ) {
     let id = Bytes::copy_from_slice(&at.encode());
+    write_latest(overlay, &key, written.as_ref(), ended);
+
+    if let Some(version) = written.as_ref().filter(|version| version.is_large())
+        && let Value::Inline(value) = &version.value
+    {
+        overlay.add(VALUES, id.clone(), value.clone());
+    }
 
     // A read at an old revision enters a key's history through the marks, which are keyed by key
     // and change, so it does not have to follow every change back from the latest one.
-    let is_marked = ended.is_some_and(|old| kind.is_deletion() || old.version % MARK_INTERVAL == 0);
+    let is_marked = ended.is_some_and(|old| written.is_none() || old.version % MARK_INTERVAL == 0);
     if is_marked {
         overlay.add(MARKS, mark_key(&key, at), Bytes::new());
     }
 
-    if let Some(ended) = ended {
-        // The version moves here from `latest`, where it has been overwritten or deleted.
-        let row = ended.encode();
-        overlay.live.subtract(LATEST, key.len() + row.len());
-        overlay.add(ENDED, id.clone(), row);
-    }
+    overlay.totals.add_change(&key, written.as_ref().map_or(0, Version::value_bytes));
+    let previous = ended.map(Version::link);
+    overlay.put(CHANGES, id, ChangeRow { at, key, written, previous, is_marked }.encode());
+}
 
-    let ends_value = ended.is_some_and(Version::is_large);
-    let header = written.map(VersionHeader::from);
-    overlay.live.add_change(&key, header);
-    overlay.put(CHANGES, id, ChangeRow { at, kind, is_marked, ends_value, header, key }.encode());
+/// Replaces the `old` version of a key in `latest` with a `new` one. Either may be missing.
+pub(crate) fn write_latest(
+    overlay: &mut Overlay,
+    key: &Bytes,
+    new: Option<&Version>,
+    old: Option<&Version>,
+) {
+    if let Some(old) = old {
+        overlay.totals.subtract_latest(key, &old.encode());
+    }
+    match new.map(Version::encode) {
+        Some(row) => {
+            overlay.totals.add_latest(key, &row);
+            overlay.put(LATEST, key.clone(), row);
+        }
+        None => overlay.delete(LATEST, key.clone()),
+    }
 }

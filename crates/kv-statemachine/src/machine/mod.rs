@@ -28,7 +28,6 @@ use crate::machine::reader::KvReader;
 use crate::machine::reply::Reply;
 use crate::machine::validator::KvValidator;
 use crate::mvcc::counts::KeyCounts;
-use crate::mvcc::live::LiveBytes;
 use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::rows::KEYSPACE_NAMES;
 use crate::mvcc::unsynced::UnsyncedCommits;
@@ -85,7 +84,10 @@ impl fmt::Debug for KvStateMachine {
 impl KvStateMachine {
     /// The names of the keyspaces that the store must be opened with, in order. They are described
     /// in `mvcc/mod.rs`.
-    pub const KEYSPACES: [&'static str; 7] = KEYSPACE_NAMES;
+    pub const KEYSPACES: [&'static str; 6] = KEYSPACE_NAMES;
+
+    /// The keyspaces that lose many adjacent rows, and whose scans must not slow down from that.
+    pub const SCANNED_KEYSPACES: [&'static str; 4] = ["latest", "changes", "marks", "leases"];
 
     /// Opens the state in a store. A new store is initialized from `bootstrap`, the position and
     /// membership at which a new node's log starts.
@@ -321,10 +323,16 @@ impl KvStateMachine {
 
         let (batch, recent) = overlay.into_batch();
         let changes = self.reader.watch_hub().offer(&batch);
+        let is_removing = applied.progress.is_pending(applied.compact_revision);
         if is_ahead {
             self.unsynced.push(applied.position.index, batch);
+        } else if is_removing {
+            self.store.commit_part(batch)?;
         } else {
             self.store.commit(batch)?;
+        }
+        if applied.progress.through != self.current.applied.progress.through {
+            self.store.purge_tombstones()?;
         }
 
         let view = self.unsynced.on_top_of(self.store.view());
@@ -463,18 +471,13 @@ fn load(
     let view = store.view();
     meta::check_format(view.as_ref())?;
 
-    let (snapshot_meta, mut applied) = meta::read_applied(view.as_ref())?;
+    let (snapshot_meta, applied) = meta::read_applied(view.as_ref())?;
 
     let revision = applied.revision;
     planted!(KeepsInterruptedEntry, let revision = crate::limits::MAX_REVISION);
     roll_back(store, revision)?;
 
     let view = store.view();
-
-    // The state is empty, or has an older format, which lacks the totals.
-    if applied.live == LiveBytes::default() {
-        applied.live = LiveBytes::measure(view.as_ref())?;
-    }
 
     let counts = if avoids_damage {
         KeyCounts::of(&mut key_names(view.as_ref())?.0.into_iter().map(Ok))?

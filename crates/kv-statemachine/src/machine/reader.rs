@@ -64,13 +64,13 @@ impl KvReader {
     /// versions count until this replica has removed them. As cheap as [`KvReader::alarms`].
     pub fn logical_bytes(&self) -> u64 {
         let view = self.0.latest.read();
-        view.applied.live.logical_bytes(view.leases.count)
+        view.applied.totals.logical_bytes(view.leases.count)
     }
 
     /// The uncompressed size of all rows, including the indexes, in bytes. As cheap as
     /// [`KvReader::alarms`].
     pub fn row_bytes(&self) -> u64 {
-        let live = self.0.latest.read().applied.live;
+        let live = self.0.latest.read().applied.totals;
         live.by_keyspace().map(|(_, bytes)| bytes).fold(0, u64::saturating_add)
     }
 

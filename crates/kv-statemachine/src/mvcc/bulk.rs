@@ -1,16 +1,17 @@
 //! Reads many versions and values at once, for lists, watches, hashes and backups.
 //!
-//! Versions are stored by key, and large values by the change that wrote them. A reader goes
-//! through one of the two in order, and looks the other up in sorted batches:
+//! A reader goes through one keyspace in order, and looks up whatever else it needs in sorted
+//! batches:
 //!
 //! | reader | in order | in batches |
 //! |---|---|---|
 //! | list | `latest` | `values`: [`load_values`] |
-//! | watch | `changes` | `values`: [`load_values`] |
-//! | hash, backup | `changes`, and `values`: [`ValueScan`] | `latest`: [`ChangeScan`] |
+//! | watch | `changes` | `values`; `changes` for previous versions: [`find_versions`] |
+//! | hash, backup | `changes` and `values`: [`HistoryScan`] | `latest` and `values`, for the compacted revisions only |
 //!
 //! Either way, the values do not displace what the store has cached.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::vec;
 
@@ -18,16 +19,18 @@ use balsa_raft_storage::{Order, Scan, StateView, StorageError};
 use bytes::Bytes;
 
 use super::rows::{
-    Change, ChangeRow, LATEST, VALUES, Value, Version, changes, corrupt, ended_version,
+    CHANGES, Change, ChangeRow, LATEST, VALUES, Value, Version, changes, corrupt, old_version,
 };
+use crate::state::meta::AppliedState;
+use crate::types::limits::READ_ROW_OVERHEAD;
 use crate::types::response::KeyValue;
 
 /// A batch of values ends after this many bytes. Views check their budget, and whether the read is
 /// cancelled, between two batches.
 pub(crate) const VALUE_BATCH_BYTES: usize = 512 << 10;
 
-/// A batch of changes ends after this many [rows](ChangeRow::cost_rows).
-const CHANGE_BATCH_ROWS: usize = 2048;
+/// A [`HistoryScan`] remembers this many bytes of keys whose history it has searched.
+const REMEMBERED_BYTES: u64 = 4 << 20;
 
 /// Reads the separate values of versions into them.
 pub(crate) fn load_values<'a>(
@@ -74,100 +77,196 @@ fn set_value(version: &mut Version, found: Option<Bytes>) -> Result<(), StorageE
     Ok(())
 }
 
-/// Reads separate values in the order in which they were written, which allows readahead.
-pub(crate) struct ValueScan<'a>(Scan<'a>);
+/// The versions that these changes have written, except those that a compaction has removed.
+pub(crate) fn find_versions(
+    view: &dyn StateView,
+    changes: impl IntoIterator<Item = Change>,
+) -> Result<BTreeMap<Change, Version>, StorageError> {
+    let mut ids: Vec<_> = changes.into_iter().map(Change::encode).collect();
+    ids.sort_unstable();
+    let ids: Vec<&[u8]> = ids.iter().map(|id| id.as_slice()).collect();
 
-impl<'a> ValueScan<'a> {
-    pub(crate) fn new(view: &'a dyn StateView, revisions: &RangeInclusive<i64>) -> ValueScan<'a> {
-        let start = Change::first_of(*revisions.start()).encode();
-        let end = Change::first_of(revisions.end() + 1).encode();
-        ValueScan(view.scan(VALUES, &start, Some(&end), Order::Ascending))
+    let mut versions = BTreeMap::new();
+    for (id, row) in ids.iter().zip(view.get_many(CHANGES, &ids)?) {
+        let Some(row) = row else { continue };
+        let change = ChangeRow::decode(id, &row)?;
+        versions.extend(change.written.map(|version| (change.at, version)));
     }
-
-    /// Reads the separate value of a version into it. The version must be newer than the last one.
-    pub(crate) fn load(&mut self, version: &mut Version) -> Result<(), StorageError> {
-        if matches!(version.value, Value::Inline(_)) {
-            return Ok(());
-        }
-
-        let id = version.written.encode();
-        let row = self.0.find(|row| !matches!(row, Ok((at, _)) if at[..] < id[..]));
-        let row = row.transpose()?.filter(|(at, _)| at[..] == id[..]);
-        set_value(version, row.map(|(_, value)| value))
-    }
+    Ok(versions)
 }
 
-/// A change, with the version that it wrote as reads would find it.
-pub(crate) struct ScannedChange {
-    pub change: ChangeRow,
-    /// `None` for a deletion, or if the version is lost.
-    pub version: Option<Version>,
-    /// The revision that ended the version, if it has ended.
-    pub end: Option<i64>,
-}
-
-/// The stored changes of some revisions, in order.
-pub(crate) struct ChangeScan<'a> {
+/// The changes of some revisions in order, without those that the last compaction has discarded.
+///
+/// Each replica removes compacted rows at its own pace, and this scan returns the same on all of
+/// them: the changes after the compact revision, the deletions at that revision, and the older puts
+/// whose versions are current at it.
+pub(crate) struct HistoryScan<'a> {
     view: &'a dyn StateView,
     changes: Box<dyn Iterator<Item = Result<ChangeRow, StorageError>> + 'a>,
-    /// The rest of the current batch: each change with its key's row in `latest`.
-    batch: vec::IntoIter<(ChangeRow, Option<Bytes>)>,
+    /// The rest of the current batch.
+    batch: vec::IntoIter<ChangeRow>,
+    compact_revision: i64,
+    /// A put in these revisions is returned only if its version is current at `current_at`.
+    doubtful: RangeInclusive<i64>,
+    current_at: i64,
+    /// The change whose version is current then, for keys that have changed since. Finding it takes
+    /// a seek, and a busy key has thousands of changes.
+    remembered: BTreeMap<Bytes, Option<Change>>,
+    remembered_bytes: u64,
+    /// The separate values after the compact revision; `None` if the caller needs no values.
+    values: Option<Scan<'a>>,
 }
 
-impl<'a> ChangeScan<'a> {
-    pub(crate) fn new(view: &'a dyn StateView, revisions: &RangeInclusive<i64>) -> ChangeScan<'a> {
-        let changes =
-            Box::new(changes(view, Change::first_of(*revisions.start()), *revisions.end()));
-        ChangeScan { view, changes, batch: vec::IntoIter::default() }
+impl<'a> HistoryScan<'a> {
+    /// A scan that reads no separate values.
+    pub(crate) fn new(
+        view: &'a dyn StateView,
+        state: &AppliedState,
+        revisions: &RangeInclusive<i64>,
+    ) -> HistoryScan<'a> {
+        let compact_revision = state.compact_revision;
+        // Even a finished removal keeps a version that was both written and ended at that revision.
+        let is_removing = state.progress.is_pending(compact_revision);
+        let first_doubtful = if is_removing { 0 } else { compact_revision };
+
+        let first = Change::first_of(*revisions.start());
+        HistoryScan {
+            view,
+            changes: Box::new(changes(view, first, *revisions.end())),
+            batch: vec::IntoIter::default(),
+            compact_revision,
+            doubtful: first_doubtful..=compact_revision,
+            current_at: compact_revision,
+            remembered: BTreeMap::new(),
+            remembered_bytes: 0,
+            values: None,
+        }
     }
 
-    fn read_batch(&mut self) -> Result<(), StorageError> {
+    /// A scan whose versions have their values.
+    pub(crate) fn with_values(
+        view: &'a dyn StateView,
+        state: &AppliedState,
+        revisions: &RangeInclusive<i64>,
+    ) -> HistoryScan<'a> {
+        // A scan allows readahead. Among the compacted revisions it would also read the removed
+        // values that the store's files still have, so those revisions get lookups instead.
+        let start = Change::first_of((state.compact_revision + 1).max(*revisions.start()));
+        let end = Change::first_of(revisions.end() + 1);
+        let values = view.scan(VALUES, &start.encode(), Some(&end.encode()), Order::Ascending);
+        HistoryScan { values: Some(values), ..HistoryScan::new(view, state, revisions) }
+    }
+
+    /// Also omits the puts up to the compact revision whose versions have ended by a later revision.
+    pub(crate) fn omit_ended_by(self, revision: i64) -> HistoryScan<'a> {
+        if revision <= self.compact_revision {
+            return self;
+        }
+        HistoryScan { doubtful: 0..=self.compact_revision, current_at: revision, ..self }
+    }
+
+    fn advance(&mut self) -> Result<Option<ChangeRow>, StorageError> {
+        loop {
+            if let Some(change) = self.batch.next() {
+                return Ok(Some(change));
+            }
+            let Some(mut change) = self.changes.next().transpose()? else { return Ok(None) };
+            if change.at.main > self.compact_revision {
+                self.load_next_value(&mut change)?;
+                return Ok(Some(change));
+            }
+            self.batch = self.read_compacted(change)?.into_iter();
+        }
+    }
+
+    /// Reads the separate value of a change after the compact revision.
+    fn load_next_value(&mut self, change: &mut ChangeRow) -> Result<(), StorageError> {
+        let large = change.written.as_mut().filter(|version| version.is_large());
+        let Some((version, values)) = large.zip(self.values.as_mut()) else { return Ok(()) };
+
+        let row = values.next().transpose()?.filter(|(id, _)| id[..] == change.at.encode());
+        set_value(version, row.map(|(_, value)| value))
+    }
+
+    /// Reads a batch of changes that begins with `first`. Only its last one may be after the compact
+    /// revision.
+    fn read_compacted(&mut self, first: ChangeRow) -> Result<Vec<ChangeRow>, StorageError> {
         let mut batch = Vec::new();
-        let mut rows = 0;
-        while rows < CHANGE_BATCH_ROWS
-            && let Some(change) = self.changes.next().transpose()?
-        {
-            rows += change.cost_rows();
-            batch.push((change, None));
+        let mut bytes = 0;
+        let mut next = Some(first);
+        while let Some(change) = next.take_if(|next| next.at.main <= self.compact_revision) {
+            let value_bytes = change.written.as_ref().map_or(0, Version::value_bytes);
+            bytes += READ_ROW_OVERHEAD as usize + change.key.len() + value_bytes;
+            if !change.is_deletion() || change.at.main == self.compact_revision {
+                batch.push(change);
+            }
+            if bytes < VALUE_BATCH_BYTES {
+                next = self.changes.next().transpose()?;
+            }
         }
 
-        let mut puts: Vec<_> =
-            batch.iter_mut().filter(|(row, _)| !row.kind.is_deletion()).collect();
-        puts.sort_unstable_by(|(one, _), (other, _)| one.key.cmp(&other.key));
-
-        let keys: Vec<&[u8]> = puts.iter().map(|(change, _)| change.key.as_ref()).collect();
-        let found = self.view.get_many(LATEST, &keys)?;
-        for ((_, latest), row) in puts.into_iter().zip(found) {
-            *latest = row;
+        let current = self.current_versions(&batch)?;
+        batch.retain(|change| {
+            !self.is_doubtful(change) || current.binary_search(&change.at).is_ok()
+        });
+        if self.values.is_some() {
+            load_values(self.view, batch.iter_mut().filter_map(|change| change.written.as_mut()))?;
         }
 
-        self.batch = batch.into_iter();
-        Ok(())
+        if let Some(mut change) = next {
+            self.load_next_value(&mut change)?;
+            batch.push(change);
+        }
+        Ok(batch)
     }
 
-    fn advance(&mut self) -> Result<Option<ScannedChange>, StorageError> {
-        if self.batch.len() == 0 {
-            self.read_batch()?;
+    fn is_doubtful(&self, change: &ChangeRow) -> bool {
+        !change.is_deletion() && self.doubtful.contains(&change.at.main)
+    }
+
+    /// For the keys of the doubtful changes, the changes whose versions are current, in order.
+    fn current_versions(&mut self, batch: &[ChangeRow]) -> Result<Vec<Change>, StorageError> {
+        let mut current = Vec::new();
+        let mut keys = Vec::new();
+        for change in batch.iter().filter(|change| self.is_doubtful(change)) {
+            match self.remembered.get(&change.key) {
+                Some(written) => current.extend(*written),
+                None => keys.push(&change.key[..]),
+            }
         }
-        let Some((change, latest)) = self.batch.next() else { return Ok(None) };
-        if change.kind.is_deletion() {
-            return Ok(Some(ScannedChange { change, version: None, end: None }));
+        keys.sort_unstable();
+        keys.dedup();
+
+        let after = Change::last_of(self.current_at);
+        for (key, row) in keys.iter().zip(self.view.get_many(LATEST, &keys)?) {
+            let newest = row.map(|row| Version::decode(&row)).transpose()?;
+            match newest.map(|version| version.written) {
+                Some(written) if written <= after => current.push(written),
+                newest => {
+                    let version = old_version(self.view, key, newest, after)?;
+                    let written = version.map(|version| version.written);
+                    self.remember(key, written);
+                    current.extend(written);
+                }
+            }
         }
 
-        let latest = latest.map(|row| Version::decode("latest", &row)).transpose()?;
-        let newest = latest.as_ref().map(|version| version.written);
-        if newest == Some(change.at) {
-            return Ok(Some(ScannedChange { change, version: latest, end: None }));
-        }
+        current.sort_unstable();
+        Ok(current)
+    }
 
-        let ended = ended_version(self.view, &change.key, newest, change.at)?;
-        let (version, end) = ended.filter(|(version, _)| version.written == change.at).unzip();
-        Ok(Some(ScannedChange { change, version, end }))
+    fn remember(&mut self, key: &[u8], written: Option<Change>) {
+        if self.remembered_bytes > REMEMBERED_BYTES {
+            self.remembered.clear();
+            self.remembered_bytes = 0;
+        }
+        self.remembered_bytes += READ_ROW_OVERHEAD + key.len() as u64;
+        self.remembered.insert(Bytes::copy_from_slice(key), written);
     }
 }
 
-impl Iterator for ChangeScan<'_> {
-    type Item = Result<ScannedChange, StorageError>;
+impl Iterator for HistoryScan<'_> {
+    type Item = Result<ChangeRow, StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.advance().transpose()

@@ -10,8 +10,8 @@ use balsa_raft_storage::{Keyspace, Mutation, Order, Scan, StateStore, StateView,
 use bytes::Bytes;
 use twox_hash::XxHash3_128;
 
-use super::live::LiveBytes;
 use super::rows::{KEYSPACE_COUNT, LATEST};
+use super::totals::RowTotals;
 
 /// A view with uncommitted changes on top. It implements [`StateView`], so a command sees the
 /// writes of earlier commands in its batch through the same code that reads committed state.
@@ -25,7 +25,7 @@ pub(crate) struct Overlay {
     /// See [`Overlay::memory_bytes`].
     memory_bytes: usize,
     /// Must be updated for each row outside `meta` that is added or removed.
-    pub live: LiveBytes,
+    pub totals: RowTotals,
 }
 
 /// The memory that a changed row takes beyond its key and value, in bytes: its place in the map and
@@ -34,8 +34,8 @@ pub(super) const CHANGE_OVERHEAD: usize = 256;
 
 impl Overlay {
     pub(crate) fn new(base: Arc<dyn StateView>, recent: RowCache) -> Overlay {
-        let live = LiveBytes::default();
-        Overlay { base, recent, changed: Default::default(), memory_bytes: 0, live }
+        let totals = RowTotals::default();
+        Overlay { base, recent, changed: Default::default(), memory_bytes: 0, totals }
     }
 
     /// An upper bound on the memory that the changes take, in bytes.
@@ -48,16 +48,16 @@ impl Overlay {
         self.changed[usize::from(space.0)].insert(key, Some(value));
     }
 
-    /// Puts a row, and counts it in [`Overlay::live`].
+    /// Puts a row, and counts it in [`Overlay::totals`].
     pub(crate) fn add(&mut self, space: Keyspace, key: Bytes, value: Bytes) {
-        self.live.add(space, key.len() + value.len());
+        self.totals.add(space, key.len() + value.len());
         self.put(space, key, value);
     }
 
     /// Deletes a row that exists with a value of this length, and subtracts it from
-    /// [`Overlay::live`].
+    /// [`Overlay::totals`].
     pub(crate) fn remove(&mut self, space: Keyspace, key: Bytes, value_bytes: usize) {
-        self.live.subtract(space, key.len() + value_bytes);
+        self.totals.subtract(space, key.len() + value_bytes);
         self.delete(space, key);
     }
 

@@ -11,14 +11,13 @@ use crate::types::response::KeyValue;
 pub(crate) const META: Keyspace = Keyspace(0);
 pub(crate) const LATEST: Keyspace = Keyspace(1);
 pub(crate) const CHANGES: Keyspace = Keyspace(2);
-pub(crate) const ENDED: Keyspace = Keyspace(3);
-pub(crate) const MARKS: Keyspace = Keyspace(4);
-pub(crate) const LEASES: Keyspace = Keyspace(5);
-pub(crate) const VALUES: Keyspace = Keyspace(6);
-pub(crate) const KEYSPACE_COUNT: usize = 7;
+pub(crate) const MARKS: Keyspace = Keyspace(3);
+pub(crate) const LEASES: Keyspace = Keyspace(4);
+pub(crate) const VALUES: Keyspace = Keyspace(5);
+pub(crate) const KEYSPACE_COUNT: usize = 6;
 /// The names of the keyspaces, indexed by number.
 pub(crate) const KEYSPACE_NAMES: [&str; KEYSPACE_COUNT] =
-    ["meta", "latest", "changes", "ended", "marks", "leases", "values"];
+    ["meta", "latest", "changes", "marks", "leases", "values"];
 
 /// Identifies a change by revision and sub-revision. Ordered chronologically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -52,75 +51,32 @@ pub(crate) enum Value {
     Separate { bytes: u32 },
 }
 
-/// What a change did to its key. `previous` is the key's preceding change, which wrote the version
-/// that is being replaced or deleted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ChangeKind {
-    Created,
-    Updated { previous: Change },
-    Deleted { previous: Change },
-}
-
-/// A row of `changes`.
+/// A row of `changes`: a put or a deletion of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ChangeRow {
     pub at: Change,
-    pub kind: ChangeKind,
+    pub key: Bytes,
+    /// The version that a put wrote; `None` for a deletion.
+    pub written: Option<Version>,
+    /// The version that the change replaced or deleted; `None` if the key did not exist.
+    pub previous: Option<VersionLink>,
     /// Whether the change has a row in `marks`; see [`MARK_INTERVAL`].
     pub is_marked: bool,
-    /// Whether the version that it ended has a row in `values`.
-    pub ends_value: bool,
-    /// What a put wrote. Without it, the version must be looked up.
-    pub header: Option<VersionHeader>,
-    pub key: Bytes,
 }
 
-/// A version without its value, as the change that wrote it records it. So the size of a backup,
-/// and the event for a large value, take no lookup of the version.
+/// Points to a version, which a compaction may have removed since.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct VersionHeader {
-    create: i64,
-    version: i64,
-    lease: LeaseId,
-    pub value_bytes: u32,
-}
-
-impl From<&Version> for VersionHeader {
-    fn from(written: &Version) -> VersionHeader {
-        let Version { create, version, lease, .. } = *written;
-        let value_bytes = written.value_bytes().try_into();
-        let value_bytes = value_bytes.expect("a value is smaller than a command");
-        VersionHeader { create, version, lease, value_bytes }
-    }
+pub(crate) struct VersionLink {
+    /// The change that wrote the version, and whose row has it.
+    pub written: Change,
+    /// The length of its value, so that a compaction can remove the version without reading it.
+    pub value_bytes: usize,
 }
 
 /// A read at an old revision seeks to the key's next mark after that revision, and follows the
 /// changes back from there. A change is marked if the version number that it replaces is a multiple
 /// of this interval. Every deletion is marked too.
 pub(crate) const MARK_INTERVAL: i64 = 8;
-
-impl ChangeKind {
-    /// The change in the number of keys: 1, 0 or -1.
-    pub(crate) fn added_keys(self) -> i64 {
-        match self {
-            ChangeKind::Created => 1,
-            ChangeKind::Updated { .. } => 0,
-            ChangeKind::Deleted { .. } => -1,
-        }
-    }
-
-    /// The change that wrote the replaced or deleted version; `None` if the key was created.
-    pub(crate) fn previous(self) -> Option<Change> {
-        match self {
-            ChangeKind::Created => None,
-            ChangeKind::Updated { previous } | ChangeKind::Deleted { previous } => Some(previous),
-        }
-    }
-
-    pub(crate) fn is_deletion(self) -> bool {
-        matches!(self, ChangeKind::Deleted { .. })
-    }
-}
 
 impl Version {
     /// The version that a missing key compares as.
@@ -181,130 +137,129 @@ impl Version {
         })
     }
 
-    /// Encodes the version as a row of `latest` or `ended`.
-    pub(crate) fn encode(&self) -> Bytes {
-        let (separate, inline) = match &self.value {
-            Value::Inline(value) => (0, &value[..]),
-            Value::Separate { bytes } => (*bytes, &[][..]),
-        };
+    /// A link to this version.
+    pub(crate) fn link(&self) -> VersionLink {
+        VersionLink { written: self.written, value_bytes: self.value_bytes() }
+    }
 
-        let mut out = Vec::with_capacity(24 + inline.len());
-        put_varint(&mut out, self.create as u64);
-        put_varint(&mut out, self.written.main as u64);
-        put_varint(&mut out, u64::from(self.written.sub));
-        put_varint(&mut out, self.version as u64);
-        put_varint(&mut out, self.lease.0 as u64);
-        put_varint(&mut out, separate.into());
-        out.extend_from_slice(inline);
+    /// Encodes the version as a row of `latest`. A large value is left out.
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut out = Vec::with_capacity(VERSION_FIELDS_BYTES + self.inline_value().len());
+        self.encode_into(&mut out);
         out.into()
     }
 
-    /// Decodes a row. The keyspace name is used in the error message.
-    pub(crate) fn decode(space: &str, row: &Bytes) -> Result<Version, StorageError> {
-        let read = |rest: &mut &[u8]| {
-            let create = take_varint(rest)? as i64;
-            let main = take_varint(rest)? as i64;
-            let sub = u32::try_from(take_varint(rest)?).ok()?;
-            let version = take_varint(rest)? as i64;
-            let lease = LeaseId(take_varint(rest)? as i64);
-            let value = match u32::try_from(take_varint(rest)?).ok()? {
-                0 => Value::Inline(row.slice_ref(rest)),
-                bytes => rest.is_empty().then_some(Value::Separate { bytes })?,
-            };
-            Some(Version { create, written: Change { main, sub }, version, lease, value })
+    fn encode_into(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.create as u64);
+        put_varint(out, self.written.main as u64);
+        put_varint(out, u64::from(self.written.sub));
+        put_varint(out, self.version as u64);
+        put_varint(out, self.lease.0 as u64);
+        put_varint(out, if self.is_large() { self.value_bytes() as u64 } else { 0 });
+        out.extend_from_slice(self.inline_value());
+    }
+
+    /// The part of the value that is stored in the version's own rows.
+    fn inline_value(&self) -> &[u8] {
+        match &self.value {
+            Value::Inline(value) if !self.is_large() => value,
+            Value::Inline(_) | Value::Separate { .. } => &[],
+        }
+    }
+
+    /// Decodes a row of `latest`.
+    pub(crate) fn decode(row: &Bytes) -> Result<Version, StorageError> {
+        Version::decode_end_of(row, row).ok_or_else(|| corrupt("latest", row))
+    }
+
+    /// Decodes `rest`, which is the end of `row`.
+    fn decode_end_of(row: &Bytes, mut rest: &[u8]) -> Option<Version> {
+        let create = take_varint(&mut rest)? as i64;
+        let written = take_change(&mut rest)?;
+        let version = take_varint(&mut rest)? as i64;
+        let lease = LeaseId(take_varint(&mut rest)? as i64);
+        let value = match u32::try_from(take_varint(&mut rest)?).ok()? {
+            0 => Value::Inline(row.slice_ref(rest)),
+            bytes => rest.is_empty().then_some(Value::Separate { bytes })?,
         };
-        read(&mut row.as_ref()).ok_or_else(|| corrupt(space, row))
+        Some(Version { create, written, version, lease, value })
     }
 }
 
-/// Change kinds, stored in the first byte of a `changes` row.
-const CREATED: u8 = 0;
-const UPDATED: u8 = 1;
-const DELETED: u8 = 2;
-/// Set in the kind byte if the change is marked.
-const MARKED: u8 = 0x10;
-/// Set in the kind byte for [`ChangeRow::ends_value`].
-const ENDS_VALUE: u8 = 0x20;
-/// Set in the kind byte if the row has a [`VersionHeader`].
-const HAS_HEADER: u8 = 0x40;
+/// The usual length of a version's fields other than the value, in bytes.
+const VERSION_FIELDS_BYTES: usize = 24;
+
+// The flags in the first byte of a row of `changes`.
+const IS_PUT: u8 = 1;
+const HAS_PREVIOUS: u8 = 2;
+const IS_MARKED: u8 = 4;
 
 impl ChangeRow {
+    pub(crate) fn is_deletion(&self) -> bool {
+        self.written.is_none()
+    }
+
+    /// The change in the number of keys: 1, 0 or -1.
+    pub(crate) fn added_keys(&self) -> i64 {
+        i64::from(self.written.is_some()) - i64::from(self.previous.is_some())
+    }
+
     /// How many rows this one counts as where the number of changes to read is limited. A key may
     /// have a megabyte, so each KiB of it counts as another row.
     pub(crate) fn cost_rows(&self) -> usize {
         1 + self.key.len() / 1024
     }
 
-    /// The version that a put wrote, with the length of its value. The value can be read only if
-    /// it [is large](Version::is_large).
-    pub(crate) fn written_version(&self) -> Option<Version> {
-        let VersionHeader { create, version, lease, value_bytes } = self.header?;
-        let value = Value::Separate { bytes: value_bytes };
-        Some(Version { create, written: self.at, version, lease, value })
-    }
-
     pub(crate) fn encode(&self) -> Bytes {
-        let mut out = Vec::with_capacity(32 + self.key.len());
+        let value_bytes = self.written.as_ref().map_or(0, |written| written.inline_value().len());
+        let mut out = Vec::with_capacity(2 * VERSION_FIELDS_BYTES + self.key.len() + value_bytes);
+        out.push(
+            (u8::from(self.written.is_some()) * IS_PUT)
+                | (u8::from(self.previous.is_some()) * HAS_PREVIOUS)
+                | (u8::from(self.is_marked) * IS_MARKED),
+        );
 
-        let kind = match self.kind {
-            ChangeKind::Created => CREATED,
-            ChangeKind::Updated { .. } => UPDATED,
-            ChangeKind::Deleted { .. } => DELETED,
-        };
-        let flags = (u8::from(self.is_marked) * MARKED)
-            | (u8::from(self.ends_value) * ENDS_VALUE)
-            | (u8::from(self.header.is_some()) * HAS_HEADER);
-        out.push(kind | flags);
-
-        if let Some(previous) = self.kind.previous() {
-            put_varint(&mut out, previous.main as u64);
-            put_varint(&mut out, u64::from(previous.sub));
+        if let Some(VersionLink { written, value_bytes }) = self.previous {
+            put_varint(&mut out, written.main as u64);
+            put_varint(&mut out, u64::from(written.sub));
+            put_varint(&mut out, value_bytes as u64);
         }
-        if let Some(header) = self.header {
-            put_varint(&mut out, header.create as u64);
-            put_varint(&mut out, header.version as u64);
-            put_varint(&mut out, header.lease.0 as u64);
-            put_varint(&mut out, header.value_bytes.into());
-        }
+        put_varint(&mut out, self.key.len() as u64);
         out.extend_from_slice(&self.key);
+        if let Some(written) = &self.written {
+            written.encode_into(&mut out);
+        }
         out.into()
     }
 
-    pub(crate) fn decode(key: &[u8], row: &Bytes) -> Result<ChangeRow, StorageError> {
-        let read = |rest: &mut &[u8]| {
-            let (tag, after) = rest.split_first()?;
-            *rest = after;
-
-            let mut previous = || {
-                let main = take_varint(rest)? as i64;
-                let sub = u32::try_from(take_varint(rest)?).ok()?;
-                Some(Change { main, sub })
-            };
-
-            let kind = match *tag & !(MARKED | ENDS_VALUE | HAS_HEADER) {
-                CREATED => ChangeKind::Created,
-                UPDATED => ChangeKind::Updated { previous: previous()? },
-                DELETED => ChangeKind::Deleted { previous: previous()? },
-                _ => return None,
-            };
-
-            let mut header = None;
-            if tag & HAS_HEADER != 0 {
-                header = Some(VersionHeader {
-                    create: take_varint(rest)? as i64,
-                    version: take_varint(rest)? as i64,
-                    lease: LeaseId(take_varint(rest)? as i64),
-                    value_bytes: take_varint(rest)?.try_into().ok()?,
-                });
+    pub(crate) fn decode(id: &[u8], row: &Bytes) -> Result<ChangeRow, StorageError> {
+        let read = || {
+            let at = Change::decode(id)?;
+            let (&flags, mut rest) = row.split_first()?;
+            if flags & !(IS_PUT | HAS_PREVIOUS | IS_MARKED) != 0 {
+                return None;
             }
 
-            let at = Change::decode(key)?;
-            let is_marked = tag & MARKED != 0;
-            let ends_value = tag & ENDS_VALUE != 0;
-            Some(ChangeRow { at, kind, is_marked, ends_value, header, key: row.slice_ref(rest) })
+            let mut previous = None;
+            if flags & HAS_PREVIOUS != 0 {
+                // A link that does not point backwards would make a read loop forever.
+                let written = take_change(&mut rest).filter(|written| *written < at)?;
+                let value_bytes = u32::try_from(take_varint(&mut rest)?).ok()? as usize;
+                previous = Some(VersionLink { written, value_bytes });
+            }
+
+            let key_bytes = usize::try_from(take_varint(&mut rest)?).ok()?;
+            let (key, rest) = rest.split_at_checked(key_bytes)?;
+            let mut written = None;
+            if flags & IS_PUT != 0 {
+                written = Some(Version::decode_end_of(row, rest).filter(|put| put.written == at)?);
+            }
+
+            let is_marked = flags & IS_MARKED != 0;
+            Some(ChangeRow { at, key: row.slice_ref(key), written, previous, is_marked })
         };
 
-        read(&mut row.as_ref()).ok_or_else(|| corrupt("changes", key))
+        read().ok_or_else(|| corrupt("changes", id))
     }
 }
 
@@ -400,18 +355,18 @@ pub(crate) fn corrupt(space: &str, row: &[u8]) -> StorageError {
 
 /// The current version of a key.
 pub(crate) fn latest(view: &dyn StateView, key: &[u8]) -> Result<Option<Version>, StorageError> {
-    view.get(LATEST, key)?.map(|row| Version::decode("latest", &row)).transpose()
+    view.get(LATEST, key)?.map(|row| Version::decode(&row)).transpose()
 }
 
-/// The version of a key that was current right after the change `after`, and the revision that
-/// ended it. `after` must not be compacted, and the version must not be in `latest`. `newest` is
-/// the change that wrote the version in `latest`, if there is one.
-pub(crate) fn ended_version(
+/// The version of a key that was current right after the change `after`. `after` must not be
+/// compacted, and the version must not be in `latest`. `newest` is the change that wrote the version
+/// in `latest`, if there is one.
+pub(crate) fn old_version(
     view: &dyn StateView,
     key: &[u8],
     newest: Option<Change>,
     after: Change,
-) -> Result<Option<(Version, i64)>, StorageError> {
+) -> Result<Option<Version>, StorageError> {
     let prefix = escape(key);
     let start = [prefix.as_slice(), &after.encode(), &[0]].concat();
     let end = [prefix.as_slice(), &[0xff; Change::LENGTH]].concat();
@@ -434,36 +389,30 @@ pub(crate) fn last_mark(
     mark.map(|row| Ok(decode_mark_key(&row?.0)?.1)).transpose()
 }
 
-/// The version that a put wrote, and the revision that ended it, if it has ended.
-pub(crate) fn written_version(
-    view: &dyn StateView,
-    key: &[u8],
-    at: Change,
-) -> Result<(Version, Option<i64>), StorageError> {
-    let newest = match latest(view, key)? {
-        Some(version) if version.written == at => return Ok((version, None)),
-        newest => newest.map(|version| version.written),
-    };
-    let found = ended_version(view, key, newest, at)?.filter(|(version, _)| version.written == at);
-    let (version, end) = found.ok_or_else(|| corrupt("ended", &at.encode()))?;
-    Ok((version, Some(end)))
+/// Reads a change that must exist.
+pub(crate) fn change_at(view: &dyn StateView, at: Change) -> Result<ChangeRow, StorageError> {
+    let id = at.encode();
+    let row = view.get(CHANGES, &id)?.ok_or_else(|| corrupt("changes", &id))?;
+    ChangeRow::decode(&id, &row)
 }
 
-/// Follows the changes of a key from `change` back to the one that ended the version that was
-/// current right after the change `after`. `None` if the key did not exist then.
+/// Reads the version that a put wrote, which must not be compacted.
+pub(crate) fn version_at(view: &dyn StateView, at: Change) -> Result<Version, StorageError> {
+    change_at(view, at)?.written.ok_or_else(|| corrupt("changes", &at.encode()))
+}
+
+/// Follows the changes of a key from `change` back to the version that was current right after the
+/// change `after`. `None` if the key did not exist then.
 pub(crate) fn follow_changes(
     view: &dyn StateView,
     mut change: Change,
     after: Change,
-) -> Result<Option<(Version, i64)>, StorageError> {
-    while let Some(row) = view.get(ENDED, &change.encode())? {
-        let ended = Version::decode("ended", &row)?;
-        if ended.written <= after {
-            return Ok(Some((ended, change.main)));
-        }
-        change = ended.written;
+) -> Result<Option<Version>, StorageError> {
+    while change > after {
+        let Some(previous) = change_at(view, change)?.previous else { return Ok(None) };
+        change = previous.written;
     }
-    Ok(None)
+    version_at(view, change).map(Some)
 }
 
 /// Iterates over the changes from `first` through revision `last`, inclusive.
@@ -485,7 +434,7 @@ pub(crate) fn read_latest(
     row: Result<(Bytes, Bytes), StorageError>,
 ) -> Result<(Bytes, Version), StorageError> {
     let (key, row) = row?;
-    let version = Version::decode("latest", &row)?;
+    let version = Version::decode(&row)?;
     Ok((key, version))
 }
 
@@ -497,6 +446,13 @@ fn put_varint(out: &mut Vec<u8>, mut number: u64) {
         number >>= 7;
     }
     out.push(number as u8);
+}
+
+/// Consumes a revision and a sub-revision from the front.
+fn take_change(bytes: &mut &[u8]) -> Option<Change> {
+    let main = take_varint(bytes)? as i64;
+    let sub = u32::try_from(take_varint(bytes)?).ok()?;
+    Some(Change { main, sub })
 }
 
 /// Consumes a varint from the front. Returns `None` if it is truncated or overflows.
@@ -530,36 +486,34 @@ mod tests {
     #[test]
     fn rows_round_trip() {
         let version = version();
-        assert_eq!(Version::decode("latest", &version.encode()).unwrap(), version);
+        assert_eq!(Version::decode(&version.encode()).unwrap(), version);
         let separate = Version { value: Value::Separate { bytes: 300 }, ..version.clone() };
-        assert_eq!(Version::decode("latest", &separate.encode()).unwrap(), separate);
-        let at = Change { main: 301, sub: 0 };
-        let previous = version.written;
-        for (kind, is_marked) in [
-            (ChangeKind::Created, false),
-            (ChangeKind::Updated { previous }, false),
-            (ChangeKind::Updated { previous }, true),
-            (ChangeKind::Deleted { previous }, true),
-        ] {
-            let row = ChangeRow {
-                at,
-                kind,
-                is_marked,
-                ends_value: !is_marked,
-                header: (!kind.is_deletion()).then(|| VersionHeader::from(&version)),
-                key: Bytes::from_static(b"\0k"),
-            };
-            assert_eq!(ChangeRow::decode(&at.encode(), &row.encode()).unwrap(), row);
+        assert_eq!(Version::decode(&separate.encode()).unwrap(), separate);
+
+        let at = version.written;
+        let link = VersionLink { written: Change { main: 7, sub: 1 }, value_bytes: 300 };
+        for written in [None, Some(version), Some(separate)] {
+            for (previous, is_marked) in [(None, false), (Some(link), false), (Some(link), true)] {
+                let key = Bytes::from_static(b"\0k");
+                let row = ChangeRow { at, key, written: written.clone(), previous, is_marked };
+                assert_eq!(ChangeRow::decode(&at.encode(), &row.encode()).unwrap(), row);
+            }
         }
     }
 
     #[test]
     fn corrupt_rows_are_rejected() {
-        let error = Version::decode("latest", &Bytes::from_static(&[2, 0x80])).unwrap_err();
+        let error = Version::decode(&Bytes::from_static(&[2, 0x80])).unwrap_err();
         assert!(error.to_string().contains("latest"), "{error}");
         let row = Bytes::from_static(&[9]);
         assert!(ChangeRow::decode(&[0; 12], &row).is_err());
         assert!(ChangeRow::decode(&[0; 11], &Bytes::from_static(&[0])).is_err());
+
+        let at = version().written;
+        let previous = Some(version().link());
+        let cycle = ChangeRow { at, key: "k".into(), written: None, previous, is_marked: true };
+        assert!(ChangeRow::decode(&at.encode(), &cycle.encode()).is_err());
+
         assert!(decode_mark_key(b"short").is_err());
         assert!(decode_mark_key(b"a\0b\0\x01000000000000").is_err());
     }
@@ -579,13 +533,12 @@ mod tests {
 
         let change = ChangeRow {
             at: version.written,
-            kind: ChangeKind::Updated { previous: Change { main: 7, sub: 1 } },
-            is_marked: true,
-            ends_value: false,
-            header: Some(VersionHeader::from(&Version { lease: LeaseId(3), ..version })),
             key: Bytes::from_static(b"k"),
+            written: Some(Version { lease: LeaseId(3), ..version }),
+            previous: Some(VersionLink { written: Change { main: 7, sub: 1 }, value_bytes: 9 }),
+            is_marked: true,
         };
-        assert_eq!(change.encode()[..], *b"\x51\x07\x01\x02\x05\x03\x01k");
+        assert_eq!(change.encode()[..], *b"\x07\x07\x01\x09\x01k\x02\xac\x02\x02\x05\x03\x00v");
     }
 
     /// Escaped keys sort like the originals and all versions of a key are adjacent, whatever bytes

@@ -9,8 +9,8 @@ use balsa_raft_storage::{Keyspace, Order, Scan, StateView, StorageError};
 use bytes::Bytes;
 
 use super::rows::{
-    CHANGES, Change, LATEST, MARKS, VALUES, Version, changes, decode_mark_key, ended_version,
-    escape, follow_changes, latest, read_latest,
+    CHANGES, Change, LATEST, MARKS, VALUES, Version, changes, decode_mark_key, escape,
+    follow_changes, latest, old_version, read_latest,
 };
 use crate::mvcc::counts::{BUCKET_MAX, KeyCounts};
 use crate::mvcc::pages::PageCounts;
@@ -72,11 +72,7 @@ impl<'a> Snapshot<'a> {
         match latest(self.view, key)? {
             Some(version) if version.written <= after => Ok(Some(version)),
             _ if self.is_latest(revision) => Ok(None),
-            newest => {
-                let newest = newest.map(|version| version.written);
-                let found = ended_version(self.view, key, newest, after)?;
-                Ok(found.map(|(version, _)| version))
-            }
+            newest => old_version(self.view, key, newest.map(|version| version.written), after),
         }
     }
 
@@ -204,7 +200,7 @@ impl<'a> Snapshot<'a> {
                 return Ok(None);
             }
             if range.contains(&row.key) {
-                change += row.kind.added_keys();
+                change += row.added_keys();
             }
         }
         Ok(Some(change))
@@ -282,8 +278,7 @@ impl<'a> HistoricalScan<'a> {
             }
         };
 
-        let ended = follow_changes(self.view, change, self.after)?;
-        Ok(Some((key, ended.map(|(version, _)| version))))
+        Ok(Some((key, follow_changes(self.view, change, self.after)?)))
     }
 }
 

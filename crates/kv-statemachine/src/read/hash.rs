@@ -1,17 +1,22 @@
 //! Hashes of the state, for checking that replicas are identical.
 
-use balsa_raft_storage::{Order, Scan, StateView, StorageError};
+use std::ops::RangeInclusive;
+
+use balsa_raft_storage::{Order, StateView, StorageError};
 use bytes::Bytes;
 use twox_hash::XxHash3_128;
 
 use crate::codec::backup as codec;
-use crate::mvcc::bulk::{ChangeScan, ScannedChange, VALUE_BATCH_BYTES, ValueScan, load_values};
-use crate::mvcc::rows::{Change, ENDED, LATEST, LEASES, Version, changes};
-use crate::mvcc::snapshot::Snapshot;
+use crate::mvcc::bulk::HistoryScan;
+use crate::mvcc::rows::{Change, ChangeRow, LATEST, LEASES, Version, changes};
+use crate::read::view::KvView;
 use crate::types::error::{KvError, ReadError};
 use crate::types::ids::Revision;
 use crate::types::request::KeyRange;
-use crate::types::response::{HashKv, StateHash};
+use crate::types::response::{HashKv, KeyValue, StateHash};
+
+/// Rows are hashed in chunks of at least this many bytes. The CRC is much slower on short inputs.
+const CHUNK_BYTES: usize = 16 << 10;
 
 /// The hash of some consecutive revisions; see [`KvView::hash_part`](crate::KvView::hash_part).
 #[derive(Clone, Debug)]
@@ -58,14 +63,16 @@ impl HashPart {
 /// etcd caches the hashes from just before its last ten compactions until it restarts. This
 /// function always recomputes the hash.
 ///
-/// `keyless` is the revision of a change that has neither a key nor a value, and that only etcd stores.
+/// The hash reads the history, whereas clients mostly read `latest`. So the last part also verifies
+/// the checksum of `latest`. If a row was lost or altered there, the hash differs from the other
+/// members' hashes.
 pub(crate) fn hash_part(
-    snapshot: Snapshot<'_>,
-    keyless: Option<Revision>,
+    view: &KvView,
     revision: i64,
     part: u8,
     parts: u8,
 ) -> Result<HashPart, ReadError> {
+    let snapshot = view.snapshot();
     if revision > 0 && revision < snapshot.compact_revision {
         return Err(KvError::Compacted.into());
     }
@@ -75,9 +82,6 @@ pub(crate) fn hash_part(
 
     // A negative revision includes no versions, as in etcd.
     let last_revision = if revision == 0 { snapshot.revision } else { revision.max(0) };
-    let everything = KeyRange::from_key(Bytes::from_static(b"\0"));
-    let none_alive = last_revision == 0 || snapshot.count(&everything, last_revision)? == 0;
-
     let result = HashKv {
         revision: Revision(snapshot.revision),
         hash: 0,
@@ -89,51 +93,76 @@ pub(crate) fn hash_part(
         hash.add(b"key");
     }
 
-    // The parts have equal numbers of revisions, from the oldest stored change on.
+    // Only etcd stores this change, which has neither a key nor a value.
+    let keyless = view.standby().and_then(|standby| standby.keyless_revision);
     let keyless = keyless.map(|revision| revision.0).filter(|at| *at <= last_revision);
+
+    // The parts have equal numbers of revisions, from the oldest stored change on.
     let stored = changes(snapshot.view, Change::first_of(0), last_revision).next().transpose()?;
-    let Some(oldest) = stored.map(|change| change.at.main).into_iter().chain(keyless).min() else {
-        return Ok(hash);
-    };
-    let length = (last_revision - oldest) / i64::from(parts) + 1;
-    let first = oldest + i64::from(part) * length;
-    let revisions = first..=last_revision.min(first + length - 1);
-    let mut values = ValueScan::new(snapshot.view, &revisions);
-    let mut keyless = keyless.filter(|at| revisions.contains(at)).map(Change::first_of);
-
-    for item in ChangeScan::new(snapshot.view, &revisions) {
-        let ScannedChange { change, version, end } = item?;
-        if let Some(at) = keyless.take_if(|at| *at < change.at) {
-            hash.add(&codec::change(at, false));
-        }
-        let compacted = change.at.main <= snapshot.compact_revision;
-
-        if change.kind.is_deletion() && !compacted {
-            hash.add(&codec::change(change.at, true));
-            hash.add(&codec::deletion(&change.key));
-        }
-
-        // As in etcd, a lost version is skipped, so the hash differs from the other members' hashes.
-        let Some(mut version) = version else { continue };
-
-        let alive_at = |revision| end.is_none_or(|end| revision < end);
-        let is_included = !compacted
-            || alive_at(last_revision)
-            || (none_alive && alive_at(snapshot.compact_revision));
-
-        if is_included {
-            values.load(&mut version)?;
-            hash.add(&codec::change(change.at, false));
-            for part in codec::key_value_parts(version.to_kv(snapshot.view, &change.key)?) {
-                hash.add(&part);
-            }
-        }
+    if let Some(oldest) = stored.map(|change| change.at.main).into_iter().chain(keyless).min() {
+        let length = (last_revision - oldest) / i64::from(parts) + 1;
+        let first = oldest + i64::from(part) * length;
+        let revisions = first..=last_revision.min(first + length - 1);
+        let keyless = keyless.filter(|at| revisions.contains(at)).map(Change::first_of);
+        add_history(&mut hash, view, &revisions, last_revision, keyless)?;
     }
 
-    if let Some(at) = keyless {
-        hash.add(&codec::change(at, false));
+    if part == parts - 1 {
+        let deviation = view.applied.totals.latest_deviation(snapshot.view)?;
+        if deviation != 0 {
+            hash.add(&deviation.to_be_bytes());
+        }
     }
     Ok(hash)
+}
+
+/// Adds the changes of some revisions to the hash of all versions up to `last_revision`.
+fn add_history(
+    hash: &mut HashPart,
+    view: &KvView,
+    revisions: &RangeInclusive<i64>,
+    last_revision: i64,
+    mut keyless: Option<Change>,
+) -> Result<(), StorageError> {
+    let rows = view.view.as_ref();
+    let compact_revision = view.compact_revision();
+    let mut history = HistoryScan::with_values(rows, &view.applied, revisions);
+
+    let everything = KeyRange::from_key(Bytes::from_static(b"\0"));
+    if *revisions.start() <= compact_revision
+        && view.snapshot().keys(&everything, last_revision)?.next().transpose()?.is_some()
+    {
+        history = history.omit_ended_by(last_revision);
+    }
+
+    let mut chunk = Vec::with_capacity(2 * CHUNK_BYTES);
+    for change in history {
+        let ChangeRow { at, key, written, .. } = change?;
+        if let Some(keyless) = keyless.take_if(|keyless| *keyless < at) {
+            codec::put_change(&mut chunk, keyless, false);
+        }
+        if written.is_none() && at.main == compact_revision {
+            continue;
+        }
+
+        codec::put_change(&mut chunk, at, written.is_none());
+        let kv = match written {
+            Some(version) => version.to_kv(rows, &key)?,
+            None => KeyValue { key, ..KeyValue::default() },
+        };
+        codec::put_key_value(&mut chunk, kv);
+
+        if chunk.len() >= CHUNK_BYTES {
+            hash.add(&chunk);
+            chunk.clear();
+        }
+    }
+
+    if let Some(keyless) = keyless {
+        codec::put_change(&mut chunk, keyless, false);
+    }
+    hash.add(&chunk);
+    Ok(())
 }
 
 /// Where [`state_hash`] gets the large values from. They enter it as the wrapping sum of their
@@ -158,40 +187,35 @@ pub(crate) fn value_hash(view: &dyn StateView, version: &Version) -> Result<u128
 /// A hash of the logical state: the revisions, the rows in `extra`, the leases, all versions that
 /// are current at the last compaction or later, and the deletions since then.
 pub(crate) fn state_hash(
-    snapshot: Snapshot<'_>,
+    view: &KvView,
     extra: impl Iterator<Item = Result<(Bytes, Bytes), StorageError>>,
     values: LargeValues,
 ) -> Result<StateHash, StorageError> {
+    let rows = view.view.as_ref();
     let mut hash = RowHasher(XxHash3_128::new());
-    hash.row(&snapshot.revision.to_be_bytes(), &snapshot.compact_revision.to_be_bytes());
+    hash.row(&view.revision().to_be_bytes(), &view.compact_revision().to_be_bytes());
 
-    for row in extra {
-        let (key, row) = row?;
-        hash.row(&key, &row);
-    }
-    let latest = snapshot.view.scan(LATEST, &[], None, Order::Ascending);
-    let mut value_sum = hash.versions(snapshot.view, latest, values)?;
-    for row in snapshot.view.scan(LEASES, &[], None, Order::Ascending) {
+    let all = |space| rows.scan(space, &[], None, Order::Ascending);
+    for row in extra.chain(all(LATEST)).chain(all(LEASES)) {
         let (key, row) = row?;
         hash.row(&key, &row);
     }
 
-    let compacted = snapshot.compact_revision.max(0);
-    let ended = Change::first_of(compacted + 1).encode();
-    let ended = snapshot.view.scan(ENDED, &ended, None, Order::Ascending);
-    value_sum = value_sum.wrapping_add(hash.versions(snapshot.view, ended, values)?);
-
-    if let LargeValues::Sum(known) = values {
-        value_sum = known;
-    }
-    hash.row(&[], &value_sum.to_be_bytes());
-
-    for row in changes(snapshot.view, Change::first_of(compacted), snapshot.revision) {
-        let row = row?;
-        if row.kind.is_deletion() {
-            hash.row(&row.at.encode(), &row.key);
+    let revisions = 0..=view.revision();
+    let (history, mut value_sum) = match values {
+        LargeValues::Read => (HistoryScan::with_values(rows, &view.applied, &revisions), 0),
+        LargeValues::Sum(sum) => (HistoryScan::new(rows, &view.applied, &revisions), sum),
+    };
+    for change in history {
+        // The link to the previous version is left out, since a backup may lack that version.
+        let change = ChangeRow { previous: None, is_marked: false, ..change? };
+        hash.row(&change.at.encode(), &change.encode());
+        if let Some(version) = change.written.as_ref().filter(|_| values == LargeValues::Read) {
+            value_sum = value_sum.wrapping_add(value_hash(rows, version)?);
         }
     }
+
+    hash.row(&[], &value_sum.to_be_bytes());
     Ok(StateHash(hash.0.finish_128()))
 }
 
@@ -199,45 +223,10 @@ pub(crate) fn state_hash(
 struct RowHasher(XxHash3_128);
 
 impl RowHasher {
-    /// Adds rows of `latest` or `ended`. Returns the sum of their large values, if those are read.
-    fn versions(
-        &mut self,
-        view: &dyn StateView,
-        rows: Scan<'_>,
-        values: LargeValues,
-    ) -> Result<u128, StorageError> {
-        let mut sum = 0_u128;
-        let mut unread = Vec::new();
-        let mut unread_bytes = 0;
-
-        for row in rows {
-            let (key, row) = row?;
-            self.row(&key, &row);
-
-            let version = Version::decode("latest or ended", &row)?;
-            if version.is_large() && values == LargeValues::Read {
-                unread_bytes += version.value_bytes();
-                unread.push(version);
-            }
-            if unread_bytes >= VALUE_BATCH_BYTES {
-                sum = sum.wrapping_add(sum_of_values(view, std::mem::take(&mut unread))?);
-                unread_bytes = 0;
-            }
-        }
-        Ok(sum.wrapping_add(sum_of_values(view, unread)?))
-    }
-
     fn row(&mut self, key: &[u8], value: &[u8]) {
         self.0.write(&(key.len() as u64).to_be_bytes());
         self.0.write(key);
         self.0.write(&(value.len() as u64).to_be_bytes());
         self.0.write(value);
     }
-}
-
-fn sum_of_values(view: &dyn StateView, mut versions: Vec<Version>) -> Result<u128, StorageError> {
-    load_values(view, &mut versions)?;
-    versions
-        .iter()
-        .try_fold(0_u128, |sum, version| Ok(sum.wrapping_add(value_hash(view, version)?)))
 }

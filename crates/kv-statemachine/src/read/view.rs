@@ -131,7 +131,7 @@ impl KvView {
     /// The size of the rows that exist in each keyspace, for [`StateStore::bytes_in_use`]. This is
     /// cheap.
     pub fn keyspace_bytes(&self) -> Vec<(Keyspace, u64)> {
-        self.applied.live.by_keyspace().collect()
+        self.applied.totals.by_keyspace().collect()
     }
 
     /// The most that an operation's deletes write before their space is freed, in bytes. This reads
@@ -170,7 +170,7 @@ impl KvView {
 
     /// The most that deleting all keys would write, in bytes. This is cheap.
     pub fn full_deletion_bytes(&self) -> u64 {
-        written_by_delete(self.applied.live.of(LATEST), self.key_count())
+        written_by_delete(self.applied.totals.of(LATEST), self.key_count())
     }
 
     /// The most that a small delete or the end of any one lease, and then a history compaction,
@@ -180,7 +180,7 @@ impl KvView {
         let deletion = written_by_delete(lease, 0).max(SMALL_DELETION_BYTES);
         // The marks of earlier deletes are removed with tombstones that repeat their keys.
         deletion.min(self.full_deletion_bytes())
-            + self.applied.live.of(MARKS).min(MAX_TOUCHED_BYTES)
+            + self.applied.totals.of(MARKS).min(MAX_TOUCHED_BYTES)
     }
 
     fn range_bytes(&self, range: &KeyRange, limit: u64) -> u64 {
@@ -318,8 +318,7 @@ impl KvView {
     /// Unless `part` is less than `parts`.
     pub fn hash_part(&self, revision: i64, part: u8, parts: u8) -> Result<HashPart, ReadError> {
         assert!(part < parts, "there is no part {part} of {parts}");
-        let keyless = self.standby().and_then(|standby| standby.keyless_revision);
-        hash::hash_part(self.snapshot(), keyless, revision, part, parts)
+        hash::hash_part(self, revision, part, parts)
     }
 
     /// Looks up a lease.
@@ -366,7 +365,7 @@ impl KvView {
     }
 
     pub(crate) fn state_hash_with(&self, values: LargeValues) -> Result<StateHash, StorageError> {
-        hash::state_hash(self.snapshot(), meta::replicated_rows(self.view.as_ref()), values)
+        hash::state_hash(self, meta::replicated_rows(self.view.as_ref()), values)
     }
 
     /// Member attributes, ordered by id. Members that have not set any are omitted.
@@ -444,7 +443,7 @@ impl LatestView {
 /// `changes`.
 ///
 /// A key is written four times: in `changes`, in `marks`, and in the tombstones of `latest` and
-/// `marks`. Its version is written once, and each row adds its revision.
+/// `marks`. Each row adds its revision.
 fn written_by_delete(row_bytes: u64, keys: u64) -> u64 {
     row_bytes.saturating_mul(4).saturating_add(64 * keys)
 }

@@ -3,7 +3,7 @@
 //! | key | value |
 //! |---|---|
 //! | `version` | u32: the newest [format version](crate::Operation::format_version) of any applied command |
-//! | `applied` | applied term u64, applied index u64, revision u64, compact revision u64, compacted through u64, next change to compact: revision u64, sub u32; then the [live bytes](LiveBytes) of each other keyspace u64, and of all values u64 |
+//! | `applied` | applied term u64, applied index u64, revision u64, compact revision u64, compacted through u64, next change to compact: revision u64, sub u32; then the [totals](RowTotals): the size of each other keyspace u64, that of the large values u64, the checksum of `latest` u64 |
 //! | `membership` | format u8, then the membership as of the applied index |
 //! | `member/` id u64 | name length u32, name, count u32, then each client URL: length u32, URL |
 //! | `leases` | number of leases u64, granted so far u64, ticks of the leases' replicated clock u64, index of the last entry that granted or renewed a lease u64 |
@@ -20,9 +20,9 @@ use balsa_raft_storage::{Order, Scan, StateStore, StateView, StorageError};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::codec::standby::{decode_row, encode_row};
-use crate::mvcc::live::LiveBytes;
 use crate::mvcc::overlay::Overlay;
 use crate::mvcc::rows::{Change, META, corrupt};
+use crate::mvcc::totals::RowTotals;
 use crate::state::alarms::Alarms;
 use crate::state::auth;
 use crate::state::leases::LeaseTotals;
@@ -51,15 +51,15 @@ pub(crate) struct AppliedState {
     /// The revision of the last compaction; -1 if there was none.
     pub compact_revision: i64,
     pub progress: RemovalProgress,
-    pub live: LiveBytes,
+    pub totals: RowTotals,
 }
 
 impl AppliedState {
     /// The row of a new store.
     pub(crate) fn new(position: LogId) -> AppliedState {
         let progress = RemovalProgress::default();
-        let live = LiveBytes::default();
-        AppliedState { position, revision: 1, compact_revision: -1, progress, live }
+        let totals = RowTotals::default();
+        AppliedState { position, revision: 1, compact_revision: -1, progress, totals }
     }
 
     /// Reads the row. Returns `None` for a new store.
@@ -75,14 +75,14 @@ impl AppliedState {
     }
 
     pub(crate) fn write(&self, overlay: &mut Overlay) {
-        let mut row = BytesMut::with_capacity(52 + LiveBytes::LENGTH);
+        let mut row = BytesMut::with_capacity(52 + RowTotals::LENGTH);
         row.put_u64(self.position.term.0);
         row.put_u64(self.position.index.0);
         row.put_i64(self.revision);
         row.put_i64(self.compact_revision);
         row.put_i64(self.progress.through);
         row.put_slice(&self.progress.next.encode());
-        self.live.encode(&mut row);
+        self.totals.encode(&mut row);
         overlay.put(META, Bytes::from_static(APPLIED_KEY), row.freeze());
     }
 
@@ -92,9 +92,9 @@ impl AppliedState {
             let revision = row.try_get_i64().ok()?;
             let compact_revision = row.try_get_i64().ok()?;
             let through = row.try_get_i64().ok()?;
-            let (next, live) = row.split_at_checked(Change::LENGTH)?;
+            let (next, totals) = row.split_at_checked(Change::LENGTH)?;
             let progress = RemovalProgress::decode(through, next)?;
-            let live = LiveBytes::decode(live)?;
+            let totals = RowTotals::decode(totals)?;
 
             // No real store reaches these limits, so the row is corrupt. Increments could overflow.
             let is_possible = position.term <= Term::LAST
@@ -107,7 +107,7 @@ impl AppliedState {
                 revision,
                 compact_revision,
                 progress,
-                live,
+                totals,
             })
         };
 
@@ -352,7 +352,7 @@ mod tests {
         row.put_u64(index);
         row.put_i64(revision);
         row.put_i64(compact_revision);
-        row.put_bytes(0, 20);
+        row.put_bytes(0, 20 + RowTotals::LENGTH);
         AppliedState::decode(&row.freeze()).ok()
     }
 
@@ -378,7 +378,7 @@ mod tests {
             row.put_i64(5);
             row.put_i64(-1);
             row.put_i64(through);
-            row.put_slice(&[0; 12]);
+            row.put_bytes(0, Change::LENGTH + RowTotals::LENGTH);
             AppliedState::decode(&row.freeze()).ok()
         };
         assert!(removed_through(-1).is_some());

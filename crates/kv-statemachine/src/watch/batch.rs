@@ -1,5 +1,5 @@
-//! Reads consecutive revisions, and collects the events of each watcher that they concern. The hub
-//! and the history readers both do this.
+//! Reads consecutive revisions, and collects the events of each watcher that they concern. The hub,
+//! the shared passes and the history readers all do this.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -11,8 +11,8 @@ use balsa_raft_storage::{StateView, StorageError};
 use super::index::IntervalTree;
 use super::queue::{UpdateQueue, Watcher, wake};
 use super::{Event, EventKind};
-use crate::mvcc::bulk::{VALUE_BATCH_BYTES, load_values};
-use crate::mvcc::rows::{Change, ChangeRow, ENDED, Version, written_version};
+use crate::mvcc::bulk::{VALUE_BATCH_BYTES, find_versions, load_values};
+use crate::mvcc::rows::{ChangeRow, Version, VersionLink};
 use crate::types::ids::Revision;
 use crate::types::response::KeyValue;
 
@@ -125,7 +125,7 @@ impl WatcherIndex {
         change: &ChangeRow,
         mut visit: impl FnMut(&Arc<Watcher>) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
-        let other_filter = if change.kind.is_deletion() { NO_PUT } else { NO_DELETE };
+        let other_filter = if change.is_deletion() { NO_PUT } else { NO_DELETE };
         self.trees[0].containing(&change.key, &mut visit)?;
         self.trees[other_filter].containing(&change.key, &mut visit)
     }
@@ -142,14 +142,14 @@ pub(super) struct BatchPlan<'a> {
     pub changes: usize,
     /// See [`WatchConfig::queue_bytes`](super::WatchConfig::queue_bytes).
     pub queue_bytes: usize,
-    /// Versions that need not be read, by the change that wrote them.
-    pub known: &'a BTreeMap<Change, Version>,
 }
 
 /// The events of consecutive revisions.
 pub(super) struct EventBatch {
     /// The last revision.
     pub through: i64,
+    /// How many changes were read.
+    pub examined: usize,
     /// The watchers for whose events there was no room. They get none, and are no longer in the
     /// index. With each, the size of the permit that was refused if it had the memory to itself.
     pub skipped: Vec<(Arc<Watcher>, Option<u64>)>,
@@ -171,32 +171,49 @@ struct StreamEvents {
 
 impl EventBatch {
     /// Reads a batch from `changes`, which are those of the plan's revisions. `memory` returns the
-    /// permit that a stream's events start with.
+    /// permit that a stream's events start with. After an error, `watchers` still has all watchers.
     pub(crate) fn read(
         plan: &BatchPlan<'_>,
         changes: impl Iterator<Item = Result<ChangeRow, StorageError>>,
         watchers: &mut WatcherIndex,
-        mut memory: impl FnMut(&UpdateQueue) -> Permit,
+        memory: impl FnMut(&UpdateQueue) -> Permit,
     ) -> Result<EventBatch, StorageError> {
         let mut batch = EventBatch {
             through: plan.last,
+            examined: 0,
             skipped: Vec::new(),
             streams: BTreeMap::new(),
             skipped_numbers: BTreeSet::new(),
         };
+        if let Err(error) = batch.fill(plan, changes, watchers, memory) {
+            batch.skipped.iter().for_each(|(watcher, _)| watchers.insert(watcher));
+            return Err(error);
+        }
+        Ok(batch)
+    }
+
+    fn fill(
+        &mut self,
+        plan: &BatchPlan<'_>,
+        changes: impl Iterator<Item = Result<ChangeRow, StorageError>>,
+        watchers: &mut WatcherIndex,
+        mut memory: impl FnMut(&UpdateQueue) -> Permit,
+    ) -> Result<(), StorageError> {
         let mut bytes = 0;
         let mut revision = plan.first;
         let mut pending = Vec::new();
         let mut pending_bytes = 0;
 
-        for (examined, change) in changes.enumerate() {
+        for change in changes {
             let change = change?;
 
-            if change.at.main > revision && (examined >= plan.changes || bytes >= BATCH_BYTES) {
-                batch.through = change.at.main - 1;
+            let is_full = self.examined >= plan.changes || bytes >= BATCH_BYTES;
+            if change.at.main > revision && is_full {
+                self.through = change.at.main - 1;
                 break;
             }
             revision = change.at.main;
+            self.examined += 1;
             bytes += change.key.len();
 
             let concerned = watchers.concerned_by(&change);
@@ -204,20 +221,19 @@ impl EventBatch {
                 continue;
             }
 
-            let event = PendingEvent::read(plan, change, concerned)?;
+            let event = PendingEvent { change, previous: None, watchers: concerned };
             bytes += event.bytes();
             pending_bytes += event.bytes();
             pending.push(event);
 
             // One revision may be of any size, and its events must be charged as they are read.
             if pending_bytes >= VALUE_BATCH_BYTES {
-                batch.add(plan, std::mem::take(&mut pending), watchers, &mut memory)?;
+                self.add(plan, std::mem::take(&mut pending), watchers, &mut memory)?;
                 pending_bytes = 0;
             }
         }
 
-        batch.add(plan, pending, watchers, &mut memory)?;
-        Ok(batch)
+        self.add(plan, pending, watchers, &mut memory)
     }
 
     /// Reads the values of events, and adds the events to the streams of their watchers.
@@ -228,8 +244,14 @@ impl EventBatch {
         watchers: &mut WatcherIndex,
         memory: &mut impl FnMut(&UpdateQueue) -> Permit,
     ) -> Result<(), StorageError> {
+        let links = events.iter().filter_map(PendingEvent::wanted_link);
+        let mut previous = find_versions(plan.view, links.map(|link| link.written))?;
+        for event in &mut events {
+            event.previous = event.change.previous.and_then(|link| previous.remove(&link.written));
+        }
+
         let versions =
-            events.iter_mut().flat_map(|event| [&mut event.written, &mut event.previous]);
+            events.iter_mut().flat_map(|event| [&mut event.change.written, &mut event.previous]);
         load_values(plan.view, versions.flatten())?;
 
         for pending in events {
@@ -266,6 +288,27 @@ impl EventBatch {
             wake(queue.lock());
         }
     }
+}
+
+/// Reads and delivers one batch for the watchers of any streams. Those for whose events there is no
+/// room are left to their streams' history readers.
+///
+/// If the state cannot be read, all watchers are left to those, and this returns `None`. A reader
+/// that meets the error too reports it to its client, and the other watches continue.
+pub(super) fn deliver(
+    plan: &BatchPlan<'_>,
+    changes: impl Iterator<Item = Result<ChangeRow, StorageError>>,
+    watchers: &mut WatcherIndex,
+) -> Option<EventBatch> {
+    let memory = |queue: &UpdateQueue| queue.memory.events.empty_permit();
+    let Ok(mut batch) = EventBatch::read(plan, changes, watchers, memory) else {
+        watchers.take().iter().for_each(|watcher| watcher.fall_behind(plan.first));
+        return None;
+    };
+
+    batch.skipped.iter().for_each(|(watcher, _)| watcher.fall_behind(plan.first));
+    batch.deliver();
+    Some(batch)
 }
 
 impl StreamEvents {
@@ -313,53 +356,33 @@ impl StreamEvents {
     }
 }
 
-/// An event whose large values have not been read yet.
+/// An event whose previous version and large values have not been read yet.
 struct PendingEvent {
     change: ChangeRow,
-    /// `None` for a deletion.
-    written: Option<Version>,
-    /// The version that the change ended, if a watcher wants it.
+    /// The version that the change ended, if a watcher wants it and it is not compacted.
     previous: Option<Version>,
     watchers: Vec<Arc<Watcher>>,
 }
 
 impl PendingEvent {
-    fn read(
-        plan: &BatchPlan<'_>,
-        change: ChangeRow,
-        watchers: Vec<Arc<Watcher>>,
-    ) -> Result<PendingEvent, StorageError> {
-        let mut previous = None;
-        if change.kind.previous().is_some()
-            && watchers.iter().any(|watcher| watcher.request.prev_kv)
-        {
-            let row = plan.view.get(ENDED, &change.at.encode())?;
-            previous = row.map(|row| Version::decode("ended", &row)).transpose()?;
-        }
-
-        let known = plan.known.get(&change.at).cloned();
-        let mut written = known.or_else(|| change.written_version().filter(Version::is_large));
-        if written.is_none() && !change.kind.is_deletion() {
-            written = Some(written_version(plan.view, &change.key, change.at)?.0);
-        }
-
-        Ok(PendingEvent { change, written, previous, watchers })
+    /// The link to the previous version, if a watcher wants that.
+    fn wanted_link(&self) -> Option<VersionLink> {
+        self.change.previous.filter(|_| self.watchers.iter().any(|watcher| watcher.request.prev_kv))
     }
 
     /// What the event adds to a batch.
     fn bytes(&self) -> usize {
         let key_bytes = self.change.key.len();
-        let written = key_bytes + self.written.as_ref().map_or(0, Version::value_bytes);
-        let previous =
-            self.previous.as_ref().map_or(0, |previous| key_bytes + previous.value_bytes());
+        let written = key_bytes + self.change.written.as_ref().map_or(0, Version::value_bytes);
+        let previous = self.wanted_link().map_or(0, |link| key_bytes + link.value_bytes);
         written + previous + (1 + self.watchers.len()) * size_of::<Event>()
     }
 
     fn to_event(&self, view: &dyn StateView) -> Result<Event, StorageError> {
-        let ChangeRow { at, key, .. } = &self.change;
+        let ChangeRow { at, key, written, .. } = &self.change;
         let prev_kv = self.previous.as_ref().map(|version| version.to_kv(view, key)).transpose()?;
 
-        let Some(written) = &self.written else {
+        let Some(written) = written else {
             let mod_revision = Revision(at.main);
             let kv = KeyValue { key: key.clone(), mod_revision, ..KeyValue::default() };
             return Ok(Event { kind: EventKind::Delete, kv, prev_kv });
@@ -373,7 +396,7 @@ mod tests {
     use std::sync::atomic::Ordering;
 
     use super::*;
-    use crate::mvcc::rows::ChangeKind;
+    use crate::mvcc::rows::Change;
     use crate::types::request::KeyRange;
     use crate::watch::{WatchMemory, WatchRequest};
 
@@ -393,8 +416,8 @@ mod tests {
 
     fn put_at(revision: i64) -> ChangeRow {
         let at = Change::first_of(revision);
-        let kind = ChangeKind::Created;
-        ChangeRow { at, kind, is_marked: false, ends_value: false, header: None, key: "k".into() }
+        let written = Some(Version::MISSING);
+        ChangeRow { at, key: "k".into(), written, previous: None, is_marked: false }
     }
 
     fn numbers(watchers: &[Arc<Watcher>]) -> Vec<u64> {

@@ -1,6 +1,5 @@
-//! Reads older changes for the watchers of a stream that are behind.
+//! Reads older changes for the watchers of one stream, at the pace of its client.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -27,8 +26,8 @@ pub(super) struct Backlog {
     refused: Option<(Arc<Watcher>, u64)>,
 }
 
-/// Reads changes for a stream's watchers that are behind. It may block on disk I/O, so it must not
-/// run on a thread that serves connections.
+/// Reads changes for a stream's watchers whose events did not fit in its queue. It may block on disk
+/// I/O, so it must not run on a thread that serves connections.
 pub struct HistoryReader {
     pub(super) hub: Arc<WatchHub>,
     pub(super) queue: Arc<UpdateQueue>,
@@ -133,7 +132,6 @@ impl HistoryReader {
                 last: latest,
                 changes: config.history_changes,
                 queue_bytes: config.queue_bytes,
-                known: &BTreeMap::new(),
             };
             let changes = changes(plan.view, Change::first_of(first), latest);
             EventBatch::read(&plan, changes, &mut self.backlog.index, |_| {

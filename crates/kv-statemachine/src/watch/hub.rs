@@ -20,10 +20,11 @@ use balsa_raft_storage::{Mutation, StateView, StorageError};
 use bytes::Bytes;
 
 use super::WatchConfig;
-use super::batch::{BatchPlan, EventBatch, WatcherIndex};
+use super::batch::{BatchPlan, WatcherIndex, deliver};
+use super::catch_up::CatchUp;
 use super::queue::{UpdateQueue, WatchCounters, WatchCounts, Watcher, wake};
 use crate::mvcc::overlay::{Overlay, RowCache};
-use crate::mvcc::rows::{CHANGES, Change, ChangeRow, ENDED, LATEST, VALUES, Version, changes};
+use crate::mvcc::rows::{CHANGES, Change, ChangeRow, VALUES, changes};
 use crate::read::view::{KvView, LatestView};
 
 /// The value of [`WatchHub::read_through`] if there are no watchers.
@@ -39,15 +40,18 @@ const MAX_INLINE_PREVIOUS_BYTES: usize = 32 << 10;
 pub struct WatchHub {
     latest: LatestView,
     up_to_date: Mutex<LiveWatchers>,
+    catching_up: Mutex<CatchUp>,
     inbox: Mutex<Inbox>,
     /// The revision up to which no up-to-date watcher still needs history: [`Inbox::through`], or
     /// [`NO_WATCHERS`].
     read_through: AtomicI64,
-    /// The rows from [`WatchHub::offer`], and their size in bytes.
-    offered: Mutex<(Vec<Mutation>, usize)>,
+    /// The rows of `values` from [`WatchHub::offer`], and their size in bytes.
+    offered: Mutex<(Vec<(Bytes, Bytes)>, usize)>,
     has_ended: AtomicBool,
     /// See [`WatchHub::set_wake`].
     wake: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    /// See [`WatchHub::set_catch_up_wake`].
+    wake_catch_up: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// See [`WatchHub::configure`].
     config: OnceLock<WatchConfig>,
     pub(super) counts: Arc<WatchCounters>,
@@ -67,8 +71,6 @@ struct LiveWatchers {
     watchers: WatcherIndex,
     /// Ended watchers that may still be in the index. Each batch removes some of them.
     ended: Vec<Watchers>,
-    /// Why an inline delivery has failed. [`WatchHub::distribute`] reports it.
-    failure: Option<StorageError>,
 }
 
 /// Any number of watchers, handed over in constant time.
@@ -85,6 +87,8 @@ pub(super) struct Inbox {
     pub joining: Vec<Arc<Watcher>>,
     /// The watchers to remove from it.
     ended: Vec<Watchers>,
+    /// The watchers that [`WatchHub::catch_up`] has yet to take on.
+    far_behind: Vec<Arc<Watcher>>,
     /// The streams to wake after a batch, by the revision that `through` must have reached, and by
     /// their number.
     pub waiting: BTreeMap<(i64, u64), Arc<UpdateQueue>>,
@@ -95,11 +99,13 @@ impl WatchHub {
         WatchHub {
             latest,
             up_to_date: Mutex::default(),
+            catching_up: Mutex::default(),
             inbox: Mutex::default(),
             read_through: AtomicI64::new(NO_WATCHERS),
             offered: Mutex::default(),
             has_ended: AtomicBool::new(false),
             wake: OnceLock::new(),
+            wake_catch_up: OnceLock::new(),
             config: OnceLock::new(),
             counts: Arc::default(),
         }
@@ -113,6 +119,13 @@ impl WatchHub {
         let _ = self.wake.set(Box::new(wake));
     }
 
+    /// Like [`WatchHub::set_wake`], for [`WatchHub::catch_up`]. The callback also runs when the hub
+    /// [ends](WatchHub::end).
+    pub fn set_catch_up_wake(&self, wake: impl Fn() + Send + Sync + 'static) {
+        // An error means that a callback is already registered.
+        let _ = self.wake_catch_up.set(Box::new(wake));
+    }
+
     /// Replaces the default configuration. Call this once, before adding any watchers.
     pub fn configure(&self, config: WatchConfig) {
         // An error means that a configuration is already in use.
@@ -124,19 +137,15 @@ impl WatchHub {
     /// `view` must be taken before the call. A watcher that is added during the call then starts
     /// after all changes that the call reads.
     ///
-    /// # Errors
-    ///
-    /// If the state cannot be read.
-    pub fn distribute(&self, view: &KvView) -> Result<bool, StorageError> {
-        let LiveWatchers { watchers, ended, failure } = &mut *lock(&self.up_to_date);
-        if let Some(error) = failure.take() {
-            return Err(error);
-        }
+    /// If the state cannot be read, the [history readers](super::HistoryReader) take over, and report
+    /// that to the streams that it concerns.
+    pub fn distribute(&self, view: &KvView) -> bool {
+        let LiveWatchers { watchers, ended } = &mut *lock(&self.up_to_date);
 
         let (mut through, joining) = {
             let mut inbox = self.inbox();
             if view.revision() < inbox.through {
-                return Ok(true);
+                return true;
             }
             ended.append(&mut inbox.ended);
             (inbox.through, std::mem::take(&mut inbox.joining))
@@ -151,7 +160,7 @@ impl WatchHub {
             }
         }
 
-        for watcher in self.close_gap(view, through, joining)? {
+        for watcher in self.close_gap(view, through, joining) {
             watchers.insert(&watcher);
             if watcher.is_behind.load(Ordering::Relaxed) {
                 watcher.set_behind(&mut watcher.queue.lock(), false);
@@ -161,11 +170,28 @@ impl WatchHub {
         if through < view.revision() {
             let changes =
                 changes(view.view.as_ref(), Change::first_of(through + 1), view.revision());
-            through = self.deliver_next(view, through + 1, changes, watchers)?;
+            through = self.deliver_next(view, through + 1, changes, watchers);
         }
 
         self.advance(through);
-        Ok(through < view.revision() || !ended.is_empty())
+        through < view.revision() || !ended.is_empty()
+    }
+
+    /// Delivers one batch of older changes to the watchers that lack too many of them to join.
+    /// Returns whether work remains.
+    ///
+    /// Call this on another thread than [`WatchHub::distribute`], so that it delays no new change.
+    pub fn catch_up(&self, view: &KvView) -> bool {
+        let mut catch_up = lock(&self.catching_up);
+        let far_behind = std::mem::take(&mut self.inbox().far_behind);
+        far_behind.into_iter().for_each(|watcher| catch_up.add(watcher));
+
+        let mut joining = catch_up.step(view, self.config());
+        if !joining.is_empty() {
+            self.inbox().joining.append(&mut joining);
+            self.wake();
+        }
+        !catch_up.is_empty()
     }
 
     /// Records that the up-to-date watchers have all changes up to `through`, and wakes the streams
@@ -184,48 +210,68 @@ impl WatchHub {
     }
 
     /// Delivers the changes up to `through` that joining watchers lack, and returns the watchers
-    /// that are then up to date. If that would delay the others, they stay behind instead.
+    /// that are then up to date. If that would delay the others, they are left to
+    /// [`WatchHub::catch_up`] instead.
     fn close_gap(
         &self,
         view: &KvView,
         through: i64,
         mut joining: Vec<Arc<Watcher>>,
-    ) -> Result<Vec<Arc<Watcher>>, StorageError> {
+    ) -> Vec<Arc<Watcher>> {
         joining.retain(|watcher| !watcher.has_ended());
-        planted!(JoinsTooEarly, return Ok(joining));
+        planted!(JoinsTooEarly, return joining);
+
+        let first_near = through + 1 - self.config().live_changes as i64;
+        let first_near = first_near.max(view.first_complete_revision());
+        self.leave_behind(joining.extract_if(.., |watcher| watcher.next() < first_near).collect());
 
         let late: Vec<_> = joining.extract_if(.., |watcher| watcher.next() <= through).collect();
         let Some(mut first) = late.iter().map(|watcher| watcher.next()).min() else {
-            return Ok(joining);
+            return joining;
         };
-
-        if first < view.first_complete_revision() || self.is_wide_gap(view, first, through)? {
-            late.iter().for_each(|watcher| watcher.fall_behind(0));
-            return Ok(joining);
+        if self.is_wide_gap(view, first, through) {
+            self.leave_behind(late);
+            return joining;
         }
 
         let mut index = WatcherIndex::default();
         late.iter().for_each(|watcher| index.insert(watcher));
         while first <= through && !index.is_empty() {
-            let known = BTreeMap::new();
-            let plan = self.plan(view.view.as_ref(), first, through, &known);
+            let plan = self.plan(view.view.as_ref(), first, through);
             let changes = changes(plan.view, Change::first_of(first), through);
-            first = deliver(&plan, changes, &mut index)? + 1;
+            first = deliver(&plan, changes, &mut index).map_or(through, |batch| batch.through) + 1;
         }
         joining.extend(index.take());
-        Ok(joining)
+        joining
+    }
+
+    /// Leaves watchers to [`WatchHub::catch_up`].
+    fn leave_behind(&self, mut watchers: Vec<Arc<Watcher>>) {
+        if watchers.is_empty() {
+            return;
+        }
+        for watcher in &watchers {
+            watcher.set_behind(&mut watcher.queue.lock(), true);
+        }
+        self.inbox().far_behind.append(&mut watchers);
+        self.wake_catch_up();
+    }
+
+    fn wake_catch_up(&self) {
+        if let Some(wake) = self.wake_catch_up.get() {
+            wake();
+        }
     }
 
     /// Whether the changes of these revisions are too many, or their keys too long, for the hub.
-    fn is_wide_gap(&self, view: &KvView, first: i64, last: i64) -> Result<bool, StorageError> {
+    fn is_wide_gap(&self, view: &KvView, first: i64, last: i64) -> bool {
         let mut rows = 0;
-        for change in changes(view.view.as_ref(), Change::first_of(first), last) {
-            rows += change?.cost_rows();
-            if rows > self.config().history_changes {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+        changes(view.view.as_ref(), Change::first_of(first), last).map_while(Result::ok).any(
+            |change| {
+                rows += change.cost_rows();
+                rows > self.config().history_changes
+            },
+        )
     }
 
     /// Delivers a batch of `changes`, which are the view's from revision `first` on. Returns its
@@ -236,46 +282,30 @@ impl WatchHub {
         first: i64,
         changes: impl Iterator<Item = Result<ChangeRow, StorageError>>,
         watchers: &mut WatcherIndex,
-    ) -> Result<i64, StorageError> {
-        let (rows, _) = std::mem::take(&mut *lock(&self.offered));
+    ) -> i64 {
+        let (values, _) = std::mem::take(&mut *lock(&self.offered));
 
         if first < view.first_complete_revision() {
-            // A snapshot has replaced the state. Each stream works out for itself whether the
-            // changes that it needs still exist.
-            watchers.take().iter().for_each(|watcher| watcher.fall_behind(first));
+            // A snapshot has replaced the state. Only a watcher that starts later may continue.
+            let behind = watchers.take();
+            behind.iter().for_each(|watcher| watcher.advance(first));
+            self.leave_behind(behind);
         }
         if watchers.is_empty() {
-            return Ok(view.revision());
+            return view.revision();
         }
 
         let mut cached = Overlay::new(Arc::clone(&view.view), RowCache::default());
-        let mut known = BTreeMap::new();
-        for row in rows {
-            match row {
-                // The view may be older than this row, and then has another one for the key.
-                Mutation::Put(LATEST, _, row) => {
-                    let version = Version::decode("latest", &row)?;
-                    known.insert(version.written, version);
-                }
-                // A snapshot that was installed since may lack the value of this version.
-                Mutation::Put(ENDED, ..) if first <= view.compact_revision() => {}
-                Mutation::Put(space, id, row) => cached.put(space, id, row),
-                Mutation::Delete(..) => {}
-            }
+        for (id, value) in values {
+            cached.put(VALUES, id, value);
         }
-
-        deliver(&self.plan(&cached, first, view.revision(), &known), changes, watchers)
+        let batch = deliver(&self.plan(&cached, first, view.revision()), changes, watchers);
+        batch.map_or(view.revision(), |batch| batch.through)
     }
 
-    fn plan<'a>(
-        &self,
-        view: &'a dyn StateView,
-        first: i64,
-        last: i64,
-        known: &'a BTreeMap<Change, Version>,
-    ) -> BatchPlan<'a> {
+    fn plan<'a>(&self, view: &'a dyn StateView, first: i64, last: i64) -> BatchPlan<'a> {
         let &WatchConfig { live_changes: changes, queue_bytes, .. } = self.config();
-        BatchPlan { view, first, last, changes, queue_bytes, known }
+        BatchPlan { view, first, last, changes, queue_bytes }
     }
 
     /// The current counts.
@@ -286,8 +316,8 @@ impl WatchHub {
         WatchCounts { streams, watchers: self.inbox().watchers, behind, events, queued_bytes }
     }
 
-    /// Caches a commit's versions and values for the next [`WatchHub::distribute`], if there is
-    /// room. This saves up to three lookups per event; anything else is read from the store.
+    /// Caches a commit's large values for the next [`WatchHub::distribute`], if there is room. This
+    /// saves a lookup and a copy per event; anything else is read from the store.
     ///
     /// Returns the commit's changes for [`WatchHub::committed`] if they are few, or else none.
     pub(crate) fn offer(&self, batch: &[Mutation]) -> Vec<ChangeRow> {
@@ -295,15 +325,13 @@ impl WatchHub {
             return Vec::new();
         }
 
-        let (rows, bytes) = &mut *lock(&self.offered);
+        let (values, bytes) = &mut *lock(&self.offered);
         for mutation in batch {
-            if let Mutation::Put(space @ (LATEST | ENDED | VALUES), key, row) = mutation
-                && *bytes + row.len() <= MAX_OFFERED_BYTES
+            if let Mutation::Put(VALUES, id, value) = mutation
+                && *bytes + value.len() <= MAX_OFFERED_BYTES
             {
-                *bytes += size_of::<Mutation>() + row.len();
-                // The key of a version is not needed, and may be a slice of a large command.
-                let key = if *space == LATEST { Bytes::new() } else { key.clone() };
-                rows.push(Mutation::Put(*space, key, row.clone()));
+                *bytes += value.len();
+                values.push((id.clone(), value.clone()));
             }
         }
 
@@ -332,14 +360,12 @@ impl WatchHub {
         };
         let limit = self.config().inline_events / changes.len();
         let is_cheap = |change| live.watchers.visits_at_most(change, limit);
-        if !is_next || live.failure.is_some() || !changes.iter().all(is_cheap) {
+        if !is_next || !changes.iter().all(is_cheap) {
             return;
         }
 
-        match self.deliver_next(view, first.main, changes.into_iter().map(Ok), &mut live.watchers) {
-            Ok(through) => self.advance(through),
-            Err(error) => live.failure = Some(error),
-        }
+        let changes = changes.into_iter().map(Ok);
+        self.advance(self.deliver_next(view, first.main, changes, &mut live.watchers));
     }
 
     /// Runs the callback registered with [`WatchHub::set_wake`].
@@ -353,6 +379,7 @@ impl WatchHub {
     /// compacted history stops waiting for the hub.
     pub fn end(&self) {
         self.has_ended.store(true, Ordering::SeqCst);
+        self.wake_catch_up();
     }
 
     /// How many revisions of a view are left for [`WatchHub::distribute`].
@@ -417,19 +444,6 @@ impl WatchHub {
     }
 }
 
-/// Delivers one batch. Returns its last revision.
-fn deliver(
-    plan: &BatchPlan<'_>,
-    changes: impl Iterator<Item = Result<ChangeRow, StorageError>>,
-    watchers: &mut WatcherIndex,
-) -> Result<i64, StorageError> {
-    let memory = |queue: &UpdateQueue| queue.memory.events.empty_permit();
-    let mut batch = EventBatch::read(plan, changes, watchers, memory)?;
-    batch.skipped.iter().for_each(|(watcher, _)| watcher.fall_behind(plan.first));
-    batch.deliver();
-    Ok(batch.through)
-}
-
 /// The changes that a commit writes, unless they are more than `limit` rows or have large previous
 /// values.
 fn few_changes(batch: &[Mutation], limit: usize) -> Option<Vec<ChangeRow>> {
@@ -438,12 +452,9 @@ fn few_changes(batch: &[Mutation], limit: usize) -> Option<Vec<ChangeRow>> {
     let mut previous_bytes = 0;
 
     for mutation in batch {
-        if let Mutation::Put(ENDED, _, row) = mutation {
-            previous_bytes += Version::decode("ended", row).ok()?.value_bytes();
-        }
-
         let Mutation::Put(CHANGES, id, row) = mutation else { continue };
         let change = ChangeRow::decode(id, row).ok()?;
+        previous_bytes += change.previous.map_or(0, |previous| previous.value_bytes);
         rows += change.cost_rows();
         if rows > limit {
             return None;

@@ -1,22 +1,24 @@
 //! Watches: streams of key changes for clients.
 //!
 //! ```text
-//!                       up to date                             behind
-//!   commit ──▶ WatchHub ─────────▶ queue of the stream ◀──────────────── HistoryReader
-//!                                          │
-//!                                          ▼
-//!                                  WatchStream::poll
+//!               up to date
+//!   commit ──▶ WatchHub::distribute ──┐
+//!               far behind            │
+//!   history ─▶ WatchHub::catch_up ────┼─▶ queue of the stream ──▶ WatchStream::poll
+//!               slow                  │
+//!   history ─▶ HistoryReader ─────────┘
 //! ```
 //!
 //! A [`WatchStream`] has any number of watchers, and one queue for all their updates.
 //!
 //! - A watcher is **up to date** if it has received all changes that the hub has read. The
 //!   [`WatchHub`] reads each new change once, and finds its watchers in an interval tree.
-//! - A watcher is **behind** if it starts in the past, or if there was no room for its events. The
-//!   stream's owner then reads the missing changes in batches with a [`HistoryReader`], whenever the
-//!   queue is empty.
 //! - A watcher that is new, or has nearly caught up, is **joining**. The hub itself reads the few
 //!   changes that it still lacks, so it can join at any write rate.
+//! - A watcher is **far behind** if it lacks more than that. [`WatchHub::catch_up`] reads the
+//!   history for all such watchers together.
+//! - A watcher is **slow** if there was no room for its events. The stream's owner then reads the
+//!   missing changes in batches with a [`HistoryReader`], whenever the queue is empty.
 //!
 //! So the work for a change is proportional to the watchers that receive it: those that start in
 //! the future or filter it out cost nothing. A slow client uses bounded memory and delays nobody.
@@ -31,9 +33,11 @@
 //! [`WatchUpdate::Compacted`] when changes that it needs are removed.
 //!
 //! This module has no threads and no clock. A node calls [`WatchHub::distribute`] on a thread when
-//! the hub wakes it; the simulator calls it in simulated time.
+//! the hub wakes it, and [`WatchHub::catch_up`] on another; the simulator calls both in simulated
+//! time.
 
 mod batch;
+mod catch_up;
 mod history;
 mod hub;
 mod index;
@@ -58,7 +62,7 @@ pub const REVISION_TOO_LARGE: &str = "the events of one revision exceed";
 pub struct WatchConfig {
     /// After this many changes, a batch of the hub ends with the current revision.
     pub live_changes: usize,
-    /// The same for a [`HistoryReader`]. The hub reads no more than this for joining watchers.
+    /// The same for a batch of older changes. The hub reads no more than this for joining watchers.
     pub history_changes: usize,
     /// How many bytes of events one stream may queue. An empty queue accepts any amount for a single
     /// watcher, since one revision may have many events.

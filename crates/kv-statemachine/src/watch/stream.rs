@@ -127,8 +127,6 @@ impl WatchStream {
         if first < compact_revision {
             let update = WatchUpdate::Compacted { watcher: id, compact_revision };
             self.queue.push(&mut queued, Some(&watcher), update);
-        } else if latest - first >= self.hub.config().live_changes as i64 {
-            queued.unread.push(Arc::clone(&watcher));
         } else {
             inbox.joining.push(Arc::clone(&watcher));
         }

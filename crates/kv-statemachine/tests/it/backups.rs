@@ -103,7 +103,8 @@ fn a_bumped_store_has_only_the_latest_versions() {
     let bumped = before.revision() + 1000;
     assert_eq!((copy.view().revision(), copy.view().compact_revision()), (bumped, bumped));
     assert_eq!(copy.view().key_count(), before.key_count());
-    assert!(copy.rows().iter().all(|(space, ..)| *space != "ended"));
+    let versions = copy.rows().into_iter().filter(|(space, ..)| *space == "changes");
+    assert_eq!(versions.count() as u64, before.key_count());
     assert_eq!(restored(&export(&copy.view()), 0).view().revision(), bumped);
 }
 

@@ -1,5 +1,6 @@
-//! The cost of reads, in rows.
+//! The cost of reads, in rows and seeks.
 
+use balsa_kv_statemachine::backup::Exporter;
 use balsa_kv_statemachine::{
     CompactRequest, DeleteRangeRequest, KeyRange, KvView, Operation, PutRequest, RangeRequest,
     RangeResponse, RequestOp, Revision, SortOrder, SortTarget, TxnRequest,
@@ -294,4 +295,52 @@ fn a_count_reads_no_keys_outside_its_range() {
     let request = RangeRequest { count_only: true, ..RangeRequest::new(KeyRange::prefix("b")) };
     let count = node.view().if_small(100_000, |view| view.range(&request).ok());
     assert_eq!(count.flatten().map(|response| response.count), Some(300));
+}
+
+/// Asserts the most rows and seeks that a hash, a state hash and each half of a backup take.
+#[track_caller]
+fn assert_bulk_reads_within(node: &Node, max_rows: u64, max_seeks: u64) {
+    let view = node.view();
+    let backup = Exporter::measure(node.view()).unwrap();
+    let reads: [(&str, &dyn Fn()); 4] = [
+        ("the hash", &|| assert!(view.hash_kv(0).is_ok())),
+        ("the state hash", &|| assert!(view.state_hash().is_ok())),
+        ("measuring a backup", &|| assert!(Exporter::measure(view.clone()).is_ok())),
+        ("writing a backup", &|| backup.write(&mut std::io::sink()).unwrap()),
+    ];
+
+    for (name, read) in reads {
+        let before = (node.store.reads(), node.store.seeks());
+        read();
+        let rows = node.store.reads() - before.0;
+        let seeks = node.store.seeks() - before.1;
+        assert!(rows <= max_rows && seeks <= max_seeks, "{name} took {rows} rows, {seeks} seeks");
+    }
+}
+
+#[test]
+fn hashes_and_backups_read_the_history_in_order() {
+    let mut node = Node::new();
+    let put = |n: usize| {
+        let value = vec![7; if n.is_multiple_of(20) { 1000 } else { 10 }];
+        Operation::Put(PutRequest::new(format!("k{}", n % 21), value))
+    };
+    node.run_all((0..20_000).map(put));
+    assert_bulk_reads_within(&node, 21_100, 20);
+
+    // Until the compacted rows are removed, each key's version at that revision is searched once.
+    let revision = Revision(node.view().revision() - 100);
+    node.run(Operation::Compact(CompactRequest { revision }));
+    assert!(!node.view().is_compaction_finished());
+    assert_bulk_reads_within(&node, 21_000, 20 + 21 * 12);
+
+    node.finish_compaction();
+    assert_bulk_reads_within(&node, 300, 60);
+}
+
+#[test]
+fn hashes_and_backups_look_up_no_key_of_a_fresh_store() {
+    let mut node = Node::new();
+    node.run_all((0..5000).map(|n| Operation::Put(PutRequest::new(format!("k{n}"), "v"))));
+    assert_bulk_reads_within(&node, 10_100, 20);
 }

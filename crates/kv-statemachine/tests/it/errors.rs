@@ -261,13 +261,28 @@ fn a_transaction_that_writes_is_not_read_only() {
 
 /// Members compare their hashes to find lost data.
 #[test]
-fn a_lost_version_changes_the_hash() {
-    let mut node = Node::new();
-    node.run_all(["a", "b"].map(|key| Operation::Put(PutRequest::new(key, "v"))));
-    let hash = |node: &Node| node.view().hash_kv(0).expect("compute hash").hash;
-    let whole = hash(&node);
-    node.store.commit(vec![Mutation::Delete(Keyspace(1), Bytes::from_static(b"b"))]).unwrap();
-    assert_ne!(hash(&node.restart().unwrap()), whole);
+fn a_lost_or_altered_version_changes_the_hash() {
+    const LATEST: Keyspace = Keyspace(1);
+    const CHANGES: Keyspace = Keyspace(2);
+    let hash_after = |damage: &dyn Fn(&Node) -> Vec<Mutation>| {
+        let mut node = Node::new();
+        node.run_all(["a", "b"].map(|key| Operation::Put(PutRequest::new(key, "v"))));
+        node.store.commit(damage(&node)).unwrap();
+        node.restart().unwrap().view().hash_kv(0).expect("compute hash").hash
+    };
+    let whole = hash_after(&|_| Vec::new());
+
+    for (space, name) in [(LATEST, "latest"), (CHANGES, "changes")] {
+        let last_row = |node: &Node| node.rows().into_iter().rfind(|row| row.0 == name).unwrap();
+        let lost = hash_after(&|node| vec![Mutation::Delete(space, last_row(node).1)]);
+        assert_ne!(lost, whole, "a row of {name} is lost");
+
+        let altered = hash_after(&|node| {
+            let (_, key, row) = last_row(node);
+            vec![Mutation::Put(space, key, [&row[..], b"!"].concat().into())]
+        });
+        assert_ne!(altered, whole, "a value in {name} is altered");
+    }
 }
 
 /// As in etcd, a negative revision includes no versions. History before it may be compacted.

@@ -352,7 +352,7 @@ fn a_lease_has_no_more_keys_than_one_revision_may_delete_long() {
 /// Fills a lease whose row says that only `room` bytes are left.
 fn fill_a_lease(room: u64) {
     const MIB: usize = 1 << 20;
-    const LEASES: Keyspace = Keyspace(5);
+    const LEASES: Keyspace = Keyspace(4);
     let mut node = Node::new();
     node.run(grant(LeaseId(1), 60)).outcome.expect("grant lease");
 

@@ -146,7 +146,7 @@ impl goldenscript::Runner for Session {
             ("rows", []) => {
                 self.node.finish_compaction();
                 let rows = self.node.rows();
-                for name in ["latest", "changes", "ended", "marks", "leases"] {
+                for name in ["latest", "changes", "marks", "leases"] {
                     let count = rows.iter().filter(|row| row.0 == name).count();
                     writeln!(out, "{name} {count}")?;
                 }

@@ -189,7 +189,7 @@ impl Node {
             let sum: u64 = lengths.iter().map(|length| Keyspace::row_bytes(*length)).sum();
 
             // The fields of a change count with a fixed length.
-            let tolerance = if name == "changes" { 16 * lengths.len() as u64 } else { 0 };
+            let tolerance = if name == "changes" { 20 * lengths.len() as u64 } else { 0 };
             assert!(total.abs_diff(sum) <= tolerance, "{at}: {name} has {sum} bytes, not {total}");
         }
     }
@@ -254,12 +254,18 @@ pub(crate) fn correct_lease_index(
 pub(crate) struct CountingStore {
     inner: MemoryState,
     reads: Arc<AtomicU64>,
+    seeks: Arc<AtomicU64>,
     commits: Mutex<Option<Vec<Vec<Mutation>>>>,
 }
 
 impl CountingStore {
     pub(crate) fn new(inner: MemoryState) -> CountingStore {
-        CountingStore { inner, reads: Arc::default(), commits: Mutex::default() }
+        CountingStore {
+            inner,
+            reads: Arc::default(),
+            seeks: Arc::default(),
+            commits: Mutex::default(),
+        }
     }
 
     /// All commits so far. Only a replica from [`Node::recover`] records them.
@@ -271,11 +277,20 @@ impl CountingStore {
     pub(crate) fn reads(&self) -> u64 {
         self.reads.load(Ordering::Relaxed)
     }
+
+    /// The number of lookups and scans that all views have started.
+    pub(crate) fn seeks(&self) -> u64 {
+        self.seeks.load(Ordering::Relaxed)
+    }
 }
 
 impl StateStore for CountingStore {
     fn view(&self) -> Arc<dyn StateView> {
-        Arc::new(CountingView { inner: self.inner.view(), reads: self.reads.clone() })
+        Arc::new(CountingView {
+            inner: self.inner.view(),
+            reads: self.reads.clone(),
+            seeks: self.seeks.clone(),
+        })
     }
 
     fn commit(&self, batch: Vec<Mutation>) -> Result<(), StorageError> {
@@ -329,11 +344,13 @@ impl StateStore for CountingStore {
 struct CountingView {
     inner: Arc<dyn StateView>,
     reads: Arc<AtomicU64>,
+    seeks: Arc<AtomicU64>,
 }
 
 impl StateView for CountingView {
     fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.reads.fetch_add(1, Ordering::Relaxed);
+        self.seeks.fetch_add(1, Ordering::Relaxed);
         self.inner.get(space, key)
     }
 
@@ -344,6 +361,7 @@ impl StateView for CountingView {
         end: Option<&[u8]>,
         order: Order,
     ) -> Scan<'a> {
+        self.seeks.fetch_add(1, Ordering::Relaxed);
         Box::new(self.inner.scan(space, start, end, order).inspect(|_| {
             self.reads.fetch_add(1, Ordering::Relaxed);
         }))

@@ -14,6 +14,7 @@ use balsa_kv_statemachine::{
     RangeRequest, Revision,
 };
 use balsa_raft_core::{Entry, Index, Random};
+use balsa_raft_storage::{Keyspace, Mutation, StateStore};
 use bytes::Bytes;
 
 use crate::support::Node;
@@ -32,14 +33,26 @@ fn poll(stream: &mut WatchStream) -> Option<WatchUpdate> {
 /// Delivers all new changes to the watchers.
 fn distribute(node: &Node) {
     let reader = node.machine.reader();
-    while reader.watch_hub().distribute(&reader.view()).expect("access in-memory store") {}
+    while reader.watch_hub().distribute(&reader.view()) {}
+}
+
+/// Delivers one batch of older changes. Returns whether there are more.
+fn catch_up(node: &Node) -> bool {
+    node.machine.reader().watch_hub().catch_up(&node.view())
+}
+
+/// Does all the work of the hub's two threads.
+fn run_hub(node: &Node) {
+    distribute(node);
+    while catch_up(node) {}
+    distribute(node);
 }
 
 /// Drains all available updates.
 pub(crate) fn updates(node: &Node, stream: &mut WatchStream) -> Vec<WatchUpdate> {
     let mut updates = Vec::new();
     loop {
-        distribute(node);
+        run_hub(node);
         while let Some(update) = poll(stream) {
             updates.push(update);
         }
@@ -336,12 +349,14 @@ fn a_history_reader_reads_ahead_until_the_queue_is_half_full() {
     let value = Bytes::from(vec![0; 100_000]);
     let config = WatchConfig { live_changes: 1, ..WatchConfig::default() };
     node.machine.reader().watch_hub().configure(config);
-    node.run_all((0..200).map(|_| put("a", value.clone())));
+    node.run_all((0..400).map(|_| put("a", value.clone())));
 
     let mut stream = stream(&node);
     let request = WatchRequest { start_revision: Revision(1), ..KeyRange::single("a").into() };
     stream.add(0, request).unwrap();
-    stream.history().expect("the watcher is behind").run(Permit::default()).unwrap();
+    run_hub(&node);
+    while poll(&mut stream).is_some() {}
+    stream.history().expect("the watcher is slow").run(Permit::default()).unwrap();
 
     let queued = node.machine.reader().watch_hub().counts().queued_bytes as usize;
     assert!((config.queue_bytes / 2..config.queue_bytes * 3 / 4).contains(&queued), "{queued}");
@@ -373,7 +388,7 @@ fn a_large_revision_is_read_once_for_all_streams_that_it_does_not_concern() {
     assert!(rows < 3 * KEYS as u64, "{rows} rows were read");
 }
 
-/// The hub serves all clients, so a stream reads those changes itself.
+/// The hub serves all clients, so another thread reads those changes.
 #[test]
 fn the_hub_does_not_read_many_long_keys_for_a_joining_watcher() {
     let mut node = Node::new();
@@ -387,7 +402,7 @@ fn the_hub_does_not_read_many_long_keys_for_a_joining_watcher() {
     let before = node.store.reads();
     distribute(&node);
     let rows = node.store.reads() - before;
-    assert!(rows <= 10 && stream.history().is_some(), "{rows} rows");
+    assert!(rows <= 10 && catch_up(&node), "{rows} rows");
 }
 
 /// Comparing each change with each range would take 180 million steps.
@@ -416,7 +431,7 @@ fn many_watchers_catch_up_while_others_write() {
     const WATCHERS: i64 = 20_000;
     let mut node = Node::new();
     node.run(put("x", "0"));
-    fill_and_delete(&mut node, 100);
+    fill_and_delete(&mut node, 2000);
     let mut stream = stream(&node);
     for id in 1..=WATCHERS {
         let request = WatchRequest {
@@ -427,13 +442,137 @@ fn many_watchers_catch_up_while_others_write() {
     }
     // A write comes between each read of the history and its delivery.
     for _ in 0..10 {
-        let batch = stream.history().map(|history| history.read(Permit::default()).unwrap());
+        let view = node.view();
         node.run(put("x", "1"));
         distribute(&node);
-        batch.into_iter().for_each(|batch| batch.deliver());
+        node.machine.reader().watch_hub().catch_up(&view);
         assert_eq!(poll(&mut stream), None);
     }
     assert_eq!(node.machine.reader().watch_hub().counts().behind, 0);
+}
+
+/// A node whose watchers read the history in batches of 100 changes. Its `busy` key has 10,000
+/// versions, and then `quiet` is written.
+fn node_with_busy_key(queue_bytes: usize) -> Node {
+    let mut node = Node::new();
+    let config =
+        WatchConfig { live_changes: 10, history_changes: 100, queue_bytes, inline_events: 0 };
+    node.machine.reader().watch_hub().configure(config);
+    node.run_all((0..10_000).map(|_| put("busy", "v")));
+    node.run(put("quiet", "v"));
+    node
+}
+
+/// A new stream that watches a key from a revision on.
+fn resume(node: &Node, key: &'static str, revision: i64) -> WatchStream {
+    let mut stream = stream(node);
+    let start_revision = Revision(revision);
+    stream.add(0, WatchRequest { start_revision, ..KeyRange::single(key).into() }).unwrap();
+    stream
+}
+
+#[test]
+fn watchers_that_resume_together_read_the_history_at_most_twice() {
+    // Their revisions are closer together than a batch is long, or further apart.
+    for distance in [0, 7, 330] {
+        let node = node_with_busy_key(1 << 20);
+        let revisions = (0..1000).map(|number| 2 + number * distance % 9900);
+        let mut streams: Vec<_> = revisions.map(|first| resume(&node, "quiet", first)).collect();
+
+        let before = node.store.reads();
+        run_hub(&node);
+        let rows = node.store.reads() - before;
+        assert!(rows <= 2 * 10_500, "{rows} rows at a distance of {distance}");
+        for stream in &mut streams {
+            assert!(stream.history().is_none());
+            assert_eq!(events(&node, stream), ["Put quiet=v create=10002 mod=10002 version=1"]);
+        }
+    }
+}
+
+#[test]
+fn watchers_from_the_start_of_the_history_starve_no_other() {
+    let node = node_with_busy_key(1 << 20);
+    let mut near = resume(&node, "quiet", 9900);
+    let mut far = resume(&node, "quiet", 5000);
+    let mut others = Vec::new();
+    let mut batches_until_event = |stream: &mut WatchStream| {
+        (0..10_000).position(|_| {
+            others.push(resume(&node, "other", 2));
+            distribute(&node);
+            catch_up(&node);
+            poll(stream).is_some()
+        })
+    };
+    assert!(batches_until_event(&mut near).is_some_and(|batches| batches < 10));
+    assert!(batches_until_event(&mut far).is_some());
+}
+
+#[test]
+fn a_slow_watcher_leaves_the_shared_pass() {
+    let node = node_with_busy_key(100_000);
+    let mut slow = resume(&node, "busy", 2);
+    let mut quiet = resume(&node, "quiet", 2);
+    run_hub(&node);
+
+    assert!(matches!(poll(&mut quiet), Some(WatchUpdate::Events { revision: 10_002, .. })));
+    let counts = node.machine.reader().watch_hub().counts();
+    assert!(counts.queued_bytes <= 100_000 && counts.behind == 1, "{counts:?}");
+
+    let expected = (1..=10_000).map(|n| format!("Put busy=v create=2 mod={} version={n}", n + 1));
+    assert!(events(&node, &mut slow).into_iter().eq(expected));
+}
+
+#[test]
+fn a_shared_pass_ends_when_its_watchers_are_gone_or_its_history_is_removed() {
+    let mut node = node_with_busy_key(1 << 20);
+    let dropped = resume(&node, "quiet", 2);
+    distribute(&node);
+    assert!(catch_up(&node));
+    drop(dropped);
+    assert!(!catch_up(&node));
+
+    let mut compacted = resume(&node, "quiet", 2);
+    let mut later = resume(&node, "quiet", 5000);
+    distribute(&node);
+    assert!(catch_up(&node));
+    node.run(compact(5000));
+    node.finish_compaction();
+    let update = WatchUpdate::Compacted { watcher: 0, compact_revision: 5000 };
+    assert_eq!(updates(&node, &mut compacted), [update]);
+    assert_eq!(events(&node, &mut later).len(), 1);
+}
+
+/// A member repairs its state while it runs, so its watches must outlive the damage.
+#[test]
+fn a_damaged_row_ends_only_the_streams_that_need_it() {
+    const VALUES: Keyspace = Keyspace(5);
+    let mut node = Node::new();
+    node.run(put("a", vec![0; 1000]));
+    let (_, id, _) = node.rows().into_iter().find(|row| row.0 == "values").unwrap();
+    node.store.commit(vec![Mutation::Delete(VALUES, id)]).unwrap();
+
+    let mut damaged = stream(&node);
+    damaged.add(0, WatchRequest { prev_kv: true, ..KeyRange::single("a").into() }).unwrap();
+    let mut intact = resume(&node, "a", 0);
+    node.run(put("a", "1"));
+    run_hub(&node);
+
+    let reader = damaged.history().expect("the hub has left the watcher to its stream");
+    assert!(reader.run(Permit::default()).is_err_and(|error| error.is_damage()));
+    assert_eq!(events(&node, &mut intact).len(), 1);
+    node.run(put("a", "2"));
+    assert_eq!(events(&node, &mut intact).len(), 1);
+}
+
+#[test]
+fn a_watch_from_the_start_looks_up_no_small_version() {
+    let node = node_with_busy_key(100 << 20);
+    let mut stream = resume(&node, "busy", 2);
+    let before = node.store.seeks();
+    assert_eq!(events(&node, &mut stream).len(), 10_000);
+    let seeks = node.store.seeks() - before;
+    assert!(seeks <= 110, "{seeks} seeks for 100 batches");
 }
 
 /// A client that stops reading uses bounded memory, and receives all events when it resumes.
@@ -620,8 +759,9 @@ fn run_random(seed: u64) {
             }
             8 => {
                 let reader = node.machine.reader();
-                reader.watch_hub().distribute(&reader.view()).expect("access in-memory store");
+                reader.watch_hub().distribute(&reader.view());
             }
+            9 if rng.one_in(2) => drop(catch_up(&node)),
             9 => drop(node.idle()),
             _ => {
                 for (stream, returned) in &mut streams {

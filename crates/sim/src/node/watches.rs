@@ -1,4 +1,4 @@
-//! A node's watch hub thread, and wakers for simulated time.
+//! A node's threads for watches, and wakers for simulated time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,7 +6,6 @@ use std::task::Wake;
 
 use balsa_kv_statemachine::watch::{WatchCounts, WatchMemory, WatchStream};
 use balsa_kv_statemachine::{KvReader, KvView};
-use balsa_raft_storage::StorageError;
 
 /// Whether a thread or a task was woken since it last ran.
 #[derive(Debug, Default)]
@@ -33,24 +32,50 @@ impl Wake for WakeFlag {
     }
 }
 
-/// The thread that distributes new changes to watchers.
+/// The thread that distributes new changes to watchers, and the one that reads the history for them.
 ///
-/// It takes a view of the state in one run and uses it in the next, because on a real node any
+/// Each takes a view of the state in one run and uses it in the next, because on a real node any
 /// other thread may run in between.
 pub struct WatchThread {
     reader: KvReader,
+    live: Loop,
+    catch_up: Loop,
+}
+
+/// One of the two threads.
+#[derive(Default)]
+struct Loop {
     woken: Arc<WakeFlag>,
     /// The view that was taken and not yet used.
     view: Option<KvView>,
 }
 
+impl Loop {
+    fn has_work(&self) -> bool {
+        self.view.is_some() || self.woken.is_set()
+    }
+
+    /// Takes a view, or calls `work` with the one taken earlier. That returns whether work remains.
+    fn run(&mut self, reader: &KvReader, work: impl FnOnce(&KvView) -> bool) {
+        match self.view.take() {
+            Some(view) if work(&view) => self.woken.set(),
+            Some(_) => {}
+            None => self.view = self.woken.take().then(|| reader.view()),
+        }
+    }
+}
+
 impl WatchThread {
-    /// Creates the thread for a store.
+    /// Creates the threads for a store.
     pub fn new(reader: KvReader) -> WatchThread {
-        let woken = Arc::new(WakeFlag::default());
-        let waker = Arc::clone(&woken);
-        reader.watch_hub().set_wake(move || waker.set());
-        WatchThread { reader, woken, view: None }
+        let live = Loop::default();
+        let woken = Arc::clone(&live.woken);
+        reader.watch_hub().set_wake(move || woken.set());
+
+        let catch_up = Loop::default();
+        let woken = Arc::clone(&catch_up.woken);
+        reader.watch_hub().set_catch_up_wake(move || woken.set());
+        WatchThread { reader, live, catch_up }
     }
 
     /// Creates a watch stream without watchers.
@@ -60,27 +85,14 @@ impl WatchThread {
 
     /// Whether there may be changes that have not been distributed.
     pub fn has_work(&self) -> bool {
-        self.view.is_some() || self.woken.is_set()
+        self.live.has_work() || self.catch_up.has_work()
     }
 
-    /// Takes a view of the state, or distributes the changes of the view taken earlier.
-    ///
-    /// # Errors
-    ///
-    /// If the state cannot be read.
-    pub fn run(&mut self) -> Result<(), StorageError> {
-        match self.view.take() {
-            Some(view) => {
-                if self.reader.watch_hub().distribute(&view)? {
-                    self.woken.set();
-                }
-            }
-            None => {
-                self.woken.take();
-                self.view = Some(self.reader.view());
-            }
-        }
-        Ok(())
+    /// Runs each thread that has work.
+    pub fn run(&mut self) {
+        let hub = self.reader.watch_hub();
+        self.live.run(&self.reader, |view| hub.distribute(view));
+        self.catch_up.run(&self.reader, |view| hub.catch_up(view));
     }
 
     /// The store's watcher counts.

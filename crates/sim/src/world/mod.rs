@@ -348,9 +348,7 @@ impl World {
             WorldEvent::TransferBack { node } => self.transfer_back(node),
             WorldEvent::ClientRequest { client } => self.send_client_request(client)?,
             WorldEvent::WatchStep { client } => self.step_watch_client(client),
-            WorldEvent::RunWatchHub { node, process_run } => {
-                self.run_watch_hub(node, process_run)?
-            }
+            WorldEvent::RunWatchHub { node, process_run } => self.run_watch_hub(node, process_run),
             WorldEvent::SendUpdates { client, connection } => {
                 self.send_updates(client, connection)?
             }

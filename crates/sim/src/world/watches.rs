@@ -339,23 +339,22 @@ impl World {
         }
     }
 
-    /// Runs a node's watch hub thread.
-    pub(super) fn run_watch_hub(&mut self, id: NodeId, process_run: u64) -> Result<(), Failure> {
+    /// Runs the threads of a node's watch hub.
+    pub(super) fn run_watch_hub(&mut self, id: NodeId, process_run: u64) {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process_run == process_run)
         else {
-            return Ok(());
+            return;
         };
         if node.paused_until > self.now {
             self.queue.push(node.paused_until, WorldEvent::RunWatchHub { node: id, process_run });
-            return Ok(());
+            return;
         }
 
         node.hub_scheduled = false;
-        let Some(process) = &mut node.process else { return Ok(()) };
-        process.watches.run().map_err(|error| cannot_read(id, &error))?;
+        let Some(process) = &mut node.process else { return };
+        process.watches.run();
         self.schedule_woken(id);
         self.schedule_all(id);
-        Ok(())
     }
 
     /// Sends updates on a connection until there are none left or the client reads slowly.

@@ -1,0 +1,154 @@
+//! Reads the history once for all watchers that start in the past.
+//!
+//! After a restart, thousands of clients resume their watches together, each from the last revision
+//! that it has seen. Watchers that need the same revision next form a *pass*. A pass reads the
+//! history in batches, and merges with the pass ahead of it when it gets there. At the latest
+//! revision, its watchers join the hub.
+//!
+//! ```text
+//!   revision   100             4000          9000       latest
+//!   at first   a ─────▶        b c           d
+//!   later                      a b c ─────▶  d
+//!   at last                                  a b c d ─────▶ hub
+//! ```
+//!
+//! Reading only for the oldest pass would read each change once, but a watcher that lacks a few
+//! revisions would wait for one that lacks millions. So the oldest pass gets half of the work, and
+//! the others take turns. Any number of watchers that start together thus cost at most two scans of
+//! the history.
+//!
+//! A pass never waits for a client. A watcher whose queue is full leaves it, and continues with its
+//! stream's own [`HistoryReader`](super::HistoryReader).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::batch::{BatchPlan, WatcherIndex, deliver};
+use super::queue::{Watcher, wake};
+use super::{WatchConfig, WatchUpdate};
+use crate::mvcc::rows::{Change, changes};
+use crate::read::view::KvView;
+
+/// The watchers that are catching up together.
+#[derive(Default)]
+pub(super) struct CatchUp {
+    /// By the revision that each needs next.
+    passes: BTreeMap<i64, Pass>,
+    /// How many more changes were read for the oldest pass than for the others.
+    lead_of_oldest: i64,
+    /// The turns of the others go from newer to older passes, and continue below this revision.
+    last_turn: i64,
+}
+
+#[derive(Default)]
+struct Pass {
+    /// By number. They have received more than [`Watcher::next`] says, until they leave the pass.
+    watchers: BTreeMap<u64, Arc<Watcher>>,
+    index: WatcherIndex,
+}
+
+impl CatchUp {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.passes.is_empty()
+    }
+
+    pub(crate) fn add(&mut self, watcher: Arc<Watcher>) {
+        self.passes.entry(watcher.next()).or_default().insert(watcher);
+    }
+
+    /// Delivers one batch of one pass. Returns the watchers that have all changes of the view.
+    pub(crate) fn step(&mut self, view: &KvView, config: &WatchConfig) -> Vec<Arc<Watcher>> {
+        if let Some((first, is_oldest)) = self.next_turn(view.revision()) {
+            let examined = self.advance(first, view, config).max(1) as i64;
+            self.lead_of_oldest += if is_oldest { examined } else { -examined };
+        }
+
+        let finished = self.passes.split_off(&(view.revision() + 1));
+        finished.into_iter().flat_map(|(next, pass)| pass.finish(next)).collect()
+    }
+
+    /// The revision of the pass whose turn it is, and whether that is the oldest one.
+    fn next_turn(&mut self, latest: i64) -> Option<(i64, bool)> {
+        let mut unfinished = self.passes.range(..=latest).map(|(first, _)| *first);
+        let oldest = unfinished.next()?;
+        let Some(newest) = unfinished.next_back() else {
+            self.lead_of_oldest = 0;
+            return Some((oldest, true));
+        };
+        if self.lead_of_oldest <= 0 {
+            return Some((oldest, true));
+        }
+
+        let below = self.passes.range(..self.last_turn.min(latest + 1)).next_back();
+        let below = below.map(|(first, _)| *first).filter(|first| *first > oldest);
+        self.last_turn = below.unwrap_or(newest);
+        Some((self.last_turn, false))
+    }
+
+    /// Delivers a batch of the pass at revision `first`. Returns how many changes it has read.
+    fn advance(&mut self, first: i64, view: &KvView, config: &WatchConfig) -> usize {
+        let Some(mut pass) = self.passes.remove(&first).and_then(Pass::unless_ended) else {
+            return 0;
+        };
+        if first < view.first_complete_revision() {
+            pass.end_as_compacted(view);
+            return 0;
+        }
+
+        let ahead = self.passes.range(first..).next().map_or(i64::MAX, |(next, _)| *next);
+        let last = view.revision().min(ahead - 1);
+        let plan = BatchPlan {
+            view: view.view.as_ref(),
+            first,
+            last,
+            changes: config.history_changes,
+            queue_bytes: config.queue_bytes,
+        };
+        let changes = changes(plan.view, Change::first_of(first), last);
+        let Some(batch) = deliver(&plan, changes, &mut pass.index) else { return 0 };
+
+        for (watcher, _) in &batch.skipped {
+            pass.watchers.remove(&watcher.number);
+        }
+        self.passes.entry(batch.through + 1).or_default().merge(pass);
+        batch.examined
+    }
+}
+
+impl Pass {
+    fn insert(&mut self, watcher: Arc<Watcher>) {
+        self.index.insert(&watcher);
+        self.watchers.insert(watcher.number, watcher);
+    }
+
+    /// Moves the watchers of the smaller pass, so that merging any number of passes is cheap.
+    fn merge(&mut self, mut other: Pass) {
+        if other.watchers.len() > self.watchers.len() {
+            std::mem::swap(self, &mut other);
+        }
+        other.watchers.into_values().for_each(|watcher| self.insert(watcher));
+    }
+
+    /// `None` if all its watchers have ended.
+    fn unless_ended(mut self) -> Option<Pass> {
+        while let Some(last) = self.watchers.last_entry().filter(|last| last.get().has_ended()) {
+            self.index.remove(&last.remove());
+        }
+        (!self.watchers.is_empty()).then_some(self)
+    }
+
+    fn end_as_compacted(self, view: &KvView) {
+        let compact_revision = view.compact_revision();
+        for watcher in self.watchers.values() {
+            let update = WatchUpdate::Compacted { watcher: watcher.id, compact_revision };
+            let mut queued = watcher.queue.lock();
+            watcher.queue.push(&mut queued, Some(watcher), update);
+            wake(queued);
+        }
+    }
+
+    /// Returns the watchers, which have received all changes before revision `next`.
+    fn finish(self, next: i64) -> impl Iterator<Item = Arc<Watcher>> {
+        self.watchers.into_values().inspect(move |watcher| watcher.advance(next))
+    }
+}
