@@ -603,7 +603,7 @@ fn open_rocksdb(
     // `latest` holds the current version of each key: every write and every read looks there. Each
     // large value is looked up in `values`.
     config.options.bloom_filter_keyspaces = vec!["latest".to_owned(), "values".to_owned()];
-    config.options.scanned_keyspaces = vec!["latest".to_owned()];
+    config.options.scanned_keyspaces = KvStateMachine::SCANNED_KEYSPACES.map(str::to_owned).into();
     config.options.appended_keyspaces = vec!["values".to_owned()];
     config.options.compactions_wait_for_space = used_by != StorePurpose::Temporary;
 

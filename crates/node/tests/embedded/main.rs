@@ -15,3 +15,5 @@ mod single;
 mod space;
 mod stalls;
 mod support;
+#[cfg(feature = "rocksdb")]
+mod tombstones;
