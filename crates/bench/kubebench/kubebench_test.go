@@ -144,13 +144,44 @@ func TestInvalidFlagsAreNamed(t *testing.T) {
 		"--pids a":                       "not a process id",
 		"--pids 0":                       "running processes",
 		"--operation list":               "",
-		"--operation lost":               "must be one of compact, ",
+		"--operation lost":               "must be one of backup, compact, ",
 		"--operation compact-under-load": "needs a --rate",
+		"--operation put-past":           "",
+		"--versions 10":                  "--versions is 10",
 		"fill":                           "unexpected argument",
 	} {
 		_, err := parseFlags(strings.Fields(args))
 		expectError(t, err, want)
 	}
+}
+
+func TestEveryBusyKeyHasOneLargeVersionInTwenty(t *testing.T) {
+	w := newWriter(&load{servers: make([]apiServer, 1)}, 0)
+	large := map[string]int{}
+	for _, put := range w.busyVersions(0, largeEvery*busyKeys) {
+		if len(put.ValueBytes()) == largeValueBytes {
+			large[string(put.KeyBytes())]++
+		}
+	}
+	for number := range busyKeys {
+		if count := large[numbered(busyPrefix, number)]; count != 1 {
+			t.Fatalf("key %d has %d large versions, want 1", number, count)
+		}
+	}
+}
+
+func TestAResumedWatcherMustReceiveItsChange(t *testing.T) {
+	want := &mvccpb.KeyValue{Key: []byte("a"), ModRevision: 5}
+	await := func(response clientv3.WatchResponse) error {
+		responses := make(chan clientv3.WatchResponse, 1)
+		responses <- response
+		return awaitChange(responses, want)
+	}
+	earlier := &mvccpb.KeyValue{Key: []byte("a"), ModRevision: 4}
+	expectError(t, await(clientv3.WatchResponse{Events: []*clientv3.Event{{Kv: want}}}), "")
+	expectError(t, await(clientv3.WatchResponse{Events: []*clientv3.Event{{Kv: earlier}}}), "another change")
+	expectError(t, await(clientv3.WatchResponse{}), "0 events")
+	expectError(t, await(clientv3.WatchResponse{CompactRevision: 3}), "compacted")
 }
 
 func TestAnOpenLoopDoesNotWaitForCalls(t *testing.T) {

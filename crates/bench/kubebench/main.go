@@ -71,6 +71,9 @@ type config struct {
 	json           bool
 	operation      string
 	keys, pageSize int
+	versions       int
+	deletedKeys    int
+	repeatFor      time.Duration
 }
 
 func main() {
@@ -140,6 +143,9 @@ func parseFlags(args []string) (config, error) {
 	flags.StringVar(&cfg.operation, "operation", "", "time one operation instead of running the load: "+operationNames())
 	flags.IntVar(&cfg.keys, "keys", 500_000, "the number of keys of put-keys, get-keys and delete-keys")
 	flags.IntVar(&cfg.pageSize, "page-size", podsPerPage, "the number of pods in a page of the operation list")
+	flags.IntVar(&cfg.versions, "versions", 1_000_000, "the number of old versions of put-past and put-distinct")
+	flags.IntVar(&cfg.deletedKeys, "deleted-keys", 100_000, "their number of deleted keys and ended leases")
+	flags.DurationVar(&cfg.repeatFor, "repeat-for", 0, "repeat hash, or a call on the store of put-past, for this long")
 
 	// The flag package prints the usage after every error, which would bury the error.
 	var help strings.Builder
@@ -195,6 +201,9 @@ func (cfg config) validate() error {
 		inRange("list-interval", cfg.listInterval, time.Millisecond, maxDuration),
 		inRange("keys", cfg.keys, 1, maxObjects),
 		inRange("page-size", cfg.pageSize, 1, maxObjects),
+		inRange("versions", cfg.versions, 2*busyKeys, maxObjects),
+		inRange("deleted-keys", cfg.deletedKeys, 0, maxObjects),
+		inRange("repeat-for", cfg.repeatFor, 0, operationTimeout/2),
 	} {
 		if err != nil {
 			return err

@@ -7,6 +7,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -32,6 +33,9 @@ const (
 
 	smallKeyPrefix  = keyPrefix + "keys/"
 	smallValueBytes = 100
+
+	// compactionKey is written at the revision of each compaction.
+	compactionKey = keyPrefix + "compaction"
 )
 
 // operations maps the values of --operation to their functions.
@@ -48,6 +52,30 @@ var operations = map[string]func(*operation, context.Context) error{
 	"compact":            (*operation).compact,
 	"compact-under-load": (*operation).compactUnderLoad,
 	"paced-calls":        (*operation).pacedCalls,
+
+	// A store with a past; see aged.go and resume.go.
+	"put-past":          (*operation).putPast,
+	"put-live":          (*operation).putLive,
+	"put-distinct":      (*operation).putDistinct,
+	"get-busy":          reading(numbered(busyPrefix, 1), 1),
+	"get-busy-old":      readingOld(numbered(busyPrefix, 1), 1),
+	"list-busy":         reading(busyPrefix, busyKeys, clientv3.WithPrefix()),
+	"list-busy-old":     readingOld(busyPrefix, busyKeys, clientv3.WithPrefix()),
+	"list-busy-pages":   (*operation).listBusyPages,
+	"list-busy-keys":    reading(busyPrefix, busyKeys, clientv3.WithPrefix(), clientv3.WithKeysOnly()),
+	"count-busy":        reading(busyPrefix, busyKeys, clientv3.WithPrefix(), clientv3.WithCountOnly()),
+	"poll-queue":        reading(queuePrefix, 0, clientv3.WithFirstCreate()...),
+	"poll-queue-old":    (*operation).pollOldQueue,
+	"lock":              (*operation).contendForLock,
+	"list-leases":       (*operation).listLeases,
+	"lease-ttl":         (*operation).leaseTTL,
+	"watch-busy-prefix": (*operation).watchBusyPrefix,
+	"watch-busy-key":    (*operation).watchBusyKey,
+	"resume-watchers":   (*operation).resumeWatchers,
+	"list-until-eof":    (*operation).listUntilEOF,
+	"status":            (*operation).status,
+	"backup":            (*operation).backup,
+	"defragment":        (*operation).defragment,
 }
 
 // operation is the state of a single operation. It uses the first endpoint, except for the fills
@@ -61,6 +89,13 @@ type operation struct {
 // operationReport is the result of an operation. `kvbench compare` parses its JSON form.
 type operationReport struct {
 	Seconds float64 `json:"seconds"`
+	// Only the operations that --repeat-for repeats have this: the number of calls in that time.
+	Repetitions int `json:"repetitions,omitzero"`
+	// Those and resume-watchers have this: the CPU time of all --pids in that time.
+	CPUSeconds float64 `json:"cpu_seconds,omitzero"`
+	// Only resume-watchers has these: the latency of another client's lists before and meanwhile.
+	ListBefore latency `json:"list_before,omitzero"`
+	ListDuring latency `json:"list_during,omitzero"`
 	// Only compact-under-load has these: the latency of writes before and during the compaction.
 	WriteBefore latency `json:"write_before,omitzero"`
 	WriteDuring latency `json:"write_during,omitzero"`
@@ -76,6 +111,15 @@ type operationReport struct {
 func (r operationReport) String() string {
 	var out strings.Builder
 	fmt.Fprintf(&out, "%.3f s\n", r.Seconds)
+	if r.Repetitions > 1 {
+		fmt.Fprintf(&out, "%d calls\n", r.Repetitions)
+	}
+	if r.CPUSeconds > 0 {
+		fmt.Fprintf(&out, "%.2f s of CPU time\n", r.CPUSeconds)
+	}
+	if r.ListBefore.Count > 0 {
+		fmt.Fprintf(&out, "median of another client's lists: %.1f ms before, %.1f ms meanwhile\n", r.ListBefore.P50Ms, r.ListDuring.P50Ms)
+	}
 	if r.WriteBefore.Count > 0 {
 		fmt.Fprintf(&out, "p99 of writes: %.1f ms before the compaction, %.1f ms during it\n", r.WriteBefore.P99Ms, r.WriteDuring.P99Ms)
 	}
@@ -105,6 +149,32 @@ func runOperation(cfg config, servers []apiServer) (operationReport, error) {
 	return o.report, nil
 }
 
+// measure reports the time and the members' CPU time of the work alone, without its preparation.
+func (o *operation) measure(work func() error) error {
+	before, beforeErr := cpuTimes(o.pids)
+	start := time.Now()
+	err := work()
+	o.report.Seconds = time.Since(start).Seconds()
+
+	after, afterErr := cpuTimes(o.pids)
+	for i := range after {
+		o.report.CPUSeconds += (after[i] - before[i]).Seconds()
+	}
+	return cmp.Or(err, beforeErr, afterErr)
+}
+
+// repeat measures a call that is made once, and then again until --repeat-for has passed.
+func (o *operation) repeat(call func() error) error {
+	return o.measure(func() error {
+		for start := time.Now(); o.report.Repetitions == 0 || time.Since(start) < o.repeatFor; o.report.Repetitions++ {
+			if err := call(); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
 func operationNames() string {
 	return strings.Join(slices.Sorted(maps.Keys(operations)), ", ")
 }
@@ -124,19 +194,28 @@ func (o *operation) putPods(ctx context.Context) error {
 
 // listPods reads all pods in pages, at one revision.
 func (o *operation) listPods(ctx context.Context) error {
-	from := pods.prefix()
+	count, err := o.listInPages(ctx, pods.prefix(), o.pageSize)
+	if err != nil {
+		return err
+	}
+	return expectCount(count, o.pods, "pods")
+}
+
+// listInPages reads a prefix at one revision, and returns its number of keys.
+func (o *operation) listInPages(ctx context.Context, prefix string, pageSize int) (int, error) {
+	from := prefix
 	end := clientv3.GetPrefixRangeEnd(from)
 	var revision int64
 	var count int
 	for {
-		page, err := o.server.Get(ctx, from, clientv3.WithRange(end), clientv3.WithLimit(int64(o.pageSize)), clientv3.WithRev(revision))
+		page, err := o.server.Get(ctx, from, clientv3.WithRange(end), clientv3.WithLimit(int64(pageSize)), clientv3.WithRev(revision))
 		if err != nil {
-			return err
+			return 0, err
 		}
 
 		count += len(page.Kvs)
 		if !page.More || len(page.Kvs) == 0 {
-			return expectCount(count, o.pods, "pods")
+			return count, nil
 		}
 
 		from = string(page.Kvs[len(page.Kvs)-1].Key) + "\x00"
@@ -165,7 +244,7 @@ func (o *operation) replayPods(ctx context.Context) error {
 func (o *operation) putKeys(ctx context.Context) error {
 	value := strings.Repeat("v", smallValueBytes)
 	return o.putInBatches(ctx, o.keys, smallValueBytes, func(_ *writer, number int) clientv3.Op {
-		return clientv3.OpPut(fmt.Sprintf("%s%08d", smallKeyPrefix, number), value)
+		return clientv3.OpPut(numbered(smallKeyPrefix, number), value)
 	})
 }
 
@@ -189,8 +268,10 @@ func (o *operation) deleteKeys(ctx context.Context) error {
 
 // hash hashes the whole history.
 func (o *operation) hash(ctx context.Context) error {
-	_, err := o.server.HashKV(ctx, o.server.endpoint, 0)
-	return err
+	return o.repeat(func() error {
+		_, err := o.server.HashKV(ctx, o.server.endpoint, 0)
+		return err
+	})
 }
 
 // startBackup requests a backup, and abandons it after its first byte.
@@ -208,7 +289,7 @@ func (o *operation) startBackup(ctx context.Context) error {
 // compact discards the whole history, and waits until the member has removed it.
 func (o *operation) compact(ctx context.Context) error {
 	// A compaction keeps the deletions of its own revision, so it needs a later one.
-	response, err := o.server.Put(ctx, keyPrefix+"compaction", "")
+	response, err := o.server.Put(ctx, compactionKey, "")
 	if err != nil {
 		return err
 	}
