@@ -93,7 +93,7 @@ NODE_SEEDS ?= 2000
 # What `make bench` runs: the number of rounds, the loads (see `kvbench compare --help`), a factor
 # for their sizes, and the program that it compares with etcd.
 ROUNDS ?= 3
-LOADS ?= kubernetes,small,everyday,large,replicas
+LOADS ?= kubernetes,small,everyday,large,aged,replicas
 SCALE ?= 1
 BALSA ?= $(TARGET_DIR)/release/balsa
 # An earlier build of it, which takes etcd's place. The results are then only printed.

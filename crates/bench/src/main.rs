@@ -52,7 +52,7 @@ struct CompareArgs {
     clients: PathBuf,
     /// The groups or single loads to run, separated by commas
     #[arg(long, value_enum, value_delimiter = ',')]
-    #[arg(default_value = "kubernetes,small,everyday,large,replicas")]
+    #[arg(default_value = "kubernetes,small,everyday,large,aged,replicas")]
     loads: Vec<Selection>,
     /// The number of rounds; each runs every load once on Balsa and once on etcd
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=100))]
@@ -227,6 +227,7 @@ mod tests {
                 Selection::Small,
                 Selection::Everyday,
                 Selection::Large,
+                Selection::Aged,
                 Selection::Replicas
             ]
         );

@@ -66,6 +66,18 @@ pub(crate) struct KubernetesReport {
 #[derive(Debug, Deserialize)]
 pub(crate) struct OperationReport {
     pub seconds: f64,
+    /// The number of calls of an operation that `--repeat-for` repeats.
+    #[serde(default)]
+    pub repetitions: f64,
+    /// The CPU time of `--pids` for those calls, or for the watchers of `resume-watchers`.
+    #[serde(default)]
+    pub cpu_seconds: f64,
+    /// Another client's lists before those watchers resume.
+    #[serde(default)]
+    pub list_before: Latency,
+    /// Its lists while they catch up.
+    #[serde(default)]
+    pub list_during: Latency,
     /// The writes before the compaction of `compact-under-load`.
     #[serde(default)]
     pub write_before: Latency,
@@ -96,8 +108,7 @@ pub(crate) struct BenchmarkReport {
 impl Target {
     /// Runs the Kubernetes load of `kubebench`. Spaces separate the flags.
     pub(crate) fn kubernetes(&self, flags: &str) -> Result<KubernetesReport, CompareError> {
-        let pids: Vec<String> = self.pids.iter().map(u32::to_string).collect();
-        let flags = format!("--json --pids={} {flags}", pids.join(","));
+        let flags = format!("--json {} {flags}", self.pids_flag());
         Ok(self.run_generator("kubebench", &flags, parse_kubebench)?.report)
     }
 
@@ -128,6 +139,12 @@ impl Target {
     /// The flag with which every client finds the members.
     pub(crate) fn endpoints_flag(&self) -> OsString {
         format!("--endpoints={}", self.endpoints.join(",")).into()
+    }
+
+    /// The flag with which `kubebench` measures the members' CPU time.
+    pub(crate) fn pids_flag(&self) -> String {
+        let pids: Vec<String> = self.pids.iter().map(u32::to_string).collect();
+        format!("--pids={}", pids.join(","))
     }
 
     /// The exit code is ignored, because a generator whose requests failed still prints a report

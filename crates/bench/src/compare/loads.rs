@@ -14,6 +14,8 @@ pub(crate) const FIRST_BYTE_ROW: &str = "8 GB, first byte of a backup";
 /// The rows in which Balsa and etcd are about equally fast.
 pub(crate) const RESTORE_ROW: &str = "1 GB, restore";
 pub(crate) const RANGES_ROW: &str = "500,000 keys, ranges of 100";
+/// The row of the watchers that resume after a restart.
+pub(crate) const RESUME_ROW: &str = "1,000 watchers resume, restarted";
 /// The row that shows how much read replicas relieve the voters.
 pub(crate) const VOTERS_ROW: &str = "watchers and lists, all voters";
 /// The row that shows what read replicas cost the leader.
@@ -55,6 +57,8 @@ pub enum Selection {
     ManyKeys,
     /// Writes during a compaction of 8 GB, and the start of a backup; needs 24 GB of disk space
     Large,
+    /// Reads, watches and maintenance on a store with a million old versions
+    Aged,
     /// The next two loads, and 100kb
     Replicas,
     /// Watchers and lists at four read replicas, compared with the same at the voters
@@ -76,6 +80,7 @@ pub(crate) enum Load {
     Gigabyte,
     ManyKeys,
     Large,
+    Aged,
     Readers,
     FanOut,
 }
@@ -87,6 +92,7 @@ pub(crate) enum Group {
     Small,
     Everyday,
     Large,
+    Aged,
     Readers,
     FanOut,
 }
@@ -129,6 +135,7 @@ impl Selection {
             Self::Gigabyte => vec![Load::Gigabyte],
             Self::ManyKeys => vec![Load::ManyKeys],
             Self::Large => vec![Load::Large],
+            Self::Aged => vec![Load::Aged],
             Self::Replicas => vec![Load::Pods100Kb, Load::Readers, Load::FanOut],
             Self::Readers => vec![Load::Readers],
             Self::FanOut => vec![Load::FanOut],
@@ -143,6 +150,7 @@ impl Load {
             Self::Small => Group::Small,
             Self::Idle | Self::Mixed | Self::Gigabyte | Self::ManyKeys => Group::Everyday,
             Self::Large => Group::Large,
+            Self::Aged => Group::Aged,
             Self::Readers => Group::Readers,
             Self::FanOut => Group::FanOut,
         }
@@ -150,7 +158,11 @@ impl Load {
 
     /// The number of voters in the load's cluster.
     pub(crate) fn members(self) -> usize {
-        if matches!(self, Self::Gigabyte | Self::ManyKeys | Self::Large) { 1 } else { 3 }
+        if matches!(self, Self::Gigabyte | Self::ManyKeys | Self::Large | Self::Aged) {
+            1
+        } else {
+            3
+        }
     }
 
     /// The disk space that the load may need at a scale of 1, including logs and backups.
@@ -185,6 +197,9 @@ impl Load {
             (Self::Mixed | Self::Gigabyte | Self::ManyKeys, Metric::Time) => Bound::MaxRatio(1.0),
             (Self::Large, Metric::Slowdown) => Bound::MaxValue(2.0),
             (Self::Large, Metric::Time) if row.name == FIRST_BYTE_ROW => Bound::MaxValue(3.0),
+            (Self::Aged, Metric::CpuTime) if row.name == RESUME_ROW => Bound::MaxRatio(1.5),
+            (Self::Aged, Metric::MedianSlowdown) => Bound::MaxValue(3.0),
+            (Self::Aged, Metric::CpuOverFreshStore) => Bound::MaxValue(1.5),
             (Self::Readers, _) if row.name == VOTERS_ROW => Bound::MaxRatio(0.333),
             (Self::FanOut, _) if row.name == ADDED_ROW => Bound::MaxRatio(0.5),
             _ => return None,
@@ -203,8 +218,15 @@ impl fmt::Display for Load {
 }
 
 impl Group {
-    pub(crate) const ALL: [Self; 6] =
-        [Self::Kubernetes, Self::Small, Self::Everyday, Self::Large, Self::Readers, Self::FanOut];
+    pub(crate) const ALL: [Self; 7] = [
+        Self::Kubernetes,
+        Self::Small,
+        Self::Everyday,
+        Self::Large,
+        Self::Aged,
+        Self::Readers,
+        Self::FanOut,
+    ];
 
     /// The names of what is measured, and of its baseline.
     pub(crate) fn sides(self, setup: &Setup) -> [&'static str; 2] {
@@ -221,6 +243,7 @@ impl Group {
             Self::Small => "Small requests",
             Self::Everyday => "Everyday operations",
             Self::Large => "A large store",
+            Self::Aged => "A store with a past",
             Self::Readers => "Readers at read replicas",
             Self::FanOut => "What read replicas cost the leader",
         }
@@ -234,7 +257,7 @@ impl Group {
             Self::Everyday => {
                 "one member for 1 GB and for 500,000 keys; otherwise three, with clients at all"
             }
-            Self::Large => "one member",
+            Self::Large | Self::Aged => "one member",
             Self::Readers => "200 writes/s at three voters; readers there, or at four replicas",
             Self::FanOut => "50 puts/s at the leader of three voters; etcd's replicas are learners",
         }
@@ -246,6 +269,7 @@ impl Group {
             Self::Small => "small-requests.svg",
             Self::Everyday => "everyday.svg",
             Self::Large => "large-store.svg",
+            Self::Aged => "aged-store.svg",
             Self::Readers => "readers.svg",
             Self::FanOut => "fan-out.svg",
         }
@@ -253,13 +277,14 @@ impl Group {
 
     /// The columns of the chart. The table has all metrics.
     pub(crate) fn chart_metrics(self) -> &'static [Metric] {
-        use Metric::{CpuPerRequest, CpuTime, P99, PeakMemory, Rate, Time};
+        use Metric::{CpuOverFreshStore, CpuPerRequest, CpuTime, P99, PeakMemory, Rate, Time};
         match self {
             // The tail latencies of this short load would mislead without the page's explanation.
             Self::Kubernetes => &[Rate, CpuPerRequest, PeakMemory],
             Self::Small => &[Rate, CpuPerRequest, P99],
             Self::Everyday => &[Time, CpuTime],
             Self::Large => &[P99, Time],
+            Self::Aged => &[CpuTime, CpuOverFreshStore],
             Self::Readers | Self::FanOut => &[CpuPerRequest],
         }
     }
@@ -270,7 +295,10 @@ impl Bound {
     /// low rate, since the other loads saturate a small machine.
     pub(crate) fn against_earlier_build(load: Load, row: &Row) -> Option<Self> {
         match (load, row.metric) {
-            (_, Metric::CpuPerRequest | Metric::CpuTime | Metric::IdleCpu)
+            (
+                _,
+                Metric::CpuPerRequest | Metric::CpuPerValue | Metric::CpuTime | Metric::IdleCpu,
+            )
             | (Load::LowRate, Metric::P50 | Metric::P99) => Some(Self::MaxRatio(1.15)),
             _ => None,
         }
@@ -344,7 +372,8 @@ mod tests {
         let names: Vec<String> = loads.iter().map(Load::to_string).collect();
         assert_eq!(
             names.join(" "),
-            "8kb fixed-rate low-rate 100kb small idle mixed 1gb many-keys large readers fan-out"
+            "8kb fixed-rate low-rate 100kb small idle mixed 1gb many-keys large aged readers \
+             fan-out"
         );
     }
 }

@@ -19,9 +19,10 @@
 //! Each load gets a fresh cluster. Otherwise it would inherit the memory and the pending background
 //! work of the previous load, in which the faster server wrote more.
 //!
-//! `loads` names the loads, `steps` defines what they do, and `generators` runs the clients.
-//! `results` computes medians and ratios, which `report` and `chart` turn into a page.
+//! `loads` names the loads, `steps` and `aged` define what they do, and `generators` runs the
+//! clients. `results` computes medians and ratios, which `report` and `chart` turn into a page.
 
+mod aged;
 mod chart;
 mod generators;
 mod loads;

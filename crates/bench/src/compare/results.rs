@@ -90,6 +90,10 @@ pub(crate) enum Metric {
     CpuPerRequest,
     /// The CPU time per request, divided by that of the bare server for the same command.
     CpuOverBareServer,
+    /// The CPU time per request, divided by that of the same server on a store without a past.
+    CpuOverFreshStore,
+    /// The CPU time of a request, divided by the number of values that it reads.
+    CpuPerValue,
     P50,
     P99,
     WatchLag,
@@ -102,6 +106,8 @@ pub(crate) enum Metric {
     ResidentMemory,
     /// The p99 during a compaction, divided by the p99 before it.
     Slowdown,
+    /// The median latency while watchers catch up, divided by the median before.
+    MedianSlowdown,
 }
 
 #[derive(Debug)]
@@ -265,6 +271,8 @@ impl Metric {
             Self::Rate => "Requests/s",
             Self::CpuPerRequest => "CPU per request (µs)",
             Self::CpuOverBareServer => "CPU relative to a bare server",
+            Self::CpuOverFreshStore => "CPU relative to a fresh store",
+            Self::CpuPerValue => "CPU per value (µs)",
             Self::P50 => "Median latency (ms)",
             Self::P99 => "p99 latency (ms)",
             Self::WatchLag => "p99 watch lag (ms)",
@@ -275,6 +283,7 @@ impl Metric {
             Self::IdleCpu => "CPU per second (ms)",
             Self::ResidentMemory => "Resident memory (MB)",
             Self::Slowdown => "p99 relative to that before",
+            Self::MedianSlowdown => "Median relative to that before",
         }
     }
 
@@ -291,14 +300,15 @@ impl Metric {
     }
 }
 
-/// Formats a value with fewer decimals as it grows, and with a thousands separator from 1,000.
+/// Formats a value with fewer decimals as it grows, and with thousands separators from 1,000.
 pub(crate) fn figure(value: f64) -> String {
     match value.round() as u64 {
         0 if value < 0.1 => format!("{value:.3}"),
         0..10 => format!("{value:.2}"),
         10..100 => format!("{value:.1}"),
         whole @ 100..1000 => whole.to_string(),
-        whole => format!("{},{:03}", whole / 1000, whole % 1000),
+        whole @ 1000..1_000_000 => format!("{},{:03}", whole / 1000, whole % 1000),
+        whole => format!("{},{:03}", figure((whole / 1000) as f64), whole % 1000),
     }
 }
 
@@ -406,7 +416,7 @@ mod tests {
 
     #[test]
     fn small_figures_have_more_decimals() {
-        let figures = [0.0123, 0.28, 9.1, 21.24, 761.4, 12_034.0].map(figure);
-        assert_eq!(figures, ["0.012", "0.28", "9.10", "21.2", "761", "12,034"]);
+        let figures = [0.0123, 0.28, 9.1, 21.24, 761.4, 12_034.0, 5_006_007.0].map(figure);
+        assert_eq!(figures, ["0.012", "0.28", "9.10", "21.2", "761", "12,034", "5,006,007"]);
     }
 }

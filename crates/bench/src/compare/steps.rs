@@ -23,7 +23,7 @@ use super::results::{BALSA, BASELINE, Metric, Sample};
 use super::{CompareError, Comparison};
 
 /// The timeout for starting a cluster and for finding its leader.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The storage quota, which no load reaches at any scale.
 const QUOTA_BYTES: u64 = 200 << 30;
@@ -53,12 +53,13 @@ const LIST_INTERVAL_MS: u64 = 50;
 const FAN_OUT: usize = 8;
 
 /// The resolution of CPU times. At a small scale, the bare server may need less.
-const CPU_TICK: Duration = Duration::from_millis(10);
+pub(super) const CPU_TICK: Duration = Duration::from_millis(10);
 
-/// A member has finished its background work if it uses less CPU time than this in a second.
+/// A member has finished its background work if it uses less CPU time than this while it is
+/// observed, which takes a second or a few.
 const QUIET_CPU: Duration = Duration::from_millis(100);
-/// How many seconds to wait for that.
-const MAX_SETTLE_SECONDS: u32 = 60;
+/// How often it is observed at most.
+const MAX_SETTLE_ATTEMPTS: u32 = 60;
 
 /// Runs a load on the server at index `side`. The cluster is then killed and deleted.
 pub(crate) async fn run(
@@ -79,6 +80,7 @@ pub(crate) async fn run(
         Load::Gigabyte => runner.gigabyte(),
         Load::ManyKeys => runner.many_keys(),
         Load::Large => runner.large_store(),
+        Load::Aged => runner.aged().await,
         Load::Readers => runner.readers().await,
         Load::FanOut => runner.fan_out().await,
     };
@@ -89,16 +91,16 @@ pub(crate) async fn run(
 }
 
 /// A running cluster, and the figures of the steps so far.
-struct Runner<'a> {
-    comparison: &'a Comparison,
-    side: usize,
-    cluster: Cluster,
-    target: Target,
-    sample: Sample,
+pub(super) struct Runner<'a> {
+    pub comparison: &'a Comparison,
+    pub side: usize,
+    pub cluster: Cluster,
+    pub target: Target,
+    pub sample: Sample,
 }
 
 impl<'a> Runner<'a> {
-    async fn start(
+    pub(super) async fn start(
         comparison: &'a Comparison,
         side: usize,
         load: Load,
@@ -352,12 +354,12 @@ impl<'a> Runner<'a> {
         for _version in 0..2 {
             self.target.operation("put-pods", &pods)?;
         }
-        self.settle()?;
+        self.settle("8 GB", Duration::from_secs(1))?;
 
         // The backup comes first, while the store has its full size.
         let backup = self.target.operation("start-backup", "")?.report;
         self.sample.add(FIRST_BYTE_ROW, &[(Metric::Time, backup.seconds)], &backup.problems);
-        self.settle()?;
+        self.settle("8 GB", Duration::from_secs(1))?;
 
         let duration_ms = self.seconds(15).as_millis();
         let flags = format!("{pods} --rate={FIXED_RATE} --duration={duration_ms}ms");
@@ -551,22 +553,29 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    fn add_times(&mut self, name: &str, seconds: f64, cpu: Duration, problems: &[String]) {
+    pub(super) fn add_times(
+        &mut self,
+        name: &str,
+        seconds: f64,
+        cpu: Duration,
+        problems: &[String],
+    ) {
         let figures = [(Metric::Time, seconds), (Metric::CpuTime, cpu.as_secs_f64())];
         self.sample.add(name, &figures, problems);
     }
 
     /// Waits until the background work of the previous step has ended. That work would raise the
     /// latency before a compaction, and so make the compaction look harmless.
-    fn settle(&mut self) -> Result<(), CompareError> {
-        for _ in 0..MAX_SETTLE_SECONDS {
-            if self.cpu_during(Duration::from_secs(1))? < QUIET_CPU {
+    pub(super) fn settle(&mut self, name: &str, quiet_time: Duration) -> Result<(), CompareError> {
+        for _ in 0..MAX_SETTLE_ATTEMPTS {
+            if self.cpu_during(quiet_time)? < QUIET_CPU {
                 return Ok(());
             }
         }
 
-        let problem = format!("the member was still busy after {MAX_SETTLE_SECONDS} s of rest");
-        self.sample.add("8 GB", &[], &[problem]);
+        let seconds = (quiet_time * MAX_SETTLE_ATTEMPTS).as_secs();
+        let problem = format!("the member was still busy after {seconds} s of rest");
+        self.sample.add(name, &[], &[problem]);
         Ok(())
     }
 
@@ -585,12 +594,12 @@ impl<'a> Runner<'a> {
     }
 
     /// A number of keys or requests, at the comparison's scale.
-    fn count(&self, count: u64) -> u64 {
+    pub(super) fn count(&self, count: u64) -> u64 {
         ((count as f64 * self.comparison.scale) as u64).max(MIN_COUNT)
     }
 
     /// A duration, at the comparison's scale.
-    fn seconds(&self, seconds: u64) -> Duration {
+    pub(super) fn seconds(&self, seconds: u64) -> Duration {
         Duration::from_secs(seconds).mul_f64(self.comparison.scale)
     }
 }
