@@ -100,7 +100,7 @@ pub(crate) fn remove_compacted(
             // Every deletion and every eighth change of a key has a mark, a row through which reads
             // at old revisions find the change.
             if row.is_marked {
-                overlay.remove(MARKS, mark_key(&row.key, row.at), 0);
+                overlay.remove(MARKS, mark_key(&row.key, row.at), size_of::<i64>());
             }
         }
 

@@ -348,9 +348,10 @@ pub(crate) fn write_change(
 
     // A read at an old revision enters a key's history through the marks, which are keyed by key
     // and change, so it does not have to follow every change back from the latest one.
-    let is_marked = ended.is_some_and(|old| written.is_none() || old.version % MARK_INTERVAL == 0);
-    if is_marked {
-        overlay.add(MARKS, mark_key(&key, at), Bytes::new());
+    let marked = ended.filter(|old| written.is_none() || old.version % MARK_INTERVAL == 0);
+    let is_marked = marked.is_some();
+    if let Some(old) = marked {
+        overlay.add(MARKS, mark_key(&key, at), Bytes::copy_from_slice(&old.create.to_be_bytes()));
     }
 
     overlay.totals.add_change(&key, written.as_ref().map_or(0, Version::value_bytes));

@@ -240,10 +240,10 @@ impl<'a> HistoryScan<'a> {
         let after = Change::last_of(self.current_at);
         for (key, row) in keys.iter().zip(self.view.get_many(LATEST, &keys)?) {
             let newest = row.map(|row| Version::decode(&row)).transpose()?;
-            match newest.map(|version| version.written) {
-                Some(written) if written <= after => current.push(written),
+            match newest {
+                Some(version) if version.written <= after => current.push(version.written),
                 newest => {
-                    let version = old_version(self.view, key, newest, after)?;
+                    let version = old_version(self.view, key, newest.as_ref(), after)?;
                     let written = version.map(|version| version.written);
                     self.remember(key, written);
                     current.extend(written);

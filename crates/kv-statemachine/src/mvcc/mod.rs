@@ -15,7 +15,7 @@
 //!            3.0  put b: create 3 mod 3 version 1 value
 //!            4.0  put a: create 2 mod 4 version 2 value; previous 2.0
 //!            5.0  delete a; previous 4.0
-//!   marks    a 5.0
+//!   marks    a 5.0  create 2
 //! ```
 //!
 //! # Layout
@@ -27,7 +27,7 @@
 //! | `meta` | a name | see [`meta`](crate::state::meta) |
 //! | `latest` | the raw key | a version: *create, mod, sub, version, lease*, and *0* with the value or else the value's *length* |
 //! | `changes` | revision u64, sub u32 | flags u8; *mod, sub, value length* of the previous version, if there was one; *key length*, key; the version that a put wrote |
-//! | `marks` | escaped key, revision u64, sub u32 | nothing |
+//! | `marks` | escaped key, revision u64, sub u32 | the create revision u64 of the version that this change ended |
 //! | `leases` | a kind and a number | see [`leases`](crate::state::leases) |
 //! | `values` | revision u64, sub u32 | the value that this change wrote, if it exceeds 256 bytes |
 //!

@@ -73,6 +73,15 @@ pub(crate) struct VersionLink {
     pub value_bytes: usize,
 }
 
+/// A row of `marks`, without its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Mark {
+    pub at: Change,
+    /// The revision in which the key was created, as of the version that this change ended. A read
+    /// at an earlier revision needs no lookup to skip the key.
+    pub create: i64,
+}
+
 /// A read at an old revision seeks to the key's next mark after that revision, and follows the
 /// changes back from there. A change is marked if the version number that it replaces is a multiple
 /// of this interval. Every deletion is marked too.
@@ -135,6 +144,11 @@ impl Version {
             value: self.value(view)?,
             lease: self.lease,
         })
+    }
+
+    /// Where a read of older versions starts if the key has no later mark.
+    pub(crate) fn as_mark(&self) -> Mark {
+        Mark { at: self.written, create: self.create }
     }
 
     /// A link to this version.
@@ -321,8 +335,8 @@ pub(crate) fn mark_key(key: &[u8], at: Change) -> Bytes {
     out.into()
 }
 
-/// Decodes the key of a row in `marks`.
-pub(crate) fn decode_mark_key(row_key: &[u8]) -> Result<(Bytes, Change), StorageError> {
+/// Decodes a row of `marks`.
+pub(crate) fn decode_mark(row_key: &[u8], row: &[u8]) -> Result<(Bytes, Mark), StorageError> {
     let read = || {
         let (escaped, at) = row_key.split_at_checked(row_key.len().checked_sub(12)?)?;
         let escaped = escaped.strip_suffix(&[0, 1])?;
@@ -335,7 +349,8 @@ pub(crate) fn decode_mark_key(row_key: &[u8]) -> Result<(Bytes, Change), Storage
                 return None;
             }
         }
-        Some((Bytes::from(key), Change::decode(at)?))
+        let create = i64::from_be_bytes(row.try_into().ok()?);
+        Some((Bytes::from(key), Mark { at: Change::decode(at)?, create }))
     };
 
     read().ok_or_else(|| corrupt("marks", row_key))
@@ -359,21 +374,21 @@ pub(crate) fn latest(view: &dyn StateView, key: &[u8]) -> Result<Option<Version>
 }
 
 /// The version of a key that was current right after the change `after`. `after` must not be
-/// compacted, and the version must not be in `latest`. `newest` is the change that wrote the version
-/// in `latest`, if there is one.
+/// compacted, and the version must not be in `latest`. `newest` is the version in `latest`, if there
+/// is one.
 pub(crate) fn old_version(
     view: &dyn StateView,
     key: &[u8],
-    newest: Option<Change>,
+    newest: Option<&Version>,
     after: Change,
 ) -> Result<Option<Version>, StorageError> {
     let prefix = escape(key);
     let start = [prefix.as_slice(), &after.encode(), &[0]].concat();
     let end = [prefix.as_slice(), &[0xff; Change::LENGTH]].concat();
-    let mark = view.scan(MARKS, &start, Some(&end), Order::Ascending).next();
+    let mark = view.scan(MARKS, &start, Some(&end), Order::Ascending).next().transpose()?;
     let first = match mark {
-        Some(row) => Some(decode_mark_key(&row?.0)?.1),
-        None => newest,
+        Some((id, row)) => Some(decode_mark(&id, &row)?.1),
+        None => newest.map(Version::as_mark),
     };
     first.map_or(Ok(None), |first| follow_changes(view, first, after))
 }
@@ -385,8 +400,8 @@ pub(crate) fn last_mark(
     revision: i64,
 ) -> Result<Option<Change>, StorageError> {
     let end = mark_key(key, Change::first_of(revision + 1));
-    let mark = view.scan(MARKS, &escape(key), Some(&end), Order::Descending).next();
-    mark.map(|row| Ok(decode_mark_key(&row?.0)?.1)).transpose()
+    let mark = view.scan(MARKS, &escape(key), Some(&end), Order::Descending).next().transpose()?;
+    mark.map(|(id, row)| Ok(decode_mark(&id, &row)?.1.at)).transpose()
 }
 
 /// Reads a change that must exist.
@@ -401,13 +416,18 @@ pub(crate) fn version_at(view: &dyn StateView, at: Change) -> Result<Version, St
     change_at(view, at)?.written.ok_or_else(|| corrupt("changes", &at.encode()))
 }
 
-/// Follows the changes of a key from `change` back to the version that was current right after the
+/// Follows the changes of a key from a mark back to the version that was current right after the
 /// change `after`. `None` if the key did not exist then.
 pub(crate) fn follow_changes(
     view: &dyn StateView,
-    mut change: Change,
+    from: Mark,
     after: Change,
 ) -> Result<Option<Version>, StorageError> {
+    if from.create > after.main {
+        return Ok(None);
+    }
+
+    let mut change = from.at;
     while change > after {
         let Some(previous) = change_at(view, change)?.previous else { return Ok(None) };
         change = previous.written;
@@ -514,8 +534,9 @@ mod tests {
         let cycle = ChangeRow { at, key: "k".into(), written: None, previous, is_marked: true };
         assert!(ChangeRow::decode(&at.encode(), &cycle.encode()).is_err());
 
-        assert!(decode_mark_key(b"short").is_err());
-        assert!(decode_mark_key(b"a\0b\0\x01000000000000").is_err());
+        assert!(decode_mark(b"short", &[0; 8]).is_err());
+        assert!(decode_mark(b"a\0b\0\x01000000000000", &[0; 8]).is_err());
+        assert!(decode_mark(&mark_key(b"a", at), &[0; 7]).is_err());
     }
 
     /// Existing disks contain these bytes, so they must never change.
@@ -564,7 +585,11 @@ mod tests {
         let encoded: Vec<_> = rows.iter().map(|(key, at)| mark_key(key, *at)).collect();
         assert!(encoded.windows(2).all(|pair| pair[0] < pair[1]));
         for ((key, change), row) in rows.iter().zip(&encoded) {
-            assert_eq!(decode_mark_key(row).unwrap(), (Bytes::from((*key).clone()), *change));
+            let mark = Mark { at: *change, create: 2 };
+            assert_eq!(
+                decode_mark(row, &2_i64.to_be_bytes()).unwrap(),
+                (Bytes::from((*key).clone()), mark)
+            );
         }
     }
 

@@ -9,7 +9,7 @@ use balsa_raft_storage::{Keyspace, Order, Scan, StateView, StorageError};
 use bytes::Bytes;
 
 use super::rows::{
-    CHANGES, Change, LATEST, MARKS, VALUES, Version, changes, decode_mark_key, escape,
+    CHANGES, Change, LATEST, MARKS, Mark, VALUES, Version, changes, decode_mark, escape,
     follow_changes, latest, old_version, read_latest,
 };
 use crate::mvcc::counts::{BUCKET_MAX, KeyCounts};
@@ -72,7 +72,7 @@ impl<'a> Snapshot<'a> {
         match latest(self.view, key)? {
             Some(version) if version.written <= after => Ok(Some(version)),
             _ if self.is_latest(revision) => Ok(None),
-            newest => old_version(self.view, key, newest.map(|version| version.written), after),
+            newest => old_version(self.view, key, newest.as_ref(), after),
         }
     }
 
@@ -259,14 +259,14 @@ impl<'a> HistoricalScan<'a> {
         };
 
         let marked = if order.is_ge() { self.marked.next().transpose()? } else { None };
-        let (key, change) = match marked {
+        let (key, mark) = match marked {
             Some((key, None)) => return Ok(Some((key, None))),
-            Some((key, Some(change))) => {
+            Some((key, Some(mark))) => {
                 // A marked key has changed since, so its latest version is too new.
                 if order.is_eq() {
                     self.latest.next();
                 }
-                (key, change)
+                (key, mark)
             }
             None => {
                 let Some(row) = self.latest.next() else { return Ok(None) };
@@ -274,11 +274,11 @@ impl<'a> HistoricalScan<'a> {
                 if version.written <= self.after {
                     return Ok(Some((key, Some(version))));
                 }
-                (key, version.written)
+                (key, version.as_mark())
             }
         };
 
-        Ok(Some((key, follow_changes(self.view, change, self.after)?)))
+        Ok(Some((key, follow_changes(self.view, mark, self.after)?)))
     }
 }
 
@@ -290,7 +290,7 @@ impl Iterator for HistoricalScan<'_> {
     }
 }
 
-/// After skipping this many marks, the iterator seeks instead of stepping.
+/// After skipping this many marks of one key, the iterator seeks instead of stepping.
 const STEPS_BEFORE_SEEK: usize = 8;
 
 /// The keys of a range that have a mark after a change, each with the first such mark.
@@ -302,9 +302,11 @@ struct MarkedKeys<'a> {
     end: Option<Vec<u8>>,
     after: Change,
     rows: Scan<'a>,
-    /// The last key that was returned.
-    returned: Option<Bytes>,
-    /// How many marks have been skipped since then, or since the last seek.
+    /// The key of the last mark.
+    key: Bytes,
+    /// Whether a mark of that key has been returned.
+    is_returned: bool,
+    /// How many of its marks have been skipped since then, or since the last seek.
     steps: usize,
 }
 
@@ -312,24 +314,28 @@ impl<'a> MarkedKeys<'a> {
     fn new(view: &'a dyn StateView, start: &[u8], end: Option<&[u8]>, after: Change) -> Self {
         let end = end.map(escape);
         let rows = view.scan(MARKS, &escape(start), end.as_deref(), Order::Ascending);
-        MarkedKeys { view, end, after, rows, returned: None, steps: 0 }
+        MarkedKeys { view, end, after, rows, key: Bytes::new(), is_returned: false, steps: 0 }
     }
 
-    fn advance(&mut self) -> Result<Option<(Bytes, Option<Change>)>, StorageError> {
-        let Some(row) = self.rows.next() else { return Ok(None) };
-        let (key, at) = decode_mark_key(&row?.0)?;
-        let was_returned = self.returned.as_ref() == Some(&key);
-
-        if !was_returned && at > self.after {
-            self.returned = Some(key.clone());
+    fn advance(&mut self) -> Result<Option<(Bytes, Option<Mark>)>, StorageError> {
+        let Some((id, row)) = self.rows.next().transpose()? else { return Ok(None) };
+        let (key, mark) = decode_mark(&id, &row)?;
+        if key != self.key {
+            self.key = key.clone();
+            self.is_returned = false;
             self.steps = 0;
-            return Ok(Some((key, Some(at))));
+        }
+
+        if !self.is_returned && mark.at > self.after {
+            self.is_returned = true;
+            self.steps = 0;
+            return Ok(Some((key, Some(mark))));
         }
 
         self.steps += 1;
         if self.steps == STEPS_BEFORE_SEEK {
             self.steps = 0;
-            self.seek(&key, if was_returned { Change::last_of(i64::MAX) } else { self.after });
+            self.seek(&key, if self.is_returned { Change::last_of(i64::MAX) } else { self.after });
         }
         Ok(Some((key, None)))
     }
@@ -347,7 +353,7 @@ impl<'a> MarkedKeys<'a> {
 }
 
 impl Iterator for MarkedKeys<'_> {
-    type Item = Result<(Bytes, Option<Change>), StorageError>;
+    type Item = Result<(Bytes, Option<Mark>), StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.advance().transpose()

@@ -344,3 +344,21 @@ fn hashes_and_backups_look_up_no_key_of_a_fresh_store() {
     node.run_all((0..5000).map(|n| Operation::Put(PutRequest::new(format!("k{n}"), "v"))));
     assert_bulk_reads_within(&node, 10_100, 20);
 }
+
+#[test]
+fn a_read_at_an_old_revision_looks_up_no_key_that_did_not_exist_then() {
+    let mut node = Node::new();
+    node.run_all((0..2000).flat_map(|job| {
+        let key = format!("jobs/{job:04}");
+        let range = KeyRange::single(key.clone());
+        let delete = Operation::DeleteRange(DeleteRangeRequest { range, prev_kv: false });
+        [Operation::Put(PutRequest::new(key, "v")), delete]
+    }));
+
+    let before = node.store.seeks();
+    let queue = RangeRequest::new(KeyRange::prefix("jobs/"));
+    let (response, _) = cost_of(&node, &RangeRequest { revision: Revision(2000), ..queue });
+    let seeks = node.store.seeks() - before;
+    assert_eq!(response.count, 1);
+    assert!(seeks <= 5, "{seeks} seeks");
+}
