@@ -103,6 +103,8 @@ impl Runner<'_> {
         self.time_until_quiet("compaction, aged", "compact", "")?;
         self.calls_without_history("compacted", &fresh_scans)?;
 
+        // The contended lock has left a past of its own.
+        self.target.operation("compact", "")?;
         self.restart("restart, compacted").await?;
         self.calls_without_history("compacted and restarted", &fresh_scans)?;
         self.time_until_quiet("defragmentation, compacted", "defragment", "")
