@@ -149,7 +149,9 @@ pub(super) struct EventBatch {
     /// The last revision.
     pub through: i64,
     /// How many changes were read.
-    pub examined: usize,
+    examined: usize,
+    /// The size of their keys and events; see [`BATCH_BYTES`].
+    bytes: usize,
     /// The watchers for whose events there was no room. They get none, and are no longer in the
     /// index. With each, the size of the permit that was refused if it had the memory to itself.
     pub skipped: Vec<(Arc<Watcher>, Option<u64>)>,
@@ -181,6 +183,7 @@ impl EventBatch {
         let mut batch = EventBatch {
             through: plan.last,
             examined: 0,
+            bytes: 0,
             skipped: Vec::new(),
             streams: BTreeMap::new(),
             skipped_numbers: BTreeSet::new(),
@@ -199,7 +202,6 @@ impl EventBatch {
         watchers: &mut WatcherIndex,
         mut memory: impl FnMut(&UpdateQueue) -> Permit,
     ) -> Result<(), StorageError> {
-        let mut bytes = 0;
         let mut revision = plan.first;
         let mut pending = Vec::new();
         let mut pending_bytes = 0;
@@ -207,14 +209,14 @@ impl EventBatch {
         for change in changes {
             let change = change?;
 
-            let is_full = self.examined >= plan.changes || bytes >= BATCH_BYTES;
+            let is_full = self.examined >= plan.changes || self.bytes >= BATCH_BYTES;
             if change.at.main > revision && is_full {
                 self.through = change.at.main - 1;
                 break;
             }
             revision = change.at.main;
             self.examined += 1;
-            bytes += change.key.len();
+            self.bytes += change.key.len();
 
             let concerned = watchers.concerned_by(&change);
             if concerned.is_empty() {
@@ -222,7 +224,7 @@ impl EventBatch {
             }
 
             let event = PendingEvent { change, previous: None, watchers: concerned };
-            bytes += event.bytes();
+            self.bytes += event.bytes();
             pending_bytes += event.bytes();
             pending.push(event);
 
@@ -277,6 +279,17 @@ impl EventBatch {
         Ok(())
     }
 
+    /// The work that the batch took, in small changes. A batch that is full of bytes counts like
+    /// one that is full of changes.
+    pub(crate) fn cost(&self, plan: &BatchPlan<'_>) -> usize {
+        self.examined.max(self.bytes.saturating_mul(plan.changes) / BATCH_BYTES)
+    }
+
+    /// Whether a change concerned any watcher. Call this before [`EventBatch::deliver`].
+    pub(crate) fn has_events(&self) -> bool {
+        !self.streams.is_empty()
+    }
+
     /// Queues the events, and wakes their streams.
     pub(crate) fn deliver(&mut self) {
         for StreamEvents { queue, mut meter, watchers, .. } in
@@ -325,7 +338,7 @@ impl StreamEvents {
     }
 
     /// Adds an event. If there is no room, drops all events of its watcher, which makes room for
-    /// the other watchers.
+    /// the other watchers. The watcher continues at the first of them.
     fn add(
         &mut self,
         watcher: &Arc<Watcher>,
@@ -340,6 +353,7 @@ impl StreamEvents {
         *own_bytes += bytes;
         self.bytes += bytes;
         let own_bytes = *own_bytes;
+        let first_revision = events[0].kv.mod_revision;
         let is_alone = self.watchers.len() == 1;
 
         let has_memory = self.meter.add(bytes as u64);
@@ -349,6 +363,7 @@ impl StreamEvents {
         }
 
         let refused = (is_alone && !has_memory).then_some(self.meter.needed());
+        watcher.advance(first_revision.0);
         self.watchers.remove(&watcher.number);
         self.meter.remove(own_bytes as u64);
         self.bytes -= own_bytes;

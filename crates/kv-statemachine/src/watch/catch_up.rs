@@ -17,8 +17,9 @@
 //! the others take turns. Any number of watchers that start together thus cost at most two scans of
 //! the history.
 //!
-//! A pass never waits for a client. A watcher whose queue is full leaves it, and continues with its
-//! stream's own [`HistoryReader`](super::HistoryReader).
+//! A pass never waits for a client. A watcher for whose events there is no room leaves it, and
+//! continues with its stream's own [`HistoryReader`](super::HistoryReader). It returns when its
+//! keys are quiet again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +35,7 @@ use crate::read::view::KvView;
 pub(super) struct CatchUp {
     /// By the revision that each needs next.
     passes: BTreeMap<i64, Pass>,
-    /// How many more changes were read for the oldest pass than for the others.
+    /// How much more work was done for the oldest pass than for the others, in small changes.
     lead_of_oldest: i64,
     /// The turns of the others go from newer to older passes, and continue below this revision.
     last_turn: i64,
@@ -59,8 +60,8 @@ impl CatchUp {
     /// Delivers one batch of one pass. Returns the watchers that have all changes of the view.
     pub(crate) fn step(&mut self, view: &KvView, config: &WatchConfig) -> Vec<Arc<Watcher>> {
         if let Some((first, is_oldest)) = self.next_turn(view.revision()) {
-            let examined = self.advance(first, view, config).max(1) as i64;
-            self.lead_of_oldest += if is_oldest { examined } else { -examined };
+            let cost = self.advance(first, view, config).max(1) as i64;
+            self.lead_of_oldest += if is_oldest { cost } else { -cost };
         }
 
         let finished = self.passes.split_off(&(view.revision() + 1));
@@ -85,7 +86,7 @@ impl CatchUp {
         Some((self.last_turn, false))
     }
 
-    /// Delivers a batch of the pass at revision `first`. Returns how many changes it has read.
+    /// Delivers a batch of the pass at revision `first`. Returns the cost of that batch.
     fn advance(&mut self, first: i64, view: &KvView, config: &WatchConfig) -> usize {
         let Some(mut pass) = self.passes.remove(&first).and_then(Pass::unless_ended) else {
             return 0;
@@ -111,7 +112,7 @@ impl CatchUp {
             pass.watchers.remove(&watcher.number);
         }
         self.passes.entry(batch.through + 1).or_default().merge(pass);
-        batch.examined
+        batch.cost(&plan)
     }
 }
 

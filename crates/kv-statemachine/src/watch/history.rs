@@ -1,4 +1,8 @@
 //! Reads older changes for the watchers of one stream, at the pace of its client.
+//!
+//! It reads only for as long as it finds events, so its work is proportional to what the client
+//! receives. After a batch without any, the watchers return to the hub, which reads for all streams
+//! at once.
 
 use std::fmt;
 use std::sync::atomic::Ordering;
@@ -15,7 +19,7 @@ use super::queue::{UpdateQueue, Watcher, wake};
 use crate::mvcc::rows::{Change, changes};
 
 /// A [`HistoryReader`] gives its thread back after this many batches, so that others get their turn.
-const READ_AHEAD_BATCHES: usize = 16;
+const READ_AHEAD_BATCHES: usize = 128;
 
 /// The watchers that a stream's history readers have taken on. Their index is kept between batches.
 #[derive(Default)]
@@ -26,8 +30,8 @@ pub(super) struct Backlog {
     refused: Option<(Arc<Watcher>, u64)>,
 }
 
-/// Reads changes for a stream's watchers whose events did not fit in its queue. It may block on disk
-/// I/O, so it must not run on a thread that serves connections.
+/// Reads changes for a stream's watchers whose events did not fit in its queue. It may block on
+/// disk I/O, so it must not run on a thread that serves connections.
 pub struct HistoryReader {
     pub(super) hub: Arc<WatchHub>,
     pub(super) queue: Arc<UpdateQueue>,
@@ -130,7 +134,7 @@ impl HistoryReader {
                 view: view.view.as_ref(),
                 first,
                 last: latest,
-                changes: config.history_changes,
+                changes: config.live_changes,
                 queue_bytes: config.queue_bytes,
             };
             let changes = changes(plan.view, Change::first_of(first), latest);
@@ -160,14 +164,16 @@ impl HistoryReader {
 }
 
 impl HistoryBatch {
-    /// Delivers the changes. The watchers that now have all changes that existed when the batch was
-    /// read join the hub.
+    /// Delivers the changes. A watcher returns to the hub if it now has all changes that existed
+    /// when the batch was read, or if the batch has no events.
     pub fn deliver(self) {
         drop(self.deliver_and_continue());
     }
 
     fn deliver_and_continue(mut self) -> HistoryReader {
         let HistoryReader { hub, queue, backlog, .. } = &mut self.reader;
+        let quiet_through = self.batch.as_ref().filter(|batch| !batch.has_events());
+        let quiet_through = quiet_through.map(|batch| batch.through);
         if let Some(mut batch) = self.batch {
             batch.deliver();
 
@@ -185,8 +191,10 @@ impl HistoryBatch {
             queued.newest = queued.newest.max(batch.through);
         }
 
-        let has_caught_up = |watcher: &mut Arc<Watcher>| watcher.next() > self.latest;
-        let mut joining: Vec<_> = backlog.watchers.extract_if(.., has_caught_up).collect();
+        let returns = |watcher: &mut Arc<Watcher>| {
+            watcher.next() > self.latest || quiet_through == Some(watcher.next() - 1)
+        };
+        let mut joining: Vec<_> = backlog.watchers.extract_if(.., returns).collect();
         if !joining.is_empty() {
             joining.iter().for_each(|watcher| backlog.index.remove(watcher));
             hub.inbox().joining.append(&mut joining);

@@ -137,8 +137,8 @@ impl WatchHub {
     /// `view` must be taken before the call. A watcher that is added during the call then starts
     /// after all changes that the call reads.
     ///
-    /// If the state cannot be read, the [history readers](super::HistoryReader) take over, and report
-    /// that to the streams that it concerns.
+    /// If the state cannot be read, the [history readers](super::HistoryReader) take over, and
+    /// report that to the streams that it concerns.
     pub fn distribute(&self, view: &KvView) -> bool {
         let LiveWatchers { watchers, ended } = &mut *lock(&self.up_to_date);
 

@@ -60,9 +60,10 @@ pub const REVISION_TOO_LARGE: &str = "the events of one revision exceed";
 /// Limits on how much a store's watches read and queue at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatchConfig {
-    /// After this many changes, a batch of the hub ends with the current revision.
+    /// After this many changes, a batch of the hub or of a [`HistoryReader`] ends with the current
+    /// revision.
     pub live_changes: usize,
-    /// The same for a batch of older changes. The hub reads no more than this for joining watchers.
+    /// The same for [`WatchHub::catch_up`]. The hub reads no more than this for joining watchers.
     pub history_changes: usize,
     /// How many bytes of events one stream may queue. An empty queue accepts any amount for a single
     /// watcher, since one revision may have many events.

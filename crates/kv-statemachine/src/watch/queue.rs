@@ -48,7 +48,8 @@ impl Watcher {
         self.is_removed.load(Ordering::Relaxed) || self.queue.is_closed()
     }
 
-    /// Leaves the watcher to its stream's history reader. It lacks the changes from revision `next` on.
+    /// Leaves the watcher to its stream's history reader. It lacks the changes from revision `next`
+    /// on.
     pub(crate) fn fall_behind(self: &Arc<Watcher>, next: i64) {
         self.advance(next);
         let mut queued = self.queue.lock();

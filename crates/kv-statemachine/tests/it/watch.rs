@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
-use balsa_budget::Permit;
+use balsa_budget::{Limits, Permit, Pool};
 use balsa_kv_statemachine::watch::{
     Event, EventKind, WatchConfig, WatchMemory, WatchRequest, WatchStream, WatchUpdate,
 };
@@ -521,6 +521,56 @@ fn a_slow_watcher_leaves_the_shared_pass() {
 
     let expected = (1..=10_000).map(|n| format!("Put busy=v create=2 mod={} version={n}", n + 1));
     assert!(events(&node, &mut slow).into_iter().eq(expected));
+}
+
+#[test]
+fn watchers_that_lacked_room_for_one_event_return_to_a_shared_pass() {
+    let mut node = node_with_busy_key(1 << 20);
+    let first = node.view().revision();
+    node.run_all((0..5000).map(|_| put("busy", "v")));
+
+    // The event of `quiet` does not fit in the memory of any stream.
+    let events = Pool::new(Limits { common: 1, reserve: 0, share: 1, minimum: 0 });
+    let memory = WatchMemory { events: events.account(), ..WatchMemory::default() };
+    let request =
+        WatchRequest { start_revision: Revision(first - 50), ..KeyRange::single("quiet").into() };
+    let mut streams: Vec<_> =
+        (0..100).map(|_| WatchStream::new(node.machine.reader(), memory.clone())).collect();
+    for stream in &mut streams {
+        stream.add(0, request.clone()).unwrap();
+    }
+
+    let before = node.store.reads();
+    run_hub(&node);
+    for stream in &mut streams {
+        let permit = Pool::unlimited().account().empty_permit();
+        stream.history().expect("the watcher has left the pass").run(permit).unwrap();
+        assert!(matches!(poll(stream), Some(WatchUpdate::Events { .. })));
+    }
+    run_hub(&node);
+
+    let rows = node.store.reads() - before;
+    assert!(rows < 5100 + 100 * 30, "{rows} rows");
+    assert_eq!(node.machine.reader().watch_hub().counts().behind, 0);
+}
+
+/// A batch of long keys has few changes, but takes as long as any other.
+#[test]
+fn expensive_batches_of_the_oldest_pass_starve_no_other() {
+    let mut node = Node::new();
+    let key = Bytes::from(vec![b'k'; 1 << 20]);
+    node.run_all((0..2).map(|_| Operation::Put(PutRequest::new(key.clone(), "v"))));
+    node.run_all((0..30_000).map(|_| put("busy", "v")));
+    node.run(put("quiet", "v"));
+
+    let mut stream = resume(&node, "quiet", 4);
+    let is_served = (0..20).any(|_| {
+        let _other = resume(&node, "other", 2);
+        distribute(&node);
+        catch_up(&node);
+        poll(&mut stream).is_some()
+    });
+    assert!(is_served);
 }
 
 #[test]
