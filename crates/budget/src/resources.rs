@@ -31,8 +31,8 @@ pub struct Resources<T> {
     pub quick_reads: T,
     /// Threads for large reads.
     pub long_reads: T,
-    /// Threads on which slow watch streams read the history. However many of them wait, they take no
-    /// thread from a list.
+    /// Threads on which slow watch streams read the history. However many of them wait, they take
+    /// no thread from a list.
     pub history_reads: T,
     /// Threads for parsing and checking expensive requests. The holder of one waits for no pool.
     pub conversions: T,

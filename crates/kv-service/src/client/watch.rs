@@ -1,7 +1,8 @@
 //! Watches on a node.
 //!
 //! One thread fans new changes out to all watchers, and another reads the history for those that
-//! start in the past. A slow stream reads the history itself, on a read thread. See [`balsa_kv_statemachine::watch`].
+//! start in the past. A slow stream reads the history itself, on a read thread. See
+//! [`balsa_kv_statemachine::watch`].
 
 use std::fmt;
 use std::future::poll_fn;

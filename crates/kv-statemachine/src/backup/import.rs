@@ -226,7 +226,8 @@ impl Importer<'_> {
     ) -> Result<(), StorageError> {
         let old = latest(&self.writer.overlay, &key)?;
 
-        // The deleted version is compacted. Only a watch from the compact revision gets the deletion.
+        // The deleted version is compacted. Only a watch from the compact revision gets the
+        // deletion.
         if version.is_none() && old.is_none() && at.main != compact_revision {
             return Ok(());
         }

@@ -328,8 +328,8 @@ fn undo(
     Ok(())
 }
 
-/// Writes all rows of a change. `written` is the version that a put writes, and `ended` the one that
-/// the change replaces or deletes.
+/// Writes all rows of a change. `written` is the version that a put writes, and `ended` the one
+/// that the change replaces or deletes.
 pub(crate) fn write_change(
     overlay: &mut Overlay,
     at: Change,

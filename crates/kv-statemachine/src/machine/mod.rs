@@ -71,6 +71,9 @@ pub struct KvStateMachine {
     clock: Box<dyn Fn() -> Duration + Send>,
     /// The revision and start time of each compaction whose history is still being removed.
     compactions: VecDeque<(i64, Duration)>,
+    /// Set when the removal of compacted history has finished, until the store has the commits up
+    /// to this entry and is asked to purge its tombstones.
+    purge_after: Option<Index>,
     /// See [`KvStateMachine::avoid_damage`].
     avoids_damage: bool,
 }
@@ -128,6 +131,7 @@ impl KvStateMachine {
             read_bytes: APPLY_READ_BYTES,
             clock,
             compactions,
+            purge_after: None,
             avoids_damage: false,
         })
     }
@@ -312,8 +316,10 @@ impl KvStateMachine {
     /// Commits the writer's changes and publishes the new state to readers. Also continues removing
     /// compacted history, examining at most `max_examined` changes.
     fn commit(&mut self, mut writer: Writer, max_examined: usize) -> Result<(), StorageError> {
+        let mut is_removing = false;
         if max_examined > 0 && !self.avoids_damage && self.may_remove(writer.compact_revision) {
             remove_compacted(&mut writer, max_examined)?;
+            is_removing = writer.progress.is_pending(writer.compact_revision);
         }
 
         writer.prepare_commit();
@@ -323,7 +329,6 @@ impl KvStateMachine {
 
         let (batch, recent) = overlay.into_batch();
         let changes = self.reader.watch_hub().offer(&batch);
-        let is_removing = applied.progress.is_pending(applied.compact_revision);
         if is_ahead {
             self.unsynced.push(applied.position.index, batch);
         } else if is_removing {
@@ -332,7 +337,10 @@ impl KvStateMachine {
             self.store.commit(batch)?;
         }
         if applied.progress.through != self.current.applied.progress.through {
-            self.store.purge_tombstones()?;
+            self.purge_after = Some(applied.position.index);
+        }
+        if !is_ahead {
+            self.purge_if_due(applied.position.index)?;
         }
 
         let view = self.unsynced.on_top_of(self.store.view());
@@ -349,6 +357,14 @@ impl KvStateMachine {
             self.compactions.pop_front();
             let took = (self.clock)() - start;
             self.reader.report_compaction(FinishedCompaction { revision, took });
+        }
+        Ok(())
+    }
+
+    /// Call this when the store has the commits of all entries up to `stored`.
+    fn purge_if_due(&mut self, stored: Index) -> Result<(), StorageError> {
+        if self.purge_after.take_if(|index| *index <= stored).is_some() {
+            self.store.purge_tombstones()?;
         }
         Ok(())
     }
@@ -402,6 +418,7 @@ impl RawStateMachine for KvStateMachine {
         while let Some(batch) = self.unsynced.pop(index) {
             self.store.commit(batch)?;
         }
+        self.purge_if_due(index)?;
 
         // The old view has the same rows, but keeps the store from freeing those that are deleted.
         self.current.view = self.unsynced.on_top_of(self.store.view());

@@ -157,7 +157,8 @@ impl<'a> HistoryScan<'a> {
         HistoryScan { values: Some(values), ..HistoryScan::new(view, state, revisions) }
     }
 
-    /// Also omits the puts up to the compact revision whose versions have ended by a later revision.
+    /// Also omits the puts up to the compact revision whose versions have ended by a later
+    /// revision.
     pub(crate) fn omit_ended_by(self, revision: i64) -> HistoryScan<'a> {
         if revision <= self.compact_revision {
             return self;
@@ -188,8 +189,8 @@ impl<'a> HistoryScan<'a> {
         set_value(version, row.map(|(_, value)| value))
     }
 
-    /// Reads a batch of changes that begins with `first`. Only its last one may be after the compact
-    /// revision.
+    /// Reads a batch of changes that begins with `first`. Only its last one may be after the
+    /// compact revision.
     fn read_compacted(&mut self, first: ChangeRow) -> Result<Vec<ChangeRow>, StorageError> {
         let mut batch = Vec::new();
         let mut bytes = 0;

@@ -37,11 +37,11 @@
 //! key's marks are adjacent, in revision order.
 //!
 //! `changes` is the whole history, in the order in which it happened. Its rows are appended, which
-//! is much cheaper for an ordered store than inserting in the middle of a keyspace. Watches, hashes,
-//! backups and compactions read it in order.
+//! is much cheaper for an ordered store than inserting in the middle of a keyspace. Watches,
+//! hashes, backups and compactions read it in order.
 //!
-//! `latest` has a copy of each key's current version. Reading the latest state touches only `latest`
-//! and `values`, so its cost is independent of the length of the history.
+//! `latest` has a copy of each key's current version. Reading the latest state touches only
+//! `latest` and `values`, so its cost is independent of the length of the history.
 //!
 //! A large value is written once, and stays in place until its version is compacted. Updates,
 //! deletes, counts, lists of keys and restarts do not read it (docs/adr/0016-mvcc-layout.md).

@@ -374,8 +374,8 @@ pub(crate) fn latest(view: &dyn StateView, key: &[u8]) -> Result<Option<Version>
 }
 
 /// The version of a key that was current right after the change `after`. `after` must not be
-/// compacted, and the version must not be in `latest`. `newest` is the version in `latest`, if there
-/// is one.
+/// compacted, and the version must not be in `latest`. `newest` is the version in `latest`, if
+/// there is one.
 pub(crate) fn old_version(
     view: &dyn StateView,
     key: &[u8],

@@ -383,8 +383,8 @@ impl ReadBudget {
 }
 
 /// Runs `read` within the budget, and deducts what it read. Each row is charged its key and
-/// `row_bytes`, which stands for an inline value too. A separate value is charged only if it is
-/// read.
+/// `row_bytes`, which stands for an inline value of `latest` too. A row of `changes` is charged in
+/// full, and a separate value only if it is read.
 ///
 /// At the latest revision all replicas have the same rows, so either all of them hit the limit or
 /// none does. At older revisions they may differ, because each replica removes compacted history at

@@ -532,7 +532,14 @@ impl StateStore for RocksState {
     }
 
     fn keep_compactions_within(&self, free_bytes: u64) -> Result<(), StorageError> {
-        self.database().keep_compactions_within(free_bytes)
+        self.database().keep_compactions_within(free_bytes)?;
+
+        // A purge that had to wait would otherwise need another commit.
+        let Ok(mut writer) = self.writer.try_lock() else { return Ok(()) };
+        if writer.failed || !writer.is_purge_due {
+            return Ok(());
+        }
+        self.flush_tombstones(&mut writer).inspect_err(|error| writer.fail(error))
     }
 
     fn bytes_in_use(&self, live: &[(Keyspace, u64)]) -> Result<u64, StorageError> {

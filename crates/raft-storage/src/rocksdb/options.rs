@@ -60,15 +60,15 @@ impl Default for RocksOptions {
 const FILTER_BITS: f64 = 10.0;
 
 /// Fewer tombstones than this are not worth a flush or a compaction: skipping them takes about as
-/// long as the rest of a small request. A file of a scanned keyspace is compacted if it has this many
-/// among twice as many adjacent rows.
+/// long as the rest of a small request. A file of a scanned keyspace is compacted if it has this
+/// many among twice as many adjacent rows.
 pub(super) const MIN_TOMBSTONES: usize = 500;
 
 /// The memtables are flushed once scanned keyspaces have this many tombstones in them.
 pub(super) const MAX_TOMBSTONES: usize = 10_000;
 
-/// Removes the blocks of a deleted file from the cache. They would otherwise stay until the cache is
-/// full, however small the state is. 300 is the value that RocksDB's documentation suggests.
+/// Removes the blocks of a deleted file from the cache. They would otherwise stay until the cache
+/// is full, however small the state is. 300 is the value that RocksDB's documentation suggests.
 const UNCACHE: &str = "uncache_aggressiveness=300";
 
 /// The options of [`RocksOptions::appended_keyspaces`] (docs/adr/0016-mvcc-layout.md).

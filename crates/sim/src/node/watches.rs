@@ -32,7 +32,8 @@ impl Wake for WakeFlag {
     }
 }
 
-/// The thread that distributes new changes to watchers, and the one that reads the history for them.
+/// The thread that distributes new changes to watchers, and the one that reads the history for
+/// them.
 ///
 /// Each takes a view of the state in one run and uses it in the next, because on a real node any
 /// other thread may run in between.
