@@ -112,7 +112,9 @@ pub trait StateStore: Send + Sync {
     }
 
     /// Starts to remove what deleted rows have left behind, so that later scans need not skip it.
-    /// This does not wait for the work. The default does nothing.
+    /// This does not wait for the work, which may need further calls of
+    /// [`StateStore::keep_compactions_within`]. A tombstone stays until all views have a later
+    /// mutation too. The default does nothing.
     ///
     /// # Errors
     ///
@@ -218,7 +220,8 @@ pub trait StateStore: Send + Sync {
         SpaceNeeds { flush_bytes: 0, headroom_bytes, reclaim_bytes: headroom_bytes / 2 }
     }
 
-    /// Pauses background compactions if they might need more than `free_bytes`, or else resumes them.
+    /// Pauses background compactions if they might need more than `free_bytes`, or else resumes
+    /// them. Call this regularly: it also continues a [purge](StateStore::purge_tombstones).
     ///
     /// # Errors
     ///

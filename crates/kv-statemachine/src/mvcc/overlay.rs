@@ -80,7 +80,8 @@ impl Overlay {
         Ok(())
     }
 
-    /// Returns the changes, ordered by keyspace and key, and the row cache as it is after them.
+    /// Returns the changes, with each keyspace's ordered by key, and the row cache as it is after
+    /// them.
     pub(crate) fn into_batch(mut self) -> (Vec<Mutation>, RowCache) {
         (self.take_batch(), self.recent)
     }
@@ -92,7 +93,9 @@ impl Overlay {
         self.recent.update(&changed[usize::from(LATEST.0)]);
 
         let mut batch = Vec::with_capacity(changed.iter().map(Vec::len).sum());
-        for (space, changed) in (0..).map(Keyspace).zip(changed) {
+        // `meta` comes last, because a store cannot purge a tombstone that is its last mutation.
+        for (number, changed) in changed.into_iter().enumerate().rev() {
+            let space = Keyspace(number as u8);
             batch.extend(changed.into_iter().map(|(key, value)| match value {
                 Some(value) => Mutation::Put(space, key, value),
                 None => Mutation::Delete(space, key),

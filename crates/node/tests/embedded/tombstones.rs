@@ -8,9 +8,9 @@ use balsa_kv_statemachine::{
     LeaseId, Operation, PutRequest, RangeRequest, Revision, codec,
 };
 use balsa_raft_core::{Entry, EntryKind, Membership, NodeId, SnapshotMeta, Term};
-use balsa_raft_storage::RawStateMachine;
 use balsa_raft_storage::rocksdb::{RocksConfig, RocksState};
 use balsa_raft_storage::testing::count_skipped_tombstones;
+use balsa_raft_storage::{RawStateMachine, StateStore};
 use balsa_testkit::wait::until_blocking;
 use tempfile::TempDir;
 
@@ -19,7 +19,9 @@ fn a_compaction_removes_the_tombstones_of_earlier_jobs() {
     // The deletes of the first number stay in the memtables, and those of the second are flushed.
     for jobs in [1_000, 12_000] {
         let directory = TempDir::new().expect("create temp dir");
-        let mut machine = open(&directory);
+        let store = open_store(&directory);
+        let bootstrap = SnapshotMeta::bootstrap(Membership::default());
+        let mut machine = KvStateMachine::open(Arc::clone(&store), bootstrap).expect("open");
         apply(&mut machine, Operation::Put(PutRequest::new("kept", "v")));
 
         // The second round finds the files of the first.
@@ -33,6 +35,8 @@ fn a_compaction_removes_the_tombstones_of_earlier_jobs() {
             while machine.idle().expect("remove compacted rows") {}
 
             until_blocking("the tombstones to be gone", || {
+                // A node does this after each check of its disk. Nothing is written meanwhile.
+                store.keep_compactions_within(u64::MAX).expect("allow compactions");
                 let skipped = skipped_by_reads(&machine.reader().view(), revision);
                 if skipped <= 10 { Ok(()) } else { Err(format!("{skipped} of {jobs} jobs")) }
             });
@@ -40,12 +44,11 @@ fn a_compaction_removes_the_tombstones_of_earlier_jobs() {
     }
 }
 
-fn open(directory: &TempDir) -> KvStateMachine {
+fn open_store(directory: &TempDir) -> Arc<dyn StateStore> {
     let mut config = RocksConfig::new(NodeId(1), 1, 1);
     config.options.scanned_keyspaces = KvStateMachine::SCANNED_KEYSPACES.map(str::to_owned).into();
     let store = RocksState::open(directory.path(), &KvStateMachine::KEYSPACES, config);
-    let bootstrap = SnapshotMeta::bootstrap(Membership::default());
-    KvStateMachine::open(Arc::new(store.expect("open the store")), bootstrap).expect("open")
+    Arc::new(store.expect("open the store"))
 }
 
 /// Creates a key with a lease, and deletes both.

@@ -534,6 +534,10 @@ impl StateStore for RocksState {
     fn keep_compactions_within(&self, free_bytes: u64) -> Result<(), StorageError> {
         self.database().keep_compactions_within(free_bytes)?;
 
+        // A file that has moved to the last level unchanged still has its tombstones. RocksDB looks
+        // for such files only when a snapshot is released, which a quiet store never does.
+        drop(self.view());
+
         // A purge that had to wait would otherwise need another commit.
         let Ok(mut writer) = self.writer.try_lock() else { return Ok(()) };
         if writer.failed || !writer.is_purge_due {
