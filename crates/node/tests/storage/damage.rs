@@ -70,10 +70,20 @@ async fn a_leader_with_a_bad_sector_is_repaired_in_place_but_not_twice_in_a_day(
 async fn a_compaction_that_meets_a_bad_sector_sends_clients_away_until_the_repair() {
     let mut cluster = listed(&[FAST_ELECTIONS]).await;
     put(&cluster, 0, "small", victim().slice(..100)).await;
+
+    // A defragmentation rewrites a small table only if it has a deleted key.
+    let endpoint = cluster.endpoints().swap_remove(2);
+    let delete_a_key = || {
+        cli::run(&endpoint, "put temporary x");
+        cli::run(&endpoint, "del temporary");
+    };
+    delete_a_key();
     store_victim(&cluster).await;
+    delete_a_key();
+
     let repaired = member(&cluster, 2).join("repaired");
     fs::write(&repaired, u32::MAX.to_string()).expect("postpone the repair");
-    overwrite(&member(&cluster, 2).join("state"), &victim()[50..80], BAD_SECTOR);
+    overwrite_in(tables_of_latest(&cluster, 2), &victim()[50..80], BAD_SECTOR);
 
     let _ = cluster.connection(2).defragment(STEP_TIMEOUT).await;
     let local = RangeRequest { key: "none".into(), serializable: true, ..RangeRequest::default() };
@@ -250,8 +260,9 @@ async fn two_members_that_cannot_open_their_states_are_repaired_from_the_third()
     };
     let before = tables(&cluster, 1);
     for node in [1, 2] {
-        fs::write(&tables(&cluster, node)[0], "")
-            .expect("truncate a table of the state and its snapshot");
+        for table in tables(&cluster, node) {
+            fs::write(table, "").expect("truncate a table of the state or its snapshot");
+        }
         cluster.process(node).start().expect("start the node");
         cluster.wait_for_log(node, &["no intact member leads"]).await;
     }
@@ -286,7 +297,8 @@ async fn a_sole_member_serves_what_it_can_and_exports_the_rest() {
 
     // One block with a large value, and one with several keys.
     flip_victim(&cluster, 0);
-    flip(&member(&cluster, 0).join("state"), &expected["key/100"][50..80]);
+    let wanted = &expected["key/100"][50..80];
+    overwrite_in(tables_of_latest(&cluster, 0), wanted, &[wanted[0] ^ 1]);
     cluster.wait_for_log(0, &["cannot repair itself"]).await;
     put(&cluster, 0, "later", "x".into()).await;
     expected.extend([("victim".into(), victim()), ("later".into(), "x".into())]);
@@ -555,9 +567,13 @@ fn flip(directory: &Path, wanted: &[u8]) {
 
 /// Overwrites the start of these bytes, in each file that has them within its first megabyte.
 fn overwrite(directory: &Path, wanted: &[u8], with: &[u8]) {
+    overwrite_in(files_below(directory), wanted, with);
+}
+
+fn overwrite_in(files: Vec<PathBuf>, wanted: &[u8], with: &[u8]) {
     let mut damaged = 0;
-    for path in files_below(directory) {
-        let bytes = fs::read(&path).unwrap_or_default();
+    for path in &files {
+        let bytes = fs::read(path).unwrap_or_default();
         if let Some(at) =
             bytes.windows(wanted.len()).take(1 << 20).position(|found| found == wanted)
         {
@@ -566,7 +582,20 @@ fn overwrite(directory: &Path, wanted: &[u8], with: &[u8]) {
             damaged += 1;
         }
     }
-    assert!(damaged > 0, "no file in {} has the bytes", directory.display());
+    assert!(damaged > 0, "none of {files:?} has the bytes");
+}
+
+/// The tables with the current versions. The history has copies of their small values.
+fn tables_of_latest(cluster: &Cluster, node: usize) -> Vec<PathBuf> {
+    // The properties of a table name its keyspace.
+    let is_of_latest = |path: &PathBuf| {
+        fs::read(path).unwrap_or_default().windows(6).any(|found| found == b"latest")
+    };
+    let files = files_below(&member(cluster, node).join("state")).into_iter();
+    files
+        .filter(|path| path.extension().is_some_and(|end| end == "sst"))
+        .filter(is_of_latest)
+        .collect()
 }
 
 fn files_below(directory: &Path) -> Vec<PathBuf> {
