@@ -1,22 +1,28 @@
 //! The steps of the load `aged`, which measures calls on a store that is mostly history and deleted
 //! keys. `kubebench/aged.go` describes that store.
 //!
-//! Three stores follow each other. The first two show what the same calls cost without a past:
+//! There are four stores. Two of them show what the same calls cost without a past:
 //!
 //! ```text
 //! small values    HashKV
-//! fresh store     the live keys: calls   plus a key for each old version: HashKV, backup
+//! no past         only the live keys: lists, the queue, the lock
+//! different keys  a key for each old version too: HashKV, backup
 //! aged store      calls   restart   calls   compaction   calls   restart   calls   defragmentation
 //! ```
+//!
+//! Those two keep running, and each serves a call right before the aged store does. The machine's
+//! speed drifts too much for a comparison with what was measured minutes earlier.
 //!
 //! A call is repeated for a fixed time. Its CPU time is then many clock ticks on a fast server, and
 //! the load still ends soon on a slow one. All sizes in this file are for a scale of 1.
 
-use std::collections::BTreeMap;
+use std::mem::replace;
 use std::time::{Duration, Instant};
 
+use balsa_testkit::process::Cluster;
+
 use super::CompareError;
-use super::generators::{OperationReport, total_cpu};
+use super::generators::{OperationReport, Target, total_cpu};
 use super::loads::{Load, RESUME_ROW};
 use super::results::Metric;
 use super::steps::{CPU_TICK, Runner, START_TIMEOUT};
@@ -68,8 +74,8 @@ const REPLAYS: [Call; 2] = [
     ("watch of a key from an old revision", "watch-busy-key"),
 ];
 
-/// The CPU time per call in µs, by operation.
-type Costs = BTreeMap<&'static str, f64>;
+/// A store without a past, and the calls that are compared with it.
+type Reference<'a> = (&'a Target, &'a [Call]);
 
 impl Runner<'_> {
     /// Runs the whole load.
@@ -79,7 +85,6 @@ impl Runner<'_> {
             self.count(VERSIONS),
             self.count(DELETED_KEYS)
         );
-        let unbounded = Costs::new();
 
         self.hash_small_values()?;
 
@@ -88,25 +93,30 @@ impl Runner<'_> {
         // This removes nothing, but gives the calls at an old revision one to read.
         self.target.operation("compact", "")?;
         self.settle("no past", QUIET_TIME)?;
-        let fresh_scans = self.calls(&SCANS, "no past", &unbounded)?;
-        self.time_until_quiet("fill, different keys", "put-distinct", &past)?;
-        let fresh_full_reads = self.calls(&FULL_READS, "different keys", &unbounded)?;
+        self.calls(&SCANS, "no past", None)?;
 
-        self.replace_cluster().await?;
+        let (_running, no_past) = self.replace_cluster().await?;
+        self.target.operation("put-live", "")?;
+        self.time_until_quiet("fill, different keys", "put-distinct", &past)?;
+        self.calls(&FULL_READS, "different keys", None)?;
+
+        let (_running, different_keys) = self.replace_cluster().await?;
         self.time_until_quiet("fill, aged", "put-past", &past)?;
-        self.calls_with_history("aged", &fresh_full_reads)?;
+        self.calls_with_history("aged", &different_keys)?;
 
         self.restart("restart, aged").await?;
         self.resume_watchers()?;
-        self.calls_with_history("restarted", &fresh_full_reads)?;
+        self.calls_with_history("restarted", &different_keys)?;
 
+        // Each contended lock leaves a past of its own, on either store.
+        no_past.operation("compact", "")?;
         self.time_until_quiet("compaction, aged", "compact", "")?;
-        self.calls_without_history("compacted", &fresh_scans)?;
+        self.calls_without_history("compacted", &no_past)?;
 
-        // The contended lock has left a past of its own.
+        no_past.operation("compact", "")?;
         self.target.operation("compact", "")?;
         self.restart("restart, compacted").await?;
-        self.calls_without_history("compacted and restarted", &fresh_scans)?;
+        self.calls_without_history("compacted and restarted", &no_past)?;
         self.time_until_quiet("defragmentation, compacted", "defragment", "")
     }
 
@@ -116,38 +126,44 @@ impl Runner<'_> {
         self.target.operation("put-keys", &format!("--keys={values} --writers=8"))?;
         self.settle(name, QUIET_TIME)?;
 
-        let report = self.repeat("hash")?;
+        let report = self.repeat(&self.target, "hash")?;
         let figures = [(Metric::CpuPerValue, cpu_us_per_call(&report) / values as f64)];
         self.sample.add(name, &figures, &report.problems);
         Ok(())
     }
 
-    fn calls_with_history(&mut self, state: &str, fresh: &Costs) -> Result<(), CompareError> {
-        self.calls(&[&LOOKUPS[..], &SCANS, &FULL_READS, &REPLAYS].concat(), state, fresh)?;
+    fn calls_with_history(&mut self, state: &str, fresh: &Target) -> Result<(), CompareError> {
+        let calls = [&LOOKUPS[..], &SCANS, &FULL_READS, &REPLAYS].concat();
+        self.calls(&calls, state, Some((fresh, &FULL_READS)))?;
         // A member may still be busy with the last watch.
         self.settle(state, QUIET_TIME)
     }
 
-    fn calls_without_history(&mut self, state: &str, fresh: &Costs) -> Result<(), CompareError> {
-        self.calls(&[&LOOKUPS[..], &SCANS, &FULL_READS].concat(), state, fresh)?;
-        Ok(())
+    fn calls_without_history(&mut self, state: &str, fresh: &Target) -> Result<(), CompareError> {
+        self.calls(&[&LOOKUPS[..], &SCANS, &FULL_READS].concat(), state, Some((fresh, &SCANS)))
     }
 
     /// Adds a row for each call. Those that `fresh` has are also compared with it.
-    fn calls(&mut self, calls: &[Call], state: &str, fresh: &Costs) -> Result<Costs, CompareError> {
-        let mut costs = Costs::new();
-        for &(name, operation) in calls {
-            let report = self.repeat(operation)?;
+    fn calls(
+        &mut self,
+        calls: &[Call],
+        state: &str,
+        fresh: Option<Reference<'_>>,
+    ) -> Result<(), CompareError> {
+        for call @ (name, operation) in calls {
+            let fresh = fresh.filter(|(_, compared)| compared.contains(call));
+            let fresh = fresh.map(|(target, _)| self.repeat(target, operation)).transpose()?;
+            let mut report = self.repeat(&self.target, operation)?;
             let cpu_us = cpu_us_per_call(&report);
 
             let mut figures = vec![(Metric::CpuPerRequest, cpu_us)];
-            if let Some(fresh_us) = fresh.get(operation) {
-                figures.push((Metric::CpuOverFreshStore, cpu_us / fresh_us));
+            if let Some(fresh) = fresh {
+                figures.push((Metric::CpuOverFreshStore, cpu_us / cpu_us_per_call(&fresh)));
+                report.problems.extend(fresh.problems);
             }
             self.sample.add(&format!("{name}, {state}"), &figures, &report.problems);
-            costs.insert(operation, cpu_us);
         }
-        Ok(costs)
+        Ok(())
     }
 
     fn resume_watchers(&mut self) -> Result<(), CompareError> {
@@ -197,18 +213,17 @@ impl Runner<'_> {
         Ok(())
     }
 
-    fn repeat(&self, operation: &str) -> Result<OperationReport, CompareError> {
+    fn repeat(&self, target: &Target, operation: &str) -> Result<OperationReport, CompareError> {
         let time_ms = self.seconds(REPEAT_SECONDS).max(MIN_REPEAT_TIME).as_millis();
-        let flags = format!("{} --repeat-for={time_ms}ms", self.target.pids_flag());
-        Ok(self.target.operation(operation, &flags)?.report)
+        let flags = format!("{} --repeat-for={time_ms}ms", target.pids_flag());
+        Ok(target.operation(operation, &flags)?.report)
     }
 
-    /// Continues with an empty store. The previous member is killed, and its data deleted.
-    async fn replace_cluster(&mut self) -> Result<(), CompareError> {
+    /// Continues with an empty store, and returns the previous one. Dropping its cluster kills the
+    /// member, and deletes its data.
+    async fn replace_cluster(&mut self) -> Result<(Cluster, Target), CompareError> {
         let next = Self::start(self.comparison, self.side, Load::Aged).await?;
-        self.cluster = next.cluster;
-        self.target = next.target;
-        Ok(())
+        Ok((replace(&mut self.cluster, next.cluster), replace(&mut self.target, next.target)))
     }
 }
 
