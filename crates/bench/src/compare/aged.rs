@@ -108,7 +108,7 @@ impl Runner<'_> {
         self.resume_watchers()?;
         self.calls_with_history("restarted", &different_keys)?;
 
-        // Each contended lock leaves a past of its own, on either store.
+        // The contended lock leaves deleted keys in both stores.
         no_past.operation("compact", "")?;
         self.time_until_quiet("compaction, aged", "compact", "")?;
         self.calls_without_history("compacted", &no_past)?;
