@@ -108,7 +108,7 @@ use balsa_http_server::{
     ClientRegistry, ConnectionConfig, ConnectionHandler, ConnectionTable, Port,
 };
 use balsa_kv_service::server::{Backend, Pools};
-use balsa_kv_service::{Client, ClientLimits};
+use balsa_kv_service::{Client, ClientLimits, Condition};
 use balsa_memory_budget::{Limits, Pool};
 use balsa_raft_runtime::OwnedRuntime;
 use balsa_sockets::listener::Backlog;
@@ -412,12 +412,13 @@ impl Server {
 /// Keeps `ready` true while the node can serve clients, and reports the node's end to gRPC's health
 /// service. Like every service, that one is silent until the node is ready.
 async fn follow_node(backend: Backend, ready: watch::Sender<bool>, health: HealthReporter) {
-    let mut out_of_service = backend.cluster().replica().out_of_service();
+    let mut cluster = backend.cluster().replica().health();
     let mut is_running = backend.wait_until_ready().await.is_ok();
     while is_running {
-        ready.send_replace(!*out_of_service.borrow_and_update());
+        let condition = cluster.borrow_and_update().diagnosis.condition;
+        ready.send_replace(condition != Condition::OutOfService);
         is_running = tokio::select! {
-            changed = out_of_service.changed() => changed.is_ok(),
+            changed = cluster.changed() => changed.is_ok(),
             () = backend.wait_until_ended() => false,
         };
     }

@@ -12,9 +12,8 @@ use axum::extract::{Extension, Path, Query, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::routing::any;
 use balsa_http_server::Call;
-use balsa_kv_service::Cause;
 use balsa_kv_service::server::Backend;
-use balsa_kv_service::{Consistency, Error};
+use balsa_kv_service::{Cause, Condition, Consistency, Error};
 use balsa_kv_statemachine::standby::StandbyError;
 use balsa_kv_statemachine::{Alarm, AlarmKind, KeyRange, RangeRequest};
 use balsa_raft_core::RoleName;
@@ -83,18 +82,16 @@ impl PageState {
         self.backend.check_ready().map_err(|reason| status::not_ready(reason).message().to_owned())
     }
 
-    /// Fails if clients should avoid this member because it is damaged or its disk hangs. A
-    /// linearizable read of one key would show neither.
-    fn check_fitness(&self) -> Result<(), String> {
-        let replica = self.backend.cluster().replica();
-        match replica.reason_to_avoid() {
-            Some(Cause::Damage) => Err(status::DAMAGE.to_owned()),
-            Some(_) => Err(status::HUNG_DISK.to_owned()),
-            None if *replica.lagging().borrow() => {
-                Err("this read replica is cut off or far behind".to_owned())
-            }
-            None => Ok(()),
-        }
+    /// Fails if clients should avoid this member. A linearizable read of one key would show neither
+    /// damage nor a hung disk.
+    fn check_condition(&self) -> Result<(), String> {
+        let reason = match self.backend.cluster().replica().diagnosis().condition {
+            Condition::Serving => return Ok(()),
+            Condition::OutOfService | Condition::Unfit(Cause::Damage) => status::DAMAGE,
+            Condition::Unfit(_) => status::HUNG_DISK,
+            Condition::Lagging => "this read replica is cut off or far behind",
+        };
+        Err(reason.to_owned())
     }
 
     /// The raised alarms that this member knows of. Before it is ready, they may have been cleared
@@ -342,7 +339,7 @@ async fn check_health(
             return Err("RAFT NO LEADER".to_owned());
         }
         pages.check_ready()?;
-        pages.check_fitness()?;
+        pages.check_condition()?;
         // Liveness probes are serializable, and must pass.
         if pages.backend.maintenance().is_standby() {
             return Err("STANDBY".to_owned());
@@ -527,7 +524,7 @@ impl HealthCheck {
                 .await
                 .map_err(|error| status::message(&error)),
             HealthCheck::LinearizableRead => {
-                pages.check_fitness()?;
+                pages.check_condition()?;
                 let read = read_one_key(pages, Consistency::Linearizable).await;
                 read.map_err(|error| status::message(&error))
             }

@@ -70,7 +70,7 @@ mod service;
 mod space;
 
 pub use background::corruption::{CorruptionChecks, InconsistencyError, find_inconsistency};
-pub use balsa_raft_driver::diagnosis::{Cause, Diagnosis};
+pub use balsa_raft_runtime::{Cause, Condition, Diagnosis};
 pub use client::{
     Auth, AuthConfig, Backup, Client, ClientLimits, Cluster, Consistency, ElectionObserver,
     FormatVersions, Header, LeaseCounts, LeaseGuard, LeaseTime, LockGuard, Maintenance,

@@ -154,17 +154,17 @@ impl Inner {
         }
 
         // This comes before the count, which a removal that finishes in between would outdate.
-        let member = MemberCondition {
-            is_removing_rows: !self.reader.view().is_compaction_finished(),
-            is_damaged: self.replica.damage().is_some(),
-            is_read_replica: self.replica.is_read_replica(),
-        };
+        let is_removing_rows = !self.reader.view().is_compaction_finished();
         let counted = self.counted_bytes();
         if self.space.quota.limit_bytes.is_none_or(|quota| counted.saturating_add(bytes) < quota) {
             return Ok(());
         }
 
-        if member.may_raise_alarm() {
+        // The others may have room. A damaged member may be unable to remove rows, and so to clear
+        // its alarm. A read replica may have less memory than the voters.
+        let may_be_only_full_member =
+            is_removing_rows || self.replica.damage().is_some() || self.replica.is_read_replica();
+        if !may_be_only_full_member {
             *lock(&self.space.quota.alarm_raised_at) = Some(self.runtime.environment().now());
             self.change_alarm(AlarmAction::Raise, self.replica.member).await;
         }
@@ -197,7 +197,10 @@ impl Inner {
     /// one may apply nothing, and would never see the state shrink.
     fn may_clear_alarm_of(&self, member: NodeId) -> bool {
         if member != self.replica.member {
-            return self.leading_term().is_some() && !self.replica.is_up_and_intact(member);
+            let health = self.replica.health();
+            let is_down_or_damaged =
+                health.borrow().reports.get(&member).is_none_or(|report| report.is_damaged);
+            return self.leading_term().is_some() && is_down_or_damaged;
         }
         lock(&self.space.quota.alarm_raised_at).is_none_or(|at| at.elapsed() >= MIN_ALARM_DURATION)
     }
@@ -232,36 +235,5 @@ impl Inner {
             Ok(_) => tracing::info!(?action, alarm = %alarm.kind, "alarm changed"),
             Err(error) => tracing::debug!(?action, %error, "alarm not changed yet"),
         }
-    }
-}
-
-/// The reasons why a member may reach its quota while the others have room.
-#[derive(Clone, Copy, Default)]
-struct MemberCondition {
-    /// It still counts rows that a compaction has made obsolete.
-    is_removing_rows: bool,
-    /// It may be unable to remove rows, and so to clear its alarm.
-    is_damaged: bool,
-    /// It may have less memory than the voters.
-    is_read_replica: bool,
-}
-
-impl MemberCondition {
-    fn may_raise_alarm(self) -> bool {
-        !(self.is_removing_rows || self.is_damaged || self.is_read_replica)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_member_that_may_be_the_only_full_one_raises_no_alarm() {
-        let healthy = MemberCondition::default();
-        assert!(healthy.may_raise_alarm());
-        assert!(!MemberCondition { is_removing_rows: true, ..healthy }.may_raise_alarm());
-        assert!(!MemberCondition { is_damaged: true, ..healthy }.may_raise_alarm());
-        assert!(!MemberCondition { is_read_replica: true, ..healthy }.may_raise_alarm());
     }
 }

@@ -96,8 +96,8 @@ pub mod backup {
 /// Members, their status and their alarms: [`Client::cluster`] and [`Client::maintenance`].
 pub mod cluster {
     pub use balsa_kv_service::{
-        Cause, Cluster, Diagnosis, FormatVersions, Header, InconsistencyError, LeaseCounts,
-        Maintenance, NodeActivity, NodeStatus, SpaceLimit,
+        Cause, Cluster, Condition, Diagnosis, FormatVersions, Header, InconsistencyError,
+        LeaseCounts, Maintenance, NodeActivity, NodeStatus, SpaceLimit,
     };
     pub use balsa_kv_statemachine::FORMAT_VERSION;
     pub use balsa_kv_statemachine::watch::WatchCounts;

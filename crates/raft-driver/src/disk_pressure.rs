@@ -4,7 +4,7 @@
 //! majority has room. They stop before the next member fails, which would cost the quorum.
 
 use balsa_raft_core::{Membership, NodeId, Status, planted};
-use balsa_raft_net::{DiskPressure, Health};
+use balsa_raft_net::{DiskPressure, HealthReport};
 
 /// Returns the disk pressure that the leader with this status must announce, if there is one. `health`
 /// is the last report of a member, and `None` for one that is not connected.
@@ -13,7 +13,7 @@ use balsa_raft_net::{DiskPressure, Health};
 /// report one. Learners never count.
 pub fn find_disk_pressure<'a>(
     status: &Status,
-    health: impl Fn(NodeId) -> Option<&'a Health>,
+    health: impl Fn(NodeId) -> Option<&'a HealthReport>,
 ) -> Option<DiskPressure> {
     let is_silent = |id| status.peers.iter().any(|peer| peer.id == id && peer.silent_timeouts > 0);
     let live = |id| health(id).filter(|_| !is_silent(id));

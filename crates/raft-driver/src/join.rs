@@ -24,12 +24,10 @@ use balsa_raft_core::{
     Index, Membership, NodeId, PeerState, RoleName, Status, Step, Time, planted,
 };
 use balsa_raft_net::{
-    Application, ClusterView, EmptyNode, HandshakeError, Health, JoinRequest, JoinStatus, Lineage,
-    MemberStatus, NodeReport,
+    Application, ClusterView, EmptyNode, HandshakeError, HealthReport, JoinRequest, JoinStatus,
+    Lineage, MemberStatus, NodeReport,
 };
 use bytes::Bytes;
-
-use crate::diagnosis::is_sound;
 
 /// A member counts as gone after this many election timeouts without a response to the leader.
 pub const GONE_TIMEOUTS: u32 = 5;
@@ -300,7 +298,7 @@ pub struct LeaderView<'a> {
     /// How many learners may receive a snapshot at the same time.
     pub max_learners: u64,
     /// Its own health, and that of the members whose reports arrive.
-    pub reports: &'a BTreeMap<NodeId, Health>,
+    pub reports: &'a BTreeMap<NodeId, HealthReport>,
 }
 
 /// The leader's response to a request.
@@ -474,7 +472,7 @@ impl LeaderView<'_> {
     /// Whether a member has intact data, and accepts entries.
     fn is_healthy(&self, id: NodeId) -> bool {
         let peer = self.status.peers.iter().find(|peer| peer.id == id);
-        self.reports.get(&id).is_some_and(is_sound)
+        self.reports.get(&id).is_some_and(HealthReport::is_sound)
             && peer
                 .is_none_or(|peer| peer.silent_timeouts == 0 && peer.state == PeerState::Replicate)
     }

@@ -105,13 +105,12 @@
 //! | [`queues`] | the workers' inboxes and outputs |
 //! | [`request`] | client requests, their responses, and admission control |
 //! | [`recovery`] | crash recovery at startup |
-//! | [`join`], [`diagnosis`], [`disk_pressure`] | the decisions with which a cluster manages its members |
+//! | [`join`], [`disk_pressure`] | the decisions with which a cluster manages its members |
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod apply_worker;
 mod config;
-pub mod diagnosis;
 pub mod disk_pressure;
 mod driver;
 mod error;

@@ -13,7 +13,6 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::time::Duration;
 
 use balsa_raft_core::{
     Entry, Event, IgnoreReason, Index, LogId, Membership, NodeId, Rejection, RoleName, Round,
@@ -473,13 +472,6 @@ pub enum Notice {
         by_peer: bool,
         /// Why.
         error: HandshakeError,
-    },
-    /// See [`TransportEvent::RoundTrip`].
-    RoundTrip {
-        /// The peer.
-        peer: NodeId,
-        /// The round-trip time.
-        took: Duration,
     },
     /// A snapshot of this node's state is complete.
     SnapshotTaken(SnapshotMeta),

@@ -237,7 +237,7 @@ impl RaftWorker {
                 FrameBody::SnapshotProgress(progress) => {
                     out.fetch.push(FetchItem::Progress(from, progress));
                 }
-                // The caller handles health reports itself; see `crate::diagnosis`.
+                // The caller handles health reports itself.
                 FrameBody::Health(_) => {}
             },
             TransportEvent::PeerConnected { peer, storage_id, .. } => {
@@ -259,9 +259,6 @@ impl RaftWorker {
                     out.outgoing.stop = Some(StopReason::Removed);
                 }
                 out.outgoing.notices.push(Notice::PeerRejected { peer, by_peer, error });
-            }
-            TransportEvent::RoundTrip { peer, took } => {
-                out.outgoing.notices.push(Notice::RoundTrip { peer, took });
             }
         }
     }

@@ -15,7 +15,7 @@ use balsa_raft_core::{Index, Message, Rejection, RequestId, SnapshotMeta, Term, 
 use balsa_raft_storage::Chunk;
 use bytes::Bytes;
 
-use crate::health::Health;
+use crate::health::HealthReport;
 
 /// One message between two nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,7 +76,7 @@ pub enum FrameBody {
     /// The receiver's progress with a snapshot.
     SnapshotProgress(SnapshotProgress),
     /// The sender's health. The next report makes up for one that is lost.
-    Health(Health),
+    Health(HealthReport),
 }
 
 /// Why a forwarded write was rejected.

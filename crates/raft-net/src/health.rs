@@ -8,9 +8,12 @@ use balsa_raft_core::{Incarnation, NodeId};
 
 use crate::codec::micros;
 
-/// A health report. The default stands for a member that has not reported yet.
+/// A disk hangs if a write to the log has been pending for this long. Calls time out by then.
+const HUNG_AFTER: Duration = Duration::from_secs(5);
+
+/// What a member has measured about itself. The default stands for a member that has not reported yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Health {
+pub struct HealthReport {
     /// Whether it has found damage in its data.
     pub is_damaged: bool,
     /// Whether that damage may affect the snapshots that it sends.
@@ -39,7 +42,7 @@ pub struct Health {
     pub echo: Option<Duration>,
     /// The URLs that its process was started with.
     pub peer_urls: Vec<String>,
-    /// The processes whose reports it receives.
+    /// The processes whose reports it receives, except for read replicas.
     pub heard: Vec<(NodeId, Incarnation)>,
     /// The newest format version that it and its peers allow.
     pub common_version: u32,
@@ -48,11 +51,21 @@ pub struct Health {
 /// No majority of the voters has room for more data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskPressure {
-    /// The voters that are up and short of space. There is at least one.
+    /// The voters that are up and low on disk. There is at least one.
     pub voters: Vec<NodeId>,
 }
 
-impl Health {
+impl HealthReport {
+    /// Whether a write to its log has been pending for five seconds.
+    pub fn has_hung_disk(&self) -> bool {
+        self.pending_sync >= HUNG_AFTER
+    }
+
+    /// Whether the member can stand in for a damaged one.
+    pub fn is_sound(&self) -> bool {
+        !self.is_damaged && !self.has_hung_disk()
+    }
+
     pub(crate) fn to_wire(&self) -> wire::Health {
         let disk_pressure =
             self.disk_pressure.as_ref().map(|disk_pressure| wire::health::DiskPressure {
@@ -81,11 +94,11 @@ impl Health {
         }
     }
 
-    pub(crate) fn from_wire(health: wire::Health) -> Health {
+    pub(crate) fn from_wire(health: wire::Health) -> HealthReport {
         let disk_pressure =
             health.disk_pressure.filter(|disk_pressure| !disk_pressure.voters.is_empty());
         let heard = health.heard.iter();
-        Health {
+        HealthReport {
             is_damaged: health.is_damaged,
             is_state_damaged: health.is_state_damaged,
             is_repairing: health.is_repairing,

@@ -74,7 +74,7 @@ pub use frame::{
 pub use handshake::{
     HandshakeError, HandshakeResponse, Hello, Identity, PROTOCOL_VERSION, StorageRecords,
 };
-pub use health::{DiskPressure, Health};
+pub use health::{DiskPressure, HealthReport};
 pub use lineage::{Application, Epoch, InvalidEpoch, Lineage};
 pub use members::{
     Caller, ChangeFailure, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, EmptyNode,

@@ -316,11 +316,4 @@ pub enum TransportEvent {
         /// Why.
         error: HandshakeError,
     },
-    /// The round-trip time to the peer on an open connection. Measured periodically.
-    RoundTrip {
-        /// The peer.
-        peer: NodeId,
-        /// The time.
-        took: Duration,
-    },
 }

@@ -29,6 +29,7 @@ mod damage;
 pub mod directory;
 pub mod environment;
 mod error;
+mod health;
 pub mod identity;
 pub mod membership;
 pub mod offline;
@@ -49,11 +50,10 @@ pub use error::{
     AdmissionError, ConfigError, ForceError, JoinError, MemberMismatch, NodeError, Rival,
     StartError,
 };
+pub use health::{Cause, ClusterHealth, Condition, Diagnosis};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
-pub use replica::{
-    FormatVersions, MemberRecords, NodeObserver, NotReady, RETRY_BACKOFF, Replica, ReplicaHandle,
-};
+pub use replica::{FormatVersions, MemberRecords, NotReady, RETRY_BACKOFF, Replica, ReplicaHandle};
 pub use runtime::NodeRuntime;
 // For the API server, which has a dedicated runtime.
 #[doc(hidden)]

@@ -56,5 +56,5 @@ pub(crate) fn only<'a>(node: NodeId, voters: &'a [&'a EmptyNode]) -> &'a [&'a Em
 
 /// [`Bug::ReplicaReadsLocally`].
 pub(crate) fn seems_current<R: Send + 'static>(node: &ReplicaHandle<R>) -> bool {
-    node.is_read_replica && node.check_ready().is_ok() && node.status().leader.is_some()
+    node.is_read_replica() && node.check_ready().is_ok() && node.status().leader.is_some()
 }

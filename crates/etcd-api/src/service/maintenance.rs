@@ -210,12 +210,12 @@ fn status_response(status: &NodeStatus, header: wire::ResponseHeader) -> wire::S
     let alarms = status.alarms.iter();
     let alarms = alarms.map(|alarm| format!("memberID:{:x} alarm:{} ", alarm.member, alarm.kind));
     let no_space = status.lacks_space_for_snapshot.then(|| NO_SPACE_FOR_SNAPSHOT.to_owned());
-    let sickness = status.diagnosis.causes.iter().filter_map(|cause| match cause {
+    let causes = status.diagnosis.causes.iter().filter_map(|cause| match cause {
         Cause::Damage => Some(status::DAMAGE.to_owned()),
         Cause::HungDisk => Some(status::HUNG_DISK.to_owned()),
         _ => None,
     });
-    let errors = no_leader.into_iter().chain(alarms).chain(no_space).chain(sickness).collect();
+    let errors = no_leader.into_iter().chain(alarms).chain(no_space).chain(causes).collect();
 
     wire::StatusResponse {
         header: Some(header),
@@ -262,7 +262,6 @@ mod tests {
             disk_limit: None,
             quota_limit: None,
             diagnosis: balsa_kv_service::Diagnosis::default(),
-            dial_errors: Vec::new(),
             alarms: vec![Alarm { kind: AlarmKind::NO_SPACE, member: NodeId(2) }],
             waiting: 8,
             leases: LeaseCounts::default(),

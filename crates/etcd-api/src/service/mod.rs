@@ -20,12 +20,12 @@ use std::time::Duration;
 
 use balsa_http_server::Call;
 use balsa_kv_service::server::{Backend, Identity, MeteredResponse};
-use balsa_kv_service::{Consistency, Error, Header};
+use balsa_kv_service::{Condition, Consistency, Error, Header};
 use balsa_kv_statemachine::{KeyRange, Revision};
 use balsa_proto::etcdserverpb::ResponseHeader;
 use balsa_raft_core::RoleName;
-use balsa_raft_runtime::Leadership;
 use balsa_raft_runtime::environment::watch::Receiver;
+use balsa_raft_runtime::{ClusterHealth, Leadership};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
@@ -66,8 +66,8 @@ pub(crate) struct Context {
     /// The metrics of the node.
     pub metrics: Arc<Metrics>,
     leadership: Receiver<Leadership>,
-    /// Whether this is a read replica that is far behind. It then acts as if it had no leader.
-    lagging: Receiver<bool>,
+    /// A read replica that is lagging acts as if it had no leader.
+    health: Receiver<ClusterHealth>,
     identity: Header,
     /// Cancelled when the server stops.
     stop: CancellationToken,
@@ -142,7 +142,7 @@ impl Context {
     ) -> Context {
         Context {
             leadership: backend.cluster().replica().leadership(),
-            lagging: backend.cluster().replica().lagging(),
+            health: backend.cluster().replica().health(),
             identity: backend.header(),
             backend: backend.with_identity(Identity::default()),
             txn_ops: options.txn_ops,
@@ -165,7 +165,8 @@ impl Context {
         if leadership.role == RoleName::Learner && on_learner == LearnerPolicy::Reject {
             return Err(status::learner());
         }
-        let lacks_leader = || leadership.leader.is_none() || *self.lagging.borrow();
+        let is_lagging = || self.health.borrow().diagnosis.condition == Condition::Lagging;
+        let lacks_leader = || leadership.leader.is_none() || is_lagging();
         if requires_leader(request.metadata()) && lacks_leader() {
             return Err(status::no_leader());
         }
@@ -183,16 +184,21 @@ impl Context {
     pub(crate) fn end_of_stream(&self, metadata: &MetadataMap) -> StreamEnd {
         let stop = self.stop.clone();
         let leadership = self.leadership.clone();
-        let mut lagging = self.lagging.clone();
-        let mut out_of_service = self.backend.cluster().replica().out_of_service();
+        let mut health = self.health.clone();
         let timeout = requires_leader(metadata).then_some(3 * self.backend.election_timeout());
+        let verdict = move |health: &ClusterHealth| match health.diagnosis.condition {
+            Condition::OutOfService => Some(status::stopped()),
+            Condition::Lagging if timeout.is_some() => Some(status::no_leader()),
+            _ => None,
+        };
         Box::pin(async move {
-            let falls_behind = async { lagging.wait_for(|is_lagging| *is_lagging).await.is_ok() };
-            let is_repairing = async { out_of_service.wait_for(|is_out| *is_out).await.is_ok() };
+            let must_move = async {
+                let health = health.wait_for(|health| verdict(health).is_some()).await;
+                verdict(&*health.ok()?)
+            };
             tokio::select! {
                 () = stop.cancelled() => status::stopped(),
-                true = is_repairing => status::stopped(),
-                true = falls_behind, if timeout.is_some() => status::no_leader(),
+                Some(status) = must_move => status,
                 () = leader_missing(leadership, timeout) => status::no_leader(),
             }
         })

@@ -352,7 +352,7 @@ pub(crate) fn member_status(status: &NodeStatus, metrics: &Metrics) -> wire::Mem
         RoleName::ReadReplica => Role::ReadReplica,
     };
 
-    let dial_errors = status.dial_errors.iter();
+    let dial_errors = status.diagnosis.dial_errors.iter();
     let dial_errors = dial_errors
         .map(|(member, error)| wire::DialError { member: member.0, error: error.to_string() });
 

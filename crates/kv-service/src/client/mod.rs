@@ -48,10 +48,8 @@ use balsa_kv_statemachine::{
 };
 use balsa_memory_budget::{Accounts, Meter, Pools};
 use balsa_raft_core::{Index, NodeId, RoleName, Term};
-use balsa_raft_driver::diagnosis::Diagnosis;
-use balsa_raft_net::PeerError;
 use balsa_raft_runtime::environment::{Environment, Executor};
-use balsa_raft_runtime::{NotReady, Replica, ReplicaHandle};
+use balsa_raft_runtime::{Diagnosis, NotReady, Replica, ReplicaHandle};
 use balsa_raft_storage::StateStore;
 use bytes::Bytes;
 use tokio::sync::{Mutex, Semaphore};
@@ -164,10 +162,8 @@ pub struct NodeStatus {
     pub disk_limit: Option<SpaceLimit>,
     /// How far the quota is from rejecting puts; `None` if there is no quota.
     pub quota_limit: Option<SpaceLimit>,
-    /// Whether this node is sick, and why.
+    /// Whether this node is degraded, and why.
     pub diagnosis: Diagnosis,
-    /// The members that this node hears but cannot open a connection to, each with the reason.
-    pub dial_errors: Vec<(NodeId, PeerError)>,
     /// The raised alarms that this node knows of.
     pub alarms: Vec<Alarm>,
     /// The number of requests in flight.
@@ -773,7 +769,6 @@ impl Maintenance<'_> {
             disk_limit: inner.disk_limit(),
             quota_limit: inner.quota_limit(),
             diagnosis: inner.replica.diagnosis(),
-            dial_errors: inner.replica.dial_errors().into_iter().collect(),
             alarms: inner.alarms(&view),
             waiting: inner.replica.pending_calls(),
             leases: self.backend.lease_counts(),

@@ -229,7 +229,6 @@ mod tests {
             disk_limit: Some(SpaceLimit { total_bytes: 700, remaining_bytes: 6 }),
             quota_limit: Some(SpaceLimit { total_bytes: 9, remaining_bytes: 0 }),
             diagnosis: Diagnosis::default(),
-            dial_errors: Vec::new(),
             alarms: Vec::new(),
             waiting: 8,
             leases: LeaseCounts { existing: 3, granted: 5, renewed: 6, expired: 1 },

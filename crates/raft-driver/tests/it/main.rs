@@ -2,9 +2,9 @@
 
 mod apply_worker;
 mod cluster;
+mod disk_pressure;
 mod fetch_worker;
 mod forwarded;
-mod health;
 mod install;
 mod join;
 mod log_worker;

@@ -401,7 +401,7 @@ pub(crate) fn frame_from_wire(frame: wire::Frame) -> Result<Frame, DecodeError> 
         Wire::SnapshotProgress(progress) => {
             FrameBody::SnapshotProgress(snapshot_progress_from_wire(progress)?)
         }
-        Wire::Health(health) => FrameBody::Health(crate::Health::from_wire(health)),
+        Wire::Health(health) => FrameBody::Health(crate::HealthReport::from_wire(health)),
     };
 
     Ok(Frame { group: frame.group, body, traces: traces_from_wire(&frame.traces)? })

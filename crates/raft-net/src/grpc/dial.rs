@@ -53,8 +53,6 @@ pub(crate) struct LaneSession {
     /// Starts the sending of frames, given the number of this connection in the queue.
     pub start: Option<oneshot::Sender<u64>>,
     pub route: Route,
-    /// Makes requests on the same connection.
-    pub client: PeerClient<Channel>,
     /// The connection itself, for the calls of the node.
     pub channel: Channel,
 }
@@ -145,14 +143,9 @@ impl Dialer<'_> {
             wire::lane_reply::Message::Handshake(handshake) => {
                 let handshake = codec::calls::handshake_response_from_wire(&handshake)?;
                 match self.identity.check_response(&handshake, self.peer, self.records.receiver) {
-                    Ok(()) => Ok(LaneSession {
-                        handshake,
-                        replies,
-                        start: Some(start),
-                        route,
-                        client,
-                        channel,
-                    }),
+                    Ok(()) => {
+                        Ok(LaneSession { handshake, replies, start: Some(start), route, channel })
+                    }
                     Err(error) => Err(PeerError::Rejected { by_peer: false, error }),
                 }
             }
@@ -185,19 +178,6 @@ impl Dialer<'_> {
         member: NodeId,
     ) -> Result<wire::InquireReply, PeerError> {
         let mut client = connect(address, self.options).await?;
-        self.inquire_on(&mut client, member).await
-    }
-
-    /// Makes the same request on an open connection.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`Dialer::open_lane`].
-    pub(crate) async fn inquire_on(
-        &self,
-        client: &mut PeerClient<Channel>,
-        member: NodeId,
-    ) -> Result<wire::InquireReply, PeerError> {
         let request = wire::InquireRequest {
             protocol_version: PROTOCOL_VERSION,
             cluster: self.identity.lineage.cluster,

@@ -9,7 +9,6 @@
 //! ```
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::future::pending;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -19,7 +18,6 @@ use std::time::Duration;
 use balsa_panics::{Scope, contain, lock};
 use balsa_proto::Channel;
 use balsa_proto::balsa::raft::v1 as wire;
-use balsa_proto::balsa::raft::v1::peer_client::PeerClient;
 use balsa_raft_core::{Incarnation, NodeId};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -37,8 +35,6 @@ use crate::handshake::HandshakeResponse;
 use crate::tls::Tls;
 use crate::transport::{PeerError, TransportEvent, Trust};
 
-/// The interval of round-trip measurements.
-const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(5);
 /// How many tunnels a peer may have on one connection. It needs two, and may replace each.
 const MAX_TUNNELS: usize = 4;
 
@@ -337,7 +333,6 @@ impl LaneTask {
         let open = Some((session.channel.clone(), session.handshake));
         self.status.send_modify(|status| status.open = open);
 
-        let mut client = session.client.clone();
         let doubted = self.wait_until_doubted(session.route, session.handshake.sender.incarnation);
         let replace = async {
             outdated.await;
@@ -358,7 +353,6 @@ impl LaneTask {
                 self.drain(&mut session).await;
                 return Some(replacement);
             }
-            never = self.measure(&mut client), if self.lane == Lane::Urgent => match never {},
         };
         self.end_connection(&why);
         None
@@ -405,23 +399,6 @@ impl LaneTask {
             tracing::info!(peer = self.label, lane = %self.lane, why, "lane broken");
             self.counters.frames_dropped.add(self.queue.clear());
             self.shared.emit(TransportEvent::PeerUnreachable(self.peer));
-        }
-    }
-
-    /// Measures the round-trip time periodically.
-    async fn measure(&self, client: &mut PeerClient<Channel>) -> Infallible {
-        loop {
-            let start = Instant::now();
-            let call = self.shared.call(self.peer);
-            match call.inquire_on(client, self.shared.identity.node).await {
-                // Without a response, report the timeout as the round-trip time.
-                Ok(_) | Err(PeerError::TimedOut(_)) => {
-                    let took = start.elapsed();
-                    self.shared.emit(TransportEvent::RoundTrip { peer: self.peer, took });
-                }
-                Err(_) => {}
-            }
-            sleep(ROUND_TRIP_INTERVAL).await;
         }
     }
 

@@ -42,7 +42,7 @@ pub(crate) fn any_frame() -> impl Strategy<Value = Frame> {
     (any::<u64>(), body, traces).prop_map(|(group, body, traces)| Frame { group, body, traces })
 }
 
-fn health_report() -> impl Strategy<Value = balsa_raft_net::Health> {
+fn health_report() -> impl Strategy<Value = balsa_raft_net::HealthReport> {
     let time = || any::<u64>().prop_map(Duration::from_micros);
     let delay = || proptest::option::of(time());
     let voters = proptest::collection::vec(any::<u64>().prop_map(NodeId), 1..4);
@@ -59,7 +59,7 @@ fn health_report() -> impl Strategy<Value = balsa_raft_net::Health> {
             sent_at,
             echo,
         )| {
-            balsa_raft_net::Health {
+            balsa_raft_net::HealthReport {
                 common_version: reached_voters % 5,
                 is_damaged: reached_voters % 2 == 1,
                 is_state_damaged: reached_voters % 6 == 0,

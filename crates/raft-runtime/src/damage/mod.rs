@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   a read, apply, the scrub ─┐             ┌─▶ the file `damaged`, which outlasts a restart
-//!   a snapshot, a fetch ──────┼─▶ monitor ──┼─▶ its health: probes, metrics, and who leads
+//!   a snapshot, a fetch ──────┼─▶ monitor ──┼─▶ the health monitor: its diagnosis, and who leads
 //!   the start ────────────────┘             └─▶ repair ─▶ in place, or else the node stops
 //!                                                         for a replacement
 //! ```
@@ -15,18 +15,18 @@ mod replacement;
 mod scrub;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
 use balsa_panics::lock;
-use balsa_raft_storage::{DamageObserver, StorageError};
+use balsa_raft_storage::StorageError;
 
 use crate::directory::{DataDir, LOG};
 use crate::environment::{Environment, watch};
-use crate::replica::ReplicaHandle;
 use crate::settings::Settings;
 
+pub(crate) use repair::Repairer;
 pub use replacement::ReplacementOutcome;
 pub(crate) use replacement::{
     Replacement, delete_replaced_member, has_replaced_member, has_room_for_copy, is_movable,
@@ -71,6 +71,8 @@ struct Findings {
     found_at: Duration,
     /// Whether the state machine applies no entries.
     has_state_failed: bool,
+    /// Whether the repair has paused the state machine, and asks the leader for a snapshot.
+    is_copying_state: bool,
     /// Whether a snapshot has replaced a damaged state, which is not recorded yet.
     is_state_repaired: bool,
     /// How often the scrub was told to begin again. What an older pass finds is outdated.
@@ -104,8 +106,6 @@ pub(crate) struct DamageMonitor {
     findings: watch::Sender<Findings>,
     /// The latest one, until the repair takes it.
     transfer_event: Mutex<Option<TransferEvent>>,
-    /// See [`ReplicaHandle::out_of_service`].
-    is_out_of_service: watch::Sender<bool>,
     /// When the last repair was finished, in seconds since the Unix epoch; 0 if there was none.
     repaired_at_s: AtomicU64,
     data_dir: DataDir,
@@ -128,7 +128,6 @@ impl DamageMonitor {
         Ok(DamageMonitor {
             findings: watch::Sender::new(findings),
             transfer_event: Mutex::new(None),
-            is_out_of_service: watch::Sender::new(false),
             repaired_at_s: AtomicU64::new(last_repair(&data_dir)?.unwrap_or_default().as_secs()),
             has_replaced_member: has_replaced_member(&data_dir),
             environment: settings.runtime.environment.clone(),
@@ -143,6 +142,22 @@ impl DamageMonitor {
     /// Whether this part is known to be damaged.
     pub(crate) fn has(&self, part: Part) -> bool {
         self.findings.borrow().parts.contains_key(&part)
+    }
+
+    /// The description of the most serious finding.
+    pub(crate) fn worst(&self) -> Option<String> {
+        self.findings.borrow().worst().cloned()
+    }
+
+    /// Whether the state is damaged, or may be.
+    pub(crate) fn is_state_suspect(&self) -> bool {
+        self.has(Part::State) || self.has(Part::Unknown)
+    }
+
+    /// See [`Condition::OutOfService`](crate::Condition::OutOfService).
+    pub(crate) fn is_out_of_service(&self, has_other_leader: bool) -> bool {
+        let findings = self.findings.borrow();
+        findings.is_copying_state || (findings.has_state_failed && has_other_leader)
     }
 
     pub(crate) fn repaired_at_s(&self) -> u64 {
@@ -246,33 +261,6 @@ impl Findings {
         if self.scrub != ScrubStatus::Needed {
             self.scrub = ScrubStatus::Complete;
         }
-    }
-}
-
-/// Damage.
-impl<R: Send + 'static> ReplicaHandle<R> {
-    /// What this member has found to be damaged, if anything.
-    pub fn damage(&self) -> Option<String> {
-        self.damage.findings.borrow().worst().cloned()
-    }
-
-    /// Whether the state is damaged, or may be. Work that rewrites the state should then wait,
-    /// since it would fail a state that can still serve most requests.
-    pub fn is_state_suspect(&self) -> bool {
-        self.damage.has(Part::State) || self.damage.has(Part::Unknown)
-    }
-
-    /// True while this member applies no entries because its state is damaged, and another member
-    /// leads. Writes and linearizable reads then wait for the repair, so a server should send its
-    /// clients to the other members.
-    pub fn out_of_service(&self) -> watch::Receiver<bool> {
-        self.damage.is_out_of_service.subscribe()
-    }
-
-    /// The function through which the store of the state reports damage that a reader has met.
-    pub fn damage_observer(&self) -> DamageObserver {
-        let monitor = Arc::clone(&self.damage);
-        Box::new(move |error| monitor.report(Part::State, &error.without_advice()))
     }
 }
 

@@ -26,8 +26,11 @@ use super::{
     DamageMonitor, Findings, PROBATION, Part, ScrubStatus, TransferEvent, has_returned, last_repair,
 };
 use crate::directory::{LOG, SNAPSHOTS};
+use crate::environment::Executor;
 use crate::error::NodeError;
-use crate::replica::{MAX_REPORT_AGE, ReplicaHandle};
+use crate::health::{HealthMonitor, MAX_REPORT_AGE};
+use crate::space::SpaceMonitor;
+use crate::workers::WorkerHandle;
 
 const REMEDY: &str = "keep its data, and see docs/operations/disk-failures.md#damaged-data";
 
@@ -116,10 +119,20 @@ fn next_step(situation: &Situation) -> Step {
     }
 }
 
+/// Repairs all damage that the monitor finds.
+pub(crate) struct Repairer<R> {
+    pub damage: Arc<DamageMonitor>,
+    pub space: Arc<SpaceMonitor>,
+    pub health: Arc<HealthMonitor<R>>,
+    pub workers: WorkerHandle<R>,
+    pub runtime: Executor,
+    pub election_timeout: Duration,
+    pub replacement: Option<Arc<Replacement>>,
+}
+
 /// One repair, from the first finding until the member is intact.
 struct Repair<'a, R> {
-    node: &'a ReplicaHandle<R>,
-    replacement: Option<Arc<Replacement>>,
+    node: &'a Repairer<R>,
     last_step: Option<Step>,
     /// Since when the other voters have been a healthy quorum.
     dispensable_since: Option<Instant>,
@@ -183,34 +196,20 @@ enum Renewal {
     Done(Instant),
 }
 
-impl<R: Send + 'static> ReplicaHandle<R> {
-    /// Repairs all damage that is found, until the node has ended.
-    pub(crate) async fn repair_damage(self: Arc<Self>, replacement: Option<Replacement>) {
-        let replacement = replacement.map(Arc::new);
-        let repair_each = async {
-            let mut findings = self.damage.findings.subscribe();
-            let has_news = |found: &Findings| !found.parts.is_empty() || found.is_state_repaired;
-            while findings.wait_for(has_news).await.is_ok() {
-                Repair::new(&self, replacement.clone()).run().await;
-            }
-        };
-        tokio::select! {
-            biased;
-            () = self.wait_until_ended() => {}
-            () = repair_each => {}
+impl<R: Send + 'static> Repairer<R> {
+    pub(crate) async fn run(self) {
+        let mut findings = self.damage.findings.subscribe();
+        let has_news = |found: &Findings| !found.parts.is_empty() || found.is_state_repaired;
+        while findings.wait_for(has_news).await.is_ok() {
+            Repair::new(&self).run().await;
         }
-    }
-
-    pub(crate) fn is_sole_voter(&self) -> bool {
-        self.workers.with_core(|core| core.membership().all_voters().eq([self.member]))
     }
 }
 
 impl<'a, R: Send + 'static> Repair<'a, R> {
-    fn new(node: &'a ReplicaHandle<R>, replacement: Option<Arc<Replacement>>) -> Repair<'a, R> {
+    fn new(node: &'a Repairer<R>) -> Repair<'a, R> {
         Repair {
             node,
-            replacement,
             last_step: None,
             dispensable_since: None,
             copy: CopyAttempts::new(node.election_timeout, Instant::now()),
@@ -223,7 +222,7 @@ impl<'a, R: Send + 'static> Repair<'a, R> {
         let node = self.node;
         let mut findings = node.damage.findings.subscribe();
         let mut logged = None;
-        while let Some(what) = node.damage() {
+        while let Some(what) = node.damage.worst() {
             if logged.as_ref() != Some(&what) {
                 tracing::error!(error = what, "this member is damaged");
                 logged = Some(what);
@@ -239,7 +238,7 @@ impl<'a, R: Send + 'static> Repair<'a, R> {
             tokio::select! {
                 biased;
                 _ = findings.wait_for(|found| found.parts.is_empty()) => {}
-                () = node.sleep(node.election_timeout / 4) => {}
+                () = node.runtime.sleep(node.election_timeout / 4) => {}
             }
         }
         self.finish().await;
@@ -249,7 +248,7 @@ impl<'a, R: Send + 'static> Repair<'a, R> {
     /// nothing.
     async fn examine_disk(&self) -> DiskFacts {
         let monitor = Arc::clone(&self.node.damage);
-        let replacement = self.replacement.clone();
+        let replacement = self.node.replacement.clone();
         let examine = move || {
             // If this fails, the next process has to find the damage again.
             let _ = monitor.save();
@@ -267,9 +266,10 @@ impl<'a, R: Send + 'static> Repair<'a, R> {
 
     fn situation(&mut self, disk: DiskFacts) -> Situation {
         let node = self.node;
+        let health = node.health.check();
         // Two members that find damage at the same moment must not each rely on the other.
         let since = self.dispensable_since.unwrap_or_else(Instant::now);
-        self.dispensable_since = node.are_others_a_healthy_quorum().then_some(since);
+        self.dispensable_since = health.diagnosis.is_dispensable.then_some(since);
         let is_dispensable =
             self.dispensable_since.is_some_and(|since| since.elapsed() >= MAX_REPORT_AGE);
 
@@ -281,14 +281,14 @@ impl<'a, R: Send + 'static> Repair<'a, R> {
         let event = if is_installing { Some(TransferEvent::Progress) } else { event };
         let copy_failure = self.copy.update(may_give_up, event, Instant::now());
 
-        let firewall = (!node.dial_errors().is_empty()).then_some(Obstacle::Firewall);
+        let firewall = (!health.diagnosis.dial_errors.is_empty()).then_some(Obstacle::Firewall);
         Situation {
             parts: findings.parts.into_keys().collect(),
             has_state_failed: findings.has_state_failed,
             is_verified: findings.scrub == ScrubStatus::Complete,
-            is_sole_voter: node.is_sole_voter(),
-            has_room_for_flush: node.space().has_room_for_flush(),
-            has_intact_leader: node.has_intact_leader(),
+            is_sole_voter: node.workers.is_sole_voter(),
+            has_room_for_flush: node.space.published.borrow().has_room_for_flush(),
+            has_intact_leader: health.has_intact_leader,
             copy_failure,
             is_dispensable,
             disk: DiskFacts {
@@ -304,15 +304,12 @@ impl<'a, R: Send + 'static> Repair<'a, R> {
         }
 
         let node = self.node;
-        let is_copying = step == Step::CopyState;
-        node.workers.repair_state(is_copying);
-        let is_follower = node.status().leader.is_some_and(|leader| leader != node.member);
-        self.set_out_of_service(is_copying || (situation.has_state_failed && is_follower));
+        self.set_copying_state(step == Step::CopyState);
         match step {
             Step::Verify => self.verify(),
             Step::RenewSnapshot => self.renew_snapshot(situation.parts.contains(&Part::LogEntries)),
             Step::Stop => {
-                let what = node.damage().unwrap_or_default();
+                let what = node.damage.worst().unwrap_or_default();
                 node.workers.stop_because(if situation.is_sole_voter {
                     NodeError::Failed(Arc::new(FatalError::State(StorageError::corrupt(
                         "the state",
@@ -335,7 +332,7 @@ impl<'a, R: Send + 'static> Repair<'a, R> {
     }
 
     fn renew_snapshot(&mut self, purges_log: bool) {
-        let status = self.node.status();
+        let status = self.node.workers.status();
         self.renewal = match self.renewal {
             Renewal::Done(retry_at) if Instant::now() < retry_at => return,
             // The log store has begun a new segment by now, so no later entry is in a damaged one.
@@ -356,17 +353,15 @@ impl<'a, R: Send + 'static> Repair<'a, R> {
         };
     }
 
-    fn set_out_of_service(&self, is_out: bool) {
-        self.node
-            .damage
-            .is_out_of_service
-            .send_if_modified(|was_out| std::mem::replace(was_out, is_out) != is_out);
+    fn set_copying_state(&self, is_copying: bool) {
+        self.node.workers.repair_state(is_copying);
+        self.node.damage.findings.send_modify(|findings| findings.is_copying_state = is_copying);
+        self.node.health.update();
     }
 
     async fn finish(self) {
         let monitor = Arc::clone(&self.node.damage);
-        self.node.workers.repair_state(false);
-        self.set_out_of_service(false);
+        self.set_copying_state(false);
 
         let mut is_repaired = matches!(self.renewal, Renewal::Writing | Renewal::Done(_));
         monitor

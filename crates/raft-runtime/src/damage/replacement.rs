@@ -414,7 +414,7 @@ pub(crate) async fn delete_replaced_member<R: Send + 'static>(node: &ReplicaHand
         return;
     }
 
-    let monitor = Arc::clone(&node.damage);
+    let monitor = Arc::clone(&node.observer.damage);
     let lineage = node.lineage;
     let is_read_replica = node.is_read_replica();
     let delete = move || {

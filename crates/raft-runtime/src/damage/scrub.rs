@@ -25,11 +25,12 @@ use balsa_raft_storage::{DirectoryId, LogReader, LogVerifier, SnapshotStore, Sto
 
 use super::{DamageMonitor, Findings, Part, ScrubStatus, unix_time, unless_damaged};
 use crate::directory::{LOG, checked_text, with_checksum};
+use crate::environment::Executor;
 use crate::identity::ClusterRecord;
 use crate::offline::missing_snapshot;
-use crate::replica::{NodeObserver, ReplicaHandle};
+use crate::replica::NodeObserver;
 use crate::settings::Settings;
-use crate::workers::Observer;
+use crate::workers::{Observer, WorkerHandle};
 
 /// How much one step reads, in bytes. A sync of the log waits for 10 ms behind it, on a slow volume.
 const STEP_BYTES: u64 = 128 << 10;
@@ -134,23 +135,24 @@ impl Scrub {
     /// Takes steps until the node has ended, and its observer has dropped the scrub.
     pub(crate) async fn run<R: Send + 'static>(
         scrub: Arc<Mutex<Option<Scrub>>>,
-        node: Arc<ReplicaHandle<R>>,
+        workers: WorkerHandle<R>,
+        runtime: Executor,
         observer: Arc<NodeObserver>,
     ) {
-        let mut findings = node.damage.findings.subscribe();
+        let mut findings = observer.damage.findings.subscribe();
         let mut pause = lock(&scrub).as_ref().map(|scrub| scrub.time_for(SAVE_INTERVAL_BYTES));
         while let Some(time) = pause {
             tokio::select! {
                 biased;
                 _ = findings.wait_for(|found| found.scrub == ScrubStatus::Urgent) => {}
-                () = async { node.sleep(time).await }, if time < Duration::MAX => {}
+                () = async { runtime.sleep(time).await }, if time < Duration::MAX => {}
             }
-            let status = node.status();
+            let status = workers.status();
             let entries = status.base.index.next()..status.durable.next();
             let observer = Arc::clone(&observer);
             let scrub = Arc::clone(&scrub);
             let step = move || Some(lock(&scrub).as_mut()?.step(entries, &*observer));
-            pause = node.runtime.spawn_blocking(step).await.ok().flatten();
+            pause = runtime.spawn_blocking(step).await.ok().flatten();
         }
     }
 

@@ -26,16 +26,29 @@ use balsa_raft_net::{
     ChangeFailure, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, JoinRequest,
     JoinStatus, MemberChange, MemberRecord, MemberService, ReplicaProgress, Target,
 };
-use tokio::sync::MutexGuard;
+use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use super::handle::{RETRY_BACKOFF, ReplicaHandle};
+use super::handle::{MemberRecords, RETRY_BACKOFF, ReplicaHandle};
 use crate::membership::rules::{self, Cluster};
-use crate::membership::{self, InitialMember, peers};
+use crate::membership::{self, ChangePolicy, InitialMember, peers};
 use crate::workers::CallError;
 
 /// How often to poll whether a change is durable.
 const DISK_POLL: Duration = Duration::from_millis(2);
+
+/// What a node needs to admit, change and remove members.
+pub(crate) struct Admission {
+    /// The cluster token.
+    pub token: String,
+    /// Whether the cluster has begun with a backup.
+    pub is_restored: bool,
+    /// Which membership changes this node accepts as the leader.
+    pub policy: ChangePolicy,
+    pub records: Arc<dyn MemberRecords>,
+    /// Held by the leader during a membership change.
+    pub lock: Mutex<()>,
+}
 
 impl<R: Send + 'static> ReplicaHandle<R> {
     /// Sends a change to the leader, and retries as long as it was certainly not executed.
@@ -129,7 +142,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             convert_change_error(error)?;
         }
 
-        let members = self.records.members(&self.workers.status().membership);
+        let members = self.admission.records.members(&self.workers.status().membership);
         Ok(CommittedChange { member, members: members.map_err(|_| ChangeFailure::Unknown)? })
     }
 
@@ -148,7 +161,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         }
         // Only the others queue for the lock, so that many read replicas cannot keep a voter out.
         let lock = if request.is_read_replica {
-            self.change_lock.try_lock().ok()
+            self.admission.lock.try_lock().ok()
         } else {
             self.queue_for_change().await
         };
@@ -160,20 +173,22 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             // This confirms the leadership, and applies the names that members have published.
             let is_current = self.workers.read_index(self.election_timeout).await.is_ok();
             let status = self.workers.status();
-            let (true, Ok(members)) = (is_current, self.records.members(&status.membership)) else {
+            let (true, Ok(members)) =
+                (is_current, self.admission.records.members(&status.membership))
+            else {
                 return JoinStatus::Busy;
             };
 
-            let max_learners = self.policy.max_learners;
+            let max_learners = self.admission.policy.max_learners;
             let recorded = membership::members(&status.membership).remove(&request.member);
             let is_unnamed = recorded.is_some_and(|member| member.name.is_empty());
             let cluster = join::LeaderView {
                 status: &status,
-                token: &self.token,
+                token: &self.admission.token,
                 members: &members,
                 is_unnamed,
                 max_learners,
-                reports: &self.current_reports(&status),
+                reports: &self.health.check().reports,
             };
             let steps = match join::decide(&request, membership::encode(&own), cluster) {
                 Decision::Respond(status) => return status,
@@ -213,11 +228,30 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         }
     }
 
+    /// Removes a read replica whose data differs from the voters'. Its node sets that data aside, and
+    /// joins again. This works only on the leader. A failure is logged, and left to the caller's next
+    /// check.
+    pub async fn evict_diverged(&self, replica: NodeId) {
+        self.evict(&[replica], Step::EvictDiverged, "their data differs from the voters'").await;
+    }
+
+    pub(super) async fn evict(&self, replicas: &[NodeId], step: fn(NodeId) -> Step, why: &str) {
+        let members = Vec::from_iter(replicas.iter().map(|id| format!("{id:x}"))).join(",");
+        let steps = replicas.iter().copied().map(step).collect();
+        let change = Change::Steps { steps, leave: LeaveMode::Auto };
+
+        let _lock = self.admission.lock.lock().await;
+        match self.workers.change_membership(change, self.timeout).await {
+            Ok(_) => tracing::warn!(members, why, "read replicas evicted"),
+            Err(error) => tracing::warn!(members, why, %error, "cannot evict read replicas"),
+        }
+    }
+
     /// Takes the lock for changes, unless the change in progress is slow.
     async fn queue_for_change(&self) -> Option<MutexGuard<'_, ()>> {
         tokio::select! {
             biased;
-            lock = self.change_lock.lock() => Some(lock),
+            lock = self.admission.lock.lock() => Some(lock),
             () = self.sleep(self.election_timeout.min(self.timeout) / 2) => None,
         }
     }
@@ -227,15 +261,15 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let Status { commit, leader, membership, membership_index, .. } = self.workers.status();
         ClusterView {
             lineage: self.lineage,
-            token: self.token.clone(),
+            token: self.admission.token.clone(),
             responder: self.member,
-            incarnation: self.handshake.sender.incarnation,
+            incarnation: self.links.own.sender.incarnation,
             commit,
             // After a read error, a joining node tries another member.
-            members: self.records.members(&membership).unwrap_or_default(),
+            members: self.admission.records.members(&membership).unwrap_or_default(),
             membership,
             membership_index,
-            is_restored: self.is_restored,
+            is_restored: self.admission.is_restored,
             has_leader: leader.is_some(),
         }
     }
@@ -264,13 +298,13 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             if let (Some(storage_id), Some(leader)) = (storage_id, leader) {
                 let request = JoinRequest {
                     lineage: self.lineage,
-                    token: self.token.clone(),
+                    token: self.admission.token.clone(),
                     log_end: None,
                     member: self.member,
                     storage_id,
                     name: name.clone(),
                     peer_urls: members[&self.member].peer_urls.clone(),
-                    is_read_replica: self.is_read_replica,
+                    is_read_replica: self.is_read_replica(),
                     wants_vote: false,
                     is_relocated: false,
                     replaces: None,
@@ -306,15 +340,15 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         change: &MemberChange,
         status: &Status,
     ) -> Result<(NodeId, Step), ChangeFailure> {
-        let members = self.records.members(&status.membership);
+        let members = self.admission.records.members(&status.membership);
         let members = members.map_err(|_| ChangeFailure::NotMade)?;
 
         // A member with a damaged state counts as absent, or the last intact voter could be
         // removed.
-        let reports = self.current_reports(status);
+        let reports = self.health.check().reports;
         let is_connected = |id: NodeId| {
             self.handshake(id).is_some()
-                && reports.get(&id).is_none_or(|health| !health.is_state_damaged)
+                && reports.get(&id).is_none_or(|report| !report.is_state_damaged)
         };
         let matched: BTreeMap<_, _> =
             status.peers.iter().map(|peer| (peer.id, peer.matched)).collect();
@@ -329,7 +363,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
 
         let now =
             self.runtime.environment().system_time().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let checked = rules::check(change, &cluster, self.policy, now.as_secs());
+        let checked = rules::check(change, &cluster, self.admission.policy, now.as_secs());
         if let Err(rejection) = &checked {
             tracing::warn!(%change, %rejection, "membership change rejected");
         }
@@ -378,7 +412,7 @@ impl<R: Send + 'static> MemberService for NodeMemberService<R> {
             return MemberRecord { storage_id: None, is_removed: false };
         };
         let storage_id = node.recorded_storage_id(member);
-        MemberRecord { storage_id, is_removed: node.records.is_removed(member) }
+        MemberRecord { storage_id, is_removed: node.admission.records.is_removed(member) }
     }
 
     fn is_newer_than_own_record(&self, other: NodeId) -> bool {

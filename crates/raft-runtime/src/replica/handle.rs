@@ -1,26 +1,25 @@
-//! Writes, reads and membership changes, with retries: the part of a client that does not depend on
-//! the replicated state.
+//! What an application asks of its node: requests with retries, and the values that the monitors
+//! publish. None of it depends on the replicated state.
 
 use std::fmt;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_raft_core::{Index, LogId, Membership, NodeId, Status};
+use balsa_raft_driver::disk_pressure::spare_bytes_of_majority;
 use balsa_raft_driver::request::LogTail;
-use balsa_raft_net::{HandshakeResponse, Identity, Lineage, MemberStatus, PeerClient};
-use balsa_raft_storage::StorageError;
+use balsa_raft_net::{DiskPressure, HandshakeResponse, Lineage, MemberStatus, PeerClient};
+use balsa_raft_storage::{DamageObserver, StorageError};
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::{HealthMonitor, NodeObserver, Readiness};
-use crate::damage::DamageMonitor;
+use super::{Admission, FormatVersions, Links, NodeObserver, Readiness};
+use crate::damage::Part;
 use crate::environment::{Executor, watch};
-use crate::membership::ChangePolicy;
-use crate::settings::Settings;
-use crate::space::SpaceMonitor;
+use crate::health::{ClusterHealth, Diagnosis, HealthMonitor};
+use crate::space::SpaceReport;
 use crate::start::LostTail;
-use crate::telemetry::StatusMetrics;
+use crate::telemetry::Registry;
 use crate::workers::{CallError, Guard, Leadership, WorkerHandle};
 
 /// The maximum backoff before a retry while there is no leader.
@@ -38,46 +37,30 @@ pub struct ReplicaHandle<R> {
     pub runtime: Executor,
     /// The timeout of a request.
     pub timeout: Duration,
+    /// The election timeout.
+    pub election_timeout: Duration,
     /// The id of this node.
     pub member: NodeId,
-    /// This node's reply to handshakes.
-    pub(crate) handshake: HandshakeResponse,
-    /// See [`Settings::known_versions`](crate::Settings::known_versions).
-    pub(crate) known_versions: RangeInclusive<u32>,
     /// The application, the id and the epoch of the cluster.
     pub lineage: Lineage,
     /// The entries that the log had lost when this node started, as the only member.
     pub lost_tail: Option<LostTail>,
-    /// The peer URLs in the settings.
-    pub(crate) advertised_urls: Vec<String>,
-    /// The cluster token.
-    pub(crate) token: String,
-    /// Whether the cluster has begun with a backup.
-    pub(crate) is_restored: bool,
-    /// Which membership changes this node accepts as the leader.
-    pub(crate) policy: ChangePolicy,
-    /// Held by the leader during a membership change.
-    pub(crate) change_lock: tokio::sync::Mutex<()>,
     /// Calls other nodes.
     pub peers: PeerClient,
     /// Whether the transport has an address, without which the node can have no peers.
     pub(crate) has_peer_port: bool,
-    pub(crate) records: Arc<dyn MemberRecords>,
-    /// The election timeout.
-    pub election_timeout: Duration,
-    pub(crate) is_read_replica: bool,
-    pub(crate) is_lagging: watch::Sender<bool>,
+    pub(crate) links: Links,
+    pub(crate) admission: Admission,
     pub(crate) readiness: Readiness,
-    pub(crate) space: Arc<SpaceMonitor>,
-    pub(crate) damage: Arc<DamageMonitor>,
-    pub(crate) health: Arc<HealthMonitor>,
-    pub(crate) metrics: Arc<StatusMetrics>,
+    /// Has the metrics, and the monitors of space and damage.
+    pub(crate) observer: Arc<NodeObserver>,
+    pub(crate) health: Arc<HealthMonitor<R>>,
 }
 
 impl<R> fmt::Debug for ReplicaHandle<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ReplicaHandle")
-            .field("identity", &self.handshake.sender)
+            .field("identity", &self.links.own.sender)
             .finish_non_exhaustive()
     }
 }
@@ -102,50 +85,6 @@ pub trait MemberRecords: Send + Sync {
 }
 
 impl<R: Send + 'static> ReplicaHandle<R> {
-    /// The handle of a node without a peer port, a token or a lost tail.
-    pub(crate) fn new(
-        workers: WorkerHandle<R>,
-        runtime: Executor,
-        settings: &Settings,
-        identity: &Identity,
-        observer: &NodeObserver,
-        records: Arc<dyn MemberRecords>,
-    ) -> ReplicaHandle<R> {
-        ReplicaHandle {
-            readiness: Readiness::new(
-                workers.status().commit,
-                settings.runtime.cancel_start.clone(),
-            ),
-            workers,
-            runtime,
-            timeout: settings.request_timeout,
-            member: identity.node,
-            handshake: HandshakeResponse {
-                format_version: settings.allowed_format_version(),
-                leader_priority: settings.raft.leader_priority,
-                ..identity.handshake()
-            },
-            known_versions: settings.known_versions.clone(),
-            lineage: identity.lineage,
-            lost_tail: None,
-            advertised_urls: settings.cluster.addresses.clone(),
-            token: String::new(),
-            policy: settings.cluster.change_policy,
-            change_lock: tokio::sync::Mutex::new(()),
-            peers: settings.peer_client(),
-            is_restored: false,
-            has_peer_port: false,
-            records,
-            is_read_replica: settings.cluster.read_replica,
-            is_lagging: watch::Sender::new(false),
-            election_timeout: settings.raft.election_timeout,
-            space: Arc::clone(&observer.space),
-            damage: Arc::clone(&observer.damage),
-            health: Arc::clone(&observer.health),
-            metrics: Arc::clone(&observer.status_metrics),
-        }
-    }
-
     /// Replicates a command through the leader, and returns its result.
     ///
     /// # Errors
@@ -177,15 +116,6 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         self.retry(attempt).await?;
         self.readiness.set_ready();
         Ok(())
-    }
-
-    /// What this node, or a peer that it is connected to, says about itself in the handshake.
-    pub fn handshake(&self, member: NodeId) -> Option<HandshakeResponse> {
-        if member == self.member {
-            Some(self.handshake)
-        } else {
-            self.peers.transport().handshake(member)
-        }
     }
 
     /// Retries a request while there is no leader or a queue is full, until its timeout.
@@ -294,5 +224,121 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     /// entries that are kept for members that are catching up are purged too.
     pub fn reclaim_space(&self, is_low_on_disk: bool) {
         self.workers.reclaim_space(is_low_on_disk);
+    }
+}
+
+/// The node's role among the members.
+impl<R: Send + 'static> ReplicaHandle<R> {
+    /// What this node, or a peer that it is connected to, says about itself in the handshake.
+    pub fn handshake(&self, member: NodeId) -> Option<HandshakeResponse> {
+        self.links.handshake(member)
+    }
+
+    /// Whether this node is a read replica.
+    pub fn is_read_replica(&self) -> bool {
+        self.links.own.sender.is_read_replica
+    }
+
+    /// False only for another read replica on a read replica. Connections between them would grow
+    /// with the square of their number.
+    pub fn connects_to(&self, member: NodeId, membership: &Membership) -> bool {
+        !self.is_read_replica() || member == self.member || !membership.is_read_replica(member)
+    }
+
+    /// Whether this node leads, and another one is not known to have its history, as a read replica after
+    /// a rollback of the voters. Do not act for the clients of such a node.
+    pub fn doubts_history_of(&self, other: NodeId) -> bool {
+        self.workers.with_core(|core| core.doubts_history_of(other))
+    }
+
+    /// The format versions of this member and of the cluster, given that of the local state. A
+    /// command must not be proposed while its version is above the cluster's.
+    pub fn format_versions(&self, data: u32) -> FormatVersions {
+        let status = self.status();
+        let known = &self.links.known_versions;
+        let mut common = self.links.common_version(&status.membership);
+        if self.is_read_replica() {
+            // Only the leader can tell it about the other read replicas.
+            let health = self.health.published.borrow();
+            let leader = status.leader.and_then(|leader| health.reports.get(&leader));
+            common = common.min(leader.map_or(*known.start(), |report| report.common_version));
+        }
+        FormatVersions { member: *known.end(), cluster: common.max(data), data }
+    }
+}
+
+/// What the monitors publish.
+impl<R: Send + 'static> ReplicaHandle<R> {
+    /// A channel with the health of this member and of its cluster.
+    pub fn health(&self) -> watch::Receiver<ClusterHealth> {
+        self.health.published.subscribe()
+    }
+
+    /// Whether this node is degraded, and why.
+    pub fn diagnosis(&self) -> Diagnosis {
+        self.health.published.borrow().diagnosis.clone()
+    }
+
+    /// See [`ClusterHealth::disk_pressure`]. This is cheap enough for every write.
+    pub fn disk_pressure(&self) -> Option<DiskPressure> {
+        self.health.published.borrow().disk_pressure.clone()
+    }
+
+    /// How much the states of a majority may still write and yet be able to reclaim space, in
+    /// bytes; `u64::MAX` if there is no limit.
+    pub fn spare_bytes_of_majority(&self) -> u64 {
+        let membership = self.status().membership;
+        let own = self.space().spare_bytes_for_commands().unwrap_or(u64::MAX);
+        let health = self.health.published.borrow();
+        spare_bytes_of_majority(&membership, own, |id| {
+            if id == self.member {
+                return Some(own);
+            }
+            Some(health.reports.get(&id)?.spare_bytes.unwrap_or(u64::MAX))
+        })
+    }
+
+    /// The result of the last check of the disk. This is cheap enough for every write.
+    pub fn space(&self) -> SpaceReport {
+        *self.observer.space.published.borrow()
+    }
+
+    /// A channel with the result of each check, at least four times a second while the node runs.
+    pub fn space_reports(&self) -> watch::Receiver<SpaceReport> {
+        self.observer.space.published.subscribe()
+    }
+
+    /// Checks the disk now. Once the node has ended, this returns the last result.
+    pub async fn check_space(&self) -> SpaceReport {
+        let report = self.observer.space.check(&self.workers, &self.runtime).await;
+        self.health.update();
+        report
+    }
+
+    /// What this member has found to be damaged, if anything.
+    pub fn damage(&self) -> Option<String> {
+        self.observer.damage.worst()
+    }
+
+    /// Whether the state is damaged, or may be. Work that rewrites the state should then wait,
+    /// since it would fail a state that can still serve most requests.
+    pub fn is_state_suspect(&self) -> bool {
+        self.observer.damage.is_state_suspect()
+    }
+
+    /// The function through which the store of the state reports damage that a reader has met.
+    pub fn damage_observer(&self) -> DamageObserver {
+        let monitor = Arc::clone(&self.observer.damage);
+        Box::new(move |error| monitor.report(Part::State, &error.without_advice()))
+    }
+
+    /// The registry with [Raft's metrics](crate::telemetry), to which an application may add its own.
+    pub fn metrics(&self) -> &Registry {
+        &self.observer.status_metrics.registry
+    }
+
+    /// Samples the node's status now, so that [`Registry::gather`] returns current values.
+    pub fn sample_metrics(&self) {
+        self.observer.status_metrics.sample(self);
     }
 }

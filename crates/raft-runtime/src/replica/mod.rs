@@ -1,12 +1,18 @@
 //! A running member of a cluster: the driver's workers, connected to their peers.
 //!
 //! The [`Replica`] owns the threads. Its [`ReplicaHandle`] is shared by all callers; it retries
-//! requests while there is no leader, and changes the membership.
+//! requests while there is no leader, changes the membership, and reads what the monitors publish:
+//!
+//! | Monitor | Its inputs | It publishes |
+//! |---|---|---|
+//! | [space](crate::space) | the file system, and the size of the state and of the log | a [`SpaceReport`](crate::space::SpaceReport) |
+//! | [damage](crate::damage) | failed reads, and the scrub | its findings |
+//! | [health](crate::health) | those two, the member's delays, and the reports of the others | the [`ClusterHealth`](crate::ClusterHealth) |
+//!
+//! No monitor knows the handle.
 
 mod changes;
 mod handle;
-mod health;
-mod incarnations;
 mod observer;
 mod read_replicas;
 mod readiness;
@@ -22,13 +28,14 @@ use crate::error::{NodeError, StartError};
 use crate::runtime::NodeRuntime;
 use crate::workers::WorkerSet;
 
-pub(crate) use changes::NodeMemberService;
+pub(crate) use changes::{Admission, NodeMemberService};
 pub use handle::{MemberRecords, RETRY_BACKOFF, ReplicaHandle};
-pub(crate) use health::{HealthMonitor, MAX_REPORT_AGE};
-pub use observer::NodeObserver;
+pub(crate) use observer::NodeObserver;
+pub(crate) use read_replicas::{evict_silent_read_replicas, track_lag};
 pub use readiness::NotReady;
 pub(crate) use readiness::Readiness;
 pub use versions::FormatVersions;
+pub(crate) use versions::Links;
 
 /// How long a graceful stop waits for the leader transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,8 +46,6 @@ pub struct Replica<R> {
     pub(crate) workers: WorkerSet<R>,
     /// Sends requests to the node.
     pub handle: Arc<ReplicaHandle<R>>,
-    /// Receives the notices of the replica.
-    pub observer: Arc<NodeObserver>,
     /// The threads of the transport and of background tasks.
     pub runtime: NodeRuntime,
 }
@@ -96,8 +101,8 @@ impl<R: Send + 'static> Replica<R> {
 
     /// Waits until a stopped node's threads have exited and released their resources.
     pub async fn close(self) {
-        let Replica { workers, handle, observer, runtime } = self;
-        drop((workers, handle, observer));
+        let Replica { workers, handle, runtime } = self;
+        drop((workers, handle));
         runtime.end().await;
     }
 

@@ -1,7 +1,6 @@
 //! The observer of every node: it logs and counts events, and updates the transport's list of peers.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
@@ -12,7 +11,6 @@ use balsa_raft_driver::queues::Notice;
 use balsa_raft_net::{Epoch, HandshakeError, Peer, PeerAddress, Transport, member_label};
 use balsa_raft_storage::StorageError;
 
-use super::HealthMonitor;
 use crate::damage::{DamageMonitor, Part, Scrub, TransferEvent};
 use crate::directory::DataDir;
 use crate::environment::watch;
@@ -26,7 +24,7 @@ use crate::workers::{Observer, Span};
 
 /// Logs and counts the replica's notices, updates the transport's peers, and forwards each notice to
 /// the user's observer.
-pub struct NodeObserver {
+pub(crate) struct NodeObserver {
     link: Mutex<Link>,
     member: NodeId,
     is_read_replica: bool,
@@ -36,9 +34,12 @@ pub struct NodeObserver {
     pub(crate) damage: Arc<DamageMonitor>,
     /// The scrub's task owns it. It is emptied when the node ends, which releases the stores.
     pub(crate) scrub: OnceLock<Weak<Mutex<Option<Scrub>>>>,
-    pub(crate) health: Arc<HealthMonitor>,
-    event_metrics: EventMetrics,
-    pub(crate) status_metrics: Arc<StatusMetrics>,
+    /// The longest write to the log since the health monitor has last taken this.
+    pub(crate) longest_sync: Mutex<Option<Duration>>,
+    /// The members that this node contacts although its log does not name them yet.
+    pub(crate) contacts: Mutex<Vec<Peer>>,
+    pub(crate) event_metrics: EventMetrics,
+    pub(crate) status_metrics: StatusMetrics,
     /// The user's observer.
     user_observer: Arc<dyn Observer>,
     setting_names: &'static SettingNames,
@@ -79,9 +80,10 @@ impl NodeObserver {
             space,
             damage,
             scrub: OnceLock::new(),
-            health: Arc::new(HealthMonitor::new(settings.runtime.environment.now())),
+            longest_sync: Mutex::new(None),
+            contacts: Mutex::default(),
             event_metrics: EventMetrics::new(Arc::clone(&registry)),
-            status_metrics: Arc::new(StatusMetrics::new(registry)),
+            status_metrics: StatusMetrics::new(registry),
             user_observer: Arc::clone(&settings.runtime.observer),
             setting_names: settings.names,
             relocated: settings.cluster.relocate.clone(),
@@ -115,7 +117,7 @@ impl NodeObserver {
 
     /// Sets the peers that the transport has in addition to the members in the log.
     pub(crate) fn set_contacts(&self, contacts: Vec<Peer>) {
-        *lock(&self.health.contacts) = contacts;
+        *lock(&self.contacts) = contacts;
         if let Link::Connected(transport, members) = &*lock(&self.link) {
             transport.set_peers(self.with_contacts(members));
         }
@@ -123,7 +125,7 @@ impl NodeObserver {
 
     /// A contact is more recent than the same member in the log.
     fn with_contacts(&self, members: &[Peer]) -> Vec<Peer> {
-        let contacts = lock(&self.health.contacts);
+        let contacts = lock(&self.contacts);
         let is_missing = |member: &&Peer| contacts.iter().all(|contact| contact.id != member.id);
         members.iter().filter(is_missing).chain(&*contacts).cloned().collect()
     }
@@ -186,12 +188,6 @@ impl NodeObserver {
     }
 }
 
-impl fmt::Debug for NodeObserver {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NodeObserver").field("data_dir", &self.data_dir).finish_non_exhaustive()
-    }
-}
-
 impl Observer for NodeObserver {
     #[warn(clippy::wildcard_enum_match_arm)]
     fn notice(&self, notice: &Notice) {
@@ -245,7 +241,7 @@ impl Observer for NodeObserver {
             } => {
                 self.other_directory.send_replace(Some((*peer, *expected)));
             }
-            Notice::PeerRejected { .. } | Notice::RoundBegun(_) | Notice::RoundTrip { .. } => {}
+            Notice::PeerRejected { .. } | Notice::RoundBegun(_) => {}
             Notice::SnapshotTaken(meta) => {
                 tracing::info!(position = %meta.position, "snapshot taken");
             }
@@ -299,7 +295,8 @@ impl Observer for NodeObserver {
 
     fn worker_ran(&self, worker: Worker, took: Duration) {
         if worker == Worker::Log {
-            self.health.on_sync(took);
+            let mut longest = lock(&self.longest_sync);
+            *longest = (*longest).max(Some(took));
         }
         self.event_metrics.worker_ran(worker, took);
         self.user_observer.worker_ran(worker, took);

@@ -117,12 +117,10 @@ impl<R: Send + 'static> Replica<R> {
 
     /// Starts the tasks that make the node ready, and that report its end.
     pub(crate) fn track_readiness(&self) {
-        let ended = self.handle.readiness.ended.clone();
-        let work = Arc::clone(&self.handle).become_ready();
-        self.handle.runtime.spawn(ended.clone().run_until_cancelled_owned(work));
+        self.handle.spawn_until_ended(Arc::clone(&self.handle).become_ready());
 
         // The guard also fires if the runtime is dropped first.
-        let guard = ended.drop_guard();
+        let guard = self.handle.readiness.ended.clone().drop_guard();
         let outcome = self.workers.wait();
         self.handle.runtime.spawn(async move {
             let _ = outcome.await;
@@ -174,6 +172,11 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     /// Waits until the node has ended, for any reason.
     pub async fn wait_until_ended(&self) {
         self.readiness.ended.cancelled().await;
+    }
+
+    /// Starts a task that is cancelled when the node ends.
+    pub(crate) fn spawn_until_ended(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.runtime.spawn(self.readiness.ended.clone().run_until_cancelled_owned(task));
     }
 
     async fn become_ready(self: Arc<Self>) {

@@ -10,9 +10,11 @@
 //! until then each member can be rolled back (ADR 14). The versions are the application's,
 //! and its state machine keeps that of the data.
 
-use balsa_raft_core::Membership;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
 
-use super::ReplicaHandle;
+use balsa_raft_core::{Membership, NodeId};
+use balsa_raft_net::{HandshakeResponse, Transport};
 
 /// The format versions that a node knows of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,28 +28,32 @@ pub struct FormatVersions {
     pub data: u32,
 }
 
-impl<R: Send + 'static> ReplicaHandle<R> {
-    /// The format versions of this member and of the cluster, given that of the local state. A
-    /// command must not be proposed while its version is above the cluster's.
-    pub fn format_versions(&self, data: u32) -> FormatVersions {
-        let status = self.status();
-        let mut common = self.common_version(&status.membership);
-        if self.is_read_replica {
-            // Only the leader can tell it about the other read replicas.
-            let leader =
-                status.leader.and_then(|leader| self.current_reports(&status).remove(&leader));
-            let oldest = *self.known_versions.start();
-            common = common.min(leader.map_or(oldest, |health| health.common_version));
+/// What this node and the members that it is connected to have said in their handshakes.
+#[derive(Clone)]
+pub(crate) struct Links {
+    /// This node's reply to handshakes.
+    pub own: HandshakeResponse,
+    /// See [`Settings::known_versions`](crate::Settings::known_versions).
+    pub known_versions: RangeInclusive<u32>,
+    pub transport: Arc<dyn Transport>,
+}
+
+impl Links {
+    /// `None` for another member to which there is no connection.
+    pub(crate) fn handshake(&self, member: NodeId) -> Option<HandshakeResponse> {
+        if member == self.own.sender.node {
+            Some(self.own)
+        } else {
+            self.transport.handshake(member)
         }
-        FormatVersions { member: *self.known_versions.end(), cluster: common.max(data), data }
     }
 
     /// The newest version that this node and its peers allow.
-    pub(super) fn common_version(&self, membership: &Membership) -> u32 {
+    pub(crate) fn common_version(&self, membership: &Membership) -> u32 {
         // A node that is still joining does not know the members.
         let oldest = *self.known_versions.start();
-        if !membership.members.contains_key(&self.member) {
-            return oldest.min(self.handshake.format_version);
+        if !membership.members.contains_key(&self.own.sender.node) {
+            return oldest.min(self.own.format_version);
         }
 
         // A member that is not connected may come back as the oldest release. If that is a read

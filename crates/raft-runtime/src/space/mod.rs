@@ -12,12 +12,12 @@
 //!   free space
 //!   ─ headroom + 2½ reserves ─  the ballast, a file of half the reserve, is created
 //!   ─ headroom + 2 reserves ──  above this, the node has room again
-//!   ─ headroom + 1 reserve ───  below this, the node is short of space
+//!   ─ headroom + 1 reserve ───  below this, the node is low on disk
 //!   ─ ¼ reserve ──────────────  the ballast is deleted, so that the node can still run and restart
 //! ```
 //!
-//! The node measures its disk on a timer, and tells the other members whether it is short. The leader
-//! decides whether there is [disk pressure](ReplicaHandle::disk_pressure). The application looks at that
+//! The node measures its disk on a timer, and tells the other members whether it is low on disk.
+//! The leader decides whether there is [disk pressure](crate::ReplicaHandle::disk_pressure). The application looks at that
 //! before a write, since only the application knows which commands free space.
 //! `ReplicatedNode` does that.
 //!
@@ -26,7 +26,7 @@
 //! has replaced.
 //!
 //! A read replica that catches up keeps a snapshot and the log after it on the leader's disk. The
-//! leader gives both up while it is still half the headroom and a reserve away from being short.
+//! leader gives both up while it is still half the headroom and a reserve away from being low on disk.
 
 mod disk;
 mod snapshots;
@@ -38,8 +38,8 @@ use balsa_panics::lock;
 use balsa_raft_core::{LogId, Raft};
 use tokio::time::{Instant, sleep};
 
-use crate::environment::watch;
-use crate::replica::ReplicaHandle;
+use crate::environment::{Executor, watch};
+use crate::workers::WorkerHandle;
 
 pub(crate) use disk::{Disk, StateMeter, fit_log_to_disk, free_space_for_start};
 use snapshots::SnapshotSchedule;
@@ -78,7 +78,7 @@ impl DiskReserve {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SpaceReport {
-    /// Whether any file system is short of space; see the [module](self).
+    /// Whether any file system is low on space; see the [module](self).
     pub is_low_on_disk: bool,
     /// The free space on the file system that is nearest to disk pressure; `None` if unknown.
     pub free_bytes: Option<u64>,
@@ -107,7 +107,7 @@ impl SpaceReport {
         self.is_low_on_disk || self.lacks_space_for_snapshot
     }
 
-    /// How much more of the disk may be used before it is short; `None` if
+    /// How much more of the disk may be used before the node is low on disk; `None` if
     /// unknown. A write uses more than its own size, since the headroom grows with the state.
     pub fn remaining_bytes(&self) -> Option<u64> {
         let kept_free = self.reserve_bytes.saturating_add(self.headroom_bytes);
@@ -131,14 +131,14 @@ impl SpaceReport {
     }
 
     /// Whether the node can keep data that only read replicas need. It must give that up before it is
-    /// short, since puts are rejected from then on.
+    /// low on disk, since puts are rejected from then on.
     fn has_room_for_replicas(&self) -> bool {
         let margin = (self.headroom_bytes / 2).saturating_add(self.reserve_bytes);
         self.remaining_bytes().is_none_or(|remaining| remaining >= margin)
     }
 
     /// The time until the next check, in which a disk that takes 1 GB/s loses a quarter of what remains
-    /// until it is short, or else of its free space.
+    /// until the node is low on disk, or else of its free space.
     fn interval(&self) -> Duration {
         let bytes = if self.is_low_on_disk { self.free_bytes } else { self.remaining_bytes() };
         let nanoseconds = bytes.unwrap_or(u64::MAX) / 4;
@@ -150,19 +150,19 @@ impl SpaceReport {
 pub(crate) struct SpaceMonitor {
     /// `None` once the node has ended. Locked during a check, so that reports stay in order.
     disk: Mutex<Option<Disk>>,
-    report: watch::Sender<SpaceReport>,
+    pub published: watch::Sender<SpaceReport>,
 }
 
 impl SpaceMonitor {
     /// Makes the first check. This blocks.
     pub(crate) fn open(mut disk: Disk) -> SpaceMonitor {
-        let report = watch::Sender::new(disk.check(0));
-        SpaceMonitor { disk: Mutex::new(Some(disk)), report }
+        let published = watch::Sender::new(disk.check(0));
+        SpaceMonitor { disk: Mutex::new(Some(disk)), published }
     }
 
     /// Records that a leader has offered a snapshot.
     pub(crate) fn on_snapshot_offer(&self, fits: bool) {
-        self.report.send_modify(|report| {
+        self.published.send_modify(|report| {
             report.snapshot_offers += 1;
             report.lacks_space_for_snapshot = !fits;
         });
@@ -173,49 +173,42 @@ impl SpaceMonitor {
         lock(&self.disk).take();
     }
 
-    /// Measures the disk, and publishes the result. This blocks.
-    fn check(&self, log_bytes_after_snapshot: u64) {
-        let mut disk = lock(&self.disk);
-        let Some(disk) = disk.as_mut() else { return };
+    /// Measures the disk, and publishes the result. Once the node has ended, this returns the last
+    /// result.
+    pub(crate) async fn check<R: Send + 'static>(
+        self: &Arc<Self>,
+        workers: &WorkerHandle<R>,
+        runtime: &Executor,
+    ) -> SpaceReport {
+        let monitor = Arc::clone(self);
+        let log_bytes = workers.with_core(Raft::log_bytes_after_snapshot);
+        let measure = move || {
+            let mut disk = lock(&monitor.disk);
+            let Some(disk) = disk.as_mut() else { return };
 
-        let measured = disk.check(log_bytes_after_snapshot);
-        self.report.send_modify(|report| {
-            let SpaceReport { snapshot_offers, lacks_space_for_snapshot, .. } = *report;
-            *report = SpaceReport { snapshot_offers, lacks_space_for_snapshot, ..measured };
-        });
-    }
-}
-
-/// Disk space.
-impl<R: Send + 'static> ReplicaHandle<R> {
-    /// The result of the last check of the disk. This is cheap enough for every write.
-    pub fn space(&self) -> SpaceReport {
-        *self.space.report.borrow()
-    }
-
-    /// A channel with the result of each check, at least four times a second while the node runs.
-    pub fn space_reports(&self) -> watch::Receiver<SpaceReport> {
-        self.space.report.subscribe()
-    }
-
-    /// Checks the disk now. Once the node has ended, this returns the last result.
-    pub async fn check_space(&self) -> SpaceReport {
-        let monitor = Arc::clone(&self.space);
-        let log_bytes = self.workers.with_core(Raft::log_bytes_after_snapshot);
+            let measured = disk.check(log_bytes);
+            monitor.published.send_modify(|report| {
+                let SpaceReport { snapshot_offers, lacks_space_for_snapshot, .. } = *report;
+                *report = SpaceReport { snapshot_offers, lacks_space_for_snapshot, ..measured };
+            });
+        };
         // An error means that the node has ended.
-        let _ = self.runtime.spawn_blocking(move || monitor.check(log_bytes)).await;
-        self.update_disk_pressure();
-        self.space()
+        let _ = runtime.spawn_blocking(measure).await;
+        *self.published.borrow()
     }
 
     /// Checks the disk on a timer, and takes snapshots to free space, until the node has ended.
-    pub(crate) async fn monitor_space(self: Arc<Self>) {
+    pub(crate) async fn run<R: Send + 'static>(
+        self: Arc<Self>,
+        workers: WorkerHandle<R>,
+        runtime: Executor,
+    ) {
         let mut schedule = SnapshotSchedule::new();
         let mut offers = 0;
         let mut log_end = LogId::default();
-        while !self.has_ended() {
-            let report = self.check_space().await;
-            let status = self.status();
+        while !workers.has_ended() {
+            let report = self.check(&workers, &runtime).await;
+            let status = workers.status();
 
             // A node that gets entries again needs no snapshot: another leader had a longer log.
             if report.snapshot_offers == offers && status.last != log_end {
@@ -223,17 +216,17 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                     report.snapshot_offers == offers
                         && std::mem::take(&mut report.lacks_space_for_snapshot)
                 };
-                self.space.report.send_if_modified(clear);
+                self.published.send_if_modified(clear);
             }
             offers = report.snapshot_offers;
             log_end = status.last;
 
             if !report.has_room_for_replicas() && !status.membership.read_replicas.is_empty() {
-                self.workers.free_space_of_replicas();
+                workers.free_space_of_replicas();
             }
             if !status.takes_snapshot && schedule.take_due(&report, status.applied, Instant::now())
             {
-                self.reclaim_space(report.needs_space());
+                workers.reclaim_space(report.needs_space());
             }
             sleep(report.interval()).await;
         }

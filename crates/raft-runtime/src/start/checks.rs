@@ -28,7 +28,7 @@ pub(crate) async fn stop_if_directory_is_lost<R: Send + 'static>(
     loop {
         let reported = *other_directory.borrow_and_update();
         if let Some((responder, recorded)) = reported
-            && node.recorded_storage_id(node.member) != Some(node.handshake.sender.storage_id)
+            && node.recorded_storage_id(node.member) != Some(node.links.own.sender.storage_id)
         {
             let member = node.member;
             let directory = data_dir.display().to_string();

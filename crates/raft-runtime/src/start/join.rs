@@ -353,7 +353,7 @@ impl JoinTask {
     /// member.
     pub(crate) async fn finish<R: Send + 'static>(mut self, node: Arc<ReplicaHandle<R>>) {
         self.request.log_end = None;
-        if node.is_read_replica {
+        if node.is_read_replica() {
             tokio::join!(delete_replaced_member(&node), self.follow_voters(&node));
             return;
         }
@@ -368,7 +368,7 @@ impl JoinTask {
             let response = match role {
                 // A leader knows its own address, and is never silent.
                 RoleName::Leader => {
-                    let token = node.token.clone();
+                    let token = node.admission.token.clone();
                     let own = JoinRequest { token, is_relocated: true, ..self.request.clone() };
                     Some(node.join_as_leader(own).await)
                 }
@@ -410,7 +410,7 @@ impl JoinTask {
                 self.request.progress = ReplicaProgress {
                     history: status.membership.history_mark(node.member, status.last.index),
                     term: status.hard_state.term,
-                    state_version: node.records.state_version(),
+                    state_version: node.admission.records.state_version(),
                 };
                 self.learn_voters(&status.membership);
                 self.membership = status.membership;

@@ -33,19 +33,24 @@ use std::sync::{Arc, Mutex, Weak};
 use balsa_raft_core::{Index, LogId, NodeId, Random, SnapshotMeta, StopReason};
 use balsa_raft_driver::recovery::Stores;
 use balsa_raft_driver::{DriverConfig, RecoveryReport};
-use balsa_raft_net::{ApplicationService, Identity, Lineage, PeerService};
+use balsa_raft_net::{ApplicationService, HandshakeResponse, Identity, Lineage, PeerService};
 use balsa_raft_storage::files::ChecksummedFile;
 use balsa_raft_storage::{LogStore, RawStateMachine, SnapshotStore, SpaceNeeds, StorageError};
 
-use crate::damage::{DamageMonitor, FileLister, Part, Replacement, Scrub};
+use crate::damage::{DamageMonitor, FileLister, Part, Repairer, Replacement, Scrub};
 use crate::directory::Owner;
 use crate::error::{NodeError, StartError};
+use crate::health::HealthMonitor;
 use crate::identity::{ClusterRecord, record_dismissal};
 use crate::membership;
-use crate::replica::{MemberRecords, NodeMemberService, NodeObserver, Replica, ReplicaHandle};
+use crate::replica::{
+    Admission, Links, MemberRecords, NodeMemberService, NodeObserver, Readiness, Replica,
+    ReplicaHandle, evict_silent_read_replicas, track_lag,
+};
 use crate::runtime::NodeRuntime;
 use crate::settings::Settings;
 use crate::space::{self, Disk, SpaceMonitor, StateMeter};
+use crate::telemetry::sample_regularly;
 use crate::workers::WorkerSet;
 use checks::stop_if_directory_is_lost;
 use decision::ForceAction;
@@ -259,29 +264,40 @@ impl OpenedNode {
         let start = move || WorkerSet::start(&config, stores, &environment, workers_observer);
         let (workers, found) = runtime.blocking(start).await?;
 
+        let links = links(&settings, &identity);
+        let health =
+            HealthMonitor::new(workers.handle(), Arc::clone(&observer), links.clone(), &settings);
+        let commit = workers.handle().status().commit;
         let handle = Arc::new(ReplicaHandle {
-            token: record.token.clone(),
-            is_restored: record.is_restored,
-            has_peer_port: !port.addresses.is_empty(),
+            workers: workers.handle(),
+            runtime: executor,
+            timeout: settings.request_timeout,
+            election_timeout: settings.raft.election_timeout,
+            member: identity.node,
+            lineage: identity.lineage,
             lost_tail: self.lost_tail,
-            ..ReplicaHandle::new(
-                workers.handle(),
-                executor,
-                &settings,
-                &identity,
-                &observer,
+            peers: settings.peer_client(),
+            has_peer_port: !port.addresses.is_empty(),
+            links,
+            admission: Admission {
+                token: record.token.clone(),
+                is_restored: record.is_restored,
+                policy: settings.cluster.change_policy,
                 records,
-            )
+                lock: tokio::sync::Mutex::new(()),
+            },
+            readiness: Readiness::new(commit, settings.runtime.cancel_start.clone()),
+            observer,
+            health: Arc::new(health),
         });
         let report = StartReport::new(&handle, &port, applied, found);
-        let node = Replica { workers, handle, observer, runtime };
+        let node = Replica { workers, handle, runtime };
         if let Err(error) = dial_peers(&node, &port, identity).await {
             return Err(node.abandon(error).await);
         }
 
-        spawn_monitors(&node, &settings, &record, force, self.replacement);
-        let scrubbing = Scrub::run(scrub, Arc::clone(&node.handle), Arc::clone(&node.observer));
-        node.handle.runtime.spawn(scrubbing);
+        spawn_identity_checks(&node.handle, &settings, &record, force);
+        spawn_monitors(&node, &settings, scrub, self.replacement);
         Ok(StartedNode { node, report, settings, port, owner, join_task: self.join_task, record })
     }
 }
@@ -312,20 +328,17 @@ impl<R: Send + 'static> StartedNode<R> {
         let StartedNode { node, settings, port, owner, join_task, record, .. } = self;
         let listening = async {
             force_new_cluster::finish(&settings, &record)?;
+            let runtime = node.runtime.handle();
+            runtime.spawn(Arc::clone(&node.handle.health).run(Random::new(settings.random()?)));
             if node.handle.has_peer_port {
                 let members = Arc::new(NodeMemberService(Arc::downgrade(&node.handle)));
-                port.listen(PeerService::running(node.handle.handshake, members, application))
+                port.listen(PeerService::running(node.handle.links.own, members, application))
                     .await?;
-
-                let runtime = node.runtime.handle();
-                let random = Random::new(settings.random()?);
-                runtime.spawn(Arc::clone(&node.handle).report_health(random));
 
                 let listed =
                     settings.cluster.initial_members.iter().flat_map(|member| &member.peer_urls);
                 let urls = listed.chain(&settings.cluster.join).cloned().collect();
-                let observer = Arc::clone(&node.observer);
-                runtime.spawn(survey::contact_members(Arc::clone(&node.handle), observer, urls));
+                runtime.spawn(survey::contact_members(Arc::clone(&node.handle), urls));
 
                 let membership = node.handle.workers.status().membership;
                 if membership.members.is_empty() && settings.cluster.joins_by_itself() {
@@ -389,6 +402,18 @@ async fn open_observer(
     Ok(Arc::new(NodeObserver::new(member, names, settings, Arc::new(space), damage)))
 }
 
+fn links(settings: &Settings, identity: &Identity) -> Links {
+    Links {
+        own: HandshakeResponse {
+            format_version: settings.allowed_format_version(),
+            leader_priority: settings.raft.leader_priority,
+            ..identity.handshake()
+        },
+        known_versions: settings.known_versions.clone(),
+        transport: Arc::clone(settings.peer_client().transport()),
+    }
+}
+
 fn driver_config(settings: &Settings, identity: &Identity, force: ForceAction) -> DriverConfig {
     let mut raft = settings.raft_config(identity.node, identity.incarnation);
     space::fit_log_to_disk(&settings.data_dir, &mut raft.limits);
@@ -402,28 +427,26 @@ fn driver_config(settings: &Settings, identity: &Identity, force: ForceAction) -
 
 /// Connects the workers with the transport, if the node can have peers.
 async fn dial_peers<R: Send + 'static>(
-    Replica { workers, handle, observer, .. }: &Replica<R>,
+    Replica { workers, handle, .. }: &Replica<R>,
     port: &PeerPort,
     identity: Identity,
 ) -> Result<(), StartError> {
     if handle.has_peer_port {
-        port.connect(identity, handle.events(workers.events())).await?;
+        port.connect(identity, handle.health.events(workers.events())).await?;
         let transport = Arc::clone(handle.peers.transport());
         workers.connect(Arc::clone(&transport));
-        observer.connect(transport, &handle.status().membership);
+        handle.observer.connect(transport, &handle.status().membership);
     }
     Ok(())
 }
 
-/// Spawns the tasks that watch the node's identity, data, disk, metrics and readiness.
-fn spawn_monitors<R: Send + 'static>(
-    node: &Replica<R>,
+/// Spawns the tasks that stop a node whose cluster or data directory has been replaced.
+fn spawn_identity_checks<R: Send + 'static>(
+    handle: &Arc<ReplicaHandle<R>>,
     settings: &Settings,
     record: &ClusterRecord,
     force: ForceAction,
-    replacement: Option<Replacement>,
 ) {
-    let Replica { handle, observer, .. } = node;
     if force == ForceAction::Ignore {
         let warning = force_new_cluster::ignored_warning(settings, record.epoch);
         let node = Arc::clone(handle);
@@ -431,30 +454,51 @@ fn spawn_monitors<R: Send + 'static>(
     }
     handle.runtime.spawn(force_new_cluster::stop_if_left_behind(
         Arc::clone(handle),
-        observer.later_epoch.subscribe(),
+        handle.observer.later_epoch.subscribe(),
         record.outlived,
         settings.data_dir.clone(),
     ));
     handle.runtime.spawn(stop_if_directory_is_lost(
         Arc::clone(handle),
-        observer.other_directory.subscribe(),
+        handle.observer.other_directory.subscribe(),
         settings.data_dir.clone(),
     ));
+}
 
-    handle.runtime.spawn(Arc::clone(handle).repair_damage(replacement));
+/// Spawns the tasks that watch the node's data, disk, metrics and readiness. The health monitor
+/// starts later, since its reports tell the other members that this one runs.
+fn spawn_monitors<R: Send + 'static>(
+    node: &Replica<R>,
+    settings: &Settings,
+    scrub: Arc<Mutex<Option<Scrub>>>,
+    replacement: Option<Replacement>,
+) {
+    let handle = &node.handle;
+    let ReplicaHandle { workers, runtime, observer, health, .. } = &**handle;
+    let repairer = Repairer {
+        damage: Arc::clone(&observer.damage),
+        space: Arc::clone(&observer.space),
+        health: Arc::clone(health),
+        workers: workers.clone(),
+        runtime: runtime.clone(),
+        election_timeout: handle.election_timeout,
+        replacement: replacement.map(Arc::new),
+    };
+    handle.spawn_until_ended(repairer.run());
+    runtime.spawn(Scrub::run(scrub, workers.clone(), runtime.clone(), Arc::clone(observer)));
+    runtime.spawn(Arc::clone(&observer.space).run(workers.clone(), runtime.clone()));
 
-    handle.update_disk_pressure();
-    handle.runtime.spawn(Arc::clone(handle).monitor_space());
+    health.update();
     if !settings.runtime.environment.is_simulated() {
         // The first sample is taken here, so that a thread-local recorder gets the handles too.
         handle.sample_metrics();
-        handle.runtime.spawn(Arc::clone(handle).sample_metrics_regularly());
+        handle.spawn_until_ended(sample_regularly(Arc::clone(handle)));
     }
     set_aside::report(settings);
-    if handle.is_read_replica {
-        handle.runtime.spawn(Arc::clone(handle).track_lag());
+    if handle.is_read_replica() {
+        runtime.spawn(track_lag(Arc::clone(handle)));
     } else if handle.has_peer_port {
-        handle.runtime.spawn(Arc::clone(handle).evict_silent_read_replicas());
+        runtime.spawn(evict_silent_read_replicas(Arc::clone(handle)));
     }
     node.track_readiness();
 }

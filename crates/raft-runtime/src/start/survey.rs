@@ -17,7 +17,7 @@ use crate::environment::Executor;
 use crate::error::NodeError;
 use crate::identity::ClusterRecord;
 use crate::membership;
-use crate::replica::{NodeObserver, ReplicaHandle};
+use crate::replica::ReplicaHandle;
 use crate::settings::Settings;
 
 /// How often a node logs that it is still waiting for the same reason.
@@ -117,7 +117,6 @@ fn describe(response: &Result<NodeReport, PeerError>) -> String {
 /// it asks the nodes at `urls`. Without this, a member that accepts no connections could not join.
 pub(crate) async fn contact_members<R: Send + 'static>(
     node: Arc<ReplicaHandle<R>>,
-    observer: Arc<NodeObserver>,
     urls: Vec<String>,
 ) {
     let is_new = || !node.status().membership.members.contains_key(&node.member);
@@ -136,10 +135,10 @@ pub(crate) async fn contact_members<R: Send + 'static>(
         if let Some(newest) = views.max_by_key(|view| view.membership_index) {
             let mut contacts = membership::peers(&newest.membership);
             contacts.retain(|contact| node.connects_to(contact.id, &newest.membership));
-            observer.set_contacts(contacts);
+            node.observer.set_contacts(contacts);
         }
     }
-    observer.set_contacts(Vec::new());
+    node.observer.set_contacts(Vec::new());
 }
 
 /// Stops a member that has received nothing, once no node at `urls` has anything to send. Its next

@@ -117,11 +117,6 @@ impl EventMetrics {
             Notice::RoundBegun(_) => self.read_rounds.increment(1),
             Notice::Ignored { .. } => self.ignored.increment(1),
             Notice::PeerRejected { .. } => self.rejected_peers.increment(1),
-            Notice::RoundTrip { peer, took } => {
-                let help = "The round-trip time to a member.";
-                let peer = ("peer", format!("{peer:x}"));
-                self.registry.seconds("raft_peer_round_trip_seconds", help, &[peer]).record(*took);
-            }
             Notice::SnapshotTaken(_) => self.snapshots_taken.increment(1),
             Notice::SnapshotInstalled(_) => self.snapshots_installed.increment(1),
             Notice::SnapshotFailed(_) => {
@@ -134,6 +129,12 @@ impl EventMetrics {
             | Notice::SnapshotDamaged(_) => self.disk_failures.increment(1),
             _ => {}
         }
+    }
+
+    pub(crate) fn round_trip(&self, peer: NodeId, took: Duration) {
+        let help = "The round-trip time to a member.";
+        let peer = ("peer", format!("{peer:x}"));
+        self.registry.seconds("raft_peer_round_trip_seconds", help, &[peer]).record(took);
     }
 
     pub(crate) fn worker_ran(&self, worker: Worker, took: Duration) {

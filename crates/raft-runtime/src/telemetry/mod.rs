@@ -39,7 +39,7 @@ mod status;
 
 pub(crate) use events::EventMetrics;
 pub use registry::{Family, Kind, Registry, Series, doubling};
-pub(crate) use status::StatusMetrics;
+pub(crate) use status::{StatusMetrics, sample_regularly};
 
 #[cfg(test)]
 mod tests {

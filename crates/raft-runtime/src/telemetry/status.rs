@@ -6,18 +6,20 @@ use std::time::Duration;
 
 use balsa_panics::lock;
 use balsa_raft_core::{NodeId, PendingWork, Raft, RoleName};
-use balsa_raft_driver::diagnosis::{Cause, Diagnosis};
 use balsa_raft_net::PeerCounts;
 
 use super::Registry;
+use crate::health::{Cause, Condition, Diagnosis};
 use crate::replica::ReplicaHandle;
 
 /// How often the status is sampled while the leadership does not change.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
+const READY_HELP: &str = "1 once this member has caught up after its start, and serves clients.";
+
 /// The node's registry, and what one sample needs to know of the earlier ones.
 pub(crate) struct StatusMetrics {
-    registry: Arc<Registry>,
+    pub registry: Arc<Registry>,
     /// Locked for a whole sample, so that older values never replace newer ones.
     earlier: Mutex<EarlierSamples>,
 }
@@ -41,21 +43,12 @@ impl StatusMetrics {
         set_leadership(&self.registry, false, false);
         self.registry.gauge("raft_ready", READY_HELP, &[]).set(0);
     }
-}
 
-const READY_HELP: &str = "1 once this member has caught up after its start, and serves clients.";
-
-impl<R: Send + 'static> ReplicaHandle<R> {
-    /// The registry with [Raft's metrics](crate::telemetry), to which an application may add its own.
-    pub fn metrics(&self) -> &Registry {
-        &self.metrics.registry
-    }
-
-    /// Samples the node's status now, so that [`Registry::gather`] returns current values.
-    pub fn sample_metrics(&self) {
-        let registry = self.metrics();
-        let mut earlier = lock(&self.metrics.earlier);
-        let status = self.status();
+    pub(crate) fn sample<R: Send + 'static>(&self, node: &ReplicaHandle<R>) {
+        let registry = &*self.registry;
+        let mut earlier = lock(&self.earlier);
+        let diagnosis = node.diagnosis();
+        let status = node.status();
         if !earlier.has_ended {
             set_leadership(registry, status.leader.is_some(), status.role == RoleName::Leader);
         }
@@ -66,36 +59,35 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         set(
             "raft_is_read_replica",
             "1 if this member is a read replica.",
-            self.is_read_replica.into(),
+            node.is_read_replica().into(),
         );
         let help = "1 if this member is a read replica that is cut off or far behind.";
-        set("raft_read_replica_lagging", help, (*self.is_lagging.borrow()).into());
-        set("raft_ready", READY_HELP, (self.check_ready().is_ok() && !self.has_ended()).into());
+        set("raft_read_replica_lagging", help, (diagnosis.condition == Condition::Lagging).into());
+        set("raft_ready", READY_HELP, (node.check_ready().is_ok() && !node.has_ended()).into());
         set("raft_term", "The current term.", status.hard_state.term.0);
         set("raft_commit_index", "The commit index.", status.commit.0);
         set("raft_applied_index", "The applied index of this member.", status.applied.0);
-        set("raft_pending_requests", "Requests waiting for a response.", self.pending_calls());
+        set("raft_pending_requests", "Requests waiting for a response.", node.pending_calls());
         let help =
             "When this member last repaired damage, in seconds since the Unix epoch; 0 if never.";
-        set("raft_last_repair_timestamp_seconds", help, self.damage.repaired_at_s());
-        set_diagnosis(registry, &self.diagnosis());
-        set_pending_work(registry, self.workers.with_core(Raft::pending_work));
+        set("raft_last_repair_timestamp_seconds", help, node.observer.damage.repaired_at_s());
+        set_diagnosis(registry, &diagnosis);
+        set_pending_work(registry, node.workers.with_core(Raft::pending_work));
 
-        let dial_errors = self.dial_errors();
         let members = &status.membership.members;
-        let peers = members.keys().filter(|id| self.connects_to(**id, &status.membership));
-        earlier.members.extend(peers.chain([&self.member]));
+        let peers = members.keys().filter(|id| node.connects_to(**id, &status.membership));
+        earlier.members.extend(peers.chain([&node.member]));
         for &peer in &earlier.members {
             let labels = [("peer", format!("{peer:x}"))];
             let set = |name, help, value| registry.gauge(name, help, &labels).set(u8::from(value));
-            let is_known = peer == self.member || members.contains_key(&peer);
+            let is_known = peer == node.member || members.contains_key(&peer);
             set("raft_peer_known", "1 for each member.", is_known);
-            if peer != self.member {
+            if peer != node.member {
                 let help = "1 for each member to which this member is connected.";
-                set("raft_peer_connected", help, is_known && self.handshake(peer).is_some());
+                set("raft_peer_connected", help, is_known && node.handshake(peer).is_some());
                 let help =
                     "1 for each member that this member hears, but cannot open a connection to.";
-                set("raft_peer_dials_failing", help, dial_errors.contains_key(&peer));
+                set("raft_peer_dials_failing", help, diagnosis.dial_errors.contains_key(&peer));
             }
         }
 
@@ -106,7 +98,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             u64::from_str_radix(id, 16).is_ok_and(|id| evicted.contains(&NodeId(id)))
         });
 
-        let stats = self.peers.transport().stats();
+        let stats = node.peers.transport().stats();
         let help = "Connections to the peer port that broke or carried no valid call.";
         let broken = registry.counter("raft_peer_connections_broken_total", help, &[]);
         broken.absolute(stats.connections_broken);
@@ -114,18 +106,17 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             set_peer_counts(registry, *peer, counts);
         }
     }
+}
 
-    /// Keeps the recorder's values current, until the node has ended.
-    pub(crate) async fn sample_metrics_regularly(self: Arc<Self>) {
-        let mut leadership = self.leadership();
-        loop {
-            self.sample_metrics();
-            tokio::select! {
-                biased;
-                () = self.wait_until_ended() => return,
-                Ok(()) = leadership.changed() => {}
-                () = self.sleep(SAMPLE_INTERVAL) => {}
-            }
+/// Keeps the recorder's values current.
+pub(crate) async fn sample_regularly<R: Send + 'static>(node: Arc<ReplicaHandle<R>>) {
+    let mut leadership = node.leadership();
+    loop {
+        node.sample_metrics();
+        tokio::select! {
+            biased;
+            Ok(()) = leadership.changed() => {}
+            () = node.sleep(SAMPLE_INTERVAL) => {}
         }
     }
 }
@@ -149,8 +140,8 @@ fn set_diagnosis(registry: &Registry, diagnosis: &Diagnosis) {
         let labels = [("cause", name.to_owned())];
         let help = "1 while this member is damaged or lacks space, its disk hangs, or its disk, CPU \
                     or network is much slower than those of the others.";
-        let is_sick = diagnosis.causes.contains(&cause);
-        registry.gauge("raft_member_degraded", help, &labels).set(u8::from(is_sick));
+        let is_degraded = diagnosis.causes.contains(&cause);
+        registry.gauge("raft_member_degraded", help, &labels).set(u8::from(is_degraded));
 
         if !matches!(cause, Cause::Damage | Cause::Space | Cause::HungDisk) {
             let help = "How long this member takes to sync its log (disk), to be scheduled (cpu) \

@@ -299,6 +299,11 @@ impl<R: Send + 'static> WorkerHandle<R> {
         self.context.status()
     }
 
+    pub(crate) fn is_sole_voter(&self) -> bool {
+        let status = self.status();
+        status.membership.all_voters().eq([status.id])
+    }
+
     /// Reads a part of the protocol's state. The Raft worker waits meanwhile.
     pub(crate) fn with_core<T>(&self, read: impl FnOnce(&Raft) -> T) -> T {
         self.context.with_core(read)

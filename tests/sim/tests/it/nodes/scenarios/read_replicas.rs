@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use balsa_kv_service::{Consistency, Error};
+use balsa_kv_service::{Condition, Consistency, Error};
 use balsa_raft_core::Membership;
 use balsa_raft_driver::{DriverLimits, Worker};
 use balsa_raft_net::ChangeRejection;
@@ -457,6 +457,6 @@ impl Scene<'_> {
 
     fn is_lagging(&self, number: u64) -> bool {
         let node = self.machine(number).node().expect("the node is running");
-        *node.client.cluster().replica().lagging().borrow()
+        node.client.cluster().replica().diagnosis().condition == Condition::Lagging
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use balsa_kv_service::Condition;
 use balsa_raft_core::NodeId;
 use balsa_raft_driver::Worker;
 use balsa_raft_storage::files::Files;
@@ -115,11 +116,11 @@ fn a_member_whose_snapshot_does_not_arrive_serves_again_and_retries() {
         let leader = scene.start_cluster().await;
         let damaged = leader % 3 + 1;
         let node = scene.ready(damaged).await;
-        let is_out = node.client.cluster().replica().out_of_service();
+        let condition = || node.client.cluster().replica().diagnosis().condition;
         scene.delay(leader, Worker::Snapshot, A_WHILE * 100);
         scene.machine(damaged).damage_state(StateDamage::Scrubs);
-        scene.until("the copy", || *is_out.borrow()).await;
-        scene.until("the end of the attempt", || !*is_out.borrow()).await;
+        scene.until("the copy", || condition() == Condition::OutOfService).await;
+        scene.until("the end of the attempt", || condition() != Condition::OutOfService).await;
         scene.assert_serves(&node, A_WHILE).await;
         assert!(scene.machine(damaged).knows_of_damage());
 

@@ -16,16 +16,22 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use balsa_raft_core::{Incarnation, NodeId};
-use balsa_raft_net::{Health, Peer, PeerAddress, Trust};
+use balsa_raft_net::{HealthReport, Peer, PeerAddress, Trust};
 
-use super::health::MAX_REPORT_AGE;
+use super::{MAX_INTERVAL_MS, MAX_REPORT_AGE};
 
 /// How long a process must have reported. Every member reports several times within this time.
 const PROBATION: Duration = Duration::from_secs(1);
+/// For how long a restart can make a member seem to have two processes: a witness counts the previous
+/// one as heard for one maximum age, and its report counts here for another.
+const RESTART_OVERLAP: Duration = MAX_REPORT_AGE.saturating_mul(2);
 /// A process that runs beside an earlier one for this long is a clone. No late report explains that.
 const CLONE_OVERLAP: Duration = Duration::from_secs(10);
 /// The limit on the processes that are tracked, and on each list in their reports.
 const MAX_PROCESSES: usize = 128;
+
+const _: () = assert!(PROBATION.as_millis() >= 3 * MAX_INTERVAL_MS as u128);
+const _: () = assert!(CLONE_OVERLAP.as_millis() > 2 * RESTART_OVERLAP.as_millis());
 
 /// The processes that send health reports to this node.
 #[derive(Default)]
@@ -49,7 +55,12 @@ struct Process {
 }
 
 impl Incarnations {
-    pub(super) fn record(&mut self, sender: (NodeId, Incarnation), health: &Health, now: Duration) {
+    pub(super) fn record(
+        &mut self,
+        sender: (NodeId, Incarnation),
+        report: &HealthReport,
+        now: Duration,
+    ) {
         if self.processes.len() == MAX_PROCESSES && !self.processes.contains_key(&sender) {
             return;
         }
@@ -74,10 +85,10 @@ impl Incarnations {
             self.clones.truncate(MAX_PROCESSES);
         }
 
-        let urls = health.peer_urls.iter().take(MAX_PROCESSES);
+        let urls = report.peer_urls.iter().take(MAX_PROCESSES);
         process.last_report = now;
         process.addresses = urls.filter_map(|url| url.parse().ok()).collect();
-        process.heard = health.heard.iter().take(MAX_PROCESSES).copied().collect();
+        process.heard = report.heard.iter().take(MAX_PROCESSES).copied().collect();
     }
 
     /// The processes whose reports still arrive.
@@ -118,7 +129,7 @@ impl Incarnations {
 
             // After a restart, the previous process counts as heard for a moment. A later objection
             // proves that both run, and stands even if a partition then hides its witness.
-            let is_proven = last_objection > Some(process.first_report + 2 * MAX_REPORT_AGE);
+            let is_proven = last_objection > Some(process.first_report + RESTART_OVERLAP);
             let is_suspected = last_objection.is_some_and(|at| now < at + MAX_REPORT_AGE);
 
             // A lagging node must respond to a leader that was added in its absence.
@@ -177,8 +188,12 @@ mod tests {
                 self.now += Duration::from_millis(250);
                 for &(sender, url, heard) in reports {
                     let peer_urls = vec![url.to_owned()];
-                    let health = Health { peer_urls, heard: heard.to_vec(), ..Health::default() };
-                    self.incarnations.record(sender, &health, self.now);
+                    let report = HealthReport {
+                        peer_urls,
+                        heard: heard.to_vec(),
+                        ..HealthReport::default()
+                    };
+                    self.incarnations.record(sender, &report, self.now);
                 }
                 self.incarnations.forget_silent(&members, self.now);
             }
