@@ -1,16 +1,17 @@
 //! The `json` format: one value per line, byte for byte as etcdctl prints it.
 //!
-//! Each struct here mirrors the Go struct that etcdctl encodes, with the same names and order of
-//! fields. Most omit fields with a zero value, and bytes are base64. The lease and watch responses
-//! are structs of Go's client rather than messages of the API, and omit nothing.
+//! Each [`GoStruct`] lists the fields of the Go struct that etcdctl encodes, with the same names and
+//! in the same order. Most omit fields with a zero value, and bytes are base64. The lease and watch
+//! responses are structs of Go's client rather than messages of the API, and omit nothing.
 
 use std::io;
 
 use balsa_proto::etcdserverpb::{self as pb, response_op};
 use balsa_proto::{authpb, mvccpb};
-use base64::display::Base64Display;
+use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde::{Serialize, Serializer};
+use bytes::Bytes;
+use serde::Serialize;
 use serde_json::ser::Formatter;
 
 use super::{AuthContent, AuthResponse, Health, Response};
@@ -18,687 +19,441 @@ use super::{AuthContent, AuthResponse, Health, Response};
 /// Formats a response. `hex` affects only the ids in a list of members.
 pub(crate) fn render(response: &Response, hex: bool) -> Vec<u8> {
     match response {
-        Response::Put(response) => line(PutResponse::from(response)),
-        Response::Get(response) => line(RangeResponse::from(response)),
-        Response::Del(response) => line(DeleteResponse::from(response)),
-        Response::Txn(response) => line(TxnResponse::from(response)),
-        Response::Watch(response) => line(WatchResponse::from(response)),
-        Response::LeaseGranted(response) => line(LeaseGrantResponse::from(response)),
+        Response::Put(response) => line(response),
+        Response::Get(response) => line(response),
+        Response::Del(response) => line(response),
+        Response::Txn(response) => line(response),
+        Response::Watch(response) => line(response),
+        Response::LeaseGranted(response) => line(response),
         Response::LeaseRevoked(_, response) => {
-            line(EmptyResponse { header: response.header.as_ref().map(Header::from) })
+            line(&anonymous(|object| object.unless_zero("header", &response.header)))
         }
-        Response::LeaseRenewed(response) => line(KeepAliveResponse::from(response)),
-        Response::LeaseTime(time) => line(TimeToLiveResponse::from(&time.response)),
-        Response::Leases(response) => line(LeasesResponse::from(response)),
-        Response::Members(list) => members(list.header.as_ref(), None, &list.members, hex),
-        Response::Changed(change) => {
-            members(change.header.as_ref(), change.member.as_ref(), &change.members, hex)
-        }
-        Response::Alarms(response) => line(AlarmResponse::from(response)),
-        Response::Auth(response) => line(AuthDetails::from(response)),
+        Response::LeaseRenewed(response) => line(response),
+        Response::LeaseTime(time) => line(&time.response),
+        Response::Leases(response) => line(response),
+        Response::Members(list) => members(&list.header, &None, &list.members, hex),
+        Response::Changed(change) => members(&change.header, &change.member, &change.members, hex),
+        Response::Alarms(response) => line(response),
+        Response::Auth(response) => line(response),
         // All fields of etcd's response are empty.
-        Response::Moved(_) => line(EmptyResponse { header: None }),
-        Response::Health(list) => line(null_if_empty(convert::<_, EndpointHealth>(list))),
-        Response::Status(list) => line(null_if_empty(convert::<_, EndpointStatus>(list))),
-        Response::Hash(list) => line(null_if_empty(convert::<_, EndpointHash>(list))),
+        Response::Moved(_) => line(&anonymous(|_| {})),
+        Response::Health(list) => line(list),
+        Response::Status(list) => line(list),
+        Response::Hash(list) => line(list),
     }
 }
 
 /// Formats a list of members, with the added member if there is one.
 fn members(
-    header: Option<&pb::ResponseHeader>,
-    added: Option<&pb::Member>,
+    header: &Option<pb::ResponseHeader>,
+    added: &Option<pb::Member>,
     members: &[pb::Member],
     hex: bool,
 ) -> Vec<u8> {
-    if hex {
-        line(HexMembersResponse {
-            header: header.map(HexHeader::from),
-            member: added.map(HexMember::from),
-            members: convert(members),
-        })
-    } else {
-        line(MembersResponse {
-            header: header.map(Header::from),
-            member: added.map(Member::from),
-            members: convert(members),
-        })
-    }
-}
-
-#[derive(Default, Serialize)]
-struct Header {
-    #[serde(skip_serializing_if = "is_zero")]
-    cluster_id: u64,
-    #[serde(skip_serializing_if = "is_zero")]
-    member_id: u64,
-    #[serde(skip_serializing_if = "is_zero")]
-    revision: i64,
-    #[serde(skip_serializing_if = "is_zero")]
-    raft_term: u64,
-}
-
-impl From<&pb::ResponseHeader> for Header {
-    fn from(header: &pb::ResponseHeader) -> Self {
-        Header {
-            cluster_id: header.cluster_id,
-            member_id: header.member_id,
-            revision: header.revision,
-            raft_term: header.raft_term,
+    line(&anonymous(|object| {
+        if hex {
+            object.field("header", &header.as_ref().map(Hex));
+            object.unless_zero("member", &added.as_ref().map(Hex));
+            object.field("members", &Array(&Vec::from_iter(members.iter().map(Hex))));
+        } else {
+            object.unless_zero("header", header);
+            object.unless_zero("member", added);
+            object.unless_zero("members", &Array(members));
         }
+    }))
+}
+
+/// A value that Go encodes as an object.
+trait GoStruct {
+    fn write_fields(&self, object: &mut Object<'_>);
+}
+
+impl GoStruct for pb::ResponseHeader {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.unless_zero("cluster_id", &self.cluster_id);
+        object.unless_zero("member_id", &self.member_id);
+        object.unless_zero("revision", &self.revision);
+        object.unless_zero("raft_term", &self.raft_term);
     }
 }
 
-#[derive(Serialize)]
-struct KeyValue<'a> {
-    #[serde(skip_serializing_if = "Base64::is_empty")]
-    key: Base64<'a>,
-    #[serde(skip_serializing_if = "is_zero")]
-    create_revision: i64,
-    #[serde(skip_serializing_if = "is_zero")]
-    mod_revision: i64,
-    #[serde(skip_serializing_if = "is_zero")]
-    version: i64,
-    #[serde(skip_serializing_if = "Base64::is_empty")]
-    value: Base64<'a>,
-    #[serde(skip_serializing_if = "is_zero")]
-    lease: i64,
-}
-
-impl<'a> From<&'a mvccpb::KeyValue> for KeyValue<'a> {
-    fn from(kv: &'a mvccpb::KeyValue) -> Self {
-        KeyValue {
-            key: Base64(&kv.key),
-            create_revision: kv.create_revision,
-            mod_revision: kv.mod_revision,
-            version: kv.version,
-            value: Base64(&kv.value),
-            lease: kv.lease,
-        }
+impl GoStruct for mvccpb::KeyValue {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.unless_zero("key", &self.key);
+        object.unless_zero("create_revision", &self.create_revision);
+        object.unless_zero("mod_revision", &self.mod_revision);
+        object.unless_zero("version", &self.version);
+        object.unless_zero("value", &self.value);
+        object.unless_zero("lease", &self.lease);
     }
 }
 
-#[derive(Serialize)]
-struct EmptyResponse {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    header: Option<Header>,
-}
-
-#[derive(Serialize)]
-struct PutResponse<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    header: Option<Header>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prev_kv: Option<KeyValue<'a>>,
-}
-
-impl<'a> From<&'a pb::PutResponse> for PutResponse<'a> {
-    fn from(response: &'a pb::PutResponse) -> Self {
-        PutResponse {
-            header: response.header.as_ref().map(Header::from),
-            prev_kv: response.prev_kv.as_ref().map(KeyValue::from),
-        }
+impl GoStruct for pb::PutResponse {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.unless_zero("header", &self.header);
+        object.unless_zero("prev_kv", &self.prev_kv);
     }
 }
 
-#[derive(Serialize)]
-struct RangeResponse<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    header: Option<Header>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    kvs: Vec<KeyValue<'a>>,
-    #[serde(skip_serializing_if = "is_zero")]
-    more: bool,
-    #[serde(skip_serializing_if = "is_zero")]
-    count: i64,
-}
-
-impl<'a> From<&'a pb::RangeResponse> for RangeResponse<'a> {
-    fn from(response: &'a pb::RangeResponse) -> Self {
-        RangeResponse {
-            header: response.header.as_ref().map(Header::from),
-            kvs: convert(&response.kvs),
-            more: response.more,
-            count: response.count,
-        }
+impl GoStruct for pb::RangeResponse {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.unless_zero("header", &self.header);
+        object.unless_zero("kvs", &self.kvs);
+        object.unless_zero("more", &self.more);
+        object.unless_zero("count", &self.count);
     }
 }
 
-#[derive(Serialize)]
-struct DeleteResponse<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    header: Option<Header>,
-    #[serde(skip_serializing_if = "is_zero")]
-    deleted: i64,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    prev_kvs: Vec<KeyValue<'a>>,
-}
-
-impl<'a> From<&'a pb::DeleteRangeResponse> for DeleteResponse<'a> {
-    fn from(response: &'a pb::DeleteRangeResponse) -> Self {
-        DeleteResponse {
-            header: response.header.as_ref().map(Header::from),
-            deleted: response.deleted,
-            prev_kvs: convert(&response.prev_kvs),
-        }
+impl GoStruct for pb::DeleteRangeResponse {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.unless_zero("header", &self.header);
+        object.unless_zero("deleted", &self.deleted);
+        object.unless_zero("prev_kvs", &self.prev_kvs);
     }
 }
 
-#[derive(Serialize)]
-struct TxnResponse<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    header: Option<Header>,
-    #[serde(skip_serializing_if = "is_zero")]
-    succeeded: bool,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    responses: Vec<ResponseOp<'a>>,
-}
-
-impl<'a> From<&'a pb::TxnResponse> for TxnResponse<'a> {
-    fn from(response: &'a pb::TxnResponse) -> Self {
-        TxnResponse {
-            header: response.header.as_ref().map(Header::from),
-            succeeded: response.succeeded,
-            responses: convert(&response.responses),
-        }
+impl GoStruct for pb::TxnResponse {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.unless_zero("header", &self.header);
+        object.unless_zero("succeeded", &self.succeeded);
+        object.unless_zero("responses", &self.responses);
     }
 }
 
-#[derive(Serialize)]
-struct ResponseOp<'a> {
-    #[serde(rename = "Response")]
-    response: OpResponse<'a>,
-}
-
-#[derive(Serialize)]
-enum OpResponse<'a> {
-    #[serde(rename = "response_range")]
-    Range(RangeResponse<'a>),
-    #[serde(rename = "response_put")]
-    Put(PutResponse<'a>),
-    #[serde(rename = "response_delete_range")]
-    Delete(DeleteResponse<'a>),
-    #[serde(rename = "response_txn")]
-    Txn(TxnResponse<'a>),
-    #[serde(untagged)]
-    Unknown {},
-}
-
-impl<'a> From<&'a pb::ResponseOp> for ResponseOp<'a> {
-    fn from(operation: &'a pb::ResponseOp) -> Self {
+impl GoStruct for pb::ResponseOp {
+    fn write_fields(&self, object: &mut Object<'_>) {
         use response_op::Response::{ResponseDeleteRange, ResponsePut, ResponseRange, ResponseTxn};
 
-        let response = match &operation.response {
-            Some(ResponseRange(response)) => OpResponse::Range(response.into()),
-            Some(ResponsePut(response)) => OpResponse::Put(response.into()),
-            Some(ResponseDeleteRange(response)) => OpResponse::Delete(response.into()),
-            Some(ResponseTxn(response)) => OpResponse::Txn(response.into()),
-            None => OpResponse::Unknown {},
-        };
-        ResponseOp { response }
+        let response = anonymous(|object| match &self.response {
+            Some(ResponseRange(response)) => object.field("response_range", response),
+            Some(ResponsePut(response)) => object.field("response_put", response),
+            Some(ResponseDeleteRange(response)) => object.field("response_delete_range", response),
+            Some(ResponseTxn(response)) => object.field("response_txn", response),
+            None => {}
+        });
+        object.field("Response", &response);
     }
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct WatchResponse<'a> {
-    header: Header,
-    events: Option<Vec<Event<'a>>>,
-    compact_revision: i64,
-    canceled: bool,
-    created: bool,
-    cancel_reason: &'a str,
-}
-
-impl<'a> From<&'a pb::WatchResponse> for WatchResponse<'a> {
-    fn from(response: &'a pb::WatchResponse) -> Self {
-        WatchResponse {
-            header: response.header.as_ref().map(Header::from).unwrap_or_default(),
-            events: null_if_empty(convert(&response.events)),
-            compact_revision: response.compact_revision,
-            canceled: response.canceled,
-            created: response.created,
-            cancel_reason: &response.cancel_reason,
-        }
+impl GoStruct for pb::WatchResponse {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.field("Header", &self.header.unwrap_or_default());
+        object.field("Events", &self.events);
+        object.field("CompactRevision", &self.compact_revision);
+        object.field("Canceled", &self.canceled);
+        object.field("Created", &self.created);
+        object.field("CancelReason", &self.cancel_reason);
     }
 }
 
-#[derive(Serialize)]
-struct Event<'a> {
-    #[serde(skip_serializing_if = "is_zero")]
-    r#type: i32,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    kv: Option<KeyValue<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prev_kv: Option<KeyValue<'a>>,
-}
-
-impl<'a> From<&'a mvccpb::Event> for Event<'a> {
-    fn from(event: &'a mvccpb::Event) -> Self {
-        Event {
-            r#type: event.r#type,
-            kv: event.kv.as_ref().map(KeyValue::from),
-            prev_kv: event.prev_kv.as_ref().map(KeyValue::from),
-        }
+impl GoStruct for mvccpb::Event {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.unless_zero("type", &self.r#type);
+        object.unless_zero("kv", &self.kv);
+        object.unless_zero("prev_kv", &self.prev_kv);
     }
 }
 
-#[derive(Serialize)]
-struct LeaseGrantResponse<'a> {
-    #[serde(flatten)]
-    header: Option<Header>,
-    #[serde(rename = "ID")]
-    id: i64,
-    #[serde(rename = "TTL")]
-    ttl: i64,
-    #[serde(rename = "Error")]
-    error: &'a str,
-}
-
-impl<'a> From<&'a pb::LeaseGrantResponse> for LeaseGrantResponse<'a> {
-    fn from(response: &'a pb::LeaseGrantResponse) -> Self {
-        LeaseGrantResponse {
-            header: response.header.as_ref().map(Header::from),
-            id: response.id,
-            ttl: response.ttl,
-            error: &response.error,
-        }
+impl GoStruct for pb::LeaseGrantResponse {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.embed(&self.header);
+        object.field("ID", &self.id);
+        object.field("TTL", &self.ttl);
+        object.field("Error", &self.error);
     }
 }
 
-#[derive(Serialize)]
-struct KeepAliveResponse {
-    #[serde(flatten)]
-    header: Option<Header>,
-    #[serde(rename = "ID")]
-    id: i64,
-    #[serde(rename = "TTL")]
-    ttl: i64,
-}
-
-impl From<&pb::LeaseKeepAliveResponse> for KeepAliveResponse {
-    fn from(response: &pb::LeaseKeepAliveResponse) -> Self {
-        KeepAliveResponse {
-            header: response.header.as_ref().map(Header::from),
-            id: response.id,
-            ttl: response.ttl,
-        }
+impl GoStruct for pb::LeaseKeepAliveResponse {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.embed(&self.header);
+        object.field("ID", &self.id);
+        object.field("TTL", &self.ttl);
     }
 }
 
-#[derive(Serialize)]
-struct TimeToLiveResponse<'a> {
-    #[serde(flatten)]
-    header: Option<Header>,
-    id: i64,
-    ttl: i64,
-    #[serde(rename = "granted-ttl")]
-    granted_ttl: i64,
-    keys: Option<Vec<Base64<'a>>>,
-}
-
-impl<'a> From<&'a pb::LeaseTimeToLiveResponse> for TimeToLiveResponse<'a> {
-    fn from(response: &'a pb::LeaseTimeToLiveResponse) -> Self {
-        TimeToLiveResponse {
-            header: response.header.as_ref().map(Header::from),
-            id: response.id,
-            ttl: response.ttl,
-            granted_ttl: response.granted_ttl,
-            keys: null_if_empty(response.keys.iter().map(|key| Base64(key)).collect()),
-        }
+impl GoStruct for pb::LeaseTimeToLiveResponse {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.embed(&self.header);
+        object.field("id", &self.id);
+        object.field("ttl", &self.ttl);
+        object.field("granted-ttl", &self.granted_ttl);
+        object.field("keys", &self.keys);
     }
 }
 
-#[derive(Serialize)]
-struct LeasesResponse {
-    #[serde(flatten)]
-    header: Option<Header>,
-    leases: Vec<Lease>,
-}
-
-impl From<&pb::LeaseLeasesResponse> for LeasesResponse {
-    fn from(response: &pb::LeaseLeasesResponse) -> Self {
-        LeasesResponse {
-            header: response.header.as_ref().map(Header::from),
-            leases: response.leases.iter().map(|lease| Lease { id: lease.id }).collect(),
-        }
+impl GoStruct for pb::LeaseLeasesResponse {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.embed(&self.header);
+        object.field("leases", &Array(&self.leases));
     }
 }
 
-#[derive(Serialize)]
-struct Lease {
-    id: i64,
-}
-
-#[derive(Serialize)]
-struct MembersResponse<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    header: Option<Header>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    member: Option<Member<'a>>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    members: Vec<Member<'a>>,
-}
-
-#[derive(Serialize)]
-struct Member<'a> {
-    #[serde(rename = "ID", skip_serializing_if = "is_zero")]
-    id: u64,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    name: &'a str,
-    #[serde(rename = "peerURLs", skip_serializing_if = "<[_]>::is_empty")]
-    peer_urls: &'a [String],
-    #[serde(rename = "clientURLs", skip_serializing_if = "<[_]>::is_empty")]
-    client_urls: &'a [String],
-    #[serde(rename = "isLearner", skip_serializing_if = "is_zero")]
-    is_learner: bool,
-}
-
-impl<'a> From<&'a pb::Member> for Member<'a> {
-    fn from(member: &'a pb::Member) -> Self {
-        Member {
-            id: member.id,
-            name: &member.name,
-            peer_urls: &member.peer_ur_ls,
-            client_urls: &member.client_ur_ls,
-            is_learner: member.is_learner,
-        }
+impl GoStruct for pb::LeaseStatus {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.field("id", &self.id);
     }
 }
 
-/// The form of [`MembersResponse`] for `--hex`.
-#[derive(Serialize)]
-struct HexMembersResponse<'a> {
-    header: Option<HexHeader>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    member: Option<HexMember<'a>>,
-    members: Vec<HexMember<'a>>,
-}
-
-#[derive(Serialize)]
-struct HexHeader {
-    cluster_id: Hex,
-    member_id: Hex,
-    #[serde(skip_serializing_if = "is_zero")]
-    revision: i64,
-    #[serde(skip_serializing_if = "is_zero")]
-    raft_term: u64,
-}
-
-impl From<&pb::ResponseHeader> for HexHeader {
-    fn from(header: &pb::ResponseHeader) -> Self {
-        HexHeader {
-            cluster_id: Hex(header.cluster_id),
-            member_id: Hex(header.member_id),
-            revision: header.revision,
-            raft_term: header.raft_term,
-        }
+impl GoStruct for pb::Member {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.unless_zero("ID", &self.id);
+        object.unless_zero("name", &self.name);
+        object.unless_zero("peerURLs", &self.peer_ur_ls);
+        object.unless_zero("clientURLs", &self.client_ur_ls);
+        object.unless_zero("isLearner", &self.is_learner);
     }
 }
 
-#[derive(Serialize)]
-struct HexMember<'a> {
-    #[serde(rename = "ID")]
-    id: Hex,
-    /// Its own id is zero, and so omitted.
-    #[serde(flatten)]
-    rest: Member<'a>,
-}
+/// The form for `--hex`: the ids are hexadecimal strings, followed by the other fields.
+struct Hex<'a, T>(&'a T);
 
-impl<'a> From<&'a pb::Member> for HexMember<'a> {
-    fn from(member: &'a pb::Member) -> Self {
-        HexMember { id: Hex(member.id), rest: Member { id: 0, ..member.into() } }
+impl GoStruct for Hex<'_, pb::ResponseHeader> {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.field("cluster_id", &format!("{:x}", self.0.cluster_id));
+        object.field("member_id", &format!("{:x}", self.0.member_id));
+        pb::ResponseHeader { cluster_id: 0, member_id: 0, ..*self.0 }.write_fields(object);
     }
 }
 
-#[derive(Serialize)]
-struct AlarmResponse {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    header: Option<Header>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    alarms: Vec<Alarm>,
-}
-
-impl From<&pb::AlarmResponse> for AlarmResponse {
-    fn from(response: &pb::AlarmResponse) -> Self {
-        AlarmResponse {
-            header: response.header.as_ref().map(Header::from),
-            alarms: convert(&response.alarms),
-        }
+impl GoStruct for Hex<'_, pb::Member> {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.field("ID", &format!("{:x}", self.0.id));
+        pb::Member { id: 0, ..self.0.clone() }.write_fields(object);
     }
 }
 
-#[derive(Serialize)]
-struct Alarm {
-    #[serde(rename = "memberID", skip_serializing_if = "is_zero")]
-    member_id: u64,
-    #[serde(skip_serializing_if = "is_zero")]
-    alarm: i32,
-}
-
-impl From<&pb::AlarmMember> for Alarm {
-    fn from(alarm: &pb::AlarmMember) -> Self {
-        Alarm { member_id: alarm.member_id, alarm: alarm.alarm }
+impl GoStruct for pb::AlarmResponse {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.unless_zero("header", &self.header);
+        object.unless_zero("alarms", &self.alarms);
     }
 }
 
-/// Any response about users or roles. Each kind sets its own fields, and the others are omitted.
-#[derive(Default, Serialize)]
-struct AuthDetails<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    header: Option<Header>,
-    #[serde(skip_serializing_if = "is_zero")]
-    enabled: bool,
-    #[serde(rename = "authRevision", skip_serializing_if = "is_zero")]
-    auth_revision: u64,
-    #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    users: &'a [String],
-    #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    roles: &'a [String],
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    perm: Vec<Permission<'a>>,
+impl GoStruct for pb::AlarmMember {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.unless_zero("memberID", &self.member_id);
+        object.unless_zero("alarm", &self.alarm);
+    }
 }
 
-impl<'a> From<&'a AuthResponse> for AuthDetails<'a> {
-    fn from(response: &'a AuthResponse) -> Self {
-        let header = response.header.as_ref().map(Header::from);
-        let empty = AuthDetails { header, ..AuthDetails::default() };
-
-        match &response.content {
-            AuthContent::Done(_) => empty,
-            &AuthContent::Status(enabled, auth_revision) => {
-                AuthDetails { enabled, auth_revision, ..empty }
+impl GoStruct for AuthResponse {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.unless_zero("header", &self.header);
+        match &self.content {
+            AuthContent::Done(_) => {}
+            AuthContent::Status(enabled, revision) => {
+                object.unless_zero("enabled", enabled);
+                object.unless_zero("authRevision", revision);
             }
-            AuthContent::Users(users) => AuthDetails { users, ..empty },
+            AuthContent::Users(users) => object.unless_zero("users", users),
             AuthContent::Roles(roles) | AuthContent::User(_, roles) => {
-                AuthDetails { roles, ..empty }
+                object.unless_zero("roles", roles)
             }
-            AuthContent::Role(_, permissions) => {
-                AuthDetails { perm: convert(permissions), ..empty }
+            AuthContent::Role(_, permissions) => object.unless_zero("perm", permissions),
+        }
+    }
+}
+
+impl GoStruct for authpb::Permission {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.unless_zero("permType", &self.perm_type);
+        object.unless_zero("key", &self.key);
+        object.unless_zero("range_end", &self.range_end);
+    }
+}
+
+impl GoStruct for Health {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.field("endpoint", &self.endpoint);
+        object.field("health", &self.error.is_none());
+        object.field("took", &self.took.map(balsa_go_syntax::format_duration).unwrap_or_default());
+        object.unless_zero("error", &self.error.clone().unwrap_or_default());
+    }
+}
+
+impl GoStruct for (String, pb::StatusResponse) {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.field("Endpoint", &self.0);
+        object.field("Status", &self.1);
+    }
+}
+
+impl GoStruct for pb::StatusResponse {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.unless_zero("header", &self.header);
+        object.unless_zero("version", &self.version);
+        object.unless_zero("dbSize", &self.db_size);
+        object.unless_zero("leader", &self.leader);
+        object.unless_zero("raftIndex", &self.raft_index);
+        object.unless_zero("raftTerm", &self.raft_term);
+        object.unless_zero("raftAppliedIndex", &self.raft_applied_index);
+        object.unless_zero("errors", &self.errors);
+        object.unless_zero("dbSizeInUse", &self.db_size_in_use);
+        object.unless_zero("isLearner", &self.is_learner);
+        object.unless_zero("storageVersion", &self.storage_version);
+        object.unless_zero("dbSizeQuota", &self.db_size_quota);
+        object.unless_zero("downgradeInfo", &self.downgrade_info);
+    }
+}
+
+impl GoStruct for pb::DowngradeInfo {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.unless_zero("enabled", &self.enabled);
+        object.unless_zero("targetVersion", &self.target_version);
+    }
+}
+
+impl GoStruct for (String, pb::HashKvResponse) {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.field("Endpoint", &self.0);
+        object.field("HashKV", &self.1);
+    }
+}
+
+impl GoStruct for pb::HashKvResponse {
+    fn write_fields(&self, object: &mut Object<'_>) {
+        object.unless_zero("header", &self.header);
+        object.unless_zero("hash", &self.hash);
+        object.unless_zero("compact_revision", &self.compact_revision);
+        object.unless_zero("hash_revision", &self.hash_revision);
+    }
+}
+
+/// A struct whose fields this function writes.
+fn anonymous(write_fields: impl Fn(&mut Object<'_>)) -> impl GoStruct {
+    struct Anonymous<F>(F);
+
+    impl<F: Fn(&mut Object<'_>)> GoStruct for Anonymous<F> {
+        fn write_fields(&self, object: &mut Object<'_>) {
+            self.0(object);
+        }
+    }
+
+    Anonymous(write_fields)
+}
+
+/// The output, while it ends in an open object.
+struct Object<'a>(&'a mut Vec<u8>);
+
+impl Object<'_> {
+    fn field(&mut self, name: &str, value: &impl GoValue) {
+        if self.0.last() != Some(&b'{') {
+            self.0.push(b',');
+        }
+        write_scalar(name, self.0);
+        self.0.push(b':');
+        value.write(self.0);
+    }
+
+    /// A field with Go's tag `omitempty`.
+    fn unless_zero(&mut self, name: &str, value: &impl GoValue) {
+        if !value.is_zero() {
+            self.field(name, value);
+        }
+    }
+
+    /// An embedded struct, whose fields Go writes as those of the outer one.
+    fn embed(&mut self, embedded: &Option<impl GoStruct>) {
+        if let Some(embedded) = embedded {
+            embedded.write_fields(self);
+        }
+    }
+}
+
+/// A value as Go encodes it.
+trait GoValue {
+    fn write(&self, out: &mut Vec<u8>);
+
+    /// Whether `omitempty` omits it.
+    fn is_zero(&self) -> bool;
+}
+
+impl<T: GoStruct> GoValue for T {
+    fn write(&self, out: &mut Vec<u8>) {
+        out.push(b'{');
+        self.write_fields(&mut Object(out));
+        out.push(b'}');
+    }
+
+    fn is_zero(&self) -> bool {
+        false
+    }
+}
+
+/// A pointer.
+impl<T: GoValue> GoValue for Option<T> {
+    fn write(&self, out: &mut Vec<u8>) {
+        match self {
+            Some(value) => value.write(out),
+            None => out.extend(b"null"),
+        }
+    }
+
+    fn is_zero(&self) -> bool {
+        self.is_none()
+    }
+}
+
+/// A slice that is nil, and so `null`, if nothing was appended to it.
+impl<T: GoValue> GoValue for Vec<T> {
+    fn write(&self, out: &mut Vec<u8>) {
+        (!self.is_empty()).then_some(Array(self)).write(out);
+    }
+
+    fn is_zero(&self) -> bool {
+        self.is_empty()
+    }
+}
+
+/// A slice that is never nil.
+struct Array<'a, T>(&'a [T]);
+
+impl<T: GoValue> GoValue for Array<'_, T> {
+    fn write(&self, out: &mut Vec<u8>) {
+        out.push(b'[');
+        for (index, item) in self.0.iter().enumerate() {
+            if index > 0 {
+                out.push(b',');
             }
+            item.write(out);
         }
+        out.push(b']');
     }
-}
 
-#[derive(Serialize)]
-struct Permission<'a> {
-    #[serde(rename = "permType", skip_serializing_if = "is_zero")]
-    perm_type: i32,
-    #[serde(skip_serializing_if = "Base64::is_empty")]
-    key: Base64<'a>,
-    #[serde(skip_serializing_if = "Base64::is_empty")]
-    range_end: Base64<'a>,
-}
-
-impl<'a> From<&'a authpb::Permission> for Permission<'a> {
-    fn from(permission: &'a authpb::Permission) -> Self {
-        Permission {
-            perm_type: permission.perm_type,
-            key: Base64(&permission.key),
-            range_end: Base64(&permission.range_end),
-        }
-    }
-}
-
-#[derive(Serialize)]
-struct EndpointHealth<'a> {
-    endpoint: &'a str,
-    health: bool,
-    took: String,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    error: &'a str,
-}
-
-impl<'a> From<&'a Health> for EndpointHealth<'a> {
-    fn from(health: &'a Health) -> Self {
-        EndpointHealth {
-            endpoint: &health.endpoint,
-            health: health.error.is_none(),
-            took: health.took.map(balsa_go_syntax::format_duration).unwrap_or_default(),
-            error: health.error.as_deref().unwrap_or_default(),
-        }
-    }
-}
-
-#[derive(Serialize)]
-struct EndpointStatus<'a> {
-    #[serde(rename = "Endpoint")]
-    endpoint: &'a str,
-    #[serde(rename = "Status")]
-    status: StatusResponse<'a>,
-}
-
-impl<'a> From<&'a (String, pb::StatusResponse)> for EndpointStatus<'a> {
-    fn from((endpoint, status): &'a (String, pb::StatusResponse)) -> Self {
-        EndpointStatus { endpoint, status: status.into() }
-    }
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct StatusResponse<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    header: Option<Header>,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    version: &'a str,
-    #[serde(skip_serializing_if = "is_zero")]
-    db_size: i64,
-    #[serde(skip_serializing_if = "is_zero")]
-    leader: u64,
-    #[serde(skip_serializing_if = "is_zero")]
-    raft_index: u64,
-    #[serde(skip_serializing_if = "is_zero")]
-    raft_term: u64,
-    #[serde(skip_serializing_if = "is_zero")]
-    raft_applied_index: u64,
-    #[serde(skip_serializing_if = "<[_]>::is_empty")]
-    errors: &'a [String],
-    #[serde(skip_serializing_if = "is_zero")]
-    db_size_in_use: i64,
-    #[serde(skip_serializing_if = "is_zero")]
-    is_learner: bool,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    storage_version: &'a str,
-    #[serde(skip_serializing_if = "is_zero")]
-    db_size_quota: i64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    downgrade_info: Option<DowngradeInfo<'a>>,
-}
-
-impl<'a> From<&'a pb::StatusResponse> for StatusResponse<'a> {
-    fn from(status: &'a pb::StatusResponse) -> Self {
-        StatusResponse {
-            header: status.header.as_ref().map(Header::from),
-            version: &status.version,
-            db_size: status.db_size,
-            leader: status.leader,
-            raft_index: status.raft_index,
-            raft_term: status.raft_term,
-            raft_applied_index: status.raft_applied_index,
-            errors: &status.errors,
-            db_size_in_use: status.db_size_in_use,
-            is_learner: status.is_learner,
-            storage_version: &status.storage_version,
-            db_size_quota: status.db_size_quota,
-            downgrade_info: status.downgrade_info.as_ref().map(DowngradeInfo::from),
-        }
-    }
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct DowngradeInfo<'a> {
-    #[serde(skip_serializing_if = "is_zero")]
-    enabled: bool,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    target_version: &'a str,
-}
-
-impl<'a> From<&'a pb::DowngradeInfo> for DowngradeInfo<'a> {
-    fn from(info: &'a pb::DowngradeInfo) -> Self {
-        DowngradeInfo { enabled: info.enabled, target_version: &info.target_version }
-    }
-}
-
-#[derive(Serialize)]
-struct EndpointHash<'a> {
-    #[serde(rename = "Endpoint")]
-    endpoint: &'a str,
-    #[serde(rename = "HashKV")]
-    hash: HashResponse,
-}
-
-impl<'a> From<&'a (String, pb::HashKvResponse)> for EndpointHash<'a> {
-    fn from((endpoint, hash): &'a (String, pb::HashKvResponse)) -> Self {
-        EndpointHash { endpoint, hash: hash.into() }
-    }
-}
-
-#[derive(Serialize)]
-struct HashResponse {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    header: Option<Header>,
-    #[serde(skip_serializing_if = "is_zero")]
-    hash: u32,
-    #[serde(skip_serializing_if = "is_zero")]
-    compact_revision: i64,
-    #[serde(skip_serializing_if = "is_zero")]
-    hash_revision: i64,
-}
-
-impl From<&pb::HashKvResponse> for HashResponse {
-    fn from(response: &pb::HashKvResponse) -> Self {
-        HashResponse {
-            header: response.header.as_ref().map(Header::from),
-            hash: response.hash,
-            compact_revision: response.compact_revision,
-            hash_revision: response.hash_revision,
-        }
-    }
-}
-
-/// Bytes, serialized as a base64 string.
-struct Base64<'a>(&'a [u8]);
-
-impl Base64<'_> {
-    fn is_empty(&self) -> bool {
+    fn is_zero(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-impl Serialize for Base64<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&Base64Display::new(self.0, &STANDARD))
+impl GoValue for Bytes {
+    fn write(&self, out: &mut Vec<u8>) {
+        write_scalar(&STANDARD.encode(self), out);
+    }
+
+    fn is_zero(&self) -> bool {
+        self.is_empty()
     }
 }
 
-/// An id, serialized as a hexadecimal string.
-struct Hex(u64);
+macro_rules! scalars {
+    ($($scalar:ty),*) => {$(
+        impl GoValue for $scalar {
+            fn write(&self, out: &mut Vec<u8>) {
+                write_scalar(self, out);
+            }
 
-impl Serialize for Hex {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&format_args!("{:x}", self.0))
-    }
+            fn is_zero(&self) -> bool {
+                *self == <$scalar>::default()
+            }
+        }
+    )*};
+}
+
+scalars!(bool, i32, u32, i64, u64, String);
+
+fn write_scalar(value: &(impl Serialize + ?Sized), out: &mut Vec<u8>) {
+    let mut serializer = serde_json::Serializer::with_formatter(out, GoFormatter);
+    value.serialize(&mut serializer).expect("a Vec accepts every write");
 }
 
 /// Writes compact JSON. As in Go, characters that are special in HTML or JavaScript are escaped.
@@ -724,28 +479,12 @@ impl Formatter for GoFormatter {
     }
 }
 
-/// Serializes a value, followed by a newline.
-fn line(value: impl Serialize) -> Vec<u8> {
+/// Encodes a value, followed by a newline.
+fn line(value: &impl GoValue) -> Vec<u8> {
     let mut line = Vec::new();
-    let mut serializer = serde_json::Serializer::with_formatter(&mut line, GoFormatter);
-    value.serialize(&mut serializer).expect("all keys are strings, and a Vec accepts every write");
-
+    value.write(&mut line);
     line.push(b'\n');
     line
-}
-
-fn convert<'a, T, U: From<&'a T>>(items: &'a [T]) -> Vec<U> {
-    items.iter().map(U::from).collect()
-}
-
-/// Go encodes a slice that nothing was appended to as `null`.
-fn null_if_empty<T>(items: Vec<T>) -> Option<Vec<T>> {
-    (!items.is_empty()).then_some(items)
-}
-
-/// Whether Go's `omitempty` omits this number or boolean.
-fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
 }
 
 #[cfg(test)]
@@ -760,13 +499,16 @@ mod tests {
     #[test]
     fn zero_values_are_omitted() {
         let kv = mvccpb::KeyValue { key: "a".into(), mod_revision: 7, ..Default::default() };
-        assert_eq!(text(line(KeyValue::from(&kv))), r#"{"key":"YQ==","mod_revision":7}"#);
+        assert_eq!(text(line(&kv)), r#"{"key":"YQ==","mod_revision":7}"#);
         assert_eq!(text(render(&Response::Status(Vec::new()), false)), "null");
     }
 
     #[test]
     fn strings_are_safe_in_html() {
-        assert_eq!(text(line("a<b>&\"\n\u{2028}")), r#""a\u003cb\u003e\u0026\"\n\u2028""#);
+        assert_eq!(
+            text(line(&"a<b>&\"\n\u{2028}".to_owned())),
+            r#""a\u003cb\u003e\u0026\"\n\u2028""#
+        );
     }
 
     #[test]
@@ -779,13 +521,13 @@ mod tests {
 
     #[test]
     fn a_member_has_one_id_in_either_base() {
-        let list = [pb::Member { id: 26, name: "a".into(), ..Default::default() }];
+        let list = vec![pb::Member { id: 26, name: "a".into(), ..Default::default() }];
         assert_eq!(
-            text(members(None, None, &list, false)),
+            text(members(&None, &None, &list, false)),
             r#"{"members":[{"ID":26,"name":"a"}]}"#
         );
         assert_eq!(
-            text(members(None, None, &list, true)),
+            text(members(&None, &None, &list, true)),
             r#"{"header":null,"members":[{"ID":"1a","name":"a"}]}"#
         );
     }
