@@ -13,7 +13,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use balsa_kv_statemachine::auth::{Access, Caller, RequiredPermission};
@@ -61,8 +61,6 @@ pub(crate) struct LeaseTracker {
     to_leader: mpsc::UnboundedSender<QueuedRequests>,
     /// The number of those items.
     waiting: AtomicUsize,
-    /// Whether the last reply of the leader took longer than an election timeout.
-    was_late: AtomicBool,
     pub renewed: AtomicU64,
     pub expired: AtomicU64,
 }
@@ -87,7 +85,6 @@ impl LeaseTracker {
             election_timeout,
             to_leader,
             waiting: AtomicUsize::new(0),
-            was_late: AtomicBool::new(false),
             renewed: AtomicU64::new(0),
             expired: AtomicU64::new(0),
         };
@@ -107,8 +104,6 @@ pub struct RenewalBatch {
     pending: Vec<(LeaseRequest, Instant)>,
     /// How many of them are left over from the last batch.
     retries: usize,
-    /// Whether the reply to the last batch took longer than an election timeout.
-    was_late: bool,
 }
 
 impl fmt::Debug for RenewalBatch {
@@ -120,7 +115,7 @@ impl fmt::Debug for RenewalBatch {
 impl Backend {
     /// Starts a series of renewals.
     pub fn renewals(&self) -> RenewalBatch {
-        RenewalBatch { backend: self.clone(), pending: Vec::new(), retries: 0, was_late: false }
+        RenewalBatch { backend: self.clone(), pending: Vec::new(), retries: 0 }
     }
 
     /// Sends one request to the leader, which may be this node, and retries until it is served.
@@ -198,13 +193,12 @@ impl RenewalBatch {
         // A client counts the TTL from the reply, but the next leader counts it from its election,
         // and adds an election timeout. So a later reply can promise only the rest of the TTL.
         let lateness = sent.elapsed().saturating_sub(inner.leases.election_timeout);
-        let is_usable = accept_reply(lateness, &inner.leases.was_late, &mut self.was_late);
 
         let mut served = Vec::new();
         self.pending.retain(|(request, _)| {
             let time = match replies.next() {
                 Some(LeaseReply::NotFound) => None,
-                Some(LeaseReply::Remaining { ttl_seconds, remaining }) if is_usable => {
+                Some(LeaseReply::Remaining { ttl_seconds, remaining }) => {
                     let mut ttl = Duration::from_secs(ttl_seconds.unsigned_abs());
                     if request.renews {
                         ttl = Duration::from_secs(ttl.saturating_sub(lateness).as_secs());
@@ -229,21 +223,6 @@ impl RenewalBatch {
         }
         Ok(served)
     }
-}
-
-/// Records whether a reply of the leader is late, and decides whether to use it.
-///
-/// After a single delay, another attempt gets a longer TTL. The second late reply in a row, to this
-/// node or to this client, shows that the delay lasts.
-fn accept_reply(
-    lateness: Duration,
-    node_was_late: &AtomicBool,
-    client_was_late: &mut bool,
-) -> bool {
-    let is_late = !lateness.is_zero();
-    let node_was_late = node_was_late.swap(is_late, Ordering::Relaxed);
-    let client_was_late = std::mem::replace(client_was_late, is_late);
-    !is_late || node_was_late || client_was_late
 }
 
 impl Inner {
@@ -518,17 +497,34 @@ mod tests {
     /// More than the pool has.
     const READ_THREADS: usize = 100;
 
-    #[test]
-    fn a_late_renewal_is_repeated_only_once_although_others_are_on_time() {
-        const LATE: Duration = Duration::from_millis(100);
-        let node = AtomicBool::new(false);
-        let mut client = false;
-        let mut other_client = false;
+    #[tokio::test]
+    async fn a_renewal_promises_the_ttl_less_the_lateness_of_its_reply() {
+        const TTL: Duration = Duration::from_secs(1000);
+        const LATENESS: Duration = Duration::from_secs(100);
+        let (service, _directory) = crate::service::tests::single_node().await;
+        let client = service.client();
+        let lease = client.grant_lease(TTL).await.expect("grant a lease").lease;
+        let backend = Backend::from(client);
+        let leases = &backend.inner.leases;
+        let timely = backend.lease_request(LeaseRequest { lease, renews: true }).await;
+        assert_eq!(timely.expect("renew").expect("the lease exists").ttl, TTL);
 
-        assert!(!accept_reply(LATE, &node, &mut client));
-        assert!(accept_reply(Duration::ZERO, &node, &mut other_client));
-        assert!(accept_reply(LATE, &node, &mut client));
-        assert!(accept_reply(LATE, &node, &mut other_client), "the node knows of the delay");
+        // Only the caller's clock jumps, while the leader cannot reply.
+        let mut batch = backend.renewals();
+        batch.add(lease).await.expect("add the lease");
+        let keeper = leases.keeper.lock().await;
+        let delay = async {
+            tokio::time::pause();
+            tokio::time::advance(leases.election_timeout + LATENESS).await;
+            tokio::time::resume();
+            drop(keeper);
+        };
+        let (served, ()) = tokio::join!(biased; batch.send(), delay);
+
+        let (_, late) = served.expect("renew").pop().expect("the late reply is used");
+        let promised = late.expect("the lease exists").ttl;
+        assert!((TTL - 2 * LATENESS..=TTL - LATENESS).contains(&promised), "{promised:?}");
+        service.stop().await.expect("stop the node");
     }
 
     #[tokio::test]
