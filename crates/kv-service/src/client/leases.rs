@@ -40,7 +40,7 @@ pub struct LeaseCounts {
 /// The granted and the remaining TTL of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseTime {
-    /// The granted TTL.
+    /// The granted TTL. After a late renewal, it is the part that the lease is still sure to last.
     pub ttl: Duration,
     /// How long the lease has left, unless it is renewed.
     pub remaining: Duration,
@@ -59,7 +59,7 @@ impl Client {
     /// [`KvError::LeaseTtlTooLarge`], or [`KvError::NoSpace`] if most disks or the quota are full. After
     /// [`Error::TimedOut`] or [`Error::Stopped`] a lease may exist, which expires unused.
     pub async fn grant_lease(&self, ttl: Duration) -> Result<GrantLeaseResponse, Error> {
-        let seconds = ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0);
+        let seconds = ttl.as_secs().saturating_add(u64::from(ttl.subsec_nanos() > 0));
         let ttl_seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
         self.grant_lease_with(GrantLeaseRequest { lease: LeaseId::NONE, ttl_seconds }).await
     }
@@ -326,5 +326,18 @@ async fn renew_until_lost(client: &Client, lease: LeaseId, ttl: Duration, mut re
                 tracing::debug!(%error, lease = format!("{lease:x}"), "lease not renewed yet");
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_longest_duration_is_too_large_for_a_ttl() {
+        let (service, _directory) = crate::service::tests::single_node().await;
+        let granted = service.client().grant_lease(Duration::MAX).await;
+        assert_eq!(granted, Err(KvError::LeaseTtlTooLarge.into()));
+        service.stop().await.expect("stop the node");
     }
 }
