@@ -212,7 +212,7 @@ impl ClusterState {
 struct Peer {
     /// `None` until the first connection.
     is_connected: Option<bool>,
-    /// It has confirmed the own records up to this time.
+    /// The peer has acknowledged this member's records up to this time.
     confirmed_ms: i64,
     /// Whether it has sent all that it had recorded and received.
     has_sent_all: bool,

@@ -112,7 +112,7 @@ impl Raft {
         incarnation: Incarnation,
         fx: &mut Effects,
     ) -> bool {
-        if self.has_missed_own_change(from) {
+        if self.is_rolled_back_sole_voter(from) {
             fx.push(Effect::Stop(StopReason::RolledBack));
             return false;
         }

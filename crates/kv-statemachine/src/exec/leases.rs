@@ -96,12 +96,12 @@ fn delete(writer: &mut Writer, lease: Lease) -> Result<(), StorageError> {
             let version = latest(&writer.overlay, &key)?.ok_or_else(|| corrupt("leases", &key))?;
             Ok((key, version))
         });
-        let portion = writer.portion(&mut scan)?;
+        let batch = writer.next_key_batch(&mut scan)?;
         drop(scan);
 
-        writer.activity.deletes += portion.keys.len() as u64;
-        writer.delete(portion.keys)?;
-        next = portion.next;
+        writer.activity.deletes += batch.keys.len() as u64;
+        writer.delete(batch.keys)?;
+        next = batch.next;
     }
 
     // A rollback restores only keys, so the lease itself must outlive all partial commits.

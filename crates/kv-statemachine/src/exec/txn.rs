@@ -54,7 +54,7 @@ pub(crate) fn delete_range(
     let budget = &mut ReadBudget::new(MAX_TOUCHED_BYTES);
     let first = read_within(writer.snapshot(), budget, CHANGED_ROW_OVERHEAD, |before| {
         let mut keys = before.keys(&request.range, before.revision)?;
-        let first = writer.portion(&mut keys)?;
+        let first = writer.next_key_batch(&mut keys)?;
         // The other keys are read only to charge them to the budget.
         if first.next.is_some() {
             keys.try_for_each(|found| found.map(drop))?;
@@ -73,14 +73,14 @@ pub(crate) fn delete_range(
 
 /// The first keys of a range that is to be deleted.
 fn find(writer: &Writer, range: &KeyRange) -> Result<KeyBatch, StorageError> {
-    writer.portion(&mut writer.snapshot().keys(range, writer.seen_revision())?)
+    writer.next_key_batch(&mut writer.snapshot().keys(range, writer.seen_revision())?)
 }
 
-/// Deletes a range, beginning with the portion of its keys that has already been read.
+/// Deletes a range, beginning with the batch of its keys that has already been read.
 fn do_delete(
     writer: &mut Writer,
     request: &DeleteRangeRequest,
-    mut portion: KeyBatch,
+    mut batch: KeyBatch,
     reads: &mut ResponseReads,
 ) -> Result<DeleteRangeResponse, StorageError> {
     let mut deleted = 0;
@@ -88,17 +88,17 @@ fn do_delete(
 
     loop {
         if request.prev_kv {
-            let keys = portion.keys.iter();
+            let keys = batch.keys.iter();
             for kv in keys.map_while(|(key, old)| reads.previous(&writer.overlay, key, old)) {
                 prev_kvs.push(kv?);
             }
         }
 
-        deleted += portion.keys.len() as i64;
-        writer.delete(portion.keys)?;
+        deleted += batch.keys.len() as i64;
+        writer.delete(batch.keys)?;
 
-        let Some(key) = portion.next else { break };
-        portion = find(writer, &KeyRange { key, range_end: request.range.range_end.clone() })?;
+        let Some(key) = batch.next else { break };
+        batch = find(writer, &KeyRange { key, range_end: request.range.range_end.clone() })?;
     }
 
     writer.activity.deletes += 1;

@@ -221,7 +221,7 @@ impl Writer {
 
     /// Takes the first keys of a scan, to be deleted. No scan can stay open while the writer
     /// writes.
-    pub(crate) fn portion(
+    pub(crate) fn next_key_batch(
         &self,
         scan: &mut impl Iterator<Item = Result<(Bytes, Version), StorageError>>,
     ) -> Result<KeyBatch, StorageError> {

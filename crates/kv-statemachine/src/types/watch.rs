@@ -56,11 +56,6 @@ pub struct Event {
 }
 
 impl Event {
-    /// Whether the key did not exist before.
-    pub fn is_create(&self) -> bool {
-        self.kind == EventKind::Put && self.kv.create_revision == self.kv.mod_revision
-    }
-
     /// The event's memory footprint, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let of = |kv: &KeyValue| kv.key.len() + kv.value.len();

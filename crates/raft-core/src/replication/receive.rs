@@ -151,7 +151,7 @@ impl Raft {
     /// The only voter takes part in every later election until it has stored a change that adds
     /// another. So a leader that it has not voted for was elected under a change that it has lost.
     /// Meanwhile it has led terms of its own, and its entries could pass for that leader's.
-    pub(crate) fn has_missed_own_change(&self, leader: NodeId) -> bool {
+    pub(crate) fn is_rolled_back_sole_voter(&self, leader: NodeId) -> bool {
         let summary = self.log.summary();
         let membership = summary.membership();
         if membership.is_joint() || !membership.voters.iter().eq([&self.config.id]) {

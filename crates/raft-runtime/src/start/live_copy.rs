@@ -5,9 +5,9 @@
 //! forgotten a vote or an entry. A sole member has nobody to protect, and a refusal would not bring
 //! its data back. Read replicas do not count: they set aside what it has lost.
 //!
-//! The log is then what a member that was stopped at its last entry would have, and it is treated
-//! as that. In particular it keeps its epoch: if the cluster has grown since the copy, the other
-//! members must still be able to [stop this one](super::sole_voter), and not be left behind by it.
+//! The start therefore treats the copy as an older, complete log. In particular the member keeps its
+//! epoch: if the cluster has grown since the copy, the other members must still be able to
+//! [stop this one](super::sole_voter), and not be left behind by it.
 
 use std::fmt;
 use std::sync::Arc;
