@@ -23,6 +23,7 @@ use balsa_kv_statemachine::limits::MAX_REVISION;
 use balsa_kv_statemachine::{KvReader, Operation, Reply, codec};
 use balsa_raft_runtime::directory::DataDir;
 use balsa_raft_runtime::{ForceError, OpenedNode, ReplicaHandle, StartError};
+use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 
@@ -35,7 +36,8 @@ pub(crate) struct PendingBump {
     step: BumpStep,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 enum BumpStep {
     By(u64),
     To(i64),
@@ -50,7 +52,7 @@ impl PendingBump {
         let data_dir = opened.settings.data_dir.clone();
         let step = match read_step(&data_dir)? {
             None | Some(BumpStep::By(_)) if amount > 0 && opened.will_force_new_cluster() => {
-                data_dir.write_metadata(FILE, &format!("by {amount}\n"))?;
+                data_dir.write_metadata(FILE, &BumpStep::By(amount))?;
                 Some(BumpStep::By(amount))
             }
             found => found,
@@ -75,7 +77,7 @@ impl PendingBump {
             BumpStep::By(amount) => from.saturating_add_unsigned(amount).min(MAX_REVISION),
             BumpStep::To(revision) => revision,
         };
-        self.data_dir.write_metadata(FILE, &format!("to {to}\n"))?;
+        self.data_dir.write_metadata(FILE, &BumpStep::To(to))?;
 
         let command = codec::encode_as(&Caller::Node, &Operation::BumpRevision { to });
         let reply = node.write(codec::FORMAT, command, None).await;
@@ -96,15 +98,14 @@ impl PendingBump {
 }
 
 fn read_step(data_dir: &DataDir) -> Result<Option<BumpStep>, StartError> {
-    let Some(text) = data_dir.read_metadata(FILE)? else { return Ok(None) };
-    let step = match text.trim_end().split_once(' ') {
-        Some(("by", amount)) => amount.parse().ok().map(BumpStep::By),
-        Some(("to", revision)) => revision.parse().ok().map(BumpStep::To),
-        _ => None,
-    };
-    let file = data_dir.metadata_path(FILE);
-    let why = || format!("{} is corrupt: delete it, and ask for the bump again", file.display());
-    step.map(Some).ok_or_else(|| ForceError::Application(why().into()).into())
+    data_dir.read_metadata(FILE).map_err(|error| {
+        if !error.is_damage() {
+            return error.into();
+        }
+        let file = data_dir.metadata_path(FILE);
+        let why = format!("{} is corrupt: delete it, and ask for the bump again", file.display());
+        ForceError::Application(why.into()).into()
+    })
 }
 
 fn failed(error: Error) -> StartError {

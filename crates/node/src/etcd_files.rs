@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 use balsa_raft_runtime::directory::DataDir;
 use balsa_raft_storage::StorageError;
-use balsa_raft_storage::files::{Files, OsFiles};
+use balsa_raft_storage::files::{Files, OsFiles, replace_file};
 
 /// The database and the WAL in etcd's data directory.
 pub(crate) const ETCD_DATABASE: &str = "member/snap/db";
@@ -41,7 +41,7 @@ pub(crate) fn create_guard(data_dir: &DataDir) -> Result<(), StorageError> {
     if exists(data_dir, &guard)? {
         return Ok(());
     }
-    data_dir.write_metadata(GUARD, GUARD_TEXT)
+    replace_file(&*data_dir.member_files()?, GUARD, "snap.part", GUARD_TEXT.as_bytes())
 }
 
 /// Whether a data directory has a database or a WAL in the place where etcd keeps them.

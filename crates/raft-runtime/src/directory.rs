@@ -22,6 +22,9 @@
 //! An in-memory state machine has no `state/`. On startup the node then loads the newest snapshot
 //! and replays the log after it. It does the same if `state/` is empty or older than the snapshot.
 //!
+//! A metadata file holds one value: a line of JSON, and a line with its checksum. It is replaced
+//! atomically.
+//!
 //! All of this goes through the trait [`Files`], so a node runs the same way on a real directory, in
 //! memory and on a simulated disk.
 
@@ -40,6 +43,8 @@ use balsa_raft_storage::{
     DirectoryId, LogDirectory, LogFactory, LogStore, LogWrite, SnapshotSource, SnapshotStore,
     StorageError, built_in_log_store,
 };
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use crate::identity::{self, ClusterRecord, Record, Stage};
 use crate::membership::short_hash;
@@ -57,7 +62,8 @@ pub(crate) const SNAPSHOTS: &str = "snapshots";
 pub(crate) const STATE: &str = "state";
 /// The parts of a member's data. Each may be a symlink or a mount point.
 const PARTS: [&str; 3] = [LOG, SNAPSHOTS, STATE];
-/// This file in [`LOG`] has the name of the log's store.
+/// This file in [`LOG`] has the name of the log's store, and its checksum. The name is not JSON,
+/// since a known name is accepted even if the rest of the file is damaged.
 const STORE: &str = "store";
 /// If [`LOG`] is a symlink, this file in it has the path of the directory `member` that uses the
 /// log.
@@ -113,7 +119,8 @@ pub struct Owner {
 
 /// An operation on a data directory that takes many writes. It is recorded first, so that no node
 /// starts on half of the data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum PendingOperation {
     /// A member without entries is deleted.
     Clearing,
@@ -234,8 +241,7 @@ impl DataDir {
         let files = self.part(LOG)?;
         let factory = self.log_factory(&*files, chosen)?;
         let directory = LogDirectory::open(files, owner.node, owner.cluster, seed, |directory| {
-            let text = with_checksum(factory.name());
-            replace_file(&*directory.files, STORE, &format!("{STORE}.part"), text.as_bytes())?;
+            write_line(&*directory.files, STORE, factory.name())?;
             factory.create(directory, &owner.bootstrap)
         })?;
         // A process may have been killed before it had synced the name of the identity file.
@@ -313,31 +319,38 @@ impl DataDir {
         self.files.directory(MEMBER).map_err(self.failed("create", MEMBER))
     }
 
-    /// Durably writes a small file in the directory `member`, and creates that directory if
-    /// necessary. A crash leaves the old text or the new one.
+    /// Durably writes a metadata file in the directory `member`, and creates that directory if
+    /// necessary. A crash leaves the old value or the new one.
     ///
     /// # Errors
     ///
     /// [`StorageError::Io`] if the directory cannot be written.
-    pub fn write_metadata(&self, name: &str, text: &str) -> Result<(), StorageError> {
-        replace_file(&*self.member_files()?, name, &unfinished_metadata(name), text.as_bytes())
+    pub fn write_metadata(&self, name: &str, value: &impl Serialize) -> Result<(), StorageError> {
+        write_value(&*self.member_files()?, name, value)
     }
 
-    /// Reads the text of [`DataDir::write_metadata`]; `None` if there is no such file.
+    /// Reads the value of [`DataDir::write_metadata`]; `None` if there is no such file.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Io`] if the file cannot be read.
-    pub fn read_metadata(&self, name: &str) -> Result<Option<String>, StorageError> {
-        read_text(&*ReadOnlyFiles::protect(Arc::clone(&self.files)), &member(name))
+    /// [`StorageError::Corrupt`] if the file is damaged or holds another type, and
+    /// [`StorageError::Io`] if it cannot be read.
+    pub fn read_metadata<T: DeserializeOwned>(
+        &self,
+        name: &str,
+    ) -> Result<Option<T>, StorageError> {
+        read_value(&*ReadOnlyFiles::protect(Arc::clone(&self.files)), &member(name))
     }
 
-    /// Durably deletes the file of [`DataDir::write_metadata`].
+    /// Durably deletes the file of [`DataDir::write_metadata`], if it exists.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Io`] if there is no such file, or the directory cannot be written.
+    /// [`StorageError::Io`] if the directory cannot be written.
     pub fn remove_metadata(&self, name: &str) -> Result<(), StorageError> {
+        if !self.has(name)? {
+            return Ok(());
+        }
         let path = member(name);
         self.files.remove_all(&path).map_err(self.failed("remove", &path))?;
         self.sync(MEMBER)
@@ -395,17 +408,17 @@ impl DataDir {
         let Some(owner) = self.linking_member() else { return Ok(()) };
         let log = self.part(LOG)?;
         let owner = owner.to_string_lossy();
-        if read_text(&*log, LINKED_FROM).is_ok_and(|text| text.as_deref() == Some(&owner)) {
+        if read_value(&*log, LINKED_FROM).is_ok_and(|found| found.as_ref() == Some(&owner)) {
             return Ok(());
         }
-        replace_file(&*log, LINKED_FROM, &unfinished_metadata(LINKED_FROM), owner.as_bytes())
+        write_value(&*log, LINKED_FROM, &owner)
     }
 
     /// Rejects a copy of a directory whose symlink still leads to the log of the original. A
     /// directory that was moved is accepted, since nothing at its old path links to the log.
     pub(crate) fn check_log_is_own(&self) -> Result<(), StorageError> {
         let Some(own) = self.linking_member() else { return Ok(()) };
-        let Ok(Some(owner)) = self.read_metadata(&format!("{LOG}/{LINKED_FROM}")) else {
+        let Ok(Some(owner)) = self.read_metadata::<String>(&format!("{LOG}/{LINKED_FROM}")) else {
             return Ok(());
         };
 
@@ -473,11 +486,7 @@ impl DataDir {
                 self.empty(&member(part))?;
             }
         }
-        self.delete_temporary()
-    }
-
-    fn delete_temporary(&self) -> Result<(), StorageError> {
-        if self.has(TEMPORARY)? { self.remove_metadata(TEMPORARY) } else { Ok(()) }
+        self.remove_metadata(TEMPORARY)
     }
 
     /// The store of the log in `log`. Another one would not find the log, or would misread it.
@@ -635,13 +644,32 @@ fn unfinished_metadata(name: &str) -> String {
     format!("{name}.part")
 }
 
+fn write_value(files: &dyn Files, name: &str, value: &impl Serialize) -> Result<(), StorageError> {
+    write_line(files, name, &serde_json::to_string(value).expect("metadata has a form in JSON"))
+}
+
+/// Reads the metadata file at `path`; see [`DataDir::read_metadata`].
+pub(crate) fn read_value<T: DeserializeOwned>(
+    files: &dyn Files,
+    path: &str,
+) -> Result<Option<T>, StorageError> {
+    let Some(text) = read_text(files, path)? else { return Ok(None) };
+    let value = checked_text(&text).and_then(|line| serde_json::from_str(line).ok());
+    let corrupt = || StorageError::corrupt(files.describe(path), "its contents are invalid");
+    value.map(Some).ok_or_else(corrupt)
+}
+
+fn write_line(files: &dyn Files, name: &str, line: &str) -> Result<(), StorageError> {
+    replace_file(files, name, &unfinished_metadata(name), with_checksum(line).as_bytes())
+}
+
 /// One line of text, and a second one with its checksum.
-pub(crate) fn with_checksum(line: &str) -> String {
+fn with_checksum(line: &str) -> String {
     format!("{line}\n{:016x}\n", short_hash([line.as_bytes()].into_iter()))
 }
 
 /// The line of [`with_checksum`], unless the text is damaged.
-pub(crate) fn checked_text(text: &str) -> Option<&str> {
+fn checked_text(text: &str) -> Option<&str> {
     text.lines().next().filter(|line| with_checksum(line) == text)
 }
 
@@ -780,7 +808,7 @@ impl Restore {
             None => data_dir.open_snapshots(self.disk_reserve)?,
         };
         let written = write(&*snapshots, &DataDir { files: data_dir.part(TEMPORARY)? });
-        let deleted = data_dir.delete_temporary();
+        let deleted = data_dir.remove_metadata(TEMPORARY);
         let written = written?;
         deleted?;
         Ok(written)
@@ -858,7 +886,7 @@ mod tests {
     fn an_interrupted_conversion_starts_over_and_keeps_other_files() {
         let home = tempfile::tempdir().unwrap();
         let data_dir = DataDir::from(home.path());
-        data_dir.write_metadata("other", "").unwrap();
+        data_dir.write_metadata("other", &"").unwrap();
         let settings = settings(&data_dir);
         let conversion = Restore::convert(&settings).expect("begin a conversion");
         conversion.write_snapshot(|_, _| Ok::<_, StorageError>(())).expect("write the snapshot");
@@ -904,8 +932,7 @@ mod tests {
     fn a_log_of_a_store_that_is_not_built_in_is_rejected_and_kept() {
         let data_dir = DataDir::in_memory();
         begin_log(&data_dir);
-        replace_file(&*data_dir.part(LOG).unwrap(), STORE, "new", with_checksum("tape").as_bytes())
-            .unwrap();
+        write_line(&*data_dir.part(LOG).unwrap(), STORE, "tape").unwrap();
 
         let owner = Owner { node: NodeId(1), cluster: 1, bootstrap: SnapshotMeta::default() };
         let open = |chosen| data_dir.open_log(chosen, &owner, 1).err().unwrap().to_string();
@@ -940,19 +967,39 @@ mod tests {
     }
 
     #[test]
+    fn any_flipped_bit_or_truncation_of_a_metadata_file_is_damage() {
+        let data_dir = DataDir::in_memory();
+        let value = (1234, "two\nlines".to_owned());
+        data_dir.write_metadata("note", &value).unwrap();
+        assert_eq!(data_dir.read_metadata("note").unwrap(), Some(value));
+
+        let files = data_dir.member_files().unwrap();
+        let intact = read_file(&*files, "note").unwrap().unwrap();
+        for bit in 0..8 * intact.len() {
+            let mut flipped = intact.to_vec();
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            for damaged in [&flipped[..], &intact[..bit / 8]] {
+                replace_file(&*files, "note", "new", damaged).unwrap();
+                let error = data_dir.read_metadata::<(u32, String)>("note").unwrap_err();
+                assert!(error.is_damage(), "{error}");
+            }
+        }
+    }
+
+    #[test]
     fn a_note_that_a_start_has_read_survives_a_power_loss() {
         for seed in 0..20 {
             for operation in 1.. {
                 let files = SimFiles::new(seed);
                 files.crash_at(Some(operation));
-                if DataDir::new(files.clone()).write_metadata("note", "text").is_ok() {
+                if DataDir::new(files.clone()).write_metadata("note", &"text").is_ok() {
                     break;
                 }
 
                 let files = files.restart(Outage::Kill);
                 let data_dir = DataDir::new(files.clone());
                 data_dir.sync_metadata().unwrap();
-                let read = data_dir.read_metadata("note").unwrap();
+                let read = data_dir.read_metadata::<String>("note").unwrap();
                 let left = DataDir::new(files.restart(Outage::PowerLoss)).read_metadata("note");
                 assert_eq!(left.unwrap(), read, "seed {seed}, operation {operation}");
             }

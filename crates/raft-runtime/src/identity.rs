@@ -1,6 +1,6 @@
 //! What a data directory records besides its log and its snapshots (docs/adr/0010-identity.md).
 //!
-//! The text file `record` is replaced atomically. It holds how far the directory has come, and the
+//! The metadata file `record` is replaced atomically. It holds how far the directory has come, and the
 //! [`ClusterRecord`] of its member:
 //!
 //! ```text
@@ -19,49 +19,40 @@ use std::path::PathBuf;
 use balsa_raft_core::{NodeId, StopReason};
 use balsa_raft_net::{Application, ClusterView, Epoch, Lineage};
 use balsa_raft_storage::StorageError;
+use serde::{Deserialize, Serialize};
 
 use crate::config::DEFAULT_TOKEN;
+use crate::damage::{DAMAGED, unless_damaged};
 use crate::directory::{DataDir, PendingOperation};
 use crate::error::StartError;
-use crate::membership::short_hash;
 use crate::settings::Settings;
 
 pub(crate) const RECORD: &str = "record";
 const DISMISSED: &str = "dismissed";
 
-const INVALID: &str = "its contents are invalid";
-
 /// The reasons for which a member must not run again, as they are written in [`DISMISSED`].
 const DISMISSALS: [(StopReason, &str); 5] = [
-    (StopReason::Removed, "removed\n"),
-    (StopReason::Superseded, "superseded\n"),
-    (StopReason::RolledBack, "rolled back\n"),
-    (StopReason::Forked, "forked\n"),
-    (StopReason::Diverged, "diverged\n"),
-];
-
-/// The stages, as they are written in [`RECORD`].
-const STAGES: [(Stage, &str); 6] = [
-    (Stage::Settled, "settled"),
-    (Stage::Restored, "restored"),
-    (Stage::Unfinished(PendingOperation::Clearing), "clearing"),
-    (Stage::Unfinished(PendingOperation::Import), "importing"),
-    (Stage::Unfinished(PendingOperation::Restore), "restoring"),
-    (Stage::Unfinished(PendingOperation::Conversion), "converting"),
+    (StopReason::Removed, "removed"),
+    (StopReason::Superseded, "superseded"),
+    (StopReason::RolledBack, "rolled back"),
+    (StopReason::Forked, "forked"),
+    (StopReason::Diverged, "diverged"),
 ];
 
 /// The contents of [`RECORD`]. The default stands for a missing file.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Record {
     pub stage: Stage,
     /// The member id and the name that an empty node has announced. It is kept until the log exists.
-    pub announced: Option<(NodeId, String)>,
+    pub announced: Option<(u64, String)>,
     /// It is written before the log, and has no meaning without one.
     pub cluster: Option<ClusterRecord>,
 }
 
 /// Whether the other files of a data directory can be used.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub(crate) enum Stage {
     /// They are those of a member, or there is no log yet.
     #[default]
@@ -73,11 +64,14 @@ pub(crate) enum Stage {
 }
 
 /// The facts about a member's cluster that are not in the log.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ClusterRecord {
     /// What the cluster replicates.
+    #[serde(with = "ApplicationName")]
     pub application: Application,
     /// The epoch of the member's log.
+    #[serde(with = "EpochNumber")]
     pub epoch: Epoch,
     /// The token that a node must present to join or move. As in etcd, a member needs the setting
     /// only at its first start.
@@ -90,13 +84,15 @@ pub struct ClusterRecord {
     pub(crate) abandoned_urls: Vec<String>,
     /// The epoch of a cluster that was forced although this member kept its quorum, or else
     /// [`Epoch::FIRST`].
+    #[serde(with = "EpochNumber")]
     pub(crate) outlived: Epoch,
     /// Whether the cluster has begun with a backup.
     pub(crate) is_restored: bool,
 }
 
 /// The progress of [`force_new_cluster`](crate::config::ClusterConfig::force_new_cluster).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub(crate) enum Force {
     /// The last start did not have the setting.
     Off,
@@ -106,50 +102,36 @@ pub(crate) enum Force {
     Done,
 }
 
+/// How an [`Epoch`] is written in [`RECORD`].
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Epoch")]
+struct EpochNumber(u64);
+
+/// How an [`Application`] is written in [`RECORD`].
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Application")]
+struct ApplicationName(#[serde(getter = "ToString::to_string")] String);
+
+impl From<ApplicationName> for Application {
+    fn from(name: ApplicationName) -> Application {
+        Application::new(&name.0)
+    }
+}
+
 impl Record {
     pub(crate) fn read(data_dir: &DataDir) -> Result<Record, StorageError> {
-        let Some(text) = data_dir.read_metadata(RECORD)? else { return Ok(Record::default()) };
-        Record::decode(&text).ok_or_else(|| corrupt(data_dir, RECORD, INVALID))
+        Ok(data_dir.read_metadata(RECORD)?.unwrap_or_default())
     }
 
     /// Durably writes the record, if it has changed.
     pub(crate) fn write(&self, data_dir: &DataDir) -> Result<(), StorageError> {
         if *self == Record::default() {
-            return remove_if_present(data_dir, RECORD);
+            return data_dir.remove_metadata(RECORD);
         }
-        let text = self.encode();
-        if data_dir.read_metadata(RECORD)?.as_ref() == Some(&text) {
+        if unless_damaged(data_dir.read_metadata(RECORD))?.as_ref() == Some(self) {
             return Ok(());
         }
-        data_dir.write_metadata(RECORD, &text)
-    }
-
-    /// Without the checksum, a damaged epoch could tell other members that they were left behind,
-    /// and a damaged stage could have the data deleted.
-    fn encode(&self) -> String {
-        let (_, stage) = STAGES.iter().find(|(stage, _)| *stage == self.stage).expect("is listed");
-        let announced = self.announced.as_ref().map(|(id, name)| format!("{id:x} {name}"));
-        let body = format!(
-            "stage {stage}\nannounced {}\n{}",
-            announced.unwrap_or_default(),
-            self.cluster.as_ref().map(ClusterRecord::encode).unwrap_or_default()
-        );
-        format!("checksum {:016x}\n{body}", short_hash([body.as_bytes()].into_iter()))
-    }
-
-    fn decode(text: &str) -> Option<Record> {
-        let mut lines = text.splitn(4, '\n').skip(1);
-        let stage = lines.next()?.strip_prefix("stage ")?;
-        let announced = lines.next()?.strip_prefix("announced ")?.split_once(' ');
-        let record = Record {
-            stage: STAGES.iter().find(|(_, written)| *written == stage)?.0,
-            announced: announced.and_then(|(id, name)| {
-                Some((NodeId(u64::from_str_radix(id, 16).ok()?), name.to_owned()))
-            }),
-            cluster: ClusterRecord::decode(lines.next()?),
-        };
-        // This compares the checksum and the names too.
-        (record.encode() == text).then_some(record)
+        data_dir.write_metadata(RECORD, self)
     }
 }
 
@@ -233,45 +215,6 @@ impl ClusterRecord {
     pub(crate) fn lineage(&self, cluster: u64) -> Lineage {
         Lineage { application: self.application, cluster, epoch: self.epoch }
     }
-
-    /// The token comes last, since it may contain line breaks.
-    fn encode(&self) -> String {
-        let force = match self.force {
-            Force::Off => "off",
-            Force::Begun => "begun",
-            Force::Done => "done",
-        };
-        format!(
-            "application {}\nepoch {:x}\ninitial-voter {}\nforce {force}\nabandoned {}\n\
-             outlived {:x}\nrestored {}\ntoken {}\n",
-            self.application,
-            self.epoch.0,
-            self.is_initial_voter,
-            self.abandoned_urls.join("\t"),
-            self.outlived.0,
-            self.is_restored,
-            self.token
-        )
-    }
-
-    fn decode(text: &str) -> Option<ClusterRecord> {
-        let mut lines = text.strip_suffix('\n')?.splitn(8, '\n');
-        let mut value = || lines.next()?.split_once(' ').map(|(_name, value)| value);
-        Some(ClusterRecord {
-            application: Application::new(value()?),
-            epoch: Epoch(u64::from_str_radix(value()?, 16).ok()?),
-            is_initial_voter: value()?.parse().ok()?,
-            force: match value()? {
-                "begun" => Force::Begun,
-                "done" => Force::Done,
-                _ => Force::Off,
-            },
-            abandoned_urls: value()?.split_terminator('\t').map(str::to_owned).collect(),
-            outlived: Epoch(u64::from_str_radix(value()?, 16).ok()?),
-            is_restored: value()?.parse().ok()?,
-            token: value()?.to_owned(),
-        })
-    }
 }
 
 /// Why the member of a data directory must not run again; `None` if it may.
@@ -280,10 +223,10 @@ impl ClusterRecord {
 ///
 /// If the file is corrupt or cannot be read.
 pub fn dismissal(data_dir: &DataDir) -> Result<Option<StopReason>, StorageError> {
-    let Some(text) = data_dir.read_metadata(DISMISSED)? else { return Ok(None) };
+    let Some(text) = data_dir.read_metadata::<String>(DISMISSED)? else { return Ok(None) };
     match DISMISSALS.into_iter().find(|(_, written)| *written == text) {
         Some((reason, _)) => Ok(Some(reason)),
-        None => Err(corrupt(data_dir, DISMISSED, INVALID)),
+        None => Err(corrupt(data_dir, DISMISSED, "its reason is unknown")),
     }
 }
 
@@ -312,10 +255,10 @@ pub(crate) fn announce_id(settings: &Settings) -> Result<NodeId, StartError> {
     let record = Record::read(data_dir)?;
     let id = match &record.announced {
         Some((id, announced_name)) if announced_name == name => *id,
-        _ => NodeId(settings.random()?.max(1)),
+        _ => settings.random()?.max(1),
     };
     Record { announced: Some((id, name.clone())), ..record }.write(data_dir)?;
-    Ok(id)
+    Ok(NodeId(id))
 }
 
 /// Prepares an empty directory for the log of a new member.
@@ -327,20 +270,13 @@ pub(crate) fn begin_member(data_dir: &DataDir, record: &ClusterRecord) -> Result
 
 /// Deletes the dismissal and the damage report of the directory's previous member.
 pub(crate) fn forget_previous_member(data_dir: &DataDir) -> Result<(), StorageError> {
-    remove_if_present(data_dir, crate::damage::DAMAGED)?;
-    remove_if_present(data_dir, DISMISSED)
+    data_dir.remove_metadata(DAMAGED)?;
+    data_dir.remove_metadata(DISMISSED)
 }
 
 /// Lets the directory's member start again.
 pub(crate) fn forget_dismissal(data_dir: &DataDir) -> Result<(), StorageError> {
-    remove_if_present(data_dir, DISMISSED)
-}
-
-fn remove_if_present(data_dir: &DataDir, name: &str) -> Result<(), StorageError> {
-    match data_dir.read_metadata(name)? {
-        Some(_) => data_dir.remove_metadata(name),
-        None => Ok(()),
-    }
+    data_dir.remove_metadata(DISMISSED)
 }
 
 fn corrupt(data_dir: &DataDir, name: &str, what: &str) -> StorageError {
@@ -351,11 +287,12 @@ fn corrupt(data_dir: &DataDir, name: &str, what: &str) -> StorageError {
 mod tests {
     use super::*;
 
+    /// The names of the fields and of the variants are the format on disk.
     #[test]
-    fn a_record_is_read_back_unless_it_is_damaged() {
+    fn a_record_keeps_its_format() {
         let cluster = ClusterRecord {
             application: Application::new("counter"),
-            epoch: Epoch::FIRST.next(77),
+            epoch: Epoch(u64::MAX),
             token: "two\nlines ".to_owned(),
             is_initial_voter: true,
             force: Force::Begun,
@@ -363,22 +300,18 @@ mod tests {
             outlived: Epoch(3),
             is_restored: true,
         };
-        let announced = Some((NodeId(7), "node one".to_owned()));
-        for (stage, _) in STAGES {
-            check_encoding(&Record { stage, announced: None, cluster: Some(cluster.clone()) });
-            check_encoding(&Record { stage, announced: announced.clone(), cluster: None });
-        }
-    }
-
-    fn check_encoding(record: &Record) {
-        let text = record.encode();
-        assert_eq!(Record::decode(&text).as_ref(), Some(record));
-
-        for at in 0..text.len() {
-            let mut damaged = text.clone().into_bytes();
-            damaged[at] ^= 1;
-            assert_eq!(Record::decode(&String::from_utf8_lossy(&damaged)), None);
-            assert_eq!(Record::decode(&text[..at]), None);
-        }
+        let record = Record {
+            stage: Stage::Unfinished(PendingOperation::Restore),
+            announced: Some((7, "node one".to_owned())),
+            cluster: Some(cluster),
+        };
+        let expected = concat!(
+            r#"{"stage":{"unfinished":"restore"},"announced":[7,"node one"],"cluster":{"#,
+            r#""application":"counter","epoch":18446744073709551615,"token":"two\nlines ","#,
+            r#""is_initial_voter":true,"force":"begun","#,
+            r#""abandoned_urls":["http://a:1","unix:///b c"],"outlived":3,"is_restored":true}}"#,
+        );
+        assert_eq!(serde_json::to_string(&record).unwrap(), expected);
+        assert_eq!(serde_json::from_str::<Record>(expected).unwrap(), record);
     }
 }

@@ -338,8 +338,8 @@ async fn the_leader_clears_the_alarm_of_a_member_that_is_down_or_damaged() {
         if is_down {
             follower.stop().await.expect("stop the follower");
         } else {
-            let repaired = cluster.directory.path().join("n2/member/repaired");
-            std::fs::write(repaired, u32::MAX.to_string()).expect("postpone the repair");
+            let data_dir = DataDir::from(cluster.directory.path().join("n2"));
+            data_dir.write_metadata("repaired", &u32::MAX).expect("postpone the repair");
             store.is_damaged.store(true, Ordering::Relaxed);
         }
 

@@ -2,8 +2,10 @@
 
 use std::fs;
 
+use balsa_node::config::DataDir;
 use balsa_proto::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
 use balsa_testkit::process::{Cluster, STEP_TIMEOUT, Watches, connect};
+use serde_json::json;
 
 const FORCE: [(&str, &str); 3] = [
     ("ETCD_FORCE_NEW_CLUSTER", "true"),
@@ -70,11 +72,11 @@ async fn an_interrupted_bump_is_completed_exactly_once() {
             cluster.start_node(0).await;
             let revision = cluster.revision(0).await;
             cluster.kill_node(0);
-            let text = match step {
-                "by" => format!("by {BUMP}\n"),
-                _ => format!("to {}\n", revision + expected),
+            let pending = match step {
+                "by" => json!({ "by": BUMP }),
+                _ => json!({ "to": revision + expected }),
             };
-            fs::write(data_dir.join("member/revision-bump"), text).expect("write the file");
+            DataDir::from(&data_dir).write_metadata("revision-bump", &pending).expect("write");
             set_forced(&mut cluster, is_forced);
             cluster.start_node(0).await;
             assert_eq!(cluster.revision(0).await, revision + expected, "{step}, {is_forced}");

@@ -8,6 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use balsa_node::config::DataDir;
 use balsa_proto::etcdserverpb::{PutRequest, RangeRequest};
 use balsa_raft_core::Random;
 use balsa_testkit::binaries::{balsa, library};
@@ -81,8 +82,8 @@ async fn a_compaction_that_meets_a_bad_sector_sends_clients_away_until_the_repai
     store_victim(&cluster).await;
     delete_a_key();
 
-    let repaired = member(&cluster, 2).join("repaired");
-    fs::write(&repaired, u32::MAX.to_string()).expect("postpone the repair");
+    let data_dir = DataDir::from(cluster.directory().join("n3"));
+    data_dir.write_metadata("repaired", &u32::MAX).expect("postpone the repair");
     overwrite_in(tables_of_latest(&cluster, 2), &victim()[50..80], BAD_SECTOR);
 
     let _ = cluster.connection(2).defragment(STEP_TIMEOUT).await;
@@ -97,7 +98,7 @@ async fn a_compaction_that_meets_a_bad_sector_sends_clients_away_until_the_repai
     // It still acknowledges entries.
     cluster.kill_node(1);
     put(&cluster, 0, "other", Bytes::new()).await;
-    fs::remove_file(repaired).expect("allow the repair");
+    fs::remove_file(data_dir.metadata_path("repaired")).expect("allow the repair");
     assert_eq!(until("a get", async || get_victim(&cluster, 2).await).await, victim());
 }
 

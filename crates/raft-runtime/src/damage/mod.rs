@@ -119,10 +119,12 @@ impl DamageMonitor {
     pub(crate) fn open(settings: &Settings) -> Result<DamageMonitor, StorageError> {
         let data_dir = settings.data_dir.clone();
         let mut findings = Findings::default();
-        if let Some(text) = unless_damaged(data_dir.read_metadata(DAMAGED))? {
-            let (seconds, what) = text.trim_end().split_once('\n').unwrap_or_default();
-            findings.found_at = Duration::from_secs(seconds.parse().unwrap_or(0));
-            findings.parts.insert(Part::Unknown, what.to_owned());
+        // The file marks the member as damaged even if it is damaged itself.
+        if data_dir.has(DAMAGED)? {
+            let found = unless_damaged(data_dir.read_metadata(DAMAGED))?;
+            let (seconds, what) = found.unwrap_or_default();
+            findings.found_at = Duration::from_secs(seconds);
+            findings.parts.insert(Part::Unknown, what);
         }
 
         Ok(DamageMonitor {
@@ -205,15 +207,13 @@ impl DamageMonitor {
         if self.data_dir.has(DAMAGED)? || !self.data_dir.has(LOG)? {
             return Ok(());
         }
-        self.data_dir.write_metadata(DAMAGED, &format!("{}\n{what}\n", findings.found_at.as_secs()))
+        self.data_dir.write_metadata(DAMAGED, &(findings.found_at.as_secs(), what))
     }
 
     /// Durably records that the member is intact again. This blocks.
     fn save_recovery(&self, is_repaired: bool) -> Result<(), StorageError> {
         // In the other order, a crash would make the old finding look like one that has returned.
-        if self.data_dir.has(DAMAGED)? {
-            self.data_dir.remove_metadata(DAMAGED)?;
-        }
+        self.data_dir.remove_metadata(DAMAGED)?;
         if is_repaired {
             let now = unix_time(&self.environment);
             self.repaired_at_s.store(now.as_secs(), Ordering::Relaxed);
@@ -265,13 +265,12 @@ impl Findings {
 }
 
 fn record_repair(data_dir: &DataDir, now: Duration) -> Result<(), StorageError> {
-    data_dir.write_metadata(REPAIRED, &format!("{}\n", now.as_secs()))
+    data_dir.write_metadata(REPAIRED, &now.as_secs())
 }
 
 /// When the last repair was finished, since the Unix epoch. This blocks.
 fn last_repair(data_dir: &DataDir) -> Result<Option<Duration>, StorageError> {
-    let text = unless_damaged(data_dir.read_metadata(REPAIRED))?;
-    Ok(text.and_then(|text| text.trim().parse().ok()).map(Duration::from_secs))
+    Ok(unless_damaged(data_dir.read_metadata(REPAIRED))?.map(Duration::from_secs))
 }
 
 /// Whether damage was found so soon after a repair that the operator must check the disk.
@@ -279,7 +278,9 @@ fn has_returned(repaired_at: Option<Duration>, found_at: Duration) -> bool {
     repaired_at.is_some_and(|at| found_at.saturating_sub(at) < PROBATION)
 }
 
-fn unless_damaged<T>(read: Result<Option<T>, StorageError>) -> Result<Option<T>, StorageError> {
+pub(crate) fn unless_damaged<T>(
+    read: Result<Option<T>, StorageError>,
+) -> Result<Option<T>, StorageError> {
     match read {
         Err(error) if error.is_damage() => Ok(None),
         read => read,

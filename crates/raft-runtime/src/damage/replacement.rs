@@ -26,14 +26,14 @@ use balsa_raft_net::{
     ClusterView, JoinRequest, JoinStatus, Lineage, NodeReport, PeerAddress, PeerClient,
     ReplicaProgress, Target,
 };
-use balsa_raft_storage::files::{Files, OsFiles, read_file};
+use balsa_raft_storage::files::{Files, OsFiles};
 use balsa_raft_storage::{DirectoryId, StorageError};
 
 use super::{
     DamageMonitor, Part, REPAIRED, has_returned, last_repair, record_repair, unix_time,
     unless_damaged,
 };
-use crate::directory::{DIVERGED, DataDir, LOG, MEMBER, SET_ASIDE, STATE};
+use crate::directory::{DIVERGED, DataDir, LOG, MEMBER, SET_ASIDE, STATE, read_value};
 use crate::environment::{BoxFuture, Executor};
 use crate::error::StartError;
 use crate::identity::{self, ClusterRecord, Record};
@@ -400,12 +400,9 @@ pub(crate) fn has_replaced_member(data_dir: &DataDir) -> bool {
 
 /// The URLs through which the member that this node replaces has found its cluster. This blocks.
 pub(crate) fn peers_of_replaced_member(data_dir: &DataDir) -> Vec<String> {
-    let bytes = read_file(data_dir.files(), &format!("{SET_ASIDE}/{PEERS}"))
-        .ok()
-        .flatten()
-        .unwrap_or_default();
-    let is_valid = |url: &&str| url.parse::<PeerAddress>().is_ok();
-    String::from_utf8_lossy(&bytes).lines().filter(is_valid).map(str::to_owned).collect()
+    let urls = read_value(data_dir.files(), &format!("{SET_ASIDE}/{PEERS}"));
+    let urls: Vec<String> = urls.ok().flatten().unwrap_or_default();
+    urls.into_iter().filter(|url| url.parse::<PeerAddress>().is_ok()).collect()
 }
 
 /// Finishes a repair, if there is one. Call this once the node is a voter or a read replica.
@@ -458,7 +455,7 @@ fn set_aside(
     }
 
     data_dir.write_metadata(REPLACED_IN, &history(request.lineage))?;
-    data_dir.write_metadata(PEERS, &urls.join("\n"))?;
+    data_dir.write_metadata(PEERS, &urls)?;
     files.rename(MEMBER, SET_ASIDE).map_err(data_dir.failed("rename", MEMBER))?;
     data_dir.sync("")?;
     drop(lock);
@@ -467,7 +464,8 @@ fn set_aside(
         path = files.describe(SET_ASIDE),
         "the damaged member is removed and its data is set aside; this node joins as a new member"
     );
-    Record { announced: Some((request.member, request.name)), ..Record::default() }.write(data_dir)
+    Record { announced: Some((request.member.0, request.name)), ..Record::default() }
+        .write(data_dir)
 }
 
 /// No leader has compared a damaged read replica's history with its own, so it may have writes that
@@ -499,8 +497,8 @@ fn delete_set_aside(
     finish_deleting().map_err(&failed)?;
 
     // A cluster that was forced or restored meanwhile may lack what the old directory has.
-    let replaced_in = read_file(files, &format!("{SET_ASIDE}/{REPLACED_IN}")).map_err(&failed)?;
-    if replaced_in == Some(history(lineage).into_bytes()) {
+    let replaced_in = unless_damaged(read_value(files, &format!("{SET_ASIDE}/{REPLACED_IN}")))?;
+    if replaced_in == Some(history(lineage)) {
         record_repair(data_dir, now)?;
         let log = files.real_path(&format!("{SET_ASIDE}/{LOG}"));
         if let Some(target) =
@@ -517,8 +515,8 @@ fn delete_set_aside(
     finish_deleting().map_err(&failed)
 }
 
-fn history(lineage: Lineage) -> String {
-    format!("cluster {:x}, epoch {}\n", lineage.cluster, lineage.epoch)
+fn history(lineage: Lineage) -> (u64, u64) {
+    (lineage.cluster, lineage.epoch.0)
 }
 
 /// The log may be a symlink that the application has made, and makes again.
@@ -636,5 +634,19 @@ mod tests {
         assert!(has_replaced_member(&data_dir));
         delete_set_aside(&data_dir, lineage, Duration::ZERO).unwrap();
         assert_eq!(data_dir.files().list("").unwrap(), [MEMBER]);
+    }
+
+    #[test]
+    fn a_relative_link_to_the_old_log_is_resolved_from_its_own_directory() {
+        let root = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::from(root.path());
+        let lineage = Lineage::new("test", 1);
+        data_dir.write_metadata(REPLACED_IN, &history(lineage)).unwrap();
+        data_dir.files().directory("old-log").unwrap().create("segment").unwrap();
+        std::os::unix::fs::symlink("../old-log", root.path().join("member/log")).unwrap();
+        data_dir.files().rename(MEMBER, SET_ASIDE).unwrap();
+
+        delete_set_aside(&data_dir, lineage, Duration::ZERO).unwrap();
+        assert!(!root.path().join("old-log/segment").exists());
     }
 }

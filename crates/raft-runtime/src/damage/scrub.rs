@@ -22,9 +22,10 @@ use balsa_raft_core::Index;
 use balsa_raft_driver::queues::Notice;
 use balsa_raft_storage::files::ChecksummedFile;
 use balsa_raft_storage::{DirectoryId, LogReader, LogVerifier, SnapshotStore, StorageError};
+use serde::{Deserialize, Serialize};
 
 use super::{DamageMonitor, Findings, Part, ScrubStatus, unix_time, unless_damaged};
-use crate::directory::{LOG, checked_text, with_checksum};
+use crate::directory::LOG;
 use crate::environment::Executor;
 use crate::identity::ClusterRecord;
 use crate::offline::missing_snapshot;
@@ -74,7 +75,7 @@ enum Task {
 }
 
 /// How far a pass has come.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Position {
     /// The checksum and the length of the current file.
     file: (u32, u64),
@@ -232,8 +233,8 @@ impl Scrub {
         files.sort_by_key(|(_, file)| (file.checksum, file.length));
         files.dedup_by(|(_, file), (_, earlier)| file.is_same_file(earlier));
 
-        let text = unless_damaged(self.monitor.data_dir.read_metadata(POSITION))?;
-        let saved = text.as_deref().and_then(Position::decode).unwrap_or_default();
+        let saved = unless_damaged(self.monitor.data_dir.read_metadata(POSITION))?;
+        let saved: Position = saved.unwrap_or_default();
         self.is_complete &= saved == Position::default();
 
         self.tasks.push_front(Task::ForgetPosition);
@@ -265,15 +266,14 @@ impl Scrub {
         self.unsaved_bytes += STEP_BYTES;
         if self.unsaved_bytes >= SAVE_INTERVAL_BYTES {
             self.unsaved_bytes = 0;
-            self.monitor.data_dir.write_metadata(POSITION, &position.encode())?;
+            self.monitor.data_dir.write_metadata(POSITION, &position)?;
         }
         Ok(offset - from.offset)
     }
 
     fn forget_position(&mut self) -> Result<(), StorageError> {
         self.unsaved_bytes = 0;
-        let data_dir = &self.monitor.data_dir;
-        if data_dir.has(POSITION)? { data_dir.remove_metadata(POSITION) } else { Ok(()) }
+        self.monitor.data_dir.remove_metadata(POSITION)
     }
 
     fn verify_log(&mut self, mut verifier: LogVerifier) -> Result<u64, StorageError> {
@@ -301,23 +301,6 @@ impl Scrub {
     fn time_for(&self, bytes: u64) -> Duration {
         Duration::try_from_secs_f64(bytes as f64 / self.bytes_per_second as f64)
             .unwrap_or(Duration::MAX)
-    }
-}
-
-impl Position {
-    /// Without the checksum, damage to this file would make an intact one look damaged.
-    fn encode(&self) -> String {
-        let Position { file: (whole, length), offset, checksum } = self;
-        with_checksum(&format!("{whole} {length} {offset} {checksum}"))
-    }
-
-    fn decode(text: &str) -> Option<Position> {
-        let mut words = checked_text(text)?.split(' ');
-        Some(Position {
-            file: (words.next()?.parse().ok()?, words.next()?.parse().ok()?),
-            offset: words.next()?.parse().ok()?,
-            checksum: words.next()?.parse().ok()?,
-        })
     }
 }
 
@@ -391,12 +374,5 @@ mod tests {
         assert_eq!(verified_in_a_week(&tables, DAY), tables.len());
         assert_eq!(verified_in_a_week(&[30_000_000_000], DAY), 1);
         assert_eq!(verified_in_a_week(&[45_000_000_000], DAY * 7), 0, "it keeps to its rate");
-    }
-
-    #[test]
-    fn a_damaged_position_is_ignored() {
-        let position = Position { file: (1, 2), offset: 3, checksum: 4 };
-        assert_eq!(Position::decode(&position.encode()), Some(position));
-        assert_eq!(Position::decode(&position.encode().replacen('4', "5", 1)), None);
     }
 }

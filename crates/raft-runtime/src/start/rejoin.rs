@@ -14,6 +14,7 @@ use balsa_raft_storage::StorageError;
 
 use super::decision::{Deployment, Verdict};
 use super::survey::{Survey, WaitLog, poll_interval};
+use crate::damage::unless_damaged;
 use crate::directory::DataDir;
 use crate::environment::Executor;
 use crate::error::StartError;
@@ -40,7 +41,7 @@ impl Instance {
 
     /// Compares the id with the recorded one.
     pub(super) fn deployment(&self) -> Result<Deployment, StorageError> {
-        let is_same = self.data_dir.read_metadata(FILE)?.as_ref() == Some(&self.id);
+        let is_same = unless_damaged(self.data_dir.read_metadata(FILE))?.as_ref() == Some(&self.id);
         balsa_raft_core::planted!(RejoinsAfterRestart, let is_same = false);
         Ok(if is_same { Deployment::Same } else { Deployment::New })
     }
