@@ -5,8 +5,8 @@
 
 use std::ffi::OsString;
 
+use balsa_backup::ProgressBar;
 use balsa_go_syntax::quote;
-use balsa_progress::ProgressBar;
 use balsa_proto::balsa::monitor::v1::{HistoryRequest, ListRequest, SearchRequest, Version};
 use balsa_proto::etcdserverpb::RangeRequest;
 use base64::Engine as _;

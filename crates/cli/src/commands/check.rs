@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use balsa_backup::ProgressBar;
 use balsa_go_syntax::quote;
-use balsa_progress::ProgressBar;
 use balsa_proto::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RangeRequest,
 };

@@ -7,8 +7,7 @@ use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::Path;
 
-use balsa_backup::{PartialFile, SnapshotHash};
-use balsa_progress::ProgressBar;
+use balsa_backup::{PartialFile, ProgressBar, SnapshotHash};
 use balsa_proto::etcdserverpb::SnapshotRequest;
 use tokio::time::{Instant, timeout};
 

@@ -5,11 +5,10 @@ mod metrics;
 use std::time::Duration;
 
 use balsa_backup::{
-    Archive, PruneReport, RebuildPlan, Recorder, RecorderConfig, RestorableRange, RestorePoint,
-    RestoreReport, RestoreRequest, Timestamp,
+    Archive, ProgressBar, PruneReport, RebuildPlan, Recorder, RecorderConfig, RestorableRange,
+    RestorePoint, RestoreReport, RestoreRequest, Timestamp,
 };
 use balsa_go_syntax::format_duration;
-use balsa_progress::ProgressBar;
 use serde_json::json;
 
 use super::process::ShutdownSignals;

@@ -3,10 +3,10 @@
 
 use std::path::Path;
 
+use balsa_backup::ProgressBar;
 use balsa_node::backup::{self, ExportError, ExportReport, RescueOptions};
 use balsa_node::replica::membership::members;
 use balsa_node::replica::offline::{ReplayError, StoppedMember};
-use balsa_progress::ProgressBar;
 use balsa_raft_core::Index;
 use balsa_raft_storage::StorageError;
 use serde_json::{Map, Value, json};

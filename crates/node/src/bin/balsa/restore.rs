@@ -3,9 +3,9 @@
 
 use std::path::PathBuf;
 
+use balsa_backup::ProgressBar;
 use balsa_node::NodeBuilder;
 use balsa_node::backup::{RestoreReport, RestoreSource};
-use balsa_progress::ProgressBar;
 
 use crate::flags::table::*;
 use crate::flags::{

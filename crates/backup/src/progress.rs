@@ -1,9 +1,4 @@
-//! The progress bar of `balsa` and `kvctl`.
-//!
-//! ```
-//! let mut bar = balsa_progress::ProgressBar::new();
-//! bar.show(0.5);
-//! ```
+//! The progress bar that `balsa` and `kvctl` show during a backup, a restore or another long call.
 
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
