@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use balsa_kv_statemachine::limits::{DEFAULT_REQUEST_BYTES, DEFAULT_TXN_OPS};
 use balsa_sockets::listener::Listener;
 
 use crate::auth::Jwt;
@@ -108,8 +109,8 @@ impl Default for ServerConfig {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
 
         ServerConfig {
-            request_bytes: 1536 * 1024,
-            txn_ops: 128,
+            request_bytes: DEFAULT_REQUEST_BYTES,
+            txn_ops: DEFAULT_TXN_OPS,
             sending_timeout: Duration::from_secs(60),
             slow_requests: SlowThresholds::default(),
             connections: None,

@@ -14,6 +14,7 @@ use axum::body::Body;
 use balsa_http_server::offload::{self, let_others_run};
 use balsa_http_server::{BLOCKING_BYTES, BodyReader, encode_protobuf};
 use balsa_kv_service::server::SMALL_BYTES;
+use balsa_kv_statemachine::MAX_TXN_DEPTH;
 use balsa_panics::lock;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use flate2::bufread::MultiGzDecoder;
@@ -267,6 +268,8 @@ fn has_many_fields(message: &[u8], is_txn: bool) -> bool {
 fn txn_items(txn: &[u8], depth: u32) -> u64 {
     /// The decoder rejects a message that is nested more deeply.
     const MAX_DEPTH: u32 = 50;
+    const _: () = assert!(MAX_TXN_DEPTH < MAX_DEPTH, "every valid transaction is counted");
+
     let item = |(field, item)| {
         let nested = fields(item).filter(|(inner, _)| field != COMPARE && *inner == NESTED);
         1 + nested.map(|(_, txn)| txn_items(txn, depth + 1)).sum::<u64>()

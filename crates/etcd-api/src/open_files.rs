@@ -10,17 +10,19 @@ use std::time::Duration;
 
 use balsa_http_server::ConnectionTable;
 use balsa_kv_service::server::Backend;
+use balsa_raft_net::Lane;
+use balsa_raft_runtime::raft_storage::STATE_OPEN_FILES;
 use balsa_sockets::listener::{max_peer_handshakes, open_files_limit};
 
-/// The most files that a node needs: 512 for the state, 512 for a state that replaces it, and the
-/// rest for the log and the snapshots.
-const MAX_NODE_FILES: usize = 1536;
+/// The most files that a node needs: those of the state, as many for a state that replaces it, and as
+/// many for the log and the snapshots.
+const MAX_NODE_FILES: usize = 3 * STATE_OPEN_FILES;
 /// How many more files even a small node can open between two counts.
 const MIN_GROWTH: usize = 48;
 /// For listeners, and for the connections between voters.
 const NODE_SOCKETS: usize = 32;
-/// For each read replica: three lanes in each direction.
-const REPLICA_SOCKETS: usize = 6;
+/// For each read replica: its lanes in both directions.
+const REPLICA_SOCKETS: usize = 2 * Lane::ALL.len();
 const COUNT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The limit of open files, and its shares.

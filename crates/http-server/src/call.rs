@@ -33,9 +33,9 @@ use crate::quote::MAX_QUOTED_BYTES;
 
 /// The memory of a call apart from its headers, in bytes: its task, and a small request or
 /// response.
-pub(crate) const CALL_BYTES: u64 = 12 << 10;
+pub(crate) const CALL_BYTES: u64 = (8 << 10) + SMALL_BYTES;
 /// The same for a call that stays open.
-const LONG_LIVED_BYTES: u64 = 14 << 10;
+const LONG_LIVED_BYTES: u64 = CALL_BYTES + (2 << 10);
 
 /// Converting more than this many bytes must not block the other clients of a thread.
 pub const BLOCKING_BYTES: u64 = 256 << 10;

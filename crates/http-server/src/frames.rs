@@ -37,7 +37,7 @@ const CONTINUATION: u8 = 0x9;
 const IGNORED: u8 = 0xff;
 
 /// The length of the server's response to a ping.
-const PING_ACK_BYTES: u64 = 17;
+const PING_ACK_BYTES: u64 = HEAD_BYTES as u64 + 8;
 /// How many early pings are tolerated while nothing else is sent.
 const EARLY_PINGS: u32 = 2;
 

@@ -48,7 +48,7 @@ const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 
 /// The size of each of the two buffers of an HTTP/1 connection, and so of the largest head, in
 /// bytes.
-const HTTP1_BUFFER_BYTES: usize = 64 << 10;
+pub(crate) const HTTP1_BUFFER_BYTES: usize = 64 << 10;
 
 /// How long pipelined requests are still served after the client has closed its side.
 const HANG_UP_GRACE: Duration = Duration::from_secs(1);

@@ -33,6 +33,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::clients::ClientConnection;
+use crate::server::HTTP1_BUFFER_BYTES;
 
 /// The resident memory of a quiet connection with jemalloc, in bytes. The libraries allocate 16 KiB
 /// more, which stay untouched until there is traffic. The socket is charged for that.
@@ -55,8 +56,9 @@ const EVICTION_HEADROOM_DIVISOR: u64 = 16;
 /// slot would evict each other before their first request.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// An HTTP/1 connection that holds more bytes of the pool has received a large request.
-const BULKY_BYTES: u64 = 192 << 10;
+/// An HTTP/1 connection that holds more bytes of the pool has received a large request. Its two
+/// buffers alone take less.
+const BULKY_BYTES: u64 = 3 * HTTP1_BUFFER_BYTES as u64;
 
 /// How often the connections are sorted for eviction, at most, and the headroom is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);

@@ -100,6 +100,3 @@ pub mod server {
     };
     pub use balsa_memory_budget::{Accounts, Pools, Resources, SMALL_BYTES};
 }
-
-/// The pause before a call to another member is repeated.
-const RETRY_BACKOFF: std::time::Duration = std::time::Duration::from_millis(20);

@@ -20,7 +20,10 @@ use std::path::Path;
 
 use balsa_memory_budget::{Borrower, Limits, Pool, Pools};
 use balsa_raft_driver::DriverLimits;
+use balsa_raft_runtime::READ_THREADS;
 use balsa_raft_runtime::environment::Environment;
+
+use crate::client::UNPOOLED_READS;
 
 /// A connection that has this many bytes of responses gets no more until it has read some.
 const RESPONSE_SHARE: u64 = 64 << 20;
@@ -30,6 +33,14 @@ const MIN_CALL_BYTES: u64 = 96 << 10;
 
 /// The memory limit allows one thread that serves clients for each this many bytes.
 const BYTES_PER_API_THREAD: u64 = 128 << 20;
+
+/// How many quick reads run at once, and how many long ones at most. Half as many read the history.
+const QUICK_READS: u64 = 4;
+const MAX_LONG_READS: u64 = 12;
+const _: () = assert!(
+    (QUICK_READS + MAX_LONG_READS + MAX_LONG_READS / 2) as usize + UNPOOLED_READS <= READ_THREADS,
+    "a read that has its permit finds a thread"
+);
 
 /// How much memory the process may use, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,7 +131,7 @@ impl MemoryLimit {
         };
         let threads = |common, share| Pool::new(Limits { common, reserve: 0, share, minimum: 0 });
         let cores = cores as u64;
-        let long_reads = cores.clamp(2, 12);
+        let long_reads = cores.clamp(2, MAX_LONG_READS);
         let history_reads = long_reads / 2;
 
         let shared = self.0 / 3;
@@ -153,7 +164,7 @@ impl MemoryLimit {
             responses,
             proposals: Pool::new(bytes(proposals, proposals / 4)),
             events: Pool::new(bytes(events, events / 4)),
-            quick_reads: threads(4, 3),
+            quick_reads: threads(QUICK_READS, QUICK_READS - 1),
             long_reads: threads(long_reads, long_reads - 1),
             history_reads: threads(history_reads, (history_reads - 1).max(1)),
             conversions: threads(long_reads, long_reads - 1),

@@ -54,7 +54,7 @@ pub use health::{Cause, ClusterHealth, Condition, Diagnosis};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
 pub use replica::{FormatVersions, MemberRecords, NotReady, RETRY_BACKOFF, Replica, ReplicaHandle};
-pub use runtime::NodeRuntime;
+pub use runtime::{NodeRuntime, READ_THREADS};
 // For the API server, which has a dedicated runtime.
 #[doc(hidden)]
 pub use runtime::OwnedRuntime;

@@ -76,7 +76,7 @@ const CORES_PER_NET_THREAD: usize = 4;
 const MAX_NET_THREADS: usize = 8;
 /// The number of threads for slow reads. Large reads may use only some of them, so that small reads
 /// find a free thread. The application may occupy two permanently.
-const READ_THREADS: usize = 32;
+pub const READ_THREADS: usize = 32;
 
 /// A node's threads other than its workers: one pool for the transport and background tasks, and
 /// one for slow reads.

@@ -131,7 +131,7 @@ impl Default for Settings {
             known_versions: 1..=1,
             initial_state: None,
             listens_at_own_urls: false,
-            request_timeout: Duration::from_secs(7),
+            request_timeout: Settings::default_request_timeout(&RaftConfig::default()),
             names: &SettingNames::BUILDER_METHODS,
             default_listen: Vec::new(),
             transport: OnceLock::new(),
@@ -140,6 +140,12 @@ impl Default for Settings {
 }
 
 impl Settings {
+    /// How long a request may take by default. It outlasts an election during a write.
+    pub fn default_request_timeout(raft: &RaftConfig) -> Duration {
+        const REQUEST_TIME: Duration = Duration::from_secs(5);
+        REQUEST_TIME + 2 * raft.election_timeout
+    }
+
     /// The default settings, with this data directory.
     pub fn new(data_dir: impl Into<DataDir>) -> Settings {
         Settings { data_dir: data_dir.into(), ..Settings::default() }

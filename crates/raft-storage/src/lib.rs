@@ -89,13 +89,17 @@ pub use error::StorageError;
 pub use log_factory::{
     LogDirectory, LogFactory, LogLoss, ReadOnlyLog, SalvagedLog, built_in_log_store,
 };
-pub use log_store::{LogReader, LogStore, LogVerifier, LogWrite, RecoveredLog};
+pub use log_store::{LogReader, LogStore, LogVerifier, LogWrite, MAX_ENTRY_BYTES, RecoveredLog};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
-pub use snapshot_store::{Chunk, ChunkSink, SnapshotSink, SnapshotSource, SnapshotStore};
+pub use snapshot_store::{
+    Chunk, ChunkSink, MAX_FILE_NAME_BYTES, SnapshotSink, SnapshotSource, SnapshotStore,
+    is_file_name,
+};
 pub use state_machine::{AcceptAll, RawStateMachine, SnapshotJob, Validator, advance};
 pub use state_store::{
-    Checkpoint, DamageObserver, Keyspace, Mutation, Order, Scan, SpaceNeeds, StateStore, StateView,
+    Checkpoint, DamageObserver, Keyspace, Mutation, Order, STATE_OPEN_FILES, Scan, SpaceNeeds,
+    StateStore, StateView,
 };
 
 // The crates whose types appear in this crate's signatures.

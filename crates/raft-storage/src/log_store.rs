@@ -6,6 +6,10 @@ use balsa_raft_core::{Entry, HardState, Index, LogSummary, SnapshotMeta};
 
 use crate::error::StorageError;
 
+/// The maximum length of an entry's payload in the built-in stores, in bytes. RocksDB does not support
+/// much longer values.
+pub const MAX_ENTRY_BYTES: usize = 1 << 30;
+
 /// One write to a log store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogWrite {
@@ -118,3 +122,15 @@ pub trait LogReader: Send + Sync {
 /// Checks a small part of a log in each step, and yields its size in bytes. It ends at what was
 /// durable when it was created, or after an error.
 pub type LogVerifier = Box<dyn Iterator<Item = Result<u64, StorageError>> + Send>;
+
+/// Fails with the reason if an entry of the group exceeds [`MAX_ENTRY_BYTES`].
+pub(crate) fn check_entry_sizes(group: &[LogWrite]) -> Result<(), String> {
+    for write in group {
+        if let LogWrite::Append(entries) = write
+            && let Some(entry) = entries.iter().find(|entry| entry.payload.len() > MAX_ENTRY_BYTES)
+        {
+            return Err(format!("entry {} exceeds {MAX_ENTRY_BYTES} bytes", entry.index));
+        }
+    }
+    Ok(())
+}

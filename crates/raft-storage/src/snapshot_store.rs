@@ -12,6 +12,17 @@ use bytes::Bytes;
 use crate::error::StorageError;
 use crate::files::ChecksummedFile;
 
+/// The maximum length of a file name in a snapshot, in bytes. Common file systems allow no more.
+pub const MAX_FILE_NAME_BYTES: usize = 255;
+
+/// Whether a file of a snapshot may have this name. It becomes a file in a directory, so the name must
+/// not be a path.
+pub fn is_file_name(name: &str) -> bool {
+    (1..=MAX_FILE_NAME_BYTES).contains(&name.len())
+        && !matches!(name, "." | "..")
+        && !name.contains(['/', '\\', '\0'])
+}
+
 /// Stores snapshots. Of the local snapshots, only the newest complete one and the one being written
 /// are kept.
 pub trait SnapshotStore: Send + Sync {

@@ -8,6 +8,9 @@ use crate::error::StorageError;
 use crate::files::ChecksummedFile;
 use crate::snapshot_store::{SnapshotSink, SnapshotSource};
 
+/// How many files a state on disk keeps open at most, by default.
+pub const STATE_OPEN_FILES: usize = 512;
+
 /// A keyspace of a store, identified by its index in the list of names that the store was opened
 /// with. Keyspaces are independent: the same key can exist in several.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -62,7 +62,7 @@ const REBUILDS: &str = "rebuilds";
 const COMPRESSION_LEVEL: i32 = 1;
 
 /// An object that is larger when it is decompressed is taken for damaged. A recorder writes none.
-const MAX_OBJECT_BYTES: u64 = 1 << 30;
+pub(crate) const MAX_OBJECT_BYTES: usize = 1 << 30;
 
 /// How many objects are deleted at a time.
 const CONCURRENT_DELETES: usize = 16;
@@ -421,7 +421,7 @@ fn compress(bytes: &[u8]) -> Vec<u8> {
 /// Returns `None` if the frame is damaged.
 fn decompress(frame: &[u8]) -> Option<Bytes> {
     let mut bytes = Vec::new();
-    let mut decoder = zstd::Decoder::with_buffer(frame).ok()?.take(MAX_OBJECT_BYTES);
+    let mut decoder = zstd::Decoder::with_buffer(frame).ok()?.take(MAX_OBJECT_BYTES as u64);
     decoder.read_to_end(&mut bytes).ok()?;
     (decoder.limit() > 0).then(|| bytes.into())
 }

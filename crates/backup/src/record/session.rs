@@ -24,7 +24,7 @@ use tonic::{Code, Status, Streaming};
 use super::Recorder;
 use super::decision::{self, Start};
 use super::polls::{Observation, Polls};
-use crate::archive::{End, Head, MISSED_POLLS, NO_RECORDER, seal};
+use crate::archive::{End, Head, MAX_OBJECT_BYTES, MISSED_POLLS, NO_RECORDER, seal};
 use crate::cluster::{Connection, FIRST_KEY, call, random_id};
 use crate::error::{Error, RETRY_BACKOFF, Retries};
 use crate::history::{self, SAMPLED_KEYS, SourceHistory, advance, take_fingerprint};
@@ -36,6 +36,8 @@ const SEGMENT_BYTES: usize = 8 << 20;
 
 /// A revision must fit into one entry of a standby's log, which has up to 32 MiB.
 const MAX_REVISION_BYTES: usize = 30 << 20;
+const _: () =
+    assert!(SEGMENT_BYTES + MAX_REVISION_BYTES < MAX_OBJECT_BYTES, "a segment can be read");
 
 /// The compressed size of the segments that may wait for the archive.
 const QUEUE_BYTES: usize = 64 << 20;

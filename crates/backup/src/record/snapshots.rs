@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Recorder;
 use super::decision::{SnapshotKind, due_snapshot};
-use crate::archive::{Head, SnapshotHash, Snapshots};
+use crate::archive::{Head, MAX_OBJECT_BYTES, SnapshotHash, Snapshots};
 use crate::cluster::{Connection, SCAN_TIMEOUT, call_within, random_id};
 use crate::error::{Error, RETRY_BACKOFF, Retries};
 use crate::history;
@@ -18,6 +18,7 @@ use crate::time::Timestamp;
 
 /// The size of a part of a snapshot.
 const PART_BYTES: usize = 8 << 20;
+const _: () = assert!(PART_BYTES < MAX_OBJECT_BYTES, "a part can be read");
 
 /// The pause after a failed snapshot, which may have cost the source much.
 const SNAPSHOT_BACKOFF: Duration = Duration::from_secs(10);

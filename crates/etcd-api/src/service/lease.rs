@@ -6,7 +6,7 @@ use std::time::Duration;
 use balsa_kv_service::server::RenewalBatch;
 use balsa_kv_statemachine::LeaseId;
 use balsa_kv_statemachine::codec::requests;
-use balsa_memory_budget::Permit;
+use balsa_memory_budget::{Permit, SMALL_BYTES};
 use balsa_proto::etcdserverpb::{self as wire, lease_server::Lease};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use tonic::codegen::BoxStream;
@@ -143,7 +143,7 @@ fn seconds(time: Duration) -> i64 {
 /// A stream's permit grows in blocks of this many renewals. The first block is part of its call.
 const BLOCK_RENEWALS: u64 = 32;
 /// The memory for a block's renewals and responses, in bytes.
-const BLOCK_BYTES: u64 = 4 << 10;
+const BLOCK_BYTES: u64 = SMALL_BYTES;
 
 /// A keep-alive stream. It renews all leases whose requests have arrived in one batch.
 struct KeepAlive {

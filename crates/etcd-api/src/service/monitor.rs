@@ -52,8 +52,6 @@ const SPACE_WAIT: Duration = Duration::from_millis(500);
 
 /// The maximum number of prefixes in a list.
 const MAX_PREFIXES: usize = 100;
-/// Prefixes with less than 1/`PARTS` of the total are omitted.
-const PARTS: u64 = 1000;
 
 /// Reports what a cluster is doing.
 pub(crate) struct MonitorHandler {
@@ -334,7 +332,7 @@ impl Monitor for MonitorHandler {
 }
 
 fn prefixes(summary: &PrefixSummary, depth: usize) -> Vec<wire::Prefix> {
-    let least = summary.total().amount.div_ceil(PARTS);
+    let least = summary.total().amount.div_ceil(PrefixSummary::RESOLUTION);
     let list = summary.list(depth).into_iter().take_while(|usage| usage.amount >= least);
     let list = list.take(MAX_PREFIXES);
     list.map(|usage| wire::Prefix { prefix: usage.prefix, keys: usage.keys, amount: usage.amount })

@@ -28,13 +28,13 @@ use std::time::Duration;
 use balsa_kv_statemachine::{Alarm, AlarmKind, HashKv, KvView, ReadError, Revision};
 use balsa_raft_core::{Membership, NodeId};
 use balsa_raft_net::{Peer, PeerError};
+use balsa_raft_runtime::RETRY_BACKOFF;
 use balsa_raft_runtime::environment::Executor;
 use balsa_raft_runtime::membership::peers;
 use balsa_raft_runtime::{NodeRuntime, OpenedNode, StartError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::RETRY_BACKOFF;
 use crate::calls::{DataHash, HashRequest, PeerCaller};
 use crate::client::{Backend, Inner};
 use crate::error::Error;

@@ -19,6 +19,7 @@ use balsa_kv_statemachine::auth::{
 use balsa_kv_statemachine::standby::StandbyCommand;
 use balsa_kv_statemachine::{KeyRange, KvReader, KvView, Operation};
 use balsa_memory_budget::Meter;
+use balsa_raft_driver::DriverLimits;
 use balsa_raft_runtime::environment::Environment;
 use tokio::sync::{Notify, Semaphore, SetOnce};
 
@@ -28,9 +29,9 @@ use super::tokens::SimpleTokens;
 use super::{Auth, Backend, Client, Consistency, MeteredResponse};
 use crate::error::Error;
 
-/// The maximum number of requests that wait for this node to catch up before they are rejected.
-/// Anyone can send such requests, so they must take only a small share of the 10,000 in flight.
-const MAX_CATCHING_UP: usize = 1000;
+/// Anyone can send requests that wait for this node to catch up. So they may be only this fraction
+/// of the requests that the driver admits, and further ones are rejected.
+const CATCHING_UP_DIVISOR: usize = 10;
 
 /// The settings of passwords and tokens. The defaults are those of etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +56,7 @@ pub(crate) struct NodeAuth {
     pub changed: Arc<Notify>,
     /// Unset while the node may still have to [create `root`](super::root).
     pub initialized: SetOnce<()>,
-    /// See [`MAX_CATCHING_UP`].
+    /// See [`CATCHING_UP_DIVISOR`].
     catching_up: Semaphore,
 }
 
@@ -71,7 +72,9 @@ impl NodeAuth {
             tokens: Arc::new(SimpleTokens::new(settings.token_ttl)),
             changed: Arc::default(),
             initialized: SetOnce::new_with((!has_root_password).then_some(())),
-            catching_up: Semaphore::new(MAX_CATCHING_UP),
+            catching_up: Semaphore::new(
+                DriverLimits::default().admitted_requests as usize / CATCHING_UP_DIVISOR,
+            ),
         };
 
         let tokens = Arc::clone(&auth.tokens);

@@ -13,6 +13,7 @@ use balsa_kv_statemachine::{
     check_grant,
 };
 use balsa_memory_budget::Meter;
+use balsa_raft_runtime::RETRY_BACKOFF;
 use balsa_raft_runtime::environment::watch;
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -20,7 +21,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::reads::counted;
 use super::{Backend, Client, MeteredResponse};
-use crate::RETRY_BACKOFF;
 use crate::calls::LeaseRequest;
 use crate::error::Error;
 

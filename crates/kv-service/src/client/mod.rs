@@ -39,6 +39,7 @@ use std::time::Duration;
 use balsa_kv_statemachine::KvError;
 use balsa_kv_statemachine::auth::{Caller, needs_of_txn};
 use balsa_kv_statemachine::limits::MAX_ALARMS;
+use balsa_kv_statemachine::limits::{DEFAULT_REQUEST_BYTES, DEFAULT_TXN_OPS};
 use balsa_kv_statemachine::watch::WatchCounts;
 use balsa_kv_statemachine::{
     Activity, Alarm, AlarmAction, AlarmRequest, AlarmSource, CompactRequest, CompactResponse,
@@ -48,8 +49,9 @@ use balsa_kv_statemachine::{
 };
 use balsa_memory_budget::{Accounts, Meter, Pools};
 use balsa_raft_core::{Index, NodeId, RoleName, Term};
+use balsa_raft_runtime::config::RaftConfig;
 use balsa_raft_runtime::environment::{Environment, Executor};
-use balsa_raft_runtime::{Diagnosis, NotReady, Replica, ReplicaHandle};
+use balsa_raft_runtime::{Diagnosis, NotReady, Replica, ReplicaHandle, Settings};
 use balsa_raft_storage::StateStore;
 use bytes::Bytes;
 use tokio::sync::{Mutex, Semaphore};
@@ -95,6 +97,11 @@ pub enum Consistency {
     Serializable,
 }
 
+/// How many threads for reads may be taken without a permit: by backups, by a hash, and by the two
+/// loops that serve watches.
+pub(crate) const UNPOOLED_READS: usize =
+    backup::MAX_CONCURRENT_BACKUPS + reads::MAX_HASH_THREADS + 2;
+
 /// The limits of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientLimits {
@@ -109,7 +116,11 @@ pub struct ClientLimits {
 impl Default for ClientLimits {
     /// The defaults of etcd.
     fn default() -> ClientLimits {
-        ClientLimits { timeout: Duration::from_secs(7), request_bytes: 1536 * 1024, txn_ops: 128 }
+        ClientLimits {
+            timeout: Settings::default_request_timeout(&RaftConfig::default()),
+            request_bytes: DEFAULT_REQUEST_BYTES,
+            txn_ops: DEFAULT_TXN_OPS,
+        }
     }
 }
 

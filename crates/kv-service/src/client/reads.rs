@@ -43,7 +43,7 @@ pub(super) const QUICK_READ_BYTES: u64 = 512 << 10;
 const INLINE_KEYS: usize = 16;
 
 /// A hash decompresses every value, so it takes several threads to be as fast as a client expects.
-const MAX_HASH_THREADS: usize = 4;
+pub(super) const MAX_HASH_THREADS: usize = 4;
 
 /// While writes are in flight, a long read offers its core to other threads at this interval.
 const YIELD_INTERVAL: Duration = Duration::from_millis(1);

@@ -25,13 +25,13 @@ use balsa_kv_statemachine::{
     KvError, Lease, LeaseId, LeaseTimeEvent, LeaseTimeRequest, Operation, codec,
 };
 use balsa_raft_core::{LogId, RoleName, Term, Time};
+use balsa_raft_runtime::RETRY_BACKOFF;
 use balsa_raft_runtime::environment::Environment;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Backend, Inner, LeaseTime};
-use crate::RETRY_BACKOFF;
 use crate::calls::{LeaseReply, LeaseRequest, MAX_LEASE_REQUESTS};
 use crate::error::Error;
 

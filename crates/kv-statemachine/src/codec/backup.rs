@@ -9,12 +9,10 @@ use super::auth::{permission_message, read_permission};
 use crate::mvcc::rows::{Change, Value, Version};
 use crate::types::auth::{AuthStatus, User};
 use crate::types::ids::LeaseId;
+use crate::types::limits::MAX_REVISION;
 use crate::types::permissions::{Access, Permission, Role};
 use crate::types::request::GrantLeaseRequest;
 use crate::types::response::KeyValue;
-
-/// No real store counts this far. The limit keeps later increments from overflowing.
-const MAX_COUNT: i64 = 1 << 61;
 
 /// The key of a change's row.
 pub(crate) fn change(at: Change, is_deletion: bool) -> Bytes {
@@ -87,7 +85,7 @@ pub(crate) fn read_key_row(row_key: &[u8], row: Bytes) -> Option<(Change, Bytes,
 
     let is_valid = mod_revision == at.main
         && (1..=mod_revision).contains(&create)
-        && (1..MAX_COUNT).contains(&version);
+        && (1..MAX_REVISION).contains(&version);
     is_valid.then_some((
         at,
         key,
@@ -128,7 +126,7 @@ pub(crate) fn read_auth_status(
 ) -> Option<AuthStatus> {
     let revision = revision.map_or(Ok(1), |mut row| row.try_get_u64()).ok()?.max(1);
     let is_enabled = enabled.is_some_and(|row| row[..] == [1]);
-    (revision < MAX_COUNT as u64).then_some(AuthStatus { is_enabled, revision, disabled_at: 0 })
+    (revision < MAX_REVISION as u64).then_some(AuthStatus { is_enabled, revision, disabled_at: 0 })
 }
 
 pub(crate) fn user(name: &str, user: &User) -> Vec<u8> {

@@ -15,7 +15,7 @@ use super::rows::{
 use crate::mvcc::counts::{BUCKET_MAX, KeyCounts};
 use crate::mvcc::pages::PageCounts;
 use crate::types::error::{ExecError, KvError};
-use crate::types::limits::{MAX_SCANS, READ_ROW_OVERHEAD};
+use crate::types::limits::{DEFAULT_TXN_OPS, MAX_SCANS, READ_ROW_OVERHEAD};
 use crate::types::request::{KeyRange, TxnRequest};
 
 /// A readable state: committed, or in the middle of a transaction.
@@ -378,7 +378,10 @@ impl ReadBudget {
 
     /// A budget of this many bytes, and the scans that a transaction is entitled to.
     pub(crate) fn for_txn(bytes: u64, txn: &TxnRequest) -> ReadBudget {
-        ReadBudget { bytes, scans: MAX_SCANS * txn.longest_list().div_ceil(128).max(1) as u64 }
+        ReadBudget {
+            bytes,
+            scans: MAX_SCANS * (txn.longest_list() as u64).div_ceil(DEFAULT_TXN_OPS).max(1),
+        }
     }
 }
 

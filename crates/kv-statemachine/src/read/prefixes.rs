@@ -29,10 +29,14 @@ const SEPARATORS: [u8; 2] = *b"/:";
 const MAX_LEVELS: usize = 8;
 /// The longest prefix, in bytes.
 const MAX_PREFIX_BYTES: usize = 256;
-/// How many prefixes are kept. Given [`MAX_LEVELS`], no prefix with more than 0.1 % of the total is
-/// dropped: half of the kept prefixes are at least as large as any dropped one, and a key counts
-/// toward at most eight of them.
+/// How many prefixes are kept. No prefix above [`PrefixSummary::RESOLUTION`] is dropped: half of the
+/// kept prefixes are at least as large as any dropped one, and a key counts toward at most
+/// [`MAX_LEVELS`] of them.
 const MAX_PREFIXES: usize = 20_000;
+const _: () = assert!(
+    MAX_PREFIXES / 2 >= MAX_LEVELS * PrefixSummary::RESOLUTION as usize,
+    "no large prefix is dropped"
+);
 
 /// How many bytes of keys and values one call to [`KvView::count_space`] reads.
 const CHUNK_BYTES: usize = 8 << 20;
@@ -135,6 +139,9 @@ pub struct PrefixSummary {
 }
 
 impl PrefixSummary {
+    /// A prefix may be missing if it has less than the total divided by this number.
+    pub const RESOLUTION: u64 = 1000;
+
     /// The usage of all keys.
     pub fn total(&self) -> &PrefixUsage {
         &self.prefixes[0]

@@ -28,8 +28,8 @@ use crate::types::auth::Caller;
 use crate::types::error::ReadError;
 use crate::types::ids::LeaseId;
 use crate::types::limits::{
-    CHANGED_ROW_OVERHEAD, MAX_TOUCHED_BYTES, READ_ROW_OVERHEAD, SMALL_DELETION_BYTES,
-    UNMEASURED_BYTES,
+    CHANGED_ROW_OVERHEAD, DELETION_COPIES, MAX_TOUCHED_BYTES, READ_ROW_OVERHEAD,
+    SMALL_DELETION_BYTES, UNMEASURED_BYTES,
 };
 use crate::types::permissions::RequiredPermission;
 use crate::types::request::{
@@ -445,5 +445,5 @@ impl LatestView {
 /// A key is written four times: in `changes`, in `marks`, and in the tombstones of `latest` and
 /// `marks`. Each row adds its revision.
 fn written_by_delete(row_bytes: u64, keys: u64) -> u64 {
-    row_bytes.saturating_mul(4).saturating_add(64 * keys)
+    row_bytes.saturating_mul(DELETION_COPIES).saturating_add(64 * keys)
 }

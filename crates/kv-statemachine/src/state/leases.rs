@@ -39,7 +39,9 @@ use crate::mvcc::overlay::Overlay;
 use crate::mvcc::rows::{LEASES, Version, corrupt};
 use crate::types::error::{ExecError, KvError};
 use crate::types::ids::LeaseId;
-use crate::types::limits::{CHANGED_ROW_OVERHEAD, MAX_TOUCHED_BYTES};
+use crate::types::limits::{
+    CHANGED_ROW_OVERHEAD, DELETION_COPIES, MAX_TOUCHED_BYTES, SMALL_DELETION_BYTES,
+};
 use crate::types::request::PutRequest;
 use crate::types::response::Lease;
 
@@ -122,6 +124,7 @@ const LARGE: &[u8] = b"s";
 
 /// A lease of at least this size has an `s` row. Deleting any other is a small deletion.
 const LARGE_BYTES: u64 = 1 << 20;
+const _: () = assert!(DELETION_COPIES * LARGE_BYTES <= SMALL_DELETION_BYTES, "any lease can end");
 
 /// The lengths of the two rows that each lease has, `l` and `r`, with their keys.
 pub(crate) const ROW_LENGTHS: [usize; 2] = [9 + 40, 9 + 8];

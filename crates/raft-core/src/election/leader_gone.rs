@@ -35,6 +35,7 @@ impl LeaderExit {
 const RANK_STEP: Duration = Duration::from_millis(25);
 /// The maximum jitter of that delay.
 const RANK_JITTER: Duration = Duration::from_millis(10);
+const _: () = assert!(RANK_JITTER.as_nanos() < RANK_STEP.as_nanos(), "the jitter keeps the order");
 /// The minimum backoff after a rejected or split pre-vote.
 const RETRY_MIN: Duration = Duration::from_millis(30);
 /// The maximum backoff before the next pre-vote.

@@ -17,7 +17,7 @@ use balsa_raft_core::{
     MembershipDecodeError, Message, NodeId, RecentTransfers, RequestId, Round, SnapshotMeta, Term,
     TransferId,
 };
-use balsa_raft_storage::Chunk;
+use balsa_raft_storage::{Chunk, MAX_ENTRY_BYTES, is_file_name};
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message as _;
 
@@ -27,15 +27,15 @@ use crate::frame::{
 };
 
 pub use balsa_proto::append::MAX_ENTRIES;
+pub use balsa_raft_storage::MAX_FILE_NAME_BYTES;
 
 /// The largest frame that is decoded, in bytes.
 pub const MAX_FRAME_BYTES: usize = 64 << 20;
 /// A frame can contain at least this many bytes of commands, besides everything else in it.
 pub const MAX_CONTENT_BYTES: usize = MAX_FRAME_BYTES / 2;
+const _: () = assert!(MAX_FRAME_BYTES <= MAX_ENTRY_BYTES, "a follower can store any entry");
 /// The maximum size of a chunk of a snapshot, in bytes.
-pub const MAX_CHUNK_BYTES: usize = 4 << 20;
-/// The maximum length of a file name in a snapshot, in bytes.
-pub const MAX_FILE_NAME_BYTES: usize = 255;
+pub const MAX_CHUNK_BYTES: usize = MAX_CONTENT_BYTES / 8;
 /// The maximum term, index, round or counter. No cluster reaches it. A higher number is invalid,
 /// since further counting could overflow.
 pub const MAX_NUMBER: u64 = i64::MAX as u64;
@@ -608,14 +608,8 @@ fn membership(at: LogId, format: u8, bytes: &[u8]) -> Result<Membership, DecodeE
     Membership::decode(format, bytes).map_err(|why| DecodeError::BadMembership { at, why })
 }
 
-/// A file of a snapshot becomes a file in a directory, so its name must not be a path.
 fn file_name(name: String) -> Result<String, DecodeError> {
-    let plain = !name.is_empty()
-        && name.len() <= MAX_FILE_NAME_BYTES
-        && name != "."
-        && name != ".."
-        && !name.contains(['/', '\\', '\0']);
-    if plain { Ok(name) } else { Err(DecodeError::BadFileName(name)) }
+    if is_file_name(&name) { Ok(name) } else { Err(DecodeError::BadFileName(name)) }
 }
 
 fn log_id_from_wire(position: Option<wire::LogId>) -> Result<LogId, DecodeError> {

@@ -35,7 +35,7 @@ use crate::error::StorageError;
 use crate::state_store::{Keyspace, Order, Scan};
 
 /// A longer key is split, in bytes.
-const HEAD_BYTES: usize = 1 << 10;
+pub(super) const HEAD_BYTES: usize = 1 << 10;
 
 /// The length of each further part of a key, in bytes.
 pub(super) const SEGMENT_BYTES: usize = 16 << 10;

@@ -6,9 +6,9 @@ use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, LogLevel, Options,
 };
 
-use super::long_keys::SEGMENT_BYTES;
+use super::long_keys::{HEAD_BYTES, SEGMENT_BYTES};
 use crate::error::StorageError;
-use crate::state_store::DamageObserver;
+use crate::state_store::{DamageObserver, STATE_OPEN_FILES};
 
 /// Tuning options for the memory, files and threads of a [`RocksState`].
 ///
@@ -47,7 +47,7 @@ impl Default for RocksOptions {
             block_cache_bytes: 256 * 1024 * 1024,
             write_buffer_bytes: 64 * 1024 * 1024,
             background_jobs: 2,
-            max_open_files: 512,
+            max_open_files: STATE_OPEN_FILES as u32,
             bloom_filter_keyspaces: Vec::new(),
             scanned_keyspaces: Vec::new(),
             appended_keyspaces: Vec::new(),
@@ -90,7 +90,7 @@ const SLOWDOWN: &str = "delayed_write_rate=268435456";
 const TABLE_CHECKSUMS: &str = "file_checksum_gen_factory=FileChecksumGenCrc32cFactory";
 
 /// The size of a partition of a file's index, in bytes. It holds 16 of the longest keys.
-const INDEX_PARTITION_BYTES: usize = 16 << 10;
+const INDEX_PARTITION_BYTES: usize = 16 * HEAD_BYTES;
 
 /// The maximum number of memtables per keyspace, including the active one. A checkpoint needs an
 /// extra one, which must not stall commits.

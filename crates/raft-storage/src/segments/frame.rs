@@ -41,7 +41,7 @@
 use std::io;
 
 use balsa_raft_core::{
-    Entry, EntryKind, HardState, Index, LogId, NodeId, RequestId, SnapshotMeta, Term,
+    Entry, EntryKind, HardState, Index, LogId, LogSizes, NodeId, RequestId, SnapshotMeta, Term,
 };
 use bytes::{Buf, BufMut, Bytes};
 
@@ -51,6 +51,7 @@ use crate::log_store::LogWrite;
 
 /// The alignment of frames: the smallest unit that a disk writes, in bytes.
 pub const SECTOR: u64 = 512;
+const _: () = assert!(SECTOR <= LogSizes::WRITE_OVERHEAD, "the core counts the padding of a frame");
 
 const FRAME: &[u8; 4] = b"BFRM";
 const IDLE_MARKER: &[u8; 4] = b"BIDL";
@@ -59,9 +60,6 @@ const TRAILER: usize = 4;
 
 /// The maximum length of a frame's payload, in bytes. A single longer entry gets its own frame.
 pub(super) const MAX_PAYLOAD_BYTES: usize = 64 * 1024 * 1024;
-
-/// The maximum length of an entry's payload, in bytes.
-pub(super) const MAX_ENTRY_BYTES: usize = 1024 * 1024 * 1024;
 
 // The kinds of writes in a payload.
 const HARD_STATE: u8 = 1;

@@ -53,7 +53,7 @@ use std::sync::Arc;
 
 use balsa_raft_core::{HardState, Index, LogSummary, NodeId, SnapshotMeta, planted};
 
-use self::frame::{FrameHeader, MAX_ENTRY_BYTES, MAX_PAYLOAD_BYTES, WritePart, split_into_frames};
+use self::frame::{FrameHeader, MAX_PAYLOAD_BYTES, WritePart, split_into_frames};
 use self::reader::{LiveReader, Location, LogIndex, SharedIndex};
 use self::recovery::Recovery;
 use self::salvage::Salvage;
@@ -61,7 +61,7 @@ use self::segment::{Chain, SegmentFile, SegmentHeader, SegmentName};
 use crate::error::StorageError;
 use crate::files::{Files, scaled};
 use crate::log_factory::{LogDirectory, LogFactory, LogLoss, ReadOnlyLog, SalvagedLog};
-use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
+use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog, check_entry_sizes};
 use crate::progress::{LogProgress, ProgressFile};
 
 pub use self::frame::SECTOR;
@@ -309,19 +309,7 @@ impl SegmentLog {
     }
 
     fn write_group(&mut self, group: &[LogWrite]) -> Result<(), StorageError> {
-        let entries = group.iter().flat_map(|write| match write {
-            LogWrite::Append(entries) => &entries[..],
-            _ => &[],
-        });
-        for entry in entries {
-            if entry.payload.len() > MAX_ENTRY_BYTES {
-                let length = entry.payload.len();
-                return Err(self.invalid_input(format!(
-                    "entry {} of {length} bytes exceeds the limit of {MAX_ENTRY_BYTES}",
-                    entry.index
-                )));
-            }
-        }
+        check_entry_sizes(group).map_err(|why| self.invalid_input(why))?;
 
         for parts in split_into_frames(group, MAX_PAYLOAD_BYTES) {
             self.write_frame(&parts)?;

@@ -10,9 +10,7 @@ use super::manifest::{FileRecord, MANIFEST, Manifest};
 use super::registry::{Registry, StoredSnapshot};
 use crate::error::StorageError;
 use crate::files::File;
-
-/// The longest file name that common file systems allow, in bytes.
-const MAX_NAME_BYTES: usize = 255;
+use crate::snapshot_store::is_file_name;
 
 /// How many bytes are read at a time to compute a checksum.
 const BUFFER_BYTES: usize = 256 * 1024;
@@ -218,10 +216,8 @@ impl Drop for SnapshotBuilder {
 
 /// Returns why a file name is invalid, if it is.
 fn find_error(name: &str) -> Option<&'static str> {
-    if name.is_empty() || name.len() > MAX_NAME_BYTES {
-        Some("a name must be 1 to 255 bytes long")
-    } else if name.contains(['/', '\\', '\0']) || name == "." || name == ".." {
-        Some("it must be a file name, not a path")
+    if !is_file_name(name) {
+        Some("it must be a file name of 1 to 255 bytes, not a path")
     } else if name == MANIFEST {
         Some("this name is reserved for the manifest")
     } else {

@@ -1,5 +1,6 @@
 //! Tests of the repository itself: crate dependencies, source conventions, and paths in documents.
 
+mod constants;
 mod conventions;
 mod dependencies;
 mod documents;

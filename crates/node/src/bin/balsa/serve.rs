@@ -39,7 +39,7 @@ const EXIT_DISK: u8 = 74;
 /// The exit code if the node must not be restarted before an operator has acted: `EX_CONFIG`.
 const EXIT_NEEDS_OPERATOR: u8 = 78;
 /// The shutdown timeout. A longer shutdown means that a disk is hanging.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a successor checks whether the data directory is free.
 const LOCK_POLL: Duration = Duration::from_millis(20);
 /// A signal within this time of the first one is treated as a duplicate.

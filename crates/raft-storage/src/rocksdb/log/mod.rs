@@ -56,16 +56,13 @@ use self::rows::{Group, HEAD, Head};
 use crate::error::StorageError;
 use crate::files::{OsFiles, scaled};
 use crate::log_factory::{LogDirectory, LogFactory, LogLoss, ReadOnlyLog};
-use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
+use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog, check_entry_sizes};
 use crate::progress::{LogProgress, ProgressFile};
 use crate::rocksdb::database::{RocksHandle, corrupt, failed, invalid_input};
 use crate::rocksdb::directory;
 
 /// The name of the database's directory.
 const DATABASE: &str = "db";
-
-/// The maximum length of an entry's payload, in bytes. RocksDB does not support much longer values.
-const MAX_ENTRY_BYTES: usize = 1024 * 1024 * 1024;
 
 /// A node's memtable is at most the file system's size divided by this number. The disk may hold
 /// the WALs of two memtables and the file of one that is being flushed.
@@ -254,6 +251,8 @@ impl RocksLog {
     }
 
     fn write_group(&mut self, writes: &[LogWrite]) -> Result<(), StorageError> {
+        check_entry_sizes(writes).map_err(|why| self.invalid_input(why))?;
+
         let number = self.head.group.number + 1;
         let mut group =
             GroupBuilder { number, batch: WriteBatch::default(), written: BTreeMap::new() };
@@ -330,14 +329,6 @@ impl RocksLog {
         }
 
         for entry in entries {
-            if entry.payload.len() > MAX_ENTRY_BYTES {
-                return Err(self.invalid_input(format!(
-                    "entry {} of {} bytes exceeds the limit of {MAX_ENTRY_BYTES}",
-                    entry.index,
-                    entry.payload.len()
-                )));
-            }
-
             self.log.append(entry).map_err(|broken| StorageError::BrokenLog {
                 file: self.path().display().to_string(),
                 broken,

@@ -22,7 +22,7 @@ use self::directory::ClusterDirectory;
 use self::process::{NodeProcess, State};
 use crate::flags::DevConfig;
 use crate::help;
-use crate::serve::EXIT_FAILURE;
+use crate::serve::{self, EXIT_FAILURE};
 
 /// The cluster token of all nodes.
 const TOKEN: &str = "balsa-dev";
@@ -32,11 +32,11 @@ const MAKE_COMMAND: &str = "BALSA_DEV_MAKE_COMMAND";
 /// How often to check the children.
 const POLL: Duration = Duration::from_millis(50);
 /// How long to wait for the children of a killed `balsa dev` to stop.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+const RELEASE_TIMEOUT: Duration = serve::STOP_TIMEOUT;
 /// A node that is not ready after this time is reported, and the cluster goes on without it.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the children may take to stop.
-const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the children may take to stop. They give up by themselves before that.
+const STOP_TIMEOUT: Duration = serve::STOP_TIMEOUT.saturating_add(Duration::from_secs(5));
 
 /// Why the cluster is not running.
 #[derive(Debug, thiserror::Error)]

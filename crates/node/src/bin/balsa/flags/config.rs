@@ -26,8 +26,6 @@ const MAX_ELECTION_TIMEOUT: Duration = Duration::from_secs(50);
 /// The flags that only a new cluster uses.
 const BOOTSTRAP_FLAGS: [Flag; 3] =
     [INITIAL_ADVERTISE_PEER_URLS, INITIAL_CLUSTER, INITIAL_CLUSTER_TOKEN];
-/// The request timeout, before adding two election timeouts for an election during a write.
-const REQUEST_TIME: Duration = Duration::from_secs(5);
 
 /// Listen addresses, and whether each uses TLS.
 pub(crate) type Sockets = Vec<(ListenAddress, Encryption)>;
@@ -156,7 +154,7 @@ impl Settings {
             .client_urls(&self.client_urls)
             .bump_revision(self.revision_bump)
             .client_limits(ClientLimits {
-                timeout: REQUEST_TIME + 2 * self.raft.election_timeout,
+                timeout: balsa_raft_runtime::Settings::default_request_timeout(&self.raft),
                 request_bytes: self.api.request_bytes,
                 txn_ops: self.api.txn_ops,
             });
