@@ -21,7 +21,9 @@ use balsa_raft_core::{
 use balsa_raft_storage::{RawStateMachine, SnapshotStore, StorageError};
 
 use crate::error::FatalError;
-use crate::queues::{ApplyInbox, ApplyItem, Notice, Output, PreparedSnapshot, PurgeBound};
+use crate::queues::{
+    ApplyInbox, ApplyItem, Notice, Output, PreparedSnapshot, PurgeBound, WaitTarget,
+};
 use crate::request::{Completion, IndeterminateReason, RejectReason, RequestError, Waiter};
 
 /// Owns the state machine and the clients that wait for it.
@@ -166,25 +168,8 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
     /// Fails all waiting clients, because the node is stopping.
     pub fn abandon(&mut self, inbox: &mut ApplyInbox, out: &mut Output<S::Reply>) {
         for item in inbox.items.drain(..) {
-            match item {
-                ApplyItem::AwaitPosition { position, waiter } => {
-                    self.waiters.add(waiter, WaitTarget::LogId(position));
-                }
-                ApplyItem::AwaitForwarded(waiter, term) => {
-                    self.waiters.add(waiter, WaitTarget::Forwarded(term))
-                }
-                ApplyItem::AwaitRead { index, waiter } => {
-                    self.waiters.add(waiter, WaitTarget::Read(index));
-                }
-                ApplyItem::Entries(_)
-                | ApplyItem::EntriesAhead(_)
-                | ApplyItem::Synced(_)
-                | ApplyItem::ForwardRejected { .. }
-                | ApplyItem::Expired(_)
-                | ApplyItem::TakeSnapshot
-                | ApplyItem::SnapshotWritten(_)
-                | ApplyItem::InstallSnapshot(_)
-                | ApplyItem::Flush => {}
+            if let ApplyItem::Await(waiter, target) = item {
+                self.waiters.add(waiter, target);
             }
         }
 
@@ -214,15 +199,11 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
                 ApplyItem::EntriesAhead(entries) => self.add_entries(entries),
                 ApplyItem::Synced(index) => self.on_synced(index)?,
                 // The client's entry comes later, so the batch need not be applied first.
-                ApplyItem::AwaitPosition { position, waiter } => {
-                    self.waiters.add(waiter, WaitTarget::LogId(position));
-                }
-                ApplyItem::AwaitForwarded(waiter, term) => {
-                    self.waiters.add(waiter, WaitTarget::Forwarded(term))
-                }
-                ApplyItem::AwaitRead { index, waiter } => {
-                    self.waiters.add(waiter, WaitTarget::Read(index));
-                    self.serve_reads(out);
+                ApplyItem::Await(waiter, target) => {
+                    self.waiters.add(waiter, target);
+                    if let WaitTarget::Read(_) = target {
+                        self.serve_reads(out);
+                    }
                 }
                 ApplyItem::ForwardRejected { ticket, reason } => {
                     self.apply(out)?;
@@ -557,17 +538,6 @@ struct Waiters {
     by_position: BTreeMap<(Index, Term), Ticket>,
     by_read: BTreeSet<(Index, Ticket)>,
     forwarded: BTreeSet<Ticket>,
-}
-
-/// What a client waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum WaitTarget {
-    /// The entry at this position.
-    LogId(LogId),
-    /// The entry with the client's ticket, whose index is unknown. It can only have this term.
-    Forwarded(Term),
-    /// Any state that includes this index.
-    Read(Index),
 }
 
 impl Waiters {

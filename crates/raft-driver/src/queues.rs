@@ -116,6 +116,18 @@ pub struct ApplyInbox {
     pub items: VecDeque<ApplyItem>,
 }
 
+/// What a client waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WaitTarget {
+    /// The entry at this position.
+    LogId(LogId),
+    /// The entry with the client's ticket, whose index is unknown. It can only have this term, in
+    /// which the write was forwarded, so an entry from a later term ends the wait too.
+    Forwarded(Term),
+    /// Any state that includes this index.
+    Read(Index),
+}
+
 /// A task of the apply worker.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ApplyItem {
@@ -125,23 +137,8 @@ pub enum ApplyItem {
     EntriesAhead(Vec<Entry>),
     /// The entries up to this index are on this node's disk.
     Synced(Index),
-    /// Respond to this client once the entry at this position is applied.
-    AwaitPosition {
-        /// The entry.
-        position: LogId,
-        /// The client.
-        waiter: Waiter,
-    },
-    /// Respond to this client once the entry with its ticket is applied, or an entry from a later
-    /// term than the given one, in which the write was forwarded.
-    AwaitForwarded(Waiter, Term),
-    /// Respond to this client once the index is applied.
-    AwaitRead {
-        /// The index.
-        index: Index,
-        /// The client.
-        waiter: Waiter,
-    },
+    /// Respond to this client once what it waits for is applied.
+    Await(Waiter, WaitTarget),
     /// The leader rejected a forwarded write.
     ForwardRejected {
         /// The write.
@@ -349,7 +346,7 @@ impl<R> Output<R> {
     pub fn is_urgent_for(&self, worker: Worker) -> bool {
         // Clients that wait for an entry can be registered when the entry arrives.
         let can_wait = |item: &ApplyItem| {
-            matches!(item, ApplyItem::AwaitPosition { .. } | ApplyItem::AwaitForwarded(..))
+            matches!(item, ApplyItem::Await(_, WaitTarget::LogId(_) | WaitTarget::Forwarded(_)))
         };
         match worker {
             Worker::Raft => !self.responded.is_empty() || !self.completions.is_empty(),
@@ -527,9 +524,9 @@ mod tests {
             output.is_urgent_for(Worker::Apply)
         };
         let position = LogId::new(1, 1);
-        assert!(!is_urgent(ApplyItem::AwaitPosition { position, waiter: waiter() }));
-        assert!(!is_urgent(ApplyItem::AwaitForwarded(waiter(), Term(1))));
-        assert!(is_urgent(ApplyItem::AwaitRead { index: Index(1), waiter: waiter() }));
+        assert!(!is_urgent(ApplyItem::Await(waiter(), WaitTarget::LogId(position))));
+        assert!(!is_urgent(ApplyItem::Await(waiter(), WaitTarget::Forwarded(Term(1)))));
+        assert!(is_urgent(ApplyItem::Await(waiter(), WaitTarget::Read(Index(1)))));
         assert!(is_urgent(ApplyItem::Entries(Vec::new())));
     }
 

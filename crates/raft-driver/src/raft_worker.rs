@@ -39,7 +39,7 @@ use balsa_raft_net::{ForwardRejection, Frame, FrameBody, HandshakeError, Transpo
 use balsa_raft_storage::Validator;
 use bytes::Bytes;
 
-use crate::queues::{ApplyItem, FetchItem, Notice, Output, RaftInbox};
+use crate::queues::{ApplyItem, FetchItem, Notice, Output, RaftInbox, WaitTarget};
 use crate::request::{
     Completion, IndeterminateReason, LogTail, MAX_COMMAND_BYTES, RejectReason, Request,
     RequestBody, RequestError, Response, Timeout, Waiter,
@@ -420,7 +420,7 @@ impl RaftWorker {
         };
         let (node, incarnation) = self.own;
         let request = RequestId { node, incarnation, counter: client.ticket.0 };
-        out.apply.push(ApplyItem::AwaitForwarded(client, self.term));
+        out.apply.push(ApplyItem::Await(client, WaitTarget::Forwarded(self.term)));
         let body = FrameBody::Forward { term: self.term, request, format, payload };
         out.outgoing.frames.push((leader, Frame::new(body)));
     }
@@ -599,11 +599,11 @@ impl RaftWorker {
     fn respond_to_client<R>(&mut self, client: Waiter, reply: Reply, out: &mut Output<R>) {
         let result = match reply {
             Reply::Accepted(position) => {
-                out.apply.push(ApplyItem::AwaitPosition { position, waiter: client });
+                out.apply.push(ApplyItem::Await(client, WaitTarget::LogId(position)));
                 return;
             }
             Reply::ReadAt(index) if index > self.applied => {
-                out.apply.push(ApplyItem::AwaitRead { index, waiter: client });
+                out.apply.push(ApplyItem::Await(client, WaitTarget::Read(index)));
                 return;
             }
             Reply::ReadAt(_) => Ok(Completion::Readable(self.applied)),

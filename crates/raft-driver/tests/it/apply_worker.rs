@@ -5,7 +5,7 @@ use balsa_raft_core::{
     SnapshotMeta, Term, Ticket,
 };
 use balsa_raft_driver::apply_worker::ApplyWorker;
-use balsa_raft_driver::queues::{ApplyInbox, ApplyItem, Output, PurgeBound};
+use balsa_raft_driver::queues::{ApplyInbox, ApplyItem, Output, PurgeBound, WaitTarget};
 use balsa_raft_driver::request::{
     CallId, Completion, IndeterminateReason, RejectReason, RequestError, Waiter,
 };
@@ -68,12 +68,12 @@ fn waiter(ticket: u64) -> Waiter {
 
 /// Registers a client that waits for its write at this position to be applied.
 fn await_position(ticket: u64, term: u64, index: u64) -> ApplyItem {
-    ApplyItem::AwaitPosition { position: LogId::new(term, index), waiter: waiter(ticket) }
+    ApplyItem::Await(waiter(ticket), WaitTarget::LogId(LogId::new(term, index)))
 }
 
 /// Registers a read that waits for this index to be applied.
 fn await_read(ticket: u64, index: u64) -> ApplyItem {
-    ApplyItem::AwaitRead { index: Index(index), waiter: waiter(ticket) }
+    ApplyItem::Await(waiter(ticket), WaitTarget::Read(Index(index)))
 }
 
 fn written(term: u64, index: u64, text: &str) -> Result<Completion<Reply>, RequestError> {
@@ -141,7 +141,7 @@ fn a_forwarded_write_is_recognized_by_the_id_in_its_entry() {
     let earlier_start = RequestId { incarnation: Incarnation(6), ..own };
     let other_node = RequestId { node: NodeId(2), ..own };
     let items = vec![
-        ApplyItem::AwaitForwarded(waiter(4), Term(1)),
+        ApplyItem::Await(waiter(4), WaitTarget::Forwarded(Term(1))),
         ApplyItem::Entries(vec![forwarded(1, earlier_start), forwarded(2, other_node)]),
     ];
     assert_eq!(fixture.run(items), [], "ids of other nodes and earlier incarnations do not match");
@@ -154,8 +154,8 @@ fn a_forwarded_write_is_recognized_by_the_id_in_its_entry() {
 fn a_forwarded_write_is_rejected_once_an_entry_of_a_later_term_is_applied() {
     let mut fixture = Fixture::new();
     let items = vec![
-        ApplyItem::AwaitForwarded(waiter(1), Term(1)),
-        ApplyItem::AwaitForwarded(waiter(2), Term(2)),
+        ApplyItem::Await(waiter(1), WaitTarget::Forwarded(Term(1))),
+        ApplyItem::Await(waiter(2), WaitTarget::Forwarded(Term(2))),
         ApplyItem::Entries(vec![entry(1, 1, "a")]),
     ];
     assert_eq!(fixture.run(items), []);
@@ -165,7 +165,7 @@ fn a_forwarded_write_is_rejected_once_an_entry_of_a_later_term_is_applied() {
 #[test]
 fn a_forwarded_write_fails_with_the_rejection_of_the_leader() {
     let mut fixture = Fixture::new();
-    let forwarded = ApplyItem::AwaitForwarded(waiter(1), Term(1));
+    let forwarded = ApplyItem::Await(waiter(1), WaitTarget::Forwarded(Term(1)));
     let reason = Rejection::NotLeader;
     let responses =
         fixture.run(vec![forwarded, ApplyItem::ForwardRejected { ticket: Ticket(1), reason }]);
@@ -188,7 +188,7 @@ fn after_a_timeout_a_write_is_unknown_and_a_read_is_rejected() {
     let items = vec![
         await_position(1, 1, 1),
         await_read(2, 1),
-        ApplyItem::AwaitForwarded(waiter(3), Term(1)),
+        ApplyItem::Await(waiter(3), WaitTarget::Forwarded(Term(1))),
         ApplyItem::Expired(Ticket(1)),
         ApplyItem::Expired(Ticket(2)),
         ApplyItem::Expired(Ticket(3)),

@@ -9,7 +9,7 @@ use balsa_raft_core::{
 use balsa_raft_driver::apply_worker::ApplyWorker;
 use balsa_raft_driver::fetch_worker::FetchWorker;
 use balsa_raft_driver::log_worker::LogWorker;
-use balsa_raft_driver::queues::{ApplyItem, Inboxes, Output, PurgeBound};
+use balsa_raft_driver::queues::{ApplyItem, Inboxes, Output, PurgeBound, WaitTarget};
 use balsa_raft_driver::recovery::{RecoveredState, Stores, recover};
 use balsa_raft_driver::request::{CallId, RejectReason, RequestError, Waiter};
 use balsa_raft_driver::{DriverLimits, FatalError, Worker};
@@ -203,7 +203,7 @@ fn a_write_of_an_older_term_after_the_snapshot_fails_as_rejected() {
     let mut workers = Workers::new(&disks_behind(1));
     let waiter = Waiter { ticket: Ticket(1), call: CallId(1) };
     let position = LogId::new(1, COVERED + 5);
-    workers.inboxes.apply.items.push_front(ApplyItem::AwaitPosition { position, waiter });
+    workers.inboxes.apply.items.push_front(ApplyItem::Await(waiter, WaitTarget::LogId(position)));
     let mut random = Random::new(1);
     while workers.run_worker(&mut random).expect("run worker") {}
     let results: Vec<_> =

@@ -7,7 +7,7 @@ use balsa_raft_core::{
     PersistentState, Raft, Rejection, RequestId, Round, SnapshotMeta, StopReason, Term, Ticket,
     Time, WriteOp, WriteSeq,
 };
-use balsa_raft_driver::queues::{ApplyItem, Notice, Output, RaftInbox};
+use balsa_raft_driver::queues::{ApplyItem, Notice, Output, RaftInbox, WaitTarget};
 use balsa_raft_driver::raft_worker::RaftWorker;
 use balsa_raft_driver::request::{
     CallId, Completion, IndeterminateReason, MAX_COMMAND_BYTES, RejectReason, Request, RequestBody,
@@ -251,7 +251,7 @@ fn a_read_waits_until_its_index_is_applied() {
         receive_at(worker, now, message(PEER, heartbeat_ack(Round(round))))
     };
     let out = read(&mut worker, 1);
-    assert!(matches!(out.apply[..], [ApplyItem::AwaitRead { index: Index(1), .. }]));
+    assert!(matches!(out.apply[..], [ApplyItem::Await(_, WaitTarget::Read(Index(1)))]));
     complete(&mut worker, now, Event::Applied(Index(1)));
     assert_eq!(results(read(&mut worker, 2)), [Ok(Completion::Readable(Index(1)))]);
 }

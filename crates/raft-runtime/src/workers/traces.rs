@@ -28,7 +28,7 @@ use std::time::SystemTime;
 
 use balsa_panics::lock;
 use balsa_raft_core::{Body, Event, Index, LogId, RequestId, Ticket, WriteOp, WriteSeq};
-use balsa_raft_driver::queues::{ApplyItem, Output};
+use balsa_raft_driver::queues::{ApplyItem, Output, WaitTarget};
 use balsa_raft_driver::request::{CallId, Completion, RequestError};
 use balsa_raft_net::{Frame, FrameBody, TraceContext, TracedWrite};
 
@@ -220,8 +220,8 @@ impl Tracer {
         let mut forwarding = BTreeMap::new();
         for item in items {
             let (waiter, entry) = match item {
-                ApplyItem::AwaitPosition { position, waiter } => (waiter, Some(*position)),
-                ApplyItem::AwaitForwarded(waiter, _) => (waiter, None),
+                ApplyItem::Await(waiter, WaitTarget::LogId(position)) => (waiter, Some(*position)),
+                ApplyItem::Await(waiter, WaitTarget::Forwarded(_)) => (waiter, None),
                 _ => continue,
             };
             let Some((trace, start)) = self.calls.get(&waiter.call) else { continue };
