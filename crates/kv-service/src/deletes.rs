@@ -11,10 +11,12 @@ use std::time::Duration;
 
 use balsa_kv_statemachine::Operation;
 use balsa_kv_statemachine::limits::{MAX_DELETION_BYTES, SMALL_DELETION_BYTES};
+use balsa_raft_runtime::space::MAX_REPORT_DELAY;
 use tokio::time::Instant;
 
-/// For how long an applied delete may be missing from the members' reports of their free space.
-const REPORT_DELAY: Duration = Duration::from_millis(600);
+/// For how long an applied delete may be missing from the members' reports of their free space,
+/// including the time that a report is on its way.
+const REPORT_DELAY: Duration = MAX_REPORT_DELAY.saturating_add(Duration::from_millis(50));
 
 /// What the deletes at this member may write. It does no I/O.
 pub(crate) struct DeleteBudget {

@@ -47,7 +47,7 @@ use crate::workers::WorkerHandle;
 /// The range of the time between two reports, in milliseconds. It varies, so that the reports do
 /// not fall into step with the period of a CPU quota.
 const MIN_INTERVAL_MS: u64 = 200;
-const MAX_INTERVAL_MS: u64 = 300;
+pub(crate) const MAX_INTERVAL_MS: u64 = 300;
 /// A member is out of reach once five of its reports are missing.
 pub(crate) const MAX_REPORT_AGE: Duration = Duration::from_millis(5 * MAX_INTERVAL_MS);
 /// How many of the latest measurements make up a delay.

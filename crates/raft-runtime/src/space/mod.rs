@@ -48,6 +48,11 @@ use snapshots::SnapshotSchedule;
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_INTERVAL: Duration = Duration::from_millis(250);
 
+/// For how long a write to a member's disk may be missing from its health reports: until its next
+/// check of the disk, and then until its next report.
+pub const MAX_REPORT_DELAY: Duration =
+    MAX_INTERVAL.saturating_add(Duration::from_millis(crate::health::MAX_INTERVAL_MS));
+
 /// How much space a node keeps free on the file systems of its data directory, on top of what its
 /// state needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
