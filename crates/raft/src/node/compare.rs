@@ -23,7 +23,7 @@ use std::time::Duration;
 use crate::machine::{Applier, BoxError, MARK_FORMAT, Outcome, SnapshotWriter, StateMachine};
 use balsa_panics::lock;
 use balsa_raft_core::{Entry, Index, NodeId};
-use balsa_raft_net::{ApplicationCall, Peer, PeerError};
+use balsa_raft_net::{ApplicationCall, Backoff, Peer, PeerError};
 use bytes::{Buf, Bytes};
 use metrics::Gauge;
 use tokio::task::JoinSet;
@@ -127,6 +127,7 @@ impl Comparer {
         // Each comparison copies the state, so nodes that start together take turns.
         let rank = members.range(..node.member).count() as u32;
         let mut pause = node.election_timeout.min(MIN_REPEAT_PAUSE) / 4 * rank;
+        let mut backoff = Backoff::new(MIN_REPEAT_PAUSE, MAX_REPEAT_PAUSE);
         let mut incomplete = 0;
         let mut has_diverged = false;
         while !node.has_ended() {
@@ -148,7 +149,7 @@ impl Comparer {
                 Err(_) => {}
             }
             // The attempts on a large state take at most a tenth of the time.
-            pause = (pause * 2).clamp(MIN_REPEAT_PAUSE, MAX_REPEAT_PAUSE).max(start.elapsed() * 10);
+            pause = backoff.next_delay().max(start.elapsed() * 10);
         }
     }
 
@@ -341,7 +342,7 @@ struct Participant {
 impl Participant {
     /// Waits until the member expects the mark, and is not busy.
     async fn announce_mark(&self) -> Result<(), PeerError> {
-        let mut interval = MIN_POLL_INTERVAL;
+        let mut backoff = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         let start = Instant::now();
         while let DigestProgress::Busy = self.call(EXPECT_MARK).await? {
             if start.elapsed() > self.timeout() {
@@ -349,8 +350,7 @@ impl Participant {
                     "it is still busy with another comparison".to_owned(),
                 ));
             }
-            self.node.sleep(interval).await;
-            interval = MAX_POLL_INTERVAL.min(interval * 2);
+            self.node.sleep(backoff.next_delay()).await;
         }
         Ok(())
     }
@@ -358,7 +358,7 @@ impl Participant {
     /// Hashing may take any time, but the member must reach the mark soon. `None` if it was busy.
     async fn wait_for_digest(&self) -> Result<Option<Digest>, PeerError> {
         let start = Instant::now();
-        let mut interval = MIN_POLL_INTERVAL;
+        let mut backoff = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         loop {
             match self.call(GET_DIGEST).await? {
                 DigestProgress::Done(digest) => return Ok(Some(digest)),
@@ -366,11 +366,9 @@ impl Participant {
                 DigestProgress::Expected if start.elapsed() > self.timeout() => {
                     return Err(PeerError::Failed("it is too far behind the leader".to_owned()));
                 }
-                DigestProgress::Expected | DigestProgress::Hashing => {
-                    self.node.sleep(interval).await
-                }
+                DigestProgress::Expected | DigestProgress::Hashing => {}
             }
-            interval = MAX_POLL_INTERVAL.min(interval * 2);
+            self.node.sleep(backoff.next_delay()).await;
         }
     }
 

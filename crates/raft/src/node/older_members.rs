@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_raft_core::{Incarnation, Membership, NodeId};
-use balsa_raft_net::{ApplicationCall, PeerError};
+use balsa_raft_net::{ApplicationCall, Backoff, PeerError};
 use balsa_raft_runtime::{RETRY_BACKOFF, ReplicaHandle};
 use bytes::{Buf, Bytes};
 use tokio::sync::{mpsc, oneshot};
@@ -243,7 +243,7 @@ impl Checker {
             return Some(Standing::Accepts);
         }
 
-        // One member speaks for its version, unless it is slow to respond.
+        // Ask one member per version, and another one only if the first is slow to respond.
         let is_just_asked = |other: &Process| {
             other.version == version
                 && other.asked_at.is_some_and(|at| at.elapsed() < RETRY_BACKOFF)
@@ -294,16 +294,15 @@ async fn call_while_connected(
     (member, incarnation): (NodeId, Incarnation),
     commands: Bytes,
 ) -> Option<Verdict> {
-    let mut timeout = node.election_timeout;
+    // A large command may need longer than the first timeout.
+    let mut timeouts = Backoff::new(node.election_timeout.saturating_mul(2), MAX_CALL_TIMEOUT);
     while !node.has_ended() && node.handshake(member)?.sender.incarnation == incarnation {
-        // A large command may need longer.
-        timeout = timeout.saturating_mul(2).min(MAX_CALL_TIMEOUT);
         let call = ApplicationCall {
             lineage: node.lineage,
             sender: node.member,
             method: CHECK_COMMANDS,
             request: commands.clone(),
-            timeout,
+            timeout: timeouts.next_delay(),
         };
         match node.peers.call(member, call).await.and_then(Verdict::decode) {
             Ok(verdict) => return Some(verdict),

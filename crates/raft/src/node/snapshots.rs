@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use balsa_panics::lock;
 use balsa_raft_core::Index;
+use balsa_raft_net::Backoff;
 use balsa_raft_runtime::{NodeError, RETRY_BACKOFF, ReplicaHandle};
 use metrics::Gauge;
 use tokio::time::Instant;
@@ -123,7 +124,8 @@ pub(super) async fn retry_invalid(
 }
 
 async fn retry_until_end(node: &ReplicaHandle<Outcome>, health: &SnapshotHealth) {
-    let mut pause = MIN_RETRY_PAUSE;
+    let mut backoff = Backoff::new(MIN_RETRY_PAUSE, MAX_RETRY_PAUSE);
+    let mut pause = backoff.next_delay();
     while !node.has_ended() {
         if let Some(error) = &*health.failure.borrow() {
             tracing::error!(%error, "the state cannot be saved, so the log grows and backups fail");
@@ -135,6 +137,6 @@ async fn retry_until_end(node: &ReplicaHandle<Outcome>, health: &SnapshotHealth)
         node.reclaim_space(false);
         let _ = last.changed().await;
         // The attempts on a large state take at most a tenth of the time.
-        pause = (pause * 2).min(MAX_RETRY_PAUSE).max(start.elapsed() * 10);
+        pause = backoff.next_delay().max(start.elapsed() * 10);
     }
 }
