@@ -18,7 +18,7 @@ use bytes::{Buf, Bytes};
 
 /// A pipe holds this many chunks, each of at most [`CHUNK_BYTES`].
 const CHUNKS: usize = 16;
-const CHUNK_BYTES: usize = 64 << 10;
+pub(crate) const CHUNK_BYTES: usize = 64 << 10;
 
 /// Runs `write` into `out`, and `read` on the same bytes.
 ///

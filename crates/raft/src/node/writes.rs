@@ -22,7 +22,9 @@ use crate::machine::{
     AnyReplies, Commands, FORMAT, Outcome, PendingWrite, Session, StateMachine, UnresolvedWrite,
 };
 use balsa_panics::lock;
-use balsa_raft_driver::request::{IndeterminateReason, RejectReason, RequestError};
+use balsa_raft_driver::request::{
+    IndeterminateReason, MAX_COMMAND_BYTES, RejectReason, RequestError,
+};
 use bytes::Bytes;
 use tokio::runtime::{Handle, Id, RuntimeFlavor};
 use tokio::sync::oneshot;
@@ -35,6 +37,7 @@ use balsa_raft_runtime::{CallError, Trace, yield_now};
 
 /// A group takes no command that would make it larger than this.
 const GROUP_BYTES: usize = 64 * 1024;
+const _: () = assert!(GROUP_BYTES <= MAX_COMMAND_BYTES, "a group becomes one entry");
 /// The longest time that a group waits for the previous one.
 const MAX_GROUP_DELAY: Duration = Duration::from_millis(5);
 

@@ -23,7 +23,7 @@ use twox_hash::XxHash3_128;
 
 use balsa_raft_runtime::StartError;
 
-use crate::pipe::{Piece, SnapshotPipe};
+use crate::pipe::{CHUNK_BYTES, Piece, SnapshotPipe};
 
 const MAGIC: [u8; 8] = *b"BALSABAK";
 const FORMAT: u8 = 1;
@@ -34,6 +34,7 @@ const DATA: u8 = 2;
 
 /// The maximum length of a block.
 const BLOCK_BYTES: usize = 1 << 20;
+const _: () = assert!(CHUNK_BYTES <= BLOCK_BYTES, "each chunk of a pipe becomes one block");
 
 /// Encodes a snapshot as a backup, a block at a time.
 pub(crate) struct Encoder {
