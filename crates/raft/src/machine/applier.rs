@@ -104,8 +104,9 @@ impl Applier {
         &self,
         purpose: SnapshotPurpose,
     ) -> Result<Box<dyn SnapshotJob>, StorageError> {
-        let prepared = self.checks.allow_snapshot();
-        let prepared = prepared.and_then(|()| self.state.prepare_snapshot_in(self.data_version()));
+        let known = self.checks.known.of(self.data_version());
+        let prepared =
+            self.checks.allow_snapshot().and_then(|()| self.state.prepare_snapshot_in(known));
         let rows = self.table.rows();
         planted!(SnapshotOmitsReplies, let rows = ReplyTable::new(self.applied()).rows());
         Ok(Box::new(Snapshot {
@@ -172,7 +173,7 @@ impl RawStateMachine for Applier {
     ) -> Result<(), StorageError> {
         let expected = outcomes.len() + entries.len();
         let checkpoint =
-            self.checks.expected.map_or(Index::LAST, |expected| expected.position.index);
+            self.checks.expected.as_ref().map_or(Index::LAST, |expected| expected.position.index);
         let (first, rest) =
             entries.split_at(entries.partition_point(|entry| entry.index <= checkpoint));
         self.state.apply(first, &mut self.table, &mut self.checks, outcomes)?;
@@ -223,7 +224,7 @@ impl RawStateMachine for Applier {
         // The first snapshot of a cluster has rows from before the cluster existed.
         table.applied = stream.source.meta().clone();
 
-        self.state.restore_snapshot(&mut stream).map_err(restore_failed)?;
+        self.checks.known = self.state.restore_snapshot(&mut stream).map_err(restore_failed)?;
         io::copy(&mut stream, &mut io::sink()).map_err(|error| restore_failed(error.into()))?;
         self.checks
             .expected
@@ -251,7 +252,7 @@ struct MachineValidator(Arc<dyn AnyProgram>);
 
 impl Validator for MachineValidator {
     fn knows_format(&self, format: u8) -> bool {
-        (FORMAT..=MARK_FORMAT).contains(&format)
+        matches!(format, FORMAT | MARK_FORMAT)
     }
 
     fn can_decode(&self, format: u8, payload: &Bytes) -> bool {

@@ -5,6 +5,8 @@
 //!
 //! - A clone must not change with the state, or a snapshot would include later writes.
 //! - The state's fingerprint becomes a [`Checkpoint`], which a later release must reproduce.
+//! - While the data has an older version, a snapshot must be possible. So a release that changes a
+//!   [new field](super::fields) too early is reported long before its first real snapshot.
 //!
 //! In tests, the state must also survive a snapshot after each batch.
 
@@ -14,6 +16,8 @@ use std::sync::{Arc, OnceLock};
 use balsa_raft_core::LogId;
 use balsa_raft_runtime::environment::watch;
 
+use super::fields::{Fields, KnownFields, Value, check_decoded};
+use super::migration::Migrations;
 use super::snapshot::{self, InvalidState};
 use super::{Batch, BoxError, Fingerprint, MessagePack, Replicated, fingerprint};
 
@@ -24,18 +28,28 @@ const STRICT_BYTES_PER_BATCH: u64 = 16 << 10;
 
 /// The state that one release has reached at a log entry. Without it, a release that replays the log
 /// could not tell that it builds another state, which the earlier release could not restore.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Checkpoint {
     pub(crate) position: LogId,
     pub(crate) version: u32,
     pub(crate) fingerprint: Fingerprint,
+    /// Encoded [`Fields`].
+    pub(crate) fields: Arc<[u8]>,
 }
 
 impl Checkpoint {
+    fn new<S: Replicated>(position: LogId, state: &S) -> Result<Checkpoint, BoxError> {
+        let fields = Fields::of(state, |_| false)?.encode().into();
+        let version = <S as Replicated>::VERSION;
+        Ok(Checkpoint { position, version, fingerprint: fingerprint(state)?, fields })
+    }
+
     /// The replay has begun with a snapshot, so equal scalars may have another representation.
-    fn is_reached_by(&self, state: &impl Replicated) -> bool {
-        let found = snapshot::fingerprint_in(state, self.version);
-        found.is_ok_and(|found| self.fingerprint.check(found, true).is_ok())
+    fn check<S: Replicated>(&self, state: &S) -> Result<(), BoxError> {
+        let old =
+            Migrations::<S>::new().state_of(self.version).map(|(_, old)| old.downgrade(state));
+        let state: &dyn Value = old.as_deref().unwrap_or(state);
+        check_decoded(state, (self.fingerprint, &self.fields), true)
     }
 }
 
@@ -77,6 +91,8 @@ pub(crate) struct StateChecks {
     pub(crate) expected: Option<Checkpoint>,
     /// The last checkpoint of this process.
     pub(crate) reached: Option<Checkpoint>,
+    /// What the last restored snapshot has told about the program of its version.
+    pub(super) known: KnownFields,
     writes: u64,
     /// The number of writes at the last check.
     checked_writes: u64,
@@ -113,31 +129,33 @@ impl StateChecks {
         if let Some(expected) =
             self.expected.take_if(|expected| expected.position.index <= position.index)
             && expected.position == position
-            && !expected.is_reached_by(state)
+            && let Err(why) = expected.check(state)
         {
             if expected.version.max(data_version) < <S as Replicated>::VERSION {
-                return Err(no_rollback(expected.version));
+                return Err(no_rollback(expected.version, &why));
             }
             tracing::error!(
                 index = position.index.0,
+                %why,
                 "the log builds another state than before the start: `apply` has changed, or is not \
                  deterministic"
             );
             is_due = true;
         }
 
+        let is_due = is_due && self.is_still_small(state);
         if is_due
             && self.expected.is_none()
-            && self.is_still_small(state)
-            && let Ok(found) = fingerprint(state)
+            && let Ok(reached) = Checkpoint::new(position, state)
         {
-            let version = <S as Replicated>::VERSION;
-            self.reached = Some(Checkpoint { position, version, fingerprint: found });
+            self.reached = Some(reached);
         }
 
-        if is_test_due && !self.is_shared {
+        let is_upgrading = data_version < <S as Replicated>::VERSION;
+        if (is_test_due || (is_due && is_upgrading)) && !self.is_shared {
             let mut size = ByteCounter { bytes: 0, limit: u64::MAX };
-            self.health.record(snapshot::write(state, data_version, &mut size).as_ref().map(drop));
+            let written = snapshot::write(state, &self.known.of(data_version), &mut size);
+            self.health.record(written.as_ref().map(drop));
             self.batches_to_skip = size.bytes / STRICT_BYTES_PER_BATCH;
         }
         Ok(())
@@ -183,17 +201,16 @@ impl StateChecks {
 /// state at once, which must not drop a [`Transient`](super::Transient) in silence.
 pub(super) fn check_initial_state<S: Replicated>(state: &S) -> Result<(), BoxError> {
     if is_small(state) {
-        snapshot::write(state, <S as Replicated>::VERSION, &mut io::sink())?;
+        snapshot::round_trip(state)?;
     }
     Ok(())
 }
 
-fn no_rollback(version: u32) -> BoxError {
+fn no_rollback(version: u32, why: &BoxError) -> BoxError {
     let why = format!(
-        "this program builds another state from the log than version {version} did, so it could not \
-         be rolled back. The data is intact. Give a new field an empty default or \
-         `skip_serializing_if`, and leave the effects of old commands as they were. \
-         `Builder::verify_replay(false)` starts it anyway"
+        "this program builds another state from the log than version {version} did ({why}), so it \
+         could not be rolled back. The data is intact. Leave the effects of old commands as they \
+         were. `Builder::verify_replay(false)` starts it anyway"
     );
     InvalidState(why).into()
 }

@@ -20,6 +20,7 @@ use crate::machine::state_machine::BoxError;
 ///
 /// impl Codec for Json {
 ///     const NAME: &str = "json";
+///     const HAS_FIELD_NAMES: bool = true;
 ///
 ///     fn encode<T: Serialize + ?Sized>(&self, value: &T, out: &mut Vec<u8>) -> Result<(), BoxError> {
 ///         Ok(serde_json::to_writer(out, value)?)
@@ -34,8 +35,9 @@ pub trait Codec {
     /// The name of the encoding. A cluster records it, and rejects a program with another one.
     const NAME: &str;
 
-    /// Whether the encoding has the names of fields. Otherwise a command must decode to exactly the
-    /// same text on every host, since a difference could mean that two fields were swapped.
+    /// Whether the encoding has the names of fields. Otherwise a new field of a command needs a
+    /// [migration](crate::Migration), and a command must decode to exactly the same text on every host,
+    /// since a difference could mean that two fields were swapped.
     const HAS_FIELD_NAMES: bool = false;
 
     /// Appends the encoding of a value to `out`.

@@ -21,7 +21,7 @@ pub(super) fn check_round_trip<T: PartialEq + Serialize>(
     (value, written): (&T, Fingerprint),
     (copy, decoded): (&T, Fingerprint),
 ) -> Result<Fingerprint, BoxError> {
-    if value == copy && written.check(decoded, true).is_ok() {
+    if value == copy && written.matches(decoded, true) {
         return Ok(decoded);
     }
     if written.full == decoded.full && is_equal(value, copy) {
@@ -102,6 +102,7 @@ impl Collector<'_> {
             Part::TupleField => format!("{variant}.{position}"),
             Part::NewtypeField | Part::Present => variant,
             Part::Item => format!("[{position}]"),
+            Part::MapKey => "(key)".to_owned(),
             Part::MapValue => format!("[{}]", self.found.borrow().key),
         }
     }
@@ -118,7 +119,7 @@ impl Probe for Collector<'_> {
 
     fn set_key(self, key: &(impl Serialize + ?Sized), hash: u64) {
         if self.path.is_some() {
-            self.found.borrow_mut().key = key_label(key, hash);
+            self.found.borrow_mut().key = scalar_text(key).unwrap_or_else(|| format!("#{hash:x}"));
         }
     }
 
@@ -130,8 +131,8 @@ impl Probe for Collector<'_> {
     }
 }
 
-/// The key of a map as text, or its hash if it is not a scalar.
-fn key_label(key: &(impl Serialize + ?Sized), hash: u64) -> String {
+/// A value as text, if it is a scalar.
+pub(super) fn scalar_text(value: &(impl Serialize + ?Sized)) -> Option<String> {
     struct Text<K>(K);
 
     impl<K: Serialize> fmt::Display for Text<K> {
@@ -140,6 +141,6 @@ fn key_label(key: &(impl Serialize + ?Sized), hash: u64) -> String {
         }
     }
 
-    let mut label = String::new();
-    write!(label, "{}", Text(key)).map_or_else(|_| format!("#{hash:x}"), |()| label)
+    let mut text = String::new();
+    write!(text, "{}", Text(value)).is_ok().then_some(text)
 }

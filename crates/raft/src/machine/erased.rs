@@ -16,7 +16,7 @@ use super::checks::StateChecks;
 use super::reply_table::{Outcome, ReplyTable};
 use super::session::{Header, MARK_FORMAT, Proposal};
 use super::snapshot::InvalidState;
-use super::{Batch, BoxError, Program, Release, Row, SnapshotWriter, StateMachine};
+use super::{Batch, BoxError, KnownFields, Program, Release, Row, SnapshotWriter, StateMachine};
 
 const SAME_TYPES: &str = "a node is used with the types that it was started with";
 
@@ -64,9 +64,9 @@ pub(crate) trait AnyState: Any + Send + Sync {
 
     fn rows(&self) -> Result<Vec<Row>, BoxError>;
     fn flush(&mut self) -> Result<(), BoxError>;
-    fn prepare_snapshot_in(&self, data_version: u32) -> Result<SnapshotWriter, BoxError>;
+    fn prepare_snapshot_in(&self, known: KnownFields) -> Result<SnapshotWriter, BoxError>;
     fn prepare_digest(&self) -> Result<Option<SnapshotWriter>, BoxError>;
-    fn restore_snapshot(&mut self, snapshot: &mut dyn Read) -> Result<(), BoxError>;
+    fn restore_snapshot(&mut self, snapshot: &mut dyn Read) -> Result<KnownFields, BoxError>;
 }
 
 impl dyn AnyState {
@@ -143,15 +143,15 @@ impl<S: StateMachine> AnyState for TypedState<S> {
         self.state.flush()
     }
 
-    fn prepare_snapshot_in(&self, data_version: u32) -> Result<SnapshotWriter, BoxError> {
-        self.state.prepare_snapshot_in(data_version)
+    fn prepare_snapshot_in(&self, known: KnownFields) -> Result<SnapshotWriter, BoxError> {
+        self.state.prepare_snapshot_in(known)
     }
 
     fn prepare_digest(&self) -> Result<Option<SnapshotWriter>, BoxError> {
         self.state.prepare_digest()
     }
 
-    fn restore_snapshot(&mut self, snapshot: &mut dyn Read) -> Result<(), BoxError> {
-        self.state.restore_snapshot(snapshot)
+    fn restore_snapshot(&mut self, snapshot: &mut dyn Read) -> Result<KnownFields, BoxError> {
+        self.state.restore_snapshot_in(snapshot)
     }
 }

@@ -8,9 +8,9 @@
 //! changes between two releases that lose nothing:
 //!
 //! - the names of types, the order of fields and variants, and the width of numbers;
-//! - fields that are *empty*: 0, `false`, `None`, an empty string or collection, or a struct or
-//!   tuple of such values. Their hash is 0;
 //! - the UTC offset of a timestamp. A local time decodes in the time zone of its reader.
+//!
+//! A new field does change the hash. The reader then [compares the fields](super::fields) one by one.
 
 use std::any::type_name;
 use std::num::NonZeroU32;
@@ -19,14 +19,13 @@ use serde::de::value::Error;
 use serde::ser::{self, Serialize, Serializer};
 use twox_hash::XxHash3_128;
 
-use super::BoxError;
 use super::text::{is_identifier, parse_instant};
 
 /// How deeply collections, structs, variants and options may be nested. Decoding is recursive, so a
 /// deeper value could overflow the stack of every replica, again at each restart.
 const MAX_DEPTH: u32 = 256;
 
-/// The hash of an empty value.
+/// The hash of 0, of `None`, and of a value without parts.
 const EMPTY: Hash = Hash::exact(0);
 /// Stands in for the name of a field in an option, a list or a set.
 const UNNAMED: Hash = Hash::exact(u64::MAX);
@@ -39,40 +38,24 @@ pub(crate) struct Fingerprint {
     names: Option<NonZeroU32>,
 }
 
-/// How closely a decoded value matches the one that was written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Match {
-    Exact,
-    /// A scalar has another representation, such as `1.50` for `1.5`.
-    NamesOnly,
-}
-
 impl Fingerprint {
-    pub(crate) const BYTES: usize = 8;
-
-    /// Compares this stored fingerprint with that of the decoded value.
+    /// Whether this stored fingerprint matches that of the decoded value.
     ///
     /// A reader of the writer's version is tolerant: the writer has found the decoded value equal, so
-    /// another representation is taken for the same value. The names still count, since a release
-    /// may forget to raise its version.
+    /// another representation, such as `1.50` for `1.5`, is taken for the same value. The names still
+    /// count, since a release may forget to raise its version.
     #[inline]
-    pub(crate) fn check(self, decoded: Fingerprint, is_tolerant: bool) -> Result<Match, BoxError> {
-        if self.full == decoded.full {
-            Ok(Match::Exact)
-        } else if self.names != decoded.names {
-            Err("it decodes to another value than was written: a field is dropped or renamed, a \
-                 variant is taken for another, a number is rounded, or a new field's default is not empty"
-                .into())
-        } else if is_tolerant {
-            Ok(Match::NamesOnly)
-        } else {
-            Err("it decodes to another value than was written: a text has changed".into())
-        }
+    pub(crate) fn matches(self, decoded: Fingerprint, is_tolerant: bool) -> bool {
+        self.full == decoded.full || (is_tolerant && self.names == decoded.names)
     }
 
     /// Makes readers require an exact match.
     pub(crate) fn exact(self) -> Fingerprint {
         Fingerprint { names: None, ..self }
+    }
+
+    pub(crate) fn is_exact(self) -> bool {
+        self.names.is_none()
     }
 
     #[inline]
@@ -87,11 +70,18 @@ impl Fingerprint {
     }
 }
 
+impl From<Hash> for Fingerprint {
+    #[inline]
+    fn from(hash: Hash) -> Fingerprint {
+        let Hash { full, names } = UNNAMED.with(hash);
+        Fingerprint { full: full as u32, names: Some(NonZeroU32::MIN | names as u32) }
+    }
+}
+
 /// The fingerprint of a value. It ignores the order of sequences, since serde does not tell a list
 /// from a set, whose order may change when it is decoded.
 pub(crate) fn fingerprint(value: &(impl Serialize + ?Sized)) -> Result<Fingerprint, Error> {
-    let hash = UNNAMED.with(value.serialize(Hasher { depth: 0, is_ordered: false, probe: () })?);
-    Ok(Fingerprint { full: hash.full as u32, names: Some(NonZeroU32::MIN | hash.names as u32) })
+    inspect(value, ()).map(Fingerprint::from)
 }
 
 /// Like [`fingerprint`], but the order of sequences is significant, unless they are hash sets.
@@ -100,13 +90,13 @@ pub(crate) fn digest(value: &(impl Serialize + ?Sized)) -> Result<u64, Error> {
 }
 
 /// Hashes a value, and tells `probe` about its parts.
-pub(super) fn inspect(value: &impl Serialize, probe: impl Probe) -> Result<(), Error> {
-    value.serialize(Hasher { depth: 0, is_ordered: false, probe }).map(drop)
+pub(super) fn inspect(value: &(impl Serialize + ?Sized), probe: impl Probe) -> Result<Hash, Error> {
+    value.serialize(Hasher { depth: 0, is_ordered: false, probe })
 }
 
 /// Both halves of a [`Fingerprint`], which one pass computes.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct Hash {
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Hash {
     full: u64,
     names: u64,
 }
@@ -134,6 +124,14 @@ impl Hash {
     fn add(&mut self, other: Hash) {
         self.full = self.full.wrapping_add(other.full);
         self.names = self.names.wrapping_add(other.names);
+    }
+
+    /// Adds one of the values of a field. One whose hash is 0 adds nothing and is only counted, so that
+    /// a release may give an old field `skip_serializing_if = "Option::is_none"`.
+    pub(super) fn add_item(&mut self, item: Hash) {
+        if item != EMPTY {
+            self.add(UNNAMED.with(item));
+        }
     }
 }
 
@@ -197,6 +195,16 @@ pub(super) trait Probe: Copy {
     /// Precedes each [`Part::MapValue`].
     fn set_key(self, _key: &(impl Serialize + ?Sized), _hash: u64) {}
 
+    /// The probe for the fields that follow one with this value.
+    fn after_field<T: Serialize + ?Sized>(self, _value: &T) -> Self {
+        self
+    }
+
+    /// Offers the hash of a field to that field's probe. If it is taken, the parent leaves it out.
+    fn take(self, _hash: Hash) -> bool {
+        false
+    }
+
     fn record(self, _place: Place, _hash: u64) {}
 }
 
@@ -219,21 +227,26 @@ pub(super) enum Part {
     /// The value in an option.
     Present,
     Item,
+    MapKey,
     MapValue,
 }
 
 impl<P: Probe> Compound<P> {
     #[inline]
-    fn add(&mut self, part: Part, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
-        let place = Place { variant: self.variant, part, position: self.parts };
-        let probe = self.hasher.probe;
-        let hash = value.serialize(Hasher { probe: probe.within(place), ..self.hasher })?;
+    fn place(&self, part: Part) -> Place {
+        Place { variant: self.variant, part, position: self.parts }
+    }
 
-        // The item of a collection counts even if it is empty.
-        if hash != EMPTY || matches!(part, Part::Present | Part::Item | Part::MapValue) {
+    #[inline]
+    fn add(&mut self, part: Part, value: &(impl Serialize + ?Sized)) -> Result<(), Error> {
+        let place = self.place(part);
+        let probe = self.hasher.probe.within(place);
+        let hash = value.serialize(Hasher { probe, ..self.hasher })?;
+
+        if !(matches!(part, Part::Field(_)) && probe.take(hash)) {
             let hash = self.key(part).with(hash);
             self.sum.add(hash);
-            probe.record(place, hash.full);
+            self.hasher.probe.record(place, hash.full);
         }
         self.parts += 1;
         Ok(())
@@ -246,7 +259,7 @@ impl<P: Probe> Compound<P> {
             Part::Item if !self.is_ordered => UNNAMED,
             Part::Item | Part::TupleField => Hash::exact(self.parts + 1),
             Part::NewtypeField | Part::Present => UNNAMED,
-            Part::MapValue => self.key,
+            Part::MapKey | Part::MapValue => self.key,
         }
     }
 
@@ -435,9 +448,9 @@ impl<P: Probe> ser::SerializeMap for Compound<P> {
     type Error = Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
-        let Hasher { depth, is_ordered, probe } = self.hasher;
-        self.key = key.serialize(Hasher { depth, is_ordered, probe: () })?;
-        probe.set_key(key, self.key.full);
+        let probe = self.hasher.probe.within(self.place(Part::MapKey));
+        self.key = key.serialize(Hasher { probe, ..self.hasher })?;
+        self.hasher.probe.set_key(key, self.key.full);
         Ok(())
     }
 
@@ -488,7 +501,14 @@ macro_rules! serialize_structs {
                 name: &'static str,
                 value: &T,
             ) -> Result<(), Error> {
-                self.add(Part::Field(name), value)
+                self.add(Part::Field(name), value)?;
+                self.hasher.probe = self.hasher.probe.after_field(value);
+                Ok(())
+            }
+
+            fn skip_field(&mut self, name: &'static str) -> Result<(), Error> {
+                self.hasher.probe.within(self.place(Part::Field(name)));
+                Ok(())
             }
 
             fn end(self) -> Result<Hash, Error> {
@@ -509,32 +529,26 @@ mod tests {
     use super::*;
 
     #[derive(Serialize)]
-    enum Old {
-        Pay { amount: u32 },
+    enum Command {
+        Pay { note: Option<u8>, tip: (u8, String), amount: u64 },
         Refund { amount: u32 },
     }
 
-    #[derive(Serialize)]
-    enum New {
-        Pay { note: Option<u8>, tip: (u8, String), amount: u64 },
-    }
-
-    fn pay(note: Option<u8>, tip: u8) -> New {
-        New::Pay { note, tip: (tip, String::new()), amount: 100 }
+    fn pay(note: Option<u8>, tip: u8) -> Command {
+        Command::Pay { note, tip: (tip, String::new()), amount: 100 }
     }
 
     /// Fingerprints are stored in logs and snapshots, so they must never change.
     #[test]
     fn golden_value() {
         let value = (pay(Some(1), 2), [-1.5], BTreeMap::from([("key", vec![u128::MAX])]));
-        let expected = Fingerprint { full: 2_091_076_367, names: NonZeroU32::new(2_091_076_367) };
+        let expected = Fingerprint { full: 3_817_685_164, names: NonZeroU32::new(3_817_685_165) };
         assert_eq!(fingerprint(&value), Ok(expected));
         assert_eq!(fingerprint("2025-01-01T00:00:00Z").unwrap().to_bits(), 0x1b65_2c21_edc5_339f);
     }
 
     #[test]
-    fn empty_fields_and_wider_numbers_change_nothing() {
-        assert_eq!(fingerprint(&Old::Pay { amount: 100 }), fingerprint(&pay(None, 0)));
+    fn a_wider_number_changes_nothing() {
         assert_eq!(fingerprint(&-1_i8), fingerprint(&-1_i128));
     }
 
@@ -544,7 +558,7 @@ mod tests {
             fingerprint(&pay(None, 0)),
             fingerprint(&pay(Some(0), 0)),
             fingerprint(&pay(None, 30)),
-            fingerprint(&Old::Refund { amount: 100 }),
+            fingerprint(&Command::Refund { amount: 100 }),
             fingerprint(&(0, 1)),
             fingerprint(&(1, 0)),
             fingerprint(&vec![0]),
@@ -563,11 +577,11 @@ mod tests {
     fn only_the_own_version_may_decode_a_scalar_differently() {
         let [written, decoded, empty, pay, other] =
             ["1.5", "1.50", "", "Pay", "Other"].map(|text| fingerprint(text).unwrap());
-        assert_eq!(written.check(decoded, true).ok(), Some(Match::NamesOnly));
-        assert!(written.check(decoded, false).is_err());
-        assert!(written.exact().check(decoded, true).is_err());
-        assert!(written.check(empty, true).is_err());
-        assert!(pay.check(other, true).is_err(), "it may be the tag of an enum");
+        assert!(written.matches(decoded, true));
+        assert!(!written.matches(decoded, false));
+        assert!(!written.exact().matches(decoded, true));
+        assert!(!written.matches(empty, true));
+        assert!(!pay.matches(other, true), "it may be the tag of an enum");
     }
 
     #[test]

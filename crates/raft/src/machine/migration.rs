@@ -1,12 +1,13 @@
 //! Conversions between the types of two versions of a program.
 
 use std::fmt;
-use std::io::{Read, Write};
+use std::io::Read;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::codec::{Codec, MessagePack};
+use super::fields::Value;
 use super::fingerprint::Fingerprint;
 use super::{BoxError, Replicated, StateMachine, fingerprint};
 
@@ -191,15 +192,31 @@ pub(crate) trait OldCommands<S: StateMachine>: Send + Sync {
         out: &mut Vec<u8>,
     ) -> Result<Option<Fingerprint>, BoxError>;
 
-    fn decode(&self, bytes: &[u8]) -> Result<(Fingerprint, S::Command), BoxError>;
+    fn decode(&self, bytes: &[u8]) -> Result<Box<dyn Decoded<S::Command>>, BoxError>;
 }
 
-/// Encodes and decodes a state in an old type.
+/// Converts a state to an old type, and decodes that type.
 pub(crate) trait OldState<S>: Send + Sync {
-    /// Writes the state, and returns its fingerprint.
-    fn encode(&self, state: &S, out: &mut dyn Write) -> Result<Fingerprint, BoxError>;
+    fn downgrade(&self, state: &S) -> Box<dyn Value>;
 
-    fn decode(&self, snapshot: &mut dyn Read) -> Result<(Fingerprint, S), BoxError>;
+    fn decode(&self, snapshot: &mut dyn Read) -> Result<Box<dyn Decoded<S>>, BoxError>;
+}
+
+/// A value in the type in which it was written. It is checked in that type, and then becomes a `New`.
+pub(crate) trait Decoded<New> {
+    fn value(&self) -> &dyn Value;
+
+    fn upgrade(self: Box<Self>) -> New;
+}
+
+impl<Old: Value, New, Upgrade: FnOnce(Old) -> New> Decoded<New> for (Old, Upgrade) {
+    fn value(&self) -> &dyn Value {
+        &self.0
+    }
+
+    fn upgrade(self: Box<Self>) -> New {
+        (self.1)(self.0)
+    }
 }
 
 struct Functions<Old, New, Downgraded> {
@@ -210,7 +227,7 @@ struct Functions<Old, New, Downgraded> {
 impl<S, Old> OldCommands<S> for Functions<Old, S::Command, Option<Old>>
 where
     S: StateMachine,
-    Old: Serialize + DeserializeOwned,
+    Old: Serialize + DeserializeOwned + 'static,
 {
     fn encode(
         &self,
@@ -223,22 +240,19 @@ where
         Ok(Some(fingerprint))
     }
 
-    fn decode(&self, bytes: &[u8]) -> Result<(Fingerprint, S::Command), BoxError> {
-        let old = S::codec().decode(bytes)?;
-        Ok((fingerprint(&old)?, (self.upgrade)(old)))
+    fn decode(&self, bytes: &[u8]) -> Result<Box<dyn Decoded<S::Command>>, BoxError> {
+        Ok(Box::new((S::codec().decode::<Old>(bytes)?, self.upgrade)))
     }
 }
 
-impl<S, Old: Serialize + DeserializeOwned> OldState<S> for Functions<Old, S, Old> {
-    fn encode(&self, state: &S, out: &mut dyn Write) -> Result<Fingerprint, BoxError> {
-        let old = (self.downgrade)(state);
-        let fingerprint = fingerprint(&old)?;
-        MessagePack.write(&old, out)?;
-        Ok(fingerprint)
+impl<S: 'static, Old: Serialize + DeserializeOwned + 'static> OldState<S>
+    for Functions<Old, S, Old>
+{
+    fn downgrade(&self, state: &S) -> Box<dyn Value> {
+        Box::new((self.downgrade)(state))
     }
 
-    fn decode(&self, snapshot: &mut dyn Read) -> Result<(Fingerprint, S), BoxError> {
-        let old = MessagePack.read(snapshot)?;
-        Ok((fingerprint(&old)?, (self.upgrade)(old)))
+    fn decode(&self, snapshot: &mut dyn Read) -> Result<Box<dyn Decoded<S>>, BoxError> {
+        Ok(Box::new((MessagePack.read::<Old>(snapshot)?, self.upgrade)))
     }
 }

@@ -11,13 +11,15 @@
 //! applying it (Raft thesis, section 6.3).
 //!
 //! Serde can lose data without an error. So whatever is encoded is decoded again and compared, and
-//! carries a [`mod@fingerprint`] by which each reader checks its own result.
+//! carries a [`mod@fingerprint`] by which each reader checks its own result. [`fields`] has the rule for
+//! a field that only one of two releases has.
 
 mod applier;
 mod checks;
 mod codec;
 mod difference;
 mod erased;
+mod fields;
 mod fingerprint;
 mod migration;
 mod program;
@@ -43,6 +45,7 @@ pub(crate) use checks::{Checkpoint, SnapshotHealth};
 #[cfg(feature = "testing")]
 pub(crate) use difference::{is_equal, locate};
 pub(crate) use erased::{AnyProgram, AnyReplies, AnyState, TypedState};
+pub(crate) use fields::KnownFields;
 pub(crate) use fingerprint::Fingerprint;
 use fingerprint::{digest, fingerprint};
 pub(crate) use program::{Commands, DataVersion, FIRST_VERSION, Program, Release};

@@ -3,24 +3,23 @@
 //! Each command in the log has this form, with little-endian numbers:
 //!
 //! ```text
-//!   length (4)   the version of its type (4)   its fingerprint (8)   its encoding in the codec
+//!   the version of its type (4)   length (4)   its encoding in the codec
+//!   its fingerprint (8)           length (4)   its fields, if the codec has their names
 //! ```
 //!
 //! The version of the type is the writer's [`VERSION`](StateMachine::VERSION), unless a migration
 //! has downgraded the command. It tells the reader whether to use a migration.
 
-use std::sync::Once;
+use std::convert::identity;
 
 use bytes::{Buf, BufMut};
 use serde::{Deserialize, Serialize};
 
 use super::difference::check_round_trip;
-use super::fingerprint::{Fingerprint, Match};
-use super::migration::Migrations;
+use super::fields::{Fields, check_decoded};
+use super::fingerprint::Fingerprint;
+use super::migration::{Decoded, Migrations};
 use super::{BoxError, Codec, StateMachine, fingerprint};
-
-/// The size of the numbers before a command.
-const PREFIX_BYTES: usize = 8 + Fingerprint::BYTES;
 
 /// The version that every program knows.
 pub(crate) const FIRST_VERSION: u32 = 1;
@@ -89,8 +88,6 @@ impl Commands {
 /// Encodes and decodes the commands of one release of a state machine.
 pub(crate) struct Program<S: StateMachine> {
     migrations: Migrations<S>,
-    /// Keeps [`report_other_representation`] from flooding the log.
-    report: Once,
 }
 
 impl<S: StateMachine> Program<S> {
@@ -102,7 +99,7 @@ impl<S: StateMachine> Program<S> {
 
         let migrations = Migrations::new();
         migrations.check()?;
-        Ok(Program { migrations, report: Once::new() })
+        Ok(Program { migrations })
     }
 
     /// Appends a command, in the oldest type that `data_version` and the command allow. Fails unless
@@ -121,7 +118,7 @@ impl<S: StateMachine> Program<S> {
         // This comes first, since it also rejects a command that is too deep for any recursion.
         let own_fingerprint = fingerprint(command)?;
         let bytes = &mut out.bytes;
-        bytes.extend([0; PREFIX_BYTES]);
+        bytes.extend([0; 8]);
         let start = bytes.len();
         let (type_version, fingerprint) = loop {
             let Some((last, old)) = self.migrations.commands_of(needed.max(data_version)) else {
@@ -134,14 +131,22 @@ impl<S: StateMachine> Program<S> {
             }
         };
 
-        let (decoded, copy) = self.decode_one(&bytes[start..], type_version)?;
-        let stored = check_round_trip((command, fingerprint), (&copy, decoded))?;
+        let decoded = self.decode_one(&bytes[start..], type_version)?;
+        let mut fields = Vec::new();
+        if has_field_names(&S::codec()) {
+            let has_older_readers = needed.max(data_version) < type_version;
+            fields = Fields::of(decoded.value(), |_| has_older_readers)?.encode();
+        }
+        let found = decoded.value().fingerprint()?;
+        let stored = check_round_trip((command, fingerprint), (&decoded.upgrade(), found))?;
 
         let length = u32::try_from(bytes.len() - start)?;
-        let mut prefix = &mut bytes[start - PREFIX_BYTES..start];
-        prefix.put_u32_le(length);
+        let mut prefix = &mut bytes[start - 8..start];
         prefix.put_u32_le(type_version);
-        prefix.put_u64_le(stored.to_bits());
+        prefix.put_u32_le(length);
+        bytes.put_u64_le(stored.to_bits());
+        bytes.put_u32_le(u32::try_from(fields.len())?);
+        bytes.extend(fields);
         out.version = out.version.max(needed);
         Ok(())
     }
@@ -150,30 +155,27 @@ impl<S: StateMachine> Program<S> {
     pub(crate) fn decode(&self, mut bytes: &[u8]) -> Result<Vec<S::Command>, BoxError> {
         let mut commands = Vec::new();
         while !bytes.is_empty() {
-            let length = bytes.try_get_u32_le()?;
             let type_version = bytes.try_get_u32_le()?;
-            let stored = Fingerprint::from_bits(bytes.try_get_u64_le()?);
-            let (command, rest) =
-                bytes.split_at_checked(length as usize).ok_or("it is truncated")?;
-            let decoded = self.decode_one(command, type_version).and_then(|(decoded, command)| {
-                let is_tolerant = type_version == S::VERSION && has_field_names(&S::codec());
-                if stored.check(decoded, is_tolerant)? == Match::NamesOnly {
-                    self.report.call_once(|| report_other_representation("command"));
-                }
-                Ok(command)
-            });
+            let command = self.decode_next(&mut bytes, type_version);
             commands
-                .push(decoded.map_err(|why| format!("version {type_version} wrote it: {why}"))?);
-            bytes = rest;
+                .push(command.map_err(|why| format!("version {type_version} wrote it: {why}"))?);
         }
         Ok(commands)
+    }
+
+    fn decode_next(&self, bytes: &mut &[u8], type_version: u32) -> Result<S::Command, BoxError> {
+        let decoded = self.decode_one(take_prefixed(bytes)?, type_version)?;
+        let stored = (Fingerprint::from_bits(bytes.try_get_u64_le()?), take_prefixed(bytes)?);
+        let is_tolerant = type_version == S::VERSION && has_field_names(&S::codec());
+        check_decoded(decoded.value(), stored, is_tolerant)?;
+        Ok(decoded.upgrade())
     }
 
     fn decode_one(
         &self,
         bytes: &[u8],
         type_version: u32,
-    ) -> Result<(Fingerprint, S::Command), BoxError> {
+    ) -> Result<Box<dyn Decoded<S::Command>>, BoxError> {
         self.migrations.check_is_kept(type_version)?;
         if let Some((_, old)) = self.migrations.commands_of(type_version) {
             return old.decode(bytes);
@@ -187,18 +189,14 @@ impl<S: StateMachine> Program<S> {
                 format!("it decodes to a command whose `command_version` is {version}").into()
             );
         }
-        Ok((fingerprint(&command)?, command))
+        Ok(Box::new((command, identity)))
     }
 }
 
-/// Logs a [`Match::NamesOnly`].
-pub(super) fn report_other_representation(within: &str) {
-    tracing::warn!(
-        within,
-        "a value is formatted differently here than where it was written; it is accepted, but \
-         another `VERSION` would reject it: look for a type that depends on the host, or that has \
-         changed without a new `VERSION`"
-    );
+/// Takes a length, and that many bytes.
+fn take_prefixed<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8], BoxError> {
+    let length = bytes.try_get_u32_le()? as usize;
+    Ok(bytes.split_off(..length).ok_or("it is truncated")?)
 }
 
 fn name_of<C: Codec>(_: &C) -> &'static str {

@@ -1,13 +1,13 @@
 //! The short form of a [`StateMachine`], for a state in memory.
 
-use std::io::{self, Read, Write};
+use std::io::{Read, Write};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{
-    Batch, BoxError, Codec, MessagePack, Migration, Row, SnapshotWriter, StateMachine, checks,
-    digest, snapshot,
+    Batch, BoxError, Codec, KnownFields, MessagePack, Migration, Row, SnapshotWriter, StateMachine,
+    checks, digest, snapshot,
 };
 
 /// A replicated state that fits in memory. Every type that implements this is a [`StateMachine`].
@@ -50,6 +50,10 @@ use super::{
 /// If the two differ, the snapshot is discarded and the log is kept. The node logs an error, sets the
 /// metric `raft_snapshot_invalid` and tries again later. Writes continue until the disk is full, so
 /// a command can delete the offending value. `TestCluster` fails at the first such state.
+///
+/// Between an upgrade and its [end](crate::ReplicatedNode::finalize_upgrade), a snapshot also finds out
+/// which fields hold their defaults. That takes a fourth copy, two encodings, and one more decoding for
+/// each field that the older release's last snapshot did not show.
 ///
 /// An allocator with an arena for each thread, such as glibc's, may keep the memory of a freed copy
 /// while another thread makes the next. The process then holds more than three copies' worth.
@@ -206,12 +210,12 @@ impl<S: Replicated> StateMachine for S {
     }
 
     fn prepare_snapshot(&self) -> Result<SnapshotWriter, BoxError> {
-        self.prepare_snapshot_in(<S as Replicated>::VERSION)
+        self.prepare_snapshot_in(KnownFields::none(<S as Replicated>::VERSION))
     }
 
-    fn prepare_snapshot_in(&self, data_version: u32) -> Result<SnapshotWriter, BoxError> {
+    fn prepare_snapshot_in(&self, known: KnownFields) -> Result<SnapshotWriter, BoxError> {
         let state = self.clone();
-        Ok(Box::new(move |out| snapshot::write(&state, data_version, out).map(drop)))
+        Ok(Box::new(move |out| snapshot::write(&state, &known, out).map(drop)))
     }
 
     fn prepare_digest(&self) -> Result<Option<SnapshotWriter>, BoxError> {
@@ -220,21 +224,25 @@ impl<S: Replicated> StateMachine for S {
     }
 
     fn restore_snapshot(&mut self, snapshot: &mut dyn Read) -> Result<(), BoxError> {
-        let mut restored: S = snapshot::read(snapshot)?;
+        self.restore_snapshot_in(snapshot).map(drop)
+    }
+
+    fn restore_snapshot_in(&mut self, snapshot: &mut dyn Read) -> Result<KnownFields, BoxError> {
+        let (mut restored, known) = snapshot::read::<S>(snapshot)?;
         restored.inherit(self);
         *self = restored;
-        Ok(())
+        Ok(known)
     }
 }
 
 /// The digest that a state has after a snapshot, since other replicas may have restored one. Fails
 /// if further round trips change it: equal replicas would look different.
 fn stable_digest<S: Replicated>(state: S) -> Result<u64, BoxError> {
-    /// A small set often comes back in the same order.
+    /// A set of two items keeps its order in every second round trip, so a single one would often
+    /// miss it. After eight, the chance of that is 1 in 256.
     const SMALL_STATE_ROUND_TRIPS: u32 = 8;
 
-    let round_trip =
-        |state: S| snapshot::write(&state, <S as Replicated>::VERSION, &mut io::sink());
+    let round_trip = |state: S| snapshot::round_trip(&state);
     let original = digest(&state.digest())?;
     let mut copy = round_trip(state)?;
     let hash = digest(&copy.digest())?;

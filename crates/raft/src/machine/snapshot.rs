@@ -1,103 +1,132 @@
 //! The snapshots of a [`Replicated`] state, and the checks that they restore it (ADR 14).
 //!
 //! ```text
-//!   the version of the state's type (4)   its encoding   its fingerprint (8)
+//!   length (4)   chunk   length (4)   chunk   ...   0 (4)   a `Trailer`, in postcard
 //! ```
+//!
+//! The chunks hold the version of the state's type (4), and then its encoding.
 //!
 //! A snapshot replaces the log, so each is decoded and compared with the state before it counts.
 //! Otherwise the log is kept, and nothing is lost.
 
-use std::collections::VecDeque;
+use std::convert::identity;
 use std::error::Error;
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufReader, BufWriter, Read, Take, Write};
 use std::{fmt, iter};
 
 use serde::de::value::MapDeserializer;
+use serde::{Deserialize, Serialize};
 
 use super::difference::check_round_trip;
-use super::fingerprint::{Fingerprint, Match};
-use super::migration::Migrations;
-use super::program::report_other_representation;
+use super::fields::{Fields, KnownFields, check_decoded};
+use super::fingerprint::Fingerprint;
+use super::migration::{Decoded, Migrations};
 use super::{BoxError, Replicated, fingerprint};
-use crate::pipe;
+use crate::pipe::{self, CHUNK_BYTES};
 
-const BUFFER_BYTES: usize = 64 << 10;
+/// What a reader checks the decoded state against.
+#[derive(Serialize, Deserialize)]
+struct Trailer {
+    fingerprint: u64,
+    /// Encoded [`Fields`].
+    fields: Vec<u8>,
+    known: KnownFields,
+}
 
-/// Writes a snapshot in the type that `data_version` has, and checks that it decodes to an equal
-/// state. Returns that state. The stream is decoded while it is written, so it is never in memory.
+/// Writes a snapshot for data of the `known` version, and checks that it decodes to an equal state.
+/// Returns that state. The stream is decoded while it is written, so it is never in memory.
 ///
 /// The error is an [`InvalidState`], unless `out` has failed.
 pub(crate) fn write<S: Replicated>(
     state: &S,
-    data_version: u32,
+    known: &KnownFields,
     out: &mut dyn Write,
 ) -> Result<S, BoxError> {
+    let version = known.version;
     let encode = |out: &mut dyn Write| {
-        let mut out = BufWriter::with_capacity(BUFFER_BYTES, out);
-        let written = encode(state, data_version, &mut out)?;
+        let mut out = BufWriter::with_capacity(CHUNK_BYTES, out);
+        let written = encode(state, version, &mut out)?;
         out.flush()?;
         Ok::<_, BoxError>(written)
     };
+    let decode = |stream: &mut dyn Read| {
+        let (type_version, decoded) = decode::<S>(stream)?;
+        let is_newer = version < type_version;
+        let fields = Fields::of(decoded.value(), |path| is_newer && !known.paths.contains(path))?;
+        Ok::<_, BoxError>((is_newer, fields, decoded.value().fingerprint()?, decoded.upgrade()))
+    };
     let mut encoded = None;
     let mut decoded = None;
-    let mut decode = |stream: &mut dyn Read| decoded = Some(decode::<S>(stream));
-    pipe::tee(out, &mut |out| encoded = Some(encode(out)), &mut decode)?;
+    let mut decode = |stream: &mut dyn Read| decoded = Some(decode(stream));
+    pipe::tee(&mut ChunkWriter(out), &mut |out| encoded = Some(encode(out)), &mut decode)?;
     let (encoded, decoded) = encoded.zip(decoded).expect("both sides have run");
 
     let invalid = |what: &str, why| InvalidState(format!("{what} ({why})"));
     let written = encoded.map_err(|why| invalid("the state cannot be encoded", why))?;
-    let mut copy = decoded.map_err(|why| invalid("the state's snapshot cannot be decoded", why))?;
-    copy.state.inherit(state);
-    let stored = check_round_trip((state, written), (&copy.state, copy.fingerprint))
+    let (is_newer, fields, found, mut copy) =
+        decoded.map_err(|why| invalid("the state's snapshot cannot be decoded", why))?;
+    copy.inherit(state);
+    let stored = check_round_trip((state, written), (&copy, found))
         .map_err(|why| invalid("the state does not survive a snapshot", why))?;
+    if let Some(path) = known.first_loss(&fields) {
+        let why = format!(
+            "a command of version {version} has changed the new field `{path}`, so version {version} \
+             could not restore a snapshot. The log is kept for a rollback. Roll back, or give that \
+             up with `finalize_upgrade`"
+        );
+        return Err(InvalidState(why).into());
+    }
 
-    out.write_all(&stored.to_bits().to_le_bytes())?;
-    Ok(copy.state)
+    let trailer = Trailer {
+        fingerprint: stored.to_bits(),
+        fields: fields.encode(),
+        known: if is_newer {
+            known.clone()
+        } else {
+            KnownFields { version, paths: fields.into_paths() }
+        },
+    };
+    out.write_all(&postcard::to_extend(&trailer, vec![0; 4])?)?;
+    Ok(copy)
+}
+
+/// Checks that a state survives a snapshot in this program's own type, and returns the decoded copy.
+pub(super) fn round_trip<S: Replicated>(state: &S) -> Result<S, BoxError> {
+    write(state, &KnownFields::none(<S as Replicated>::VERSION), &mut io::sink())
 }
 
 /// Decodes a snapshot. Fails if this program would lose or change any part of the state.
 ///
 /// The error is an [`InvalidState`], unless the stream has failed.
-pub(crate) fn read<S: Replicated>(snapshot: &mut dyn Read) -> Result<S, BoxError> {
-    let mut body = WithoutTrailer { stream: snapshot, held: VecDeque::new() };
+pub(crate) fn read<S: Replicated>(snapshot: &mut dyn Read) -> Result<(S, KnownFields), BoxError> {
+    let mut body = ChunkReader { chunk: Read::take(&mut *snapshot, 0), has_ended: false };
     let decoded = decode::<S>(&mut body);
     // The stream's checksum is at its end, and damage is the better explanation.
-    let stored = body.finish()?;
+    io::copy(&mut body, &mut io::sink())?;
+    let mut trailer = Vec::new();
+    snapshot.read_to_end(&mut trailer)?;
+    let Trailer { fingerprint, fields, known } = super::decode(&trailer)?;
 
-    let checked = decoded.and_then(|Decoded { state, type_version, fingerprint }| {
-        let found = stored.check(fingerprint, type_version == <S as Replicated>::VERSION);
-        if found.map_err(|why| format!("version {type_version} wrote it: {why}"))?
-            == Match::NamesOnly
-        {
-            report_other_representation("snapshot");
-        }
-        Ok((state, type_version))
+    let checked = decoded.and_then(|(type_version, decoded)| {
+        let stored = (Fingerprint::from_bits(fingerprint), &fields[..]);
+        let is_tolerant = type_version == <S as Replicated>::VERSION;
+        check_decoded(decoded.value(), stored, is_tolerant)
+            .map_err(|why| format!("version {type_version} wrote it: {why}"))?;
+        Ok((decoded.upgrade(), type_version))
     });
     let (state, type_version) = checked.map_err(|why| {
         let what = format!(
-            "this program cannot decode it ({why}). The data is intact. Give each new field of the \
-             state `#[serde(default)]` with an empty value or `skip_serializing_if`, or add a \
-             `Migration::state`"
+            "this program cannot decode it ({why}). The data is intact. A new field needs \
+             `#[serde(default)]`, and other changes of the state need a `Migration::state`"
         );
         InvalidState(what)
     })?;
 
     // No snapshot has been made of this state yet, and it must not serve reads without its indexes.
     if Migrations::<S>::new().state_of(type_version).is_some() {
-        write(&state, <S as Replicated>::VERSION, &mut io::sink())?;
+        round_trip(&state)?;
     }
-    Ok(state)
-}
-
-/// The fingerprint of a state in the type that `version` has.
-pub(super) fn fingerprint_in<S: Replicated>(
-    state: &S,
-    version: u32,
-) -> Result<Fingerprint, BoxError> {
-    match Migrations::<S>::new().state_of(version) {
-        Some((_, old)) => old.encode(state, &mut io::sink()),
-        None => Ok(fingerprint(state)?),
-    }
+    Ok((state, known))
 }
 
 fn encode<S: Replicated>(
@@ -109,7 +138,8 @@ fn encode<S: Replicated>(
     let fingerprint = fingerprint(state)?;
     if let Some((last, old)) = Migrations::<S>::new().state_of(version) {
         out.write_all(&last.to_le_bytes())?;
-        return old.encode(state, out);
+        let old = old.downgrade(state);
+        return old.encode(out).and_then(|()| old.fingerprint());
     }
 
     out.write_all(&<S as Replicated>::VERSION.to_le_bytes())?;
@@ -117,22 +147,15 @@ fn encode<S: Replicated>(
     Ok(fingerprint)
 }
 
-struct Decoded<S> {
-    state: S,
-    /// The version of the type in the snapshot.
-    type_version: u32,
-    /// That of the decoded value in this type.
-    fingerprint: Fingerprint,
-}
-
-fn decode<S: Replicated>(snapshot: &mut dyn Read) -> Result<Decoded<S>, BoxError> {
+/// Returns the version of the type in the snapshot, and the state.
+fn decode<S: Replicated>(snapshot: &mut dyn Read) -> Result<(u32, Box<dyn Decoded<S>>), BoxError> {
     if denies_unknown_fields::<S>() {
         return Err("remove `#[serde(deny_unknown_fields)]` from the state, or no release that adds \
                     a field could be rolled back; a snapshot that would lose data is rejected anyway"
             .into());
     }
 
-    let mut snapshot = BufReader::with_capacity(BUFFER_BYTES, snapshot);
+    let mut snapshot = BufReader::with_capacity(CHUNK_BYTES, snapshot);
     let mut header = [0; 4];
     snapshot.read_exact(&mut header)?;
     let type_version = u32::from_le_bytes(header);
@@ -140,12 +163,9 @@ fn decode<S: Replicated>(snapshot: &mut dyn Read) -> Result<Decoded<S>, BoxError
     migrations.check_is_kept(type_version)?;
     let decoded = match migrations.state_of(type_version) {
         Some((_, old)) => old.decode(&mut snapshot),
-        None => S::restore(&mut snapshot).and_then(|state| Ok((fingerprint(&state)?, state))),
+        None => S::restore(&mut snapshot).map(|state| Box::new((state, identity)) as _),
     };
-
-    let (fingerprint, state) =
-        decoded.map_err(|why| format!("version {type_version} wrote it: {why}"))?;
-    Ok(Decoded { state, type_version, fingerprint })
+    Ok((type_version, decoded.map_err(|why| format!("version {type_version} wrote it: {why}"))?))
 }
 
 /// Whether the state's own struct rejects a field that it does not know. No data of this release
@@ -167,31 +187,39 @@ impl fmt::Display for InvalidState {
 
 impl Error for InvalidState {}
 
-/// Reads a stream, except for the fingerprint at its end.
-struct WithoutTrailer<'a> {
-    stream: &'a mut dyn Read,
-    /// What has been read, but not returned.
-    held: VecDeque<u8>,
-}
+/// Writes chunks with their lengths. The user's decoder may read to the end of its stream, so that
+/// stream must end before the trailer.
+struct ChunkWriter<'a>(&'a mut dyn Write);
 
-impl WithoutTrailer<'_> {
-    fn finish(mut self) -> io::Result<Fingerprint> {
-        io::copy(&mut self, &mut io::sink())?;
-        let mut trailer = [0; Fingerprint::BYTES];
-        self.held.read_exact(&mut trailer)?;
-        Ok(Fingerprint::from_bits(u64::from_le_bytes(trailer)))
+impl Write for ChunkWriter<'_> {
+    fn write(&mut self, chunk: &[u8]) -> io::Result<usize> {
+        let chunk = &chunk[..chunk.len().min(CHUNK_BYTES)];
+        if !chunk.is_empty() {
+            self.0.write_all(&(chunk.len() as u32).to_le_bytes())?;
+            self.0.write_all(chunk)?;
+        }
+        Ok(chunk.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
-impl Read for WithoutTrailer<'_> {
+/// Reads chunks, up to the empty one.
+struct ChunkReader<'a> {
+    chunk: Take<&'a mut dyn Read>,
+    has_ended: bool,
+}
+
+impl Read for ChunkReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.held.len() <= Fingerprint::BYTES {
-            match self.stream.read(buffer)? {
-                0 => return Ok(0),
-                bytes => self.held.extend(&buffer[..bytes]),
-            }
+        if self.chunk.limit() == 0 && !self.has_ended {
+            let mut length = [0; 4];
+            self.chunk.get_mut().read_exact(&mut length)?;
+            self.chunk.set_limit(u32::from_le_bytes(length).into());
+            self.has_ended = self.chunk.limit() == 0;
         }
-        let bytes = buffer.len().min(self.held.len() - Fingerprint::BYTES);
-        self.held.read(&mut buffer[..bytes])
+        self.chunk.read(buffer)
     }
 }

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use super::checks::StateChecks;
 use super::reply_table::{Outcome, ReplyTable};
 use super::session::{MARK_FORMAT, Proposal};
-use super::{AnyReplies, Codec, MessagePack, Migration};
+use super::{AnyReplies, Codec, KnownFields, MessagePack, Migration};
 
 /// Any error of a state machine.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -95,10 +95,14 @@ pub type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), BoxError>
 /// | To | Do this |
 /// |---|---|
 /// | add a command | add a variant, and return the new version from [`command_version`](StateMachine::command_version) |
-/// | add a field | give it `#[serde(default)]` and an *empty* default: 0, `false`, `None`, or an empty string or collection. A command that fills it has the new version. With any other default, such as a variant of an enum, and beside or within `#[serde(flatten)]`, it also needs `skip_serializing_if` |
+/// | add a field | give it `#[serde(default)]`, with any constant default. Only commands of the new version may give it another value |
 /// | rename a field or a variant | keep the old name in `#[serde(rename)]` |
 /// | widen a number up to 64 bits, reorder fields or variants, rename a type | nothing; but a command that needs the new range has the new version |
 /// | change anything else | add a [`Migration`] |
+///
+/// Serde does not tell whose field it is beside or within `#[serde(flatten)]`, nor if another untagged
+/// variant or another struct in the same tuple has a field of that name. There, a new field also needs
+/// `skip_serializing_if`.
 ///
 /// A node rejects a new command until all members have its version. Its first use raises the
 /// version of the data. Until then any node can be rolled back, and afterwards an older program
@@ -117,13 +121,14 @@ pub type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), BoxError>
 ///   releases. Otherwise the replicas diverge, which they
 ///   [report](crate::Builder::compare_at_start) only afterwards. Add a new command instead.
 /// - Nor may its meaning, where the new type decodes the same data: a `Vec` that becomes a set, an
-///   untagged variant that looks like an older one, or a field with `skip_serializing_if` whose
-///   default is not empty. Those need a [`Migration`].
+///   untagged variant that looks like an older one, or another default for a field. Those need a
+///   [`Migration`].
 /// - Only new commands may put something new into the state, or older programs cannot restore its
-///   snapshots. Migrate a database in a command, not when you open it.
+///   snapshots. A node notices that by itself only for a new field of a struct that was in the older
+///   release's last snapshot. Migrate a database in a command, not when you open it.
 /// - A release that changes a type must raise `VERSION`. Otherwise it does not ask the other members,
-///   and they stop at its first new command. A formatted value that they decode with a loss, such as
-///   a decimal that they round, is then only logged.
+///   and they stop at its first new command or field. A formatted value that they decode with a loss,
+///   such as a decimal that they round, is then only logged.
 pub trait StateMachine: Send + Sync + Sized + 'static {
     /// A change of the state. A write is rejected unless its command decodes to an equal one, and is
     /// nested at most 256 deep. Derive `PartialEq`, so that the comparison sees every field. The
@@ -204,10 +209,16 @@ pub trait StateMachine: Send + Sync + Sized + 'static {
     /// If this or the function fails, the node logs the error, keeps its log and retries later.
     fn prepare_snapshot(&self) -> Result<SnapshotWriter, BoxError>;
 
-    /// Like [`StateMachine::prepare_snapshot`], for a state that has [migrations](Migration::state).
+    /// Like [`StateMachine::prepare_snapshot`], for data that may have an older version.
     #[doc(hidden)]
-    fn prepare_snapshot_in(&self, _data_version: u32) -> Result<SnapshotWriter, BoxError> {
+    fn prepare_snapshot_in(&self, _known: KnownFields) -> Result<SnapshotWriter, BoxError> {
         self.prepare_snapshot()
+    }
+
+    /// Like [`StateMachine::restore_snapshot`]. The result is for later snapshots.
+    #[doc(hidden)]
+    fn restore_snapshot_in(&mut self, snapshot: &mut dyn Read) -> Result<KnownFields, BoxError> {
+        self.restore_snapshot(snapshot).map(|()| KnownFields::default())
     }
 
     /// Checks a [`Replicated`](crate::Replicated) state that has just been opened.

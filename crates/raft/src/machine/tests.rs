@@ -63,7 +63,7 @@ fn golden_bytes() {
     let mut session = Session::new(9, 100);
     let commands = || encode([5_u8]);
     let plain = session.begin(commands(), None).payload(Index(7));
-    let command = [1, 0, 0, 0, 1, 0, 0, 0, 98, 2, 198, 95, 99, 2, 198, 95, 5];
+    let command = [1, 0, 0, 0, 1, 0, 0, 0, 5, 98, 2, 198, 95, 99, 2, 198, 95, 0, 0, 0, 0];
     assert_eq!(plain, [&[0, 9, 0, 0, 7, 100, 0, 1][..], &command].concat());
     let keyed = session.begin(commands(), Some(b"k".to_vec())).payload(Index(7));
     assert_eq!(keyed, [&[1, 1, b'k', 7, 100, 0, 1][..], &command].concat());

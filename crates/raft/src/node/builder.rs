@@ -377,7 +377,8 @@ async fn open_and_run(
     let (mut applier, checkpoint_file) = opened.runtime.blocking(open).await?;
     applier.checks.is_strict = config.is_strict;
     if config.verify_replay && is_in_memory {
-        applier.checks.expected = checkpoint_file.stored.filter(|stored| stored.version <= version);
+        applier.checks.expected =
+            checkpoint_file.stored.clone().filter(|stored| stored.version <= version);
     }
 
     let digests = Arc::new(Digests::new(&opened.runtime));

@@ -21,24 +21,25 @@ impl CheckpointFile {
             tracing::warn!(%error, "the replay of the log cannot be verified");
             None
         });
-        let stored = numbers.map(|(term, index, version, fingerprint)| Checkpoint {
+        let stored = numbers.map(|(term, index, version, fingerprint, fields)| Checkpoint {
             position: LogId::new(term, index),
             version,
             fingerprint: Fingerprint::from_bits(fingerprint),
+            fields: Vec::into(fields),
         });
         CheckpointFile { data_dir, stored }
     }
 
     /// Stores a checkpoint, unless the file has it already.
     pub(super) fn update(&mut self, checkpoint: Checkpoint) {
-        let Checkpoint { position: LogId { term, index }, version, fingerprint } = checkpoint;
-        if self.stored == Some(checkpoint) {
+        if self.stored.as_ref() == Some(&checkpoint) {
             return;
         }
 
-        self.stored = Some(checkpoint);
-        let numbers = (term.0, index.0, version, fingerprint.to_bits());
-        if let Err(error) = self.data_dir.write_metadata(NAME, &numbers) {
+        let Checkpoint { position: LogId { term, index }, version, fingerprint, fields } =
+            self.stored.insert(checkpoint);
+        let stored = (term.0, index.0, *version, fingerprint.to_bits(), &fields[..]);
+        if let Err(error) = self.data_dir.write_metadata(NAME, &stored) {
             tracing::warn!(%error, "the fingerprint of the state cannot be recorded");
         }
     }

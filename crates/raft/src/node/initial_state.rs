@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use crate::machine::{AnyProgram, AnyState, Applier, BoxError, Codec, Postcard, SnapshotCheck};
+use crate::machine::{
+    AnyProgram, AnyState, Applier, BoxError, Codec, KnownFields, Postcard, SnapshotCheck,
+};
 use balsa_panics::lock;
 use balsa_raft_core::{Index, LogId, Membership, SnapshotMeta};
 use balsa_raft_net::Application;
@@ -108,7 +110,7 @@ impl LazyState {
         Postcard.encode(&release.data_version(self.version), &mut record)?;
         let write_state = match state.prepare_digest()? {
             Some(write) => write,
-            None => state.prepare_snapshot_in(release.version)?,
+            None => state.prepare_snapshot_in(KnownFields::none(release.version))?,
         };
 
         digest(Box::new(move |out| {

@@ -5,15 +5,15 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use crate::machine::{
-    BoxError, Codec, Commands, DataVersion, Postcard, Program, Release, Replicated, is_equal,
-    locate, snapshot,
+    BoxError, Codec, Commands, DataVersion, KnownFields, Postcard, Program, Release, Replicated,
+    is_equal, locate, snapshot,
 };
 
 /// Commands as a node writes them to its log, with a snapshot after each. They find the mistakes of
 /// a new release before it is deployed, including a changed effect of an old command.
 ///
-/// When you release a version, record samples with every command and with fields that are not
-/// empty, and commit the file. In the next release, replay them in both directions:
+/// When you release a version, record samples with every command and with fields that differ from
+/// their defaults, and commit the file. In the next release, replay them in both directions:
 ///
 /// ```no_run
 /// # use balsa_raft::testing::Samples;
@@ -83,7 +83,7 @@ impl Samples {
     /// The first difference, with the position of its command.
     pub fn replay<S: Replicated>(&self) -> Result<Samples, BoxError> {
         let program = Program::<S>::new()?;
-        let mut state: S = snapshot::read(&mut &self.first_snapshot[..])
+        let (mut state, _) = snapshot::read::<S>(&mut &self.first_snapshot[..])
             .map_err(|why| format!("{}, the first snapshot: {why}", describe::<S>()))?;
         Release::of::<S>().check_knows(&self.data)?;
 
@@ -121,7 +121,7 @@ impl Samples {
         Release::of::<S>().check_knows(&data)?;
 
         let mut first_snapshot = Vec::new();
-        snapshot::write(state, data_version, &mut first_snapshot)?;
+        snapshot::write(state, &KnownFields::none(data_version), &mut first_snapshot)?;
         Ok(Samples { data, first_snapshot, steps: Vec::new() })
     }
 
@@ -140,7 +140,7 @@ impl Samples {
 
         state.apply(command);
         let mut step = Step { command: encoded.bytes, snapshot: Vec::new() };
-        snapshot::write(state, self.data.version, &mut step.snapshot)?;
+        snapshot::write(state, &KnownFields::none(self.data.version), &mut step.snapshot)?;
         self.steps.push(step);
         Ok(true)
     }
@@ -160,7 +160,7 @@ impl Samples {
             }
         }
 
-        let expected = snapshot::read(&mut &step.snapshot[..])
+        let (expected, _) = snapshot::read(&mut &step.snapshot[..])
             .map_err(|why| format!("the snapshot after it: {why}"))?;
         if !is_equal(state, &expected) {
             let place =

@@ -191,7 +191,7 @@ impl RawStateMachine for Machine {
     ) -> Result<(), StorageError> {
         self.apply_entries(entries, is_awaited, outcomes)?;
         // `apply_ahead` leaves this out, since it must not wait for the disk.
-        if let Some(checkpoint) = self.read(|applier| applier.checks.reached) {
+        if let Some(checkpoint) = self.read(|applier| applier.checks.reached.clone()) {
             self.checkpoint_file.update(checkpoint);
         }
         Ok(())

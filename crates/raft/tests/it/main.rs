@@ -9,6 +9,7 @@ mod initial_state;
 #[cfg(target_os = "linux")]
 mod memory;
 mod migrations;
+mod new_fields;
 mod older_members;
 mod readiness;
 mod recovery;

@@ -210,10 +210,10 @@ async fn an_older_member_that_was_down_stops_rather_than_drop_a_field() {
     // The leader may send the entry before or after the start has finished.
     let started = cluster.restart_as::<Till>(2, Builder::start).await;
     if started.is_ok() {
-        assert_fails(in_time("its end", cluster.node(2).wait()).await, "a field is dropped");
+        assert_fails(in_time("its end", cluster.node(2).wait()).await, "`Pay.tip` is dropped");
         cluster.crash(2).await;
     } else {
-        assert_fails(started, "a field is dropped");
+        assert_fails(started, "`Pay.tip` is dropped");
     }
     cluster.restart_as::<TippedTill>(2, Builder::start).await.expect("upgrade");
     assert_eq!(cluster.node_as::<TippedTill>(2).read(|till| till.total).await, Ok(130));

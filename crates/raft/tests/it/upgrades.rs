@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::support::hosts::{NAMES, host, members, single, url};
+use crate::support::hosts::{NAMES, host, members, on_trial, single, url};
 use crate::support::in_time;
 use crate::support::machines::{assert_fails, data, machine};
 
@@ -200,17 +200,8 @@ async fn a_variant_may_be_inserted_anywhere() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_release_that_could_not_be_rolled_back_is_refused_even_without_a_snapshot() {
-    data! {
-        #[derive(Default)]
-        enum Priority { #[default] Normal }
-
-        struct OldJob { id: u64 }
-        struct NewJob { id: u64, #[serde(default)] priority: Priority }
-    }
-    machine!(Old { jobs: Vec<OldJob> }, |state, id: u64| -> () { state.jobs.push(OldJob { id }) });
-    machine!(New { jobs: Vec<NewJob> }, |state, id: u64| -> () {
-            state.jobs.push(NewJob { id, priority: Priority::Normal });
-        }
+    machine!(Old {}, |_state, _: u64| -> () {});
+    machine!(New { #[serde(default)] count: u64 }, |state, _: u64| -> () { state.count += 1 }
         const VERSION: u32 = 2;
     );
 
@@ -220,18 +211,17 @@ async fn a_release_that_could_not_be_rolled_back_is_refused_even_without_a_snaps
     }
     cluster.crash(0).await;
     for _ in 0..2 {
-        assert_contains(&rejection::<New>(&mut cluster, 0).await, "could not be rolled back");
+        let why = "`count` does not hold a constant default), so it could not be rolled back";
+        assert_contains(&rejection::<New>(&mut cluster, 0).await, why);
     }
     cluster.restart(0).await;
-    assert_eq!(cluster.check_replicas(|state| state.jobs.len()).await, Ok(3));
+    assert_eq!(cluster.check_replicas(|_| ()).await, Ok(()));
 
+    cluster.allow_invalid_snapshots();
     cluster.crash(0).await;
     let anyway = |node: Builder<New>| node.verify_replay(false).start();
     cluster.restart_as(0, anyway).await.expect("the setting overrides the check");
-    assert_eq!(cluster.node_as::<New>(0).read(|state| state.jobs.len()).await, Ok(3));
-
-    cluster.stop(1).await;
-    assert_fails(cluster.restart_as::<New>(1, Builder::start).await, "default is not empty");
+    assert_eq!(cluster.node_as::<New>(0).read(|state| state.count).await, Ok(3));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -242,8 +232,7 @@ async fn a_clean_stop_does_not_preserve_the_mistake_of_a_release_on_trial() {
     );
 
     let data_dir = DataDir::in_memory();
-    let trial = single::<New>().cluster(|cluster| cluster.max_format_version = 1);
-    let node = trial.data_dir(data_dir.clone()).start().await.expect("start");
+    let node = on_trial(single::<New>()).data_dir(data_dir.clone()).start().await.expect("start");
     node.write(1).await.expect("write");
     node.stop().await.expect("stop");
     single::<Old>().data_dir(data_dir).start().await.expect("roll back");
@@ -349,7 +338,7 @@ async fn an_imported_state_is_protected_before_the_first_write() {
     node.await.expect("start").stop().await.expect("stop");
 
     let error = rejection_of(single::<Renamed>().data_dir(directory)).await;
-    assert_contains(&error, "a field is dropped or renamed");
+    assert_contains(&error, "the field `owner` is dropped");
 }
 
 /// Each of them would record its own codec in its first snapshot.

@@ -50,6 +50,11 @@ pub(crate) fn host<S: StateMachine>(network: &LocalNetwork, name: &str) -> Build
         .network(|config| config.transport = Some(network.transport(&url(name))))
 }
 
+/// Keeps the data at version 1. A later release then takes no snapshot when it stops.
+pub(crate) fn on_trial<S: StateMachine>(node: Builder<S>) -> Builder<S> {
+    node.cluster(|cluster| cluster.max_format_version = 1)
+}
+
 /// Reads a counter linearizably.
 pub(crate) async fn total(node: &ReplicatedNode<Counter>) -> u64 {
     node.read(|counter| counter.0).await.expect("read")
