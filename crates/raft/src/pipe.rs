@@ -35,36 +35,35 @@ pub(crate) fn tee(
         let read = move || read(&mut PipeReader { receiver, chunk: Bytes::new() });
         let reader = builder().spawn_scoped(scope, read)?;
 
-        let mut tee = Tee { out, sender, error: None };
-        write(&mut tee);
-        drop(tee.sender);
+        let mut error = None;
+        write(&mut writer(|bytes| {
+            for chunk in bytes.chunks(CHUNK_BYTES) {
+                out.write_all(chunk).map_err(|failure| error.get_or_insert(failure).kind())?;
+                // A reader that has ended early has its own error.
+                let _ = sender.send(Bytes::copy_from_slice(chunk));
+            }
+            Ok(())
+        }));
+        drop(sender);
         reader.join().unwrap_or_else(|panic| resume_unwind(panic));
-        tee.error.map_or(Ok(()), Err)
+        error.map_or(Ok(()), Err)
     })
+}
+
+/// A stream that passes all of its bytes to a function.
+pub(crate) fn writer(write: impl FnMut(&[u8]) -> io::Result<()>) -> impl Write {
+    Writer(write)
 }
 
 fn builder() -> thread::Builder {
     thread::Builder::new().name("balsa-snapshot".to_owned()).stack_size(STACK_BYTES)
 }
 
-struct Tee<'a> {
-    out: &'a mut dyn Write,
-    sender: SyncSender<Bytes>,
-    error: Option<io::Error>,
-}
+struct Writer<F>(F);
 
-impl Write for Tee<'_> {
+impl<F: FnMut(&[u8]) -> io::Result<()>> Write for Writer<F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let bytes = &bytes[..bytes.len().min(CHUNK_BYTES)];
-        if let Err(error) = self.out.write_all(bytes) {
-            let kind = error.kind();
-            self.error.get_or_insert(error);
-            return Err(kind.into());
-        }
-
-        // A reader that has ended early has its own error.
-        let _ = self.sender.send(Bytes::copy_from_slice(bytes));
-        Ok(bytes.len())
+        self.0(bytes).map(|()| bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

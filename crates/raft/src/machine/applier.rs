@@ -18,6 +18,7 @@ use super::reply_table::{Outcome, ReplyTable};
 use super::session::{FORMAT, Header, MARK_FORMAT};
 use super::snapshot::InvalidState;
 use super::{AnyProgram, AnyState, BoxError, Damaged, Release, Row, SnapshotWriter, decode};
+use crate::pipe;
 
 const STATE_FILE: &str = "replicated-state";
 /// This file comes first, so that the version is checked before the state is replaced.
@@ -389,23 +390,12 @@ impl SnapshotJob for Snapshot {
         sink.begin_file(TABLE_FILE)?;
         sink.write(&postcard::to_stdvec(&rows).expect("rows are encodable"))?;
         sink.begin_file(STATE_FILE)?;
-        let mut out = BufWriter::with_capacity(CHUNK_BYTES, SinkStream(sink));
+        let out = pipe::writer(|bytes| sink.write(bytes).map_err(io::Error::other));
+        let mut out = BufWriter::with_capacity(CHUNK_BYTES, out);
         let written = (self.write_state)(&mut out).and_then(|()| Ok(out.flush()?));
         self.health.record(written.as_ref().copied());
         written.map_err(failed("take a snapshot of"))?;
         Ok(self.applied)
-    }
-}
-
-struct SinkStream<'a>(&'a mut dyn SnapshotSink);
-
-impl Write for SinkStream<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.write(bytes).map(|()| bytes.len()).map_err(io::Error::other)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
     }
 }
 

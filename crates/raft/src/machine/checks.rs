@@ -20,6 +20,7 @@ use super::fields::{Fields, KnownFields, Value, check_decoded};
 use super::migration::Migrations;
 use super::snapshot::{self, InvalidState};
 use super::{Batch, BoxError, Fingerprint, MessagePack, Replicated, fingerprint};
+use crate::pipe;
 
 /// A state is small while its encoding has at most this size.
 const SMALL_STATE_BYTES: u64 = 1 << 20;
@@ -153,10 +154,11 @@ impl StateChecks {
 
         let is_upgrading = data_version < <S as Replicated>::VERSION;
         if (is_test_due || (is_due && is_upgrading)) && !self.is_shared {
-            let mut size = ByteCounter { bytes: 0, limit: u64::MAX };
-            let written = snapshot::write(state, &self.known.of(data_version), &mut size);
+            let mut size = 0;
+            let known = self.known.of(data_version);
+            let written = snapshot::write(state, &known, &mut count_bytes(&mut size, u64::MAX));
             self.health.record(written.as_ref().map(drop));
-            self.batches_to_skip = size.bytes / STRICT_BYTES_PER_BATCH;
+            self.batches_to_skip = size / STRICT_BYTES_PER_BATCH;
         }
         Ok(())
     }
@@ -217,29 +219,16 @@ fn no_rollback(version: u32, why: &BoxError) -> BoxError {
 
 /// This takes a bounded time, however large the state is.
 pub(super) fn is_small(state: &impl Replicated) -> bool {
-    let mut size = ByteCounter { bytes: 0, limit: SMALL_STATE_BYTES };
+    let mut size = 0;
     // Any other error is for the check of a snapshot to find.
-    let _ = MessagePack.write(state, &mut size);
-    size.bytes <= size.limit
+    let _ = MessagePack.write(state, count_bytes(&mut size, SMALL_STATE_BYTES));
+    size <= SMALL_STATE_BYTES
 }
 
 /// A stream that fails above a limit.
-struct ByteCounter {
-    bytes: u64,
-    limit: u64,
-}
-
-impl Write for ByteCounter {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.bytes += bytes.len() as u64;
-        if self.bytes <= self.limit {
-            Ok(bytes.len())
-        } else {
-            Err(io::ErrorKind::FileTooLarge.into())
-        }
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+fn count_bytes(size: &mut u64, limit: u64) -> impl Write {
+    pipe::writer(move |bytes| {
+        *size += bytes.len() as u64;
+        if *size <= limit { Ok(()) } else { Err(io::ErrorKind::FileTooLarge.into()) }
+    })
 }

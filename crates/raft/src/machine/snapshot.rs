@@ -4,7 +4,8 @@
 //!   length (4)   chunk   length (4)   chunk   ...   0 (4)   a `Trailer`, in postcard
 //! ```
 //!
-//! The chunks hold the version of the state's type (4), and then its encoding.
+//! The chunks hold the version of the state's type (4), and then its encoding. The user's decoder may
+//! read to the end of its stream, so that stream must end before the trailer.
 //!
 //! A snapshot replaces the log, so each is decoded and compared with the state before it counts.
 //! Otherwise the log is kept, and nothing is lost.
@@ -58,7 +59,12 @@ pub(crate) fn write<S: Replicated>(
     let mut encoded = None;
     let mut decoded = None;
     let mut decode = |stream: &mut dyn Read| decoded = Some(decode(stream));
-    pipe::tee(&mut ChunkWriter(out), &mut |out| encoded = Some(encode(out)), &mut decode)?;
+    // `tee` passes on chunks that are neither empty nor large.
+    let chunks = |chunk: &[u8]| {
+        out.write_all(&(chunk.len() as u32).to_le_bytes())?;
+        out.write_all(chunk)
+    };
+    pipe::tee(&mut pipe::writer(chunks), &mut |out| encoded = Some(encode(out)), &mut decode)?;
     let (encoded, decoded) = encoded.zip(decoded).expect("both sides have run");
 
     let invalid = |what: &str, why| InvalidState(format!("{what} ({why})"));
@@ -186,25 +192,6 @@ impl fmt::Display for InvalidState {
 }
 
 impl Error for InvalidState {}
-
-/// Writes chunks with their lengths. The user's decoder may read to the end of its stream, so that
-/// stream must end before the trailer.
-struct ChunkWriter<'a>(&'a mut dyn Write);
-
-impl Write for ChunkWriter<'_> {
-    fn write(&mut self, chunk: &[u8]) -> io::Result<usize> {
-        let chunk = &chunk[..chunk.len().min(CHUNK_BYTES)];
-        if !chunk.is_empty() {
-            self.0.write_all(&(chunk.len() as u32).to_le_bytes())?;
-            self.0.write_all(chunk)?;
-        }
-        Ok(chunk.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
 
 /// Reads chunks, up to the empty one.
 struct ChunkReader<'a> {

@@ -16,11 +16,11 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::io::{self, Write};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::machine::{Applier, BoxError, MARK_FORMAT, Outcome, SnapshotWriter, StateMachine};
+use crate::pipe;
 use balsa_panics::lock;
 use balsa_raft_core::{Entry, Index, NodeId};
 use balsa_raft_net::{ApplicationCall, Backoff, Peer, PeerError};
@@ -249,22 +249,12 @@ fn judge(
 
 /// Hashes what a function writes. This call blocks.
 pub(crate) fn digest(write: SnapshotWriter) -> Result<u128, BoxError> {
-    struct Hasher(XxHash3_128);
-
-    impl Write for Hasher {
-        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.write(bytes);
-            Ok(bytes.len())
-        }
-
-        fn flush(&mut self) -> io::Result<()> {
-            Ok(())
-        }
-    }
-
-    let mut hasher = Hasher(XxHash3_128::new());
-    write(&mut hasher)?;
-    Ok(hasher.0.finish_128())
+    let mut hasher = XxHash3_128::new();
+    write(&mut pipe::writer(|bytes| {
+        hasher.write(bytes);
+        Ok(())
+    }))?;
+    Ok(hasher.finish_128())
 }
 
 /// Identifies a comparison. It is the payload of the entry at which the states are captured.
