@@ -26,7 +26,7 @@ use super::shared_state::Machine;
 use super::telemetry::Metrics;
 use super::waiters::Waiters;
 use super::writes::Groups;
-use super::{Inner, ReplicatedNode, checks, snapshots};
+use super::{Inner, ReplicatedNode, checks, encode_message, snapshots};
 use crate::machine::{
     AnyProgram, BoxError, FIRST_VERSION, Program, Release, Session, StateMachine, TypedState,
 };
@@ -464,7 +464,7 @@ impl ApplicationService for MemberCalls {
         } else if method == CHECK_COMMANDS {
             // The user's code must not delay the heartbeats on this thread.
             let program = Arc::clone(&self.program);
-            let check = move || Verdict::new(&*program, &request).encode();
+            let check = move || encode_message(&Verdict::new(&*program, &request));
             let verdict = self.read_threads.spawn_blocking(check).await;
             verdict.map_err(|error| PeerError::Failed(error.to_string()))
         } else {

@@ -26,12 +26,13 @@ use balsa_raft_core::{Entry, Index, NodeId};
 use balsa_raft_net::{ApplicationCall, Backoff, Peer, PeerError};
 use bytes::{Buf, Bytes};
 use metrics::Gauge;
+use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use twox_hash::XxHash3_128;
 
 use super::shared_state::SharedState;
-use super::{ReplicatedNode, ReplicationError, with_timeout};
+use super::{ReplicatedNode, ReplicationError, decode_message, encode_message, with_timeout};
 use balsa_raft_runtime::NodeRuntime;
 use balsa_raft_runtime::ReplicaHandle;
 use balsa_raft_runtime::environment::Executor;
@@ -240,7 +241,7 @@ fn judge(
     let mut groups: Vec<_> = by_hash.into_values().collect();
     groups.sort_by_key(|group| Reverse(group.len()));
 
-    match digests.values().next().map(|digest| digest.index) {
+    match digests.values().next().map(|digest| Index(digest.index)) {
         Some(index) if groups.len() > 1 => Err(CompareError::Diverged { index, groups }),
         Some(index) if skipped.is_empty() => Ok(index),
         _ => Err(CompareError::Incomplete { skipped }),
@@ -274,51 +275,22 @@ impl Mark {
     }
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 struct Digest {
-    index: Index,
+    index: u64,
     /// The version of the member's program. Equal states of different types have different hashes.
     version: u32,
     hash: u128,
 }
 
 /// How far a member has come with a mark.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 enum DigestProgress {
     Expected,
     Hashing,
     /// It is hashing for another mark, or was when it reached this one.
     Busy,
     Done(Digest),
-}
-
-impl DigestProgress {
-    fn encode(self) -> Bytes {
-        match self {
-            DigestProgress::Expected => Bytes::new(),
-            DigestProgress::Hashing => Bytes::from_static(&[0]),
-            DigestProgress::Busy => Bytes::from_static(&[1]),
-            DigestProgress::Done(Digest { index, version, hash }) => {
-                [&index.0.to_be_bytes()[..], &version.to_be_bytes(), &hash.to_be_bytes()]
-                    .concat()
-                    .into()
-            }
-        }
-    }
-
-    fn decode(mut bytes: Bytes) -> Result<DigestProgress, PeerError> {
-        match bytes.len() {
-            0 => Ok(DigestProgress::Expected),
-            1 if bytes[0] == 0 => Ok(DigestProgress::Hashing),
-            1 => Ok(DigestProgress::Busy),
-            28 => Ok(DigestProgress::Done(Digest {
-                index: Index(bytes.get_u64()),
-                version: bytes.get_u32(),
-                hash: bytes.get_u128(),
-            })),
-            _ => Err(PeerError::Failed("the response is invalid".to_owned())),
-        }
-    }
 }
 
 /// One member in one comparison, as the caller's node sees it.
@@ -365,13 +337,13 @@ impl Participant {
     async fn call(&self, method: &'static str) -> Result<DigestProgress, PeerError> {
         let request = Bytes::copy_from_slice(&self.mark.encode());
         if self.peer.id == self.node.member {
-            return DigestProgress::decode(self.own_digests.call(method, &request)?);
+            return decode_message(self.own_digests.call(method, &request)?);
         }
 
         let lineage = self.node.lineage;
         let sender = self.node.member;
         let call = ApplicationCall { lineage, sender, method, request, timeout: self.timeout() };
-        DigestProgress::decode(self.node.peers.call_or_dial(&self.peer, call).await?)
+        decode_message(self.node.peers.call_or_dial(&self.peer, call).await?)
     }
 
     fn timeout(&self) -> Duration {
@@ -427,7 +399,7 @@ impl Digests {
                 Ok(DigestProgress::Expected)
             }
         };
-        progress.map(DigestProgress::encode).map_err(PeerError::Failed)
+        progress.map(|progress| encode_message(&progress)).map_err(PeerError::Failed)
     }
 
     /// Begins to hash the state, if `entry` is a mark that is expected. The state must have applied
@@ -449,7 +421,7 @@ impl Digests {
         });
 
         let digests = Arc::clone(self);
-        let index = entry.index;
+        let index = entry.index.0;
         let version = applier.release().version;
         self.tasks.spawn(async move {
             let hash = hashing.await.unwrap_or_else(|panic| Err(panic.into()));

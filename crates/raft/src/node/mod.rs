@@ -35,8 +35,11 @@ use std::time::Duration;
 
 use crate::machine::{Outcome, Program, Resolution, Session, StateMachine, UnresolvedWrite};
 use balsa_raft_core::{Index, NodeId, RoleName, Status, Term};
-use balsa_raft_net::{ChangeFailure, MemberChange, MemberStatus};
+use balsa_raft_net::{ChangeFailure, MemberChange, MemberStatus, PeerError};
 use balsa_raft_storage::SnapshotStore;
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 use tracing::{Instrument, debug_span};
 
@@ -127,6 +130,15 @@ async fn with_timeout<T>(
         output = call => Some(output),
         () = timeout => None,
     }
+}
+
+/// Encodes a request to another member, or a response.
+fn encode_message(message: &impl Serialize) -> Bytes {
+    postcard::to_stdvec(message).expect("a message is encodable").into()
+}
+
+fn decode_message<T: DeserializeOwned>(bytes: Bytes) -> Result<T, PeerError> {
+    postcard::from_bytes(&bytes).map_err(|error| PeerError::Failed(error.to_string()))
 }
 
 impl Inner {

@@ -18,12 +18,13 @@ use std::time::Duration;
 use balsa_raft_core::{Incarnation, Membership, NodeId};
 use balsa_raft_net::{ApplicationCall, Backoff, PeerError};
 use balsa_raft_runtime::{RETRY_BACKOFF, ReplicaHandle};
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::ReplicationError;
+use super::{ReplicationError, decode_message};
 use crate::machine::{AnyProgram, Outcome};
 
 /// Asks a member to decode commands. The response is a [`Verdict`].
@@ -36,6 +37,7 @@ const BATCH_BYTES: usize = 256 << 10;
 type Node = Arc<ReplicaHandle<Outcome>>;
 
 /// A member's response to [`CHECK_COMMANDS`].
+#[derive(Serialize, Deserialize)]
 pub(super) struct Verdict {
     /// The version of its program.
     version: u32,
@@ -48,15 +50,6 @@ impl Verdict {
         let error = program.check(commands).err();
         let objection = error.map(|why| format!("cannot decode it ({why})")).unwrap_or_default();
         Verdict { version: program.release().version, objection }
-    }
-
-    pub(super) fn encode(&self) -> Bytes {
-        [&self.version.to_be_bytes(), self.objection.as_bytes()].concat().into()
-    }
-
-    fn decode(mut bytes: Bytes) -> Result<Verdict, PeerError> {
-        let version = bytes.try_get_u32().map_err(|error| PeerError::Failed(error.to_string()))?;
-        Ok(Verdict { version, objection: String::from_utf8_lossy(&bytes).into_owned() })
     }
 }
 
@@ -304,7 +297,7 @@ async fn call_while_connected(
             request: commands.clone(),
             timeout: timeouts.next_delay(),
         };
-        match node.peers.call(member, call).await.and_then(Verdict::decode) {
+        match node.peers.call(member, call).await.and_then(decode_message) {
             Ok(verdict) => return Some(verdict),
             Err(PeerError::TimedOut(_)) => {
                 tracing::warn!(member = format!("{member:x}"), "an older member is silent")
