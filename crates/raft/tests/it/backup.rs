@@ -4,11 +4,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use balsa_raft::testing::TestCluster;
-use balsa_raft::{BackupError, Builder, DataDir, Replicated, ReplicatedNode, StartError};
+use balsa_raft::{BackupError, Builder, DataDir, ReplicatedNode, StartError};
 use balsa_raft_net::local::LocalNetwork;
 use balsa_raft_storage::testing::{Outage, SimFiles};
 use balsa_testkit::election::LONG_TIMEOUT;
-use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt;
 
@@ -16,20 +15,11 @@ use crate::support::file_counter::FileCounter;
 use crate::support::hosts::{
     Counter, NAMES, assert_other_state_is_found, host, members, single, total, url,
 };
+use crate::support::machines::machine;
 use crate::support::{in_time, stable_cluster};
 use crate::upgrades::{First, FirstCommand, Second, SecondCommand};
 
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Text(String);
-
-impl Replicated for Text {
-    type Command = String;
-    type Reply = ();
-
-    fn apply(&mut self, text: String) {
-        self.0 += &text;
-    }
-}
+machine!(Text { all: String }, |state, text: String| -> () { state.all += &text });
 
 /// A backup of a counter, to which a write with the key `first` has added `amount`.
 async fn backup_of(amount: u64) -> (TempDir, PathBuf) {
@@ -116,12 +106,12 @@ async fn a_backup_of_several_blocks_is_restored() {
     let directory = TempDir::new().expect("create temp dir");
     let path = directory.path().join("backup");
     let text = "0123456".repeat(400_000);
-    let initial = Text(text.clone());
+    let initial = Text { all: text.clone() };
     let node = single().start_with(|_| Ok(initial)).await.expect("start");
     node.backup_to_file(&path).await.expect("back up");
 
     let restored = single::<Text>().restore_from(&path).start().await.expect("restore");
-    assert!(restored.read(|restored| restored.0 == text).await.expect("read"));
+    assert!(restored.read(|restored| restored.all == text).await.expect("read"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,36 +10,23 @@ use std::time::Duration;
 
 use balsa_raft::testing::TestCluster;
 use balsa_raft::{
-    Batch, BoxError, Builder, Replicated, ReplicatedNode, ReplicationError, Row, SnapshotWriter,
-    StateMachine,
+    Batch, BoxError, Builder, ReplicatedNode, ReplicationError, Row, SnapshotWriter, StateMachine,
 };
 use balsa_testkit::election::LONG_TIMEOUT;
 use balsa_testkit::wait::{STEP_TIMEOUT, until};
-use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::support::hosts::Counter;
+use crate::support::machines::machine;
 use crate::support::metrics::Values;
 use crate::support::{in_time, stable_cluster};
-
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Total(u64);
-
-impl Replicated for Total {
-    type Command = u64;
-    type Reply = u64;
-
-    fn apply(&mut self, amount: u64) -> u64 {
-        self.0 += amount;
-        self.0
-    }
-}
 
 /// Lets the cluster apply a follower's write without the follower's knowledge, and then sends the
 /// follower a snapshot, so that it must retry. Returns the result of that write.
 async fn retry_after_a_snapshot(table_bytes: u64) -> Result<u64, ReplicationError> {
-    let cluster = stable_cluster::<Total>(move |node| node.reply_table_bytes(table_bytes)).await;
+    let cluster = stable_cluster::<Counter>(move |node| node.reply_table_bytes(table_bytes)).await;
     let leader = cluster.node(0);
     let follower = cluster.node(1).clone();
     follower.read(|_| ()).await.expect("read");
@@ -68,7 +55,7 @@ async fn a_retry_after_expiry_fails_instead_of_applying_twice() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_blocked_runtime_does_not_hold_up_the_writes_of_another() {
-    let cluster = TestCluster::<Total>::start(1).await;
+    let cluster = TestCluster::<Counter>::start(1).await;
     let node = cluster.node(cluster.leader().await);
     let blocked = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
@@ -88,8 +75,9 @@ async fn a_blocked_runtime_does_not_hold_up_the_writes_of_another() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_is_remembered_across_nodes_and_restarts_until_it_is_evicted() {
-    let configure = |node: Builder<Total>| node.reply_table_bytes(1000).key_window(Duration::ZERO);
-    let mut cluster = TestCluster::start_with(3, |_| Ok(Total(0)), configure).await;
+    let configure =
+        |node: Builder<Counter>| node.reply_table_bytes(1000).key_window(Duration::ZERO);
+    let mut cluster = TestCluster::start_with(3, |_| Ok(Counter(0)), configure).await;
     assert_eq!(cluster.node(0).write_with_key("first", 1).await, Ok(1));
     cluster.check_replicas(|total| total.0).await.expect("equal replicas");
     cluster.snapshot().await;
@@ -109,7 +97,7 @@ async fn a_key_is_remembered_across_nodes_and_restarts_until_it_is_evicted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_writes_get_their_own_replies_through_crashes_and_partitions() {
     const WRITES_BETWEEN_FAULTS: u64 = 1000;
-    let mut cluster = TestCluster::<Total>::start(3).await;
+    let mut cluster = TestCluster::<Counter>::start(3).await;
     let mut clients = JoinSet::new();
     let stop = CancellationToken::new();
     for _ in 0..100 {
@@ -152,7 +140,7 @@ async fn concurrent_writes_get_their_own_replies_through_crashes_and_partitions(
 
 #[tokio::test]
 async fn a_write_that_is_not_polled_or_is_dropped_holds_up_no_other() {
-    let cluster = TestCluster::<Total>::start(1).await;
+    let cluster = TestCluster::<Counter>::start(1).await;
     let node = cluster.node(cluster.leader().await);
     let mut stalled: Vec<_> = (0..3).map(|_| Box::pin(node.write(0))).collect();
     for write in &mut stalled {
@@ -166,7 +154,7 @@ async fn a_write_that_is_not_polled_or_is_dropped_holds_up_no_other() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_task_moves_with_the_leadership_and_waiting_ends_with_the_node() {
-    let mut cluster = TestCluster::<Total>::start(3).await;
+    let mut cluster = TestCluster::<Counter>::start(3).await;
     let (started, mut starts) = mpsc::unbounded_channel();
     let mut tasks = JoinSet::new();
     for number in 0..3 {
@@ -200,22 +188,14 @@ async fn a_leader_task_moves_with_the_leadership_and_waiting_ends_with_the_node(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_apply_that_depends_on_hash_order_is_caught() {
-    #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-    struct Shuffled(Vec<u32>);
-
-    impl Replicated for Shuffled {
-        type Command = u32;
-        type Reply = ();
-
-        fn apply(&mut self, count: u32) {
-            self.0.extend((0..count).collect::<HashSet<_>>());
-        }
-    }
+    machine!(Shuffled { all: Vec<u32> }, |state, count: u32| -> () {
+        state.all.extend((0..count).collect::<HashSet<_>>());
+    });
 
     let cluster = TestCluster::<Shuffled>::start(3).await;
     cluster.node(0).write(100).await.expect("write");
-    assert_eq!(cluster.check_replicas(|state| state.0.len()).await, Ok(100));
-    let divergence = cluster.check_replicas(|state| state.0.clone()).await.expect_err("differ");
+    assert_eq!(cluster.check_replicas(|state| state.all.len()).await, Ok(100));
+    let divergence = cluster.check_replicas(|state| state.all.clone()).await.expect_err("differ");
     assert!(divergence.to_string().contains("not deterministic"), "{divergence}");
 }
 
@@ -255,7 +235,7 @@ async fn a_machine_that_stores_no_rows_cannot_start() {
 async fn metrics_reach_the_recorder_and_are_documented() {
     let values = Values::default();
     let _installed = metrics::set_default_local_recorder(&values);
-    let node = ReplicatedNode::<Total>::builder()
+    let node = ReplicatedNode::<Counter>::builder()
         .in_memory()
         .raft(|raft| raft.election_timeout = LONG_TIMEOUT);
     let node = node.request_timeout(STEP_TIMEOUT).start().await.expect("start node");

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use crate::support::in_time;
+use crate::support::machines::machine;
 
 /// A counter whose `apply` waits while the gate is locked.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -117,25 +118,15 @@ async fn a_panic_in_apply_ends_the_node_with_the_index_of_its_entry() {
 
 #[tokio::test]
 async fn a_snapshot_that_fails_has_its_cause_in_the_error() {
-    #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-    struct Fragile(bool);
-
-    impl Replicated for Fragile {
-        type Command = ();
-        type Reply = ();
-
-        fn apply(&mut self, (): ()) {
-            self.0 = true;
-        }
-
+    machine!(Fragile { is_written: bool }, |state, _: ()| -> () { state.is_written = true }
         fn snapshot(&self, _: &mut impl Write) -> Result<(), BoxError> {
-            if self.0 { Err("as the test wants".into()) } else { Ok(()) }
+            if self.is_written { Err("as the test wants".into()) } else { Ok(()) }
         }
 
         fn restore(_: &mut impl Read) -> Result<Fragile, BoxError> {
-            Ok(Fragile(false))
+            Ok(Fragile::default())
         }
-    }
+    );
 
     let builder = ReplicatedNode::<Fragile>::builder().in_memory().request_timeout(STEP_TIMEOUT);
     let node = builder.start().await.expect("start the node");

@@ -3,18 +3,18 @@
 use std::collections::HashMap;
 
 use balsa_raft::testing::TestCluster;
-use balsa_raft::{DataDir, NodeError, Replicated};
+use balsa_raft::{DataDir, NodeError};
 use balsa_raft_net::local::LocalNetwork;
 use balsa_raft_storage::testing::{Outage, SimFiles};
 use balsa_testkit::election::LONG_TIMEOUT;
 use balsa_testkit::wait::until;
-use serde::{Deserialize, Serialize};
 
 use crate::support::file_counter::FileCounter;
 use crate::support::hosts::{
     Counter, NAMES, assert_other_state_is_found, host, members, single, total, url,
 };
 use crate::support::in_time;
+use crate::support::machines::machine;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_joins_gets_the_initial_state_instead_of_its_own() {
@@ -90,19 +90,11 @@ async fn initial_members_that_meet_only_after_their_start_end_if_their_states_di
 
 #[tokio::test(flavor = "multi_thread")]
 async fn equal_states_are_accepted_whatever_the_order_of_their_hash_tables() {
-    #[derive(Clone, PartialEq, Serialize, Deserialize)]
-    struct Groups(HashMap<u32, Vec<u32>>);
+    machine!(Groups { all: HashMap<u32, Vec<u32>> }, |_state, _: ()| -> () {});
 
-    impl Replicated for Groups {
-        type Command = ();
-        type Reply = ();
-
-        fn apply(&mut self, (): ()) {}
-    }
-
-    let groups = || Groups((0..30).map(|key| (key, (0..30).collect())).collect());
+    let groups = || Groups { all: (0..30).map(|key| (key, (0..30).collect())).collect() };
     let cluster = TestCluster::start_with(3, move |_| Ok(groups()), |builder| builder).await;
-    assert_eq!(cluster.check_replicas(|groups| groups.0.len()).await, Ok(30));
+    assert_eq!(cluster.check_replicas(|groups| groups.all.len()).await, Ok(30));
 }
 
 #[tokio::test(flavor = "multi_thread")]

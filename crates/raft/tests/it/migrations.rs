@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::io::Read;
 
 use balsa_raft::testing::{Samples, TestCluster};
-use balsa_raft::{BoxError, Builder, DataDir, MessagePack, Migration, NodeError, ReplicationError};
+use balsa_raft::{BoxError, DataDir, MessagePack, Migration, NodeError, ReplicationError};
 use balsa_testkit::wait::until;
 
-use crate::support::hosts::single;
+use crate::support::deploy;
+use crate::support::hosts::{on_trial, single};
 use crate::support::machines::{assert_fails, data, machine};
 
 data! {
@@ -83,10 +84,7 @@ async fn a_restart_and_a_backup_both_lead_to_the_new_types() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_migrated_node_writes_the_old_types_until_the_data_is_upgraded() {
     let mut cluster = TestCluster::<First>::start(3).await;
-    cluster.stop(0).await;
-    cluster.restart_as::<Second>(0, Builder::start).await.expect("upgrade");
-
-    let node = cluster.node_as::<Second>(0);
+    let node = deploy::<Second>(&mut cluster, 0).await;
     assert_eq!(node.write(Command::Add(5)).await, Ok(5));
     let needs_upgrade = ReplicationError::NeedsUpgrade { needed: 2, cluster: 1 };
     assert_eq!(node.write(Command::Reset).await, Err(needs_upgrade));
@@ -97,8 +95,7 @@ async fn a_migrated_node_writes_the_old_types_until_the_data_is_upgraded() {
     assert_eq!(cluster.check_replicas(|old| old.total).await, Ok(5));
 
     for number in 0..3 {
-        cluster.stop(number).await;
-        cluster.restart_as::<Second>(number, Builder::start).await.expect("upgrade");
+        deploy::<Second>(&mut cluster, number).await;
     }
     let node = cluster.node_as::<Second>(0);
     until("the first new command", async || node.write(Command::Reset).await).await;
@@ -119,8 +116,7 @@ async fn a_migration_that_loses_data_is_an_error() {
         }
     );
 
-    let node = single::<Lossy>().cluster(|cluster| cluster.max_format_version = 1);
-    let node = node.start().await.expect("start");
+    let node = on_trial(single::<Lossy>()).start().await.expect("start");
     assert_fails(node.write(70_000).await, "a migration that loses data");
     node.write(300).await.expect("write");
     assert_fails(node.take_snapshot().await, "a migration that loses data");

@@ -10,6 +10,7 @@ use balsa_testkit::wait::until;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::support::deploy;
 use crate::support::hosts::{on_trial, single};
 use crate::support::machines::{assert_fails, data, machine};
 use crate::support::metrics::Values;
@@ -200,8 +201,7 @@ fn zero() -> String {
 async fn a_release_that_meets_an_empty_queue_can_be_rolled_back() {
     let mut cluster = TestCluster::start_with(3, |_| Ok(OldQueue::default()), on_trial).await;
     for number in 0..2 {
-        cluster.stop(number).await;
-        cluster.restart_as::<Queue>(number, Builder::start).await.expect("upgrade");
+        deploy::<Queue>(&mut cluster, number).await;
     }
 
     let backup = tempfile::NamedTempFile::new().expect("create temp file");

@@ -3,16 +3,14 @@
 use std::time::{Duration, SystemTime};
 
 use balsa_raft::config::SimulatedProcess;
-use balsa_raft::testing::TestCluster;
-use balsa_raft::{Builder, Replicated, ReplicatedNode, ReplicationError};
+use balsa_raft::{Replicated, ReplicatedNode, ReplicationError};
 use balsa_raft_net::local::LocalNetwork;
-use balsa_testkit::wait::until;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::support::hosts::{NAMES, host, members, url};
 use crate::support::machines::machine;
-use crate::support::stable_cluster;
+use crate::support::{deploy, stable_cluster, until_connected};
 
 machine!(Narrow { total: u64 }, |state, amount: u8| -> () { state.total += u64::from(amount) });
 
@@ -24,7 +22,8 @@ machine!(Wide { total: u64 }, |state, amount: u64| -> () { state.total += amount
 #[tokio::test(flavor = "multi_thread")]
 async fn an_objection_fails_only_its_command_among_concurrent_ones() {
     let mut cluster = stable_cluster::<Narrow>(|node| node).await;
-    let node = upgrade(&mut cluster, 1).await;
+    let node = deploy::<Wide>(&mut cluster, 1).await;
+    until_connected(&node).await;
 
     let mut writers = JoinSet::new();
     for writer in 0..100_u8 {
@@ -91,19 +90,4 @@ async fn simulated<S: Replicated + Default>(
         .cluster(|cluster| cluster.max_format_version = 1)
         .runtime(|runtime| runtime.environment = process.environment());
     (process, node.start().await.expect("start"))
-}
-
-/// Returns the upgraded node, once it is connected to all members.
-async fn upgrade(
-    cluster: &mut TestCluster<impl Replicated>,
-    number: usize,
-) -> ReplicatedNode<Wide> {
-    cluster.stop(number).await;
-    cluster.restart_as::<Wide>(number, Builder::start).await.expect("upgrade");
-    let node = cluster.node_as::<Wide>(number);
-    until("all members to be connected", async || {
-        node.members().iter().all(|member| node.replica().handshake(member.id).is_some())
-    })
-    .await;
-    node.clone()
 }

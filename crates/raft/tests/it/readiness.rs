@@ -4,32 +4,19 @@ use std::pin::pin;
 use std::task::{Context, Waker};
 
 use balsa_raft::testing::TestCluster;
-use balsa_raft::{Builder, NodeError, NotReady, Replicated, ReplicatedNode, StartError};
+use balsa_raft::{NodeError, NotReady, ReplicatedNode, StartError};
 use balsa_testkit::wait::STEP_TIMEOUT;
-use serde::{Deserialize, Serialize};
 
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Counter(u64);
+use crate::support::hosts::on_trial;
+use crate::support::machines::machine;
 
-impl Replicated for Counter {
-    type Command = u64;
-    type Reply = ();
-
+machine!(Counter { total: u64 }, |state, amount: u64| -> () { state.total += amount }
     const VERSION: u32 = 2;
-
-    fn apply(&mut self, amount: u64) {
-        self.0 = self.0.checked_add(amount).expect("the counter overflows");
-    }
-}
-
-/// A release on trial takes no snapshot when it stops, so its next start has a log to replay.
-fn on_trial(node: Builder<Counter>) -> Builder<Counter> {
-    node.cluster(|cluster| cluster.max_format_version = 1)
-}
+);
 
 #[tokio::test]
 async fn a_node_recovers_alone_and_is_ready_with_a_quorum() {
-    let mut cluster = TestCluster::start_with(2, |_| Ok(Counter(0)), on_trial).await;
+    let mut cluster = TestCluster::start_with(2, |_| Ok(Counter::default()), on_trial).await;
     for _ in 0..20 {
         cluster.node(0).write_batch([1; 1000]).await.expect("write");
     }
@@ -39,9 +26,9 @@ async fn a_node_recovers_alone_and_is_ready_with_a_quorum() {
 
     cluster.restart(0).await;
     let node = cluster.node(0).clone();
-    assert_eq!(node.read_local(|counter| counter.0).await, Ok(20_000));
+    assert_eq!(node.read_local(|counter| counter.total).await, Ok(20_000));
     assert_eq!(node.check_ready(), Err(NotReady::NoLeader));
-    let mut first_seen = pin!(node.wait_for(|counter| Some(counter.0)));
+    let mut first_seen = pin!(node.wait_for(|counter| Some(counter.total)));
     assert!(first_seen.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
 
     cluster.restart(1).await;
@@ -68,22 +55,13 @@ async fn a_stop_ends_the_wait_for_readiness() {
 
 #[tokio::test]
 async fn a_failed_replay_fails_the_start_and_releases_the_directory() {
-    #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-    #[serde(rename = "Counter")]
-    struct Broken(u64);
-
-    impl Replicated for Broken {
-        type Command = u64;
-        type Reply = <Counter as Replicated>::Reply;
-
-        fn apply(&mut self, _: u64) -> Self::Reply {
-            panic!("this release has a bug");
-        }
-    }
+    machine!(Broken { total: u64 }, |_state, _: u64| -> () { panic!("this release has a bug") });
 
     let directory = tempfile::tempdir().expect("create temp dir");
     let builder = || {
-        on_trial(ReplicatedNode::builder()).data_dir(directory.path()).request_timeout(STEP_TIMEOUT)
+        on_trial(ReplicatedNode::<Counter>::builder())
+            .data_dir(directory.path())
+            .request_timeout(STEP_TIMEOUT)
     };
     let node = builder().start().await.expect("start node");
     node.write(1).await.expect("write");
@@ -93,6 +71,6 @@ async fn a_failed_replay_fails_the_start_and_releases_the_directory() {
     assert!(matches!(error, Some(StartError::Ended(NodeError::Panicked(_)))), "{error:?}");
 
     let node = builder().start().await.expect("start node again");
-    assert_eq!(node.wait_for(|counter| Some(counter.0)).await, Ok(1));
+    assert_eq!(node.wait_for(|counter| Some(counter.total)).await, Ok(1));
     node.stop().await.expect("stop the node");
 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use balsa_raft::testing::TestCluster;
-use balsa_raft::{Builder, NodeError, Replicated, ReplicatedNode, ReplicationError};
+use balsa_raft::{Builder, NodeError, ReplicatedNode, ReplicationError};
 use balsa_raft_core::StopReason;
 use balsa_testkit::election::LONG_TIMEOUT;
 use balsa_testkit::ports;
@@ -12,18 +12,12 @@ use balsa_testkit::wait::{STEP_TIMEOUT, until};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
+use crate::support::machines::machine;
 use crate::support::stable_cluster;
 
 /// The snapshot threshold, in entries. It is so low that a node needs a snapshot after a brief
 /// outage.
 const SNAPSHOT_ENTRIES: u64 = 20;
-
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Sums {
-    total: u64,
-    /// How many commands were applied.
-    commands: u64,
-}
 
 #[derive(PartialEq, Serialize, Deserialize)]
 enum Change {
@@ -32,17 +26,11 @@ enum Change {
     Note(#[serde(skip_serializing_if = "Option::is_none")] Option<String>, u32),
 }
 
-impl Replicated for Sums {
-    type Command = Change;
-    type Reply = u64;
-
-    fn apply(&mut self, change: Change) -> u64 {
-        let (Change::Add(amount) | Change::Note(_, amount)) = change;
-        self.total += u64::from(amount);
-        self.commands += 1;
-        self.total
-    }
-}
+machine!(Sums { total: u64 }, |state, change: Change| -> u64 {
+    let (Change::Add(amount) | Change::Note(_, amount)) = change;
+    state.total += u64::from(amount);
+    state.total
+});
 
 type SumsNode = ReplicatedNode<Sums>;
 

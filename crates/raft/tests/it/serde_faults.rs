@@ -9,12 +9,11 @@ use balsa_raft::testing::TestCluster;
 use balsa_raft::{
     BoxError, Builder, Codec, DataDir, MessagePack, Postcard, Replicated, ReplicationError,
 };
-use balsa_testkit::wait::until;
 use serde::{Deserialize, Serialize};
 
-use crate::support::hosts::single;
-use crate::support::in_time;
+use crate::support::hosts::{on_trial, single};
 use crate::support::machines::{assert_fails, data, machine};
+use crate::support::{deploy, in_time, until_connected};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_skipped_variant_does_not_turn_a_deposit_into_a_withdrawal() {
@@ -148,8 +147,7 @@ async fn a_skipped_field_keeps_the_log_until_a_release_rebuilds_it() {
     assert_fails(cluster.node(0).compare_replicas().await, "`#[serde(skip)]`");
 
     for number in 0..3 {
-        cluster.stop(number).await;
-        cluster.restart_as::<Rebuilt>(number, Builder::start).await.expect("deploy the fix");
+        deploy::<Rebuilt>(&mut cluster, number).await;
     }
     cluster.node_as::<Rebuilt>(0).write("b".to_owned()).await.expect("write");
     cluster.snapshot().await;
@@ -183,10 +181,7 @@ machine!(TippedTill { total: u64 }, |state, payment: TippedPayment| -> () {
 async fn a_field_that_older_members_would_drop_is_rejected() {
     let mut cluster = TestCluster::<Till>::start(3).await;
     cluster.node(0).write(Payment::Pay { amount: 1 }).await.expect("write");
-    cluster.stop(0).await;
-    cluster.restart_as::<TippedTill>(0, Builder::start).await.expect("upgrade");
-
-    let node = cluster.node_as::<TippedTill>(0);
+    let node = deploy::<TippedTill>(&mut cluster, 0).await;
     let rejected = node.write(TippedPayment::Pay { amount: 100, tip: 30 }).await;
     assert!(matches!(rejected, Err(ReplicationError::Incompatible { version: 1, .. })));
     node.write(TippedPayment::Pay { amount: 100, tip: 0 }).await.expect("nothing is lost");
@@ -200,8 +195,7 @@ async fn a_field_that_older_members_would_drop_is_rejected() {
 async fn an_older_member_that_was_down_stops_rather_than_drop_a_field() {
     let mut cluster = TestCluster::<Till>::start(3).await;
     for number in 0..2 {
-        cluster.stop(number).await;
-        cluster.restart_as::<TippedTill>(number, Builder::start).await.expect("upgrade");
+        deploy::<TippedTill>(&mut cluster, number).await;
     }
     cluster.stop(2).await;
     let node = cluster.node_as::<TippedTill>(0).clone();
@@ -243,10 +237,7 @@ async fn a_new_variant_without_its_version_is_rejected_and_the_rollback_works() 
     );
 
     let mut cluster = TestCluster::<First>::start(3).await;
-    cluster.stop(0).await;
-    cluster.restart_as::<Second>(0, Builder::start).await.expect("upgrade");
-
-    let node = cluster.node_as::<Second>(0);
+    let node = deploy::<Second>(&mut cluster, 0).await;
     let invite = |email: &str| node.write(New::Invite(Email(email.to_owned())));
     assert_fails(invite("a@b").await, "unknown variant `Invite`");
     assert_fails(invite("ab").await, "it has no @");
@@ -263,17 +254,14 @@ async fn a_limited_member_does_not_vouch_for_an_older_one() {
     let mut cluster = TestCluster::<Till>::start(3).await;
     for number in 0..2 {
         cluster.stop(number).await;
-        let start = |node: Builder<TippedTill>| {
-            node.cluster(|cluster| cluster.max_format_version = 1).start()
-        };
-        cluster.restart_as(number, start).await.expect("upgrade");
+        cluster
+            .restart_as::<TippedTill>(number, |node| on_trial(node).start())
+            .await
+            .expect("upgrade");
     }
 
     let node = cluster.node_as::<TippedTill>(0);
-    until("all members to be connected", async || {
-        node.members().iter().all(|member| node.replica().handshake(member.id).is_some())
-    })
-    .await;
+    until_connected(node).await;
     for _ in 0..20 {
         assert_fails(node.write(TippedPayment::Pay { amount: 1, tip: 1 }).await, "version 1");
     }

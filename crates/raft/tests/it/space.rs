@@ -6,12 +6,13 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use balsa_raft::config::{DataDir, SimulatedProcess};
-use balsa_raft::{Builder, Replicated, ReplicatedNode, ReplicationError};
+use balsa_raft::{Builder, ReplicatedNode, ReplicationError};
 use balsa_raft_net::local::LocalNetwork;
 use balsa_raft_storage::files::Files;
 use balsa_raft_storage::testing::{Outage, SimFiles};
 use balsa_testkit::wait::until;
-use serde::{Deserialize, Serialize};
+
+use crate::support::machines::{data, machine};
 
 const DISK_BYTES: u64 = 64 << 20;
 const TEXT_BYTES: usize = 256 << 10;
@@ -20,38 +21,20 @@ const BALLAST: &str = "member/ballast";
 /// The file of another program.
 const FILLER: &str = "filler";
 
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Archive {
-    /// How many commands were applied.
-    commands: u64,
-    texts: Vec<String>,
-}
+data! { enum Command { Skip(String), Keep(String), Clear } }
 
-#[derive(PartialEq, Serialize, Deserialize)]
-enum Command {
-    Skip(String),
-    Keep(String),
-    Clear,
-}
-
-impl Replicated for Archive {
-    type Command = Command;
-    type Reply = u64;
-
-    fn apply(&mut self, command: Command) -> u64 {
+// Replies with the number of commands so far.
+machine!(Archive { commands: u64, texts: Vec<String> }, |state, command: Command| -> u64 {
         match command {
             Command::Skip(_) => {}
-            Command::Keep(text) => self.texts.push(text),
-            Command::Clear => self.texts.clear(),
+            Command::Keep(text) => state.texts.push(text),
+            Command::Clear => state.texts.clear(),
         }
-        self.commands += 1;
-        self.commands
+        state.commands += 1;
+        state.commands
     }
-
-    fn frees_space(command: &Command) -> bool {
-        matches!(command, Command::Clear)
-    }
-}
+    fn frees_space(command: &Command) -> bool { matches!(command, Command::Clear) }
+);
 
 type Node = ReplicatedNode<Archive>;
 

@@ -5,19 +5,8 @@ use balsa_raft::{Builder, NodeError, Replicated, StartError};
 use serde::{Deserialize, Serialize};
 
 use crate::support::file_counter::FileCounter;
+use crate::support::hosts::Counter;
 use crate::support::machines::machine;
-
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Counter(u64);
-
-impl Replicated for Counter {
-    type Command = u64;
-    type Reply = ();
-
-    fn apply(&mut self, amount: u64) {
-        self.0 += amount;
-    }
-}
 
 /// A later version of [`Counter`], with a bug: it ignores large amounts.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -25,12 +14,13 @@ struct PickyCounter(u64);
 
 impl Replicated for PickyCounter {
     type Command = u64;
-    type Reply = ();
+    type Reply = u64;
 
-    fn apply(&mut self, amount: u64) {
+    fn apply(&mut self, amount: u64) -> u64 {
         if amount < 100 {
             self.0 += amount;
         }
+        self.0
     }
 }
 

@@ -4,10 +4,10 @@ use std::sync::{OnceLock, mpsc};
 
 use balsa_raft::testing::TestCluster;
 use balsa_raft::{Builder, DataDir, Transient};
-use balsa_testkit::wait::until;
 
 use crate::support::hosts::single;
 use crate::support::machines::{assert_fails, machine};
+use crate::support::purge_logs;
 
 type Events = Transient<Option<mpsc::Sender<u64>>>;
 
@@ -25,11 +25,7 @@ async fn a_channel_survives_a_restart_and_a_snapshot_from_the_leader() {
     let mut cluster = TestCluster::start_with(3, |_| Ok(Sales::default()), keep_no_log).await;
     cluster.crash(2).await;
     cluster.node(0).write(1).await.expect("write");
-    for node in [cluster.node(0), cluster.node(1)] {
-        node.read(|_| ()).await.expect("read");
-        let index = node.take_snapshot().await.expect("take a snapshot");
-        until("a purge", async || node.status().base.index >= index).await;
-    }
+    purge_logs::<Sales>(&cluster, &[0, 1]).await;
 
     let (sender, events) = mpsc::channel();
     let sales = Sales { events: Transient::inherited(Some(sender)) };

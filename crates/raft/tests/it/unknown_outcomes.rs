@@ -2,28 +2,20 @@
 
 use std::time::Duration;
 
-use balsa_raft::{Replicated, ReplicatedNode, ReplicationError, Resolution};
+use balsa_raft::{ReplicatedNode, ReplicationError, Resolution};
 use balsa_testkit::wait::{STEP_TIMEOUT, until};
-use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
+use crate::support::machines::machine;
 use crate::support::stable_cluster;
 
 const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Replies with the number of commands so far, and the command.
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Echo(u64);
-
-impl Replicated for Echo {
-    type Command = String;
-    type Reply = (u64, String);
-
-    fn apply(&mut self, text: String) -> (u64, String) {
-        self.0 += 1;
-        (self.0, text)
-    }
-}
+// Replies with the number of commands so far, and the command.
+machine!(Echo { count: u64 }, |state, text: String| -> (u64, String) {
+    state.count += 1;
+    (state.count, text)
+});
 
 /// The writes are concurrent, so that some share an entry.
 #[tokio::test(flavor = "multi_thread")]
@@ -107,5 +99,5 @@ async fn a_key_outlasts_large_replies_and_newer_keys() {
 
 /// The number of commands that the cluster has applied.
 async fn count(node: &ReplicatedNode<Echo>) -> u64 {
-    until("a read", async || node.read(|echo| echo.0).await).await
+    until("a read", async || node.read(|echo| echo.count).await).await
 }

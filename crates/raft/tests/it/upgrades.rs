@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::support::hosts::{NAMES, host, members, on_trial, single, url};
-use crate::support::in_time;
 use crate::support::machines::{assert_fails, data, machine};
+use crate::support::{deploy, in_time, purge_logs, until_connected};
 
 /// Defines a release of a bank account. Its commands add their amounts, except `Withdraw`.
 macro_rules! account {
@@ -122,16 +122,11 @@ async fn a_limit_on_one_member_keeps_a_rollback_possible() {
     upgrade(&mut cluster, 0).await;
     upgrade(&mut cluster, 1).await;
     cluster.crash(2).await;
-    let limited =
-        |node: Builder<Second>| node.cluster(|cluster| cluster.max_format_version = 1).start();
-    cluster.restart_as(2, limited).await.expect("upgrade");
+    cluster.restart_as::<Second>(2, |node| on_trial(node).start()).await.expect("upgrade");
 
     for number in 0..3 {
         let node = cluster.node_as::<Second>(number);
-        until("all members to be connected", async || {
-            node.members().iter().all(|member| node.replica().handshake(member.id).is_some())
-        })
-        .await;
+        until_connected(node).await;
         assert_eq!(node.write(SecondCommand::Refund(5)).await, Err(NEEDS_UPGRADE));
         assert_eq!(node.finalize_upgrade().await, Err(NEEDS_UPGRADE));
         assert_eq!(node.format_versions(), FormatVersions { member: 2, cluster: 1, data: 1 });
@@ -191,8 +186,7 @@ async fn a_variant_may_be_inserted_anywhere() {
     account!(Inserted {}, InsertedCommand [Refund, Withdraw, Deposit], const VERSION: u32 = 2;);
 
     let mut cluster = cluster_with_balance_of_70().await;
-    cluster.stop(0).await;
-    cluster.restart_as::<Inserted>(0, Builder::start).await.expect("upgrade");
+    deploy::<Inserted>(&mut cluster, 0).await;
     assert_eq!(cluster.node_as::<Inserted>(0).write(InsertedCommand::Withdraw(5)).await, Ok(65));
     let balances = cluster.check_versions(|old| old.balance, |new: &Inserted| new.balance);
     assert_eq!(balances.await, Ok(65));
@@ -287,11 +281,7 @@ async fn an_imported_state_has_the_version_of_its_program() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_with_a_limit_admits_an_older_program() {
     let network = LocalNetwork::default();
-    let first = host::<Second>(&network, "a")
-        .cluster(|cluster| cluster.max_format_version = 1)
-        .start()
-        .await
-        .expect("start");
+    let first = on_trial(host::<Second>(&network, "a")).start().await.expect("start");
     first.write(SecondCommand::Deposit(70)).await.expect("write");
 
     let older = host::<First>(&network, "b").join([url("a")]).start().await.expect("join");
@@ -424,16 +414,6 @@ async fn upgrade(cluster: &mut TestCluster<First>, number: usize) {
     cluster.crash(number).await;
     cluster.restart_as::<Second>(number, Builder::start).await.expect("upgrade");
     cluster.node_as::<Second>(number).read(|_| ()).await.expect("catch up");
-}
-
-/// Waits until these nodes, which run `S`, have purged all writes so far from their logs.
-async fn purge_logs<S: Replicated>(cluster: &TestCluster<First>, numbers: &[usize]) {
-    for &number in numbers {
-        let node = cluster.node_as::<S>(number);
-        node.read(|_| ()).await.expect("read");
-        let index = node.take_snapshot().await.expect("take a snapshot");
-        until("a purge", async || node.status().base.index >= index).await;
-    }
 }
 
 /// Starts a program that must be rejected, at its start or as soon as it gets the data. Returns the

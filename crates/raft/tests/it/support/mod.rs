@@ -6,9 +6,9 @@ pub(crate) mod machines;
 pub(crate) mod metrics;
 
 use balsa_raft::testing::TestCluster;
-use balsa_raft::{Builder, StateMachine};
+use balsa_raft::{Builder, Replicated, ReplicatedNode, StateMachine};
 use balsa_testkit::election::{LONG_TIMEOUT, campaign};
-use balsa_testkit::wait::STEP_TIMEOUT;
+use balsa_testkit::wait::{STEP_TIMEOUT, until};
 
 /// Starts three nodes. Node 0 leads until it stops.
 pub(crate) async fn stable_cluster<S: StateMachine + Default>(
@@ -21,6 +21,37 @@ pub(crate) async fn stable_cluster<S: StateMachine + Default>(
     campaign(&first.status(), |event| first.workers.deliver(event));
     assert_eq!(cluster.leader().await, 0);
     cluster
+}
+
+/// Stops a node gracefully, and restarts it with another release.
+pub(crate) async fn deploy<S: Replicated + Default>(
+    cluster: &mut TestCluster<impl StateMachine>,
+    number: usize,
+) -> ReplicatedNode<S> {
+    cluster.stop(number).await;
+    cluster.restart_as::<S>(number, Builder::start).await.expect("start the release");
+    cluster.node_as(number).clone()
+}
+
+/// Waits until a node is connected to all members, and so knows their versions.
+pub(crate) async fn until_connected(node: &ReplicatedNode<impl StateMachine>) {
+    until("all members to be connected", async || {
+        node.members().iter().all(|member| node.replica().handshake(member.id).is_some())
+    })
+    .await;
+}
+
+/// Waits until these nodes, which run `S`, have purged all writes so far from their logs.
+pub(crate) async fn purge_logs<S: StateMachine>(
+    cluster: &TestCluster<impl StateMachine>,
+    numbers: &[usize],
+) {
+    for &number in numbers {
+        let node = cluster.node_as::<S>(number);
+        node.read(|_| ()).await.expect("read");
+        let index = node.take_snapshot().await.expect("take a snapshot");
+        until("a purge", async || node.status().base.index >= index).await;
+    }
 }
 
 /// Waits for something, for at most [`STEP_TIMEOUT`].
