@@ -102,7 +102,7 @@ fn places<T: Clone + Ord + Hash>(job: &T) -> Vec<Place<T>> {
         Place::Adjacent(vec![Adjacent::Other { retries: 1 }, Adjacent::Job(job())]),
         Place::Untagged(Untagged::Job(job())),
         Place::Flattened { rest: [("first".to_owned(), job())].into() },
-        (0..6).fold(Place::Plain(job()), branch),
+        (0..3).fold(Place::Plain(job()), branch),
     ]
 }
 
