@@ -1,4 +1,4 @@
-//! Tests that files named in the documents exist.
+//! Tests that the documents name existing files and tests, and that their lists are complete.
 
 use balsa_testkit::repository::{self, Source};
 
@@ -10,6 +10,31 @@ fn files_named_in_documents_exist() {
     let exists = |path: &str| repository::root().join(path).exists();
     for document in documents() {
         assert_eq!(missing(&document, &exists), Vec::<String>::new());
+    }
+}
+
+/// A document names a test as `path::function`, with the path from the root directory.
+#[test]
+fn tests_named_in_documents_exist() {
+    for document in documents() {
+        let spans = between(&document.text, '`', '`').into_iter();
+        let names = spans.filter_map(|span| span.split_once("::"));
+        for (path, function) in names.filter(|(path, _)| path.ends_with(".rs")) {
+            let exists = repository::read(path).text.contains(&format!("fn {function}("));
+            assert!(exists, "{} names {path}::{function}, which does not exist", document.path);
+        }
+    }
+}
+
+/// `tests/sim/tests/planted/lists.rs` checks that a test catches each bug in this table.
+#[test]
+fn every_planted_bug_is_listed_with_its_known_failure() {
+    let table = repository::read("docs/known-failures.md");
+    for (id, bugs) in repository::planted_bugs() {
+        let row = table.text.lines().find(|line| line.starts_with(&format!("| {id} |")));
+        let last_cell = format!("| `{}` |", bugs.join("`, `"));
+        let is_listed = row.is_some_and(|row| row.ends_with(&last_cell));
+        assert!(is_listed, "{} needs a row {id} that ends with {last_cell}", table.path);
     }
 }
 

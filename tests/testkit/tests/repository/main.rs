@@ -4,6 +4,5 @@ mod constants;
 mod conventions;
 mod dependencies;
 mod documents;
-mod known_failures;
 mod packages;
 mod watchdog;
