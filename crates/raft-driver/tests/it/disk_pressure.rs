@@ -4,7 +4,7 @@ use balsa_raft_core::Status;
 use balsa_raft_driver::disk_pressure::{find_disk_pressure, spare_bytes_of_majority};
 use balsa_raft_net::HealthReport;
 
-use super::join::leader;
+use super::join::{SILENT, UP, leader};
 
 /// The voters that cause disk pressure. Each letter is a member: it has `r`oom, is `s`hort or is `d`own.
 fn short_voters(status: &Status, disks: &str) -> Vec<u64> {
@@ -33,16 +33,16 @@ fn there_is_a_disk_pressure_if_no_majority_has_room_and_some_voter_is_short() {
         ("rrrss", &[]),
         ("rrsdd", &[3]),
     ] {
-        assert_eq!(short_voters(&leader(&vec![0; disks.len() - 1]), disks), short, "{disks}");
+        assert_eq!(short_voters(&leader(&vec![UP; disks.len() - 1]), disks), short, "{disks}");
     }
 }
 
 #[test]
 fn a_silent_voter_is_down_and_a_learner_does_not_count() {
-    assert_eq!(short_voters(&leader(&[0, 1]), "rsr"), [2]);
-    assert_eq!(short_voters(&leader(&[1, 1]), "rss"), [0; 0]);
+    assert_eq!(short_voters(&leader(&[UP, SILENT]), "rsr"), [2]);
+    assert_eq!(short_voters(&leader(&[SILENT, SILENT]), "rss"), [0; 0]);
 
-    let mut status = leader(&[0, 0]);
+    let mut status = leader(&[UP, UP]);
     status.membership.voters.retain(|id| id.0 == 1);
     assert_eq!(short_voters(&status, "rss"), [0; 0]);
     assert_eq!(short_voters(&status, "srr"), [1]);
@@ -50,7 +50,7 @@ fn a_silent_voter_is_down_and_a_learner_does_not_count() {
 
 #[test]
 fn deletes_may_use_the_space_that_a_majority_has() {
-    let membership = leader(&[0, 0]).membership;
+    let membership = leader(&[UP, UP]).membership;
     let spare = |reports: [Option<u64>; 3]| {
         spare_bytes_of_majority(&membership, 900, |id| reports[id.0 as usize - 1])
     };

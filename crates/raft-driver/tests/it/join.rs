@@ -16,12 +16,18 @@ use balsa_raft_net::{
 
 const TOKEN: &str = "prod";
 
+// The states of a follower: for how many election timeouts its leader has not heard from it.
+pub(crate) const UP: u32 = 0;
+pub(crate) const SILENT: u32 = 1;
+const ALMOST_GONE: u32 = GONE_TIMEOUTS - 1;
+const GONE: u32 = GONE_TIMEOUTS;
+
 fn lineage(cluster: u64) -> Lineage {
     Lineage::new("test", cluster)
 }
 
-/// The status of node 1 as the leader of the voters 2, 3 and so on, which are silent this long.
-pub(crate) fn leader(silences: &[u32]) -> Status {
+/// The status of node 1 as the leader of the voters 2, 3 and so on, which are in these states.
+pub(crate) fn leader(followers: &[u32]) -> Status {
     let peer = |(id, silent_timeouts): (u64, &u32)| PeerStatus {
         id: NodeId(id),
         matched: Index(9),
@@ -42,21 +48,21 @@ pub(crate) fn leader(silences: &[u32]) -> Status {
         last: LogId::new(1, 9),
         snapshot: Index::ZERO,
         takes_snapshot: false,
-        membership: Membership::from_voters((1..=silences.len() as u64 + 1).map(NodeId)),
+        membership: Membership::from_voters((1..=followers.len() as u64 + 1).map(NodeId)),
         membership_index: Index(1),
         membership_version: 0,
         transferring: None,
-        peers: (2..).zip(silences).map(peer).collect(),
+        peers: (2..).zip(followers).map(peer).collect(),
     }
 }
 
-fn request(id: u64, name: &str, url: &str) -> JoinRequest {
+/// The request of member 3, which has all entries.
+fn member_3(name: &str, url: &str) -> JoinRequest {
     JoinRequest {
         lineage: lineage(7),
         token: TOKEN.to_owned(),
-        // Member 9 is new, and the others have all entries.
-        log_end: Some(Index(if id == 9 { 0 } else { 9 })),
-        member: NodeId(id),
+        log_end: Some(Index(9)),
+        member: NodeId(3),
         storage_id: 50,
         name: name.to_owned(),
         peer_urls: vec![url.to_owned()],
@@ -66,6 +72,11 @@ fn request(id: u64, name: &str, url: &str) -> JoinRequest {
         replaces: None,
         progress: Default::default(),
     }
+}
+
+/// The request of node 9, which is not a member and has an empty log.
+fn new_node(name: &str, url: &str) -> JoinRequest {
+    JoinRequest { member: NodeId(9), log_end: Some(Index::ZERO), ..member_3(name, url) }
 }
 
 /// Member N has the name `nN` and the URL `uN`. Its context may say that it is `unnamed`.
@@ -222,15 +233,15 @@ fn a_sole_voter_conflicts_only_with_nodes_that_know_better() {
 
 #[test]
 fn joining_and_moving_need_the_token_and_a_log_that_fits() {
-    let status = leader(&[0, GONE_TIMEOUTS]);
+    let status = leader(&[UP, GONE]);
     let with_token = |request| JoinRequest { token: "staging".to_owned(), ..request };
     let with_old_log = |request| JoinRequest { log_end: Some(Index(8)), ..request };
     for (request, response) in [
-        (with_token(request(9, "n9", "u9")), JoinStatus::OtherToken),
-        (with_token(request(3, "n3", "u9")), JoinStatus::OtherToken),
-        (with_token(request(3, "n3", "u3")), JoinStatus::Voter),
-        (with_old_log(request(9, "n9", "u9")), JoinStatus::UnknownMember),
-        (with_old_log(request(3, "n3", "u9")), JoinStatus::RolledBack),
+        (with_token(new_node("n9", "u9")), JoinStatus::OtherToken),
+        (with_token(member_3("n3", "u9")), JoinStatus::OtherToken),
+        (with_token(member_3("n3", "u3")), JoinStatus::Voter),
+        (with_old_log(new_node("n9", "u9")), JoinStatus::UnknownMember),
+        (with_old_log(member_3("n3", "u9")), JoinStatus::RolledBack),
     ] {
         assert_eq!(decided(&status, &request), Err(response), "{request:?}");
     }
@@ -238,28 +249,28 @@ fn joining_and_moving_need_the_token_and_a_log_that_fits() {
 
 #[test]
 fn a_new_node_replaces_its_namesake_or_else_the_member_at_its_address() {
-    let status = leader(&[0, 0, GONE_TIMEOUTS, GONE_TIMEOUTS]);
-    assert!(decided(&status, &request(9, "n9", "u4")).unwrap().starts_with("remove n4, add"));
-    assert!(decided(&status, &request(9, "n5", "u4")).unwrap().starts_with("remove n5, add"));
+    let status = leader(&[UP, UP, GONE, GONE]);
+    assert!(decided(&status, &new_node("n9", "u4")).unwrap().starts_with("remove n4, add"));
+    assert!(decided(&status, &new_node("n5", "u4")).unwrap().starts_with("remove n5, add"));
 }
 
 #[test]
 fn a_new_node_becomes_a_learner_and_then_a_voter() {
-    let mut status = leader(&[0, 0]);
-    let mut new = request(9, "n9", "u9");
+    let mut status = leader(&[UP, UP]);
+    let mut new = new_node("n9", "u9");
     assert_eq!(decided(&status, &new).unwrap(), "add-learner n9, set-storage n9 32");
     status.membership.voters.remove(&NodeId(3));
-    assert_eq!(decided(&status, &request(3, "n3", "u3")), Err(JoinStatus::Learner));
+    assert_eq!(decided(&status, &member_3("n3", "u3")), Err(JoinStatus::Learner));
     status.peers[1].state = PeerState::Snapshot;
     assert_eq!(decided(&status, &new), Err(JoinStatus::OtherLearners));
     status.peers[1].is_stalled = true;
     assert!(decided(&status, &new).is_ok(), "a learner that makes no progress blocks nobody");
     status.peers[1].is_stalled = false;
-    status.peers[1].silent_timeouts = 1;
+    status.peers[1].silent_timeouts = SILENT;
     assert!(decided(&status, &new).is_ok(), "a learner that is down blocks nobody");
-    new = JoinRequest { wants_vote: true, ..request(3, "n3", "u3") };
+    new = JoinRequest { wants_vote: true, ..member_3("n3", "u3") };
     assert_eq!(decided(&status, &new), Err(JoinStatus::Learner));
-    status.peers[1].silent_timeouts = 0;
+    status.peers[1].silent_timeouts = UP;
     assert_eq!(decided(&status, &new).unwrap(), "promote n3");
     status.commit = Index::ZERO;
     assert_eq!(decided(&status, &new), Err(JoinStatus::Busy));
@@ -267,34 +278,34 @@ fn a_new_node_becomes_a_learner_and_then_a_voter() {
 
 #[test]
 fn a_member_is_replaced_only_if_it_is_gone_and_the_rest_have_a_quorum() {
-    let wiped = request(9, "n3", "u9");
-    assert_eq!(decided(&leader(&[0, 0]), &wiped), Err(JoinStatus::InUse));
-    assert_eq!(decided(&leader(&[0, GONE_TIMEOUTS - 1]), &wiped), Err(JoinStatus::RecentlyInUse));
-    assert_eq!(decided(&leader(&[1, GONE_TIMEOUTS]), &wiped), Err(JoinStatus::NoQuorum));
-    let steps = decided(&leader(&[0, GONE_TIMEOUTS]), &wiped).unwrap();
+    let wiped = new_node("n3", "u9");
+    assert_eq!(decided(&leader(&[UP, UP]), &wiped), Err(JoinStatus::InUse));
+    assert_eq!(decided(&leader(&[UP, ALMOST_GONE]), &wiped), Err(JoinStatus::RecentlyInUse));
+    assert_eq!(decided(&leader(&[SILENT, GONE]), &wiped), Err(JoinStatus::NoQuorum));
+    let steps = decided(&leader(&[UP, GONE]), &wiped).unwrap();
     assert_eq!(steps, "remove n3, add-learner n9, set-storage n9 32");
-    for clone in [request(9, "n1", "u9"), request(9, "n9", "u2")] {
-        assert_eq!(decided(&leader(&[0, 0]), &clone), Err(JoinStatus::InUse));
+    for clone in [new_node("n1", "u9"), new_node("n9", "u2")] {
+        assert_eq!(decided(&leader(&[UP, UP]), &clone), Err(JoinStatus::InUse));
     }
 }
 
 #[test]
 fn a_member_moves_only_if_its_old_address_is_silent() {
-    let moved = request(3, "n3", "elsewhere");
-    assert_eq!(decided(&leader(&[0, 0]), &moved), Err(JoinStatus::InUse));
-    let mut status = leader(&[0, GONE_TIMEOUTS]);
+    let moved = member_3("n3", "elsewhere");
+    assert_eq!(decided(&leader(&[UP, UP]), &moved), Err(JoinStatus::InUse));
+    let mut status = leader(&[UP, GONE]);
     assert_eq!(decided(&status, &moved).unwrap(), "set-context n3");
-    assert_eq!(decided(&status, &request(3, "n3", "u2")), Err(JoinStatus::InUse));
+    assert_eq!(decided(&status, &member_3("n3", "u2")), Err(JoinStatus::InUse));
     let relocated = JoinRequest { is_relocated: true, ..moved.clone() };
-    assert_eq!(decided(&leader(&[0, 0]), &relocated).unwrap(), "set-context n3");
+    assert_eq!(decided(&leader(&[UP, UP]), &relocated).unwrap(), "set-context n3");
     status.membership.members.get_mut(&NodeId(3)).unwrap().storage_id = Some(51);
     assert_eq!(decided(&status, &moved), Err(JoinStatus::OtherDirectory));
 }
 
 #[test]
 fn only_an_unnamed_member_gets_the_name_that_it_asks_for() {
-    let mut status = leader(&[0, 0]);
-    let own = request(3, "other", "u3");
+    let mut status = leader(&[UP, UP]);
+    let own = member_3("other", "u3");
     assert_eq!(decided(&status, &own), Err(JoinStatus::Voter));
     status.membership.members.get_mut(&NodeId(3)).unwrap().context = "unnamed".into();
     assert_eq!(decided(&status, &own).unwrap(), "set-context n3");
