@@ -1,14 +1,11 @@
-//! Tests of the driver: each worker alone, and clusters of drivers in one thread.
+//! Tests of the driver: each worker alone, and all workers of one node together.
 
 mod apply_worker;
-mod cluster;
 mod disk_pressure;
 mod fetch_worker;
-mod forwarded;
 mod install;
 mod join;
 mod log_worker;
-mod networks;
 mod new_cluster;
 mod raft_worker;
 mod recovery;

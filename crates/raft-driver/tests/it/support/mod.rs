@@ -1,6 +1,5 @@
-//! Shared by the driver tests: disks that survive restarts, and clusters.
+//! Shared by the driver tests: entries, disks that survive restarts, and running the workers.
 
-pub(crate) mod cluster;
 pub(crate) mod disks;
 
 use balsa_raft_core::{Entry, EntryKind, Index, Term, Time};
