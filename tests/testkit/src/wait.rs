@@ -54,13 +54,14 @@ impl<T, E: Debug> Outcome for Result<T, E> {
 ///
 /// # Panics
 ///
-/// After [`STEP_TIMEOUT`].
+/// After [`STEP_TIMEOUT`], or if one check takes that long.
 #[cfg(feature = "net")]
 pub async fn until<O: Outcome>(what: &str, check: impl AsyncFnMut() -> O) -> O::Value {
     try_until(STEP_TIMEOUT, check).await.unwrap_or_else(|last| timed_out(what, &last))
 }
 
-/// Like `until`, for a test without a runtime.
+/// Like `until`, for a test without a runtime. It cannot interrupt a check that hangs, so that is
+/// left to `scripts/watchdog`.
 ///
 /// # Panics
 ///
@@ -77,7 +78,8 @@ pub(crate) async fn try_until<O: Outcome>(
     // On a paused clock, the checks then come at the same times in every run.
     let start = tokio::time::Instant::now();
     loop {
-        match check().await.into_result() {
+        let outcome = tokio::time::timeout(STEP_TIMEOUT, check()).await;
+        match outcome.map_err(|_| "the check hangs")?.into_result() {
             Err(_) if start.elapsed() < timeout => {}
             result => return result,
         }
@@ -101,4 +103,11 @@ pub(crate) fn try_until_blocking<O: Outcome>(
 
 fn timed_out(what: &str, last: &str) -> ! {
     panic!("timed out after {STEP_TIMEOUT:?} waiting for {what}: {last}")
+}
+
+#[cfg(all(test, feature = "net", feature = "one-build"))]
+#[tokio::test(start_paused = true)]
+#[should_panic(expected = "waiting for a response: the check hangs")]
+async fn a_check_that_hangs_times_out() {
+    until("a response", async || std::future::pending::<bool>().await).await;
 }
