@@ -7,13 +7,20 @@ use balsa_testkit::process::{Cluster, Link, Network};
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_a_slow_disk_says_so() {
-    use balsa_testkit::process::{Load, STEP_TIMEOUT, syncs};
+    use balsa_testkit::process::syncs::SyncFault;
+    use balsa_testkit::process::{Load, STEP_TIMEOUT};
 
     const SICK: &str = r#"balsa_member_degraded{cause="disk"}"#;
 
-    let hooks = syncs::preload_sync_hooks();
-    let mut cluster = Cluster::unstarted(3, &[], &[hooks]);
+    let mut cluster = Cluster::unstarted(3, &[], &[]);
+    cluster.hook_syncs();
     cluster.process(2).spec_mut().env.push(("SYNC_DELAY_MS".into(), "100".into()));
+
+    // A disk is slow only in comparison with the others, which must not depend on the host's disk.
+    cluster.spawn().expect("start the nodes");
+    for node in cluster.others(2) {
+        cluster.inject(node, SyncFault::Drop);
+    }
     cluster.start_all().await;
     let load = Load::start_with_timeout("slow", &cluster.endpoints(), 1, STEP_TIMEOUT).paced();
 
@@ -28,24 +35,23 @@ async fn a_member_with_a_slow_disk_says_so() {
 async fn a_hung_disk_fails_the_readiness_probe_while_the_others_are_a_quorum() {
     use balsa_proto::etcdserverpb::PutRequest;
     use balsa_testkit::client::http_get;
-    use balsa_testkit::process::{STEP_TIMEOUT, cli, syncs};
+    use balsa_testkit::process::syncs::SyncFault;
+    use balsa_testkit::process::{STEP_TIMEOUT, cli};
     use balsa_testkit::wait;
 
     const HUNG: &str = r#"balsa_member_degraded{cause="hung_disk"}"#;
 
-    let markers = tempfile::tempdir().expect("create temp dir");
-    let env = [syncs::preload_sync_hooks(), ("SYNC_HANG", markers.path().into())];
-    let mut cluster = Cluster::unstarted(3, &[], &env);
+    let mut cluster = Cluster::unstarted(3, &[], &[]);
+    cluster.hook_syncs();
     cluster.start_all_stable().await;
     let leader = cluster.wait_leader().await;
     let hung = (leader + 1) % 3;
     let other = (leader + 2) % 3;
-    let marker = markers.path().join(cluster.pids()[hung].to_string());
     let endpoint = cluster.endpoints().swap_remove(hung);
     let passes = async |path| http_get(&endpoint, path, STEP_TIMEOUT).await.is_ok();
 
     // One write is enough.
-    std::fs::write(&marker, "").expect("hang the disk");
+    let marker = cluster.inject(hung, SyncFault::Hang);
     let put = PutRequest { key: "key".into(), ..PutRequest::default() };
     cluster.connection(leader).put(put, STEP_TIMEOUT).await.expect("put");
     cluster.wait_for_metric(hung, HUNG, 1.0).await;

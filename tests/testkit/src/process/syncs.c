@@ -7,12 +7,9 @@
  *                   end of every sync, is recorded there in a file of this process,
  *                   whose name sorts after those of earlier processes;
  *                   crates/node/tests/process/durability/journal.rs reads it
- *   SYNC_HANG       a directory: syncs hang while it has a file with the process id as
- *                   its name
- *   SYNC_FAIL       a directory: syncs fail with EIO while it has a file with the process
- *                   id as its name
- *   SYNC_DROP       a directory: syncs return at once without doing anything while it has
- *                   a file with the process id as its name
+ *   SYNC_FAULTS     a directory: the process has a fault for as long as it contains a
+ *                   file whose name is the process id, a dot and the name of the fault;
+ *                   `SyncFault` in syncs.rs describes them
  *
  * The functions use system calls directly, so that they do not call themselves.
  */
@@ -21,6 +18,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
+#include <signal.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -29,6 +27,8 @@
 #include <sys/uio.h>
 #include <time.h>
 #include <unistd.h>
+
+enum { SYNCS_UNTIL_KILL = 20 };
 
 enum kind { WRITE = 1, SYNC_BEGIN = 2, SYNC_END = 3 };
 
@@ -43,28 +43,19 @@ struct record {
 
 static int journal = -1;
 static long delay_ms;
-static char drop_path[PATH_MAX];
-static char hang_path[PATH_MAX];
-static char fail_path[PATH_MAX];
+static const char *faults;
+static uint64_t syncs_before_kill;
 static uint64_t syncs_begun;
 
 __attribute__((constructor)) static void begin(void)
 {
     const char *delay = getenv("SYNC_DELAY_MS");
     const char *directory = getenv("SYNC_JOURNAL");
-    const char *hanging = getenv("SYNC_HANG");
-    const char *failing = getenv("SYNC_FAIL");
-    const char *dropping = getenv("SYNC_DROP");
     char path[PATH_MAX];
     struct timespec now;
 
     delay_ms = delay ? strtol(delay, NULL, 10) : 0;
-    if (hanging)
-        snprintf(hang_path, sizeof hang_path, "%s/%d", hanging, (int)getpid());
-    if (failing)
-        snprintf(fail_path, sizeof fail_path, "%s/%d", failing, (int)getpid());
-    if (dropping)
-        snprintf(drop_path, sizeof drop_path, "%s/%d", dropping, (int)getpid());
+    faults = getenv("SYNC_FAULTS");
     if (!directory)
         return;
     clock_gettime(CLOCK_MONOTONIC, &now);
@@ -158,6 +149,16 @@ ssize_t copy_file_range(int from, off_t *from_offset, int to, off_t *to_offset, 
     return record_write(to, done, offset);
 }
 
+static int has_fault(const char *name)
+{
+    char path[PATH_MAX];
+
+    if (!faults)
+        return 0;
+    snprintf(path, sizeof path, "%s/%d.%s", faults, (int)getpid(), name);
+    return syscall(SYS_faccessat, AT_FDCWD, path, F_OK) == 0;
+}
+
 /* Syncs a file by this system call, with the delay or the fault that the test wants. */
 static int sync_file(int file, long call)
 {
@@ -167,11 +168,14 @@ static int sync_file(int file, long call)
     int is_recorded, result, error;
     uint64_t size;
 
-    if (*drop_path && syscall(SYS_faccessat, AT_FDCWD, drop_path, F_OK) == 0)
+    if (has_fault("Kill") &&
+        __atomic_add_fetch(&syncs_before_kill, 1, __ATOMIC_RELAXED) == SYNCS_UNTIL_KILL)
+        kill(getpid(), SIGKILL);
+    if (has_fault("Drop"))
         return 0;
-    while (*hang_path && syscall(SYS_faccessat, AT_FDCWD, hang_path, F_OK) == 0)
+    while (has_fault("Hang"))
         nanosleep(&poll_interval, NULL);
-    if (*fail_path && syscall(SYS_faccessat, AT_FDCWD, fail_path, F_OK) == 0) {
+    if (has_fault("Fail")) {
         errno = EIO;
         return -1;
     }

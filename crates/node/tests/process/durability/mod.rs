@@ -5,10 +5,10 @@
 mod journal;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use balsa_proto::etcdserverpb::{PutRequest, RangeRequest};
-use balsa_testkit::process::syncs::preload_sync_hooks;
+use balsa_testkit::process::syncs::SyncFault;
 use balsa_testkit::process::{Cluster, FAST_ELECTIONS, Load, Record, STEP_TIMEOUT};
 use balsa_testkit::wait::until;
 use tempfile::TempDir;
@@ -33,12 +33,12 @@ async fn nodes_sync_a_write_in_parallel_and_it_waits_for_a_quorum() {
 
         // This write needs the working node, so none of its earlier syncs is counted below.
         let follower = *others.iter().find(|node| **node != leader).expect("another follower");
-        create_marker(&mut cluster, follower);
+        cluster.inject(follower, SyncFault::Hang);
         let earlier = PutRequest { key: "earlier".into(), ..PutRequest::default() };
         connection.put(earlier, STEP_TIMEOUT).await.expect("two disks are a quorum");
 
         let markers: Vec<_> =
-            others.iter().map(|node| create_marker(&mut cluster, *node)).collect();
+            others.iter().map(|node| cluster.inject(*node, SyncFault::Hang)).collect();
         let syncs = cluster.metric(working, SYNCS).await;
         let mut writer = connection.clone();
         let write = tokio::spawn(async move { writer.put(put, STEP_TIMEOUT).await });
@@ -61,7 +61,7 @@ async fn a_leader_with_a_hanging_disk_is_replaced() {
     let load = Load::start("hanging", &cluster.endpoints(), 3).paced();
     let leader = cluster.wait_leader().await;
 
-    let marker = create_marker(&mut cluster, leader);
+    let marker = cluster.inject(leader, SyncFault::Hang);
     cluster.wait_other_leader(leader).await;
     load.wait_for_more_writes(10).await;
 
@@ -73,9 +73,7 @@ async fn a_leader_with_a_hanging_disk_is_replaced() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_serves_its_clients_without_waiting_for_its_disk() {
     let journals = TempDir::with_prefix("balsa-journals-").expect("create temp dir");
-    let env = [preload_sync_hooks(), ("SYNC_JOURNAL", journals.path().into())];
-    let mut cluster = Cluster::unstarted(3, &["--snapshot-count=20"], &env);
-    watch_markers(&mut cluster, "SYNC_HANG");
+    let mut cluster = with_journals(journals.path(), "--snapshot-count=20");
     cluster.start_all_stable().await;
     let leader = cluster.wait_leader().await;
     let follower = cluster.others(leader)[0];
@@ -84,11 +82,11 @@ async fn a_follower_serves_its_clients_without_waiting_for_its_disk() {
     let get = |key: String| RangeRequest { key: key.into(), ..RangeRequest::default() };
 
     // This write needs the follower's disk, which then has all changes of the membership too.
-    let marker = create_marker(&mut cluster, 3 - leader - follower);
+    let marker = cluster.inject(3 - leader - follower, SyncFault::Hang);
     connection.put(put("synced".into()), STEP_TIMEOUT).await.expect("two disks are a quorum");
     fs::remove_file(marker).expect("remove the marker");
 
-    create_marker(&mut cluster, follower);
+    cluster.inject(follower, SyncFault::Hang);
     for number in 0..50 {
         connection.put(put(number.to_string()), STEP_TIMEOUT).await.expect("put");
         let found = connection.range(get(number.to_string()), STEP_TIMEOUT).await.expect("get");
@@ -126,7 +124,7 @@ async fn many_acknowledged_writes_survive_a_power_loss() {
 /// `sync_delay_ms` slows down the first node.
 async fn survive_a_power_loss(writes: usize, sync_delay_ms: Option<u32>) {
     let journals = TempDir::with_prefix("balsa-journals-").expect("create temp dir");
-    let mut cluster = with_journals(journals.path());
+    let mut cluster = with_journals(journals.path(), FAST_ELECTIONS);
     if let Some(delay) = sync_delay_ms {
         let spec = cluster.process(0).spec_mut();
         spec.env.push(("SYNC_DELAY_MS".into(), delay.to_string().into()));
@@ -154,11 +152,10 @@ async fn survive_a_power_loss(writes: usize, sync_delay_ms: Option<u32>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn without_syncs_a_power_loss_is_noticed() {
     let journals = TempDir::with_prefix("balsa-journals-").expect("create temp dir");
-    let mut cluster = with_journals(journals.path());
-    watch_markers(&mut cluster, "SYNC_DROP");
+    let mut cluster = with_journals(journals.path(), FAST_ELECTIONS);
     cluster.start_all().await;
     for node in 0..3 {
-        create_marker(&mut cluster, node);
+        cluster.inject(node, SyncFault::Drop);
     }
 
     let (record, loss) = lose_power_under_load(&mut cluster, journals.path(), "lost", 10).await;
@@ -183,29 +180,14 @@ async fn lose_power_under_load(
     (record, lose_power(cluster.directory(), journals).expect("simulate power loss"))
 }
 
-fn with_journals(journals: &Path) -> Cluster {
-    let env = [preload_sync_hooks(), ("SYNC_JOURNAL", journals.into())];
-    Cluster::unstarted(3, &[FAST_ELECTIONS], &env)
-}
-
-fn with_disks_that_can_hang(flags: &[&str]) -> Cluster {
-    let mut cluster = Cluster::unstarted(3, flags, &[preload_sync_hooks()]);
-    watch_markers(&mut cluster, "SYNC_HANG");
+fn with_journals(journals: &Path, flag: &str) -> Cluster {
+    let mut cluster = Cluster::unstarted(3, &[flag], &[("SYNC_JOURNAL", journals.into())]);
+    cluster.hook_syncs();
     cluster
 }
 
-/// Makes the hook of this variable act on a node's syncs while the node has a marker.
-fn watch_markers(cluster: &mut Cluster, variable: &str) {
-    for node in 0..3 {
-        let markers = cluster.directory().into();
-        cluster.process(node).spec_mut().env.push((variable.into(), markers));
-    }
-}
-
-/// Starts the fault of [`watch_markers`], which lasts until the returned file is removed.
-fn create_marker(cluster: &mut Cluster, node: usize) -> PathBuf {
-    let pid = cluster.process(node).pid().expect("node is running");
-    let marker = cluster.directory().join(pid.to_string());
-    fs::write(&marker, "").expect("create the marker");
-    marker
+fn with_disks_that_can_hang(flags: &[&str]) -> Cluster {
+    let mut cluster = Cluster::unstarted(3, flags, &[]);
+    cluster.hook_syncs();
+    cluster
 }

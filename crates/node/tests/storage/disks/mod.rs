@@ -10,10 +10,9 @@ mod snapshots;
 
 use balsa_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use balsa_testkit::client::http_get;
-use balsa_testkit::process::syncs::preload_sync_hooks;
+use balsa_testkit::process::syncs::SyncFault;
 use balsa_testkit::process::{Cluster, Load, STEP_TIMEOUT};
 use balsa_testkit::wait::until;
-use tempfile::TempDir;
 use tonic::Code;
 
 use crate::clusters;
@@ -131,20 +130,14 @@ async fn a_completely_full_disk_ends_the_node_and_no_write_is_lost() {
 /// A node must exit when fsync fails, without acknowledging the writes that waited for it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sync_that_fails_ends_the_node() {
-    let failing = TempDir::with_prefix("balsa-failing-").expect("create temp dir");
-    let env = [preload_sync_hooks(), ("SYNC_FAIL", failing.path().as_os_str().to_owned())];
     let mut cluster = clusters::unstarted(3, &[]);
-    for node in 0..3 {
-        let env = env.clone().map(|(name, value)| (name.into(), value));
-        cluster.process(node).spec_mut().env.extend(env);
-    }
+    cluster.hook_syncs();
     cluster.start_all().await;
 
     let load = Load::start("failing", &cluster.endpoints(), 8).paced();
     load.wait_for_writes(100).await;
     let leader = cluster.wait_leader().await;
-    let pid = cluster.process(leader).pid().expect("node is running").to_string();
-    std::fs::write(failing.path().join(pid), "").expect("create file");
+    cluster.inject(leader, SyncFault::Fail);
     let status = cluster.process(leader).wait(STEP_TIMEOUT).expect("process exits");
     let log = cluster.process(leader).log_end();
     assert_eq!(status.code(), Some(EXIT_DISK), "{log}");
