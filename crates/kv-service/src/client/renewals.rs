@@ -532,16 +532,31 @@ mod tests {
         let (service, _directory) = crate::service::tests::single_node().await;
         let backend = Backend::from(service.client());
         backend.read_barrier().await.expect("a single node leads at once");
+        let inner = &backend.inner;
+        // A lease from before the keeper's first run would last an election timeout longer.
+        run_keeper(inner).await.expect("read the leases");
+
         let end = CancellationToken::new();
+        let release = end.clone().drop_guard();
         for _ in 0..READ_THREADS {
             let end = end.clone();
-            let read = move || Handle::current().block_on(end.cancelled());
-            backend.inner.read_threads.spawn_blocking(read);
+            inner.read_threads.spawn_blocking(move || Handle::current().block_on(end.cancelled()));
         }
-        let run = run_keeper(&backend.inner);
-        let ran = tokio::time::timeout(Duration::from_secs(120), run).await;
-        assert_eq!(ran.expect("the keeper runs without a read thread"), Ok(Vec::new()));
-        end.cancel();
+        let queued_read = inner.read_threads.spawn_blocking(|| ());
+
+        // `grant_lease` would raise the TTL above the long election timeout.
+        let lease = LeaseId(1);
+        let grant = balsa_kv_statemachine::GrantLeaseRequest { lease, ttl_seconds: 1 };
+        backend.write(Operation::GrantLease(grant)).await.expect("grant a lease");
+        let expiry = async {
+            while inner.reader.view().lease(lease).expect("read the lease").is_some() {
+                sleep(RETRY_BACKOFF).await;
+            }
+        };
+        timeout(Duration::from_secs(120), expiry).await.expect("the lease expires");
+        assert!(!queued_read.is_finished(), "a thread for reads was free");
+
+        drop(release);
         service.stop().await.expect("stop the node");
     }
 }
