@@ -435,28 +435,46 @@ mod tests {
         }
     }
 
+    /// Starts a login, and cancels it while its password is being checked.
+    async fn cancel_login(backend: &Backend, password: &str) {
+        let threads = &backend.inner.auth.passwords.threads;
+        let all_threads = threads.available_permits();
+        let has_thread = async {
+            while threads.available_permits() == all_threads {
+                tokio::task::yield_now().await;
+            }
+        };
+        let logins = async {
+            loop {
+                let _ = backend.check_password("root", password, None).await;
+            }
+        };
+        tokio::select! {
+            () = logins => {}
+            () = has_thread => {}
+        }
+    }
+
     #[tokio::test]
-    async fn a_cancelled_login_keeps_the_turn_of_its_address_while_it_has_a_thread() {
+    async fn a_cancelled_login_keeps_its_turn_and_counts_only_with_a_wrong_password() {
         let (service, _directory) = crate::service::tests::single_node().await;
         let backend = Backend::from(service.client());
-        backend.auth().add_user("root", None).await.expect("add the user");
+        // The check of a cheap hash could end before the assertions.
+        backend.auth().add_user("root", Some("new")).await.expect("add the user");
         backend.auth().grant_role("root", "root").await.expect("the user exists");
         backend.auth().enable().await.expect("root has its role");
         let passwords = &backend.inner.auth.passwords;
         let all_threads = passwords.threads.available_permits();
-        let has_thread = || passwords.threads.available_permits() < all_threads;
-        let start = async {
-            while !has_thread() {
-                tokio::task::yield_now().await;
-            }
-        };
-        tokio::select! {
-            biased;
-            _ = backend.check_password("root", "guess", None) => {}
-            () = start => {}
+
+        for (password, failures) in [("new", 0), ("guess", 1)] {
+            cancel_login(&backend, password).await;
+            let has_turn = passwords.address_queue(None).unwrap().try_lock().is_err();
+            assert!(has_turn || passwords.threads.available_permits() == all_threads);
+
+            // The thread is free once the check has ended.
+            drop(passwords.threads.acquire_many(all_threads as u32).await);
+            assert_eq!(passwords.user_queue(None, "root").lock().await.count, failures);
         }
-        let has_turn = passwords.address_queue(None).unwrap().try_lock().is_err();
-        assert!(has_turn || !has_thread());
         service.stop().await.expect("stop the node");
     }
 

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use balsa_testkit::binaries::balsa;
 use balsa_testkit::process::auth::{Caller, start_with_users, unstarted};
+use balsa_testkit::wait::until;
 use tokio::task::JoinSet;
 
 /// Attempts 100 concurrent logins as `root`, which must fail. Yields their errors.
@@ -51,12 +52,20 @@ async fn wrong_passwords_are_slowed_down_counted_and_logged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn canceled_logins_do_not_count_as_wrong_passwords() {
+    const CANCELED: &str = r#"grpc_server_handled_total{grpc_code="Canceled",grpc_method="Authenticate",grpc_service="etcdserverpb.Auth",grpc_type="unary"}"#;
+
     let mut cluster = unstarted(&balsa(), 1, "--bcrypt-cost=8");
     let anonymous = start_with_users(&mut cluster).await;
-    for _ in 0..8 {
-        let login = anonymous.call("Authenticate {name: root, password: pw}");
-        let _ = tokio::time::timeout(Duration::from_millis(10), login).await;
-    }
+    until("eight logins to be canceled while the node serves them", async || {
+        let is_open = async || cluster.metric(0, "balsa_open_requests").await > 0.0;
+        tokio::select! {
+            _ = anonymous.login("root") => {}
+            () = until("an open login", is_open) => {}
+        }
+        cluster.metric(0, CANCELED).await >= 8.0
+    })
+    .await;
+
     anonymous.login("root").await;
     assert_eq!(cluster.metric(0, "balsa_logins_failed_total").await, 0.0);
 }
