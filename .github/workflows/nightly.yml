@@ -27,9 +27,8 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     steps:
-      # The upgrade tests build the previous release from the git history.
       - uses: actions/checkout@v5
-        with: {persist-credentials: false, fetch-depth: 0}
+        with: {persist-credentials: false}
       - uses: ./.github/actions/setup
         with: {packages: true, rocksdb: true, namespaces: true}
       - run: sudo scripts/deps instructions

@@ -24,14 +24,6 @@ pub fn kvctl() -> PathBuf {
     KVCTL.clone()
 }
 
-/// The binary of the previous release: the one that `PREVIOUS_BALSA` names, or else one built from
-/// the last tag. `None` if there is no tag.
-pub fn previous_balsa() -> Option<PathBuf> {
-    let named = env::var_os("PREVIOUS_BALSA").map(PathBuf::from);
-    let program = named.unwrap_or_else(|| build_with_script("previous"));
-    (!program.as_os_str().is_empty()).then_some(program)
-}
-
 /// Compiles a C file to a library for `LD_PRELOAD`. The path starts at the repository's root.
 #[cfg(feature = "process")]
 pub fn library(source: &str) -> PathBuf {
