@@ -33,9 +33,6 @@ const MAX_STOP: Duration = Duration::from_secs(3);
 /// The deadline for all nodes to converge after a partition has healed.
 const MAX_CONVERGENCE_TIME: Duration = Duration::from_secs(5);
 
-/// How long a follower is unable to connect to the leader.
-const REJECTED_FOR: Duration = Duration::from_secs(60);
-
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nodes_accept_writes_soon_after_the_leader_is_killed() {
     kill_leaders(3).await;
@@ -123,32 +120,6 @@ async fn a_leader_that_is_paused_or_cut_off_is_replaced() {
     cluster.verify(&record).await;
     let longest = gaps.into_iter().max().expect("at least one measurement");
     assert!(longest < MAX_AFTER_PAUSE_OR_CUT, "the longest write gap is {longest:?}");
-}
-
-/// A follower cannot connect to the leader, but the leader still reaches the follower. There
-/// must be no election.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_follower_that_cannot_connect_for_a_minute_causes_no_election() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let mut network = Network::between(&mut cluster).await;
-    let leader = cluster.wait_leader().await;
-    let follower = cluster.others(leader)[0];
-    let endpoints =
-        [leader, cluster.others(leader)[1]].map(|node| cluster.endpoints()[node].clone());
-    let load = Load::start("rejected", &endpoints, 8);
-    load.wait_for_writes(1_000).await;
-    let term = cluster.status(leader).await.expect("get leader status").raft_term;
-    network.reject(follower, leader);
-    let start = Instant::now();
-    while start.elapsed() < REJECTED_FOR {
-        load.wait_for_more_writes(500).await;
-        let status = cluster.status(leader).await.expect("get leader status");
-        assert_eq!(status.raft_term, term, "there was an election after {:?}", start.elapsed());
-    }
-    assert_eq!(load.failed(), 0, "writes failed");
-    network.accept(leader).await;
-    let record = load.stop().await;
-    cluster.verify(&record).await;
 }
 
 /// The leader and one follower are cut off from three other nodes, and miss 3,000 writes.

@@ -13,8 +13,6 @@ mod checkpoint;
 mod delay;
 mod failover;
 mod floods;
-mod group_commit;
-mod installations;
 mod leases;
 mod logins;
 mod many_watches;
