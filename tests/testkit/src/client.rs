@@ -13,24 +13,34 @@ use balsa_proto::etcdserverpb::alarm_request::AlarmAction;
 use balsa_proto::etcdserverpb::cluster_client::ClusterClient;
 use balsa_proto::etcdserverpb::kv_client::KvClient;
 use balsa_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use balsa_proto::etcdserverpb::request_op::Request;
 use balsa_proto::etcdserverpb::{
     AlarmRequest, CompactionRequest, DefragmentRequest, DeleteRangeRequest, DeleteRangeResponse,
     HashKvRequest, HashKvResponse, Member, MemberAddRequest, MemberPromoteRequest,
     MemberRemoveRequest, MoveLeaderRequest, PutRequest, PutResponse, RangeRequest, RangeResponse,
-    StatusRequest, StatusResponse, TxnRequest, TxnResponse,
+    RequestOp, StatusRequest, StatusResponse, TxnRequest, TxnResponse,
 };
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Response, Status};
 use tower_service::Service;
+
+use crate::wait::STEP_TIMEOUT;
 
 /// The timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum response size in bytes, enough for one page of a read of all keys.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
+
+/// The most operations that a transaction may have: etcd's limit.
+const MAX_TXN_OPS: usize = 128;
+
+/// How many transactions of [`Connection::put_all`] run concurrently.
+const CONCURRENT_TXNS: usize = 8;
 
 /// A connection to one node.
 #[derive(Clone, Debug)]
@@ -231,6 +241,29 @@ impl Connection {
         timeout: Duration,
     ) -> Result<HashKvResponse, Status> {
         with_timeout(timeout, self.maintenance.hash_kv(HashKvRequest { revision })).await
+    }
+
+    /// Writes many keys, in concurrent transactions.
+    ///
+    /// # Panics
+    ///
+    /// If a transaction fails.
+    pub async fn put_all(&self, puts: impl IntoIterator<Item = PutRequest>) {
+        let operation = |put| RequestOp { request: Some(Request::RequestPut(put)) };
+        let mut operations = puts.into_iter().map(operation).peekable();
+        let mut running = JoinSet::new();
+        while operations.peek().is_some() {
+            let success = operations.by_ref().take(MAX_TXN_OPS).collect();
+            let txn = TxnRequest { success, ..TxnRequest::default() };
+            let mut connection = self.clone();
+            running.spawn(async move {
+                connection.txn(txn, STEP_TIMEOUT).await.map(drop).expect("txn")
+            });
+            if running.len() == CONCURRENT_TXNS {
+                running.join_next().await.transpose().expect("task panicked");
+            }
+        }
+        running.join_all().await;
     }
 }
 

@@ -2,23 +2,17 @@
 //! of a node begins with a checkpoint of its store.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use balsa_proto::etcdserverpb::request_op::Request;
-use balsa_proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+use balsa_proto::etcdserverpb::PutRequest;
 use balsa_testkit::Random;
 use balsa_testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT};
 use bytes::Bytes;
 use tokio::task::JoinSet;
 
-/// The number of transactions that fill the store, with [`KEYS_AT_ONCE`] keys each.
-const FILLING_TXNS: u64 = 2_048;
-
-/// The number of keys in a transaction: etcd's limit.
-const KEYS_AT_ONCE: u64 = 128;
-
-/// The size of one value in bytes: 2,048 × 128 × 4 KiB are 1 GiB.
+/// The number of keys that fill the store with 1 GiB, and the size of one value in bytes.
+const KEYS: u64 = 1 << 18;
 const VALUE_BYTES: usize = 4 << 10;
 
 /// How many clients write while the checkpoint is taken.
@@ -49,7 +43,7 @@ const SNAPSHOTS_TAKEN: &str = "balsa_snapshots_taken_total";
 async fn a_checkpoint_at_most_doubles_the_p99_of_writes() {
     let mut cluster = Cluster::start(3, &["--snapshot-count", SNAPSHOT_COUNT]).await;
     let leader = cluster.wait_leader().await;
-    fill_store(&cluster, leader).await;
+    cluster.connection(leader).put_all((0..KEYS).map(filling_put)).await;
     let must_stop = Arc::new(AtomicBool::new(false));
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {
@@ -128,35 +122,10 @@ fn p99(mut calls: Vec<Call>) -> Duration {
     calls[calls.len() * 99 / 100].took
 }
 
-async fn fill_store(cluster: &Cluster, leader: usize) {
-    let next = Arc::new(AtomicU64::new(0));
-    let mut writers = JoinSet::new();
-    for _ in 0..CLIENTS {
-        let mut connection = cluster.connection(leader);
-        let next = next.clone();
-        writers.spawn(async move {
-            loop {
-                let number = next.fetch_add(1, Ordering::Relaxed);
-                if number >= FILLING_TXNS {
-                    return;
-                }
-                let keys = number * KEYS_AT_ONCE..(number + 1) * KEYS_AT_ONCE;
-                let txn = TxnRequest {
-                    success: keys.map(filling_put).collect(),
-                    ..TxnRequest::default()
-                };
-                connection.txn(txn, CALL_TIMEOUT).await.expect("write to the leader");
-            }
-        });
-    }
-    writers.join_all().await;
-}
-
 /// A put with an incompressible, pseudorandom value.
-fn filling_put(number: u64) -> RequestOp {
+fn filling_put(number: u64) -> PutRequest {
     let mut random = Random::new(number);
     let value: Vec<u8> = (0..VALUE_BYTES / 8).flat_map(|_| random.bits().to_le_bytes()).collect();
     let key = Bytes::from(format!("filling/{number:08}"));
-    let put = PutRequest { key, value: value.into(), ..PutRequest::default() };
-    RequestOp { request: Some(Request::RequestPut(put)) }
+    PutRequest { key, value: value.into(), ..PutRequest::default() }
 }

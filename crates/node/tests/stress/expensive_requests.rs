@@ -69,10 +69,8 @@ async fn expensive_small_requests_use_limited_memory() {
         }
     }
     raise_alarms(&cluster.endpoints()[leader]).await;
-    for numbers in (0..SMALL_KEYS).collect::<Vec<_>>().chunks(128) {
-        let steps = numbers.iter().map(|number| put(small_key(*number), "")).collect();
-        connection.txn(txn(steps), STEP_TIMEOUT).await.expect("txn");
-    }
+    let small_put = |number| PutRequest { key: small_key(number), ..PutRequest::default() };
+    connection.put_all((0..SMALL_KEYS).map(small_put)).await;
     // Ranges with the number of keys that are deleted, or `None` if the deletion is rejected.
     let deletions = [
         (key(0), key(KEYS), Some(KEYS)),

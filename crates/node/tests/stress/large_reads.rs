@@ -3,8 +3,7 @@
 use std::time::{Duration, Instant};
 
 use balsa_proto::etcdserverpb::kv_client::KvClient;
-use balsa_proto::etcdserverpb::request_op::Request;
-use balsa_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use balsa_proto::etcdserverpb::{PutRequest, RangeRequest};
 use balsa_testkit::Random;
 use balsa_testkit::process::snapshots::random_value;
 use balsa_testkit::process::{CALL_TIMEOUT, Cluster, Load, STEP_TIMEOUT, connect, peak_memory};
@@ -14,12 +13,6 @@ use tokio::task::JoinSet;
 /// The number of keys in each large read.
 const MANY_KEYS: usize = 1_000_000;
 
-/// How many keys one transaction writes: etcd's limit.
-const KEYS_AT_ONCE: usize = 128;
-
-/// The number of concurrent transactions that write the keys.
-const WRITERS: usize = 16;
-
 /// How long the large reads are repeated.
 const READING_LASTS: Duration = Duration::from_secs(30);
 
@@ -28,7 +21,7 @@ const READING_LASTS: Duration = Duration::from_secs(30);
 async fn large_reads_cause_no_election_and_no_failed_write() {
     let mut cluster = Cluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
-    write_keys(&cluster, leader).await;
+    cluster.connection(leader).put_all((0..MANY_KEYS).map(|key| put(key, "value".into()))).await;
     let term = cluster.status(leader).await.expect("get leader status").raft_term;
 
     let start = Instant::now();
@@ -66,9 +59,7 @@ async fn four_lists_of_a_gigabyte_fit_in_half_a_gigabyte() {
     let value = random_value(&mut Random::new(1), 100_000);
     let mut connection = cluster.connection(0);
     for number in 0..VALUES {
-        let key = format!("many/{number:07}").into();
-        let put = PutRequest { key, value: value.clone(), ..PutRequest::default() };
-        connection.put(put, CALL_TIMEOUT).await.expect("put");
+        connection.put(put(number, value.clone()), CALL_TIMEOUT).await.expect("put");
     }
 
     let mut readers = JoinSet::new();
@@ -93,25 +84,6 @@ fn all_keys() -> RangeRequest {
     RangeRequest { key: "many/".into(), range_end: "many0".into(), ..RangeRequest::default() }
 }
 
-/// Writes all keys on the leader.
-async fn write_keys(cluster: &Cluster, leader: usize) {
-    let mut writers = JoinSet::new();
-    for writer in 0..WRITERS {
-        let mut connection = cluster.connection(leader);
-        writers.spawn(async move {
-            for first in (writer * KEYS_AT_ONCE..MANY_KEYS).step_by(WRITERS * KEYS_AT_ONCE) {
-                let numbers = first..MANY_KEYS.min(first + KEYS_AT_ONCE);
-                let success = numbers.map(put).collect();
-                let txn = TxnRequest { success, ..TxnRequest::default() };
-                connection.txn(txn, CALL_TIMEOUT).await.expect("write to the leader");
-            }
-        });
-    }
-    writers.join_all().await;
-}
-
-fn put(number: usize) -> RequestOp {
-    let key = Bytes::from(format!("many/{number:07}"));
-    let put = PutRequest { key, value: "value".into(), ..PutRequest::default() };
-    RequestOp { request: Some(Request::RequestPut(put)) }
+fn put(number: usize, value: Bytes) -> PutRequest {
+    PutRequest { key: format!("many/{number:07}").into(), value, ..PutRequest::default() }
 }

@@ -6,9 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use balsa_proto::etcdserverpb::lease_client::LeaseClient;
-use balsa_proto::etcdserverpb::request_op::Request;
 use balsa_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest,
 };
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -21,9 +20,6 @@ use crate::client::Connection;
 
 /// How many leases one client keeps alive.
 const LEASES_OF_CLIENT: i64 = 500;
-
-/// How many keys one transaction writes: etcd's limit.
-const KEYS_AT_ONCE: usize = 128;
 
 /// Clients that each keep many leases alive, with one key each.
 pub struct LeaseClients {
@@ -113,15 +109,9 @@ pub async fn grant(channel: &Channel, id: i64, ttl: Duration) {
 
 /// Writes keys, each with its lease.
 pub async fn attach(endpoint: &str, keys: Vec<(String, i64)>) {
-    let mut connection = Connection::new(endpoint);
-    for keys in keys.chunks(KEYS_AT_ONCE) {
-        let put = |(key, lease): &(String, i64)| {
-            let put = PutRequest { key: key.clone().into(), lease: *lease, ..Default::default() };
-            RequestOp { request: Some(Request::RequestPut(put)) }
-        };
-        let txn = TxnRequest { success: keys.iter().map(put).collect(), ..Default::default() };
-        connection.txn(txn, STEP_TIMEOUT).await.expect("write keys");
-    }
+    let put =
+        |(key, lease): (String, _)| PutRequest { key: key.into(), lease, ..Default::default() };
+    Connection::new(endpoint).put_all(keys.into_iter().map(put)).await;
 }
 
 /// The number of keys with a prefix that ends with `/`.

@@ -13,10 +13,9 @@ use std::time::{Duration, Instant};
 use balsa_proto::balsa::monitor::v1::SearchRequest;
 use balsa_proto::balsa::monitor::v1::monitor_client::MonitorClient;
 use balsa_proto::etcdserverpb::auth_client::AuthClient;
-use balsa_proto::etcdserverpb::request_op::Request;
 use balsa_proto::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest,
-    DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest,
+    DeleteRangeRequest, PutRequest, WatchCreateRequest,
 };
 use balsa_testkit::client::Connection;
 use balsa_testkit::ports;
@@ -180,19 +179,11 @@ impl Test {
 }
 
 async fn fill(endpoint: &str, prefix: &str, keys: usize, value_bytes: usize) {
-    let mut connection = Connection::new(endpoint);
     let put = |number| {
         let key = format!("{prefix}{number:07}").into();
-        let value = vec![7; value_bytes].into();
-        RequestOp {
-            request: Some(Request::RequestPut(PutRequest { key, value, ..Default::default() })),
-        }
+        PutRequest { key, value: vec![7; value_bytes].into(), ..Default::default() }
     };
-    for first in (0..keys).step_by(100) {
-        let txn =
-            TxnRequest { success: (first..first + 100).map(put).collect(), ..Default::default() };
-        connection.txn(txn, STEP_TIMEOUT).await.expect("txn");
-    }
+    Connection::new(endpoint).put_all((0..keys).map(put)).await;
 }
 
 /// Returns a token of `root`.
