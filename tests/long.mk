@@ -39,7 +39,7 @@ MOVE_FLAGS = --build "$(TARGET_DIR)/compat" --binaries "$(TARGET_DIR)/release" -
 
 # What `make test-long` runs: these parts, or all.
 PARTS ?=
-LONG_PARTS := lints release types libraries nodes stress timings sim instructions console kubebench \
+LONG_PARTS := lints release types libraries nodes timings sim instructions console kubebench \
 	platforms fuzz faults compat move deploy dist
 # What its part `deploy` runs: these sections of deploy/test, or all.
 DEPLOYMENTS ?=
@@ -91,7 +91,7 @@ proto-check:
 	@diff -rq $(TARGET_DIR)/generated proto/src/generated || { echo "Run \`make proto\`."; exit 1; }
 
 # The tests would otherwise spend minutes on replacing this kvctl with one that lacks S3.
-long-release long-nodes long-stress long-timings: export CARGO_BIN_EXE_kvctl := $(abspath $(TARGET_DIR))/release/kvctl
+long-release long-nodes long-timings: export CARGO_BIN_EXE_kvctl := $(abspath $(TARGET_DIR))/release/kvctl
 
 long-release: build $(TARGET_DIR)/etcd/etcd
 	$(call test-server,$(TARGET_DIR)/release/balsa)
@@ -107,14 +107,11 @@ long-libraries: deps announce
 	cargo test --locked --package balsa-raft-core --features serde --test it serde -- --include-ignored
 	PROPTEST_CASES=10000 cargo test --locked --test fuzz
 
-long-nodes long-stress long-timings: export PROCESS_TESTS_ON := $(abspath $(TARGET_DIR))/release/balsa
+long-nodes long-timings: export PROCESS_TESTS_ON := $(abspath $(TARGET_DIR))/release/balsa
 
 long-nodes: build $(TARGET_DIR)/etcd/etcd
 	cargo test $(FULL) --test '*' $(ONE_AT_A_TIME) --ignored
 	PROCESS_TESTS_FLAGS=--log-store=rocksdb cargo test $(FULL) --test process $(ONE_AT_A_TIME) --ignored crashes:: durability::
-
-long-stress: build $(TARGET_DIR)/etcd/etcd
-	cargo test $(FULL) --test stress $(ONE_AT_A_TIME)
 
 long-timings: build $(TARGET_DIR)/etcd/benchmark
 	cargo test $(FULL) --bench timings $(ONE_AT_A_TIME)

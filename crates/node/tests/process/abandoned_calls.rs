@@ -9,6 +9,8 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 const OPEN_REQUESTS: &str = "balsa_open_requests";
+const PENDING_PROPOSALS: &str = "etcd_server_proposals_pending";
+const WAITING_REQUESTS: &str = "balsa_memory_waiting_requests";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_that_are_canceled_while_they_wait_for_a_quorum_are_released() {
@@ -23,8 +25,7 @@ async fn calls_that_are_canceled_while_they_wait_for_a_quorum_are_released() {
         let mut writer = cluster.connection(leader);
         calls.spawn(async move { writer.put(put(), STEP_TIMEOUT).await.map(drop) });
         let mut reader = cluster.connection(leader);
-        let get = RangeRequest { key: "key".into(), ..RangeRequest::default() };
-        calls.spawn(async move { reader.range(get, STEP_TIMEOUT).await.map(drop) });
+        calls.spawn(async move { reader.range(get(), STEP_TIMEOUT).await.map(drop) });
     }
     cluster.wait_for_metric(leader, OPEN_REQUESTS, calls.len() as f64).await;
     calls.shutdown().await;
@@ -35,6 +36,58 @@ async fn calls_that_are_canceled_while_they_wait_for_a_quorum_are_released() {
     }
     cluster.connection(leader).put(put(), STEP_TIMEOUT).await.expect("put");
     wait_until_released(&mut cluster, leader).await;
+}
+
+/// Thousands of calls are canceled at random moments, with and without a quorum.
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "makes 12,000 calls; run by `make test-long`"]
+async fn canceled_calls_free_their_memory() {
+    use std::time::Duration;
+
+    use balsa_testkit::Random;
+    use balsa_testkit::client::Connection;
+    use balsa_testkit::process::memory;
+    use futures_util::{StreamExt as _, stream};
+
+    let mut cluster = Cluster::start(3, &[]).await;
+    let leader = cluster.wait_leader().await;
+    let pid = cluster.pids()[leader];
+    let mut random = Random::new(23);
+    let mut cancel_calls = async |cluster: &mut Cluster, count| {
+        let connections = [(); 8].map(|()| Connection::new(&cluster.endpoints()[leader]));
+        let calls = connections.into_iter().cycle().take(count).map(|mut connection| {
+            let timeout = Duration::from_micros(random.below(3_000));
+            let is_put = random.one_in(2);
+            async move {
+                if is_put {
+                    drop(connection.put(put(), timeout).await);
+                } else {
+                    drop(connection.range(get(), timeout).await);
+                }
+            }
+        });
+        stream::iter(calls).for_each_concurrent(200, |call| call).await;
+        for gauge in [OPEN_REQUESTS, PENDING_PROPOSALS, WAITING_REQUESTS] {
+            cluster.wait_for_metric(leader, gauge, 0.0).await;
+        }
+    };
+
+    cancel_calls(&mut cluster, 2_000).await;
+    let before = memory(pid);
+    cancel_calls(&mut cluster, 5_000).await;
+    for node in cluster.others(leader) {
+        cluster.process(node).pause().expect("pause node");
+    }
+    cancel_calls(&mut cluster, 5_000).await;
+    for node in cluster.others(leader) {
+        cluster.process(node).resume().expect("resume node");
+    }
+
+    let grown = memory(pid).saturating_sub(before);
+    assert!(grown <= 64 << 20, "memory grew by {grown} bytes");
+    cluster.wait_leader().await;
+    cluster.connection(leader).put(put(), STEP_TIMEOUT).await.expect("put");
 }
 
 /// Each method gets a call whose response is never read, and one whose request never ends.
@@ -61,7 +114,7 @@ async fn stalled_calls_of_any_method_block_no_other_client_and_are_released() {
             calls.push((response, body));
         }
     }
-    let is_exhausted = async || cluster.metric(0, "balsa_memory_waiting_requests").await > 0.0;
+    let is_exhausted = async || cluster.metric(0, WAITING_REQUESTS).await > 0.0;
     until("the client to exhaust its share of the memory", is_exhausted).await;
 
     cluster.connection(0).put(put(), STEP_TIMEOUT).await.expect("put from another client");
@@ -74,8 +127,8 @@ async fn stalled_calls_of_any_method_block_no_other_client_and_are_released() {
 async fn wait_until_released(cluster: &mut Cluster, node: usize) {
     for gauge in [
         OPEN_REQUESTS,
-        "etcd_server_proposals_pending",
-        "balsa_memory_waiting_requests",
+        PENDING_PROPOSALS,
+        WAITING_REQUESTS,
         r#"balsa_memory_used_bytes{pool="requests"}"#,
         r#"balsa_memory_used_bytes{pool="proposals"}"#,
         "balsa_unsent_response_bytes",
@@ -86,4 +139,8 @@ async fn wait_until_released(cluster: &mut Cluster, node: usize) {
 
 fn put() -> PutRequest {
     PutRequest { key: "key".into(), value: vec![7; 1 << 10].into(), ..PutRequest::default() }
+}
+
+fn get() -> RangeRequest {
+    RangeRequest { key: "key".into(), ..RangeRequest::default() }
 }

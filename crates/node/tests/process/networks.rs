@@ -1,8 +1,8 @@
-//! Tests with links that are slow, break or corrupt data. `tests/stress/networks.rs` shows that
-//! flapping links cause no election.
+//! Tests with links that are slow, break or corrupt data.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use balsa_testkit::Random;
 use balsa_testkit::process::{Cluster, FAST_ELECTIONS, Link, Load, Network, STEP_TIMEOUT};
 use balsa_testkit::wait::until;
 
@@ -36,6 +36,38 @@ async fn a_follower_with_a_slow_or_flapping_link_fails_no_write_and_catches_up()
     }
 
     assert_eq!(cluster.term().await, term, "a broken connection caused an election");
+    assert_eq!(load.failed(), 0, "writes failed");
+    cluster.verify(&load.stop().await).await;
+}
+
+/// The link between the leader and a follower flaps; sometimes its connections also break. Each
+/// state may last longer than an election timeout, but the leader can always reach a quorum.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes half a minute; run by `make test-long`"]
+async fn a_flapping_link_causes_no_election_and_no_failed_write() {
+    let mut random = Random::new(23);
+    let mut cluster = Cluster::start(3, &[]).await;
+    let network = Network::between(&mut cluster).await;
+    let leader = cluster.wait_leader().await;
+    let [faulty, other] = cluster.others(leader)[..] else { panic!("three nodes have two others") };
+    let endpoints = [leader, other].map(|node| cluster.endpoints().swap_remove(node));
+    let load = Load::start("flapping", &endpoints, 8);
+    load.wait_for_writes(1_000).await;
+    let term = cluster.term().await;
+
+    let start = Instant::now();
+    while start.elapsed() < Duration::from_secs(20) {
+        network.set_both(leader, faulty, Link { is_cut: true, ..Link::default() });
+        tokio::time::sleep(Duration::from_millis(100 + random.below(1_400))).await;
+        if random.one_in(2) {
+            network.disconnect(leader, faulty);
+        }
+
+        network.heal();
+        tokio::time::sleep(Duration::from_millis(100 + random.below(1_400))).await;
+        load.wait_for_more_writes(100).await;
+        assert_eq!(cluster.term().await, term, "there was an election");
+    }
     assert_eq!(load.failed(), 0, "writes failed");
     cluster.verify(&load.stop().await).await;
 }

@@ -18,6 +18,13 @@ pub(crate) fn unstarted(nodes: usize, args: &[&str]) -> Cluster {
     Cluster::unstarted(nodes, args, &[])
 }
 
+/// Starts a cluster, and waits until it is ready.
+pub(crate) async fn start(nodes: usize, args: &[&str]) -> Cluster {
+    let mut cluster = unstarted(nodes, args);
+    cluster.start_all().await;
+    cluster
+}
+
 /// Starts one node, or at least three, without unplanned elections.
 pub(crate) async fn start_stable(nodes: usize, args: &[&str]) -> Cluster {
     let mut cluster = unstarted(nodes, &[args, &[NO_ELECTIONS]].concat());

@@ -154,8 +154,7 @@ async fn members_survive_a_cleanup_of_logs_and_serve_a_backup_without_their_file
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_start_without_the_log_leaves_the_data_for_an_export() {
-    let mut cluster = clusters::unstarted(1, &[]);
-    cluster.start_all().await;
+    let mut cluster = clusters::start(1, &[]).await;
     store_victim(&cluster).await;
     cluster.kill_node(0);
     fs::remove_dir_all(member(&cluster, 0).join("log")).expect("delete the log");

@@ -1,5 +1,5 @@
-//! Process tests that need the state on RocksDB: snapshots, corruption, full disks and upgrades.
-//! `make test-full` runs them, with `PROCESS_TESTS_ON` set to a full build.
+//! Process tests that need the state on RocksDB: snapshots, corruption, full disks, large requests
+//! and upgrades. `make test-full` runs them, with `PROCESS_TESTS_ON` set to a full build.
 
 mod broken_streams;
 mod builds;
@@ -17,10 +17,14 @@ mod damage;
 #[cfg(target_os = "linux")]
 mod disks;
 #[cfg(target_os = "linux")]
+mod expensive_requests;
+#[cfg(target_os = "linux")]
 mod hard_links;
 #[cfg(target_os = "linux")]
 mod installations;
 #[cfg(target_os = "linux")]
 mod large_deletes;
+#[cfg(target_os = "linux")]
+mod large_reads;
 #[cfg(target_os = "linux")]
 mod watches;

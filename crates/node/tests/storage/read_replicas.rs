@@ -22,8 +22,8 @@ async fn sixteen_replicas_of_200_mb_cause_no_election_and_no_failed_put() {
 
 /// Returns the number of elections, and the errors of puts.
 async fn join_and_fail(count: usize, megabytes: usize) -> (u64, Vec<String>) {
-    let mut cluster = clusters::unstarted(3, &["--snapshot-count=1000", "--disk-reserve-bytes=0"]);
-    cluster.start_all().await;
+    let mut cluster =
+        clusters::start(3, &["--snapshot-count=1000", "--disk-reserve-bytes=0"]).await;
     let leader = cluster.wait_leader().await;
     cluster.write_large_values(leader, megabytes).await;
     cluster.write_past_snapshots(&[leader]).await;

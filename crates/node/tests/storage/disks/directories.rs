@@ -98,8 +98,7 @@ async fn a_torn_last_record_of_the_log_is_cut_off() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_without_its_last_records_is_rejected() {
     // A sole member would take this for a copy of itself, and start.
-    let mut cluster = clusters::unstarted(2, &[]);
-    cluster.start_all().await;
+    let cluster = clusters::start(2, &[]).await;
     let (mut cluster, directory, _) = kill_after(cluster, 200).await;
     let (file, written) = log_file(&directory);
     // The last record may not have been synced, but the ones before it were.
@@ -134,8 +133,7 @@ async fn a_damaged_state_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn directories_of_other_nodes_clusters_and_versions_are_rejected() {
-    let mut cluster = clusters::unstarted(3, &[]);
-    cluster.start_all().await;
+    let mut cluster = clusters::start(3, &[]).await;
     cluster.kill().expect("kill all nodes");
     let state = |node: usize| cluster.directory().join(format!("n{node}/member/state"));
     let own = state(1);

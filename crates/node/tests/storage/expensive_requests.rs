@@ -18,6 +18,8 @@ use balsa_testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT, peak_memory};
 use bytes::Bytes;
 use tonic::Code;
 
+use crate::clusters;
+
 /// The size of one value in bytes.
 const VALUE_BYTES: usize = 1 << 20;
 
@@ -45,8 +47,9 @@ const RESPONSE_TOO_LARGE: Option<Code> = Some(Code::ResourceExhausted);
 
 /// Sends all expensive requests. No node may exceed the memory limit, even during crash recovery.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs gigabytes; run by `make test-long`"]
 async fn expensive_small_requests_use_limited_memory() {
-    let mut cluster = Cluster::start(3, &["--memory-limit=512MiB"]).await;
+    let mut cluster = clusters::start(3, &["--memory-limit=512MiB"]).await;
     let leader = cluster.wait_leader().await;
     let mut connection = cluster.connection(leader);
     for number in 0..KEYS {

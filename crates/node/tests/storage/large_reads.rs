@@ -6,9 +6,11 @@ use balsa_proto::etcdserverpb::kv_client::KvClient;
 use balsa_proto::etcdserverpb::{PutRequest, RangeRequest};
 use balsa_testkit::Random;
 use balsa_testkit::process::snapshots::random_value;
-use balsa_testkit::process::{CALL_TIMEOUT, Cluster, Load, STEP_TIMEOUT, connect, peak_memory};
+use balsa_testkit::process::{CALL_TIMEOUT, Load, STEP_TIMEOUT, connect, peak_memory};
 use bytes::Bytes;
 use tokio::task::JoinSet;
+
+use crate::clusters;
 
 /// The number of keys in each large read.
 const MANY_KEYS: usize = 1_000_000;
@@ -18,8 +20,9 @@ const READING_LASTS: Duration = Duration::from_secs(30);
 
 /// Two clients repeatedly read a million keys. The leader must not change, and no write may fail.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "writes a million keys; run by `make test-long`"]
 async fn large_reads_cause_no_election_and_no_failed_write() {
-    let mut cluster = Cluster::start(3, &[]).await;
+    let mut cluster = clusters::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
     cluster.connection(leader).put_all((0..MANY_KEYS).map(|key| put(key, "value".into()))).await;
     let term = cluster.status(leader).await.expect("get leader status").raft_term;
@@ -53,9 +56,10 @@ async fn large_reads_cause_no_election_and_no_failed_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs gigabytes; run by `make test-long`"]
 async fn four_lists_of_a_gigabyte_fit_in_half_a_gigabyte() {
     const VALUES: usize = 10_000;
-    let cluster = Cluster::start(1, &["--memory-limit=512MiB"]).await;
+    let cluster = clusters::start(1, &["--memory-limit=512MiB"]).await;
     let value = random_value(&mut Random::new(1), 100_000);
     let mut connection = cluster.connection(0);
     for number in 0..VALUES {
