@@ -1,12 +1,14 @@
 //! Whole nodes on one thread, in virtual time.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
 use balsa_node::cluster::{NodeError, RoleName};
-use balsa_node::config::{AuthConfig, MemoryLimit, Observer, SimulatedProcess};
+use balsa_node::config::{
+    AuthConfig, DataDir, MemoryLimit, Observer, SegmentLogFactory, SimulatedProcess,
+};
 use balsa_node::kv::{KeyRange, PutRequest};
 use balsa_node::service::server::Backend;
 use balsa_node::{Client, Error, Node, NodeBuilder};
@@ -15,10 +17,14 @@ use balsa_raft_core::Random;
 use balsa_raft_driver::Worker;
 use balsa_raft_driver::queues::Notice;
 use balsa_raft_net::local::LocalNetwork;
+use balsa_raft_storage::testing::{Outage, SimFiles};
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
+
+pub(crate) const URLS: [&str; 3] =
+    ["http://10.0.0.1:2380", "http://10.0.0.2:2380", "http://10.0.0.3:2380"];
 
 const TTL: Duration = Duration::from_secs(5);
 
@@ -35,34 +41,17 @@ fn a_seed_decides_the_run_of_a_single_node() {
 #[test]
 fn a_seed_decides_the_run_of_a_cluster_whose_leader_crashes() {
     assert_is_deterministic(async |seed, history| {
-        let directory = TempDir::new().unwrap();
-        let urls = ["http://10.0.0.1:2380", "http://10.0.0.2:2380", "http://10.0.0.3:2380"];
-        let network = LocalNetwork::default();
-        let latencies = Mutex::new(Random::new(seed));
-        network.set_latency(move |_, _| Duration::from_millis(latencies.lock().unwrap().below(5)));
-        let mut seeds = Random::new(seed).fork("processes");
-        let mut start_member = async |url: &str| {
-            let builder = Node::builder()
-                .name(url)
-                .data_dir(directory.path().join(url.replace('/', "")))
-                .initial_members(urls.map(|url| (url, url)))
-                .network(|config| config.transport = Some(network.transport(url)));
-            start(seeds.bits(), &history, builder).await
-        };
-
-        let mut members = Vec::new();
-        for url in urls {
-            members.push(start_member(url).await);
+        let mut cluster = SimulatedCluster::new(Random::new(seed), &history);
+        for member in 0..URLS.len() {
+            cluster.restart(member).await;
         }
-        members[0].1.client().wait_until_ready().await.unwrap();
-        let is_leader = |node: &Node| node.client().maintenance().status().role == RoleName::Leader;
-        let leader = members.iter().position(|(_, node)| is_leader(node)).unwrap();
-        members[leader].0.crash();
-        network.kill(urls[leader]);
+        let is_leader = |client: &Client| client.maintenance().status().role == RoleName::Leader;
+        let leader = cluster.heal().await.iter().position(is_leader).unwrap();
+        cluster.crash(leader);
         sleep(TTL).await;
-        members[leader] = start_member(urls[leader]).await;
+        cluster.restart(leader).await;
 
-        let clients: Vec<Client> = members.iter().map(|(_, node)| node.client()).collect();
+        let clients = cluster.heal().await;
         use_every_feature(&history, &clients).await;
         // The new member's id depends on the time of day.
         let added = clients[0].cluster().member_add_as_learner(["http://10.0.0.4:2380"]).await;
@@ -73,17 +62,16 @@ fn a_seed_decides_the_run_of_a_cluster_whose_leader_crashes() {
 #[test]
 fn a_seed_decides_the_run_of_replicated_nodes_that_join() {
     assert_is_deterministic(async |seed, history| {
-        let urls = ["http://10.0.0.1:2380", "http://10.0.0.2:2380", "http://10.0.0.3:2380"];
         let network = LocalNetwork::default();
         network.set_latency(|_, _| Duration::from_millis(1));
         let mut seeds = Random::new(seed);
         let mut nodes = Vec::new();
-        for url in urls {
+        for url in URLS {
             let process = process(seeds.bits(), &history);
             let builder = ReplicatedNode::<Counter>::builder()
                 .name(url)
                 .address(url)
-                .join(urls.into_iter().take(nodes.len().min(1)))
+                .join(URLS.into_iter().take(nodes.len().min(1)))
                 .in_memory()
                 .runtime(|runtime| runtime.environment = process.environment())
                 .network(|config| config.transport = Some(network.transport(url)))
@@ -201,6 +189,73 @@ async fn use_every_feature(history: &Arc<EventLog>, clients: &[Client]) {
     history.record(last.maintenance().state_hash().await.unwrap());
 }
 
+/// Three store nodes, with simulated disks and links.
+pub(crate) struct SimulatedCluster {
+    pub random: Random,
+    pub network: LocalNetwork,
+    history: Arc<EventLog>,
+    disks: Vec<SimFiles>,
+    running: BTreeMap<usize, (SimulatedProcess, Node)>,
+}
+
+impl SimulatedCluster {
+    /// Creates a cluster without starting its members.
+    pub(crate) fn new(mut random: Random, history: &Arc<EventLog>) -> SimulatedCluster {
+        let network = LocalNetwork::default();
+        let latencies = Mutex::new(random.fork("latencies"));
+        network.set_latency(move |_, _| Duration::from_millis(latencies.lock().unwrap().below(5)));
+        let disks = URLS.iter().map(|_| SimFiles::new(random.bits())).collect();
+        let history = Arc::clone(history);
+        SimulatedCluster { random, network, history, disks, running: BTreeMap::new() }
+    }
+
+    pub(crate) fn builder(&self, member: usize) -> NodeBuilder {
+        Node::builder()
+            .name(URLS[member])
+            .data_dir(DataDir::new(self.disks[member].clone()))
+            .storage(|storage| {
+                storage.log_store = Some(Arc::new(SegmentLogFactory { segment_bytes: 8 * 1024 }))
+            })
+            .initial_members(URLS.map(|url| (url, url)))
+            .raft(|raft| raft.limits.snapshot_entries = 10)
+            .state_in_memory()
+    }
+
+    pub(crate) fn client(&self, member: usize) -> Client {
+        self.running[&member].1.client()
+    }
+
+    /// Cuts a member's power if it is running.
+    fn crash(&mut self, member: usize) {
+        if let Some((process, _)) = self.running.remove(&member) {
+            process.crash();
+            self.network.kill(URLS[member]);
+            self.disks[member] = self.disks[member].restart(Outage::PowerLoss);
+        }
+    }
+
+    /// Cuts a member's power if it is running, and starts it.
+    pub(crate) async fn restart(&mut self, member: usize) {
+        self.crash(member);
+        let builder = self
+            .builder(member)
+            .network(|config| config.transport = Some(self.network.transport(URLS[member])));
+        self.running.insert(member, start(self.random.bits(), &self.history, builder).await);
+    }
+
+    /// Ends the partitions, and returns clients of all members once they have caught up.
+    pub(crate) async fn heal(&self) -> Vec<Client> {
+        self.network.heal();
+        let clients: Vec<Client> = self.running.values().map(|(_, node)| node.client()).collect();
+        for client in &clients {
+            while client.read_barrier().await.is_err() {
+                sleep(Duration::from_millis(100)).await;
+            }
+        }
+        clients
+    }
+}
+
 fn single(directory: &TempDir) -> NodeBuilder {
     Node::builder().data_dir(directory.path())
 }
@@ -214,7 +269,7 @@ fn process(seed: u64, history: &EventLog) -> SimulatedProcess {
 }
 
 /// Starts a store node in a new process.
-async fn start(
+pub(crate) async fn start(
     seed: u64,
     history: &Arc<EventLog>,
     builder: NodeBuilder,
@@ -281,13 +336,13 @@ impl Replicated for Counter {
 }
 
 /// Everything that nodes and clients have done, in order and with its time.
-struct EventLog {
+pub(crate) struct EventLog {
     start: Instant,
     lines: Mutex<Vec<String>>,
 }
 
 impl EventLog {
-    fn new() -> Arc<EventLog> {
+    pub(crate) fn new() -> Arc<EventLog> {
         Arc::new(EventLog { start: Instant::now(), lines: Mutex::default() })
     }
 
