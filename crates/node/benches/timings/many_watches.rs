@@ -1,13 +1,10 @@
 //! Measures what watches cost a member: the latency and CPU time of writes, and the time to stop.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use balsa_proto::etcdserverpb::PutRequest;
 use balsa_testkit::Random;
-use balsa_testkit::binaries::balsa;
 use balsa_testkit::client::Connection;
-use balsa_testkit::etcd::tools as etcd_tools;
 use balsa_testkit::process::{
     CALL_TIMEOUT, Cluster, STEP_TIMEOUT, Watches, WatchingClient, cpu_time, memory,
 };
@@ -133,19 +130,12 @@ async fn a_member_with_ten_thousand_watches_stops_within_a_second() {
 }
 
 /// One watch of all keys at the leader must add little to the CPU time that all members need for a
-/// put. The same is measured with etcd.
+/// put.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_of_all_keys_adds_little_cpu_time() {
-    measure_added_cpu("etcd", &etcd_tools().join("etcd")).await;
-    let added = measure_added_cpu("balsa", &balsa()).await;
-    assert!(added <= ADDED_CPU, "{:.1} % more CPU time", 100.0 * added);
-}
-
-/// Returns the added CPU time as a fraction.
-async fn measure_added_cpu(name: &str, program: &Path) -> f64 {
     // Many short rounds, so that snapshots and changes of the machine's speed hit both sides alike.
     const ROUNDS: usize = 60;
-    let mut cluster = Cluster::start_on(program, 3, &[]).await;
+    let mut cluster = Cluster::start(3, &[]).await;
     let leader = cluster.wait_leader().await;
     let endpoint = cluster.endpoints().swap_remove(leader);
     let mut random = Random::new(1);
@@ -166,12 +156,8 @@ async fn measure_added_cpu(name: &str, program: &Path) -> f64 {
     }
 
     let added = watched / alone - 1.0;
-    println!(
-        "{name}: {alone:.1} µs of CPU time for a put, {watched:.1} µs with a watch of all keys: \
-         {:.1} % more",
-        100.0 * added
-    );
-    added
+    println!("{alone:.1} µs of CPU time for a put, {watched:.1} µs with a watch of all keys");
+    assert!(added <= ADDED_CPU, "{:.1} % more CPU time", 100.0 * added);
 }
 
 /// Writes random keys from many clients, and measures the CPU time of all members.
