@@ -133,7 +133,8 @@ async fn an_export_whose_response_never_ends_times_out() {
     let flags = Collector::flags_for(address);
     let push = format!("--otlp-metrics-address={address}");
     let env = [("OTEL_EXPORTER_OTLP_TIMEOUT", "200".into())];
-    let mut cluster = Cluster::start_with_env(1, &[&flags[0], &flags[1], &push], &env).await;
+    let mut cluster = Cluster::unstarted(1, &[&flags[0], &flags[1], &push], &env);
+    cluster.start_all().await;
     let mut client = KvClient::new(connect(&cluster.endpoints()[0]).await);
     client.put(traced(put(), 1, true)).await.expect("put");
     cluster.wait_for_log(0, &["traces are lost", "timed out"]).await;
@@ -168,7 +169,8 @@ async fn the_standard_variables_export_both_signals_over_mutual_tls() {
         ("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Bearer%20common".into()),
         ("OTEL_EXPORTER_OTLP_TRACES_HEADERS", "authorization=Bearer%20traces".into()),
     ];
-    let mut cluster = Cluster::start_with_env(1, &[], &env).await;
+    let mut cluster = Cluster::unstarted(1, &[], &env);
+    cluster.start_all().await;
     cluster.connection(0).put(put(), STEP_TIMEOUT).await.expect("put");
     cluster.wait_for_log(0, &["traces are lost"]).await;
     cluster.wait_for_log(0, &["metrics are lost"]).await;

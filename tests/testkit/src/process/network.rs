@@ -232,7 +232,7 @@ impl NetworkState {
 
 /// Moves a node's peer listener off the port that it advertises. Returns the advertised address and
 /// the real one.
-pub fn move_peer_port(args: &mut [OsString]) -> (SocketAddr, SocketAddr) {
+fn move_peer_port(args: &mut [OsString]) -> (SocketAddr, SocketAddr) {
     let at =
         args.iter().position(|arg| arg == "--listen-peer-urls").expect("find --listen-peer-urls");
     let url = args[at + 1].to_str().expect("URL is UTF-8");

@@ -11,19 +11,14 @@ impl Cluster {
     /// Starts nodes of the binary under test with these extra flags, and waits until they are
     /// ready.
     pub async fn start(nodes: usize, args: &[&str]) -> Self {
-        Self::start_with_env(nodes, args, &[]).await
+        let mut cluster = Self::unstarted(nodes, args, &[]);
+        cluster.start_all().await;
+        cluster
     }
 
     /// Like [`start`](Self::start), with a different binary.
     pub async fn start_on(program: &Path, nodes: usize, args: &[&str]) -> Self {
         let mut cluster = Self::unstarted_on(program, nodes, args, &[]);
-        cluster.start_all().await;
-        cluster
-    }
-
-    /// Like [`start`](Self::start), with extra environment variables.
-    pub async fn start_with_env(nodes: usize, args: &[&str], env: &[(&str, OsString)]) -> Self {
-        let mut cluster = Self::unstarted(nodes, args, env);
         cluster.start_all().await;
         cluster
     }
