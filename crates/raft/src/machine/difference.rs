@@ -54,7 +54,9 @@ pub(crate) fn is_equal<T: PartialEq>(value: &T, copy: &T) -> bool {
 
 /// The path to a difference that serde can see, such as `jobs[150].result`.
 pub(crate) fn locate<T: Serialize>(value: &T, copy: &T) -> Option<String> {
-    descend(&|probe| inspect(value, probe).is_ok(), &|probe| inspect(copy, probe).is_ok())
+    descend(&|probe| inspect(value, false, probe).is_ok(), &|probe| {
+        inspect(copy, false, probe).is_ok()
+    })
 }
 
 type Inspect<'a> = &'a dyn Fn(Collector<'_>) -> bool;

@@ -41,13 +41,14 @@ const VALUES: &str = "*";
 pub(crate) trait Value {
     fn fingerprint(&self) -> Result<Fingerprint, BoxError>;
 
-    fn tree(&self) -> Result<Tree, BoxError>;
+    /// If `is_ordered`, the hash of a field includes the fields within it, and the order of its lists.
+    fn tree(&self, is_ordered: bool) -> Result<Tree, BoxError>;
 
     /// Encodes the value in [`MessagePack`].
     fn encode(&self, out: &mut dyn Write) -> Result<(), BoxError>;
 
-    /// The fingerprint of another value of this type, which is encoded likewise.
-    fn fingerprint_of(&self, encoding: &[u8]) -> Result<Fingerprint, BoxError>;
+    /// The fingerprint and the ordered tree of another value of this type, which is encoded likewise.
+    fn inspect_other(&self, encoding: &[u8]) -> Result<(Fingerprint, Tree), BoxError>;
 }
 
 impl<T: Serialize + DeserializeOwned> Value for T {
@@ -55,10 +56,10 @@ impl<T: Serialize + DeserializeOwned> Value for T {
         Ok(fingerprint(self)?)
     }
 
-    fn tree(&self) -> Result<Tree, BoxError> {
+    fn tree(&self, is_ordered: bool) -> Result<Tree, BoxError> {
         let tree = RefCell::new(Tree(vec![Node { places: 1, ..Node::default() }]));
-        let root = Cursor { tree: &tree, node: 0 };
-        root.take(inspect(self, root)?);
+        let root = Cursor { tree: &tree, node: 0, is_ordered };
+        root.take(inspect(self, is_ordered, root)?);
         Ok(tree.into_inner())
     }
 
@@ -66,8 +67,9 @@ impl<T: Serialize + DeserializeOwned> Value for T {
         MessagePack.write(self, out)
     }
 
-    fn fingerprint_of(&self, encoding: &[u8]) -> Result<Fingerprint, BoxError> {
-        MessagePack.read::<T>(encoding)?.fingerprint()
+    fn inspect_other(&self, encoding: &[u8]) -> Result<(Fingerprint, Tree), BoxError> {
+        let other = MessagePack.read::<T>(encoding)?;
+        Ok((other.fingerprint()?, other.tree(true)?))
     }
 }
 
@@ -104,7 +106,7 @@ impl Fields {
         value: &dyn Value,
         may_be_new: impl Fn(&str) -> bool,
     ) -> Result<Fields, BoxError> {
-        let tree = value.tree()?;
+        let tree = value.tree(false)?;
         let mut fields = BTreeMap::new();
         let mut defaults = Vec::new();
         let mut encoded = None;
@@ -114,15 +116,21 @@ impl Fields {
                 content = Content::Default;
             } else if index > 0 && node.count > 0 && may_be_new(&node.path) {
                 if encoded.is_none() {
-                    value.encode(&mut encoded.insert((Vec::new(), value.fingerprint()?)).0)?;
+                    let mut encoding = Vec::new();
+                    value.encode(&mut encoding)?;
+                    encoded = Some((encoding, value.fingerprint()?, value.tree(true)?));
                 }
-                let (encoding, whole) = encoded.as_ref().expect("the value has been encoded");
+                let (encoding, whole, ordered) = encoded.as_ref().expect("the value is encoded");
 
                 let mut rest = Vec::new();
                 let removed = tree.copy_without(index, Some(0), &mut &encoding[..], &mut rest)?;
-                match value.fingerprint_of(&rest) {
-                    Ok(found) if found != *whole => content = Content::NotDefault,
-                    Ok(_) if removed == node.count => {
+                // A fingerprint would take a list for its default in another order.
+                let is_equal = |(found, other): (Fingerprint, Tree)| {
+                    found == *whole && other.hash(&node.path) == ordered.hash(&node.path)
+                };
+                match value.inspect_other(&rest).map(is_equal) {
+                    Ok(false) => content = Content::NotDefault,
+                    Ok(true) if removed == node.count => {
                         content = Content::Default;
                         defaults.push(format!("{}.", node.path));
                     }
@@ -144,6 +152,12 @@ impl Fields {
 
     pub(super) fn into_paths(self) -> BTreeSet<String> {
         self.0.into_keys().collect()
+    }
+
+    /// The paths of the tested fields that have left their defaults.
+    pub(super) fn changed(&self) -> impl Iterator<Item = &str> {
+        let changed = self.0.iter().filter(|(_, field)| field.content == Content::NotDefault);
+        changed.map(|(path, _)| path.as_str())
     }
 
     /// The fields with values that the other side does not have.
@@ -240,18 +254,14 @@ impl KnownFields {
         if self.version == version { self.clone() } else { KnownFields::none(version) }
     }
 
-    /// The first field that the version is known to lack, and that has left its default.
-    pub(super) fn first_loss<'a>(&self, fields: &'a Fields) -> Option<&'a str> {
+    /// Whether the version is known to lack this field, which is not among the known ones. A snapshot
+    /// shows all fields of a struct, unless it has no value of that struct.
+    pub(super) fn lacks(&self, path: &str) -> bool {
         fn parent(path: &str) -> &str {
             path.rsplit_once('.').map_or(path, |(parent, _)| parent)
         }
 
-        // A snapshot shows all fields of a struct, unless it has no value of that struct.
-        let is_lost = |(path, field): &(&String, &Field)| {
-            field.content == Content::NotDefault
-                && self.paths.iter().any(|known| parent(known) == parent(path))
-        };
-        fields.0.iter().find(is_lost).map(|(path, _)| &path[1..])
+        self.paths.iter().any(|known| parent(known) == parent(path))
     }
 }
 
@@ -270,6 +280,10 @@ struct Node {
 }
 
 impl Tree {
+    fn hash(&self, path: &str) -> Option<Hash> {
+        self.0.iter().find(|node| node.path == path).map(|node| node.sum)
+    }
+
     fn child(&self, parent: Option<usize>, name: &str) -> Option<usize> {
         self.0[parent?].children.get(name).copied()
     }
@@ -348,6 +362,8 @@ impl Tree {
 struct Cursor<'a> {
     tree: &'a RefCell<Tree>,
     node: usize,
+    /// See [`Value::tree`].
+    is_ordered: bool,
 }
 
 impl Cursor<'_> {
@@ -382,6 +398,6 @@ impl Probe for Cursor<'_> {
         let node = &mut self.tree.borrow_mut().0[self.node];
         node.count += 1;
         node.sum.add_item(hash);
-        true
+        !self.is_ordered
     }
 }

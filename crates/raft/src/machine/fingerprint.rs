@@ -81,17 +81,21 @@ impl From<Hash> for Fingerprint {
 /// The fingerprint of a value. It ignores the order of sequences, since serde does not tell a list
 /// from a set, whose order may change when it is decoded.
 pub(crate) fn fingerprint(value: &(impl Serialize + ?Sized)) -> Result<Fingerprint, Error> {
-    inspect(value, ()).map(Fingerprint::from)
+    inspect(value, false, ()).map(Fingerprint::from)
 }
 
 /// Like [`fingerprint`], but the order of sequences is significant, unless they are hash sets.
 pub(crate) fn digest(value: &(impl Serialize + ?Sized)) -> Result<u64, Error> {
-    Ok(value.serialize(Hasher { depth: 0, is_ordered: true, probe: () })?.full)
+    Ok(inspect(value, true, ())?.full)
 }
 
-/// Hashes a value, and tells `probe` about its parts.
-pub(super) fn inspect(value: &(impl Serialize + ?Sized), probe: impl Probe) -> Result<Hash, Error> {
-    value.serialize(Hasher { depth: 0, is_ordered: false, probe })
+/// Hashes a value, and tells `probe` about its parts. See [`digest`] for `is_ordered`.
+pub(super) fn inspect(
+    value: &(impl Serialize + ?Sized),
+    is_ordered: bool,
+    probe: impl Probe,
+) -> Result<Hash, Error> {
+    value.serialize(Hasher { depth: 0, is_ordered, probe })
 }
 
 /// Both halves of a [`Fingerprint`], which one pass computes.

@@ -74,13 +74,24 @@ pub(crate) fn write<S: Replicated>(
     copy.inherit(state);
     let stored = check_round_trip((state, written), (&copy, found))
         .map_err(|why| invalid("the state does not survive a snapshot", why))?;
-    if let Some(path) = known.first_loss(&fields) {
+    if let Some(path) = fields.changed().find(|path| known.lacks(path)) {
+        let path = &path[1..];
         let why = format!(
             "a command of version {version} has changed the new field `{path}`, so version {version} \
              could not restore a snapshot. The log is kept for a rollback. Roll back, or give that \
              up with `finalize_upgrade`"
         );
         return Err(InvalidState(why).into());
+    }
+    // Such a field is usually an old one, so it must not keep the log from being purged.
+    let doubtful = Vec::from_iter(fields.changed().map(|path| &path[1..]));
+    if !doubtful.is_empty() {
+        tracing::warn!(
+            fields = doubtful.join(","),
+            version,
+            "no snapshot of the data's version has shown whether that version has these fields, and \
+             they have left their defaults: if one of them is new, a rollback will fail"
+        );
     }
 
     let trailer = Trailer {

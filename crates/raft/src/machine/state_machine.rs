@@ -102,8 +102,7 @@ pub type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), BoxError>
 ///
 /// Serde does not tell whose field it is beside or within `#[serde(flatten)]`, nor if another untagged
 /// variant or another struct in the same tuple has a field of that name. There, a new field also needs
-/// `skip_serializing_if`. Nor does serde tell a list from a set, so a list with the items of its default
-/// in another order counts as that default.
+/// `skip_serializing_if`.
 ///
 /// A node rejects a new command until all members have its version. Its first use raises the
 /// version of the data. Until then any node can be rolled back, and afterwards an older program

@@ -27,6 +27,7 @@ data! {
         retries: u8,
         /// As a decimal is encoded.
         refunded: String,
+        steps: Vec<OldJob>,
         /// It has a field that the old release has too, in another place.
         parent: OldJob,
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -66,7 +67,8 @@ data! {
 impl Default for Job {
     fn default() -> Job {
         let (refunded, parent) = ("0".to_owned(), OldJob { id: 7 });
-        Job { id: 0, priority: Priority::Normal, retries: 5, refunded, parent, note: None }
+        let steps = vec![OldJob { id: 1 }, OldJob { id: 2 }];
+        Job { id: 0, priority: Priority::Normal, retries: 5, refunded, steps, parent, note: None }
     }
 }
 
@@ -128,6 +130,7 @@ fn a_new_field_with_another_value_is_never_dropped() {
         ("priority", Job { priority: Priority::High, ..Job::default() }),
         ("retries", Job { retries: 0, ..Job::default() }),
         ("refunded", Job { refunded: String::new(), ..Job::default() }),
+        ("steps", Job { steps: vec![OldJob { id: 2 }, OldJob { id: 1 }], ..Job::default() }),
         ("parent", Job { parent: OldJob { id: 0 }, ..Job::default() }),
         ("note", Job { note: Some(0), ..Job::default() }),
     ] {
