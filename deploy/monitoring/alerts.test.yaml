@@ -113,11 +113,11 @@ tests:
           - exp_labels: {job: balsa, instance: bad, cause: disk, severity: warning}
             exp_annotations:
               summary: The disk of bad is much slower than that of the other members, with delays of up to 100ms.
-              runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#a-sick-member
+              runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#a-degraded-member
           - exp_labels: {job: balsa, instance: flaps, cause: cpu, severity: warning}
             exp_annotations:
               summary: The cpu of flaps is much slower than that of the other members, with delays of up to 60ms.
-              runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#a-sick-member
+              runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#a-degraded-member
   - interval: 1m
     input_series:
       - {series: 'balsa_member_degraded{job="balsa", instance="bad", cause="disk"}', values: 0x40}

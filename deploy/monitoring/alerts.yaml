@@ -88,7 +88,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.cause }} of {{ $labels.instance }} is much slower than that of the other members, with delays of up to {{ $value | humanizeDuration }}."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#a-sick-member
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#a-degraded-member
       # A repair may be over before the next scrape, but its disk still needs a look.
       - alert: BalsaMemberDamaged
         expr: balsa_member_degraded{job=~".*balsa.*", cause="damage"} == 1 or time() - balsa_last_repair_timestamp_seconds{job=~".*balsa.*"} < 3600

@@ -257,7 +257,7 @@ function slowness(member: Member, { members }: Cluster): Problem[] {
     if (!hasCause(member, cause)) return [];
     const isAlone = members.every((other) => other === member || !hasCause(other, cause));
     const title = `${own}; ${isAlone ? "the others" : "healthy members"} take ${usual}`;
-    const remedy = "operations/monitoring.md#a-sick-member";
+    const remedy = "operations/monitoring.md#a-degraded-member";
     return [{ tone: "warn" as const, state, title, advice, remedy }];
   };
   const hearing = `takes ${time(diagnosis.quorum_delay_us)} to hear from a majority`;

@@ -1,4 +1,4 @@
-//! Admits deletes into the free disk space (docs/adr/0008-sick-members.md).
+//! Admits deletes into the free disk space (docs/adr/0008-degraded-members.md).
 //!
 //! A delete writes its keys again, as history, which a compaction removes later. A member keeps
 //! space only for a small batch or for the largest lease, so a larger delete could end all members

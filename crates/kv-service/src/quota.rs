@@ -1,4 +1,4 @@
-//! Admits puts into the quota (docs/adr/0008-sick-members.md).
+//! Admits puts into the quota (docs/adr/0008-degraded-members.md).
 //!
 //! The quota counts the logical size of the state: its keys, values and history, uncompressed. As
 //! in etcd, a member at which a put would exceed it raises the alarm `NOSPACE` in the log, which

@@ -80,11 +80,11 @@ impl Inner {
 
     /// The alarms in a view of the state, and those that stand for disk pressure.
     pub(crate) fn alarms(&self, view: &KvView) -> Vec<Alarm> {
-        let short =
+        let low_on_disk =
             self.replica.disk_pressure().into_iter().flat_map(|disk_pressure| disk_pressure.voters);
-        let short = short.map(|member| Alarm { kind: AlarmKind::NO_SPACE, member });
+        let low_on_disk = low_on_disk.map(|member| Alarm { kind: AlarmKind::NO_SPACE, member });
         let raised = view.alarms().iter().map(|(alarm, _)| alarm);
-        Vec::from_iter(raised.chain(short).collect::<BTreeSet<_>>())
+        Vec::from_iter(raised.chain(low_on_disk).collect::<BTreeSet<_>>())
     }
 
     /// Drops the expiries of leases that would overflow the disks. The keeper proposes them again.

@@ -280,7 +280,7 @@ pub use log::{
 pub use membership::{
     Change, InvalidChange, LeaveMode, Member, Membership, MembershipDecodeError, Step, quorum,
 };
-pub use message::{Body, Health, Message, Round};
+pub use message::{Body, Message, Round, StateStatus};
 #[cfg(feature = "planted-bugs")]
 pub use planted::{Bug, with_durable_fetches};
 pub use raft::Raft;

@@ -41,10 +41,10 @@ impl fmt::Display for Round {
     }
 }
 
-/// Whether a node is fit to lead. Greater is worse.
+/// Whether a node's state machine and its snapshot allow it to lead. Greater is worse.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub enum Health {
+pub enum StateStatus {
     /// Fit to lead.
     #[default]
     Healthy,
@@ -56,13 +56,13 @@ pub enum Health {
     AwaitsSnapshot,
 }
 
-impl fmt::Display for Health {
+impl fmt::Display for StateStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Health::Healthy => "healthy",
-            Health::SnapshotUnreadable => "snapshot unreadable",
-            Health::StateHangs => "state hangs",
-            Health::AwaitsSnapshot => "awaits snapshot",
+            StateStatus::Healthy => "healthy",
+            StateStatus::SnapshotUnreadable => "snapshot unreadable",
+            StateStatus::StateHangs => "state hangs",
+            StateStatus::AwaitsSnapshot => "awaits snapshot",
         })
     }
 }
@@ -112,7 +112,7 @@ pub enum Body {
         /// the leader detect a lost append or response.
         verified: Index,
         /// Whether the follower is healthy enough to lead.
-        health: Health,
+        state_status: StateStatus,
         /// The last index that the follower's state machine has applied.
         applied: Index,
         /// How long the last write to the follower's log took, or the current one if that is longer.
@@ -253,7 +253,7 @@ impl fmt::Display for Body {
             Body::HeartbeatAck {
                 round,
                 verified,
-                health,
+                state_status,
                 applied,
                 write_time,
                 needs_snapshot,
@@ -266,7 +266,11 @@ impl fmt::Display for Body {
                 if let Some(index) = needs_snapshot {
                     write!(f, " needs_snapshot={index}")?;
                 }
-                if *health == Health::Healthy { Ok(()) } else { write!(f, " {health}") }
+                if *state_status == StateStatus::Healthy {
+                    Ok(())
+                } else {
+                    write!(f, " {state_status}")
+                }
             }
             Body::PreVote { next, last } => write!(f, "PreVote next={next} last={last}"),
             Body::PreVoteReply { next, granted } => {
@@ -313,7 +317,7 @@ mod tests {
             Body::HeartbeatAck {
                 round: Round(1),
                 verified: matched,
-                health: Health::Healthy,
+                state_status: StateStatus::Healthy,
                 applied: matched,
                 write_time: Duration::ZERO,
                 history: None,

@@ -237,7 +237,7 @@ impl Raft {
             Body::HeartbeatAck {
                 round,
                 verified,
-                health,
+                state_status,
                 applied,
                 write_time,
                 history,
@@ -247,7 +247,7 @@ impl Raft {
                     return;
                 }
                 if let Some((_, peer)) = self.peer(from) {
-                    peer.health = Some(health);
+                    peer.state_status = Some(state_status);
                     peer.applied = applied;
                     peer.repair.needs_snapshot = needs_snapshot;
                     peer.standing.update(verified, write_time);

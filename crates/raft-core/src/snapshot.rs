@@ -37,7 +37,7 @@ pub(crate) struct SnapshotSchedule {
     pub(crate) keep_log_from: Option<Index>,
     /// Bytes passed to the state machine since the last snapshot began.
     bytes_since: u64,
-    /// Set if a snapshot is to be taken to free disk space. `Some(true)` if space is short.
+    /// Set if a snapshot is to be taken to free disk space. `Some(true)` if the node is low on disk.
     space_wanted: Option<bool>,
     /// The value of `space_wanted` when the last snapshot started.
     for_space: Option<bool>,
@@ -208,7 +208,7 @@ impl Raft {
             None => trailing,
         });
 
-        // `Some(true)` means that space is short.
+        // `Some(true)` means that the node is low on disk.
         let unneeded_up_to = match self.keep_log_from() {
             Some(first) if for_space != Some(true) => first.prev(),
             _ => newest,

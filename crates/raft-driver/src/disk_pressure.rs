@@ -1,4 +1,4 @@
-//! Decides whether a cluster has room for more data (docs/adr/0008-sick-members.md).
+//! Decides whether a cluster has room for more data (docs/adr/0008-degraded-members.md).
 //!
 //! A member whose disk fills up is no worse than a dead one, so writes go on for as long as a
 //! majority has room. They stop before the next member fails, which would cost the quorum.

@@ -21,7 +21,7 @@ pub enum Bug {
     /// The log is reset to begin after a received snapshot, before that snapshot has become the
     /// node's newest one.
     ResetsLogFirst,
-    /// Puts are rejected as soon as one voter is short of space.
+    /// Puts are rejected as soon as one voter is low on disk.
     OneFullDiskStopsPuts,
     /// A node with an empty directory takes the silence of the other nodes for proof that there is
     /// no cluster yet.

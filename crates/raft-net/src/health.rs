@@ -1,5 +1,5 @@
 //! What members tell each other about their health, several times a second
-//! (docs/adr/0008-sick-members.md).
+//! (docs/adr/0008-degraded-members.md).
 
 use std::time::Duration;
 
@@ -66,16 +66,16 @@ impl HealthReport {
         !self.is_damaged && !self.has_hung_disk()
     }
 
-    pub(crate) fn to_wire(&self) -> wire::Health {
+    pub(crate) fn to_wire(&self) -> wire::HealthReport {
         let disk_pressure =
-            self.disk_pressure.as_ref().map(|disk_pressure| wire::health::DiskPressure {
+            self.disk_pressure.as_ref().map(|disk_pressure| wire::health_report::DiskPressure {
                 voters: disk_pressure.voters.iter().map(|voter| voter.0).collect(),
             });
-        let heard = self.heard.iter().map(|(node, incarnation)| wire::health::Process {
+        let heard = self.heard.iter().map(|(node, incarnation)| wire::health_report::Process {
             node: node.0,
             incarnation: incarnation.0,
         });
-        wire::Health {
+        wire::HealthReport {
             is_damaged: self.is_damaged,
             is_state_damaged: self.is_state_damaged,
             is_repairing: self.is_repairing,
@@ -94,7 +94,7 @@ impl HealthReport {
         }
     }
 
-    pub(crate) fn from_wire(health: wire::Health) -> HealthReport {
+    pub(crate) fn from_wire(health: wire::HealthReport) -> HealthReport {
         let disk_pressure =
             health.disk_pressure.filter(|disk_pressure| !disk_pressure.voters.is_empty());
         let heard = health.heard.iter();

@@ -18,7 +18,7 @@ use crate::runtime::NodeRuntime;
 use crate::start::{self, InitialState, OpenedNode};
 
 /// A node applies entries ahead of its log while a write to the log takes this long. Otherwise its
-/// clients wait for two writes at most (docs/adr/0008-sick-members.md).
+/// clients wait for two writes at most (docs/adr/0008-degraded-members.md).
 const SLOW_WRITE: Duration = Duration::from_millis(10);
 
 /// The peer URL of a node that was given none, as in etcd.

@@ -390,7 +390,7 @@ pub struct DialError {
     #[prost(string, tag = "2")]
     pub error: ::prost::alloc::string::String,
 }
-/// Whether a member is sick, compared with the other voters. A delay is unset if it is unknown.
+/// Whether a member is degraded, compared with the other voters. A delay is unset if it is unknown.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Diagnosis {
     /// Empty for a healthy member.

@@ -578,7 +578,7 @@ pub struct ApplicationRequest {
 }
 /// The condition of a member, which it sends to every other member several times a second.
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Health {
+pub struct HealthReport {
     /// Whether its disk is too full for more data.
     #[prost(bool, tag = "1")]
     pub is_low_on_disk: bool,
@@ -587,7 +587,7 @@ pub struct Health {
     pub spare_bytes: ::core::option::Option<u64>,
     /// Only a leader sets this.
     #[prost(message, optional, tag = "3")]
-    pub disk_pressure: ::core::option::Option<health::DiskPressure>,
+    pub disk_pressure: ::core::option::Option<health_report::DiskPressure>,
     /// The typical time of a write to its log.
     #[prost(uint64, optional, tag = "4")]
     pub sync_delay_us: ::core::option::Option<u64>,
@@ -609,9 +609,9 @@ pub struct Health {
     /// The URLs that its process was started with.
     #[prost(string, repeated, tag = "10")]
     pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The processes whose reports it receives.
+    /// The processes whose reports it receives, except for read replicas.
     #[prost(message, repeated, tag = "11")]
-    pub heard: ::prost::alloc::vec::Vec<health::Process>,
+    pub heard: ::prost::alloc::vec::Vec<health_report::Process>,
     /// Whether it has found damage in its data.
     #[prost(bool, tag = "12")]
     pub is_damaged: bool,
@@ -625,12 +625,12 @@ pub struct Health {
     #[prost(bool, tag = "15")]
     pub is_state_damaged: bool,
 }
-/// Nested message and enum types in `Health`.
-pub mod health {
+/// Nested message and enum types in `HealthReport`.
+pub mod health_report {
     /// No majority of the voters has room for more data.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct DiskPressure {
-        /// The voters that are up and short of space.
+        /// The voters that are up and low on disk.
         #[prost(fixed64, repeated, tag = "1")]
         pub voters: ::prost::alloc::vec::Vec<u64>,
     }
@@ -672,7 +672,7 @@ pub mod frame {
         #[prost(message, tag = "7")]
         SnapshotProgress(super::SnapshotProgress),
         #[prost(message, tag = "9")]
-        Health(super::Health),
+        Health(super::HealthReport),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -795,8 +795,8 @@ pub struct HeartbeatAck {
     pub round: u64,
     #[prost(uint64, tag = "2")]
     pub verified: u64,
-    #[prost(enumeration = "heartbeat_ack::Health", tag = "3")]
-    pub health: i32,
+    #[prost(enumeration = "heartbeat_ack::StateStatus", tag = "3")]
+    pub state_status: i32,
     /// The applied index of the sender.
     #[prost(uint64, tag = "4")]
     pub applied: u64,
@@ -825,33 +825,33 @@ pub mod heartbeat_ack {
         ::prost::Enumeration
     )]
     #[repr(i32)]
-    pub enum Health {
+    pub enum StateStatus {
         /// The sender is healthy.
         Unspecified = 0,
         SnapshotUnreadable = 1,
         StateHangs = 2,
         AwaitsSnapshot = 3,
     }
-    impl Health {
+    impl StateStatus {
         /// String value of the enum field names used in the ProtoBuf definition.
         ///
         /// The values are not transformed in any way and thus are considered stable
         /// (if the ProtoBuf definition does not change) and safe for programmatic use.
         pub fn as_str_name(&self) -> &'static str {
             match self {
-                Self::Unspecified => "HEALTH_UNSPECIFIED",
-                Self::SnapshotUnreadable => "HEALTH_SNAPSHOT_UNREADABLE",
-                Self::StateHangs => "HEALTH_STATE_HANGS",
-                Self::AwaitsSnapshot => "HEALTH_AWAITS_SNAPSHOT",
+                Self::Unspecified => "STATE_STATUS_UNSPECIFIED",
+                Self::SnapshotUnreadable => "STATE_STATUS_SNAPSHOT_UNREADABLE",
+                Self::StateHangs => "STATE_STATUS_STATE_HANGS",
+                Self::AwaitsSnapshot => "STATE_STATUS_AWAITS_SNAPSHOT",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
         pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
             match value {
-                "HEALTH_UNSPECIFIED" => Some(Self::Unspecified),
-                "HEALTH_SNAPSHOT_UNREADABLE" => Some(Self::SnapshotUnreadable),
-                "HEALTH_STATE_HANGS" => Some(Self::StateHangs),
-                "HEALTH_AWAITS_SNAPSHOT" => Some(Self::AwaitsSnapshot),
+                "STATE_STATUS_UNSPECIFIED" => Some(Self::Unspecified),
+                "STATE_STATUS_SNAPSHOT_UNREADABLE" => Some(Self::SnapshotUnreadable),
+                "STATE_STATUS_STATE_HANGS" => Some(Self::StateHangs),
+                "STATE_STATUS_AWAITS_SNAPSHOT" => Some(Self::AwaitsSnapshot),
                 _ => None,
             }
         }

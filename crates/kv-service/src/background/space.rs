@@ -51,7 +51,7 @@ pub(crate) async fn keep_limits(backend: Backend) {
     }
 }
 
-/// Defragments the state while space is short.
+/// Defragments the state while the member is low on disk.
 pub(crate) async fn defragment_when_low_on_disk(backend: Backend) {
     let inner = &backend.inner;
     let mut reports = inner.replica.space_reports();

@@ -89,7 +89,7 @@ impl Backend {
     /// Whether this many bytes are free. `free_before` is the free space after the last snapshot.
     async fn has_room(&self, bytes: u64, free_before: &mut u64) -> bool {
         let free = self.free_for_compactions().await;
-        // On a disk that is short, pinned files would use up the space that is kept for deletes.
+        // On a member that is low on disk, pinned files would use up the space that is kept for deletes.
         let max_kept = if self.inner.replica.space().needs_space() { 0 } else { MAX_KEPT_BYTES };
         if free < bytes || free.saturating_add(max_kept) < *free_before {
             self.renew_snapshot().await;

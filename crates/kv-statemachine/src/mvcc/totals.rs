@@ -3,7 +3,7 @@
 //!
 //! A store cannot know this itself: it overwrites and deletes rows without reading them. The state
 //! machine has the old row at hand, so it keeps the totals, and commits them with the rows
-//! (docs/adr/0008-sick-members.md).
+//! (docs/adr/0008-degraded-members.md).
 
 use balsa_raft_storage::{Keyspace, Order, StateView, StorageError};
 use bytes::{Buf, BufMut, BytesMut};

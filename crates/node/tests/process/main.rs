@@ -40,6 +40,7 @@ mod floods;
 mod hostile_peers;
 mod identity;
 // Memory and open files are read from /proc.
+mod degraded_members;
 #[cfg(target_os = "linux")]
 mod idle;
 mod invalid_input;
@@ -64,7 +65,6 @@ mod readiness;
 mod reads;
 mod rebuilds;
 mod revision_bump;
-mod sick_members;
 mod traces;
 mod versions;
 mod wal_dir;

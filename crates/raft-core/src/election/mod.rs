@@ -13,7 +13,7 @@ mod transfer;
 use crate::effect::{Effect, Effects, IgnoreReason};
 use crate::invariant::invariant;
 use crate::membership::Membership;
-use crate::message::{Body, Health};
+use crate::message::{Body, StateStatus};
 use crate::raft::Raft;
 use crate::role::{Campaign, Role};
 use crate::types::{HardState, LogId, NodeId, Term};
@@ -35,7 +35,7 @@ impl Raft {
                 self.become_follower(None, fx);
                 self.retry_soon_if_leader_gone();
             }
-        } else if self.health() >= Health::StateHangs && self.known_leader().is_some() {
+        } else if self.state_status() >= StateStatus::StateHangs && self.known_leader().is_some() {
             // The state machine is hung, so let a healthier node campaign first. This node
             // campaigns at the next timeout if there is still no leader.
             self.become_follower(None, fx);

@@ -8,7 +8,7 @@
 
 use crate::effect::{Effect, Effects, IgnoreReason, Rejection, Reply, StepDownReason};
 use crate::leadership::RecentTransfers;
-use crate::message::Health;
+use crate::message::StateStatus;
 use crate::raft::Raft;
 use crate::replication::Progress;
 use crate::role::Role;
@@ -118,7 +118,7 @@ impl Raft {
         fx: &mut Effects,
     ) {
         let is_from_leader = self.known_leader() == Some(from);
-        let can_lead = !self.disk_hangs() && self.health() < Health::StateHangs;
+        let can_lead = !self.disk_hangs() && self.state_status() < StateStatus::StateHangs;
         if !is_from_leader || !self.can_campaign() || !can_lead {
             self.ignore(from, IgnoreReason::WrongRole, fx);
             return;

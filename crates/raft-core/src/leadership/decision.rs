@@ -7,7 +7,7 @@ use super::{Fitness, is_much_longer};
 use crate::config::Config;
 use crate::effect::StepDownReason;
 use crate::membership::Membership;
-use crate::message::Health;
+use crate::message::StateStatus;
 use crate::types::{Index, NodeId};
 
 /// What the leader knows about itself, or about a voter that responds to its heartbeats.
@@ -18,7 +18,7 @@ pub(super) struct Voter {
     pub(super) in_transit: Duration,
     /// How long a write to its log takes, including an unfinished one.
     pub(super) write_time: Duration,
-    pub(super) health: Health,
+    pub(super) state_status: StateStatus,
     pub(super) needs_snapshot: bool,
     /// The last entry that it has received.
     pub(super) received: Index,
@@ -50,7 +50,7 @@ impl Voters<'_> {
             let fitness = peer.fitness.unwrap_or_default();
             (
                 (*reason == StepDownReason::LinksStalled).then_some(without_links),
-                peer.health,
+                peer.state_status,
                 fitness.is_state_damaged,
                 fitness.is_damaged,
                 fitness.is_low_on_disk,
@@ -85,13 +85,13 @@ impl Voters<'_> {
             return Some(StepDownReason::DiskHangs);
         }
 
-        match (peer.health.cmp(&leader.health), leader.health) {
+        match (peer.state_status.cmp(&leader.state_status), leader.state_status) {
             (Ordering::Greater, _) => None,
             // The same command may be slow on every member.
-            (Ordering::Less, Health::StateHangs) => {
+            (Ordering::Less, StateStatus::StateHangs) => {
                 (peer.applied >= leader.applied).then_some(StepDownReason::StateHangs)
             }
-            (Ordering::Less, Health::AwaitsSnapshot) => Some(StepDownReason::Damaged),
+            (Ordering::Less, StateStatus::AwaitsSnapshot) => Some(StepDownReason::Damaged),
             (Ordering::Less, _) => Some(StepDownReason::SnapshotUnreadable),
             (Ordering::Equal, _) => self.preference(&leader.fitness?, &peer.fitness?),
         }
@@ -117,7 +117,7 @@ impl Voters<'_> {
 
     fn can_lead(&self, peer: &Voter) -> bool {
         self.membership.voters.contains(&peer.id)
-            && peer.health < Health::StateHangs
+            && peer.state_status < StateStatus::StateHangs
             && !peer.needs_snapshot
             && !self.is_log_stalled(peer, &self.leader)
     }

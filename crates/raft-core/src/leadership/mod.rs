@@ -1,4 +1,4 @@
-//! Leadership follows progress (docs/rules.md, rule 12; docs/adr/0008-sick-members.md).
+//! Leadership follows progress (docs/rules.md, rule 12; docs/adr/0008-degraded-members.md).
 //!
 //! Elections ignore health and priorities. Afterwards, the leader compares itself with the other
 //! voters at each heartbeat, and leaves once one of them has been better for a while:
@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use crate::effect::{Effect, Effects, IgnoreReason, StepDownReason};
 use crate::leader::Leader;
-use crate::message::{Body, Health};
+use crate::message::{Body, StateStatus};
 use crate::raft::Raft;
 use crate::replication::{Progress, SendMode};
 use crate::role::Role;
@@ -140,10 +140,10 @@ impl Raft {
         PendingWork { sync, apply: age(self.apply.busy_since()), delivery }
     }
 
-    /// The health that this node reports to its leader. Its state machine counts as hung sooner than
+    /// The status that this node reports to its leader. Its state machine counts as hung sooner than
     /// a leader's, so that the leadership does not move between two slow ones.
-    pub(crate) fn health(&self) -> Health {
-        self.health_after(self.apply_timeout() / 2, true)
+    pub(crate) fn state_status(&self) -> StateStatus {
+        self.state_status_after(self.apply_timeout() / 2, true)
     }
 
     /// The time of a write that this node reports to its leader. A slow one counts for a while after
@@ -152,16 +152,16 @@ impl Raft {
         self.log.writes().recent_write_time(self.now, self.config.election_timeout * 4)
     }
 
-    fn health_after(&self, apply_timeout: Duration, is_snapshot_needed: bool) -> Health {
+    fn state_status_after(&self, apply_timeout: Duration, is_snapshot_needed: bool) -> StateStatus {
         let busy_since = self.apply.busy_since().unwrap_or(Time::NEVER);
         if self.is_apply_paused() && !self.is_installing() {
-            Health::AwaitsSnapshot
+            StateStatus::AwaitsSnapshot
         } else if self.is_installing() || busy_since.after(apply_timeout) <= self.now {
-            Health::StateHangs
+            StateStatus::StateHangs
         } else if is_snapshot_needed && self.snapshots.are_unreadable() {
-            Health::SnapshotUnreadable
+            StateStatus::SnapshotUnreadable
         } else {
-            Health::Healthy
+            StateStatus::Healthy
         }
     }
 
@@ -252,12 +252,12 @@ impl Raft {
         let mut peers = Vec::new();
         for (&id, peer) in &leader.peers {
             let responds = membership.is_voter(id) && self.now < peer.contact.after(timeout);
-            let Some(health) = peer.health.filter(|_| responds) else { continue };
+            let Some(state_status) = peer.state_status.filter(|_| responds) else { continue };
             peers.push(Voter {
                 id,
                 in_transit: self.in_transit(peer),
                 write_time: peer.standing.write_time,
-                health,
+                state_status,
                 needs_snapshot: peer.needs_snapshot(first),
                 received: peer.standing.received,
                 applied: peer.applied,
@@ -275,7 +275,8 @@ impl Raft {
             id: self.config.id,
             in_transit: Duration::ZERO,
             write_time: self.log.writes().recent_write_time(self.now, Duration::ZERO),
-            health: self.health_after(apply_timeout, leader.peers.values().any(needs_snapshot)),
+            state_status: self
+                .state_status_after(apply_timeout, leader.peers.values().any(needs_snapshot)),
             needs_snapshot: false,
             received: self.log.last_index(),
             applied: self.apply.busy_up_to(),

@@ -24,7 +24,7 @@ use crate::history::PeerHistory;
 use crate::invariant::invariant;
 use crate::leader::Leader;
 use crate::leadership::Standing;
-use crate::message::{Body, Health, Round};
+use crate::message::{Body, Round, StateStatus};
 use crate::raft::Raft;
 use crate::repair::PeerRepair;
 use crate::role::Role;
@@ -49,7 +49,7 @@ pub(crate) struct Progress {
     /// When the peer last responded in this term.
     pub(crate) contact: Time,
     /// The health in its last heartbeat response; `None` if unknown or stale.
-    pub(crate) health: Option<Health>,
+    pub(crate) state_status: Option<StateStatus>,
     /// The applied index in its last heartbeat response.
     pub(crate) applied: Index,
     /// The newest heartbeat round that it acknowledged.
@@ -457,7 +457,7 @@ impl Raft {
         };
 
         // The reported health may be outdated, since the peer may be replacing its state now.
-        peer.health.take_if(|health| *health != Health::StateHangs);
+        peer.state_status.take_if(|state_status| *state_status != StateStatus::StateHangs);
         let is_current = matches!(peer.mode, SendMode::Snapshot { id: sent, .. } if sent == id);
         planted!(SnapshotAckByTermAlone, let (is_current, matched) = peer.accept_any_ack(matched));
 
@@ -761,7 +761,7 @@ impl Progress {
             next,
             mode: SendMode::Probe { waiting: false },
             contact: now,
-            health: None,
+            state_status: None,
             applied: Index::ZERO,
             confirmed: Round(0),
             sent_commit: Index::ZERO,
@@ -816,19 +816,19 @@ impl Progress {
 
     /// Whether the peer would accept a leadership transfer.
     pub(crate) fn can_lead(&self) -> bool {
-        self.health < Some(Health::StateHangs)
+        self.state_status < Some(StateStatus::StateHangs)
     }
 
     /// Whether the peer can install a snapshot now. During an installation it would discard a
     /// second snapshot.
     fn can_install(&self) -> bool {
-        self.health.is_some_and(|health| health != Health::StateHangs)
+        self.state_status.is_some_and(|state_status| state_status != StateStatus::StateHangs)
     }
 
     /// See [`PeerStatus::is_stalled`](crate::PeerStatus::is_stalled).
     pub(crate) fn is_stalled(&self) -> bool {
         match self.mode {
-            SendMode::Probe { .. } => self.health.is_some(),
+            SendMode::Probe { .. } => self.state_status.is_some(),
             SendMode::Replicate(_) => self.matched == Index::ZERO,
             SendMode::Snapshot { is_retry, .. } => is_retry,
         }

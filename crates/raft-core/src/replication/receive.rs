@@ -125,7 +125,7 @@ impl Raft {
         self.snapshots.keep_log_from = keep_log_from;
         self.follow_commit(commit, verified);
 
-        let health = self.health();
+        let state_status = self.state_status();
         let applied = self.apply.applied();
         let write_time = self.reported_write_time();
         let own = self.config.id;
@@ -135,7 +135,7 @@ impl Raft {
         let ack = Body::HeartbeatAck {
             round,
             verified,
-            health,
+            state_status,
             applied,
             write_time,
             history,

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use balsa_raft_core::{
-    Body, Config, Event, Health, IgnoreReason, Incarnation, Index, Membership, Message, NodeId,
-    PersistentState, Raft, Rejection, RequestId, Round, SnapshotMeta, StopReason, Term, Ticket,
-    Time, WriteOp, WriteSeq,
+    Body, Config, Event, IgnoreReason, Incarnation, Index, Membership, Message, NodeId,
+    PersistentState, Raft, Rejection, RequestId, Round, SnapshotMeta, StateStatus, StopReason,
+    Term, Ticket, Time, WriteOp, WriteSeq,
 };
 use balsa_raft_driver::queues::{ApplyItem, Notice, Output, RaftInbox, WaitTarget};
 use balsa_raft_driver::raft_worker::RaftWorker;
@@ -115,7 +115,7 @@ fn heartbeat_ack(round: Round) -> Body {
     Body::HeartbeatAck {
         round,
         verified,
-        health: Health::Healthy,
+        state_status: StateStatus::Healthy,
         applied,
         write_time: Default::default(),
         history: None,

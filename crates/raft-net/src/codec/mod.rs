@@ -13,9 +13,9 @@ use std::time::Duration;
 use balsa_proto::balsa::raft::v1 as wire;
 use balsa_proto::checksummed::{CHECKSUM_BYTES, ChecksumError, StreamChecksum};
 use balsa_raft_core::{
-    Body, Entry, EntryKind, Health, HistoryMark, Incarnation, Index, LogId, Membership,
-    MembershipDecodeError, Message, NodeId, RecentTransfers, RequestId, Round, SnapshotMeta, Term,
-    TransferId,
+    Body, Entry, EntryKind, HistoryMark, Incarnation, Index, LogId, Membership,
+    MembershipDecodeError, Message, NodeId, RecentTransfers, RequestId, Round, SnapshotMeta,
+    StateStatus, Term, TransferId,
 };
 use balsa_raft_storage::{Chunk, MAX_ENTRY_BYTES, is_file_name};
 use bytes::{Buf, BufMut, Bytes};
@@ -181,7 +181,7 @@ pub(crate) fn frame_to_wire(frame: &Frame) -> wire::Frame {
         FrameBody::SnapshotProgress(progress) => {
             Wire::SnapshotProgress(snapshot_progress_to_wire(progress))
         }
-        FrameBody::Health(health) => Wire::Health(health.to_wire()),
+        FrameBody::Health(report) => Wire::Health(report.to_wire()),
     };
 
     wire::Frame { group: frame.group, body: Some(body), traces: traces_to_wire(&frame.traces) }
@@ -224,7 +224,7 @@ fn message_to_wire(message: &Message) -> wire::RaftMessage {
         Body::HeartbeatAck {
             round,
             verified,
-            health,
+            state_status,
             applied,
             write_time,
             history,
@@ -232,7 +232,7 @@ fn message_to_wire(message: &Message) -> wire::RaftMessage {
         } => Wire::HeartbeatAck(wire::HeartbeatAck {
             round: round.0,
             verified: verified.0,
-            health: health_to_wire(*health).into(),
+            state_status: state_status_to_wire(*state_status).into(),
             applied: applied.0,
             write_time_us: micros(*write_time),
             history: history.map(mark_to_wire),
@@ -289,13 +289,13 @@ pub(crate) fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-fn health_to_wire(health: Health) -> wire::heartbeat_ack::Health {
-    use wire::heartbeat_ack::Health as Wire;
-    match health {
-        Health::Healthy => Wire::Unspecified,
-        Health::SnapshotUnreadable => Wire::SnapshotUnreadable,
-        Health::StateHangs => Wire::StateHangs,
-        Health::AwaitsSnapshot => Wire::AwaitsSnapshot,
+fn state_status_to_wire(state_status: StateStatus) -> wire::heartbeat_ack::StateStatus {
+    use wire::heartbeat_ack::StateStatus as Wire;
+    match state_status {
+        StateStatus::Healthy => Wire::Unspecified,
+        StateStatus::SnapshotUnreadable => Wire::SnapshotUnreadable,
+        StateStatus::StateHangs => Wire::StateHangs,
+        StateStatus::AwaitsSnapshot => Wire::AwaitsSnapshot,
     }
 }
 
@@ -401,7 +401,7 @@ pub(crate) fn frame_from_wire(frame: wire::Frame) -> Result<Frame, DecodeError> 
         Wire::SnapshotProgress(progress) => {
             FrameBody::SnapshotProgress(snapshot_progress_from_wire(progress)?)
         }
-        Wire::Health(health) => FrameBody::Health(crate::HealthReport::from_wire(health)),
+        Wire::Health(report) => FrameBody::Health(crate::HealthReport::from_wire(report)),
     };
 
     Ok(Frame { group: frame.group, body, traces: traces_from_wire(&frame.traces)? })
@@ -441,7 +441,7 @@ fn message_from_wire(message: wire::RaftMessage) -> Result<Message, DecodeError>
         Wire::HeartbeatAck(body) => Body::HeartbeatAck {
             round: round(body.round)?,
             verified: index(body.verified)?,
-            health: health_from_wire(body.health()),
+            state_status: state_status_from_wire(body.state_status()),
             applied: index(body.applied)?,
             write_time: Duration::from_micros(body.write_time_us),
             history: body.history.map(mark_from_wire),
@@ -480,13 +480,13 @@ fn message_from_wire(message: wire::RaftMessage) -> Result<Message, DecodeError>
     Ok(Message { from: node(message.from)?, to: node(message.to)?, term, body })
 }
 
-fn health_from_wire(health: wire::heartbeat_ack::Health) -> Health {
-    use wire::heartbeat_ack::Health as Wire;
-    match health {
-        Wire::Unspecified => Health::Healthy,
-        Wire::SnapshotUnreadable => Health::SnapshotUnreadable,
-        Wire::StateHangs => Health::StateHangs,
-        Wire::AwaitsSnapshot => Health::AwaitsSnapshot,
+fn state_status_from_wire(state_status: wire::heartbeat_ack::StateStatus) -> StateStatus {
+    use wire::heartbeat_ack::StateStatus as Wire;
+    match state_status {
+        Wire::Unspecified => StateStatus::Healthy,
+        Wire::SnapshotUnreadable => StateStatus::SnapshotUnreadable,
+        Wire::StateHangs => StateStatus::StateHangs,
+        Wire::AwaitsSnapshot => StateStatus::AwaitsSnapshot,
     }
 }
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use balsa_raft_core::{
-    Body, Entry, EntryKind, Health, Incarnation, Index, LeaveMode, LogId, Member, Membership,
-    Message, NodeId, RecentTransfers, RequestId, Round, SnapshotMeta, Term, TransferId,
+    Body, Entry, EntryKind, Incarnation, Index, LeaveMode, LogId, Member, Membership, Message,
+    NodeId, RecentTransfers, RequestId, Round, SnapshotMeta, StateStatus, Term, TransferId,
 };
 use balsa_raft_net::codec::MAX_NUMBER;
 use balsa_raft_net::{
@@ -223,12 +223,12 @@ fn append() -> impl Strategy<Value = Message> {
     )
 }
 
-fn health() -> impl Strategy<Value = Health> {
+fn state_status() -> impl Strategy<Value = StateStatus> {
     prop::sample::select(vec![
-        Health::Healthy,
-        Health::SnapshotUnreadable,
-        Health::StateHangs,
-        Health::AwaitsSnapshot,
+        StateStatus::Healthy,
+        StateStatus::SnapshotUnreadable,
+        StateStatus::StateHangs,
+        StateStatus::AwaitsSnapshot,
     ])
 }
 
@@ -239,16 +239,17 @@ fn body() -> impl Strategy<Value = Body> {
         (round(), index(), prop::option::of(index())).prop_map(|(round, commit, keep_log_from)| {
             Body::Heartbeat { round, commit, keep_log_from }
         }),
-        (round(), index(), health(), index(), any::<u64>().prop_map(Duration::from_micros))
-            .prop_map(|(round, verified, health, applied, write_time)| {
+        (round(), index(), state_status(), index(), any::<u64>().prop_map(Duration::from_micros))
+            .prop_map(|(round, verified, state_status, applied, write_time)| {
                 let mark =
                     balsa_raft_core::HistoryMark { index: verified, leader: Incarnation(round.0) };
                 let history = (applied.0 % 2 == 0).then_some(mark);
-                let needs_snapshot = (health == Health::AwaitsSnapshot).then_some(verified);
+                let needs_snapshot =
+                    (state_status == StateStatus::AwaitsSnapshot).then_some(verified);
                 Body::HeartbeatAck {
                     round,
                     verified,
-                    health,
+                    state_status,
                     applied,
                     write_time,
                     history,

@@ -1,5 +1,5 @@
 //! Decides whether a member is degraded, why, and what that means for its clients
-//! (docs/adr/0008-sick-members.md). This module is pure.
+//! (docs/adr/0008-degraded-members.md). This module is pure.
 //!
 //! A member compares its own delays with those that the other voters report. If all members are
 //! equally slow, none is degraded. Damage and a hung disk are reported regardless of the others.

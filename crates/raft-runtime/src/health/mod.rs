@@ -1,5 +1,5 @@
 //! Members report their health to each other, and each diagnoses itself
-//! (docs/adr/0008-sick-members.md).
+//! (docs/adr/0008-degraded-members.md).
 //!
 //! ```text
 //!   the space monitor ──┐                   ┌─▶ ClusterHealth ─┬─▶ probes, metrics and the status

@@ -1,4 +1,4 @@
-//! Keeps a node's disk from filling up (docs/adr/0008-sick-members.md).
+//! Keeps a node's disk from filling up (docs/adr/0008-degraded-members.md).
 //!
 //! A node that cannot write its log fails, so writes must be rejected before a majority does. A node
 //! has room while two amounts are free:

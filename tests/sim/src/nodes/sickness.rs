@@ -1,4 +1,4 @@
-//! A sick minority must not keep the others from serving (docs/adr/0008-sick-members.md).
+//! A sick minority must not keep the others from serving (docs/adr/0008-degraded-members.md).
 //!
 //! The faults of the chaos phase end, and up to half of the voters, often with the leader among them,
 //! get a [`Sickness`] that lasts. The others must then have a leader that stays for `STABLE_FOR`:

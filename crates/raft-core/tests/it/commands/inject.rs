@@ -1,6 +1,6 @@
 //! The command `inject`: delivers messages and snapshots that no node sent.
 
-use balsa_raft_core::{Body, Event, Health, Incarnation, Index, Message, RequestId, Round};
+use balsa_raft_core::{Body, Event, Incarnation, Index, Message, RequestId, Round, StateStatus};
 use balsa_raft_core::{SnapshotMeta, Term, TransferId};
 
 use super::args::{Args, Parsed};
@@ -48,7 +48,7 @@ fn body(kind: &str, args: &mut Args, incarnation: Incarnation) -> Parsed<Body> {
         "heartbeat-ack" => Body::HeartbeatAck {
             round: Round(args.required("round")?),
             verified: index(args, "verified")?,
-            health: Health::Healthy,
+            state_status: StateStatus::Healthy,
             write_time: Default::default(),
             applied: Index(args.optional("applied")?.unwrap_or(0)),
             history: None,

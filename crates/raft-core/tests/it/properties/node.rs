@@ -6,10 +6,10 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use balsa_raft_core::{
-    Body, Change, Config, Delivery, Effect, Effects, Entry, EntryKind, Event, Health, IgnoreReason,
+    Body, Change, Config, Delivery, Effect, Effects, Entry, EntryKind, Event, IgnoreReason,
     Incarnation, Index, LeaveMode, LogId, LogSummary, Membership, Message, NodeId, PersistentState,
-    Proposal, Raft, RecentTransfers, RequestId, Round, SnapshotMeta, Step, Term, Ticket, Time,
-    TransferId, Write, WriteOp, WriteSeq,
+    Proposal, Raft, RecentTransfers, RequestId, Round, SnapshotMeta, StateStatus, Step, Term,
+    Ticket, Time, TransferId, Write, WriteOp, WriteSeq,
 };
 use bytes::Bytes;
 use proptest::collection::vec;
@@ -183,7 +183,7 @@ impl NodeHarness {
         let body = Body::HeartbeatAck {
             round: Round(0),
             verified: Index::ZERO,
-            health: Health::Healthy,
+            state_status: StateStatus::Healthy,
             applied: Index::ZERO,
             write_time: Duration::ZERO,
             history: None,
@@ -332,12 +332,16 @@ impl NodeHarness {
                 Body::Heartbeat { round: Round(b), commit: index(c), keep_log_from }
             }
             6 => {
-                let health = [Health::Healthy, Health::SnapshotUnreadable, Health::StateHangs];
-                let health = health[(d % 3) as usize];
+                let state_status = [
+                    StateStatus::Healthy,
+                    StateStatus::SnapshotUnreadable,
+                    StateStatus::StateHangs,
+                ];
+                let state_status = state_status[(d % 3) as usize];
                 Body::HeartbeatAck {
                     round: Round(b % 8),
                     verified: index(c),
-                    health,
+                    state_status,
                     applied: index(e),
                     write_time: Duration::from_millis(f),
                     history: None,

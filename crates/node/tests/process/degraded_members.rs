@@ -1,4 +1,4 @@
-//! A member finds out that it is sick, and why. The console's tests cover a throttled CPU.
+//! A member finds out that it is degraded, and why. The console's tests cover a throttled CPU.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ async fn a_member_with_a_slow_disk_says_so() {
     use balsa_testkit::process::syncs::SyncFault;
     use balsa_testkit::process::{Load, STEP_TIMEOUT};
 
-    const SICK: &str = r#"balsa_member_degraded{cause="disk"}"#;
+    const DEGRADED: &str = r#"balsa_member_degraded{cause="disk"}"#;
 
     let mut cluster = Cluster::unstarted(3, &[], &[]);
     cluster.hook_syncs();
@@ -24,9 +24,9 @@ async fn a_member_with_a_slow_disk_says_so() {
     cluster.start_all().await;
     let load = Load::start_with_timeout("slow", &cluster.endpoints(), 1, STEP_TIMEOUT).paced();
 
-    cluster.wait_for_metric(2, SICK, 1.0).await;
+    cluster.wait_for_metric(2, DEGRADED, 1.0).await;
     assert!(cluster.metric(2, r#"balsa_member_delay_seconds{cause="disk"}"#).await >= 0.1);
-    cluster.wait_for_metric(0, SICK, 0.0).await;
+    cluster.wait_for_metric(0, DEGRADED, 0.0).await;
     load.stop().await;
 }
 
@@ -73,7 +73,7 @@ async fn a_hung_disk_fails_the_readiness_probe_while_the_others_are_a_quorum() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_a_slow_network_says_so_until_it_recovers() {
-    const SICK: &str = r#"balsa_member_degraded{cause="network"}"#;
+    const DEGRADED: &str = r#"balsa_member_degraded{cause="network"}"#;
 
     let mut cluster = Cluster::unstarted(3, &[], &[]);
     let network = Network::new(&mut cluster).await;
@@ -82,9 +82,9 @@ async fn a_member_with_a_slow_network_says_so_until_it_recovers() {
     for other in cluster.others(2) {
         network.set_both(2, other, Link { delay: Duration::from_millis(200), ..Link::default() });
     }
-    cluster.wait_for_metric(2, SICK, 1.0).await;
-    cluster.wait_for_metric(0, SICK, 0.0).await;
+    cluster.wait_for_metric(2, DEGRADED, 1.0).await;
+    cluster.wait_for_metric(0, DEGRADED, 0.0).await;
 
     network.heal();
-    cluster.wait_for_metric(2, SICK, 0.0).await;
+    cluster.wait_for_metric(2, DEGRADED, 0.0).await;
 }
