@@ -110,7 +110,7 @@ impl Backend {
             return;
         }
 
-        self.inner.replica.reclaim_space(true);
+        self.inner.replica.workers.reclaim_space(true);
         self.wait_until(|| !self.inner.replica.workers.is_reclaiming_space()).await;
     }
 

@@ -127,7 +127,7 @@ impl<'a> Cluster<'a> {
         }
 
         let limit = self.backend.inner.limits.timeout;
-        match self.backend.inner.replica.transfer_leadership(Some(to), limit).await {
+        match self.backend.inner.replica.workers.transfer_leadership(Some(to), limit).await {
             Ok(_) => Ok(()),
             Err(CallError::TooMany(_)) => Err(Error::TooManyRequests),
             Err(CallError::Request(error)) => Err(match error {

@@ -781,7 +781,7 @@ impl Maintenance<'_> {
             quota_limit: inner.quota_limit(),
             diagnosis: inner.replica.diagnosis(),
             alarms: inner.alarms(&view),
-            waiting: inner.replica.pending_calls(),
+            waiting: inner.replica.workers.pending_calls(),
             leases: self.backend.lease_counts(),
             watches: inner.reader.watch_hub().counts(),
         }

@@ -340,7 +340,7 @@ impl Inner {
             if environment.now() < *next_yield {
                 return;
             }
-            if replica.pending_calls() > 0 {
+            if replica.workers.pending_calls() > 0 {
                 environment.yield_core();
             }
             *next_yield = environment.now() + YIELD_INTERVAL;

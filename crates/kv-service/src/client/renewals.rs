@@ -273,7 +273,7 @@ impl Inner {
             return Some(planted::unconfirmed(&mut keeper, &self.reader.view(), call))
         );
         drop(keeper);
-        let tail = self.replica.read_log(call.known, self.limits.timeout).await.ok()?;
+        let tail = self.replica.workers.read_log(call.known, self.limits.timeout).await.ok()?;
         let mut keeper = leases.keeper.lock().await;
         keeper.read_log(&self.reader.view(), &mut call, tail.read_index, &tail.entries);
         Some(call)
@@ -332,7 +332,8 @@ impl Inner {
         operations.first()?;
         let payloads =
             operations.iter().map(|operation| codec::encode_as(&Caller::Node, operation)).collect();
-        let committed = self.replica.commit(codec::FORMAT, payloads, self.limits.timeout).await;
+        let committed =
+            self.replica.workers.commit(codec::FORMAT, payloads, self.limits.timeout).await;
         committed.inspect_err(|error| tracing::debug!(%error, "lease commands not committed")).ok()
     }
 }

@@ -5,9 +5,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_raft_core::{Index, LogId, Membership, NodeId, Status};
+use balsa_raft_core::{Membership, NodeId, Status};
 use balsa_raft_driver::disk_pressure::spare_bytes_of_majority;
-use balsa_raft_driver::request::LogTail;
 use balsa_raft_net::{DiskPressure, HandshakeResponse, Lineage, MemberStatus, PeerClient};
 use balsa_raft_storage::{DamageObserver, StorageError};
 use bytes::Bytes;
@@ -155,50 +154,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     }
 }
 
-/// Requests that are made once, and the state of the node.
+/// The state of the node.
 impl<R: Send + 'static> ReplicaHandle<R> {
-    /// Like [`ReplicaHandle::read_index`], but does not wait for the state machine. Returns the
-    /// committed entries after `after` that it has not applied instead. This is never rejected for
-    /// the number of pending calls.
-    ///
-    /// # Errors
-    ///
-    /// [`CallError::Request`] if there is no leader or no quorum, or the node stops.
-    pub async fn read_log(&self, after: Index, timeout: Duration) -> Result<LogTail, CallError> {
-        self.workers.read_log(after, timeout).await
-    }
-
-    /// Replicates one or more small commands, and returns the last one's position as soon as it is
-    /// committed. This works only on the leader, but also while ordinary writes are rejected for
-    /// overload, and while the state machine is stalled.
-    ///
-    /// # Errors
-    ///
-    /// [`CallError::Request`] if this node does not lead, or has no quorum. Some of the commands
-    /// may be committed in spite of any error.
-    pub async fn commit(
-        &self,
-        format: u8,
-        payloads: Vec<Bytes>,
-        timeout: Duration,
-    ) -> Result<LogId, CallError> {
-        self.workers.commit(format, payloads, timeout).await
-    }
-
-    /// Transfers leadership to the given voter, or to the most suitable one, and returns the new
-    /// leader.
-    ///
-    /// # Errors
-    ///
-    /// [`CallError::Request`] if this node does not lead, or the voter does not take over in time.
-    pub async fn transfer_leadership(
-        &self,
-        to: Option<NodeId>,
-        timeout: Duration,
-    ) -> Result<NodeId, CallError> {
-        self.workers.transfer_leadership(to, timeout).await
-    }
-
     /// A watch channel with this node's role and the current leader.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.workers.leadership()
@@ -210,20 +167,9 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         self.workers.status()
     }
 
-    /// The number of calls in flight.
-    pub fn pending_calls(&self) -> u64 {
-        self.workers.pending_calls()
-    }
-
     /// Whether the node is ending, or has ended.
     pub fn has_ended(&self) -> bool {
         self.workers.has_ended()
-    }
-
-    /// Takes a snapshot even if none is due, and purges the log up to it. If `is_low_on_disk`,
-    /// entries that are kept for members that are catching up are purged too.
-    pub fn reclaim_space(&self, is_low_on_disk: bool) {
-        self.workers.reclaim_space(is_low_on_disk);
     }
 }
 

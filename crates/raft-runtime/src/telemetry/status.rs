@@ -67,7 +67,8 @@ impl StatusMetrics {
         set("raft_term", "The current term.", status.hard_state.term.0);
         set("raft_commit_index", "The commit index.", status.commit.0);
         set("raft_applied_index", "The applied index of this member.", status.applied.0);
-        set("raft_pending_requests", "Requests waiting for a response.", node.pending_calls());
+        let help = "Requests waiting for a response.";
+        set("raft_pending_requests", help, node.workers.pending_calls());
         let help =
             "When this member last repaired damage, in seconds since the Unix epoch; 0 if never.";
         set("raft_last_repair_timestamp_seconds", help, node.observer.damage.repaired_at_s());

@@ -234,7 +234,13 @@ impl<R: Send + 'static> WorkerHandle<R> {
         }
     }
 
-    /// See [`ReplicaHandle::read_log`](crate::ReplicaHandle::read_log).
+    /// Like [`WorkerHandle::read_index`], but does not wait for the state machine. Returns the
+    /// committed entries after `after` that it has not applied instead. This is never rejected for
+    /// the number of pending calls.
+    ///
+    /// # Errors
+    ///
+    /// [`CallError::Request`] if there is no leader or no quorum, or the node stops.
     pub async fn read_log(&self, after: Index, timeout: Duration) -> Result<LogTail, CallError> {
         match self.call(RequestBody::ReadLog { after }, timeout).await? {
             Completion::Log(tail) => Ok(tail),
@@ -242,7 +248,14 @@ impl<R: Send + 'static> WorkerHandle<R> {
         }
     }
 
-    /// See [`ReplicaHandle::commit`](crate::ReplicaHandle::commit).
+    /// Replicates one or more small commands, and returns the last one's position as soon as it is
+    /// committed. This works only on the leader, but also while ordinary writes are rejected for
+    /// overload, and while the state machine is stalled.
+    ///
+    /// # Errors
+    ///
+    /// [`CallError::Request`] if this node does not lead, or has no quorum. Some of the commands
+    /// may be committed in spite of any error.
     pub async fn commit(
         &self,
         format: u8,
@@ -271,7 +284,12 @@ impl<R: Send + 'static> WorkerHandle<R> {
         }
     }
 
-    /// See [`ReplicaHandle::transfer_leadership`](crate::ReplicaHandle::transfer_leadership).
+    /// Transfers leadership to the given voter, or to the most suitable one, and returns the new
+    /// leader.
+    ///
+    /// # Errors
+    ///
+    /// [`CallError::Request`] if this node does not lead, or the voter does not take over in time.
     pub async fn transfer_leadership(
         &self,
         to: Option<NodeId>,

@@ -558,7 +558,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
         &self,
         to: Option<NodeId>,
     ) -> Result<NodeId, ReplicationError> {
-        Ok(self.replica().transfer_leadership(to, self.replica().timeout).await?)
+        Ok(self.replica().workers.transfer_leadership(to, self.replica().timeout).await?)
     }
 
     /// The runtime under this node, for Balsa's own tests.

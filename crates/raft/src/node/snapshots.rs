@@ -34,7 +34,7 @@ impl Inner {
         let mut last = node.workers.snapshots();
         // The first result may be that of an older state.
         let mut is_older_pending = node.status().takes_snapshot;
-        node.reclaim_space(purges_all);
+        node.workers.reclaim_space(purges_all);
         loop {
             tokio::select! {
                 biased;
@@ -46,7 +46,7 @@ impl Inner {
             match result {
                 Ok(taken) if taken >= wanted => return Ok(taken),
                 Ok(_) => {}
-                Err(_) if is_older_pending => node.reclaim_space(purges_all),
+                Err(_) if is_older_pending => node.workers.reclaim_space(purges_all),
                 Err(error) => return Err(ReplicationError::Snapshot(ErrorSource::new(error))),
             }
             is_older_pending = false;
@@ -134,7 +134,7 @@ async fn retry_until_end(node: &ReplicaHandle<Outcome>, health: &SnapshotHealth)
 
         let start = Instant::now();
         let mut last = node.workers.snapshots();
-        node.reclaim_space(false);
+        node.workers.reclaim_space(false);
         let _ = last.changed().await;
         // The attempts on a large state take at most a tenth of the time.
         pause = backoff.next_delay().max(start.elapsed() * 10);

@@ -271,7 +271,7 @@ async fn assert_expiry_is_ignored(leader: &Node, term: Term, lease: &Lease) {
     let expiry = Operation::LeaseTime(LeaseTimeRequest { term, event });
     let payloads = vec![codec::encode_as(&Caller::Node, &expiry)];
     let replica = leader.client.cluster().replica();
-    replica.commit(codec::FORMAT, payloads, SECOND).await.expect("commit the expiry");
+    replica.workers.commit(codec::FORMAT, payloads, SECOND).await.expect("commit the expiry");
 
     leader.client.read_barrier().await.expect("apply the expiry");
     assert_eq!(leader.client.leases().await, Ok(vec![lease.id]), "the lease is gone");
