@@ -388,70 +388,37 @@ const READY: Probe<'_> = (
 
 /// Adds the Kubernetes probes `/livez` and `/readyz`.
 pub(crate) fn add_probes(router: Router<PageState>) -> Router<PageState> {
-    router
-        .route("/livez", any(livez))
-        .route("/livez/{check}", any(livez_check))
-        .route("/readyz", any(readyz))
-        .route("/readyz/{check}", any(readyz_check))
-}
-
-async fn livez(
-    State(pages): State<PageState>,
-    method: Method,
-    parameters: Parameters,
-) -> Response<Body> {
-    handle_probe(&pages, &method, LIVE, &parameters).await
-}
-
-async fn readyz(
-    State(pages): State<PageState>,
-    method: Method,
-    parameters: Parameters,
-) -> Response<Body> {
-    handle_probe(&pages, &method, READY, &parameters).await
-}
-
-async fn livez_check(
-    State(pages): State<PageState>,
-    method: Method,
-    Path(name): Path<String>,
-    parameters: Parameters,
-) -> Response<Body> {
-    handle_check(&pages, &method, LIVE, &name, &parameters).await
-}
-
-async fn readyz_check(
-    State(pages): State<PageState>,
-    method: Method,
-    Path(name): Path<String>,
-    parameters: Parameters,
-) -> Response<Body> {
-    handle_check(&pages, &method, READY, &name, &parameters).await
+    [LIVE, READY].into_iter().fold(router, |router, probe| {
+        let path = format!("/{}", probe.0);
+        router
+            .route(&path, any(handle_probe).layer(Extension(probe)))
+            .route(&format!("{path}/{{check}}"), any(handle_check).layer(Extension(probe)))
+    })
 }
 
 async fn handle_check(
-    pages: &PageState,
-    method: &Method,
-    (probe, checks): Probe<'_>,
-    name: &str,
-    parameters: &Parameters,
+    State(pages): State<PageState>,
+    Extension((probe, checks)): Extension<Probe<'static>>,
+    method: Method,
+    Path(name): Path<String>,
+    parameters: Parameters,
 ) -> Response<Body> {
     match checks.iter().find(|check| check.name() == name) {
         // A check that is requested by name cannot be excluded.
         Some(check) => {
-            run_checks(pages, method, (probe, &[*check]), &BTreeSet::new(), parameters).await
+            run_checks(&pages, &method, (probe, &[*check]), &BTreeSet::new(), &parameters).await
         }
         None => not_found(),
     }
 }
 
 async fn handle_probe(
-    pages: &PageState,
-    method: &Method,
-    probe: Probe<'_>,
-    parameters: &Parameters,
+    State(pages): State<PageState>,
+    Extension(probe): Extension<Probe<'static>>,
+    method: Method,
+    parameters: Parameters,
 ) -> Response<Body> {
-    run_checks(pages, method, probe, &values(parameters, Parameter::Exclude), parameters).await
+    run_checks(&pages, &method, probe, &values(&parameters, Parameter::Exclude), &parameters).await
 }
 
 /// Runs the checks that are not excluded, and returns their results.
