@@ -166,6 +166,7 @@ pub(crate) fn fixed() -> Vec<Row> {
         let volume = Disk(DiskFault::Throttle { iops: 150, mb_per_second: 12 });
         let volume = row("volume", volume, &[LeaderStays, KeepsUp], &[LeaderStays, KeepsUp]);
         let narrow = row("narrow", Link(LinkFault::Bandwidth { kbit_per_second: 2000 }), &[], &[]);
+        let if_lossy: &[Goal] = if place == "leader" { &[LeaderIsReplaced] } else { &[] };
         rows.extend([
             // Long enough for the flush of a whole memtable.
             Row { duration: Duration::from_secs(80), value_bytes: 40_000, ..volume },
@@ -185,7 +186,7 @@ pub(crate) fn fixed() -> Vec<Row> {
             },
             row("delay", Link(LinkFault::Delay { ms: 200 }), &[Masked], &[LeaderStays, Serves]),
             Row { value_bytes: 10_000, ..narrow },
-            row("loss", Link(LinkFault::Loss { percent: 10 }), &[], &[]),
+            row("loss", Link(LinkFault::Loss { percent: 10 }), if_lossy, &[]),
             row("mtu", MTU, &[], &[]),
             row("cut", CUT, &[Unready], &[]),
             row("cpu", Cpu(2), &[Masked], &[]),

@@ -75,10 +75,15 @@ impl Voters<'_> {
         if self.are_links_stalled() && self.has_fast_links(peer) && self.has_quorum(peer, syncs) {
             return Some(StepDownReason::LinksStalled);
         }
-        if self.is_stall(peer.in_transit) {
-            return None;
-        }
 
+        // On a leader that loses packets, each link stalls now and then. That is why the leader is
+        // slower, so it must not restart the wait for the transfer.
+        let reason = self.advantage_beyond_links(peer)?;
+        (reason == StepDownReason::Slower || !self.is_stall(peer.in_transit)).then_some(reason)
+    }
+
+    fn advantage_beyond_links(&self, peer: &Voter) -> Option<StepDownReason> {
+        let leader = &self.leader;
         if self.is_log_stalled(leader, peer)
             && self.has_quorum(peer, |other| self.is_log_stalled(leader, other))
         {

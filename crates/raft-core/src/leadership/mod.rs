@@ -372,8 +372,9 @@ impl Raft {
             doublings = doublings.saturating_add(failed);
         }
 
-        let is_caught_up =
-            matches!(peer.mode, SendMode::Replicate(_)) && peer.next > self.log.last_index();
+        let is_caught_up = matches!(peer.mode, SendMode::Replicate(_))
+            && peer.next > self.log.last_index()
+            && self.in_transit(peer) < self.config.election_timeout;
         let wait = if is_stall(reason) { self.config.election_timeout } else { PREFERENCE_WAIT };
         let is_over = since.after(wait * (1 << doublings.min(MAX_DOUBLINGS))) <= self.now;
         (is_over && (is_caught_up || is_stall(reason))).then_some((id, reason, since))
