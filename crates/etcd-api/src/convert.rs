@@ -26,7 +26,7 @@ pub(crate) fn alarm(alarm: Alarm) -> wire::AlarmMember {
 }
 
 pub(crate) fn key_values(kvs: Vec<KeyValue>) -> Vec<mvccpb::KeyValue> {
-    kvs.into_iter().map(key_value).collect()
+    kvs.into_iter().map(Into::into).collect()
 }
 
 pub(crate) fn range_response(
@@ -45,7 +45,7 @@ pub(crate) fn put_response(
     response: PutResponse,
     header: wire::ResponseHeader,
 ) -> wire::PutResponse {
-    wire::PutResponse { header: Some(header), prev_kv: response.prev_kv.map(key_value) }
+    wire::PutResponse { header: Some(header), prev_kv: response.prev_kv.map(Into::into) }
 }
 
 pub(crate) fn delete_range_response(
@@ -113,20 +113,8 @@ pub(crate) fn event(event: Event) -> mvccpb::Event {
     };
     mvccpb::Event {
         r#type: kind as i32,
-        kv: Some(key_value(event.kv)),
-        prev_kv: event.prev_kv.map(key_value),
-    }
-}
-
-pub(crate) fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
-    let KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
-    mvccpb::KeyValue {
-        key,
-        create_revision: create_revision.0,
-        mod_revision: mod_revision.0,
-        version,
-        value,
-        lease: lease.0,
+        kv: Some(event.kv.into()),
+        prev_kv: event.prev_kv.map(Into::into),
     }
 }
 

@@ -302,7 +302,7 @@ impl State {
             "Range" => {
                 let request = requests::range(decode(request)).map_err(rejected)?;
                 let found = view.range(&request).map_err(rejected)?;
-                let kvs = found.kvs.into_iter().map(key_value).collect();
+                let kvs = found.kvs.into_iter().map(KeyValue::from).collect();
                 etcd::RangeResponse { header, kvs, more: found.more, count: found.count }
                     .encode_to_vec()
             }
@@ -394,7 +394,7 @@ pub(crate) fn restored_machine(file: &[u8], revision_bump: u64) -> KvStateMachin
 
 pub(crate) fn all_keys(view: &KvView) -> Vec<KeyValue> {
     let all = view.range(&RangeRequest::new(KeyRange::prefix(""))).expect("read in memory");
-    all.kvs.into_iter().map(key_value).collect()
+    all.kvs.into_iter().map(KeyValue::from).collect()
 }
 
 fn empty_store() -> Arc<dyn StateStore> {
@@ -403,17 +403,6 @@ fn empty_store() -> Arc<dyn StateStore> {
 
 fn membership() -> Membership {
     Membership::from_voters([NodeId(1)])
-}
-
-fn key_value(kv: balsa_kv_statemachine::KeyValue) -> KeyValue {
-    KeyValue {
-        key: kv.key,
-        create_revision: kv.create_revision.0,
-        mod_revision: kv.mod_revision.0,
-        version: kv.version,
-        value: kv.value,
-        lease: kv.lease.0,
-    }
 }
 
 /// The first gRPC message of a request; `None` if the client has gone away.

@@ -15,20 +15,7 @@ pub(crate) fn render(response: &Response) -> Option<String> {
         Response::Health(list) => Some(table(&HEALTH, &health(list))),
         Response::Status(list) => Some(table(&STATUS, &status(list))),
         Response::Hash(list) => Some(table(&HASHES, &hashes(list))),
-        Response::Put(_)
-        | Response::Get(_)
-        | Response::Del(_)
-        | Response::Txn(_)
-        | Response::Watch(_)
-        | Response::LeaseGranted(_)
-        | Response::LeaseRevoked(..)
-        | Response::LeaseRenewed(_)
-        | Response::LeaseTime(_)
-        | Response::Leases(_)
-        | Response::Alarms(_)
-        | Response::Changed(_)
-        | Response::Auth(_)
-        | Response::Moved(_) => None,
+        _ => None,
     }
 }
 

@@ -15,7 +15,6 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
 use super::{CallContext, Context, LearnerPolicy, StreamEnd};
-use crate::convert;
 use crate::messages::stream_response;
 use crate::status::from_lock_error;
 
@@ -133,7 +132,7 @@ impl Election for LockHandler {
         let (revision, elected) = context.hold(elected.map_err(from_lock_error)?);
         let elected = elected.ok_or_else(|| Status::unknown("election: no leader"))?;
         let header = Some(context.header(revision));
-        Ok(Response::new(wire::LeaderResponse { header, kv: Some(convert::key_value(elected)) }))
+        Ok(Response::new(wire::LeaderResponse { header, kv: Some(elected.into()) }))
     }
 
     async fn observe(
@@ -151,7 +150,7 @@ impl Election for LockHandler {
                     elected = observer.next_with_revision() => elected.map_err(from_lock_error)?,
                 };
                 let header = Some(context.header(revision));
-                let kv = Some(convert::key_value(elected));
+                let kv = Some(elected.into());
                 Ok(Some((wire::LeaderResponse { header, kv }, (context, observer, end))))
             };
 

@@ -40,28 +40,30 @@ pub(crate) fn read_change(mut key: &[u8]) -> Option<(Change, bool)> {
 
 /// The value of a put's row.
 pub(crate) fn key_value(kv: KeyValue) -> Bytes {
-    message(kv).encode_to_vec().into()
+    mvccpb::KeyValue::from(kv).encode_to_vec().into()
 }
 
 /// Appends the bytes of [`key_value`].
 pub(crate) fn put_key_value(out: &mut Vec<u8>, kv: KeyValue) {
-    message(kv).encode_raw(out);
+    mvccpb::KeyValue::from(kv).encode_raw(out);
 }
 
 /// The length of [`key_value`].
 pub(crate) fn key_value_length(kv: KeyValue) -> usize {
-    message(kv).encoded_len()
+    mvccpb::KeyValue::from(kv).encoded_len()
 }
 
-fn message(kv: KeyValue) -> mvccpb::KeyValue {
-    let KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
-    mvccpb::KeyValue {
-        key,
-        create_revision: create_revision.0,
-        mod_revision: mod_revision.0,
-        version,
-        value,
-        lease: lease.0,
+impl From<KeyValue> for mvccpb::KeyValue {
+    #[inline]
+    fn from(kv: KeyValue) -> mvccpb::KeyValue {
+        mvccpb::KeyValue {
+            key: kv.key,
+            create_revision: kv.create_revision.0,
+            mod_revision: kv.mod_revision.0,
+            version: kv.version,
+            value: kv.value,
+            lease: kv.lease.0,
+        }
     }
 }
 
