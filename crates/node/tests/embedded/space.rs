@@ -14,6 +14,7 @@ use balsa_node::cluster::{Alarm, AlarmKind};
 use balsa_node::config::{DataDir, DiskReserve, MemoryLimit};
 use balsa_node::{Client, Consistency, Error, Node, NodeBuilder};
 use balsa_raft_core::NodeId;
+use balsa_raft_storage::StorageError;
 use balsa_raft_storage::files::{DiskSpace, File, Files, Lock, OsFiles};
 use balsa_testkit::wait::until;
 use tempfile::TempDir;
@@ -338,8 +339,7 @@ async fn the_leader_clears_the_alarm_of_a_member_that_is_down_or_damaged() {
         if is_down {
             follower.stop().await.expect("stop the follower");
         } else {
-            let data_dir = DataDir::from(cluster.directory.path().join("n2"));
-            data_dir.write_metadata("repaired", &u32::MAX).expect("postpone the repair");
+            postpone_repairs_of_n2(&cluster);
             store.is_damaged.store(true, Ordering::Relaxed);
         }
 
@@ -347,6 +347,25 @@ async fn the_leader_clears_the_alarm_of_a_member_that_is_down_or_damaged() {
         leader.compact_physical(leader.revision()).await.expect("compact");
         until_accepted(&leader).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_follower_raises_no_alarm() {
+    let cluster = with_quota_and_store_of_n2(Arc::new(StallingStore::new())).await;
+    let follower = cluster.nodes["n2"].client();
+    follower.put("k", vec![0; 1000 << 10]).await.expect("put within the quota");
+
+    postpone_repairs_of_n2(&cluster);
+    let report_damage = follower.cluster().replica().damage_observer();
+    report_damage(&StorageError::corrupt("the state", "a checksum does not match"));
+    let put = follower.put("k", vec![0; 100 << 10]).await;
+    assert_eq!(put.err(), Some(KvError::NoSpace.into()));
+    assert_eq!(alarms(&cluster.nodes["n1"].client()).await, []);
+}
+
+fn postpone_repairs_of_n2(cluster: &Cluster) {
+    let data_dir = DataDir::from(cluster.directory.path().join("n2"));
+    data_dir.write_metadata("repaired", &u32::MAX).expect("record a repair in the future");
 }
 
 /// Three members with a quota of 1 MiB.
