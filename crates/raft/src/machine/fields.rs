@@ -37,9 +37,14 @@ use super::{BoxError, MessagePack, decode, fingerprint};
 const KEYS: &str = "(key)";
 const VALUES: &str = "*";
 
+type PathFilter<'a> = &'a dyn Fn(&str) -> bool;
+
 /// A command or a state, of any type.
 pub(crate) trait Value {
     fn fingerprint(&self) -> Result<Fingerprint, BoxError>;
+
+    /// The fingerprint that the value would have without the fields at these paths.
+    fn fingerprint_without(&self, is_left_out: PathFilter<'_>) -> Result<Fingerprint, BoxError>;
 
     /// If `is_ordered`, the hash of a field includes the fields within it, and the order of its lists.
     fn tree(&self, is_ordered: bool) -> Result<Tree, BoxError>;
@@ -56,9 +61,14 @@ impl<T: Serialize + DeserializeOwned> Value for T {
         Ok(fingerprint(self)?)
     }
 
+    fn fingerprint_without(&self, is_left_out: PathFilter<'_>) -> Result<Fingerprint, BoxError> {
+        let tree = RefCell::new(Tree::new());
+        Ok(inspect(self, false, Cursor { tree: &tree, node: 0, is_left_out })?.into())
+    }
+
     fn tree(&self, is_ordered: bool) -> Result<Tree, BoxError> {
-        let tree = RefCell::new(Tree(vec![Node { places: 1, ..Node::default() }]));
-        let root = Cursor { tree: &tree, node: 0, is_ordered };
+        let tree = RefCell::new(Tree::new());
+        let root = Cursor { tree: &tree, node: 0, is_left_out: &|_| !is_ordered };
         root.take(inspect(self, is_ordered, root)?);
         Ok(tree.into_inner())
     }
@@ -213,9 +223,16 @@ pub(super) fn check_decoded(
         }
     }
 
-    // If both sides have the same fields, nothing explains why the fingerprints differ.
-    let counts = |fields: Fields| fields.0.into_iter().map(|(path, field)| (path, field.count));
-    if counts(written).eq(counts(found)) { Err(differs(unlocated)) } else { Ok(()) }
+    // The hashes of single fields do not show that two items have swapped their values. So if the
+    // reader has all that was written, the whole value must match once its new fields are left out.
+    let count = |path: &str| found.0.get(path).map_or(0, |field| field.count);
+    if written.0.iter().all(|(path, field)| field.count == count(path)) {
+        let known = value.fingerprint_without(&|path| !written.0.contains_key(path))?;
+        if !is_same(stored, known, is_tolerant) {
+            return Err(differs(unlocated));
+        }
+    }
+    Ok(())
 }
 
 /// Compares fingerprints, and logs the first time that only the tolerance makes them match.
@@ -254,14 +271,15 @@ impl KnownFields {
         if self.version == version { self.clone() } else { KnownFields::none(version) }
     }
 
-    /// Whether the version is known to lack this field, which is not among the known ones. A snapshot
-    /// shows all fields of a struct, unless it has no value of that struct.
-    pub(super) fn lacks(&self, path: &str) -> bool {
-        fn parent(path: &str) -> &str {
-            path.rsplit_once('.').map_or(path, |(parent, _)| parent)
-        }
-
-        self.paths.iter().any(|known| parent(known) == parent(path))
+    /// Whether the version is known to lack this one of the `fields`, which is not among the known
+    /// ones. A snapshot shows all fields of a struct, unless it has no value of that struct. So another
+    /// field of the same struct must be known. It has the same parent, and occurs equally often.
+    pub(super) fn lacks(&self, path: &str, fields: &Fields) -> bool {
+        let owner = |path: &str| {
+            let (path, field) = fields.0.get_key_value(path)?;
+            Some((path.rsplit_once('.')?.0, field.places))
+        };
+        self.paths.iter().any(|known| owner(known) == owner(path))
     }
 }
 
@@ -280,6 +298,10 @@ struct Node {
 }
 
 impl Tree {
+    fn new() -> Tree {
+        Tree(vec![Node { places: 1, ..Node::default() }])
+    }
+
     fn hash(&self, path: &str) -> Option<Hash> {
         self.0.iter().find(|node| node.path == path).map(|node| node.sum)
     }
@@ -362,8 +384,8 @@ impl Tree {
 struct Cursor<'a> {
     tree: &'a RefCell<Tree>,
     node: usize,
-    /// See [`Value::tree`].
-    is_ordered: bool,
+    /// The fields whose values do not count in the hash of their parent.
+    is_left_out: PathFilter<'a>,
 }
 
 impl Cursor<'_> {
@@ -398,6 +420,6 @@ impl Probe for Cursor<'_> {
         let node = &mut self.tree.borrow_mut().0[self.node];
         node.count += 1;
         node.sum.add_item(hash);
-        !self.is_ordered
+        (self.is_left_out)(&node.path)
     }
 }

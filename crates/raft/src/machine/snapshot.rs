@@ -74,7 +74,7 @@ pub(crate) fn write<S: Replicated>(
     copy.inherit(state);
     let stored = check_round_trip((state, written), (&copy, found))
         .map_err(|why| invalid("the state does not survive a snapshot", why))?;
-    if let Some(path) = fields.changed().find(|path| known.lacks(path)) {
+    if let Some(path) = fields.changed().find(|path| known.lacks(path, &fields)) {
         let path = &path[1..];
         let why = format!(
             "a command of version {version} has changed the new field `{path}`, so version {version} \

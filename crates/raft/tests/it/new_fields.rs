@@ -64,6 +64,12 @@ data! {
     struct List<T, const VERSION: u32> { items: Vec<T> }
 }
 
+impl<T, const VERSION: u32> Default for List<T, VERSION> {
+    fn default() -> Self {
+        List { items: Vec::new() }
+    }
+}
+
 impl Default for Job {
     fn default() -> Job {
         let (refunded, parent) = ("0".to_owned(), OldJob { id: 7 });
@@ -258,5 +264,20 @@ async fn an_old_command_that_changes_a_new_field_is_reported_and_the_log_is_kept
     let node = cluster.node_as::<Queue>(0);
     node.write(100).await.expect("write");
     node.finalize_upgrade().await.expect("finalize");
+    node.take_snapshot().await.expect("take a snapshot");
+}
+
+#[tokio::test]
+async fn an_old_field_of_a_struct_that_the_old_snapshot_lacks_does_not_keep_the_log() {
+    type Item = (Vec<OldJob>, Vec<Job>);
+    let mut cluster =
+        TestCluster::start_with(1, |_| Ok(List::<Item, 1>::default()), on_trial).await;
+    cluster.node(0).write((vec![OldJob { id: 1 }], Vec::new())).await.expect("write");
+    cluster.stop(0).await;
+
+    cluster.restart_as::<List<Item, 2>>(0, Builder::start).await.expect("upgrade");
+    let node = cluster.node_as::<List<Item, 2>>(0);
+    let job = Job { retries: 0, ..Job::default() };
+    node.write((Vec::new(), vec![job])).await.expect("write");
     node.take_snapshot().await.expect("take a snapshot");
 }

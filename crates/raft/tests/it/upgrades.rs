@@ -1,5 +1,7 @@
 //! Tests of clusters whose members run different versions of a program, and of its mistakes.
 
+use std::collections::BTreeMap;
+
 use balsa_raft::testing::{Samples, TestCluster};
 use balsa_raft::{
     BoxError, Builder, Codec, DataDir, FormatVersions, Postcard, Replicated, ReplicatedNode,
@@ -190,6 +192,26 @@ async fn a_variant_may_be_inserted_anywhere() {
     assert_eq!(cluster.node_as::<Inserted>(0).write(InsertedCommand::Withdraw(5)).await, Ok(65));
     let balances = cluster.check_versions(|old| old.balance, |new: &Inserted| new.balance);
     assert_eq!(balances.await, Ok(65));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_field_does_not_hide_that_the_replay_swaps_two_values() {
+    data! { struct Owner { id: u64 } }
+    machine!(Old { owners: BTreeMap<u8, Owner> }, |state, _: ()| -> () {
+        state.owners = [(0, Owner { id: 1 }), (1, Owner { id: 2 })].into()
+    });
+    machine!(New { owners: BTreeMap<u8, Owner>, #[serde(default)] count: u64 }, |state, _: ()| -> () {
+            state.owners = [(0, Owner { id: 2 }), (1, Owner { id: 1 })].into()
+        }
+        const VERSION: u32 = 2;
+    );
+
+    let mut cluster = TestCluster::<Old>::start(2).await;
+    for _ in 0..3 {
+        cluster.node(0).write(()).await.expect("write");
+    }
+    cluster.crash(0).await;
+    assert_contains(&rejection::<New>(&mut cluster, 0).await, "could not be rolled back");
 }
 
 #[tokio::test(flavor = "multi_thread")]
