@@ -3,7 +3,7 @@
 use std::cmp::{Ordering, Reverse};
 use std::time::Duration;
 
-use super::{Fitness, is_much_longer};
+use super::{Fitness, is_much_longer, is_stall};
 use crate::config::Config;
 use crate::effect::StepDownReason;
 use crate::membership::Membership;
@@ -76,10 +76,10 @@ impl Voters<'_> {
             return Some(StepDownReason::LinksStalled);
         }
 
-        // On a leader that loses packets, each link stalls now and then. That is why the leader is
-        // slower, so it must not restart the wait for the transfer.
+        // On a leader that loses packets, each link stalls now and then. That only postpones a
+        // transfer to a preferred voter. If it restarted the wait, such a leader would never leave.
         let reason = self.advantage_beyond_links(peer)?;
-        (reason == StepDownReason::Slower || !self.is_stall(peer.in_transit)).then_some(reason)
+        (!is_stall(reason) || !self.is_stall(peer.in_transit)).then_some(reason)
     }
 
     fn advantage_beyond_links(&self, peer: &Voter) -> Option<StepDownReason> {
