@@ -122,7 +122,9 @@ impl DamageMonitor {
         // The file marks the member as damaged even if it is damaged itself.
         if data_dir.has(DAMAGED)? {
             let found = unless_damaged(data_dir.read_metadata(DAMAGED))?;
-            let (seconds, what) = found.unwrap_or_default();
+            // An earlier time would make the damage seem to have returned soon after a repair.
+            let now = unix_time(&settings.runtime.environment).as_secs();
+            let (seconds, what) = found.unwrap_or((now, format!("the file {DAMAGED} is corrupt")));
             findings.found_at = Duration::from_secs(seconds);
             findings.parts.insert(Part::Unknown, what);
         }

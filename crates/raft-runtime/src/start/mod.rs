@@ -329,7 +329,6 @@ impl<R: Send + 'static> StartedNode<R> {
         let listening = async {
             force_new_cluster::finish(&settings, &record)?;
             let runtime = node.runtime.handle();
-            runtime.spawn(Arc::clone(&node.handle.health).run(Random::new(settings.random()?)));
             if node.handle.has_peer_port {
                 let members = Arc::new(NodeMemberService(Arc::downgrade(&node.handle)));
                 port.listen(PeerService::running(node.handle.links.own, members, application))
@@ -363,6 +362,7 @@ impl<R: Send + 'static> StartedNode<R> {
                     ),
                 };
             }
+            runtime.spawn(Arc::clone(&node.handle.health).run(Random::new(settings.random()?)));
             Ok(())
         };
 
