@@ -122,7 +122,7 @@ impl PeerClient {
             return Err(PeerError::Rejected { by_peer: true, error });
         }
 
-        let status = calls::join_status_from_wire(reply.status())?;
+        let status = JoinStatus::try_from(reply.status())?;
         Ok((status, calls::members_from_wire(reply.members)?))
     }
 

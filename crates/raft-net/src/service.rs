@@ -259,7 +259,7 @@ impl RunningNode {
             return Ok(wire::JoinReply { rejection, ..wire::JoinReply::default() });
         }
 
-        let status = calls::join_status_to_wire(self.members.join(request).await).into();
+        let status = wire::join_reply::Status::from(self.members.join(request).await).into();
         let members = self.members.view().map(|view| view.members).unwrap_or_default();
         Ok(wire::JoinReply { status, members: calls::members_to_wire(members), rejection: None })
     }

@@ -15,7 +15,7 @@ use crate::handshake::{
 use crate::lineage::{Application, Epoch, Lineage};
 use crate::members::{
     ChangeFailure, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, EmptyNode,
-    JoinRequest, JoinStatus, MemberChange, MemberStatus, NodeReport, ReplicaProgress,
+    JoinRequest, MemberChange, MemberStatus, NodeReport, ReplicaProgress,
 };
 
 pub(crate) fn lineage_to_wire(lineage: &Lineage) -> wire::Lineage {
@@ -399,57 +399,6 @@ pub(crate) fn join_from_wire(request: wire::JoinRequest) -> Result<JoinRequest, 
             term: Term(request.term),
             state_version: request.state_version,
         },
-    })
-}
-
-pub(crate) fn join_status_to_wire(status: JoinStatus) -> wire::join_reply::Status {
-    use wire::join_reply::Status;
-    match status {
-        JoinStatus::Voter => Status::Voter,
-        JoinStatus::Learner => Status::Learner,
-        JoinStatus::ReadReplica => Status::ReadReplica,
-        JoinStatus::Evicted => Status::Evicted,
-        JoinStatus::Diverged => Status::Diverged,
-        JoinStatus::OtherRole => Status::OtherRole,
-        JoinStatus::NotLeader => Status::NotLeader,
-        JoinStatus::Busy => Status::Busy,
-        JoinStatus::OtherLearners => Status::OtherLearners,
-        JoinStatus::RecentlyInUse => Status::RecentlyInUse,
-        JoinStatus::NoQuorum => Status::NoQuorum,
-        JoinStatus::InUse => Status::InUse,
-        JoinStatus::Removed => Status::Removed,
-        JoinStatus::OtherDirectory => Status::OtherDirectory,
-        JoinStatus::Invalid => Status::Invalid,
-        JoinStatus::OtherToken => Status::OtherToken,
-        JoinStatus::UnknownMember => Status::UnknownMember,
-        JoinStatus::RolledBack => Status::RolledBack,
-    }
-}
-
-pub(crate) fn join_status_from_wire(
-    status: wire::join_reply::Status,
-) -> Result<JoinStatus, DecodeError> {
-    use wire::join_reply::Status;
-    Ok(match status {
-        Status::Unspecified => return Err(DecodeError::Missing("the status of a join request")),
-        Status::Voter => JoinStatus::Voter,
-        Status::Learner => JoinStatus::Learner,
-        Status::ReadReplica => JoinStatus::ReadReplica,
-        Status::Evicted => JoinStatus::Evicted,
-        Status::Diverged => JoinStatus::Diverged,
-        Status::OtherRole => JoinStatus::OtherRole,
-        Status::NotLeader => JoinStatus::NotLeader,
-        Status::Busy => JoinStatus::Busy,
-        Status::OtherLearners => JoinStatus::OtherLearners,
-        Status::RecentlyInUse => JoinStatus::RecentlyInUse,
-        Status::NoQuorum => JoinStatus::NoQuorum,
-        Status::InUse => JoinStatus::InUse,
-        Status::Removed => JoinStatus::Removed,
-        Status::OtherDirectory => JoinStatus::OtherDirectory,
-        Status::Invalid => JoinStatus::Invalid,
-        Status::OtherToken => JoinStatus::OtherToken,
-        Status::UnknownMember => JoinStatus::UnknownMember,
-        Status::RolledBack => JoinStatus::RolledBack,
     })
 }
 

@@ -173,7 +173,7 @@ pub(crate) fn frame_to_wire(frame: &Frame) -> wire::Frame {
         FrameBody::ForwardRejected { request, reason } => {
             Wire::ForwardRejected(wire::ForwardRejected {
                 request: Some(request_id_to_wire(*request)),
-                reason: forward_rejection_to_wire(*reason).into(),
+                reason: wire::forward_rejected::Rejection::from(*reason).into(),
             })
         }
         FrameBody::SnapshotHeader(header) => Wire::SnapshotHeader(snapshot_header_to_wire(header)),
@@ -330,17 +330,6 @@ fn request_id_to_wire(id: RequestId) -> wire::RequestId {
     wire::RequestId { node: id.node.0, incarnation: id.incarnation.0, counter: id.counter }
 }
 
-fn forward_rejection_to_wire(reason: ForwardRejection) -> wire::forward_rejected::Rejection {
-    use wire::forward_rejected::Rejection;
-    match reason {
-        ForwardRejection::NotLeader => Rejection::NotLeader,
-        ForwardRejection::LeadershipLost => Rejection::LeadershipLost,
-        ForwardRejection::Transferring => Rejection::Transferring,
-        ForwardRejection::Overloaded => Rejection::Overloaded,
-        ForwardRejection::UnknownFormat => Rejection::UnknownFormat,
-    }
-}
-
 fn snapshot_header_to_wire(header: &SnapshotHeader) -> wire::SnapshotHeader {
     wire::SnapshotHeader {
         id: Some(transfer_to_wire(header.id)),
@@ -366,16 +355,10 @@ fn snapshot_chunk_to_wire(chunk: &SnapshotChunk) -> wire::SnapshotChunk {
 }
 
 fn snapshot_progress_to_wire(progress: &SnapshotProgress) -> wire::SnapshotProgress {
-    use wire::snapshot_progress::State;
-    let state = match progress.progress {
-        TransferStatus::Receiving => State::Receiving,
-        TransferStatus::Complete => State::Complete,
-        TransferStatus::Failed => State::Failed,
-    };
     wire::SnapshotProgress {
         id: Some(transfer_to_wire(progress.id)),
         chunks: progress.chunks,
-        state: state.into(),
+        state: wire::snapshot_progress::State::from(progress.progress).into(),
     }
 }
 
@@ -392,7 +375,7 @@ pub(crate) fn frame_from_wire(frame: wire::Frame) -> Result<Frame, DecodeError> 
         },
         Wire::ForwardRejected(reply) => FrameBody::ForwardRejected {
             request: request_id_from_wire(reply.request)?,
-            reason: forward_rejection_from_wire(reply.reason())?,
+            reason: reply.reason().try_into()?,
         },
         Wire::SnapshotHeader(header) => {
             FrameBody::SnapshotHeader(snapshot_header_from_wire(header)?.into())
@@ -536,20 +519,6 @@ fn entry_from_wire(entry: wire::Entry) -> Result<Entry, DecodeError> {
     Ok(entry)
 }
 
-fn forward_rejection_from_wire(
-    reason: wire::forward_rejected::Rejection,
-) -> Result<ForwardRejection, DecodeError> {
-    use wire::forward_rejected::Rejection;
-    Ok(match reason {
-        Rejection::Unspecified => return Err(DecodeError::Missing("the reason of a rejection")),
-        Rejection::NotLeader => ForwardRejection::NotLeader,
-        Rejection::LeadershipLost => ForwardRejection::LeadershipLost,
-        Rejection::Transferring => ForwardRejection::Transferring,
-        Rejection::Overloaded => ForwardRejection::Overloaded,
-        Rejection::UnknownFormat => ForwardRejection::UnknownFormat,
-    })
-}
-
 fn snapshot_header_from_wire(header: wire::SnapshotHeader) -> Result<SnapshotHeader, DecodeError> {
     let position = log_id_from_wire(header.position)?;
     let format = byte(header.membership_format, "a membership's format")?;
@@ -593,15 +562,49 @@ fn snapshot_chunk_from_wire(chunk: wire::SnapshotChunk) -> Result<SnapshotChunk,
 fn snapshot_progress_from_wire(
     progress: wire::SnapshotProgress,
 ) -> Result<SnapshotProgress, DecodeError> {
-    use wire::snapshot_progress::State;
-    let state = match progress.state() {
-        State::Unspecified => return Err(DecodeError::Missing("the state of a snapshot")),
-        State::Receiving => TransferStatus::Receiving,
-        State::Complete => TransferStatus::Complete,
-        State::Failed => TransferStatus::Failed,
-    };
+    let state = progress.state().try_into()?;
     let chunks = number(progress.chunks, "a number of chunks")?;
     Ok(SnapshotProgress { id: transfer_from_wire(progress.id)?, chunks, progress: state })
+}
+
+/// Defines both conversions of an enum whose variants have the same names on the wire. The compiler
+/// checks that the list is complete for both sides.
+macro_rules! same_variants {
+    ($local:ty, $wire:ty, $what:literal: $($variant:ident),*) => {
+        impl From<$local> for $wire {
+            fn from(value: $local) -> $wire {
+                match value {
+                    $(<$local>::$variant => <$wire>::$variant,)*
+                }
+            }
+        }
+
+        impl TryFrom<$wire> for $local {
+            type Error = DecodeError;
+
+            fn try_from(value: $wire) -> Result<$local, DecodeError> {
+                match value {
+                    <$wire>::Unspecified => Err(DecodeError::Missing($what)),
+                    $(<$wire>::$variant => Ok(<$local>::$variant),)*
+                }
+            }
+        }
+    };
+}
+
+same_variants! {
+    ForwardRejection, wire::forward_rejected::Rejection, "the reason of a rejection":
+    NotLeader, LeadershipLost, Transferring, Overloaded, UnknownFormat
+}
+same_variants! {
+    TransferStatus, wire::snapshot_progress::State, "the state of a snapshot":
+    Receiving, Complete, Failed
+}
+same_variants! {
+    crate::JoinStatus, wire::join_reply::Status, "the status of a join request":
+    Voter, Learner, ReadReplica, Evicted, Diverged, OtherRole, NotLeader, Busy, OtherLearners,
+    RecentlyInUse, NoQuorum, InUse, Removed, OtherDirectory, Invalid, OtherToken, UnknownMember,
+    RolledBack
 }
 
 fn membership(at: LogId, format: u8, bytes: &[u8]) -> Result<Membership, DecodeError> {
