@@ -115,7 +115,11 @@ struct Peer {
 
 /// The latest measurements of a delay.
 #[derive(Default)]
-struct Samples(VecDeque<Duration>);
+struct Samples {
+    latest: VecDeque<Duration>,
+    /// The same, from the shortest to the longest. They are read more often than they change.
+    sorted: Vec<Duration>,
+}
 
 impl<R: Send + 'static> HealthMonitor<R> {
     pub(crate) fn new(
@@ -183,7 +187,7 @@ impl<R: Send + 'static> HealthMonitor<R> {
         let status = self.workers.status();
         let now = self.start.elapsed();
         let own = self.own_report(&status, &known);
-        let voters = self.connected_voters(&status, &known);
+        let voters = self.connected_voters(&status, &known, &own);
         let current = known.peers.iter().filter(|(_, peer)| peer.is_current(now));
         let mut reports: Reports = current.map(|(id, peer)| (*id, peer.report.clone())).collect();
 
@@ -278,7 +282,9 @@ impl<R: Send + 'static> HealthMonitor<R> {
     fn update_fitness(&self) {
         let status = self.workers.status();
         if status.leader == Some(self.member) {
-            let voters = self.connected_voters(&status, &lock(&self.known));
+            let known = lock(&self.known);
+            let voters = self.connected_voters(&status, &known, &self.own_report(&status, &known));
+            drop(known);
             let priority = |id| self.links.handshake(id).map_or(0, |voter| voter.leader_priority);
             self.workers.report_fitness(fitness(&voters, priority));
         }
@@ -384,19 +390,20 @@ impl<R: Send + 'static> HealthMonitor<R> {
             }
             self.links.handshake(id).and(known.peers.get(&id))?.round_trips.ranked(rank)
         };
+        let voters = status.membership.all_voters();
+        let delays: BTreeMap<_, _> = voters.filter_map(|id| Some((id, round_trip(id)?))).collect();
         let suffices = |limit: &Duration| {
-            status.membership.has_quorum(|id| round_trip(id).is_some_and(|delay| delay <= *limit))
+            status.membership.has_quorum(|id| delays.get(&id).is_some_and(|delay| delay <= limit))
         };
-        status.membership.all_voters().filter_map(round_trip).filter(suffices).min()
+        delays.values().copied().filter(suffices).min()
     }
 
     /// The last reports of the voters to which this node has a connection, and its own if it votes.
-    fn connected_voters(&self, status: &Status, known: &Known) -> Reports {
+    fn connected_voters(&self, status: &Status, known: &Known, own: &HealthReport) -> Reports {
         let report = |id: NodeId| {
-            if id == self.member {
-                return (id, self.own_report(status, known));
-            }
-            (id, known.peers.get(&id).map(|peer| peer.report.clone()).unwrap_or_default())
+            let last = known.peers.get(&id).map(|peer| &peer.report);
+            let last = if id == self.member { Some(own) } else { last };
+            (id, last.cloned().unwrap_or_default())
         };
         let voters = status.membership.all_voters();
         voters.filter(|id| self.links.handshake(*id).is_some()).map(report).collect()
@@ -419,10 +426,11 @@ impl<R: Send + 'static> HealthMonitor<R> {
             if let Some(round_trip) = report.echo.and_then(|echo| now.checked_sub(echo)) {
                 peer.round_trips.add(round_trip);
                 // The metric is about the link, so it leaves out how late the report was sent.
-                let lateness = scheduling_delays.0.back().copied().unwrap_or_default();
+                let lateness = scheduling_delays.latest.back().copied().unwrap_or_default();
                 self.observer.event_metrics.round_trip(sender, round_trip.saturating_sub(lateness));
             }
-            peer.report = report;
+            // These lists are of no further use, and each update would copy them.
+            peer.report = HealthReport { peer_urls: Vec::new(), heard: Vec::new(), ..report };
             peer.received_at = now;
         }
         if !is_read_replica {
@@ -440,17 +448,17 @@ impl Peer {
 
 impl Samples {
     fn add(&mut self, sample: Duration) {
-        if self.0.len() == SAMPLES {
-            self.0.pop_front();
+        if self.latest.len() == SAMPLES {
+            self.latest.pop_front();
         }
-        self.0.push_back(sample);
+        self.latest.push_back(sample);
+        self.sorted = Vec::from(self.latest.clone());
+        self.sorted.sort();
     }
 
     /// The sample that has `rank` shorter ones; `None` until there are enough measurements.
     fn ranked(&self, rank: usize) -> Option<Duration> {
-        let mut sorted = Vec::from(self.0.clone());
-        sorted.sort();
-        (sorted.len() == SAMPLES).then(|| sorted[rank])
+        self.sorted.get(rank).copied().filter(|_| self.sorted.len() == SAMPLES)
     }
 }
 
