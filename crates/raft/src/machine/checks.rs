@@ -11,7 +11,7 @@
 //! In tests, the state must also survive a snapshot after each batch.
 
 use std::io::{self, Write};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Once, OnceLock};
 
 use balsa_raft_core::LogId;
 use balsa_raft_runtime::environment::watch;
@@ -50,7 +50,7 @@ impl Checkpoint {
         let old =
             Migrations::<S>::new().state_of(self.version).map(|(_, old)| old.downgrade(state));
         let state: &dyn Value = old.as_deref().unwrap_or(state);
-        check_decoded(state, (self.fingerprint, &self.fields), true)
+        check_decoded(state, (self.fingerprint, &self.fields), true, &Once::new())
     }
 }
 

@@ -181,13 +181,16 @@ impl Fields {
 
 /// Checks that a decoded value is the one that was written with this fingerprint and these encoded
 /// [`Fields`], which are empty if the codec has no names. See [`Fingerprint::matches`] for `is_tolerant`.
+/// If only that tolerance makes the value match, `report` logs a warning.
 pub(super) fn check_decoded(
     value: &dyn Value,
     (stored, fields): (Fingerprint, &[u8]),
     is_tolerant: bool,
+    report: &Once,
 ) -> Result<(), BoxError> {
     let is_tolerant = is_tolerant && !stored.is_exact();
-    if is_same(stored, value.fingerprint()?, is_tolerant) {
+    let is_same = |stored, found| is_same(stored, found, is_tolerant, report);
+    if is_same(stored, value.fingerprint()?) {
         return Ok(());
     }
 
@@ -216,7 +219,7 @@ pub(super) fn check_decoded(
         // Untagged variants share their paths, so a field may be missing in only some places.
         let has_places = theirs.count <= ours.places && ours.count <= theirs.places;
         let [theirs, ours] = [theirs.hash, ours.hash].map(Fingerprint::from_bits);
-        if !has_places || !is_same(theirs, ours, is_tolerant) {
+        if !has_places || !is_same(theirs, ours) {
             let changed =
                 path.strip_prefix('.').map(|path| format!("the field `{path}` has changed"));
             return Err(differs(changed.as_deref().unwrap_or(unlocated)));
@@ -228,7 +231,7 @@ pub(super) fn check_decoded(
     let count = |path: &str| found.0.get(path).map_or(0, |field| field.count);
     if written.0.iter().all(|(path, field)| field.count == count(path)) {
         let known = value.fingerprint_without(&|path| !written.0.contains_key(path))?;
-        if !is_same(stored, known, is_tolerant) {
+        if !is_same(stored, known) {
             return Err(differs(unlocated));
         }
     }
@@ -236,11 +239,10 @@ pub(super) fn check_decoded(
 }
 
 /// Compares fingerprints, and logs the first time that only the tolerance makes them match.
-fn is_same(stored: Fingerprint, found: Fingerprint, is_tolerant: bool) -> bool {
-    static REPORT: Once = Once::new();
+fn is_same(stored: Fingerprint, found: Fingerprint, is_tolerant: bool, report: &Once) -> bool {
     let is_same = stored.matches(found, is_tolerant);
     if is_same && stored.full != found.full {
-        REPORT.call_once(|| {
+        report.call_once(|| {
             tracing::warn!(
                 "a value is formatted differently here than where it was written; it is accepted, \
                  but another `VERSION` would reject it: look for a type that depends on the host, or \

@@ -12,6 +12,8 @@
 
 use std::convert::identity;
 
+use std::sync::Once;
+
 use bytes::{Buf, BufMut};
 use serde::{Deserialize, Serialize};
 
@@ -88,6 +90,8 @@ impl Commands {
 /// Encodes and decodes the commands of one release of a state machine.
 pub(crate) struct Program<S: StateMachine> {
     migrations: Migrations<S>,
+    /// Keeps the warning of [`check_decoded`] from flooding the log.
+    report: Once,
 }
 
 impl<S: StateMachine> Program<S> {
@@ -99,7 +103,7 @@ impl<S: StateMachine> Program<S> {
 
         let migrations = Migrations::new();
         migrations.check()?;
-        Ok(Program { migrations })
+        Ok(Program { migrations, report: Once::new() })
     }
 
     /// Appends a command, in the oldest type that `data_version` and the command allow. Fails unless
@@ -167,7 +171,7 @@ impl<S: StateMachine> Program<S> {
         let decoded = self.decode_one(take_prefixed(bytes)?, type_version)?;
         let stored = (Fingerprint::from_bits(bytes.try_get_u64_le()?), take_prefixed(bytes)?);
         let is_tolerant = type_version == S::VERSION && has_field_names(&S::codec());
-        check_decoded(decoded.value(), stored, is_tolerant)?;
+        check_decoded(decoded.value(), stored, is_tolerant, &self.report)?;
         Ok(decoded.upgrade())
     }
 

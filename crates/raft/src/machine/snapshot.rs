@@ -13,6 +13,7 @@
 use std::convert::identity;
 use std::error::Error;
 use std::io::{self, BufReader, BufWriter, Read, Take, Write};
+use std::sync::Once;
 use std::{fmt, iter};
 
 use serde::de::value::MapDeserializer;
@@ -127,7 +128,7 @@ pub(crate) fn read<S: Replicated>(snapshot: &mut dyn Read) -> Result<(S, KnownFi
     let checked = decoded.and_then(|(type_version, decoded)| {
         let stored = (Fingerprint::from_bits(fingerprint), &fields[..]);
         let is_tolerant = type_version == <S as Replicated>::VERSION;
-        check_decoded(decoded.value(), stored, is_tolerant)
+        check_decoded(decoded.value(), stored, is_tolerant, &Once::new())
             .map_err(|why| format!("version {type_version} wrote it: {why}"))?;
         Ok((decoded.upgrade(), type_version))
     });
