@@ -82,6 +82,7 @@ impl Voters<'_> {
         (!is_stall(reason) || !self.is_stall(peer.in_transit)).then_some(reason)
     }
 
+    /// Like [`Voters::advantage`], for the criteria that come after the leader's links.
     fn advantage_beyond_links(&self, peer: &Voter) -> Option<StepDownReason> {
         let leader = &self.leader;
         if self.is_log_stalled(leader, peer)

@@ -9,6 +9,8 @@
 //! An upgrade writes nothing. The data's version rises only when a newer command is first used, so
 //! until then each member can be rolled back (ADR 14). The versions are the application's,
 //! and its state machine keeps that of the data.
+//!
+//! [`Links`] reads the handshakes, and finds the lowest version among them.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
