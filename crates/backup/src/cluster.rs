@@ -34,35 +34,40 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::error::Error;
 
-/// The timeout of an ordinary call. It exceeds that of the servers, whose errors say more.
+/// The timeout of an ordinary call. It is longer than the servers' own timeout, because a server's
+/// error is more informative than a local one.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of a call that reads the whole store.
 pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 /// How many TTLs of leases are looked up at a time.
 const CONCURRENT_LOOKUPS: usize = 64;
 
-/// With this metadata, a member without a leader fails calls and watches at once.
+/// The key of the gRPC metadata that asks a member to fail a call or a watch at once if the member
+/// knows no leader.
 const REQUIRE_LEADER: &str = "hasleader";
 
-/// The smallest key. As the end of a range, it stands for all keys.
+/// The smallest valid key. As the end of a range, it means that the range has no upper bound.
 pub(crate) const FIRST_KEY: Bytes = Bytes::from_static(b"\0");
 
-/// Opens connections to the members of one cluster. The caller provides TLS and logins this way.
+/// Opens connections to the members of one cluster. Implement it to supply TLS settings and
+/// credentials.
 #[async_trait]
 pub trait Connector: Sync {
     /// The endpoints that the operator has named.
     fn endpoints(&self) -> &[String];
 
-    /// Connects to one of these endpoints or to a member's client URL, and logs in as a user with
-    /// the role `root` if that is needed. The login must carry [`STANDBY_METADATA`].
+    /// Connects to `endpoint`, which is one of [`Connector::endpoints`] or a member's client URL.
+    ///
+    /// If authentication is enabled, this also logs in as a user with the role `root`. The login
+    /// request must carry [`STANDBY_METADATA`], or a standby will reject it.
     ///
     /// # Errors
     ///
-    /// The reason, after one attempt with a timeout.
+    /// A description of the failure. An implementation makes only one attempt, with a timeout.
     async fn connect(&self, endpoint: &str) -> Result<Connection, String>;
 
-    /// Whether anything accepts connections at an endpoint. A hung server, or one that rejects the
-    /// TLS handshake, counts.
+    /// Whether anything accepts connections at an endpoint. This is also true for a server that
+    /// hangs or rejects the TLS handshake.
     async fn is_listening(&self, endpoint: &str) -> bool;
 }
 
@@ -75,7 +80,7 @@ pub struct Connection {
 
 impl fmt::Debug for Connection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The metadata has the token.
+        // The metadata is left out, because it contains the auth token.
         f.debug_struct("Connection").finish_non_exhaustive()
     }
 }
@@ -109,22 +114,24 @@ impl Connection {
         MaintenanceClient::new(self.transport())
     }
 
-    /// Fragments would cost etcd much CPU time, so responses may have any size.
+    /// A watch client that accepts responses of any size. The alternative, asking etcd to split
+    /// large responses into fragments, would cost etcd a lot of CPU time.
     pub(crate) fn watch(&self) -> WatchClient<Transport> {
         WatchClient::new(self.transport()).max_decoding_message_size(usize::MAX)
     }
 
-    /// The cluster id and the revision, from a linearizable read. The member has applied all
-    /// acknowledged writes afterwards.
+    /// Makes a linearizable read, and returns its header with the cluster id and the revision.
+    /// Afterwards, the member has applied every write that was acknowledged before the call.
     pub(crate) async fn header(&self) -> Result<ResponseHeader, Error> {
         let request = RangeRequest { key: FIRST_KEY, count_only: true, ..RangeRequest::default() };
         let response = call(KvClient::new(self.transport()).range(request)).await?;
         Ok(response.header.unwrap_or_default())
     }
 
-    /// The lowest revision from `low` to `high` that can be read. No call returns it, so this bisects.
+    /// Finds the lowest revision from `low` to `high` that is not compacted. etcd's API has no call
+    /// for this, so it is a binary search.
     pub(crate) async fn compact_revision(&self, mut low: i64, mut high: i64) -> Result<i64, Error> {
-        // Usually it has not changed.
+        // Try `low` first, since usually there has been no compaction.
         let mut revision = low;
         while low < high {
             let request = RangeRequest {
@@ -144,7 +151,8 @@ impl Connection {
         Ok(low)
     }
 
-    /// The number of keys from `key` on at a revision, and the first `limit` of them.
+    /// Reads the keys that are greater than or equal to `key`, at a revision. Returns their total
+    /// number, and the first `limit` of them.
     pub(crate) async fn keys_from(
         &self,
         key: Bytes,
@@ -162,7 +170,7 @@ impl Connection {
         self.range(request).await
     }
 
-    /// A key at a revision.
+    /// Reads one key at a revision.
     pub(crate) async fn get(&self, key: Bytes, revision: i64) -> Result<Option<KeyValue>, Error> {
         Ok(self.range(RangeRequest { key, revision, ..RangeRequest::default() }).await?.kvs.pop())
     }
@@ -187,7 +195,8 @@ impl Connection {
         }
     }
 
-    /// All that the API shows of each user and role, by a name such as `the user ann`.
+    /// Lists the users with their roles, and the roles with their permissions. The keys of the map
+    /// are descriptions such as `the user ann`.
     pub(crate) async fn users_and_roles(&self) -> Result<BTreeMap<String, String>, Error> {
         let mut client = AuthClient::new(self.transport());
         let mut all = BTreeMap::new();
@@ -211,7 +220,8 @@ impl Connection {
         Ok(ids)
     }
 
-    /// The granted TTLs of those of these leases that exist, in the same order.
+    /// Looks up the granted TTLs of these leases, in the same order. Leases that do not exist are
+    /// left out.
     pub(crate) async fn lease_ttls(&self, ids: Vec<i64>) -> Result<Vec<LeaseGrant>, Error> {
         let look_up = async |id| {
             let request = LeaseTimeToLiveRequest { id, keys: false };
@@ -229,7 +239,7 @@ impl Connection {
         call_within(SCAN_TIMEOUT, self.maintenance().hash_kv(HashKvRequest { revision })).await
     }
 
-    /// A linearizable read of a Balsa cluster's state as a standby.
+    /// Reads the standby state of a Balsa cluster, with a linearizable read.
     pub(crate) async fn standby_status(&self) -> Result<standby::StatusResponse, Error> {
         call(StandbyClient::new(self.transport()).inspect(standby::StatusRequest {})).await
     }
@@ -250,7 +260,7 @@ impl Connection {
     }
 }
 
-/// Awaits an ordinary call.
+/// Waits for the response to a call, for at most [`CALL_TIMEOUT`].
 pub(crate) async fn call<T>(
     response: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, Error> {
@@ -269,8 +279,8 @@ pub(crate) async fn call_within<T>(
 pub(crate) struct Cluster<'a> {
     pub connector: &'a dyn Connector,
     is_standby: bool,
-    /// The endpoint that is tried first. It moves on, since a connection is replaced only after a
-    /// failure.
+    /// The index of the endpoint to try first. It advances with each connection attempt. Callers
+    /// reconnect only after a failure, so the previous endpoint is the least likely to work.
     next: AtomicUsize,
 }
 
@@ -301,7 +311,7 @@ impl<'a> Cluster<'a> {
             }
         }
 
-        // The same failure has the same text, wherever the attempts began.
+        // Sort the errors, so that the message does not depend on which endpoint was tried first.
         errors.sort();
         Err(Error::Unavailable(errors.join("; ")))
     }
@@ -317,7 +327,8 @@ impl<'a> Cluster<'a> {
         Ok(connection)
     }
 
-    /// Connects to every member, at one of its client URLs or else at one of the endpoints.
+    /// Connects to every member of the cluster. If a member does not respond at its client URLs, it
+    /// is looked for at the endpoints that the operator has named.
     pub(crate) async fn connect_to_members(&self) -> Result<Vec<MemberConnection>, Error> {
         let mut client = ClusterClient::new(self.connect().await?.transport());
         let list = call(client.member_list(balsa_proto::all_members_request(true))).await?;
@@ -352,7 +363,7 @@ impl<'a> Cluster<'a> {
         )))
     }
 
-    /// Those of these endpoints at which something listens.
+    /// Returns the endpoints that accept connections.
     pub(crate) async fn listening(&self, endpoints: &[String]) -> Vec<String> {
         let probe = async |endpoint: &String| {
             self.connector.is_listening(endpoint).await.then(|| endpoint.clone())

@@ -1,17 +1,22 @@
-//! Hands the clients of a source over to its standby, without losing a write.
+//! The cutover: replaces a source cluster with its standby, without losing a write.
 //!
 //! ```text
 //!   check ─▶ fence ─▶ catch up ─▶ prepare ─▶ stop the source ─▶ read the archive ─▶ promote
 //!            └─ a failure here unfences ─┘   └───────── from here on, only retry ─────────┘
 //! ```
 //!
-//! A fenced source still confirms stale reads and locks, so it must be stopped before the standby is
-//! promoted. Once it is stopped, it can no longer tell its last revision, its leases or its members.
-//! *Prepare* therefore stores them in the standby, and a second run can finish from there.
+//! The source must be stopped before the standby is promoted. A fence only blocks writes, so a
+//! fenced source would go on serving stale reads and confirming locks.
 //!
-//! Anybody can clear the fence, also between two runs. So the cutover looks for [`Evidence`] of later
-//! writes: at each member for as long as that responds, and in the archive once none does. Any such
-//! evidence cancels the preparation, so that no later run relies on it.
+//! Once the source is stopped, it cannot be asked for its last revision, its leases or its members.
+//! The step *prepare* therefore stores this information in the standby beforehand. If the command
+//! is interrupted after that step, a second run can finish the cutover.
+//!
+//! Anybody can clear the fence, even between two runs of the command. So the cutover keeps looking
+//! for [`Evidence`] that the source has accepted writes after it was fenced. It polls each member
+//! of the source for as long as that member responds, and checks the archive once all members are
+//! down. If it finds any evidence, it cancels the preparation, so that a later run cannot rely on
+//! it.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -38,13 +43,14 @@ use crate::standby::{
 };
 use crate::time::Timestamp;
 
-/// A cutover needs an equal hash that is at most this old.
+/// How recently the hashes of the source and the standby must have been compared, and found equal,
+/// for a cutover to begin.
 const MAX_VERIFICATION_AGE: Duration = Duration::from_secs(60 * 60);
 
-/// The pause between attempts while clients wait.
+/// The backoff between retries. It is short, because clients cannot write during a cutover.
 const QUICK_BACKOFF: Duration = Duration::from_millis(20);
 
-/// How often a forced promotion looks whether the standby is still being fed.
+/// How often a forced promotion checks whether the standby still receives new segments.
 const SILENCE_POLL: Duration = Duration::from_millis(200);
 
 const NOT_RECORDED: &str =
@@ -59,18 +65,18 @@ pub struct Cutover<'a> {
 }
 
 impl<'a> Cutover<'a> {
-    /// `timeout` limits each wait: for the standby to catch up, and for the stopped source to close
-    /// its ports.
+    /// Creates a cutover without starting it. `timeout` limits each wait: for the standby to catch
+    /// up, and for the stopped source to close its ports.
     pub fn new(source: &'a dyn Connector, standby: Standby<'a>, timeout: Duration) -> Cutover<'a> {
         Cutover { source: Cluster::source(source), standby, timeout }
     }
 
-    /// Checks all that a cutover needs, and changes nothing. Returns one endpoint for each member of
-    /// the source.
+    /// Checks the preconditions of a cutover, without changing anything. Returns one endpoint for
+    /// each member of the source.
     ///
     /// # Errors
     ///
-    /// What is missing.
+    /// If a precondition is not met. The message says which.
     pub async fn check(&self, archive: &Archive) -> Result<Vec<String>, Error> {
         let state = healthy_state(self.standby.status().await?)?;
         let source = self.source.connect().await?;
@@ -80,7 +86,8 @@ impl<'a> Cutover<'a> {
         let claim = archive.end().await?.head.and_then(|head| head.claim);
         check_unclaimed(claim, self.standby.cluster.connect().await?.header().await?.cluster_id)?;
 
-        // One from the future was labelled by a wrong clock, and may be old.
+        // A time far in the future is rejected too: it comes from a wrong clock, so the
+        // verification may be old.
         let is_recent = |verified: &wire::Verification| {
             Duration::from_millis(verified.time_ms.abs_diff(Timestamp::now().0))
                 <= MAX_VERIFICATION_AGE
@@ -95,19 +102,21 @@ impl<'a> Cutover<'a> {
         }
         if !fences.is_empty() {
             self.log(
-                "the source is fenced already, and accepts no writes until a cutover or an abort",
+                "the source is fenced already, and accepts no writes until a cutover finishes or \
+                 is aborted",
             );
         }
         self.check_users(&source).await?;
 
-        // A member that does not respond now could not be told from a stopped one later.
+        // All members must respond now. Otherwise an unreachable member could later be mistaken for
+        // a stopped one.
         let members = self.source.connect_to_members().await?;
         let standby_members = self.standby.cluster.connect_to_members().await?.len();
 
         self.standby.wait_for(source.header().await?.revision, self.timeout).await?;
         self.log(&format!(
-            "all {} members of the source and {standby_members} of the standby respond; the hashes \
-             were equal at revision {}; the standby was last fed {:?} ago",
+            "all {} members of the source and {standby_members} of the standby respond; the \
+             hashes were equal at revision {}; the standby is {:?} behind the source",
             members.len(),
             verified.revision,
             lag(&state).unwrap_or_default()
@@ -118,12 +127,13 @@ impl<'a> Cutover<'a> {
     /// Runs the cutover, or finishes an interrupted one. Returns the revision at which the standby
     /// took over.
     ///
-    /// `stop_source` must stop all members for good, and must succeed if they are stopped already.
-    /// `interrupted` cancels the cutover, unless it has begun to stop them.
+    /// `stop_source` must stop all members of the source permanently, and must succeed if they are
+    /// stopped already. If the future `interrupted` completes before `stop_source` is called, the
+    /// cutover is cancelled.
     ///
     /// # Errors
     ///
-    /// The text says in which state the source is left.
+    /// If any step fails. The message says in which state the source is left.
     pub async fn run(
         &self,
         archive: &Archive,
@@ -149,18 +159,19 @@ impl<'a> Cutover<'a> {
         match self.record_promotion(archive, cutover.revision, cutover.revision).await {
             Ok(()) => {}
             Err(rival @ Error::Rejected(_)) => return Err(unfinished(rival)),
-            // The source is stopped and its clients wait, so a read-only archive must not prevent this.
+            // The source is stopped and its clients are waiting, so promote the standby even if the
+            // archive cannot be written.
             Err(error) => self.log(&format!("{NOT_RECORDED}: {error}")),
         }
         self.promote(cutover.revision).await.map_err(unfinished)?;
         Ok(cutover.revision)
     }
 
-    /// Gives up an interrupted cutover, and clears all fences of the source.
+    /// Aborts an interrupted cutover, and clears all fences of the source.
     ///
     /// # Errors
     ///
-    /// If the standby does not confirm that it is not promoted, or the source does not respond.
+    /// If the standby is unreachable or already promoted, or the source does not respond.
     pub async fn abort(&self) -> Result<(), Error> {
         let state = standby_state(self.standby.status().await?)?;
         check_source(&state, self.source.connect().await?.header().await?.cluster_id)?;
@@ -169,17 +180,24 @@ impl<'a> Cutover<'a> {
         unfence(self.source.connector).await.map(drop)
     }
 
-    /// Replays the rest of the archive, promotes the standby of a lost source, and returns the last
-    /// replayed revision. Later writes are lost, so the revision is raised by at least
-    /// [`REVISION_BUMP`]. This first waits for twice the timeout.
+    /// Promotes the standby after its source is lost, and returns the last revision that it
+    /// replayed.
     ///
-    /// With `ignores_archive`, it only logs if the archive cannot be used, or has writes that the
-    /// standby cannot replay.
+    /// The standby first replays the rest of the archive. The call then waits for twice the
+    /// timeout, to check that the source is really down.
+    ///
+    /// Writes that the archive lacks are lost, although clients may have seen them. So the
+    /// standby's revision is raised by at least [`REVISION_BUMP`], which makes clients reload their
+    /// data.
+    ///
+    /// Normally the call fails if the archive cannot be used, or has writes that the standby cannot
+    /// replay. With `ignores_archive`, these two problems are only logged.
     ///
     /// # Errors
     ///
-    /// [`Error::Diverged`], or [`Error::Rejected`] for such an archive, if something listens at an
-    /// endpoint of the source, or if the standby gets news of it during that wait.
+    /// [`Error::Diverged`] if the standby differs from its source. [`Error::Rejected`] if something
+    /// listens at an endpoint of the source, if the standby receives a new segment during the wait,
+    /// or if there is a problem with the archive.
     pub async fn force(
         &self,
         archive: Option<&Archive>,
@@ -237,8 +255,12 @@ impl<'a> Cutover<'a> {
         Ok(promoted.revision.saturating_sub_unsigned(bump))
     }
 
-    /// Fails if there is news of the source, whose endpoints may be mistyped. The age of the last
-    /// segment would depend on two wall clocks, so this waits.
+    /// Fails if the standby receives a new segment within twice the timeout, which shows that the
+    /// source is alive.
+    ///
+    /// Checking that the source's ports are closed is not enough, because the operator may have
+    /// mistyped the endpoints. The age of the last segment is no reliable sign either, because
+    /// computing it would compare the clocks of two machines.
     async fn check_silence(
         &self,
         catch_up: impl AsyncFn() -> Result<(), Error>,
@@ -258,7 +280,7 @@ impl<'a> Cutover<'a> {
             sleep(SILENCE_POLL).await;
             is_over = start.elapsed() >= silence;
             if is_over {
-                // There may be no follower.
+                // Replay the archive here, since `kvctl standby follow` may not be running.
                 catch_up().await?;
             }
             if heard_at().await? != before {
@@ -270,8 +292,12 @@ impl<'a> Cutover<'a> {
         Ok(())
     }
 
-    /// Keeps the source's members from being rebuilt beside the standby, which has the source's
-    /// writes up to `last`, and begins at `revision`.
+    /// Records the promotion in the archive. This prevents a later rebuild of the source, which
+    /// would leave two clusters serving the same data.
+    ///
+    /// `last` is the last revision of the source that the standby has replayed. The call fails if
+    /// the archive has a later revision. `revision` is the revision from which the promoted standby
+    /// continues.
     async fn record_promotion(
         &self,
         archive: &Archive,
@@ -283,12 +309,13 @@ impl<'a> Cutover<'a> {
         let append = async {
             loop {
                 let End { head, damage } = archive.end().await?;
-                // A segment after the damage would hide it.
+                // Do not append to a damaged end, because the new segment would hide the damage.
                 damage.map_or(Ok(()), |problem| Err(Error::broken(problem)))?;
                 let head = head.ok_or_else(|| Error::broken("the archive is empty".to_owned()))?;
                 check_unclaimed(head.claim, cluster)?;
                 if head.revision > last {
-                    let why = format!("the archive has gone on to revision {}", head.revision);
+                    let why =
+                        format!("the archive has later writes, up to revision {}", head.revision);
                     return Err(Error::Rejected(why));
                 }
                 match archive.append(Head { claim, ..head }).await {
@@ -302,7 +329,8 @@ impl<'a> Cutover<'a> {
         timeout(self.timeout, append).await.map_err(late)?
     }
 
-    /// Checks and prepares. After a failure, the source serves as before.
+    /// Checks the preconditions, fences the source and prepares the standby. After a failure, it
+    /// tries to unfence the source.
     async fn begin(
         &self,
         archive: &Archive,
@@ -327,8 +355,9 @@ impl<'a> Cutover<'a> {
             Err(error) => error,
         };
 
-        // The source comes first. If the standby still takes the cutover for prepared, the source's
-        // next revision corrects that.
+        // Unfence the source first, because its clients are waiting. If cancelling at the standby
+        // fails afterwards, the standby drops the preparation when it replays the source's next
+        // revision.
         let lift = self.retry(async || {
             let source = self.source.connect().await?;
             fence.clear(&source).await?;
@@ -345,8 +374,10 @@ impl<'a> Cutover<'a> {
         Err(Error::Rejected(format!("{error}. {state}")))
     }
 
-    /// Continues a prepared cutover. The source may have been unfenced since, so it is prepared
-    /// again, unless stopping it has already cost its quorum.
+    /// Resumes a cutover that an earlier run has prepared.
+    ///
+    /// The source may have been unfenced in between. So if a majority of its members is still
+    /// running, it is fenced and the standby is prepared again.
     async fn resume(
         &self,
         archive: &Archive,
@@ -361,7 +392,8 @@ impl<'a> Cutover<'a> {
             let read = async {
                 Evidence::at_member(&self.source.connect_to(endpoint).await?, has_quorum).await
             };
-            // A login needs a quorum, so only the archive may be left to ask.
+            // A member may be impossible to ask, because a login needs a quorum. The archive is
+            // checked later in any case.
             let cannot_ask = |error: &Error| self.log(&format!("cannot ask {endpoint}: {error}"));
             read.await.inspect_err(cannot_ask).ok()?.against(cutover.revision)
         };
@@ -393,8 +425,9 @@ impl<'a> Cutover<'a> {
         let source = self.source.connect().await?;
         check_history(&source, archive, &healthy_state(self.standby.status().await?)?).await?;
 
-        // Each TTL takes a call, so most are looked up while clients can still write. The standby's own
-        // leases lack those without keys, and may have an id that was used again with another TTL.
+        // Looking up a TTL takes one call per lease, so do most of that before the fence blocks
+        // clients. The standby's own leases cannot be used instead: it may lack leases that have no
+        // keys, and a lease id may have been reused with another TTL.
         let known = source.lease_ttls(source.lease_ids().await?).await?;
 
         fence.raise(&source).await?;
@@ -423,14 +456,15 @@ impl<'a> Cutover<'a> {
         Ok(cutover)
     }
 
-    /// Stops the source, and watches its members until they are gone.
+    /// Stops the source. Meanwhile, polls its members for signs of writes after the fence.
     async fn stop(
         &self,
         cutover: &wire::Cutover,
         stop_source: impl AsyncFnOnce() -> Result<(), String>,
     ) -> Result<(), Error> {
         let mut doubt = None;
-        // The command runs to its end in any case, but this process may not.
+        // Cancel the preparation as soon as there is evidence. If this process were killed, the
+        // stop command would still finish, and the evidence would be gone.
         let observe = async {
             let endpoints = cutover.source_endpoints.iter();
             let mut members: FuturesUnordered<_> =
@@ -452,7 +486,8 @@ impl<'a> Cutover<'a> {
         }
     }
 
-    /// Returns once a member of the source shows that a write after `revision` may exist.
+    /// Polls one member of the source, and returns only if the member shows signs of a write after
+    /// `revision`. The result describes those signs.
     async fn observe(&self, endpoint: &str, revision: i64) -> String {
         loop {
             if let Ok(member) = self.source.connect_to(endpoint).await {
@@ -488,8 +523,10 @@ impl<'a> Cutover<'a> {
         Ok(())
     }
 
-    /// Fails if the archive or the standby has a write after `revision`, or the archive has newer users.
-    /// The fence does not stop changes of those.
+    /// Fails if the archive or the standby has a write after `revision`, or if the archive has
+    /// newer users than the standby.
+    ///
+    /// Users must be checked because a fence does not block changes to them.
     async fn check_archive(&self, archive: &Archive, revision: i64) -> Result<(), Error> {
         let read = async || {
             let status = self.standby.status().await?;
@@ -511,13 +548,13 @@ impl<'a> Cutover<'a> {
         }
     }
 
-    /// Makes the standby forget the prepared cutover, and returns the error to report.
+    /// Cancels the prepared cutover at the standby, and returns the error to report.
     async fn cancel(&self, doubt: &str) -> Error {
         let warning = match self.execute(Command::CancelCutover(true)).await {
             Ok(_) => String::new(),
             Err(error) => format!(
-                ". The standby still takes the cutover for prepared ({error}), so do not repeat it \
-                 while the source is down"
+                ". The prepared cutover could not be cancelled at the standby ({error}), so do \
+                 not repeat the cutover while the source is down"
             ),
         };
         Error::Rejected(format!(
@@ -553,12 +590,12 @@ impl<'a> Cutover<'a> {
             names.push("whether authentication is enabled".to_owned());
         }
         if names.is_empty() {
-            names.push("a password, or something that was changed back".to_owned());
+            names.push("either a password has changed, or a change was made and undone".to_owned());
         }
         Err(Error::Rejected(format!(
-            "the source's users or roles have changed since the standby was restored: {}. Only a \
-             snapshot carries them, so wait for the recorder's next one, and restore a new standby \
-             from `kvctl backup download`",
+            "the source's users or roles have changed since the standby was restored: {}. Users \
+             and roles are copied only with a snapshot, so wait for the recorder's next snapshot, \
+             and restore a new standby from `kvctl backup download`",
             names.join(", ")
         )))
     }
@@ -585,7 +622,8 @@ impl<'a> Cutover<'a> {
     }
 }
 
-/// What a member of the source, the archive or the standby shows after a cutover was prepared.
+/// An observation that may show that the source accepted writes after it was fenced. It comes from
+/// a member of the source, from the archive or from the standby.
 #[derive(Clone, Copy, Debug)]
 struct Evidence {
     revision: i64,
@@ -594,7 +632,8 @@ struct Evidence {
 }
 
 impl Evidence {
-    /// Alarms can be read only with a quorum.
+    /// Asks a member of the source for its revision. If `reads_alarms` is set, also checks whether
+    /// the fence is still in place, which needs a quorum.
     async fn at_member(member: &Connection, reads_alarms: bool) -> Result<Evidence, Error> {
         let revision = member.member_header().await?.revision;
         let is_unfenced = reads_alarms
@@ -602,8 +641,10 @@ impl Evidence {
         Ok(Evidence { revision, is_unfenced })
     }
 
-    /// Why the source may have acknowledged a write after the revision at which it was fenced. A member
-    /// with a lower revision is behind, or has lost its data.
+    /// Checks this evidence against `fenced_at`, the revision at which the source was fenced.
+    /// Returns a description if the source may have acknowledged a later write.
+    ///
+    /// A member with a lower revision proves nothing: it is lagging, or has lost its data.
     fn against(self, fenced_at: i64) -> Option<String> {
         if self.revision > fenced_at {
             let revision = self.revision;
@@ -616,13 +657,16 @@ impl Evidence {
     }
 }
 
-/// Whether the users in an archive are newer than those of a standby. They may also be older, if the
-/// recorder has not polled since it took the standby's snapshot.
+/// Whether the archive has a newer version of the users and roles than the standby.
+///
+/// The versions can also differ because the archive's version is the older one. That happens if the
+/// standby was restored from a snapshot that the recorder took after its last poll of the users.
 fn are_newer(recorded: UsersVersion, standby: UsersVersion) -> bool {
     recorded != standby && recorded.auth_revision >= standby.auth_revision
 }
 
-/// All leases of a source, in order. Only those that are not `known` are looked up.
+/// Returns all current leases of a source, ordered by id. `known` has leases whose TTLs were read
+/// earlier. These TTLs are reused, so that only the TTLs of new leases are looked up.
 async fn update_leases(
     source: &Connection,
     mut known: Vec<LeaseGrant>,
@@ -636,7 +680,7 @@ async fn update_leases(
     Ok(known)
 }
 
-/// The names that only one of two maps has, or whose values differ.
+/// The keys that are in only one of the two maps, or that have different values in them.
 fn differences(one: &BTreeMap<String, String>, other: &BTreeMap<String, String>) -> Vec<String> {
     let only_other = other.keys().filter(|name| !one.contains_key(*name));
     let changed = one.keys().filter(|name| one.get(*name) != other.get(*name));

@@ -1,4 +1,4 @@
-//! Errors, and the loop that outlasts the transient ones.
+//! The error type, and the backoff for retrying transient errors.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,8 +14,8 @@ pub(crate) const RETRY_BACKOFF: Duration = Duration::from_millis(250);
 /// How often an outage is logged while it lasts.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What only a cluster with authentication says: to a client without a user, to one whose user or
-/// certificate lacks a role, and to a wrong password.
+/// Error messages that only a cluster with authentication enabled sends. In order, they mean that
+/// the client has not logged in, that its user lacks a role, or that its password is wrong.
 const LOCKOUTS: [&str; 3] = ["user name is empty", "permission denied", "authentication failed"];
 
 /// Why an operation failed.
@@ -31,7 +31,7 @@ pub enum Error {
     /// The archive's directory or bucket cannot be used.
     #[error("cannot {action} {name}: {source}")]
     Storage {
-        /// What was tried.
+        /// The operation that failed, such as `read`.
         action: &'static str,
         /// The object or the directory.
         name: String,
@@ -51,16 +51,16 @@ pub enum Error {
     Broken {
         /// The object, and what is wrong with it.
         problem: String,
-        /// The last revision before it that can be restored, if there is one.
+        /// The last revision that can still be restored despite the broken object, if there is one.
         last_revision: Option<i64>,
     },
     /// Another recorder has written the object that this one was about to write.
     #[error("another recorder has written {0}: run only one recorder for each archive")]
     SecondRecorder(String),
-    /// The standby differs from its source. Only a new standby helps.
+    /// The standby's data differs from its source's. It must be replaced with a new standby.
     #[error("the standby has diverged from its source: {0}. Restore it again from a new snapshot")]
     Diverged(String),
-    /// The operation is not possible in this state. The text says what to do.
+    /// The operation is not possible in the current state. The message says what to do.
     #[error("{0}")]
     Rejected(String),
 }
@@ -85,7 +85,8 @@ impl Error {
         }
     }
 
-    /// Whether a cluster has rejected the caller, which proves that it has authentication.
+    /// Whether a cluster has rejected the caller's credentials, which proves that it has
+    /// authentication enabled.
     pub(crate) fn is_lockout(&self) -> bool {
         matches!(self, Error::Unavailable(_) | Error::Call(_))
             && LOCKOUTS.iter().any(|text| self.to_string().contains(text))
@@ -116,10 +117,11 @@ fn restorable(revision: Option<i64>) -> String {
     revision.map(sentence).unwrap_or_default()
 }
 
-/// Paces the attempts of an operation that never gives up, and logs its outages.
+/// The backoff of an operation that is retried forever. It also logs when an outage begins and
+/// ends.
 pub(crate) struct Retries<'a> {
     log: Log<'a>,
-    /// What is attempted, as in "cannot …".
+    /// The operation, in words that complete the log message "cannot …".
     what: &'static str,
     backoff: Duration,
     /// When the current outage was last logged.
@@ -131,7 +133,8 @@ impl<'a> Retries<'a> {
         Retries { log, what, backoff, logged_at: None }
     }
 
-    /// Waits for the next attempt, or returns the error if that is pointless.
+    /// Handles the error of a failed attempt. If the error is transient, sleeps for the backoff and
+    /// returns `Ok`, so that the caller retries. Any other error is returned.
     pub(crate) async fn after(&mut self, error: Error) -> Result<(), Error> {
         if !error.is_transient() {
             return Err(error);
@@ -145,7 +148,7 @@ impl<'a> Retries<'a> {
         Ok(())
     }
 
-    /// Ends the outage, if there is one.
+    /// Logs the end of the current outage, if there is one.
     pub(crate) fn succeeded(&mut self) {
         if self.logged_at.take().is_some() {
             (self.log)(&format!("can {} again", self.what));

@@ -1,11 +1,11 @@
-//! Fencing: freezes the revision of an etcd or Balsa cluster.
+//! Fencing: makes an etcd or Balsa cluster reject writes, so that its revision stops changing.
 //!
-//! A fence is the alarm `CORRUPT`, raised for a member that does not exist. It rejects all writes,
-//! compactions and expiries, and survives restarts. Reads, watches, renewals, snapshots and changes of
-//! users still work.
+//! A fence is the alarm `CORRUPT`, raised for a member that does not exist. It blocks all writes,
+//! compactions and lease expiries, and survives restarts. Reads, watches, lease renewals, snapshots
+//! and changes to users still work.
 //!
-//! Each fence has another member id. So a cutover that fails clears only its own fence, and not that
-//! of a second cutover.
+//! Each fence uses its own random member id. So a cutover that fails can clear its own fence
+//! without clearing the fence of a concurrent cutover.
 
 use balsa_proto::etcdserverpb::alarm_request::AlarmAction;
 use balsa_proto::etcdserverpb::{AlarmRequest, AlarmType};
@@ -16,8 +16,8 @@ use crate::error::Error;
 /// The upper half of a fence's member id. In hexadecimal, it resembles "fenced".
 const FENCE_PREFIX: u64 = 0xfe9c_ed00;
 
-/// Fences a cluster, and returns its last revision. A snapshot from any of the connector's endpoints
-/// then has every acknowledged write.
+/// Fences a cluster, and returns its last revision. Afterwards, a snapshot from any of the
+/// connector's endpoints contains every acknowledged write.
 ///
 /// # Errors
 ///
@@ -64,7 +64,7 @@ pub async fn unfence(connector: &dyn Connector) -> Result<usize, Error> {
     Ok(fences.len())
 }
 
-/// A fence, by its member id.
+/// A fence, identified by the made-up member id of its alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fence(u64);
 
@@ -82,7 +82,8 @@ impl Fence {
     }
 }
 
-/// The fences of a cluster, and the members that are really corrupt.
+/// Lists the `CORRUPT` alarms of a cluster. Returns the fences, and separately the ids of members
+/// that are really corrupt.
 pub(crate) async fn corruption_alarms(
     connection: &Connection,
 ) -> Result<(Vec<Fence>, Vec<u64>), Error> {
@@ -91,7 +92,8 @@ pub(crate) async fn corruption_alarms(
     Ok((fences.into_iter().map(Fence).collect(), corrupt))
 }
 
-/// Sends a request about `CORRUPT`, and returns the member ids in the response.
+/// Raises, clears or lists the alarm `CORRUPT`, depending on `action`. Returns the member ids of
+/// the alarms in the response.
 async fn alarm(
     connection: &Connection,
     action: AlarmAction,

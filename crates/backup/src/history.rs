@@ -1,17 +1,26 @@
 //! Recognizes whether a cluster still has the history that an archive has recorded.
 //!
-//! A cluster id does not tell: a member that has lost its disk, or was restored from an older
-//! snapshot, comes back with the same one. So every segment has a *fingerprint* of the source: the
-//! number of its keys, and the versions of a few.
+//! Comparing cluster ids is not enough. A cluster that has lost its disks, or was restored from an
+//! older snapshot, can come back with the same id. So every segment has a *fingerprint* of the
+//! source: the number of keys, and the versions of a small sample of keys. The sample has two
+//! parts:
 //!
-//! - The *anchors* stay in the fingerprint until they are deleted. The first ones come from several
-//!   directories, so that some are likely to live long. A source that has started empty lacks them.
-//! - The *recent* keys were changed last. A source that was restored has older versions of them.
+//! - *Anchors* are keys that are expected to live long. They reveal a source that has restarted
+//!   empty. The first anchors are picked from different key prefixes, to make it likely that some
+//!   of them last. An anchor stays in the sample until its key is deleted.
+//! - *Recent* keys are the keys that changed last. They reveal a source that was restored from a
+//!   snapshot, because such a source has older versions of these keys.
 //!
-//! While the source can read the last recorded revision, all of this must be equal there. Once it has
-//! compacted that revision, its keys must be possible successors, and some must prove the descent.
-//! Any sample may consist of short-lived keys. So before a recorder halts for lack of proof, it looks
-//! for other old keys in the source, and compares them with the archive.
+//! If the source can still read the last recorded revision, the fingerprint must match exactly at
+//! that revision.
+//!
+//! If the source has compacted that revision, its current keys are compared instead. Each sampled
+//! key must be in a state that later writes could have produced. In addition, some keys must
+//! *prove* that the source descends from the recorded state, for example by being unchanged.
+//!
+//! The sample can fail to prove this by bad luck, if all its keys were short-lived. So before the
+//! recorder halts for lack of proof, it looks for other old keys in the source, and compares them
+//! with the archive.
 
 use std::collections::BTreeSet;
 
@@ -28,31 +37,36 @@ use crate::cluster::{Connection, FIRST_KEY};
 use crate::error::Error;
 use crate::restore::{REVISION_BUMP, replay_error, scratch_file};
 
-/// The number of anchors, and of recent keys.
+/// How many anchors a fingerprint has at most. The same limit applies to its recent keys.
 pub(crate) const SAMPLED_KEYS: usize = 8;
 
-/// Longer keys are left out, since every segment repeats the sample.
+/// The maximum length of a sampled key. Every segment contains the fingerprint, so the fingerprint
+/// must stay small.
 const MAX_KEY_BYTES: usize = 512;
 
-/// A source that is this many revisions ahead was restored with a bump, and not written to that often.
+/// If a source is compacted this far beyond the last recorded revision, it is assumed to have been
+/// restored with a revision bump. Ordinary writes would not advance it so far between two checks.
 const MIN_BUMP: i64 = REVISION_BUMP.cast_signed() / 10;
 
-/// How many keys are listed at a time in the search for old ones.
+/// The page size when listing the source's keys in search of keys that have not changed since the
+/// archive's last revision.
 const KEYS_PER_PAGE: i64 = 5000;
 
-/// What a source shows of the history in an archive.
+/// What was read from a source in order to compare it with an archive's fingerprint.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SourceHistory {
     pub cluster: u64,
     pub revision: i64,
     /// The lowest revision that can be read.
     pub compact_revision: i64,
-    /// The number of keys at the last recorded revision, if that can be read.
+    /// The source's number of keys at the last recorded revision. It is `None` if the source cannot
+    /// read that revision.
     key_count: Option<i64>,
     /// The sampled keys, in the fingerprint's order. They are read at the last recorded revision if
     /// that is possible, or else at the latest one.
     keys: Vec<Option<KeyVersion>>,
-    /// Whether keys outside the sample prove the descent.
+    /// Whether old keys outside the sample were found to match the archive. That proves that the
+    /// source has the recorded history.
     has_archived_keys: bool,
 }
 
@@ -80,8 +94,12 @@ impl SourceHistory {
         Ok(source)
     }
 
-    /// Compares the source's old keys with the archive, if the sample has decided nothing. This replays
-    /// the newest snapshot in the temporary directory.
+    /// Looks for further proof that the source has the recorded history, if the sampled keys were
+    /// inconclusive.
+    ///
+    /// It finds keys in the source that have not changed since the archive's last revision, and
+    /// compares them with the archive. To do that, it replays the newest snapshot in the temporary
+    /// directory.
     pub(crate) async fn seek_proof(
         &mut self,
         connection: &Connection,
@@ -110,13 +128,21 @@ impl SourceHistory {
         Ok(())
     }
 
-    /// Why this is not the history that ends at `head`; `None` if it is.
+    /// Returns why the source's history differs from the one that ends at `head`, or `None` if they
+    /// are the same.
     pub(crate) fn difference(&self, head: &Head) -> Option<String> {
-        let unproven = || format!("too few of the keys of revision {} are left", head.revision);
+        let unproven = || {
+            format!(
+                "too few of the keys of revision {} are left to confirm that it is the same",
+                head.revision
+            )
+        };
         self.contradiction(head).or_else(|| (!self.is_proven(head)).then(unproven))
     }
 
-    /// Whether the source was restored or forced with a bump since it had this revision.
+    /// Whether a restore or a forced new cluster appears to have bumped the source's revision since
+    /// the source was at `revision`. A bump is assumed if the source is compacted at least
+    /// `MIN_BUMP` revisions beyond `revision`.
     pub(crate) fn is_bumped_after(&self, revision: i64) -> bool {
         self.compact_revision.saturating_sub(revision) >= MIN_BUMP
     }
@@ -152,14 +178,21 @@ impl SourceHistory {
             };
             if !is_possible {
                 let key = sampled.key.escape_ascii();
-                return Some(format!("its key \"{key}\" contradicts revision {recorded}"));
+                return Some(format!(
+                    "the state of its key \"{key}\" contradicts revision {recorded} in the archive"
+                ));
             }
         }
         None
     }
 
-    /// Whether keys that contradict nothing also prove the descent. One that is unchanged does. One that
-    /// was updated shares only its create revision, which may be chance in a small store.
+    /// Whether the sampled keys prove that the source's data has evolved from the state that
+    /// `fingerprint` describes. The caller has already checked that no key contradicts the
+    /// fingerprint.
+    ///
+    /// One unchanged key is proof. An updated key is weaker evidence, because only its create
+    /// revision can be compared, and in a small store that may match by chance. So two updated keys
+    /// are required, unless the sample has only one key.
     fn descends_from(&self, fingerprint: &Fingerprint) -> bool {
         let mut sampled_keys = BTreeSet::new();
         let mut updated_keys = BTreeSet::new();
@@ -179,7 +212,8 @@ impl SourceHistory {
     }
 }
 
-/// Why a source does not have the history that ends at `head`; `None` if it does.
+/// Reads a source, and returns why its history differs from the one that ends at `head`. Returns
+/// `None` if they are the same.
 pub(crate) async fn difference(
     connection: &Connection,
     head: &Head,
@@ -233,8 +267,9 @@ pub(crate) fn advance(fingerprint: &mut Fingerprint, revisions: &[RevisionChange
     recent.truncate(SAMPLED_KEYS);
 }
 
-/// A few of the keys that have not changed after a revision. etcd would load all values to filter by
-/// revision, so this lists the keys in pages.
+/// Returns a few keys that have not changed after `revision`. The keys are listed page by page and
+/// filtered on the client, because a revision filter in the request would make etcd load all
+/// values.
 async fn unchanged_keys(connection: &Connection, revision: i64) -> Result<Vec<KeyValue>, Error> {
     let mut key = FIRST_KEY;
     loop {
@@ -260,7 +295,8 @@ async fn unchanged_keys(connection: &Connection, revision: i64) -> Result<Vec<Ke
     }
 }
 
-/// The first key after the directory of a key, or after the key itself if it is in none.
+/// The first key after the directory that contains `key`. For a key without a directory, this is
+/// the next possible key.
 fn after_directory(key: &[u8]) -> Bytes {
     match key.iter().rposition(|byte| *byte == b'/').filter(|slash| *slash > 0) {
         Some(slash) => [&key[..slash], &[b'/' + 1]].concat().into(),
@@ -272,7 +308,8 @@ fn sample(fingerprint: &Fingerprint) -> impl Iterator<Item = &KeyVersion> {
     fingerprint.anchors.iter().chain(&fingerprint.recent)
 }
 
-/// Whether a key can have the version `found`, if it had the version `sampled` at revision `recorded`.
+/// Whether ordinary writes could have taken a key from the state `sampled`, which it had at the
+/// revision `recorded`, to the state `found`.
 fn may_follow(found: &KeyVersion, sampled: &KeyVersion, recorded: i64) -> bool {
     if found.mod_revision <= recorded {
         return found == sampled;
@@ -291,7 +328,7 @@ fn version_after(revision: i64, change: &KeyChange) -> KeyVersion {
     let hash = digest(&SHA256, &change.value);
     let (first_bytes, _) = hash.as_ref().split_first_chunk().expect("a SHA-256 has 32 bytes");
     KeyVersion {
-        // A slice would keep the whole response in memory.
+        // Copy the key, because a slice would keep the whole response in memory.
         key: Bytes::copy_from_slice(&change.key),
         create_revision: change.create_revision,
         mod_revision: revision,

@@ -6,10 +6,12 @@
 //!      └────────── Cutover: fence, wait, stop ─────────────────────┘ promote
 //! ```
 //!
-//! The *source* is used only through etcd's API. A watch of all keys reports every change, so a
-//! snapshot and the events after it reproduce the source's keys, versions and revisions. The
-//! [`Archive`] holds both. It is the backup, and also the buffer that protects the source from a
-//! slow standby.
+//! The *source* is the cluster that is backed up, and is accessed only through etcd's API. A watch
+//! of all keys reports every change, so a snapshot and the events after it reproduce the source's
+//! keys, versions and revisions.
+//!
+//! The [`Archive`] stores the snapshots and the events. Besides being the backup, it is a buffer
+//! between the source and a standby, so a slow standby does not affect the source.
 //!
 //! The design and its limits are in docs/adr/0022-backups.md.
 //!

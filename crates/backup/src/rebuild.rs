@@ -1,4 +1,5 @@
-//! Brings a cluster that has lost all its disks back from its archive, once the operator approves.
+//! Rebuilds a cluster from its archive after all members have lost their disks. The operator must
+//! approve each rebuild.
 //!
 //! ```text
 //!   poll ─▶ decide ─▶ restore the latest moment ─▶ (the server imports it) ─▶ claim ─▶ finish ─▶ serve
@@ -6,17 +7,23 @@
 //!    └────────┴─────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! An empty directory does not prove a lost disk: the volume may be unmounted, or the machine a copy.
-//! So the member waits for an *approval*, which names the random id in its directory and the archive's
-//! last segment. Any further segment shows that the source has been alive since, and voids it.
+//! An empty data directory does not prove that the disk is lost: the volume may be unmounted, or
+//! the machine may be a clone. So the member waits for the operator's *approval*. An approval is
+//! valid for one member, identified by a random id in its data directory, and only while the
+//! archive's last segment stays the same. A new segment shows that the old cluster is still alive,
+//! and so invalidates the approval.
 //!
-//! The *claim* is the segment after the one that was restored, and names the new cluster. It is written
-//! only if its number is free. So it fails if a recorder has stored more, a standby was promoted, or
-//! another rebuild was faster. The recorder recognizes the cluster by it, and continues. The claim
-//! carries the approval on, so that the member can begin again after a crash, until *finish* spends it.
+//! After the restore, the member appends a *claim*: a segment that names the new cluster. Like any
+//! segment, it is written only if its number is unused. So the claim fails if a recorder has stored
+//! another segment, a standby was promoted, or another rebuild was faster. The recorder later
+//! recognizes the new cluster by the claim, and continues recording.
 //!
-//! A claim may be all that is left of its cluster, so a later rebuild supersedes it, with higher
-//! revisions. docs/operations/starting.md has the decision as a table.
+//! The claim contains the approval, so a member that crashes can repeat the rebuild without a new
+//! one. The step *finish* removes the approval.
+//!
+//! A rebuilt cluster can itself be lost before the recorder has stored any of its writes. The next
+//! rebuild then appends a new claim, and starts at a higher revision. docs/operations/starting.md
+//! has a table of all cases.
 
 use std::fs::File;
 use std::path::Path;
@@ -42,24 +49,26 @@ pub struct RebuildConfig {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RebuildPlan {
-    /// The id of the cluster that it replaces.
+    /// The id of the cluster that the rebuild replaces.
     pub cluster: u64,
     /// The last recorded revision.
     pub revision: i64,
     /// The number of keys at that revision.
     pub keys: i64,
-    /// Writes after this time are lost. It is by the recorder's clock.
+    /// The time up to which the archive has every write, by the recorder's clock. Later writes are
+    /// lost.
     pub time: Timestamp,
     /// Whether authentication is enabled.
     pub has_auth: bool,
-    /// Whether the last changes of users or roles are in no snapshot, and are lost.
+    /// Whether users or roles have changed since the newest snapshot. Those changes are lost.
     pub has_outdated_users: bool,
-    /// For how long the member must see no new segment before it begins.
+    /// How long the archive must stay without a new segment before the rebuild begins.
     pub silence: Duration,
     segment: u64,
 }
 
-/// A member of an earlier cluster that still calls the one that waits for a rebuild.
+/// A running member of an earlier cluster. It is noticed when it tries to connect to the member
+/// that waits for a rebuild.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Survivor {
     /// A voter or a learner. It prevents the rebuild, since it may have later writes.
@@ -69,7 +78,8 @@ pub enum Survivor {
         /// Its member id.
         member: u64,
     },
-    /// A read replica. It prevents nothing, and sets its data aside after the rebuild.
+    /// A read replica. It does not prevent the rebuild, and sets its old data aside once the
+    /// cluster is rebuilt.
     ReadReplica {
         /// Its cluster.
         cluster: u64,
@@ -80,23 +90,24 @@ pub enum Survivor {
     },
 }
 
-/// How far a [`Rebuild`] has come.
+/// The result of [`Rebuild::poll`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RebuildState {
-    /// Poll again. The text says why.
+    /// The rebuild cannot proceed yet, for this reason. The caller should poll again.
     Waiting(String),
     /// The archive is empty, and the cluster may begin without data.
     FirstInstallation,
-    /// An earlier poll has restored [`Rebuild::database`], and that is still the latest moment.
+    /// [`Rebuild::database`] is ready, and the archive has not changed since it was restored.
     Restored,
 }
 
-/// The attempts of one server to rebuild its cluster. The caller must know that no member has data.
+/// Performs a rebuild on the member that bootstraps the new cluster. The caller must have
+/// established that no member has data.
 #[derive(Debug)]
 pub struct Rebuild {
     archive: Archive,
     config: RebuildConfig,
-    /// The number of the last segment, and since when every poll has found that.
+    /// The number of the archive's last segment, and when a poll first saw it.
     seen: Option<(u64, Instant)>,
     restored: Option<Restored>,
 }
@@ -109,7 +120,7 @@ struct Restored {
     first_revision: i64,
 }
 
-/// Rebuilds, as the operator and the members with data see them.
+/// The methods for the operator who approves a rebuild, and for members that start with data.
 impl Archive {
     /// Describes what a rebuild would restore. This reads only the end of the archive.
     ///
@@ -121,7 +132,8 @@ impl Archive {
         Ok(plan(&self.end().await?, &self.snapshots().await?)?)
     }
 
-    /// Lets the member that waits with this id carry out the plan, unless the archive grows first.
+    /// Approves `plan` for the waiting member that has logged `id`. The approval becomes invalid if
+    /// a segment is appended to the archive before the rebuild takes place.
     ///
     /// # Errors
     ///
@@ -131,8 +143,10 @@ impl Archive {
         self.write_marker(RebuildMarker::Approved { id, segment: plan.segment }).await
     }
 
-    /// Spends the approval of a rebuilt cluster. Call it once that is durable, and before it serves.
-    /// Returns whether the archive's end belongs to this cluster.
+    /// Marks the rebuild of `cluster` as finished, so that its approval cannot be used again.
+    /// Returns whether `cluster` is the archive's current cluster.
+    ///
+    /// Call this once the rebuilt data is durable, and before the cluster serves clients.
     ///
     /// # Errors
     ///
@@ -151,7 +165,8 @@ impl Archive {
         }
     }
 
-    /// Records that this cluster must not start while the archive's end belongs to another one.
+    /// Records that another cluster has replaced `cluster`. The members of `cluster` then refuse to
+    /// start, unless `cluster` becomes the archive's current cluster again.
     ///
     /// # Errors
     ///
@@ -160,8 +175,11 @@ impl Archive {
         self.write_marker(RebuildMarker::Superseded { cluster }).await
     }
 
-    /// Whether another cluster has ever taken this one's place. It still has it, unless this is the
-    /// [current cluster](Archive::current_cluster). This lists no segments.
+    /// Whether `cluster` was ever marked as replaced by another cluster. The check is cheap,
+    /// because it does not list the segments.
+    ///
+    /// The mark is never removed. So after a result of `true`, call [`Archive::current_cluster`] to
+    /// find out whether `cluster` has become the current cluster again.
     ///
     /// # Errors
     ///
@@ -171,13 +189,15 @@ impl Archive {
         self.has_marker(RebuildMarker::Superseded { cluster }).await
     }
 
-    /// Tells the operator why a member of this superseded cluster does not start, and what to do.
+    /// Returns a message for the operator that says why a member of the replaced `cluster` refuses
+    /// to start, and what to do.
     pub fn explain_superseded(&self, cluster: u64) -> String {
         format!(
-            "this data directory belongs to the cluster {cluster:x}, but the archive {} says that another \
-             cluster has its place. To join that one, move the directory `member` aside and start again. \
-             To override this and lose the other cluster's writes, stop all its members, and start this \
-             one without --restore-from (docs/operations/backups.md#old-disks)",
+            "this data directory belongs to the cluster {cluster:x}, but the archive {} says that \
+             another cluster has replaced it. To join the new cluster, move the directory \
+             `member` aside and start again. To keep the old cluster instead and lose the new \
+             cluster's writes, stop all members of the new cluster, and start this member without \
+             --restore-from (docs/operations/lost-cluster.md#old-disks)",
             self.location()
         )
     }
@@ -193,14 +213,19 @@ impl Archive {
 }
 
 impl Rebuild {
-    /// This does no I/O.
+    /// Creates a rebuild, without any I/O.
     pub fn new(archive: Archive, config: RebuildConfig) -> Rebuild {
         Rebuild { archive, config, seen: None, restored: None }
     }
 
-    /// Looks at the archive, and restores it once that is approved for `id`, which is random and not 0.
-    /// `directory` needs the room that [`Archive::restore`] does, for files without names. This blocks
-    /// the thread while it writes.
+    /// Checks the archive, and restores its latest state once the operator has approved the
+    /// rebuild.
+    ///
+    /// `id` identifies this member in the operator's approval. It must be random and not 0.
+    /// `survivors` are the members of earlier clusters that are known to be still running.
+    ///
+    /// `directory` holds temporary files, and needs as much room as for [`Archive::restore`]. The
+    /// call blocks the thread while it writes these files.
     ///
     /// # Errors
     ///
@@ -215,7 +240,8 @@ impl Rebuild {
     ) -> Result<RebuildState, Error> {
         match self.advance(id, survivors, directory, log).await {
             Err(error) if error.is_transient() => {
-                // The recorder may be cut off too, and must get the time to store what it holds.
+                // Restart the wait for new segments. The outage may affect the recorder too, which
+                // needs time afterwards to store the segments that it has queued.
                 self.seen = None;
                 Ok(RebuildState::Waiting(format!("the archive is unreachable: {error}")))
             }
@@ -229,8 +255,11 @@ impl Rebuild {
         self.restored.as_ref().map(|restored| &restored.database)
     }
 
-    /// Records that this cluster, whose id must be random, begins with the database. It must not serve
-    /// unless this returns `true`. After `false`, the archive has gone on: poll again.
+    /// Records in the archive that `cluster` starts with the restored database. The cluster's id
+    /// must be random.
+    ///
+    /// The cluster must not serve clients unless this returns `true`. `false` means that the
+    /// archive has changed, and the caller must poll again.
     ///
     /// # Errors
     ///
@@ -263,7 +292,8 @@ impl Rebuild {
         directory: &Path,
         log: Log<'_>,
     ) -> Result<RebuildState, Error> {
-        // A slow response proves no silence.
+        // Take the time before the request. Otherwise a slow response would count as time without
+        // new segments.
         let asked_at = Instant::now();
         let end =
             if self.archive.exists().await? { self.archive.end().await? } else { End::default() };
@@ -283,9 +313,9 @@ impl Rebuild {
 
         let why = match decide(&plan, survivors, is_approved, unchanged) {
             Decision::VoterIsAlive(member) => format!(
-                "the rebuild is refused, since member {member:x} of the old cluster is still calling, and \
-                 may have later writes. Recover from that member (docs/operations/lost-quorum.md), or \
-                 stop it"
+                "the rebuild is refused, since member {member:x} of the old cluster is still \
+                 running, and may have later writes. Recover from that member \
+                 (docs/operations/lost-quorum.md), or stop it"
             ),
             Decision::AwaitApproval => format!(
                 "no member has data, but the archive holds a cluster. If the volumes are only missing, \
@@ -294,8 +324,8 @@ impl Rebuild {
                 self.archive.location()
             ),
             Decision::AwaitSilence => format!(
-                "the rebuild is approved. The archive must stay unchanged for {:?}, or its cluster may \
-                 still be running",
+                "the rebuild is approved. The archive must stay unchanged for {:?} first, to show \
+                 that the old cluster is not running",
                 plan.silence
             ),
             Decision::Restore if self.restored.is_some() => return Ok(RebuildState::Restored),
@@ -328,7 +358,8 @@ impl Rebuild {
     ) -> Result<Restored, Error> {
         let newest = snapshots.last().ok_or(Refusal::NoSnapshot)?;
 
-        // Before the download: the storage must accept a claim, and reject a second one.
+        // Check before the download that the storage is writable and refuses to overwrite, since
+        // the claim depends on both.
         self.archive.initialize().await?;
 
         let age = humantime::format_duration(Duration::from_secs(head.time.elapsed().as_secs()));
@@ -338,10 +369,11 @@ impl Rebuild {
             head.time
         ));
         if head.users != newest.users {
-            log("the last changes of users or roles are in no snapshot yet, and are lost");
+            log("the last changes of users or roles are not in any snapshot, and are lost");
         }
 
-        // An older snapshot with the same users leads to the same state.
+        // If the newest snapshot is damaged, an older one with the same users replays to the same
+        // state.
         let mut older =
             snapshots.iter().rev().skip(1).take_while(|older| older.users == newest.users);
         let mut replayed = self.replay(newest, directory).await;
@@ -382,10 +414,10 @@ enum Decision {
     Restore,
 }
 
-/// Why only an operator can decide how the cluster begins.
+/// Why the cluster cannot be rebuilt automatically.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum Refusal {
-    #[error("it is missing, or an empty archive")]
+    #[error("the archive is missing or empty")]
     Empty,
     #[error("the recorder has halted, because {0}")]
     Halted(String),
@@ -407,14 +439,14 @@ impl From<Refusal> for Error {
             "Check its location and its mount. If this cluster has never had any data, start it once \
              with --first-installation"
         } else {
-            "To restore it by hand, write a file with `kvctl backup restore`, and name that with \
-             --restore-from instead of the archive (docs/operations/backups.md)"
+            "To restore it by hand, write a file with `kvctl backup restore`, and pass that file \
+             to --restore-from instead of the archive (docs/operations/lost-cluster.md)"
         };
         Error::Rejected(format!("{refusal}. {remedy}"))
     }
 }
 
-/// What a rebuild would restore from an archive with this end and these snapshots.
+/// Determines what a rebuild would restore, from the end of the archive and its snapshots.
 fn plan(end: &End, snapshots: &Snapshots) -> Result<RebuildPlan, Refusal> {
     let head = end.head.as_ref().ok_or(Refusal::Empty)?;
     if let Some(damage) = &end.damage {
@@ -432,7 +464,8 @@ fn plan(end: &End, snapshots: &Snapshots) -> Result<RebuildPlan, Refusal> {
         return Err(Refusal::NoAuthentication);
     }
     let has_outdated_users = head.users != newest.users || !head.lockout.is_empty();
-    // Deleted users would come back.
+    // If the latest users are only in a damaged snapshot, an older snapshot would bring deleted
+    // users back.
     if let Some((number, problem)) = snapshots.damaged.last()
         && *number > newest.segment
         && has_outdated_users
@@ -452,7 +485,7 @@ fn plan(end: &End, snapshots: &Snapshots) -> Result<RebuildPlan, Refusal> {
     })
 }
 
-/// Decides about an archive whose end has not moved for the time `unchanged`.
+/// Decides the next step of a rebuild. `unchanged` is how long the archive has had no new segment.
 fn decide(
     plan: &RebuildPlan,
     survivors: &[Survivor],
@@ -471,7 +504,8 @@ fn decide(
     }
 }
 
-/// A further sentence for each read replica that has writes which the archive lacks.
+/// Describes the read replicas that have writes which the archive lacks, with one sentence for
+/// each. The caller appends the text to its status message.
 fn describe_replicas_ahead(plan: &RebuildPlan, survivors: &[Survivor]) -> String {
     let sentence = |survivor: &Survivor| match survivor {
         Survivor::ReadReplica { cluster, name, revision }

@@ -1,4 +1,4 @@
-//! From an archive to a snapshot file, which `balsa restore` and `etcdutl` accept.
+//! Restores an archive to a snapshot file, which `balsa restore` and `etcdutl` accept.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Seek, Write};
@@ -15,18 +15,20 @@ use crate::archive::{Archive, Next, SegmentReader, history_ends, too_early};
 use crate::error::Error;
 use crate::time::Timestamp;
 
-/// What is added to the revision when a store goes back in time, as Kubernetes recommends. Clients
-/// then find the revisions that they have seen compacted, and drop their caches.
+/// The amount that is added to the revision when a store is restored to an earlier state, as
+/// Kubernetes recommends.
+///
+/// Clients then find that the revisions they know are compacted, and reload their caches.
 pub const REVISION_BUMP: u64 = 1_000_000_000;
 
-/// The share of the download, and of the replay, in the reported progress.
+/// The shares of the download and of the replay in the reported progress.
 const DOWNLOAD_SHARE: f64 = 0.4;
 const REPLAY_SHARE: f64 = 0.5;
 
 /// The moment to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestorePoint {
-    /// The last one that the archive has.
+    /// The latest state that the archive has.
     Latest,
     /// The state at this revision.
     Revision(i64),
@@ -37,12 +39,14 @@ pub enum RestorePoint {
 /// What to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestoreRequest {
-    /// The moment.
+    /// The moment to restore.
     pub point: RestorePoint,
     /// The snapshot to begin with, instead of the newest one before that moment.
     pub snapshot: Option<u64>,
-    /// How far the file's revision is beyond the highest one in the archive, and beyond that of every
-    /// earlier restore; see [`REVISION_BUMP`]. With 0, the file keeps the restored revision.
+    /// How far the file's revision is set above the highest revision that this archive has ever
+    /// recorded or restored.
+    ///
+    /// See [`REVISION_BUMP`] for why this is needed. With 0, the file keeps the restored revision.
     pub revision_bump: u64,
 }
 
@@ -50,38 +54,45 @@ pub struct RestoreRequest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RestoreReport {
-    /// The snapshot that it began with, and that its users and roles come from.
+    /// The number of the snapshot that the restore began with. Users and roles come from this
+    /// snapshot.
     pub snapshot: u64,
     /// The restored revision.
     pub revision: i64,
-    /// The revision of the file.
+    /// The revision of the file, after the bump.
     pub new_revision: i64,
-    /// When the recorder received that revision, or took the snapshot if that has it.
+    /// When the recorder received the restored revision. If no revision was replayed, this is the
+    /// time of the snapshot.
     pub time: Timestamp,
     /// The number of keys.
     pub keys: u64,
     /// The number of leases.
     pub leases: u64,
-    /// Which writes are missing and why, if the latest moment was requested but the source went on.
+    /// Why the file lacks the source's latest writes. It is set only if the latest state was
+    /// requested, and the archive has a gap or the recorder has halted.
     pub missing: Option<String>,
-    /// The last snapshot of an earlier history of the source, if the archive still has one.
+    /// The number of the last snapshot that belongs to an earlier history of the source, if the
+    /// archive still has such a snapshot.
     pub earlier_history: Option<u64>,
-    /// Whether the users or roles had changed since that snapshot.
+    /// Whether users or roles changed between the snapshot and the restored revision. The file
+    /// lacks those changes.
     pub has_outdated_users: bool,
-    /// Why the archive could not record the file's revision. A later restore may then use it again.
+    /// The error, if the file's revision could not be reserved in the archive. Without the
+    /// reservation, a later restore may pick the same revision.
     pub unreserved: Option<String>,
 }
 
 impl Archive {
-    /// Writes the newest snapshot to a file as it is, and returns its number. A standby is restored
-    /// from this.
+    /// Writes the newest snapshot to a file unchanged, and returns its number. Use this file to
+    /// create a standby.
     ///
     /// `progress` gets fractions from 0 to 1. The file gets its name only once it is complete and
     /// synced, and only its owner can read it. This blocks the thread while it writes.
     ///
     /// # Errors
     ///
-    /// [`Error::Rejected`] without a snapshot, [`Error::Broken`], [`Error::Storage`], [`Error::File`].
+    /// [`Error::Rejected`] if the archive has no snapshot, [`Error::Broken`] if the snapshot is
+    /// damaged, and [`Error::Storage`] or [`Error::File`] if reading or writing fails.
     pub async fn download(&self, path: &Path, progress: &mut dyn FnMut(f64)) -> Result<u64, Error> {
         let (snapshot, _) = self.plan(RestorePoint::Latest, None).await?;
         let file = PartialFile::create(path).map_err(Error::file(path))?;
@@ -90,14 +101,17 @@ impl Archive {
         Ok(snapshot.segment)
     }
 
-    /// Writes a snapshot file with the keys and leases of one moment, and no older history. Its
-    /// directory needs room for the archived snapshot twice, and for the revisions after it.
+    /// Writes a snapshot file with the keys and leases of one moment, and no older history.
     ///
-    /// Otherwise this behaves like [`Archive::download`].
+    /// The file's directory needs room for twice the size of the archived snapshot, plus the
+    /// revisions after it.
+    ///
+    /// `progress` and the file are handled as in [`Archive::download`].
     ///
     /// # Errors
     ///
-    /// Those of [`Archive::download`]. Also [`Error::Rejected`] if the archive lacks that moment.
+    /// The errors of [`Archive::download`], and [`Error::Rejected`] if the archive lacks the
+    /// requested moment.
     pub async fn restore(
         &self,
         request: &RestoreRequest,
@@ -115,7 +129,8 @@ impl Archive {
         let mut unreserved = None;
         if request.revision_bump > 0 {
             let highest = self.highest_revision().await?.max(revision);
-            // An archive that is full or read-only must still be restored.
+            // A failed reservation is only reported, so that a full or read-only archive can still
+            // be restored.
             let reserved = self.reserve(highest, request.revision_bump).await;
             unreserved = reserved.as_ref().err().map(Error::to_string);
             new_revision =
@@ -166,8 +181,8 @@ impl Archive {
         Ok(restore)
     }
 
-    /// The snapshot that a restore begins with, and the revision at which it ends, if that is not the
-    /// latest one.
+    /// Chooses the snapshot that a restore begins with, and the revision at which the restore ends.
+    /// A revision of `None` means the latest one.
     async fn plan(
         &self,
         point: RestorePoint,
@@ -190,8 +205,10 @@ impl Archive {
                 let label = self.find_time(&snapshots, time).await?;
                 let is_same = |generation: &Generation| generation.id == label.generation;
                 snapshots.retain(|snapshot| snapshot.generation.as_ref().is_some_and(is_same));
-                error =
-                    Error::Rejected(format!("{time} is after a gap, and before the next snapshot"));
+                error = Error::Rejected(format!(
+                    "{time} cannot be restored: it is after a gap in the recording, and before \
+                     the next snapshot"
+                ));
                 Some(label.revision)
             }
             RestorePoint::Revision(revision) => {
@@ -208,8 +225,8 @@ impl Archive {
         Ok((snapshots.pop().ok_or(error)?, last))
     }
 
-    /// The newest snapshot from which a revision can be restored. After the source has gone back,
-    /// the same number may stand for different states.
+    /// Finds the newest snapshot from which a revision can be restored. Fails if several
+    /// generations have the revision, since it may stand for different data in each.
     async fn snapshot_with(&self, revision: i64) -> Result<Option<u64>, Error> {
         let mut ranges = self.list().await?;
         ranges.retain(|range| (range.from_revision..=range.to_revision).contains(&revision));
@@ -243,27 +260,30 @@ impl Archive {
     }
 }
 
-/// A snapshot on its way to the requested revision.
+/// The state of a restore while it replays segments on top of a snapshot.
 pub(crate) struct Restore<S: Write> {
     pub replay: BackupReplay<S>,
     /// The requested revision; `None` for the latest one.
     last: Option<i64>,
     /// See [`RestoreReport::time`].
     time: Timestamp,
-    /// Those of the last segment that was replayed.
+    /// The version of the users in the last segment that was replayed.
     users: Option<UsersVersion>,
     /// See [`RestoreReport::missing`].
     pub missing: Option<String>,
 }
 
 impl<S: Read + Write + Seek> Restore<S> {
-    /// Writes the database with a revision that is not lower than its own, and without a SHA-256.
+    /// Writes the database without a SHA-256, and raises its revision to `revision`, which must not
+    /// be lower than the replayed one.
     pub(crate) fn write(self, file: &File, path: &Path, revision: i64) -> Result<(), Error> {
         let bump = revision.abs_diff(self.replay.revision().0);
         self.replay.write(&mut BufWriter::new(file), bump).map_err(replay_error(path))
     }
 
-    /// Replays the segments. Returns [`RestoreReport::missing`].
+    /// Replays the segments that follow `snapshot`. If the latest state was requested but the
+    /// archive lacks the source's latest writes, returns the reason, for
+    /// [`RestoreReport::missing`].
     async fn run(
         &mut self,
         archive: &Archive,
@@ -288,7 +308,8 @@ impl<S: Read + Write + Seek> Restore<S> {
                     progress(self.fraction(snapshot, &reader));
                 }
                 Next::End => break None,
-                // A rebuilt cluster may be lost again before its first snapshot is complete.
+                // Continue into the generation of a rebuilt cluster. That cluster may have been
+                // lost again before its first snapshot was complete.
                 Next::NewGeneration(next) if next.rebuilt_at > 0 && self.last.is_none() => {
                     self.replay.skip_to(Revision(next.rebuilt_at));
                     reader =
@@ -310,7 +331,7 @@ impl<S: Read + Write + Seek> Restore<S> {
         }
     }
 
-    /// Applies a segment, as far as it is not too late.
+    /// Applies the revisions of a segment, up to the requested revision.
     fn apply(&mut self, segment: Segment) -> Result<(), BackupError> {
         for changes in segment.revisions {
             if self.replay.revision() >= changes.revision {
@@ -331,7 +352,8 @@ impl<S: Read + Write + Seek> Restore<S> {
             self.replay.apply(read_revision(changes))?;
         }
 
-        // A snapshot that lacks keys would pass every other check.
+        // Compare the number of keys with the source's. No other check would detect a snapshot that
+        // lacks keys.
         let keys = self.replay.key_count();
         if let Some(fingerprint) = segment.fingerprint
             && self.replay.revision() == segment.last_revision
@@ -358,14 +380,14 @@ impl<S: Read + Write + Seek> Restore<S> {
     }
 }
 
-/// A file without a name, which is gone however the process ends.
+/// Creates an unnamed temporary file, which disappears even if the process is killed.
 pub(crate) fn scratch_file(directory: &Path) -> Result<File, Error> {
     tempfile::tempfile_in(directory).map_err(Error::file(directory))
 }
 
 fn describe_halt(halt: &Halt) -> String {
     let next = if halt.is_accepted {
-        "That is accepted, and it goes on at its next poll"
+        "The new history is accepted, and the recorder resumes at its next poll"
     } else {
         "Restore the source, or run `kvctl backup accept`"
     };

@@ -1,8 +1,8 @@
 //! Feeds a standby from an archive, and compares it with its source.
 //!
-//! The standby's replicated state has the position in the archive, and every command is safe to
-//! repeat. So nothing is kept here: any number of processes may follow, on any machine, and each may
-//! be killed at any time.
+//! The process that replays the archive, called a *follower* here, has no state of its own. The
+//! position in the archive is part of the standby's replicated state, and every command is safe to
+//! repeat. So any number of followers may run, on any machine, and each may be killed at any time.
 
 use std::time::Duration;
 
@@ -27,9 +27,10 @@ const COMMAND_BYTES: usize = 1 << 20;
 
 /// How often the archive is asked for the next segment.
 const SEGMENT_POLL: Duration = Duration::from_millis(200);
-/// How often the standby is asked whether it was promoted, while no segment arrives.
+/// While no new segment arrives, how often to ask the standby whether it has been promoted.
 const STATUS_POLL: Duration = Duration::from_secs(1);
-/// How often the archive is listed while no segment arrives, in case the next one is lost.
+/// While no new segment arrives, how often to list the archive. The listing reveals if the next
+/// segment was lost.
 const LIST_POLL: Duration = Duration::from_secs(30);
 /// How often the standby's revision is read while it catches up.
 const REVISION_POLL: Duration = Duration::from_millis(20);
@@ -50,12 +51,12 @@ impl std::fmt::Debug for Standby<'_> {
 }
 
 impl<'a> Standby<'a> {
-    /// The standby that this connector reaches.
+    /// Creates a handle to the standby that `connector` reaches.
     pub fn new(connector: &'a dyn Connector, log: Log<'a>) -> Standby<'a> {
         Standby { cluster: Cluster::standby(connector), log }
     }
 
-    /// A linearizable read of the revision and the state as a standby.
+    /// Reads the standby's revision and replay state, with a linearizable read.
     ///
     /// # Errors
     ///
@@ -69,22 +70,24 @@ impl<'a> Standby<'a> {
         })
     }
 
-    /// Where the last follower has found the standby's archive.
+    /// The location of the archive that was last replayed into this standby.
     ///
     /// # Errors
     ///
-    /// Those of [`Standby::status`], or [`Error::Rejected`] unless this is a standby that has been fed.
+    /// The errors of [`Standby::status`], or [`Error::Rejected`] if the cluster is not a standby or
+    /// has not replayed anything yet.
     pub async fn archive_location(&self) -> Result<String, Error> {
         let state = standby_state(self.status().await?)?;
         state.position.map(|_| state.archive).ok_or_else(nothing_replayed)
     }
 
-    /// Replays an archive until the standby is promoted. Outages of either are logged and outlasted.
+    /// Replays an archive until the standby is promoted. During an outage of the archive or the
+    /// standby, this logs the error and keeps retrying.
     ///
     /// # Errors
     ///
-    /// [`Error::Diverged`], [`Error::Broken`], or [`Error::Rejected`] if the cluster is no standby of
-    /// this archive, or the archive has a gap. After a gap, the standby keeps its data.
+    /// [`Error::Diverged`], [`Error::Broken`], or [`Error::Rejected`] if the cluster is not a
+    /// standby of this archive, or the archive has a gap. After a gap, the standby keeps its data.
     pub async fn follow(&self, archive: &Archive) -> Result<(), Error> {
         let mut retries = Retries::new(self.log, "replay", RETRY_BACKOFF);
         let mut was_standby = false;
@@ -107,8 +110,8 @@ impl<'a> Standby<'a> {
         }
     }
 
-    /// Compares fresh hashes of the source and of every member of the standby, and returns their
-    /// revision. An etcd member applies no write while it hashes.
+    /// Compares fresh hashes of the source and of every voter of the standby, and returns the
+    /// revision that was compared. An etcd member applies no writes while it computes its hash.
     ///
     /// # Errors
     ///
@@ -125,7 +128,8 @@ impl<'a> Standby<'a> {
         let state = healthy_state(self.status().await?)?;
         check_source(&state, header.cluster_id)?;
 
-        // If the source has lost its data, then it is not the standby that is wrong.
+        // Check the source's history before comparing. If the source has lost its data, the standby
+        // must not be marked as diverged.
         let compaction = with_hash(&source.hash_kv(0).await?, None);
         check_history(&source, archive, &state).await?;
 
@@ -140,7 +144,8 @@ impl<'a> Standby<'a> {
         Ok(revision)
     }
 
-    /// Replays what the archive has now. Fails if it has writes that the standby cannot get.
+    /// Replays the segments that the archive has now. Fails if the archive has writes that the
+    /// standby cannot replay.
     pub(crate) async fn catch_up(&self, archive: &Archive) -> Result<(), Error> {
         let status = self.status().await?;
         let revision = status.revision;
@@ -156,8 +161,10 @@ impl<'a> Standby<'a> {
                 }
                 Next::End => break,
                 Next::NewGeneration(next) => {
-                    let why =
-                        format!("the archive goes on without the standby, because {}", next.reason);
+                    let why = format!(
+                        "the archive has later writes that the standby cannot replay, because {}",
+                        next.reason
+                    );
                     return Err(Error::Rejected(why));
                 }
             }
@@ -193,7 +200,8 @@ impl<'a> Standby<'a> {
         })
     }
 
-    /// Reads the status on a connection, which is opened if needed, and closed after an error.
+    /// Reads the standby's status over the connection in `open`. Opens the connection if there is
+    /// none, and drops it after an error.
     async fn status_on(&self, open: &mut Option<Connection>) -> Result<StatusResponse, Error> {
         let connection = match open.take() {
             Some(connection) => connection,
@@ -217,7 +225,8 @@ impl<'a> Standby<'a> {
         let opened = format!("replaying after revision {revision}");
         let location = archive.location();
 
-        // Replay must not wait for hashes, least of all while the source is fenced.
+        // Compare hashes concurrently, so that they never delay the replay. During a cutover,
+        // clients wait for the replay.
         let (compacted, compactions) = watch::channel(Compaction::default());
         let replay =
             self.replay_segments(reader, &location, &connection, &compacted, &opened, retries);
@@ -228,7 +237,8 @@ impl<'a> Standby<'a> {
         }
     }
 
-    /// Logs the message `opened` after the first segment.
+    /// Replays segments until the standby is promoted. `opened` is a message to log once the first
+    /// segment has been replayed.
     async fn replay_segments(
         &self,
         mut reader: SegmentReader,
@@ -287,8 +297,10 @@ impl<'a> Standby<'a> {
         }
     }
 
-    /// Compacts and compares after each compaction, or after the latest of several. Returns only
-    /// once the standby has diverged.
+    /// Repeats the source's compactions on the standby, and compares hashes after each.
+    ///
+    /// If several compactions are pending, only the latest is repeated. The function returns only
+    /// after a permanent error, such as hashes that differ.
     async fn follow_compactions(
         &self,
         connection: &Connection,
@@ -299,7 +311,7 @@ impl<'a> Standby<'a> {
             let compaction = *compactions.borrow_and_update();
             match self.compact_and_compare(connection, compaction).await {
                 Ok(()) => {}
-                // The next compaction is another chance.
+                // The hashes are compared again after the next compaction.
                 Err(error) if error.is_transient() => {
                     (self.log)(&format!("the hashes were not compared: {error}"));
                 }
@@ -308,7 +320,8 @@ impl<'a> Standby<'a> {
         }
     }
 
-    /// Compacts as far as the source had, and compares the hash of every voter, if there is one.
+    /// Compacts the standby to the source's compact revision. If the source's hash is known,
+    /// compares it with the hash of every voter.
     async fn compact_and_compare(
         &self,
         connection: &Connection,
@@ -325,13 +338,15 @@ impl<'a> Standby<'a> {
             member.connection.header().await?;
             let found = member.connection.hash_kv(revision).await?;
 
-            // The hash leaves out what is compacted.
+            // A hash does not cover compacted revisions, so hashes are comparable only if the
+            // compact revisions are equal.
             if found.compact_revision.max(0) != compaction.revision.max(0) {
                 let why = "the standby has compacted more than the source had at that time";
                 return Err(Error::Unavailable(why.to_owned()));
             }
             if found.hash != expected.hash {
-                // Which old versions etcd hashes then depends on its version, and on its cache.
+                // A mismatch proves nothing for a store without keys. In that case, the old
+                // versions that etcd hashes depend on its release and on its cache.
                 if member.connection.keys_from(FIRST_KEY, revision, 0).await?.count == 0 {
                     return Err(Error::Unavailable(format!("revision {revision} has no keys")));
                 }
@@ -363,7 +378,7 @@ pub fn lag(state: &StandbyState) -> Option<Duration> {
     Some(Timestamp(time_ms).elapsed())
 }
 
-/// The state of a standby that has not diverged.
+/// Returns the standby's state. Fails if the cluster is not a standby, or has diverged.
 pub(crate) fn healthy_state(status: StatusResponse) -> Result<StandbyState, Error> {
     let state = standby_state(status)?;
     if !state.divergence.is_empty() {
@@ -385,7 +400,7 @@ pub(crate) fn check_source(state: &StandbyState, cluster: u64) -> Result<(), Err
     Err(Error::Rejected(why))
 }
 
-/// Fails if another cluster than the standby has claimed the source's place.
+/// Fails if a cluster other than the standby has replaced the source, by a rebuild or a promotion.
 pub(crate) fn check_unclaimed(claim: Option<Claim>, standby: u64) -> Result<(), Error> {
     match claim.map(|claim| claim.cluster).filter(|cluster| *cluster != standby) {
         Some(other) => {
@@ -399,12 +414,13 @@ fn nothing_replayed() -> Error {
     Error::Rejected("the standby has not replayed anything yet: run `kvctl standby follow`".into())
 }
 
-/// The end of the archive that a standby follows. Fails if the standby can never get there.
+/// Returns the head of the archive that a standby follows. Fails if the standby can never replay up
+/// to that head, for example because the archive has a gap.
 pub(crate) async fn archive_head(archive: &Archive, state: &StandbyState) -> Result<Head, Error> {
     archive.check_format().await.map_err(|error| match error {
         Error::Rejected(why) => Error::Rejected(format!(
-            "{why}. This command reads the standby's archive: if that is elsewhere on this machine, \
-             name it with --archive"
+            "{why}. This command reads the standby's archive: if the archive has another location \
+             on this machine, name it with --archive"
         )),
         error => error,
     })?;
@@ -423,7 +439,7 @@ pub(crate) async fn archive_head(archive: &Archive, state: &StandbyState) -> Res
     }
 }
 
-/// Fails unless a source has the history that a standby follows.
+/// Fails unless the source still has the history that the standby is replaying.
 pub(crate) async fn check_history(
     source: &Connection,
     archive: &Archive,
@@ -439,7 +455,7 @@ pub(crate) async fn check_history(
     }
 }
 
-/// The error for a standby whose archive has gone on with another generation.
+/// The error for a standby that cannot continue, because its archive has begun a new generation.
 fn left_behind(reason: &str) -> Error {
     Error::Rejected(format!(
         "the standby cannot follow its archive any further, because {reason}. It keeps its data, and \
@@ -486,7 +502,7 @@ async fn replay_segment(
     Ok(())
 }
 
-/// Finds the standby's place in an archive.
+/// Opens a reader at the standby's position in an archive.
 async fn open_reader(
     archive: &Archive,
     state: &StandbyState,
@@ -496,29 +512,33 @@ async fn open_reader(
     let snapshots = archive.snapshots().await?.complete;
 
     let Some(position) = state.position else {
-        let why = "the standby was not restored from a snapshot of this archive, or that has \
-                   expired: restore it from `kvctl backup download`";
+        let why = "the standby was not restored from a snapshot of this archive, or that \
+                   snapshot has expired: restore the standby from `kvctl backup download`";
         let origin = snapshots.iter().rfind(|snapshot| snapshot.sha256 == state.origin);
         let origin = origin.ok_or_else(|| Error::Rejected(why.to_owned()))?;
-        // The segment before the snapshot is always there, and gives the standby a position at once.
+        // Start with the segment before the snapshot. It always exists, so the standby gets a
+        // position without waiting for a new segment.
         let generation = origin.generation.as_ref().map_or(0, |generation| generation.id);
         return SegmentReader::open(archive, generation, origin.segment, revision).await;
     };
 
     let mut generations = snapshots.iter().filter_map(|snapshot| snapshot.generation.as_ref());
     if !generations.any(|generation| generation.id == position.generation) {
-        let why = "the standby follows another archive, or its generation has expired";
+        let why = "the standby follows another archive, or the generation that it was replaying \
+                   has expired";
         return Err(Error::Rejected(why.to_owned()));
     }
     SegmentReader::open(archive, position.generation, position.segment, revision).await
 }
 
-/// Stops the standby for good, and returns the error to report.
+/// Marks the standby as diverged, which ends its replay permanently. Returns the error to report.
 async fn mark_diverged(connection: &Connection, reason: String) -> Error {
     match connection.execute(Command::MarkDiverged(reason.clone())).await {
         Ok(_) => Error::Diverged(reason),
-        // A standby that was promoted meanwhile has left its source behind on purpose.
+        // The standby was promoted in the meantime, so it is expected to differ from its source.
         Err(error @ Error::Call(_)) if error.to_string().ends_with("not a standby") => error,
-        Err(error) => Error::Diverged(format!("{reason} (it could not be marked: {error})")),
+        Err(error) => Error::Diverged(format!(
+            "{reason} (the standby could not be marked as diverged: {error})"
+        )),
     }
 }

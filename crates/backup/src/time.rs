@@ -4,10 +4,10 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The last millisecond of the year 9999, after which RFC 3339 has no notation.
+/// The last millisecond of the year 9999. RFC 3339 cannot represent later times.
 const LAST_MS: u64 = 253_402_300_799_999;
 
-/// Milliseconds since 1970. It is parsed as RFC 3339, and written so in UTC.
+/// A time in milliseconds since 1970. Its text form is RFC 3339, and it is always displayed in UTC.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Timestamp(pub u64);
 
@@ -45,7 +45,7 @@ impl FromStr for Timestamp {
     }
 }
 
-/// `humantime` knows only UTC, so this handles the offset.
+/// Parses an RFC 3339 time. The offset is handled here, because `humantime` supports only UTC.
 fn parse(text: &str) -> Option<Timestamp> {
     if text.ends_with('Z') {
         return humantime::parse_rfc3339(text).ok().map(Timestamp::from);

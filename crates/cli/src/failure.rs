@@ -21,7 +21,7 @@ const CORRUPT: &str = "etcdserver: corrupt cluster";
 /// The exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ExitKind {
-    /// The reader closed stdout. The exit code is 0.
+    /// Standard output was a pipe, and its reader has closed it. The exit code is 0.
     OutputClosed,
     /// A server or network error, or a malformed flag.
     Error,
@@ -58,11 +58,12 @@ impl ExitKind {
 /// Which requests may be retried on another server after a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RetryPolicy {
-    /// None: the response would be the same.
+    /// No request is retried, because another server would give the same response.
     Never,
-    /// Only reads and other idempotent requests: the request may have been executed.
+    /// Only reads and other idempotent requests are retried, because the request may have been
+    /// executed.
     Reads,
-    /// All: the request was certainly not executed.
+    /// Any request is retried, because it was certainly not executed.
     All,
 }
 
@@ -95,7 +96,8 @@ impl Failure {
         Failure { hint: Some(hint.to_string()), ..self }
     }
 
-    /// Wraps the message with the operation that failed.
+    /// Adds context to the message, which becomes `what (old message)`. `what` describes the
+    /// operation that failed.
     pub(crate) fn within(self, what: &str) -> Failure {
         Failure { message: Some(format!("{what} ({})", self.message())), ..self }
     }
@@ -130,7 +132,7 @@ impl From<Status> for Failure {
             return Failure::from(error);
         }
 
-        // As in etcdctl, another server may be available.
+        // As in etcdctl, `Unavailable` is retried, because another server may be available.
         let retry = match status.code() {
             Code::Unavailable => RetryPolicy::Reads,
             _ => RetryPolicy::Never,
@@ -158,7 +160,9 @@ impl Failure {
                     "the request was not executed: check that a quorum is up with `kvctl status`",
                 ),
                 NO_SPACE => failure.with_hint(
-                    "`kvctl alarm list` shows the member that is low on disk space or over its quota, and its log shows which; delete keys and compact",
+                    "`kvctl alarm list` shows the member that is low on disk space or over its \
+                     quota, and that member's log shows which of the two it is; to free space, \
+                     delete keys and compact",
                 ),
                 TOO_LARGE => failure.with_hint(
                     "send smaller writes; `kvctl del --compact` deletes in batches, and compacts the history after each",
@@ -228,8 +232,8 @@ pub(crate) enum ConnectionError {
 impl ConnectionError {
     /// Classifies a transport error. Returns `None` if the status came from a server.
     ///
-    /// A status from a server has no source. One created by the transport does, and its source
-    /// shows whether the request was sent.
+    /// Only a status that the transport has created has an error [`source`](Error::source). That
+    /// source shows whether the request was sent.
     pub(crate) fn from_status(status: &Status) -> Option<ConnectionError> {
         let first = status.source()?;
         let mut source = Some(first);

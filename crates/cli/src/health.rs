@@ -9,11 +9,13 @@ use balsa_proto::balsa::monitor::v1::{Member, MemberStatus, MembersResponse};
 
 use crate::print::format_size;
 
-/// A member that is more than this many entries behind is not just busy.
+/// A member that is more than this many entries behind is reported as lagging.
 const MAX_LAG: u64 = 5000;
-/// The standby of an idle source is up to 12 seconds behind.
+/// A standby that is more than this many milliseconds behind its source is reported as lagging. If
+/// the source is idle, even a healthy standby reports a lag of up to 12 seconds.
 const MAX_STANDBY_LAG_MS: u64 = 60_000;
-/// Space is about to run out above this share of the quota, or below this many free bytes.
+/// A member is low on space if it uses more than this share of its quota, or has fewer than
+/// `MIN_FREE_BYTES` of free disk space.
 const MAX_QUOTA_SHARE: f64 = 0.8;
 const MIN_FREE_BYTES: u64 = 1_000_000_000;
 
@@ -21,16 +23,16 @@ const MIN_FREE_BYTES: u64 = 1_000_000_000;
 pub(crate) struct Verdict {
     /// A few words, such as `Healthy` or `No quorum`.
     pub state: &'static str,
-    /// How many voters respond.
+    /// A short text that says how many of the voters respond.
     pub summary: String,
     /// The id of the leader.
     pub leader: Option<u64>,
-    /// The critical ones come first.
+    /// The problems, with the critical ones first.
     pub problems: Vec<Problem>,
 }
 
 impl Verdict {
-    /// Whether there are at most warnings.
+    /// Whether the cluster can serve, which means that no problem is critical.
     pub(crate) fn can_serve(&self) -> bool {
         !self.problems.iter().any(|problem| problem.is_critical)
     }
@@ -40,7 +42,7 @@ impl Verdict {
 pub(crate) struct Problem {
     /// Whether it keeps the cluster from serving.
     pub is_critical: bool,
-    /// The state of the cluster, if this is its worst problem.
+    /// The state to show for the cluster if this problem is the worst one.
     pub state: &'static str,
     /// The id of the affected member, and a few words for its row in a table.
     pub member: Option<(u64, &'static str)>,
@@ -58,7 +60,10 @@ impl Problem {
     }
 }
 
-/// Judges a cluster. `confirmed_leader` is known to have a quorum, however few members respond.
+/// Determines the health of a cluster.
+///
+/// `confirmed_leader` is the id of a leader that is known to have a quorum. With it, the cluster
+/// counts as having a quorum even if this client has reached too few members.
 pub(crate) fn diagnose(cluster: &MembersResponse, confirmed_leader: Option<u64>) -> Verdict {
     let voters = cluster.members.iter().filter(|member| !member.is_learner).count();
     let responding = statuses(cluster).filter(|(member, _)| !member.is_learner).count();
@@ -84,7 +89,7 @@ pub(crate) fn diagnose(cluster: &MembersResponse, confirmed_leader: Option<u64>)
     problems.extend(standby_problem(cluster));
     let (replicas, others): (Vec<_>, Vec<_>) =
         cluster.members.iter().partition(|member| member.is_read_replica);
-    // A replica's problem must not hide that of a voter.
+    // List read replicas last, so that their problems do not hide those of voters.
     problems
         .extend(others.iter().chain(&replicas).flat_map(|member| member_problems(member, cluster)));
 
@@ -110,14 +115,16 @@ pub(crate) fn lag(status: &MemberStatus, cluster: &MembersResponse) -> u64 {
     committed.unwrap_or(0).saturating_sub(status.applied_index)
 }
 
-/// Whether the responder has asked a member for its status. A read replica cannot ask another.
+/// Whether `member` was asked for its status when the response `cluster` was put together. A
+/// response from a read replica omits the other read replicas' status, because it cannot ask them.
 pub(crate) fn was_asked(member: &Member, cluster: &MembersResponse) -> bool {
     let responder = cluster.members.iter().find(|other| other.id == cluster.responder);
     let is_at_replica = responder.is_some_and(|responder| responder.is_read_replica);
     !is_at_replica || !member.is_read_replica || member.id == cluster.responder
 }
 
-/// The name of a member, or its id before its first start.
+/// Returns the name to show for a member. A member that has never started has no name yet, so its
+/// hexadecimal id is used instead.
 pub(crate) fn display_name(id: u64, name: &str) -> String {
     if name.is_empty() { format!("{id:x}") } else { name.to_owned() }
 }
@@ -209,7 +216,8 @@ fn member_problems(member: &Member, cluster: &MembersResponse) -> Vec<Problem> {
         problems.push(warning("Slow network", "slow network", "has slow links to the others"));
     }
     for dial in &status.dial_errors {
-        // A member that has just stopped still counts as heard.
+        // Report a dial error only if the other member has responded. Otherwise it may simply have
+        // stopped.
         if let Some((other, _)) = statuses(cluster).find(|(other, _)| other.id == dial.member) {
             let urls = other.peer_urls.join(",");
             let other = display_name(other.id, &other.name);

@@ -2,7 +2,7 @@
 //!
 //! kvctl reads and writes the keys of a Balsa or etcd cluster and shows the cluster's state. Its
 //! commands, flags, environment variables, output formats, errors and exit codes match etcdctl's,
-//! so existing scripts keep working. It adds only hints, which go to stderr with the prefix
+//! so existing scripts keep working. kvctl's additional hints go to stderr, with the prefix
 //! `kvctl:`.
 //!
 //! [`args`] defines the command line, [`settings`] the effective settings. [`commands`] sends the

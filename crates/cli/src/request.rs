@@ -4,10 +4,12 @@ use balsa_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUni
 use balsa_proto::etcdserverpb::{Compare, RangeRequest, RequestOp, request_op};
 use bytes::Bytes;
 
-/// As a key, the smallest valid one. As a range end, it means that the range is unbounded.
+/// A single zero byte. As a key, it is the smallest valid key. As a range end, it means that the
+/// range has no upper bound.
 pub(crate) const UNBOUNDED: Bytes = Bytes::from_static(b"\0");
 
-/// The key at which a range starts. Servers reject an empty key, so it becomes the smallest one.
+/// The key at which a range starts. Servers reject an empty key, so an empty key is replaced by the
+/// smallest valid key.
 pub(crate) fn range_start(key: &[u8]) -> Bytes {
     if key.is_empty() { UNBOUNDED } else { Bytes::copy_from_slice(key) }
 }

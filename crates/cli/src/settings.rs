@@ -4,9 +4,9 @@
 //! The flag `--dial-timeout` can be set by `KVCTL_DIAL_TIMEOUT` or `ETCDCTL_DIAL_TIMEOUT`, in that
 //! order of precedence. As in etcdctl, a malformed variable is ignored, and an unknown one is
 //! reported. Unlike in etcdctl, a flag may be given together with its variable, and overrides it.
-//! etcdctl has no configuration file. An error in the file fails the command.
 //!
-//! The file is YAML with the names of the global flags as keys:
+//! The configuration file, which etcdctl lacks, is YAML with the names of the global flags as keys.
+//! An error in the file fails the command. For example:
 //!
 //! ```yaml
 //! endpoints: [10.0.0.1:2379, 10.0.0.2:2379]
@@ -85,8 +85,9 @@ impl Settings {
         Settings::resolve_in(globals, Some(cluster), environment())
     }
 
-    /// `cluster` is `None` for a command without the flag `--cluster`, and `Some(None)` if the flag
-    /// is not given.
+    /// Implements [`Settings::resolve`] and [`Settings::resolve_with_cluster`]. `cluster` is `None`
+    /// for a command that has no flag `--cluster`, and `Some(None)` if the command has the flag but
+    /// it is not given.
     fn resolve_in(
         globals: &GlobalFlags,
         cluster: Option<Option<bool>>,
@@ -214,7 +215,7 @@ pub(crate) struct TlsFlags {
     pub cert: String,
     /// The client certificate's private key.
     pub key: String,
-    /// Whether server certificates go unverified.
+    /// Whether to skip the verification of server certificates.
     pub skips_verification: bool,
     /// The name that server certificates must match, instead of the endpoint's host.
     pub server_name: Option<String>,
@@ -282,7 +283,7 @@ pub(crate) fn split_endpoints(lists: &[String]) -> Vec<String> {
         .collect()
 }
 
-/// A size limit from a setting. The default applies unless the setting is positive.
+/// Returns `setting` as a size limit in bytes if it is positive, and `default` otherwise.
 fn limit_bytes(setting: Option<i64>, default: usize) -> usize {
     match setting {
         Some(limit) if limit > 0 => usize::try_from(limit).unwrap_or(usize::MAX),
@@ -347,7 +348,8 @@ pub(crate) fn credentials(
 /// The prefixes of environment variables, in order of precedence.
 const PREFIXES: [&str; 2] = ["KVCTL_", "ETCDCTL_"];
 
-/// The variables that replace the arguments of a command, without their prefixes.
+/// The environment variables that can be used in place of a command's arguments. The names are
+/// listed without `KVCTL_` or `ETCDCTL_`.
 const ARGUMENT_VARIABLES: [&str; 3] = ["WATCH_KEY", "WATCH_RANGE_END", "SCALE_FROM"];
 
 /// The value of one of [`ARGUMENT_VARIABLES`]; `None` if it is absent or empty.
@@ -356,7 +358,9 @@ pub(crate) fn argument_variable(name: &str) -> Option<OsString> {
     PREFIXES.into_iter().filter_map(value).find(|value| !value.is_empty())
 }
 
-/// The environment and the configuration file. Tracks which variables were read.
+/// The sources of settings other than the command line: the environment and the configuration file.
+/// It tracks which environment variables belong to a setting, so that it can warn about the unknown
+/// ones.
 pub(crate) struct Sources {
     variables: Vec<(String, String)>,
     /// The names of the variables that belong to a setting.
@@ -476,13 +480,15 @@ const CONFIG_KEYS: [&str; 22] = [
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ConfigFile {
     path: PathBuf,
-    /// Name, value as on the command line, and line number.
+    /// Each setting in the file: its name, its value as it would be written on the command line,
+    /// and its line number.
     entries: Vec<(String, String, usize)>,
 }
 
 impl ConfigFile {
-    /// Reads the file that a flag or a variable names, or the one at the default path if it exists.
-    /// `variable` reads the environment.
+    /// Finds and reads the configuration file. Its path comes from `--config` or `KVCTL_CONFIG`. If
+    /// neither is set, the default path is used, and the file may be missing. `variable` looks up
+    /// an environment variable.
     ///
     /// # Errors
     /// The file cannot be read, is malformed, or has an unknown key.
@@ -506,13 +512,14 @@ impl ConfigFile {
 
         match std::fs::read_to_string(&path) {
             Ok(text) => ConfigFile::parse(&path, &text),
-            // This includes a home directory that belongs to another user.
+            // A file in an inaccessible directory, such as another user's home, also counts as
+            // missing.
             Err(_) if !path.exists() => Ok(ConfigFile::default()),
             Err(error) => Err(unreadable(&path, &error)),
         }
     }
 
-    /// The value of a flag.
+    /// Returns the text that the file gives for the flag `name`, if the file sets that flag.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
         let entry = self.entries.iter().find(|(known, ..)| known == name);
         entry.map(|(_, value, _)| value.as_str())
@@ -525,7 +532,7 @@ impl ConfigFile {
     }
 
     fn parse(path: &Path, text: &str) -> Result<ConfigFile, Failure> {
-        // The parser's message has the line.
+        // The parser's message includes the line number.
         let value: Value = serde_yaml_ng::from_str(text).map_err(|error| {
             Failure::new(ExitKind::BadArguments, format!("{}: {error}", path.display()))
                 .with_hint(CONFIG_HINT)

@@ -45,13 +45,13 @@ pub(crate) fn usage(error: &clap::Error) -> Option<String> {
     error.get(ContextKind::Usage).map(ToString::to_string)
 }
 
-/// The hint for an unknown flag, if another one was probably meant.
+/// Returns a hint that suggests a similar flag, if the error is about an unknown flag.
 pub(crate) fn suggest_flag(error: &clap::Error) -> Option<String> {
     let unknown = text(error, ContextKind::InvalidArg);
     let similar = text(error, ContextKind::SuggestedArg);
     let flag = match (unknown.as_str(), similar.as_str()) {
         (_, "--peer-urls") => "--peer-urls",
-        // etcdctl 2 had `--peers`, and other clients have the rest.
+        // etcdctl 2 called this flag `--peers`. The other names come from other clients.
         ("--peers" | "--addr" | "--address" | "--host" | "--port" | "--server" | "--url", _) => {
             "--endpoints"
         }
@@ -87,7 +87,8 @@ fn missing_value(argument: &str, raw: &[OsString]) -> String {
     }
 }
 
-/// The first group of short flags that contains `letter`, starting at that letter.
+/// Finds the first group of short flags that contains `letter`, and returns the rest of the group
+/// from that letter on. For `-abc` and `b`, that is `-bc`.
 fn flags_from(letter: char, raw: &[OsString]) -> String {
     raw.iter()
         .map(|word| word.to_string_lossy())
@@ -96,8 +97,8 @@ fn flags_from(letter: char, raw: &[OsString]) -> String {
         .unwrap_or_else(|| format!("-{letter}"))
 }
 
-/// `--limit <LIMIT>` without the value name. A flag with a short name gets both names, as in `-w,
-/// --write-out`.
+/// Turns clap's description of a flag, such as `--limit <LIMIT>`, into its name, `--limit`. A flag
+/// with a short name gets both names, as in `-w, --write-out`.
 fn flag_names(argument: &str) -> String {
     let long = argument.split([' ', '[', '=']).next().unwrap_or(argument);
     match long {
@@ -148,7 +149,8 @@ const COMMANDS: [(&str, bool); 25] = [
     ("help", true),
 ];
 
-/// What other tools call some commands.
+/// Command names that users know from other tools, each paired with the kvctl command to suggest
+/// instead.
 const SYNONYMS: [(&str, &str); 5] = [
     ("rm", "del"),
     ("remove", "del"),
@@ -160,8 +162,9 @@ const SYNONYMS: [(&str, &str); 5] = [
 /// The maximum edit distance at which a command is suggested.
 const MAX_DISTANCE: usize = 2;
 
-/// Resolves an abbreviated command name. It must be unambiguous among all etcdctl commands, so that
-/// it keeps its meaning when kvctl gains a command.
+/// Expands an abbreviated command name. The abbreviation must be unambiguous among all etcdctl
+/// commands, including those that kvctl lacks. That way it keeps its meaning when kvctl gains a
+/// command.
 pub(crate) fn complete_command(word: &OsStr) -> Option<&'static str> {
     let word = word.to_str().filter(|word| !word.is_empty())?;
     let mut candidates = COMMANDS.iter().filter(|(name, _)| name.starts_with(word));
@@ -180,13 +183,14 @@ pub(crate) fn unknown_command(words: &[OsString]) -> Failure {
     let mut similar: Vec<&str> = commands.get_subcommands().map(clap::Command::get_name).collect();
     similar.push("help");
     similar.retain(|name| {
-        // Two edits would turn any short word into `ls`.
+        // Allow fewer edits for short names, since two edits would turn any two-letter word into
+        // `ls`.
         let max_distance = MAX_DISTANCE.min(name.len() - 1);
         name.starts_with(&lower)
             || SYNONYMS.contains(&(&lower, name))
             || strsim::levenshtein(&lower, name) <= max_distance
     });
-    // Where etcdctl has suggestions, kvctl makes the same.
+    // If any of etcdctl's commands are similar, suggest only those, as etcdctl would.
     let is_in_etcdctl = |name: &&str| COMMANDS.contains(&(name, true));
     if similar.iter().any(is_in_etcdctl) {
         similar.retain(is_in_etcdctl);

@@ -1,8 +1,9 @@
 //! The files of Balsa's web console, and their HTTP responses.
 //!
 //! The console is a client of the JSON API, written in TypeScript (`console/` in the repository).
-//! `make console` bundles it, and this crate embeds the bundle. Members and `kvctl console` serve it
-//! under `/console/`. Without a bundle, that page says how to build it.
+//! `make console` bundles it, and this crate embeds the bundle. Members and `kvctl console` serve
+//! it under `/console/`. If the crate was built without the bundle, `/console/` shows instructions
+//! for building it.
 //!
 //! ```
 //! use balsa_console::Mode;
@@ -18,25 +19,30 @@ use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header};
 // The crates whose types appear in this crate's signatures.
 pub use {bytes, http};
 
-/// The path of the console. Its files are below it.
+/// The URL path under which the console and all its files are served.
 pub const PATH: &str = "/console";
 
 /// Whether the console offers operations that change anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// It does, after the user has turned on editing.
+    /// The console can make changes, after the user has turned on editing.
     ReadWrite,
-    /// It does not. This prevents mistakes; only permissions restrict what the API accepts.
+    /// The console offers no way to make changes. This only prevents mistakes: the API still
+    /// accepts any write that the user has permission for.
     ReadOnly,
 }
 
-/// `index.html`, and compressed files (`NAME.gz`) whose names have a hash of their content.
+/// The embedded files, as pairs of a file name and the file's contents. Every file except
+/// `index.html` is compressed (`NAME.gz`), and has a content hash in its name.
 type Bundle = &'static [(&'static str, &'static [u8])];
 
 const BUNDLE: Bundle = include!(concat!(env!("OUT_DIR"), "/files.rs"));
 
-/// Keys and values are hostile input. So the page may run only the bundle's scripts, may not turn
-/// strings into markup, may contact only its own origin, and may not be framed.
+/// The security headers of every response.
+///
+/// The console displays keys and values, which are untrusted input. These headers therefore allow
+/// the page to run only the bundle's scripts and to contact only its own origin. They also forbid
+/// turning strings into markup, and embedding the page in a frame.
 const SECURITY_HEADERS: [(HeaderName, &str); 4] = [
     (
         header::CONTENT_SECURITY_POLICY,
@@ -60,7 +66,8 @@ pub fn is_built() -> bool {
     !BUNDLE.is_empty()
 }
 
-/// Responds to a request for [`PATH`] or a path below it. `/` is redirected there.
+/// Responds to a request for [`PATH`] or a path below it. A request for `/` is redirected to the
+/// console.
 pub fn respond(method: &Method, path: &str, mode: Mode) -> Response<Bytes> {
     let mut response = respond_from(BUNDLE, method, path, mode);
     let headers = SECURITY_HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value)));

@@ -1,14 +1,18 @@
-//! Host and origin checks for HTTP requests. Any web page can send such requests from the browser
-//! of a user who can reach the node.
+//! Host and origin checks for HTTP requests.
 //!
-//! - `--host-whitelist`: the allowed `Host` names. This prevents DNS rebinding, where a page points
-//!   its own name at the node. With TLS the certificate prevents that, so the list does not apply.
-//! - `--cors`: the origins whose pages may send requests, besides the node's own. A browser sends a
-//!   plain POST or opens a WebSocket without asking first, so omitting the CORS headers would only
-//!   hide the response of a write that has been executed.
+//! Any web page can send HTTP requests to the node from the browser of a user who can reach it. Two
+//! settings restrict such requests:
 //!
-//! gRPC calls are not checked: a web page cannot send them over HTTP/2, and those that it sends
-//! over HTTP/1 are rejected ([`crate::go_grpc::check_head`]).
+//! - `--host-whitelist` lists the allowed `Host` names. This prevents DNS rebinding, in which a
+//!   page makes its own domain name resolve to the node. The list does not apply to TLS
+//!   connections, where the certificate already prevents that attack.
+//! - `--cors` lists the origins whose pages may send requests, besides the node's own origin.
+//!   Requests from other origins are rejected. Just omitting the CORS headers would not be enough:
+//!   a browser sends a plain POST or opens a WebSocket without a preflight request, so the write
+//!   would be executed and only its response hidden.
+//!
+//! gRPC calls skip the host and origin checks. A web page cannot make a gRPC call over HTTP/2, and
+//! gRPC calls over HTTP/1 are rejected anyway ([`crate::go_grpc::check_head`]).
 
 use std::sync::Arc;
 
@@ -25,21 +29,22 @@ const ALL: HeaderValue = HeaderValue::from_static("*");
 const METHODS: HeaderValue = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
 const HEADERS: HeaderValue = HeaderValue::from_static("accept, content-type, authorization");
 
-/// How the page relates to the URL that it requests, according to the browser (Fetch Metadata).
+/// The header in which a browser says whether a request comes from a page of the same origin.
 const SEC_FETCH_SITE: &str = "sec-fetch-site";
-/// The console sets this. A page of another origin cannot, since [`HEADERS`] does not list it.
+/// A header that the web console adds to its requests. A page from another origin cannot send this
+/// header, because it is not among the [`HEADERS`] that CORS allows.
 const REQUESTED_WITH: &str = "x-requested-with";
 
 /// The allowed hosts and origins.
 #[derive(Debug)]
 pub(crate) struct AccessPolicy {
-    /// Host names without ports. Empty allows all.
+    /// The allowed host names, without ports. An empty list allows every host.
     pub hosts: Vec<String>,
-    /// Origins such as `http://example.com:8080`. Empty allows all.
+    /// The allowed origins, such as `http://example.com:8080`. An empty list allows every origin.
     pub origins: Vec<String>,
 }
 
-/// Rejects requests for hosts or from origins that are not allowed, and adds CORS headers.
+/// Rejects a request if its host or its origin is not allowed. Adds CORS headers to the response.
 pub(crate) async fn check(
     State(access): State<Arc<AccessPolicy>>,
     request: Request<Body>,
@@ -71,7 +76,8 @@ pub(crate) async fn check(
     let mut response = if is_preflight {
         Response::new(Body::empty())
     } else if let Some(redirect) = redirect::to_canonical(uri.path(), uri.query()) {
-        // Before the handler, since a route such as `/v3/*` matches these paths too.
+        // Redirect before the handler runs, because a wildcard route such as `/v3/*` would also
+        // match a path that is not canonical.
         redirect
     } else {
         next.run(request).await
@@ -99,19 +105,20 @@ impl AccessPolicy {
     }
 }
 
-/// An origin as browsers send it.
+/// Removes the default port from an origin, as browsers do in the `Origin` header.
 fn without_default_port(origin: &str) -> &str {
     let port = if origin.starts_with("https:") { ":443" } else { ":80" };
     origin.strip_suffix(port).unwrap_or(origin)
 }
 
-/// Whether a browser has sent the request for a page of another origin.
+/// Whether a browser sent the request on behalf of a page of another origin.
 fn is_cross_origin<B>(request: &Request<B>) -> bool {
     let headers = request.headers();
     let Some(origin) = headers.get(header::ORIGIN) else { return false };
 
-    // These two headers also work behind a proxy that rewrites the host. Browsers send the first
-    // only over TLS and to loopback addresses.
+    // Prefer `Sec-Fetch-Site` and `X-Requested-With` to comparing hosts, because they also work
+    // behind a proxy that rewrites the host. Browsers send `Sec-Fetch-Site` only over TLS and to
+    // loopback addresses.
     if let Some(site) = headers.get(SEC_FETCH_SITE) {
         return site != "same-origin";
     }

@@ -6,9 +6,10 @@
 //!        rejected as in Go         see `auth`             see `messages`
 //! ```
 //!
-//! While a message waits, its body is not read, so flow control pushes back on the client. The call
-//! ends at the client's deadline. If a message turns out to be expensive, the service continues on
-//! another thread; see `offload`.
+//! While a message waits for memory, the server does not read it, so HTTP/2 flow control pushes
+//! back on the client. The call ends at the client's deadline. If a message turns out to be
+//! expensive to process, the rest of the call runs on a blocking thread; see
+//! `balsa_http_server::offload`.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -35,15 +36,15 @@ use crate::readiness::ReadinessGate;
 use crate::service::standby;
 use crate::{go_grpc, status};
 
-/// What the admission checks of all services share.
+/// The state and the limits that the admission checks of all gRPC services share.
 #[derive(Clone)]
 pub(crate) struct AdmissionChecks {
     pub gate: ReadinessGate,
     pub authenticator: Arc<Authenticator>,
     pub metrics: Arc<Metrics>,
-    /// The size limit of a message.
+    /// The maximum size of a request message, in bytes.
     pub message_bytes: usize,
-    /// How long a client may take to send one.
+    /// How long a client may take to send one message.
     pub sending_timeout: Duration,
 }
 
@@ -149,7 +150,9 @@ fn reject(rejection: Status, http: StatusCode) -> Response<ResponseBody> {
 #[derive(Default)]
 pub(crate) struct ResponseBody {
     inner: tonic::body::Body,
-    /// The size of the message that the first poll encodes.
+    /// The memory reserved for the response message, in bytes. It serves as an estimate of the work
+    /// of encoding the message, which happens when the body is first polled. Before a large message
+    /// is encoded, the thread's other tasks are moved to another thread.
     unencoded_bytes: u64,
     traffic: Option<Arc<ClientBytes>>,
     deadline: Option<Pin<Box<Sleep>>>,

@@ -11,78 +11,86 @@ use crate::open_files::FileLimit;
 use crate::otlp::Collector;
 use crate::slow::SlowThresholds;
 
-/// Listening sockets.
+/// The sockets that a server listens on.
 #[derive(Debug, Default)]
 pub struct Listeners {
-    /// For clients: gRPC, and also HTTP if `http` is empty.
+    /// The client listeners. They serve gRPC, and also plain HTTP if `http` is empty.
     pub clients: Vec<Listener>,
-    /// For HTTP only. If there are any, `clients` serve only gRPC.
+    /// Listeners that serve only plain HTTP. If there are any, `clients` serve only gRPC.
     pub http: Vec<Listener>,
-    /// For metrics and health checks only.
+    /// Listeners that serve only metrics and health checks.
     pub metrics: Vec<Listener>,
 }
 
 /// The settings of a server. The defaults match etcd's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerConfig {
-    /// The maximum size of a request, in bytes, without [`ServerConfig::MESSAGE_OVERHEAD`].
+    /// The maximum size of a request, in bytes. The gRPC message that carries the request may be
+    /// larger by [`ServerConfig::MESSAGE_OVERHEAD`].
     pub request_bytes: usize,
     /// The maximum number of operations in each branch of a transaction.
     pub txn_ops: u64,
     /// How long a client may take to send a message.
     pub sending_timeout: Duration,
-    /// When a request is logged as slow.
+    /// The durations above which a request is logged as slow.
     pub slow_requests: SlowThresholds,
-    /// The maximum number of client connections, not counting the metrics listeners. `None` allows
-    /// as many as the process's file descriptor limit does, minus what the node needs. At this
-    /// limit, or when the memory budget is used up, a new connection evicts an idle one or waits.
+    /// The maximum number of client connections, not counting those of the metrics listeners.
+    ///
+    /// With `None`, the limit is the process's file descriptor limit minus the descriptors that the
+    /// node needs. When the limit is reached or the memory budget is used up, a new connection
+    /// evicts an idle connection or waits.
     pub connections: Option<usize>,
-    /// The maximum number of concurrent requests per connection, or 0 for no limit. The memory
-    /// limit may lower it.
+    /// The maximum number of concurrent requests per connection, or 0 for no limit. The server uses
+    /// a lower number if its memory limit requires that.
     pub concurrent_streams: u32,
     /// The idle time after which a client is pinged. Zero disables pings.
     pub keepalive_interval: Duration,
     /// How long to wait for a ping ack before closing the connection. Zero disables pings.
     pub keepalive_timeout: Duration,
-    /// The minimum interval between a client's pings while nothing else is sent to it. A client
-    /// that pings more often is disconnected.
+    /// The minimum interval between two pings from a client. A client that pings more often is
+    /// disconnected. The limit applies only while the server is sending no data to that client.
     pub keepalive_min_time: Duration,
-    /// The timeout for a request's headers, and for the first bytes of a new connection. It also
-    /// limits how long a connection or a call waits for a node that is not ready.
+    /// How long a client may take to send a request's headers, or the first bytes of a new
+    /// connection. If the node is not ready, connections and calls also wait at most this long for
+    /// it.
     pub head_timeout: Duration,
-    /// The time without events after which a watch gets a progress notification, if it asked for
-    /// them.
+    /// How long a watch must have no events before it gets a progress notification. This applies
+    /// only to watches that have requested such notifications.
     pub watch_progress_interval: Duration,
     /// How long a shutdown waits for open requests.
     pub drain_timeout: Duration,
-    /// The number of threads that serve clients, at least 1. A memory limit below 128 MiB for each
-    /// thread lowers it.
+    /// The number of threads that serve clients, at least 1. Fewer are started if the memory limit
+    /// is less than 128 MiB per thread.
     pub threads: usize,
-    /// A collector to push all metrics to over OTLP, and the interval.
+    /// The collector to which all metrics are pushed over OTLP, and the interval between pushes.
     pub pushed_metrics: Option<(Collector, Duration)>,
     /// Whether the gRPC services are also served as JSON over HTTP.
     pub has_gateway: bool,
-    /// How the web console is served at `/console`; `None` turns it off. It needs the gateway.
+    /// The mode of the web console at `/console`, or `None` to disable the console. The console
+    /// works only if the JSON gateway is enabled.
     pub console: Option<balsa_console::Mode>,
-    /// The allowed host names of HTTP requests, without ports. Empty allows all.
+    /// The host names that HTTP requests may use, without ports. An empty list allows every host.
     pub allowed_hosts: Vec<String>,
-    /// The allowed CORS origins, such as `http://example.com:8080`. Empty allows all.
+    /// The allowed CORS origins, such as `http://example.com:8080`. An empty list allows every
+    /// origin.
     pub allowed_origins: Vec<String>,
-    /// The keys for JSON Web Tokens. With `None`, logins get simple tokens.
+    /// The keys for JSON Web Tokens. With `None`, logins get etcd's `simple` tokens.
     pub jwt: Option<Jwt>,
-    /// Whether a client certificate's common name identifies the user of gRPC calls without a
-    /// token.
+    /// Whether a gRPC call without a token is authenticated by the client's certificate. The
+    /// certificate's common name is then the user name.
     pub has_cert_users: bool,
-    /// The file to which all permission checks are appended.
+    /// The path of the audit log, which records every permission check.
     pub audit_log: Option<PathBuf>,
 }
 
 impl ServerConfig {
-    /// How many bytes a message may have beyond [`ServerConfig::request_bytes`], so that a slightly
-    /// oversized request gets a specific error.
+    /// How many bytes a message may have beyond [`ServerConfig::request_bytes`].
+    ///
+    /// This margin lets the server decode a slightly oversized request. The client then gets etcd's
+    /// "request is too large" error, and not gRPC's generic error about the message size.
     pub const MESSAGE_OVERHEAD: usize = 512 * 1024;
 
-    /// What the connections need of these options.
+    /// The subset of these settings that applies to HTTP connections.
     pub(crate) fn connection_config(&self) -> balsa_http_server::ConnectionConfig {
         balsa_http_server::ConnectionConfig {
             message_bytes: self.message_bytes(),

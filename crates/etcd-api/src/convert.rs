@@ -1,5 +1,6 @@
-//! Converts the store's responses to etcd's messages. [`balsa_kv_statemachine::codec::requests`] converts
-//! the requests.
+//! Converts the store's responses to etcd's protobuf messages.
+//!
+//! Requests are converted by [`balsa_kv_statemachine::codec::requests`].
 
 use balsa_kv_service::Header;
 use balsa_kv_statemachine::watch::{Event, EventKind};

@@ -1,11 +1,13 @@
-//! `/debug/vars`: those of etcd's variables that do not describe the Go runtime. etcd's `cmdline` is
-//! left out too, since the page needs no login and flags may contain passwords.
+//! The page `/debug/vars`, with the same variables as in etcd except those about the Go runtime.
+//!
+//! The variable `cmdline` is omitted too, because the page needs no login and flags may contain
+//! passwords.
 
 use balsa_raft_core::{NodeId, PeerState, PeerStatus, RoleName, Status};
 use rustix::process::{Resource, getrlimit};
 use serde_json::{Map, Value, json};
 
-/// The page of a member with this status.
+/// Renders `/debug/vars` from the member's Raft status.
 pub(crate) fn render(status: &Status) -> String {
     let variables = json!({
         "file_descriptor_limit": getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),

@@ -6,8 +6,9 @@
 //!   /_etcd/registry/TOKEN/members/ID     NAME=URL,…    put by each initial member
 //! ```
 //!
-//! The initial members are the first to register, ordered by the create revision of their keys. So
-//! all get the same list, even if too many register concurrently.
+//! The first `size` members to register become the initial members. Registrations are ordered by
+//! the create revision of their keys, so every member gets the same list even if too many register
+//! concurrently.
 
 use std::fmt;
 use std::time::Duration;
@@ -26,18 +27,19 @@ use tokio::time::{sleep, timeout};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Request, Response, Status};
 
-/// How often to poll while members are missing.
+/// How often to poll the discovery service until all initial members have registered.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The initial and maximum backoff after all endpoints have failed.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(16);
 
-/// A discovery service, and the cluster to bootstrap through it.
+/// The settings for bootstrapping a new cluster through a discovery service.
 #[derive(Clone, PartialEq, Eq)]
 pub struct DiscoveryService {
     /// The client endpoints of the service. Must not be empty.
     pub endpoints: Vec<PeerAddress>,
-    /// Identifies the new cluster in the service, and becomes its cluster token.
+    /// The name under which the new cluster's members register with the service. It is also used as
+    /// the new cluster's token.
     pub token: String,
     /// The user name and password for the service.
     pub user: Option<(String, String)>,
@@ -57,7 +59,8 @@ impl fmt::Debug for DiscoveryService {
     }
 }
 
-/// Why bootstrapping through a discovery service failed. The messages start like etcd's.
+/// Why bootstrapping through a discovery service failed. Where etcd has the same error, the message
+/// begins with etcd's text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DiscoveryError {
@@ -67,18 +70,20 @@ pub enum DiscoveryError {
     /// The size key does not hold a positive number.
     #[error("discovery: size key is bad: put the number of initial members at {0}")]
     BadSize(String),
-    /// This many other members registered first.
+    /// The cluster already has all its initial members. The value is the number of members that
+    /// registered before this member.
     #[error(
         "discovery: cluster is full: {0} other members have registered with this token. For a new \
-         cluster, use a new token. To join theirs, add this member to it, and start the member \
-         without discovery"
+         cluster, use a new token. To join the existing cluster, add this member to it, and start \
+         the member without discovery"
     )]
     Full(usize),
-    /// The only initial member had already registered before this start.
+    /// This member is the cluster's only initial member, and it already registered when it ran
+    /// earlier. Bootstrapping again would create a second cluster with the same id.
     #[error(
         "discovery: this member has already bootstrapped a cluster with this token, but its data \
-         directory is empty. It would bootstrap a second one with the same id. To join the first, \
-         add the member again. For a new cluster, use a new token"
+         directory is empty. It would bootstrap a second cluster with the same id. To join the \
+         existing cluster, add the member again. For a new cluster, use a new token"
     )]
     BootstrappedBefore,
     /// Two registrations use the same member name.
@@ -88,7 +93,7 @@ pub enum DiscoveryError {
          that key. Or use a new token for all members"
     )]
     DuplicateName {
-        /// The name.
+        /// The duplicate member name.
         name: String,
         /// The key of the other registration.
         key: String,
@@ -99,9 +104,12 @@ pub enum DiscoveryError {
 }
 
 impl DiscoveryService {
-    /// Registers a member and waits for all initial members. Returns the peer URLs that each of the
-    /// others registered. While the service is unavailable, this logs and retries indefinitely. A
-    /// member may register again, as after a restart, unless it is the only initial member.
+    /// Registers this member, waits for all initial members, and returns the peer URLs of each of
+    /// the other members.
+    ///
+    /// While the discovery service is unavailable, this logs the error and retries indefinitely. A
+    /// member may register again, for example after a restart, unless it is the only initial
+    /// member.
     ///
     /// # Errors
     ///
@@ -160,7 +168,7 @@ impl DiscoveryService {
         let size_key = format!("{prefix}/_config/size");
         let size = parse_size(&client.range(&size_key, "").await?, size_key)?;
 
-        // `0` is the character after `/`.
+        // `0` is the character after `/`, so this range covers all keys under `members/`.
         let members = format!("{prefix}/members/");
         let members_end = format!("{prefix}/members0");
         let own_key = format!("{members}{:x}", member_id(peer_urls, &self.token));
@@ -172,7 +180,8 @@ impl DiscoveryService {
             check_name(&registered, name, &own_key)?;
             let (has_own, others) = initial_members(registered, size, &own_key)?;
 
-            // In a larger cluster, the other members reject one that has lost its data directory.
+            // A sole member that is already registered may have lost its data directory. A larger
+            // cluster needs no such check, because the other members would reject this member.
             if has_own && size == 1 && !*has_sent_own {
                 return Err(DiscoveryError::BootstrappedBefore.into());
             }
@@ -281,8 +290,10 @@ fn parse_size(found: &[KeyValue], key: String) -> Result<usize, DiscoveryError> 
     size.filter(|size| *size > 0).ok_or(DiscoveryError::BadSize(key))
 }
 
-/// Rejects a name that was registered earlier with other URLs. Otherwise a member whose URL was
-/// corrected would count as two initial members, one of which never runs.
+/// Rejects a member name that was registered earlier with other URLs.
+///
+/// Without this check, a member that is restarted with a corrected URL would count as two initial
+/// members, one of which never runs.
 fn check_name(registered: &[KeyValue], name: &str, own_key: &str) -> Result<(), DiscoveryError> {
     let prefix = format!("{name}=");
     let same_name = registered.iter().filter(|member| member.value.starts_with(prefix.as_bytes()));
@@ -295,8 +306,10 @@ fn check_name(registered: &[KeyValue], name: &str, own_key: &str) -> Result<(), 
     }
 }
 
-/// Returns whether this member is among the first `size` to register, and the URLs of the others
-/// among them. As in etcd, values not of the form `name=url` are ignored.
+/// Selects the initial members, which are the first `size` members to have registered.
+///
+/// Returns whether this member is an initial member, and the peer URLs of the other initial
+/// members. As in etcd, a registration is ignored if its value does not have the form `name=url`.
 fn initial_members(
     mut registered: Vec<KeyValue>,
     size: usize,

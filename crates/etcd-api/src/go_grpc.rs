@@ -1,6 +1,7 @@
-//! Mimics grpc-go's server, because some clients depend on it: checks request headers in the same
-//! order, and uses the same error codes and messages. Unlike grpc-go, it quotes only the beginning
-//! of a long value.
+//! Mimics the server of grpc-go, because some clients depend on its behavior.
+//!
+//! Request headers are checked in the same order, with the same error codes and messages. Unlike in
+//! grpc-go, an error message quotes only the beginning of a long value.
 
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ pub(crate) struct HeadRejection {
 ///
 /// # Errors
 ///
-/// The first violation.
+/// If a header is invalid. The error describes the first check that failed.
 pub(crate) fn check_head<B>(request: &Request<B>) -> Result<Option<Duration>, HeadRejection> {
     let headers = request.headers();
     let reject =
@@ -63,13 +64,13 @@ pub(crate) fn check_head<B>(request: &Request<B>) -> Result<Option<Duration>, He
     Ok(limit)
 }
 
-/// Returns whether the messages of a call may be compressed with gzip. Removes the header that says
-/// so, since the service gets them decompressed.
+/// Returns whether the messages of a call may be compressed with gzip. Also removes the
+/// `grpc-encoding` header, because the service receives the messages decompressed.
 pub(crate) fn take_gzip_encoding(headers: &mut HeaderMap) -> bool {
     headers.remove(&GRPC_ENCODING).is_some_and(|encoding| encoding == "gzip")
 }
 
-/// `application/grpc`, alone or with a subtype or a parameter.
+/// Whether a content type is `application/grpc`, alone or with a subtype or a parameter.
 fn is_grpc(kind: &str) -> bool {
     kind.strip_prefix(GRPC).is_some_and(|rest| rest.is_empty() || rest.starts_with(['+', ';']))
 }
@@ -95,8 +96,8 @@ fn check_metadata(headers: &HeaderMap) -> Result<(), String> {
     Ok(())
 }
 
-/// The position of the first byte that is not valid base64, with or without padding; `None` if all
-/// are valid.
+/// Returns the position of the first byte that is not valid base64, or `None` if the whole text is
+/// valid. Padding is optional.
 fn not_base64(text: &[u8]) -> Option<usize> {
     let end = if text.len().is_multiple_of(4) {
         text.iter().rposition(|byte| *byte != b'=').map_or(0, |last| last + 1)
@@ -116,7 +117,7 @@ const MAX_TIMEOUT_LENGTH: usize = 9;
 ///
 /// # Errors
 ///
-/// grpc-go's error message.
+/// If the header is malformed. The error is the message that grpc-go returns.
 pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
     if text.len() < 2 {
         return Err(format!("transport: timeout string is too short: {text:?}"));
@@ -149,8 +150,8 @@ static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 static GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
-/// Rewrites the status in a response's headers to grpc-go's code and message. `path` is the
-/// request's path, and `message_bytes` the message size limit.
+/// Replaces the status in a response's headers with the code and message that grpc-go would send.
+/// `path` is the request's path, and `message_bytes` is the size limit for messages.
 pub(crate) fn reword_status(headers: &mut HeaderMap, path: &str, message_bytes: usize) {
     // Successful calls have their status in the trailers, not here.
     if !headers.contains_key(&GRPC_STATUS) {
@@ -161,8 +162,8 @@ pub(crate) fn reword_status(headers: &mut HeaderMap, path: &str, message_bytes: 
     replace_status(headers, &status);
 }
 
-/// Shortens the name in the error `symbol '…' not found` or `file '…' not found`, which tonic's
-/// reflection service quotes in full.
+/// Truncates a long name in the errors `symbol '…' not found` and `file '…' not found`. tonic's
+/// reflection service repeats the whole name from the request in these errors.
 pub(crate) fn shorten_reflection_error(trailers: &mut HeaderMap) {
     if trailers.get(&GRPC_MESSAGE).is_some_and(|message| message.len() > MAX_QUOTED_BYTES)
         && let Some(status) = Status::from_header_map(trailers)
@@ -181,7 +182,7 @@ fn replace_status(headers: &mut HeaderMap, status: &Status) {
     let _ = status.add_header(headers);
 }
 
-/// The status for a path without a method.
+/// The status for a request whose path names no known method.
 pub(crate) fn unknown_method(path: &str) -> Status {
     let name = path.strip_prefix('/').unwrap_or(path);
     let text = match name.rsplit_once('/') {
@@ -199,7 +200,8 @@ pub(crate) fn unknown_service(service: &str) -> Status {
     Status::unimplemented(format!("unknown service {}", excerpt(service)))
 }
 
-/// grpc-go's version of the status, or `None` if it is the same.
+/// Translates one of tonic's statuses to the status that grpc-go would return. Returns `None` if no
+/// translation is needed.
 fn reworded(status: &Status, path: &str, message_bytes: usize) -> Option<Status> {
     let message = status.message();
     match status.code() {

@@ -2,11 +2,11 @@
 //!
 //! [`Server::start`] takes listening sockets and the node's [`Client`]. The server runs on its own
 //! threads, so that client load does not delay Raft messages. It converts requests to the store's
-//! types, validates them as etcd does, and responds with etcd's headers, codes and messages, which
-//! clients depend on. Methods that are not implemented yet return `Unimplemented`.
+//! types and validates them as etcd does. Its responses have etcd's headers, codes and messages,
+//! because clients depend on them. Methods that are not implemented yet return `Unimplemented`.
 //!
-//! [`Server::bind`] is the short form, for one address and the default options. Here it serves
-//! a running `node` from the crate `balsa-node`, and a gRPC client writes a key:
+//! [`Server::bind`] is a shortcut for one address and the default settings. In this example it
+//! serves a running `node` from the crate `balsa-node`, and a gRPC client writes a key:
 //!
 //! ```
 //! use balsa_etcd_api::Server;
@@ -50,7 +50,8 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `startup_probes` | liveness probes before there is a node |
+//! | `startup_probes` | liveness probes while the node is starting |
+//! | `peers` | requests on the peer port: status queries, timeline reports and HTTP pages |
 //! | `recorder` | sampling the load, noticing events, and sharing both with the other members |
 //! | `router` | the service or handler for each path |
 //! | `admission` | the checks that run before a gRPC message is read |
@@ -58,9 +59,12 @@
 //! | `access` | host and origin checks for HTTP requests |
 //! | `gateway` | the gRPC services as JSON over HTTP and WebSockets |
 //! | `pages` | health checks, version, metrics and the console's files |
+//! | `debug_vars` | the page `/debug/vars` |
+//! | `redirect` | redirects from paths such as `//health` to their canonical form |
 //! | `readiness` | holding calls back until the node is ready |
 //! | `messages` | reading requests within the memory budget; encoding streams |
-//! | `options` | the server's listeners and settings |
+//! | `config` | the server's listeners and settings |
+//! | `open_files` | dividing the file descriptors between the node and its clients |
 //! | `auth` | authentication, per-method rules, JWTs, the audit log |
 //! | `metrics` | Prometheus metrics, also pushed over OTLP |
 //! | `otlp` | the OpenTelemetry collector, and tracing |
@@ -129,10 +133,10 @@ use slow::SlowCalls;
 pub use auth::{Jwt, JwtError};
 pub use balsa_console::{Mode as ConsoleMode, is_built as has_console};
 pub use balsa_sockets::listener::Listener;
+pub use config::{Listeners, ServerConfig};
 pub use discovery::{DiscoveryError, DiscoveryService};
 pub use metrics::{Metrics, MetricsLevel};
 // For the fuzzer, and not part of the API.
-pub use config::{Listeners, ServerConfig};
 #[doc(hidden)]
 pub use metrics::push_metrics;
 pub use otlp::{Collector, CollectorAddress, ExportHeaders, Traces};
@@ -145,8 +149,8 @@ pub use {balsa_kv_service as kv_service, balsa_raft_net as raft_net};
 
 /// How often to call [`Metrics::upkeep`].
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// The memory for those connections and their calls, in bytes. Each has its part of the reserve, so
-/// the requests of others leave room for a probe.
+/// The limits of the memory pool for the metrics port, in bytes. Each connection has a guaranteed
+/// quota in this pool, so other clients cannot crowd out a health probe.
 const METRICS_CALLS: Limits =
     Limits { common: 8 << 20, reserve: 8 << 20, share: u64::MAX, minimum: 96 << 10 };
 
@@ -157,7 +161,7 @@ const METRICS_CALLS: Limits =
 #[must_use = "dropping the server stops it"]
 pub struct Server {
     runtime: Handle,
-    /// `None` if the runtime is the caller's.
+    /// The runtime that the server created, or `None` if it runs on the caller's runtime.
     own_runtime: Option<OwnedRuntime>,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -192,8 +196,8 @@ impl Server {
     /// Starts serving at one TCP address, such as `127.0.0.1:2379` or `http://localhost:2379`,
     /// without TLS.
     ///
-    /// The size limits of requests are those of the
-    /// node, and all other [`ServerConfig`] have their defaults.
+    /// The limits on the size of requests are taken from the node. All other settings in
+    /// [`ServerConfig`] have their defaults.
     ///
     /// # Errors
     ///
@@ -210,8 +214,10 @@ impl Server {
         Server::start(listeners, client, metrics, &options)
     }
 
-    /// Starts serving on the listeners. Pass the same `metrics` to the node builder's `observer`,
-    /// so that the console shows the node's elections and syncs, and traces have Raft's spans.
+    /// Starts serving on the listeners.
+    ///
+    /// Pass the same `metrics` to the node builder's `observer`. The console can then show the
+    /// node's elections and log syncs, and traces include Raft's spans.
     ///
     /// Until the node is [ready](Client::wait_until_ready), only probes, metrics and the console's
     /// files are served.
@@ -238,13 +244,15 @@ impl Server {
         Ok(Server { own_runtime: Some(runtime), ..server })
     }
 
-    /// Like [`Server::start`], but serves on the caller's runtime and ignores [`ServerConfig::threads`].
-    /// The runtime needs I/O and timers. Dropping such a server does not stop it: call
-    /// [`Server::shutdown`], or end the runtime.
+    /// Like [`Server::start`], but serves on the caller's runtime and ignores
+    /// [`ServerConfig::threads`].
+    ///
+    /// The runtime must have I/O and timers enabled. Dropping such a server does not stop it: call
+    /// [`Server::shutdown`], or shut down the runtime.
     ///
     /// # Errors
     ///
-    /// [`ServeError::AuditLog`] if that file cannot be opened, or [`ServeError::Socket`] if a
+    /// [`ServeError::AuditLog`] if the audit log cannot be opened, or [`ServeError::Socket`] if a
     /// listener cannot be registered with the runtime.
     pub fn start_on(
         runtime: &Handle,
@@ -287,20 +295,23 @@ impl Server {
             server.spawn(files.follow_node(backend.clone(), Arc::clone(&for_clients.table)));
         }
 
-        // Separate limits, so that probes and scrapes succeed whatever clients hold. Nobody there is
-        // a user, so no open request protects a connection.
+        // The metrics port has its own limits, so that probes and scrapes succeed even if clients
+        // have used up theirs. Nobody is authenticated on this port, so any of its connections may
+        // be evicted, even during a request.
         let pools = Pools { calls: Pool::new(METRICS_CALLS), ..backend.pools().clone() };
         let connections = files.metrics_connections();
         let for_metrics = server.add_port(connections, connections, pools, || true);
 
-        // gRPC needs HTTP/2. A reverse proxy would otherwise lend its certificate to any request.
+        // Serve gRPC only over HTTP/2. Otherwise any HTTP/1 request that a reverse proxy forwards
+        // could act as the user in the proxy's client certificate.
         let (http1, http2) = if listeners.http.is_empty() {
             (routers.http.clone(), routers.all)
         } else {
             (routers.nothing, routers.grpc)
         };
 
-        // While HTTP/2 is withheld, probes and browsers must not choose it.
+        // HTTP/2 handshakes are delayed until the node is ready. Until then, TLS negotiation must
+        // prefer HTTP/1, so that probes and browsers still get a response.
         let (set_ready, ready) = watch::channel(false);
         let prefer_http1 = |listener: Listener| listener.prefer_http1_unless(ready.clone());
         let with_grpc = listeners.clients.into_iter().map(prefer_http1).collect();
@@ -342,13 +353,14 @@ impl Server {
         Ok(server)
     }
 
-    /// The listen addresses: client, then HTTP, then metrics, each in the given order.
+    /// The addresses of the client, HTTP and metrics listeners, in that order. Each of the three
+    /// groups keeps the order that it had in [`Listeners`].
     pub fn addresses(&self) -> &[ListenAddress] {
         &self.addresses
     }
 
-    /// Ends all watches, stops accepting connections, and waits up to [`ServerConfig::drain_timeout`]
-    /// for open requests. Then closes the remaining connections.
+    /// Ends all watches, stops accepting connections, and waits up to
+    /// [`ServerConfig::drain_timeout`] for open requests. Then closes the remaining connections.
     pub async fn shutdown(self) {
         self.health.set_service_status("", ServingStatus::NotServing).await;
         self.stop.cancel();
@@ -366,7 +378,8 @@ impl Server {
         }
     }
 
-    /// Creates the limits for the connections of a port, which are charged to `pools`.
+    /// Creates the connection table and the backlog for a port. The port's connections take their
+    /// memory from `pools`.
     fn add_port(
         &self,
         max_connections: usize,
@@ -409,8 +422,11 @@ impl Server {
     }
 }
 
-/// Keeps `ready` true while the node can serve clients, and reports the node's end to gRPC's health
-/// service. Like every service, that one is silent until the node is ready.
+/// Updates `ready` to show whether the node can serve clients. When the node stops, this also
+/// updates the gRPC health service.
+///
+/// The health service needs no update at startup: like every other service, it does not respond
+/// until the node is ready.
 async fn follow_node(backend: Backend, ready: watch::Sender<bool>, health: HealthReporter) {
     let mut cluster = backend.cluster().replica().health();
     let mut is_running = backend.wait_until_ready().await.is_ok();
@@ -429,7 +445,8 @@ async fn follow_node(backend: Backend, ready: watch::Sender<bool>, health: Healt
 async fn run_metrics_upkeep(metrics: Arc<Metrics>, backend: Backend) {
     loop {
         tokio::time::sleep(METRICS_UPKEEP_INTERVAL).await;
-        // This takes longer the more clients there are, so no connection must wait for it.
+        // Use a blocking thread, because the upkeep takes longer with more clients and must not
+        // delay any connection.
         let metrics = Arc::clone(&metrics);
         let backend = backend.clone();
         let _ = tokio::task::spawn_blocking(move || metrics.upkeep(&backend)).await;

@@ -1,8 +1,10 @@
-//! The bodies of calls: requests are read within the memory budget and the time limits, and streams
-//! of responses are encoded without keeping a buffer.
+//! Reads and writes the messages of gRPC calls.
+//!
+//! Requests are read within the memory budget and the time limits. Response streams are encoded
+//! without keeping a buffer between messages.
 //!
 //! Compressed requests are decompressed here and not by tonic, so that every limit applies to their
-//! real size. Responses are never compressed, which gRPC leaves to the server.
+//! decompressed size. Responses are never compressed; gRPC does not require it.
 
 use std::io::{ErrorKind, Read as _};
 use std::pin::Pin;
@@ -29,41 +31,48 @@ use tonic::{Response, Status};
 use crate::metrics::ClientBytes;
 use crate::status;
 
-/// A gRPC message starts with a flag and its length.
+/// The size of the prefix of a gRPC message: a compression flag and the message's length.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
 /// The flag of a compressed message.
 const COMPRESSED: u8 = 1;
 
-/// Decompressing a byte is counted as this many times the work of copying it.
+/// Roughly how many times more CPU time it takes to decompress a byte than to copy it.
 const GZIP_COST: u64 = 8;
 
-/// A message that is more than this many times as large after decompression is expensive: the
-/// client has paid for only a part of the work on it.
+/// The largest compression ratio at which a message is still processed on the connection's thread.
+///
+/// With a higher ratio, a client could cause much work by sending few bytes. For example, a message
+/// of 1 KiB that decompresses to more than 4 KiB is processed on a blocking thread.
 const MAX_CHEAP_EXPANSION: usize = 4;
 
-/// The memory for each decoded comparison or step of a transaction, in bytes. Its encoding may have
-/// only two.
+/// The memory that one comparison or operation of a transaction takes after decoding, in bytes. On
+/// the wire, the same item may take as little as two bytes.
 pub(crate) const STEP_BYTES: u64 = 384;
 
-/// A message with more fields than this is expensive. A step of a transaction counts as two.
+/// A message with more fields than this is processed on a blocking thread. Each operation of a
+/// transaction counts as two fields.
 const MAX_CHEAP_FIELDS: usize = 1400;
 
-/// The field of a step that holds a nested transaction, and of a transaction's comparisons.
+/// Protobuf field numbers: `NESTED` is the nested transaction in a `RequestOp`, and `COMPARE` is
+/// the list of comparisons in a `TxnRequest`.
 const NESTED: u32 = 4;
 const COMPARE: u32 = 1;
 
-/// Small messages of a stream are sent together, up to this many bytes.
+/// The maximum size of a batch of small stream messages that are sent together.
 const BATCH_BYTES: usize = 32 << 10;
 
-/// Passes the gRPC messages of a request on one at a time, each once there is memory for it.
+/// Passes the gRPC messages of a request to the service one at a time. Each message waits until
+/// memory has been reserved for it.
 pub(crate) struct RequestReader {
     pub incoming: BodyReader,
-    /// What has been received and not passed on.
+    /// The bytes that have been received but not yet passed to the service.
     pub buffer: Bytes,
-    /// The service rejects a longer message by its prefix.
+    /// The maximum size of a message. No memory is reserved for a longer message, because the
+    /// service rejects it as soon as it sees the length prefix.
     pub message_bytes: usize,
-    /// How many more bytes an anonymous caller may send.
+    /// How many more bytes the caller may send if it is anonymous. `None` if this limit does not
+    /// apply to the call.
     pub anonymous_bytes: Option<usize>,
     /// Whether messages may be compressed.
     pub is_gzip: bool,
@@ -72,7 +81,7 @@ pub(crate) struct RequestReader {
 }
 
 impl RequestReader {
-    /// The body for the service.
+    /// Converts the reader into the request body that the gRPC service reads.
     pub(crate) fn into_body(self) -> Body {
         Body::from_stream(stream::try_unfold(self, async |mut requests| {
             let message = requests.next().await?;
@@ -80,7 +89,8 @@ impl RequestReader {
         }))
     }
 
-    /// The next message with its prefix, or what is left at the end of the body.
+    /// Returns the next message, including its gRPC prefix. If the body ends before a whole message
+    /// has arrived, returns the remaining bytes, which may be empty.
     async fn next(&mut self) -> Result<Bytes, Status> {
         self.fill(PREFIX_BYTES).await?;
 
@@ -94,7 +104,8 @@ impl RequestReader {
             *left = left.checked_sub(length).ok_or_else(status::too_large_without_user)?;
         }
 
-        // The message and one copy exist at a time: while it is decoded, and in the log entry.
+        // Reserve twice the length, because the message is copied when it is decoded, and again
+        // into the log entry. At most two copies exist at a time.
         let call = Arc::clone(&self.incoming.call);
         let bytes = 2 * length as u64;
         if bytes > SMALL_BYTES {
@@ -137,19 +148,22 @@ impl RequestReader {
         Ok(message)
     }
 
-    /// Decompresses a message with its prefix. No byte is produced before there is memory for it.
+    /// Decompresses a message. The argument and the result both include the gRPC prefix. Memory is
+    /// reserved before any output is produced.
     async fn decompress(&mut self, message: Bytes) -> Result<Bytes, Status> {
         let compressed = message.slice(PREFIX_BYTES.min(message.len())..);
         if !message[1..].starts_with(&(compressed.len() as u32).to_be_bytes()) {
-            // It is too long or cut off, which the service reports.
+            // The message is too long or truncated. Pass it on, so that the service reports the
+            // error.
             return Ok([&[0], &message[1..]].concat().into());
         }
 
         let allowance = self.anonymous_bytes.map(|left| left + compressed.len());
         let limit = self.message_bytes.min(allowance.unwrap_or(usize::MAX));
 
-        // gzip ends with the original size. That is only a hint: it may be a lie, or cover only the
-        // last of several parts.
+        // A gzip stream ends with its uncompressed size. That size is only a hint: the client may
+        // lie, or the stream may have several parts, of which the size covers only the last. So try
+        // the hint first, and then the limit.
         let hint = compressed.last_chunk().map_or(0, |size| u32::from_le_bytes(*size) as usize);
         for capacity in [hint, limit].into_iter().filter(|capacity| *capacity <= limit) {
             let bytes = capacity.max(compressed.len()) as u64;
@@ -159,7 +173,7 @@ impl RequestReader {
                 && capacity <= MAX_CHEAP_EXPANSION * compressed.len();
 
             let decompressed = if is_cheap {
-                // Even for a tiny message, setting up the decoder is a turn's work.
+                // Yield first, because setting up the decoder is expensive even for a tiny message.
                 let_others_run().await;
                 gunzip(&compressed, capacity)
             } else {
@@ -187,7 +201,7 @@ impl RequestReader {
     /// Reads until the buffer has this many bytes, or the body has ended.
     async fn fill(&mut self, length: usize) -> Result<(), Status> {
         if self.buffer.is_empty() {
-            // Even an empty slice keeps its allocation.
+            // Drop the empty buffer, which would otherwise keep its allocation alive.
             self.buffer = Bytes::new();
             self.buffer = self
                 .incoming
@@ -212,8 +226,8 @@ impl RequestReader {
     }
 }
 
-/// Decompresses a message and adds its prefix. Returns `None` as soon as it exceeds `capacity`
-/// bytes. The errors begin like grpc-go's.
+/// Decompresses a message, and prepends the gRPC prefix. Returns `None` as soon as the output
+/// exceeds `capacity` bytes. Error messages begin with the same text as in grpc-go.
 fn gunzip(compressed: &[u8], capacity: usize) -> Result<Option<Bytes>, Status> {
     let mut decoder = MultiGzDecoder::new(compressed);
     let step = match decoder.header() {
@@ -236,8 +250,10 @@ fn gunzip(compressed: &[u8], capacity: usize) -> Result<Option<Bytes>, Status> {
     Ok((length <= capacity).then(|| message.into()))
 }
 
-/// Whether a message has more than [`MAX_CHEAP_FIELDS`], including those of a transaction's steps
-/// and nested transactions. This looks no further, since even counting a million is expensive.
+/// Whether a message has more than [`MAX_CHEAP_FIELDS`] fields.
+///
+/// For a transaction, the fields of its operations and nested transactions count too. Counting
+/// stops at the limit, because even counting a million fields is expensive.
 fn has_many_fields(message: &[u8], is_txn: bool) -> bool {
     if !is_txn {
         return fields(message).nth(MAX_CHEAP_FIELDS).is_some();
@@ -264,9 +280,10 @@ fn has_many_fields(message: &[u8], is_txn: bool) -> bool {
     false
 }
 
-/// The number of comparisons and steps in an encoded transaction, as far as it is valid.
+/// Counts the comparisons and operations in an encoded transaction, up to the first invalid field.
 fn txn_items(txn: &[u8], depth: u32) -> u64 {
-    /// The decoder rejects a message that is nested more deeply.
+    /// The maximum nesting depth that is counted. The protobuf decoder rejects a deeper transaction
+    /// anyway.
     const MAX_DEPTH: u32 = 50;
     const _: () = assert!(MAX_TXN_DEPTH < MAX_DEPTH, "every valid transaction is counted");
 
@@ -277,7 +294,8 @@ fn txn_items(txn: &[u8], depth: u32) -> u64 {
     if depth > MAX_DEPTH { 0 } else { fields(txn).map(item).sum() }
 }
 
-/// The numbers and contents of a message's length-delimited fields.
+/// Iterates over the length-delimited fields of a protobuf message, yielding each field's number
+/// and content.
 fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         while !message.is_empty() {
@@ -294,8 +312,9 @@ fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
 
 /// Responds with a stream of messages that may be large.
 ///
-/// tonic would keep a buffer as large as the largest message for as long as the stream is open. So
-/// it gets an empty stream, and [`take_stream`] replaces its body.
+/// tonic would keep a buffer as large as the largest message for as long as the stream is open. To
+/// avoid that, tonic is given an empty stream, and [`take_stream`] later replaces the response's
+/// body with the real one.
 pub(crate) fn stream_response<M: Message + 'static>(
     messages: impl Stream<Item = Result<M, Status>> + Send + 'static,
 ) -> Response<BoxStream<M>> {
@@ -303,8 +322,11 @@ pub(crate) fn stream_response<M: Message + 'static>(
     with_body(stream::empty().boxed(), tonic::body::Body::new(body))
 }
 
-/// Responds with one message, which the caller encodes in `parts`, including its prefix. An error
-/// ends the call in the middle of the message, which no client mistakes for a complete one.
+/// Responds with a single message that is sent in several pieces. `parts` must yield the encoded
+/// message, starting with its gRPC prefix.
+///
+/// If `parts` yields an error, the call ends in the middle of the message. A client cannot mistake
+/// that for a complete response.
 pub(crate) fn response_in_parts<M: Default>(
     parts: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
 ) -> Response<M> {
@@ -318,7 +340,8 @@ fn with_body<T>(placeholder: T, body: tonic::body::Body) -> Response<T> {
     response
 }
 
-/// Puts the body of a [`stream_response`] or a [`response_in_parts`] in its place.
+/// Replaces the placeholder body of a [`stream_response`] or a [`response_in_parts`] with the real
+/// body. Does nothing to other responses.
 pub(crate) fn take_stream(response: &mut http::Response<tonic::body::Body>) {
     if let Some(StreamBody(body)) = response.extensions_mut().remove() {
         std::mem::swap(response.body_mut(), &mut lock(&body));
@@ -329,9 +352,9 @@ pub(crate) fn take_stream(response: &mut http::Response<tonic::body::Body>) {
 struct StreamBody(Arc<Mutex<tonic::body::Body>>);
 
 struct MessageStreamBody<M> {
-    /// `None` once the stream has ended.
+    /// The messages to send, or `None` once the stream has ended.
     messages: Option<BoxStream<M>>,
-    /// How it has ended, until that is sent.
+    /// The final status of the stream, kept until it is sent in the trailers.
     status: Option<Status>,
 }
 
@@ -370,7 +393,7 @@ impl<M: Message> http_body::Body for MessageStreamBody<M> {
     }
 }
 
-/// The body of a [`response_in_parts`]; `None` once it has ended.
+/// The body of a [`response_in_parts`]. It holds `None` once the stream of parts has ended.
 struct PartsBody(Option<BoxStream<Bytes>>);
 
 impl http_body::Body for PartsBody {

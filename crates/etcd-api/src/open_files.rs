@@ -1,8 +1,9 @@
 //! Divides the process's file descriptors between the node and its clients.
 //!
-//! A node that cannot open a file must stop, so clients get only what it leaves. That depends on the
-//! size of its state. If the limit is low, the node's files are therefore counted, and it keeps
-//! room for as many again.
+//! A node must stop if it cannot open a file, so client connections get only the descriptors that
+//! the node does not need. The node's need grows with the size of its state. If the process's
+//! descriptor limit is low, this module periodically counts the node's open files. It sets aside
+//! twice that number, so that the node has room to grow.
 
 use std::fs;
 use std::sync::Arc;
@@ -14,18 +15,21 @@ use balsa_raft_net::Lane;
 use balsa_raft_runtime::raft_storage::STATE_OPEN_FILES;
 use balsa_sockets::listener::{max_peer_handshakes, open_files_limit};
 
-/// The most files that a node needs: those of the state, as many for a state that replaces it, and as
-/// many for the log and the snapshots.
+/// The maximum number of files that a node keeps open. One third is for the current state, one
+/// third for a second state while it is being installed, and one third for the log and the
+/// snapshots.
 const MAX_NODE_FILES: usize = 3 * STATE_OPEN_FILES;
-/// How many more files even a small node can open between two counts.
+/// The minimum number of spare descriptors that are set aside for the node. Even a node with little
+/// data may open this many files between two counts of its open files.
 const MIN_GROWTH: usize = 48;
-/// For listeners, and for the connections between voters.
+/// The descriptors set aside for listeners and for the connections between voters.
 const NODE_SOCKETS: usize = 32;
-/// For each read replica: its lanes in both directions.
+/// The descriptors set aside for each read replica. Two nodes have one connection per [`Lane`] in
+/// each direction.
 const REPLICA_SOCKETS: usize = 2 * Lane::ALL.len();
 const COUNT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The limit of open files, and its shares.
+/// The process's limit on open files, from which the limits on connections are derived.
 #[derive(Clone, Copy)]
 pub(crate) struct FileLimit(usize);
 
@@ -34,28 +38,34 @@ impl FileLimit {
         FileLimit(open_files_limit())
     }
 
-    /// How many client connections may wait for room.
+    /// How many accepted client connections may wait to be admitted.
     pub(crate) fn backlog(self) -> usize {
         (self.0 / 64).min(1024)
     }
 
-    /// How many connections the metrics port serves, and how many more may wait.
+    /// The maximum number of connections on the metrics port. The same number may also wait in the
+    /// port's backlog.
     pub(crate) fn metrics_connections(self) -> usize {
         (self.0 / 128).clamp(4, 64)
     }
 
-    /// How many HTTP/1 connections may have a second descriptor. They also work without.
+    /// The number of descriptors set aside for duplicates of HTTP/1 sockets. The server polls such
+    /// a duplicate to detect that the client has hung up.
     pub(crate) fn duplicated_sockets(self) -> usize {
         self.0.saturating_sub(MAX_NODE_FILES) / 8
     }
 
-    /// How many client connections fit if the node's files are not counted.
+    /// The default limit on client connections. If the descriptor limit is low,
+    /// [`FileLimit::follow_node`] replaces it with a limit based on the node's actual open files.
     pub(crate) fn connections(self) -> usize {
         self.connections_beside(MAX_NODE_FILES.min(self.0 / 2))
     }
 
-    /// Keeps the limit of a table in line with the node's files. Returns if that is not worth the
-    /// time, which grows with the number of connections.
+    /// Periodically counts the node's open files, and adjusts the table's connection limit to
+    /// match.
+    ///
+    /// Returns immediately if the process's descriptor limit is high. Counting would then gain few
+    /// connections, and it would be slow because it visits every open descriptor.
     pub(crate) async fn follow_node(self, backend: Backend, table: Arc<ConnectionTable>) {
         if self.0 > 8 * MAX_NODE_FILES {
             return;
@@ -72,7 +82,10 @@ impl FileLimit {
         }
     }
 
-    /// The clients keep a quarter in any case: a node that serves nobody is of no use either.
+    /// How many client connections fit if the node needs `node_files` descriptors.
+    ///
+    /// Clients always get at least a quarter of the limit, because a node that serves nobody is
+    /// useless.
     fn connections_beside(self, node_files: usize) -> usize {
         // A backlog holds up to twice as many sockets as may wait.
         let waiting = 2 * (self.backlog() + self.metrics_connections() + max_peer_handshakes());
@@ -81,7 +94,8 @@ impl FileLimit {
     }
 }
 
-/// The descriptors that are not sockets, so that no flood adds to them. `None` without `/proc`.
+/// Counts the open descriptors that are not sockets, so that a flood of connections does not affect
+/// the result. Returns `None` if `/proc` is not available.
 fn count_files() -> Option<usize> {
     let descriptors = fs::read_dir("/proc/self/fd").ok()?;
     let targets = descriptors.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());

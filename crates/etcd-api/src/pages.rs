@@ -1,5 +1,7 @@
-//! The HTTP endpoints for health checks, version and metrics, whose paths, bodies and codes match
-//! etcd's, the pages of the peer port, and the files of the web console.
+//! The plain HTTP endpoints: health checks, version, metrics, the web console's files, and the
+//! pages of the peer port.
+//!
+//! The paths, bodies and status codes of the health, version and metrics endpoints match etcd's.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,11 +36,12 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const PROMETHEUS: HeaderValue =
     HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
-/// A connection with more open requests gets no further page. This is the limit of Go's HTTP/2
-/// server.
+/// A request for a page is rejected if its connection has more open requests than this. Go's HTTP/2
+/// server has the same limit.
 const MAX_OPEN_REQUESTS: u64 = 250;
 
-/// An address may request as many pages in a turn as an HTTP/2 connection may start calls.
+/// How many requests for HTTP pages from one IP address may compete for the CPU at a time. The
+/// value matches the number of calls that an HTTP/2 connection may start before it yields.
 const PAGES_PER_TURN: usize = balsa_http_server::TURN_STREAMS;
 
 /// The state shared by the handlers.
@@ -46,9 +49,10 @@ const PAGES_PER_TURN: usize = balsa_http_server::TURN_STREAMS;
 pub(crate) struct PageState {
     backend: Backend,
     metrics: Arc<Metrics>,
-    /// The metrics page as it was last rendered, and when that began. Locked while it is rendered.
+    /// The most recently rendered metrics page, and the time at which its rendering began. The lock
+    /// is held while a page is being rendered.
     rendered: Arc<Mutex<(Instant, Bytes)>>,
-    /// Its size, or an estimate.
+    /// The size of the last metrics page, or an estimate before the first rendering.
     rendered_bytes: Arc<AtomicU64>,
 }
 
@@ -58,8 +62,8 @@ impl PageState {
         PageState { backend, metrics, rendered, rendered_bytes: Arc::new((256 << 10).into()) }
     }
 
-    /// Renders the metrics on another thread. All requests that arrive meanwhile share the next
-    /// rendering.
+    /// Renders the metrics page on a blocking thread. Requests that arrive while a rendering is in
+    /// progress wait for it to end, and then share a single new rendering.
     async fn render(&self) -> Bytes {
         let arrived = Instant::now();
         let mut rendered = Arc::clone(&self.rendered).lock_owned().await;
@@ -73,17 +77,20 @@ impl PageState {
             pages.rendered_bytes.store(rendered.1.len() as u64, Ordering::Relaxed);
             rendered.1.clone()
         };
-        // It is cancelled only if the server stops.
+        // The task is cancelled only if the server stops.
         tokio::task::spawn_blocking(render).await.unwrap_or_default()
     }
 
-    /// Fails with what the node waits for, unless it is ready.
+    /// Fails if the node is not ready, with a message that says what the node is waiting for.
     fn check_ready(&self) -> Result<(), String> {
         self.backend.check_ready().map_err(|reason| status::not_ready(reason).message().to_owned())
     }
 
-    /// Fails if clients should avoid this member. A linearizable read of one key would show neither
-    /// damage nor a hung disk.
+    /// Fails if the member's data is damaged, its disk hangs, or it is a lagging read replica.
+    /// Clients should avoid such a member.
+    ///
+    /// This check is needed because a test read of one key can succeed despite damaged data or a
+    /// hung disk.
     fn check_condition(&self) -> Result<(), String> {
         let reason = match self.backend.cluster().replica().diagnosis().condition {
             Condition::Serving => return Ok(()),
@@ -94,8 +101,10 @@ impl PageState {
         Err(reason.to_owned())
     }
 
-    /// The raised alarms that this member knows of. Before it is ready, they may have been cleared
-    /// long ago, and must not fail a liveness probe.
+    /// The active alarms that this member knows of.
+    ///
+    /// Returns no alarms until the member is ready. A member that is still catching up may see
+    /// alarms that were cleared long ago, and such alarms must not fail a liveness probe.
     async fn alarms(&self) -> Vec<Alarm> {
         if self.backend.check_ready().is_err() {
             return Vec::new();
@@ -107,7 +116,8 @@ impl PageState {
 /// The query parameters, in order.
 type Parameters = Query<Vec<(Parameter, String)>>;
 
-/// The name of a query parameter. A query may have 30,000, so they are not copied into strings.
+/// The name of a query parameter. This is an enum to avoid allocating a string per name, because a
+/// query may have 30,000 parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(field_identifier, rename_all = "lowercase")]
 pub(crate) enum Parameter {
@@ -118,7 +128,7 @@ pub(crate) enum Parameter {
     Unknown,
 }
 
-/// All endpoints.
+/// Builds the routes for all plain HTTP endpoints.
 pub(crate) fn router(pages: PageState) -> Router {
     Router::new()
         .route("/version", any(version))
@@ -152,8 +162,10 @@ pub(crate) fn console_router(mode: balsa_console::Mode, has_gateway: bool) -> Ro
     paths.iter().fold(Router::new(), |router, path| router.route(path, serve.clone()))
 }
 
-/// Makes the requests for these pages take turns by address. They need no user, and the checks of a
-/// flood would otherwise all become runnable at once, ahead of everybody's calls.
+/// Schedules the requests for these pages fairly between client IP addresses.
+///
+/// The pages need no authentication, so anyone can flood them. Without fair scheduling, all
+/// requests of such a flood would run at once, and delay every other client's calls.
 pub(crate) fn in_turns(pages: Router) -> Router {
     pages.route_layer(from_fn_with_state(Arc::new(Turns::new(PAGES_PER_TURN)), take_turns))
 }
@@ -174,8 +186,8 @@ async fn take_turns(
     turns.run(address, page.run(request)).await
 }
 
-/// The redirect to the console, if a browser has sent this request for `/`. Other clients must get
-/// the same response as from etcd.
+/// Returns a redirect to the console if this request for `/` comes from a browser. Other clients
+/// must get the same response as from etcd.
 pub(crate) fn redirect_browser<B>(request: &Request<B>) -> Option<Response<Body>> {
     let accepted = request.headers().get(header::ACCEPT)?;
     // Java's default is `text/html, image/gif, …`, so HTML alone is no sign of a browser.
@@ -184,7 +196,8 @@ pub(crate) fn redirect_browser<B>(request: &Request<B>) -> Option<Response<Body>
     (is_browser && request.method() == Method::GET).then(|| redirect().map(Body::from))
 }
 
-/// The pages of the peer port. Clients such as Patroni read them to find the client URLs.
+/// Serves the HTTP pages of the peer port. Clients such as Patroni read them to find the client
+/// URLs.
 pub(crate) fn peer_page(backend: &Backend, path: &str) -> Option<Page> {
     let json = Response::builder().header(header::CONTENT_TYPE, JSON);
 
@@ -205,7 +218,8 @@ pub(crate) fn peer_page(backend: &Backend, path: &str) -> Option<Page> {
     Some(page.expect("the headers are valid"))
 }
 
-/// A member with etcd's fields in etcd's order. As there, empty fields are left out.
+/// Formats a member as JSON, with the same fields in the same order as etcd. Empty fields are
+/// omitted, as in etcd.
 fn member_json(member: MemberStatus) -> String {
     let MemberStatus { id, name, peer_urls, client_urls, is_learner, .. } = member;
     let fields = [
@@ -340,7 +354,8 @@ async fn check_health(
         }
         pages.check_ready()?;
         pages.check_condition()?;
-        // Liveness probes are serializable, and must pass.
+        // Only the linearizable check fails on a standby. Liveness probes use the serializable
+        // check, and must pass.
         if pages.backend.maintenance().is_standby() {
             return Err("STANDBY".to_owned());
         }
@@ -352,14 +367,18 @@ async fn check_health(
     read.map_err(|error| format!("RANGE ERROR:{}", status::message(&error)))
 }
 
-/// Looks up one key. Unlike a scan, that needs no thread, so it does not queue behind other reads.
+/// Reads a single key as a health check. Unlike a scan, a point lookup needs no reader thread, so
+/// it does not queue behind other reads.
 pub(crate) async fn read_one_key(pages: &PageState, consistency: Consistency) -> Result<(), Error> {
     let request = RangeRequest { keys_only: true, ..RangeRequest::new(KeyRange::single("health")) };
     pages.backend.client().range(request, consistency).await.map(|_| ())
 }
 
-/// One check of `/livez` (whether to restart the node) or `/readyz` (whether to send clients to
-/// it). Each check also has its own subpath.
+/// One of the checks that make up `/livez` and `/readyz`. Each check can also be requested alone,
+/// at a subpath.
+///
+/// Kubernetes restarts a node that fails `/livez`, and sends no clients to a node that fails
+/// `/readyz`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum HealthCheck {
     /// The alarm CORRUPT is not raised.
@@ -439,7 +458,9 @@ async fn run_checks(
     for check in checks.iter().filter(|check| !excluded.contains(check.name())) {
         let name = check.name();
         let result = match pages.check_ready() {
-            // No client must be sent here, but an alert on corruption must not fire either.
+            // Until the node is ready, the checks of `/readyz` fail, so that no client is sent
+            // here. The corruption check is exempt, because its failure would trigger a false
+            // alert.
             Err(reason) if probe == READY.0 && *check != HealthCheck::DataCorruption => Err(reason),
             _ => check.run(pages).await,
         };

@@ -1,4 +1,5 @@
-//! What this server tells the other members, and the clients of its peer port.
+//! Responds to requests on the peer port: status queries and timeline reports from other members,
+//! and HTTP pages.
 
 use std::sync::Arc;
 

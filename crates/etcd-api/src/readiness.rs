@@ -1,12 +1,13 @@
 //! Keeps clients away from a node that is not ready (docs/adr/0007-readiness.md).
 //!
-//! Such a node may have an older state than it has shown before, including older users. Failing
-//! its calls is not enough, since most clients choose another endpoint only if this one is silent.
+//! Until it is ready, a node may have older data than it served before its restart, including
+//! outdated users and roles. Rejecting calls is not enough to send clients elsewhere, because most
+//! clients switch endpoints only when an endpoint does not respond at all.
 //!
 //! | A client sends | Until the node is ready |
 //! |---|---|
 //! | the HTTP/2 preface, on a port with gRPC | no handshake; see `balsa_http_server` |
-//! | a call of etcd's API on any other connection | the call waits, before its caller is identified |
+//! | a call of etcd's API on any other connection | the call waits; authentication happens afterwards |
 //! | a call of Balsa's `Monitor`, as the console does | an error that says what the node waits for |
 //! | a probe, or a request for metrics or a file | the usual response; see `pages` |
 
@@ -23,7 +24,8 @@ use crate::status;
 #[derive(Clone)]
 pub(crate) struct ReadinessGate {
     pub backend: Backend,
-    /// How long a call may wait. It bounds the calls whose clients have left unnoticed.
+    /// How long a call may wait for the node. Without this limit, the calls of clients that have
+    /// silently disconnected would pile up.
     pub timeout: Duration,
     /// Cancelled when the server stops.
     pub stop: CancellationToken,

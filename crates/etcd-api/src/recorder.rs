@@ -1,8 +1,8 @@
 //! Fills the [timeline](crate::timeline), and shares it with the other members.
 //!
-//! The recorder adds no work to requests. It samples the counters that the metrics keep anyway, and
-//! compares the members, alarms and connections with those of the previous sample. A member without
-//! new records sends nothing.
+//! The recorder adds no work to requests. It measures the load by sampling the counters that the
+//! metrics keep anyway. It detects events by comparing the current members, alarms and peer
+//! connections with the previous ones. A member that has no new records sends nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,10 +21,11 @@ use prost::Message;
 use crate::metrics::Metrics;
 use crate::timeline::{SAMPLE_MS, Timeline, event};
 
-/// How long another member may take to reply to a report.
+/// How long another member may take to acknowledge the timeline records that are sent to it.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the task that records.
+/// Returns a future that samples the load, records events, and exchanges both with the other
+/// members.
 pub(crate) fn start(backend: Backend, metrics: Arc<Metrics>) -> impl Future<Output = ()> {
     let timeline = metrics.timeline();
     timeline.set_member(backend.header().member, "");
@@ -32,7 +33,7 @@ pub(crate) fn start(backend: Backend, metrics: Arc<Metrics>) -> impl Future<Outp
         timeline.record_event(event(Kind::EntriesLost, None, &lost.to_string()));
     }
 
-    // Two loops, so that a member that does not reply delays no sample.
+    // Run two separate loops, so that an unresponsive member cannot delay the sampling.
     async move {
         tokio::join!(sample_load(&metrics), follow_cluster(&backend, metrics.timeline()));
     }
@@ -50,7 +51,8 @@ async fn sample_load(metrics: &Metrics) {
 
 /// Records how the cluster changes, and sends all new records to the other members.
 async fn follow_cluster(backend: &Backend, timeline: &Timeline) {
-    // What a member replays or catches up with did not happen now.
+    // Wait until the node is ready. The changes that it applies while it replays its log or catches
+    // up happened earlier, and must not be recorded as new events.
     if backend.wait_until_ready().await.is_err() {
         return;
     }
@@ -89,7 +91,7 @@ async fn follow_cluster(backend: &Backend, timeline: &Timeline) {
 /// A histogram, as [`LatencyHistogram::read`](crate::metrics::LatencyHistogram::read) returns it.
 type Buckets = Vec<(u64, u64)>;
 
-/// What this member has done since it started.
+/// The totals of this member's requests, log syncs and client traffic since it started.
 #[derive(Default)]
 struct Counters {
     reads: Buckets,
@@ -145,7 +147,8 @@ fn total(buckets: &Buckets) -> u64 {
     buckets.iter().map(|(_, count)| count).sum()
 }
 
-/// The upper bound of the bucket with this percentile, or 0 if all buckets are empty.
+/// Returns the upper bound of the bucket that contains the given percentile, or 0 if all buckets
+/// are empty.
 fn percentile_us(buckets: &Buckets, percent: u64) -> u32 {
     let rank = (total(buckets) * percent).div_ceil(100).max(1);
     let mut seen = 0;
@@ -207,19 +210,19 @@ impl ClusterState {
     }
 }
 
-/// What this member has exchanged with another one.
+/// The state of the timeline exchange with one other member.
 #[derive(Default)]
 struct Peer {
-    /// `None` until the first connection.
+    /// Whether the peer is connected, or `None` if it has never been connected.
     is_connected: Option<bool>,
-    /// The peer has acknowledged this member's records up to this time.
+    /// The timestamp of the latest of this member's records that the peer has acknowledged.
     confirmed_ms: i64,
-    /// Whether it has sent all that it had recorded and received.
+    /// Whether the peer has sent its whole timeline, including the records of other members.
     has_sent_all: bool,
 }
 
 impl Peer {
-    /// Returns the event, if the connection was lost or has come back.
+    /// Updates the connection state. Returns an event if the connection was lost or restored.
     fn set_connected(&mut self, is_connected: bool) -> Option<Kind> {
         let Some(was_connected) = self.is_connected else {
             self.is_connected = is_connected.then_some(true);
@@ -231,7 +234,8 @@ impl Peer {
         (is_connected != was_connected).then_some(kind)
     }
 
-    /// Sends the records that it lacks. After a failure, the next report includes them.
+    /// Sends the peer the records that it has not acknowledged. If that fails, the next report
+    /// includes them again.
     async fn report(&mut self, id: NodeId, backend: &Backend, timeline: &Timeline) {
         // A record that is added after this line is sent twice, which is harmless.
         let latest_ms = timeline.latest_ms();

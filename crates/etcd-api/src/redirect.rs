@@ -4,8 +4,8 @@
 
 use http::{HeaderValue, Response, StatusCode, header};
 
-/// The redirect for a path with empty, `.` or `..` segments; `None` for any other path. Its status
-/// tells the client to repeat the method and the body.
+/// Returns a redirect if the path has empty, `.` or `..` segments. The status is 307, which tells
+/// the client to repeat the request with the same method and body.
 pub(crate) fn to_canonical<B: Default>(path: &str, query: Option<&str>) -> Option<Response<B>> {
     // Browsers would read `/\host` as the address of another server.
     let mut location = canonical(path)?.replace('\\', "%5C");

@@ -48,13 +48,13 @@ use crate::{gateway, pages, redirect, status};
 
 /// One router for each kind of listener.
 pub(crate) struct Routers {
-    /// For gRPC and HTTP.
+    /// Serves gRPC and plain HTTP.
     pub all: ApiRouter,
-    /// For gRPC only.
+    /// Serves only gRPC.
     pub grpc: ApiRouter,
-    /// For HTTP only.
+    /// Serves only plain HTTP.
     pub http: ApiRouter,
-    /// For metrics and health checks only.
+    /// Serves only metrics and health checks.
     pub metrics: ApiRouter,
     /// Responds to everything with 404.
     pub nothing: ApiRouter,
@@ -63,7 +63,7 @@ pub(crate) struct Routers {
 }
 
 impl Routers {
-    /// The services end their long-lived streams when `stop` is cancelled.
+    /// Builds all routers. The services end their long-lived streams when `stop` is cancelled.
     pub(crate) fn new(
         backend: &Backend,
         authenticator: Arc<Authenticator>,
@@ -89,7 +89,8 @@ impl Routers {
             sending_timeout: options.sending_timeout,
         };
 
-        // A replayed revision cannot be split, so it may be as large as a log entry.
+        // A standby receives each revision of its source as one message, which may be as large as a
+        // log entry.
         let standby = StandbyServer::new(StandbyHandler::new(context.clone()))
             .max_decoding_message_size(MAX_CONTENT_BYTES);
         let for_standby = AdmissionChecks { message_bytes: MAX_CONTENT_BYTES, ..checks.clone() };
@@ -177,8 +178,9 @@ impl Routers {
     }
 }
 
-/// Passes a request to the gRPC service that its path names, or else to the other routes. A call
-/// avoids axum's router, which would allocate for its path, its route and its response.
+/// Passes a request to the gRPC service that its path names, or otherwise to the HTTP routes.
+///
+/// gRPC calls bypass axum's router, which would allocate for each call's path, route and response.
 #[derive(Clone)]
 pub(crate) struct ApiRouter {
     services: Arc<[(&'static str, Arc<Admission>)]>,
@@ -209,7 +211,8 @@ impl Service<Request<Body>> for ApiRouter {
 
 pub(crate) enum ApiFuture {
     Grpc(CountedFuture<BoxFuture<Response<ResponseBody>, Infallible>>),
-    /// Boxed, since it has room for a whole request.
+    /// A request that axum routes. The future is boxed because it is large enough to hold a whole
+    /// request.
     Other(Pin<Box<RouteFuture<Infallible>>>),
 }
 
@@ -226,7 +229,7 @@ impl Future for ApiFuture {
     }
 }
 
-/// The response to a request for whose call there is no memory.
+/// The response to a request that is rejected because the memory budget is exhausted.
 pub(crate) fn no_memory(is_grpc: bool) -> Response<Body> {
     let status = status::too_many_requests();
     if is_grpc {
@@ -243,9 +246,11 @@ struct GrpcServices {
 }
 
 impl GrpcServices {
-    /// The service must reject messages above [`AdmissionChecks::message_bytes`]. Admission
-    /// reserves no memory for those, while tonic allocates whatever a message within its own limit
-    /// announces.
+    /// Adds a service behind the admission checks.
+    ///
+    /// The service itself must reject messages larger than [`AdmissionChecks::message_bytes`],
+    /// because admission control reserves no memory for them. If the service accepted such a
+    /// message, tonic would allocate a buffer for it outside the memory budget.
     fn add<S>(mut self, service: S) -> GrpcServices
     where
         S: Service<Request<Body>, Future = BoxFuture<Response<tonic::body::Body>, Infallible>>,
@@ -284,8 +289,8 @@ fn with_reflection(services: GrpcServices, max_request_bytes: usize) -> GrpcServ
         .add(v1alpha.max_decoding_message_size(max_request_bytes))
 }
 
-/// Handles all unrouted paths: etcd methods that are not implemented yet, and unknown paths.
-/// Responds with a gRPC status to gRPC requests, and with a redirect or HTTP 404 to others.
+/// Handles paths that have no route: etcd methods that are not implemented yet, and unknown paths.
+/// A gRPC request gets a gRPC status. Any other request gets a redirect or HTTP 404.
 #[derive(Clone)]
 pub(crate) struct Fallback {
     metrics: Arc<Metrics>,

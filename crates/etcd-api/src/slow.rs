@@ -1,4 +1,7 @@
-//! Logs slow requests with etcd's two messages, says who sent them, and adds them to the timeline.
+//! Logs slow requests and adds them to the timeline.
+//!
+//! The log lines use etcd's two messages, "apply request took too long" and "request stats". They
+//! also identify the client that sent the request.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -10,17 +13,18 @@ use balsa_proto::balsa::monitor::v1::SlowRequest;
 
 use crate::timeline::Timeline;
 
-/// At most this many lines per message are logged in each interval, and one per client. So a single
-/// client cannot hide the others.
+/// The maximum number of lines per [`INTERVAL`], for each of the two log messages. At most one of
+/// those lines is about any single client, so that one client cannot crowd out the others.
 const LINES: usize = 10;
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// When a request counts as slow. The defaults are those of etcd.
+/// The durations above which a request counts as slow. The defaults match etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlowThresholds {
-    /// For reading from the state or applying to it, without the time in queues.
+    /// The threshold for executing a read or a write in the state machine, excluding time in
+    /// queues.
     pub apply: Duration,
-    /// For a whole unary call, until its response is ready.
+    /// The threshold for a whole unary call, measured until its response is ready.
     pub unary: Duration,
 }
 
@@ -33,14 +37,15 @@ impl Default for SlowThresholds {
 /// Where slow requests are recorded.
 #[derive(Debug)]
 pub(crate) struct SlowLog {
-    /// The rate limits of both messages.
+    /// One rate limiter for each of the two log messages.
     windows: [Mutex<LogWindow>; 2],
     timeline: Arc<Timeline>,
-    /// The requests that took too long to read or apply, whether they were logged or not.
+    /// The number of requests that took too long in the state machine, including those whose log
+    /// line was suppressed.
     pub slow_applies: AtomicCount,
 }
 
-/// Passes the calls of one server to the log.
+/// Observes the finished calls of one server, and reports the slow ones to the [`SlowLog`].
 #[derive(Debug)]
 pub(crate) struct SlowCalls {
     pub log: Arc<SlowLog>,
@@ -66,7 +71,7 @@ impl CallObserver for SlowCalls {
 struct LogWindow {
     start: Option<Instant>,
     logged: Vec<Option<SocketAddr>>,
-    /// The lines that were left out since the last one.
+    /// How many lines have been suppressed since the last line that was logged.
     suppressed: u64,
 }
 
@@ -75,7 +80,7 @@ impl SlowLog {
         SlowLog { windows: Default::default(), timeline, slow_applies: AtomicCount::default() }
     }
 
-    /// Logs a request that took `total`, if it was slow.
+    /// Logs a request if it was slow. `total` is the duration of the whole call.
     pub(crate) fn record(
         &self,
         thresholds: SlowThresholds,
@@ -149,7 +154,8 @@ fn address(remote: Option<SocketAddr>) -> String {
 }
 
 impl LogWindow {
-    /// Returns the number of suppressed lines if this one may be logged.
+    /// Decides whether a line about this client may be logged. Returns `None` to suppress the line.
+    /// Otherwise returns the number of lines that were suppressed since the last logged line.
     fn admit(&mut self, now: Instant, remote: Option<SocketAddr>) -> Option<u64> {
         if self.start.is_none_or(|start| now - start >= INTERVAL) {
             self.start = Some(now);

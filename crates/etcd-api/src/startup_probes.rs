@@ -1,8 +1,8 @@
-//! Health checks for a process that has no node yet.
+//! Responds to health checks while the process is still starting its node.
 //!
-//! Opening a large store can take minutes, and a node that joins waits for its cluster for as long
-//! as that takes. A kubelet must not restart it meanwhile, so liveness probes pass, and all other
-//! requests fail.
+//! Opening a large store can take minutes, and a joining node waits indefinitely for its cluster.
+//! Kubernetes must not restart the process during that time. Liveness probes therefore pass, while
+//! all other requests fail.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -30,7 +30,7 @@ use crate::redirect;
 /// How long a connection may stay open.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(5);
 
-/// Serves the metrics port until a [`Server`](crate::Server) can.
+/// Responds to health probes on the metrics port until a [`Server`](crate::Server) takes over.
 #[derive(Debug)]
 pub struct StartupProbes {
     tasks: TaskTracker,
@@ -38,7 +38,7 @@ pub struct StartupProbes {
 }
 
 impl StartupProbes {
-    /// Responds on these listeners until it is closed or dropped.
+    /// Starts responding on these listeners, until the returned value is closed or dropped.
     ///
     /// # Errors
     ///
@@ -48,7 +48,8 @@ impl StartupProbes {
         let probes = StartupProbes { tasks: TaskTracker::new(), stop: stop.clone().drop_guard() };
         let backlog = Backlog::new("client", FileLimit::of_process().metrics_connections());
 
-        // Connections never leave the backlog, so a new one always displaces an old one.
+        // Connections stay in the backlog while they are served. When the backlog is full, a new
+        // connection therefore always displaces an old one.
         let serve = |incoming, entry: BacklogEntry| async move {
             entry.wait_for(timeout(CONNECTION_LIFETIME, serve_connection(incoming))).await;
         };
@@ -73,7 +74,7 @@ async fn serve_connection(incoming: listener::Incoming) {
 
     let mut builder = Builder::new(ContainedExecutor(Scope::Request));
     builder.http1().keep_alive(false);
-    // The client reports errors.
+    // Ignore connection errors: the client sees them, and can report them.
     let _ = builder.serve_connection(TokioIo::new(stream), service).await;
 }
 

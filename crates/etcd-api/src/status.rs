@@ -1,7 +1,8 @@
 //! Converts errors to gRPC statuses. Codes and messages match etcd's: clients match on the message,
 //! and retry depending on the code.
 
-// The error enums are non-exhaustive. The lint reports a variant that has no code here.
+// The error enums are non-exhaustive, so each match needs a wildcard arm. This lint reports any
+// variant that falls into that arm instead of having its own status code.
 #![warn(clippy::wildcard_enum_match_arm)]
 
 use balsa_http_server::CallError;
@@ -12,9 +13,9 @@ use balsa_raft_net::ChangeRejection;
 use balsa_raft_runtime::NotReady;
 use tonic::{Code, Status};
 
-/// What probes and the status say about a member that cannot sync its log.
+/// The error that health probes and `Maintenance.Status` report if the member cannot fsync its log.
 pub(crate) const HUNG_DISK: &str = "the log's disk hangs";
-/// Why the probes of a damaged member fail.
+/// The error that health probes report if the member's data is damaged.
 pub(crate) const DAMAGE: &str = "the member's data is damaged";
 
 /// The status for a store error.
@@ -22,9 +23,10 @@ pub(crate) fn from_error(error: Error) -> Status {
     Status::new(code(&error), message(&error))
 }
 
-/// The status for an error in the `Lock` and `Election` services. The code is nearly always
-/// `Unknown`, as in etcd, whose server runs these requests through an internal client that loses
-/// the codes.
+/// The status for an error in the `Lock` and `Election` services.
+///
+/// The code is nearly always `Unknown`, as in etcd. etcd runs these requests through an internal
+/// client, which loses the original code.
 pub(crate) fn from_lock_error(error: Error) -> Status {
     if error == Error::Stopped { from_error(error) } else { Status::unknown(message(&error)) }
 }
@@ -39,12 +41,13 @@ pub(crate) fn learner() -> Status {
     Status::failed_precondition("etcdserver: rpc not supported for learner")
 }
 
-/// The status for a request that requires a leader, while there is none.
+/// The status for a request that requires a leader while the cluster has no leader.
 pub(crate) fn no_leader() -> Status {
     from_error(Error::NoLeader)
 }
 
-/// The status for a call to a node that is not ready. The console matches on its beginning.
+/// The status for a call to a node that is not ready. The console matches on the beginning of this
+/// message.
 pub(crate) fn not_ready(reason: NotReady) -> Status {
     Status::unavailable(format!("the member is not ready: {reason}"))
 }
@@ -54,7 +57,7 @@ pub(crate) fn stopped() -> Status {
     from_error(Error::Stopped)
 }
 
-/// The status for a call that its connection cannot serve.
+/// Converts an error of the HTTP server to a gRPC status.
 pub(crate) fn from_call_error(error: CallError) -> Status {
     match error {
         CallError::NoMemory => too_many_requests(),
@@ -68,7 +71,7 @@ pub(crate) fn from_call_error(error: CallError) -> Status {
     }
 }
 
-/// The status for a call for which there is no memory.
+/// The status for a call that is rejected because the memory budget is exhausted.
 pub(crate) fn too_many_requests() -> Status {
     from_error(Error::TooManyRequests)
 }
@@ -92,7 +95,7 @@ pub(crate) fn too_many_fields() -> Status {
     ))
 }
 
-/// The status for a message of a stream that exceeds 2 GiB.
+/// The status for a response message that is larger than 2 GiB.
 pub(crate) fn too_large_for_grpc() -> Status {
     Status::resource_exhausted("the response exceeds the size limit of gRPC")
 }
@@ -107,10 +110,12 @@ pub(crate) fn not_served(method: &str) -> Status {
     Status::unimplemented(format!("{method} is not served by this version of balsa"))
 }
 
-/// The text that a client receives for a store error. etcd prefixes the errors of its server, but
-/// not those that come from its libraries. Most errors that only Balsa has are not prefixed either.
+/// The message that a client receives for a store error.
+///
+/// etcd adds the prefix `etcdserver:` to the errors of its server, but not to errors from its
+/// libraries. Balsa does the same. Most of the errors that exist only in Balsa have no prefix.
 pub(crate) fn message(error: &Error) -> String {
-    // Clients recognize a full quota by etcd's message.
+    // Report full memory with etcd's message for an exceeded quota, which clients recognize.
     if *error == Error::MemoryFull {
         return message(&KvError::NoSpace.into());
     }
@@ -145,7 +150,7 @@ pub(crate) fn code(error: &Error) -> Code {
         Error::ResponseTooLarge { .. } | Error::ReadTooLarge { .. } | Error::EventsTooLarge => {
             Code::ResourceExhausted
         }
-        // etcd has no code for them.
+        // etcd assigns no status code to these errors.
         Error::TooManyRequests | Error::TransferTimedOut | Error::LockLost | Error::NotElected => {
             Code::Unknown
         }
@@ -159,7 +164,7 @@ pub(crate) fn code(error: &Error) -> Code {
         | Error::TimedOut
         | Error::ChangeUnknown
         | Error::Stopped => Code::Unavailable,
-        // With this code, etcd's client repeats a read at another member, whose disk may be sound.
+        // This code makes etcd's client retry a read on another member, whose disk may be healthy.
         Error::Storage(_) => Code::Unavailable,
         Error::Internal(_) => Code::Internal,
         _ => Code::Unknown,
@@ -176,7 +181,7 @@ fn change_code(rejection: ChangeRejection) -> Code {
         | ChangeRejection::LearnerNotReady
         | ChangeRejection::TooManyLearners => Code::FailedPrecondition,
         ChangeRejection::Unhealthy => Code::Unavailable,
-        // etcd has no code for them.
+        // etcd assigns no status code to these errors.
         ChangeRejection::NotEnoughStarted | ChangeRejection::LastVoter => Code::Unknown,
         _ => Code::Unknown,
     }
@@ -228,7 +233,7 @@ fn auth_code(error: AuthError) -> Code {
         | AuthError::RoleNotFound
         | AuthError::RoleNotGranted
         | AuthError::PermissionNotGranted => Code::FailedPrecondition,
-        // etcd has no code for them.
+        // etcd assigns no status code to these errors.
         AuthError::NoPassword | AuthError::PasswordTooLong => Code::Unknown,
         _ => Code::Unknown,
     }

@@ -1,6 +1,7 @@
 //! The versions that a node reports to clients.
 
-/// The version of etcd's API that is served. Clients use it to decide which requests they may send.
+/// The version of etcd's API that Balsa implements. Clients use it to decide which requests they
+/// may send.
 pub const API_VERSION: &str = "3.7.0";
 /// [`API_VERSION`] without the patch version, for metrics.
 pub(crate) const CLUSTER_VERSION: &str = "3.7";

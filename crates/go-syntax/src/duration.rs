@@ -54,7 +54,7 @@ pub fn parse_signed_duration(text: &str) -> Result<i64, ParseError> {
     i64::try_from(if is_negative { -total } else { total }).map_err(|_| invalid(text))
 }
 
-/// Formats a duration in the largest unit with a nonzero integer part.
+/// Formats a duration as Go does, such as `1.5ms` or `1h2m3s`.
 pub fn format_duration(duration: Duration) -> String {
     let nanoseconds = duration.as_nanos();
     match nanoseconds {
@@ -111,7 +111,7 @@ fn split_while(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
     text.split_at(text.find(|character| !belongs(character)).unwrap_or(text.len()))
 }
 
-/// `value / unit` without trailing zeros.
+/// Formats `value / unit` as a decimal number without trailing zeros.
 fn decimal(value: u128, unit: u128) -> String {
     let digits = unit.ilog10() as usize;
     let text = format!("{}.{:0digits$}", value / unit, value % unit);

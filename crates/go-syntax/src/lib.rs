@@ -27,7 +27,7 @@ pub use duration::{format_duration, parse_duration, parse_signed_duration};
 pub use number::{parse_bool, parse_flag_int, parse_flag_uint, parse_int, parse_uint};
 pub use string::{quote, unquote};
 
-/// A text is not a valid value. The message is the one that Go prints.
+/// The error for a text that cannot be parsed. Its message is the same as Go's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParseError(String);
 

@@ -33,8 +33,8 @@ pub fn parse_uint(text: &str, base: u32) -> Result<u64, ParseError> {
     magnitude(text, base).map_err(|reason| error("ParseUint", text, reason))
 }
 
-/// Parses the value of a signed flag: decimal, or with one of the prefixes `0x`, `0o`, `0b` and
-/// `0`. Underscores may separate the digits.
+/// Parses a signed integer as Go parses a command-line flag. The number is decimal unless it has
+/// one of the prefixes `0x`, `0o`, `0b` or `0`. Underscores may separate the digits.
 ///
 /// # Errors
 ///
@@ -43,7 +43,7 @@ pub fn parse_flag_int(text: &str) -> Result<i64, ParseError> {
     signed(text, literal)
 }
 
-/// Like [`parse_flag_int`], for an unsigned flag.
+/// Like [`parse_flag_int`], but for an unsigned integer.
 ///
 /// # Errors
 ///
@@ -70,7 +70,8 @@ pub(crate) fn split_sign(text: &str) -> (bool, &str) {
     (text.starts_with('-'), text.strip_prefix(['-', '+']).unwrap_or(text))
 }
 
-/// Parses an optional sign, followed by what `unsigned` accepts.
+/// Parses a signed integer. The text after the optional sign is parsed with the function
+/// `unsigned`.
 fn signed(
     text: &str,
     unsigned: impl FnOnce(&str) -> Result<u64, &'static str>,
@@ -100,9 +101,9 @@ fn literal(text: &str) -> Result<u64, &'static str> {
     magnitude(&digits.replace('_', ""), base)
 }
 
-/// Parses nothing but digits.
+/// Parses a string of digits that has no sign, prefix or underscores.
 fn magnitude(digits: &str, base: u32) -> Result<u64, &'static str> {
-    // Rust would accept this sign.
+    // `from_str_radix` would accept a leading `+`.
     if digits.starts_with('+') {
         return Err(INVALID_SYNTAX);
     }

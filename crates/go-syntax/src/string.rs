@@ -68,8 +68,8 @@ fn is_printable(character: char) -> bool {
     if character.is_whitespace() || character.is_control() {
         return false;
     }
-    // `escape_debug` escapes the same characters, plus a leading combining mark, so a letter is
-    // prepended.
+    // Rust's `escape_debug` escapes the same characters as Go, except that it also escapes a
+    // combining mark at the start of a string. Prepending a letter avoids that difference.
     let quoted: String = format!("a{character}").escape_debug().collect();
     !quoted.contains("\\u{")
 }
@@ -82,7 +82,8 @@ fn push_formatted(quoted: &mut String, arguments: std::fmt::Arguments<'_>) {
     quoted.write_fmt(arguments).expect("writing to a String cannot fail");
 }
 
-/// Parses an escape after its backslash.
+/// Parses an escape sequence, and appends its value to `bytes`. `text` starts right after the
+/// backslash. Returns the rest of the text.
 fn unescape<'a>(text: &'a str, bytes: &mut Vec<u8>) -> Option<&'a str> {
     let kind = text.chars().next()?;
     let rest = &text[kind.len_utf8()..];
@@ -107,7 +108,8 @@ fn unescape<'a>(text: &'a str, bytes: &mut Vec<u8>) -> Option<&'a str> {
     Some(rest)
 }
 
-/// Parses a number of `count` digits, passes it to `take`, and returns the rest of the text.
+/// Parses a number that has exactly `count` digits, and passes its value to `take`. Returns the
+/// rest of the text.
 fn digits(
     text: &str,
     count: usize,

@@ -1,19 +1,23 @@
 //! Serves clients whose `:authority` header is not a host and a port.
 //!
-//! gRPC's server in Go ignores this header, so clients get away with sending a socket's path, a list of addresses
-//! (gRPC's C core) or `#initially=[…]` (a resolver in Go). `h2` resets such calls, and has no
-//! option to accept them. So the value is overwritten with dashes before `h2` reads it.
+//! The Go gRPC server ignores this header, so some clients send values that are not valid: a
+//! socket's path, a list of addresses (gRPC's C core), or `#initially=[…]` (a Go resolver). `h2`
+//! resets such calls, and has no option to accept them. This module therefore overwrites the value
+//! with dashes before `h2` reads it.
 //!
-//! This depends only on HTTP/2 (RFC 9113) and HPACK (RFC 7541). No frame changes its length. The
-//! new value is never longer than the old one, so the decoder's table of headers evicts no entry
-//! that the client still refers to. Whatever cannot be parsed is left for `h2` to reject.
+//! The rewrite relies only on HTTP/2 (RFC 9113) and HPACK (RFC 7541), not on the internals of `h2`.
+//! It never changes the length of a frame. Input that cannot be parsed is left for `h2` to reject.
+//!
+//! The new value is never longer than the old value. A longer value would take more room in the
+//! server's HPACK table, and could evict a header that the client still refers to.
 
 use std::borrow::Cow;
 
 use httlib_huffman::DecoderSpeed;
 use http::uri::Authority;
 
-/// The flags of a HEADERS frame that put fields before the header block.
+/// The flags `PADDED` and `PRIORITY` of a HEADERS frame. Each flag adds a field in front of the
+/// header block.
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 
@@ -22,8 +26,11 @@ const AUTHORITY_INDEX: usize = 1;
 /// The bit that marks a string as Huffman-coded.
 const HUFFMAN: u8 = 0x80;
 
-/// Overwrites an invalid authority in the payload of a HEADERS frame. Returns `None` if nothing was
-/// changed. Pseudo-headers come first, so CONTINUATION frames need no inspection.
+/// Overwrites an invalid `:authority` in the payload of a HEADERS frame. Returns `None` if nothing
+/// was changed.
+///
+/// CONTINUATION frames need no inspection, because `:authority` is a pseudo-header and so comes at
+/// the start of the header block.
 pub(crate) fn replace_authority(mut payload: &mut [u8], flags: u8) -> Option<()> {
     if flags & PADDED != 0 {
         let padding = usize::from(*payload.split_off_first_mut()?);
@@ -46,7 +53,8 @@ pub(crate) fn replace_authority(mut payload: &mut [u8], flags: u8) -> Option<()>
     Some(())
 }
 
-/// The value of `:authority`, if a header block spells it out (RFC 7541, section 6).
+/// Finds the value of `:authority` in a header block. Returns `None` unless the value is written
+/// out as a literal; a reference to HPACK's table is not resolved (RFC 7541, section 6).
 fn find_authority(mut block: &mut [u8]) -> Option<StringLiteral<'_>> {
     loop {
         let first_byte = *block.split_off_first_mut()?;

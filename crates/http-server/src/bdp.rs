@@ -1,34 +1,40 @@
-//! Defers the pings with which gRPC's client in Go estimates the bandwidth-delay product (BDP).
+//! Delays the acknowledgement of the pings with which the Go gRPC client estimates the
+//! bandwidth-delay product (BDP).
 //!
-//! That client sends a ping whenever it receives data and has no such ping outstanding. The bytes
-//! that arrive until the acknowledgement are a sample. If a sample nearly fills the client's window,
-//! and shows the highest bandwidth so far, the window grows to twice the sample. At 16 MiB the
-//! pings end.
+//! The Go client uses these pings to size its receive window. It sends a ping whenever it receives
+//! data and has no BDP ping outstanding. The bytes that arrive before the acknowledgement form a
+//! *sample*. If a sample nearly fills the window and shows the highest bandwidth so far, the client
+//! grows the window to twice the sample. It stops pinging when the window reaches 16 MiB.
 //!
-//! A smaller sample cannot grow the window, and does harm:
+//! A sample that is much smaller than the window cannot grow the window, and does harm in two ways:
 //!
-//! - At ordinary rates, each response and each event causes a ping, which wakes both sides again.
-//! - A short burst shows a bandwidth that a busy connection never reaches. So the window stays small
-//!   when round trips get longer under load, and the client's watches fall behind.
+//! - At ordinary request rates, every response and every watch event causes a ping, which wakes
+//!   both the client and the server a second time.
+//! - A short burst shows a higher bandwidth than a busy connection ever reaches. Later samples
+//!   never beat that record, so the window stays small when round trips get longer under load, and
+//!   the client's watches fall behind.
 //!
-//! So the server acknowledges this ping only once it has sent a whole window since the previous one.
-//! No call waits for that, and the ping has no timeout. A transfer that the window limits has sent
-//! that much within a round trip. Other pings, such as keepalives, are acknowledged at once.
+//! To avoid small samples, the server acknowledges a BDP ping only after it has sent a whole window
+//! of data since the previous acknowledgement. The delay is harmless: no call waits for the ping,
+//! and the ping has no timeout. A transfer that is limited by the window sends that much data
+//! within one round trip anyway. Other pings, such as keepalives, are acknowledged immediately.
 
 use crate::window::DEFAULT_WINDOW;
 
-/// The whole frame. Its payload is `bdpPing` in grpc-go's `internal/transport/bdp_estimator.go`.
+/// The complete frame of a BDP ping. Its payload is `bdpPing` in grpc-go's
+/// `internal/transport/bdp_estimator.go`.
 pub(crate) const BDP_PING: &[u8] = &[0, 0, 8, 6, 0, 0, 0, 0, 0, 2, 4, 16, 16, 9, 14, 7, 7];
 
 const SETTINGS_INITIAL_WINDOW_SIZE: u16 = 0x4;
 
-/// Decides when a connection's BDP ping is acknowledged. `sent` is the number of bytes written to
-/// the client so far.
+/// Decides when to acknowledge a connection's BDP ping. In the methods, `sent` is the total number
+/// of bytes written to the client so far.
 #[derive(Debug)]
 pub(crate) struct BdpSample {
     /// The client's receive window, in bytes.
     window: u64,
-    /// The value of `sent` when the previous sample ended.
+    /// The total number of bytes that had been written to the client when the previous sample
+    /// ended.
     start: u64,
     has_ping: bool,
 }
@@ -48,12 +54,13 @@ impl BdpSample {
         }
     }
 
-    /// Records a ping. Returns `false` if one is deferred already.
+    /// Defers the acknowledgement of a BDP ping. Returns `false` if another ping is already
+    /// deferred.
     pub(crate) fn defer_ping(&mut self) -> bool {
         !std::mem::replace(&mut self.has_ping, true)
     }
 
-    /// Whether there is a ping to acknowledge now.
+    /// Whether a ping is deferred, and enough data has been sent to acknowledge it.
     pub(crate) fn is_complete(&self, sent: u64) -> bool {
         self.has_ping && sent >= self.start + self.window
     }

@@ -17,28 +17,29 @@ use tokio::time::{Sleep, sleep};
 use crate::call::{Call, CallError, StallDetector};
 use crate::offload::let_others_run;
 
-/// A call lets other tasks run after this many bytes of messages, of which each counts
-/// [`MESSAGE_COST_BYTES`] more than its length.
+/// A call yields to other tasks after it has processed this many bytes of messages. Each message
+/// counts as its length plus [`MESSAGE_COST_BYTES`].
 const TURN_BYTES: usize = 32 << 10;
 const MESSAGE_COST_BYTES: usize = 32;
 
-/// The bytes of a request. Reading fails if a message arrives too slowly.
+/// Reads the body of a request, and fails if the client sends a message too slowly.
 #[derive(Debug)]
 pub struct BodyReader {
-    /// The call of the request.
+    /// The call that the request belongs to.
     pub call: Arc<Call>,
     body: Fuse<BodyDataStream>,
     timeout: Duration,
     received: u64,
-    /// The time limits of the current message, from when it was first waited for.
+    /// The deadline and the stall detector for the current message. Both start when the reader
+    /// first has to wait for that message.
     limits: Option<(Pin<Box<Sleep>>, StallDetector)>,
     has_restarted: bool,
-    /// The messages of this turn; see [`TURN_BYTES`].
+    /// The bytes processed since the reader last yielded; see [`TURN_BYTES`].
     turn_bytes: usize,
 }
 
 impl BodyReader {
-    /// `timeout` is how long the client may take to send a message.
+    /// Creates a reader. `timeout` is how long the client may take to send one message.
     pub fn new(body: Body, call: Arc<Call>, timeout: Duration) -> BodyReader {
         BodyReader {
             call,
@@ -51,16 +52,22 @@ impl BodyReader {
         }
     }
 
-    /// Restarts the time limits: for the next message, or after the server has made the client
-    /// wait. A short call has only one message, so this happens once.
+    /// Restarts the time limits. Call this before reading the next message. Also call it after the
+    /// server has made the client wait, so that the wait does not count against the client.
+    ///
+    /// A long-lived call, such as a stream, can restart its limits any number of times. Any other
+    /// call has only one message, so it can restart them only once.
     pub fn restart(&mut self) {
         if self.call.is_long_lived() || !std::mem::replace(&mut self.has_restarted, true) {
             self.limits = None;
         }
     }
 
-    /// Call this before a message is processed. A whole window of tiny messages may have arrived,
-    /// and without this, the task would process all of them before any other task runs.
+    /// Yields to other tasks if this call has processed enough bytes. Call it before processing
+    /// each message.
+    ///
+    /// A client can fill its whole flow-control window with tiny messages. Without yielding, the
+    /// task would process all of them before any other task runs.
     pub async fn take_turns(&mut self, message_bytes: usize) {
         if self.turn_bytes >= TURN_BYTES {
             self.turn_bytes = 0;
@@ -69,7 +76,10 @@ impl BodyReader {
         self.turn_bytes += MESSAGE_COST_BYTES + message_bytes;
     }
 
-    /// The next bytes. A long-lived call may be idle unless a message `has_begun`.
+    /// Returns the next bytes of the body, or `None` at its end.
+    ///
+    /// `has_begun` says whether a part of the current message has already arrived. A long-lived
+    /// call may be idle between messages, so its time limits apply only if `has_begun` is true.
     ///
     /// # Errors
     ///
@@ -99,7 +109,8 @@ impl BodyReader {
     }
 }
 
-/// The error with which this crate has ended a body, or else that of its source.
+/// Converts a body's error to a [`CallError`]. If the error was caused by a `CallError`, returns
+/// that cause.
 fn body_error(error: axum::Error) -> CallError {
     // Each body that wraps another one also wraps its error.
     let mut causes = successors(error.source(), |cause| (*cause).source());

@@ -7,12 +7,14 @@
 //!                                 ├────────── pool `responses` ──────────┤
 //! ```
 //!
-//! The connection creates the [`Call`] and puts it into the request's extensions. The service that
-//! builds a response leaves its permit with the call, and the connection attaches the permit to the
-//! bytes that it sends ([`Chunk`]). So a permit lives exactly as long as those bytes.
+//! The connection creates the [`Call`] and puts it into the request's extensions. A service
+//! reserves memory for its response by taking a *permit* from the memory budget, and hands that
+//! permit to the call. The connection attaches the permit to the bytes that it sends ([`Chunk`]),
+//! so the memory stays reserved exactly as long as those bytes exist.
 //!
-//! A client could hold these permits forever by not sending or not reading. So a call that makes no
-//! progress while others wait is ended; see [`StallDetector`].
+//! A client could hold memory forever by not finishing its request or by not reading its response.
+//! The server therefore aborts a call that makes no progress while other calls wait for memory; see
+//! [`StallDetector`].
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -31,20 +33,23 @@ use tokio::time::{Sleep, sleep};
 use crate::clients::{AtomicCount, ClientConnection};
 use crate::quote::MAX_QUOTED_BYTES;
 
-/// The memory of a call apart from its headers, in bytes: its task, and a small request or
-/// response.
+/// The memory that every call reserves in addition to its headers, in bytes. It covers the call's
+/// task and a small request or response.
 pub(crate) const CALL_BYTES: u64 = (8 << 10) + SMALL_BYTES;
-/// The same for a call that stays open.
+/// The memory that a long-lived call reserves in place of [`CALL_BYTES`].
 const LONG_LIVED_BYTES: u64 = CALL_BYTES + (2 << 10);
 
-/// Converting more than this many bytes must not block the other clients of a thread.
+/// The most bytes that may be parsed or encoded directly on a connection's thread. A larger
+/// conversion would delay the other clients of that thread.
 pub const BLOCKING_BYTES: u64 = 256 << 10;
 
-/// Roughly how many bytes are encoded as protobuf in the time that one takes as JSON.
+/// Roughly how many times faster a message is encoded as protobuf than as JSON.
 const PROTOBUF_SPEEDUP: u64 = 8;
 
-/// Runs a conversion of a response of this many bytes. For a large one, other tasks first move to
-/// another thread, if the runtime can do that.
+/// Runs a function that encodes a response of `bytes` bytes.
+///
+/// Encoding a response that is larger than [`BLOCKING_BYTES`] would delay the other tasks of this
+/// thread. On a multi-threaded runtime, those tasks are therefore moved to another thread first.
 pub fn convert<T>(bytes: u64, conversion: impl FnOnce() -> T) -> T {
     if bytes > BLOCKING_BYTES && Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
         tokio::task::block_in_place(conversion)
@@ -53,25 +58,29 @@ pub fn convert<T>(bytes: u64, conversion: impl FnOnce() -> T) -> T {
     }
 }
 
-/// Like [`convert`], for encoding a message of this many bytes as protobuf. That is much faster
-/// than JSON, so a part of a list or a batch of events needs no thread switch.
+/// Like [`convert`], but for encoding a message as protobuf.
+///
+/// Protobuf is much faster to encode than JSON, so only a larger message makes the other tasks move
+/// to another thread. A typical chunk of a range response or batch of watch events is not that
+/// large.
 pub fn encode_protobuf<T>(bytes: usize, encoding: impl FnOnce() -> T) -> T {
     convert(bytes as u64 / PROTOBUF_SPEEDUP, encoding)
 }
 
-/// Why a call cannot go on. The service turns it into a response.
+/// Why a call cannot continue. The service converts this error into a response.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CallError {
-    /// The budget has no room at the moment.
+    /// The memory budget is exhausted at the moment.
     #[error("there is no memory for the call")]
     NoMemory,
-    /// The decoded request would be larger than its whole pool.
+    /// The decoded request would be larger than the whole memory pool for requests.
     #[error("the request does not fit in the memory for requests")]
     NeverFits,
-    /// More than [`Call::max_buffered`] bytes have arrived before they were read.
+    /// The client has sent more than [`Call::max_buffered`] bytes that the service has not read
+    /// yet.
     #[error("the request is larger than this client may send")]
     TooMuchBuffered,
-    /// The client has not sent a message in time, or has stalled while others waited.
+    /// The client did not send a message in time, or stalled while other calls waited for memory.
     #[error("timed out receiving the request")]
     SentTooSlowly,
     /// The client has reset the stream.
@@ -83,17 +92,17 @@ pub enum CallError {
     /// Offloaded work has panicked, with this message.
     #[error("{0}")]
     Panicked(String),
-    /// The server stops.
-    #[error("the server stops")]
+    /// The server is shutting down.
+    #[error("the server is shutting down")]
     Stopped,
 }
 
-/// What is known about a call, for a log of slow ones.
+/// The details of a call that are logged if the call is slow.
 #[derive(Debug, Default)]
 pub struct CallSummary {
     /// The name of the caller, if it has one.
     pub user: String,
-    /// What the request is about, as the start and the end of a range.
+    /// The start and the end of the range that the request is about, such as a range of keys.
     pub subject: Option<[Bytes; 2]>,
     /// The size of the request's messages.
     pub request_bytes: u64,
@@ -104,7 +113,8 @@ pub struct CallSummary {
 }
 
 impl CallSummary {
-    /// Records the subject, without keeping a large request in memory.
+    /// Sets the range that the request is about. If the request is large, the two bounds are
+    /// truncated and copied, so that the summary does not keep the request's buffer alive.
     pub fn set_subject(&mut self, range: [&Bytes; 2]) {
         let is_small = self.request_bytes <= SMALL_BYTES;
         let excerpt =
@@ -114,9 +124,10 @@ impl CallSummary {
     }
 }
 
-/// Learns of each [open request](Call::set_open_request) once its response has been sent.
+/// Receives a notification when the response to an [open request](Call::set_open_request) has been
+/// sent.
 pub trait CallObserver: std::fmt::Debug + Send + Sync {
-    /// `took` is the time until the head of the response was ready.
+    /// Reports a finished call. `took` is the time until the response headers were ready.
     fn call_ended(
         &self,
         connection: &ClientConnection,
@@ -126,16 +137,17 @@ pub trait CallObserver: std::fmt::Debug + Send + Sync {
     );
 }
 
-/// A call, from its head until its response is sent.
+/// One request and its response. It exists from the arrival of the request headers until the
+/// response has been sent.
 #[derive(Debug)]
 pub struct Call {
-    /// The connection on which it has arrived.
+    /// The connection on which the call arrived.
     pub connection: Arc<ClientConnection>,
-    /// How many bytes of the request the connection may buffer before they are read.
+    /// How many bytes of the request the connection may buffer before the service reads them.
     pub max_buffered: AtomicUsize,
     /// The bytes of the response that have been written to the socket.
     pub(crate) sent: AtomicCount,
-    /// The bytes of the [`Chunk`]s that exist.
+    /// The total size of this call's [`Chunk`]s that have not been dropped yet.
     pub(crate) unsent: AtomicCount,
     /// Woken when a chunk is dropped.
     pub(crate) chunk_sent: AtomicWaker,
@@ -151,17 +163,19 @@ pub struct Call {
 struct CallState {
     overhead: Permit,
     request: Permit,
-    /// The permits for the next chunk.
+    /// The memory permits that will be attached to the next chunk of the response.
     response: Vec<Permit>,
-    /// The path of the gRPC method, while the call counts as an open request.
+    /// The path of the gRPC method. It is set from [`Call::set_open_request`] until the response is
+    /// ready.
     open_request: Option<Uri>,
-    /// The same once the response is ready, and how long that took.
+    /// The path of the gRPC method and the time that the call took, once the response is ready.
     served: Option<(Uri, Duration)>,
     summary: CallSummary,
 }
 
 impl Call {
-    /// Admits a call whose head has arrived. Returns `None` if there is no memory for it.
+    /// Starts a call whose request headers have arrived. Returns `None` if there is no memory for
+    /// it.
     pub fn begin(connection: &Arc<ClientConnection>, headers: &HeaderMap) -> Option<Arc<Call>> {
         connection.requests.add(1);
 
@@ -191,7 +205,7 @@ impl Call {
         }))
     }
 
-    /// The call of a request.
+    /// Returns the call that the connection has stored in a request's extensions.
     pub fn from_extensions(extensions: &Extensions) -> &Arc<Call> {
         extensions.get().expect("the connection adds the call to each request")
     }
@@ -206,12 +220,15 @@ impl Call {
         self.is_json.load(Ordering::Relaxed)
     }
 
-    /// Records that the one message of the response is produced in parts. The request is needed
-    /// until the last part, which may be any time, so its memory moves to the pool for calls.
+    /// Records that the response is a single message that is produced in several parts.
+    ///
+    /// The request stays in memory until the last part is produced, which may take arbitrarily
+    /// long. Other requests must not wait for that memory. It is therefore charged to the `calls`
+    /// pool, which rejects callers instead of making them wait.
     ///
     /// # Errors
     ///
-    /// If that pool has no room.
+    /// If the `calls` pool has no room for the request.
     pub fn set_has_parts(&self) -> Result<(), CallError> {
         self.has_parts.store(true, Ordering::Relaxed);
         let mut state = self.state();
@@ -224,7 +241,7 @@ impl Call {
         self.is_long_lived() || self.has_parts.load(Ordering::Relaxed)
     }
 
-    /// Records that the request is too expensive for the thread of its connection.
+    /// Records that the request is too expensive to process on the connection's thread.
     pub(crate) fn set_expensive(&self) {
         self.is_expensive.store(true, Ordering::Relaxed);
     }
@@ -240,23 +257,25 @@ impl Call {
         self.connection.has_had_user.fetch_or(!user.is_empty(), Ordering::Relaxed);
     }
 
-    /// Adds to what is logged if the call turns out to be slow.
+    /// Updates the summary that is logged if the call turns out to be slow.
     pub fn describe(&self, change: impl FnOnce(&mut CallSummary)) {
         change(&mut self.state().summary);
     }
 
-    /// Counts this as a short call of a gRPC method, until [`Call::end_request`].
+    /// Counts this call as an *open request*, a short-lived gRPC call in flight, until
+    /// [`Call::end_request`] is called.
     pub fn set_open_request(&self, method: Uri) {
         if self.state().open_request.replace(method).is_none() {
             self.connection.clients.open_requests.add(1);
         }
     }
 
-    /// Marks a call that may stay open for any time: a stream, or one that waits for a lock.
+    /// Marks the call as long-lived, which means that it may stay open indefinitely. Examples are
+    /// streams and calls that wait for a lock.
     ///
     /// # Errors
     ///
-    /// If there is no memory for it.
+    /// If the `calls` pool has no room for the extra memory that a long-lived call needs.
     pub fn set_long_lived(&self) -> Result<(), CallError> {
         if self.is_long_lived.swap(true, Ordering::Relaxed) {
             return Ok(());
@@ -267,25 +286,27 @@ impl Call {
         if state.overhead.try_resize(bytes) { Ok(()) } else { Err(self.reject()) }
     }
 
-    /// Whether the call may stay open for any time.
+    /// Whether the call may stay open indefinitely, like a stream.
     pub fn is_long_lived(&self) -> bool {
         self.is_long_lived.load(Ordering::Relaxed)
     }
 
-    /// Counts a rejection for lack of memory, and returns its error.
+    /// Counts the call as rejected for lack of memory, and returns the error to report.
     pub fn reject(&self) -> CallError {
         self.connection.clients.rejected.add(1);
         CallError::NoMemory
     }
 
-    /// Waits until the request may take this many bytes in total.
+    /// Grows the request's memory reservation to `bytes`, and waits for the memory if necessary.
     ///
-    /// A long-lived call never returns its permit, so others must not wait for it. It takes the
-    /// memory for its largest message from the pool for calls instead.
+    /// A long-lived call, such as a stream, is handled differently. It keeps enough memory for its
+    /// largest message until it ends, so other requests could wait forever for that memory. It
+    /// therefore reserves from the `calls` pool instead of the `requests` pool, and fails if that
+    /// pool is full.
     ///
     /// # Errors
     ///
-    /// If the pool for calls has no room.
+    /// If the `calls` pool has no room.
     pub async fn reserve_request(&self, bytes: u64) -> Result<(), CallError> {
         let accounts = &self.connection.accounts;
 
@@ -304,8 +325,9 @@ impl Call {
                 return Ok(());
             }
 
-            // Two requests that wait while holding a permit could wait for each other. So what has
-            // been received counts as queued in the meantime.
+            // Release the current permit before waiting, or two requests could deadlock by waiting
+            // for each other's memory. In the meantime, the bytes already received are charged to
+            // the pool for calls.
             let parked = accounts.calls.try_acquire(held / 2).ok_or_else(|| self.reject())?;
             *request = Permit::default();
             parked
@@ -316,12 +338,13 @@ impl Call {
         Ok(())
     }
 
-    /// Like [`Call::reserve_request`], for a request of `bytes` that takes `extra` more once its
-    /// many fields are decoded.
+    /// Like [`Call::reserve_request`], but reserves `bytes` for the encoded request plus `extra`
+    /// bytes for its decoded fields.
     ///
     /// # Errors
     ///
-    /// Also if that can never fit.
+    /// The errors of [`Call::reserve_request`], and [`CallError::NeverFits`] if `extra` exceeds the
+    /// whole `requests` pool.
     pub async fn reserve_decoded(&self, bytes: u64, extra: u64) -> Result<(), CallError> {
         if extra > SMALL_BYTES && extra > self.connection.accounts.requests.largest() {
             return Err(CallError::NeverFits);
@@ -329,13 +352,14 @@ impl Call {
         self.reserve_request(bytes + extra).await
     }
 
-    /// Whether this call holds memory for its request that another request waits for.
+    /// Whether this call holds memory in the `requests` pool that another request is waiting for.
     pub(crate) fn blocks_a_request(&self) -> bool {
         let holds_some = !self.is_long_lived() && self.state().request.amount() > 0;
         holds_some && self.connection.accounts.requests.blocks_a_request()
     }
 
-    /// Records that the request is served, and the head of the response is ready.
+    /// Records that the response headers are ready. Unless the call is long-lived, this releases
+    /// the memory of the request.
     pub fn end_request(&self) {
         let mut state = self.state();
         if let Some(method) = state.open_request.take() {
@@ -347,21 +371,27 @@ impl Call {
         }
     }
 
-    /// Keeps the permit of a response until the next chunk is sent.
+    /// Keeps a response's memory permit until the next chunk of the response has been sent.
     pub fn hold(&self, permit: Permit) {
         if permit.amount() > 0 {
             self.state().response.push(permit);
         }
     }
 
-    /// The size of the permits that wait for the next chunk.
+    /// The total size of the permits that were passed to [`Call::hold`] and are not attached to a
+    /// chunk yet.
     pub fn held(&self) -> u64 {
         self.state().response.iter().map(Permit::amount).sum()
     }
 
-    /// Attaches permits to the next bytes of the response. Bytes that nobody has reserved overdraw
-    /// the budget, since they exist already. Returns `None` if that happens to a short call while
-    /// there is no room: any number of those could follow.
+    /// Wraps the next bytes of the response in a [`Chunk`]. The chunk takes over the permits that
+    /// were passed to [`Call::hold`].
+    ///
+    /// If the data is larger than the permits, the difference is charged to the `responses` pool.
+    /// The charge is made even if it overdraws the pool, because the data is already in memory.
+    ///
+    /// There is one exception: if the pool is full and a short-lived call holds no permit at all,
+    /// this returns `None`. Otherwise any number of such calls could overdraw the pool.
     pub fn chunk(self: &Arc<Call>, data: Bytes) -> Option<Chunk> {
         let bytes = data.len() as u64;
         let mut state = self.state();
@@ -371,9 +401,11 @@ impl Call {
 
         let covered: u64 = permits.iter().map(Permit::amount).sum();
         match &mut permits[..] {
-            // Small chunks may stay unsent for any time, so they must not hold up a pool.
+            // Release the permits of a small chunk. It may stay unsent indefinitely without being
+            // treated as stalled, so no other call may depend on its memory.
             _ if bytes <= SMALL_BYTES => permits.clear(),
-            // The other copies are gone.
+            // The permit also covered temporary copies made during encoding, which are freed by
+            // now.
             [only] if covered >= bytes => {
                 only.try_resize(bytes);
             }
@@ -409,7 +441,8 @@ impl Drop for Call {
     }
 }
 
-/// Bytes of a response, with the permits for them and for their call.
+/// A piece of a response body. The memory for the chunk and for its [`Call`] stays reserved until
+/// the chunk is dropped.
 #[derive(Debug)]
 pub struct Chunk {
     data: Bytes,
@@ -450,27 +483,35 @@ impl Drop for Chunk {
 /// A transfer that moves fewer than [`MIN_PROGRESS_BYTES`] in this time is stalled.
 const STALL_PERIOD: Duration = Duration::from_secs(3);
 const MIN_PROGRESS_BYTES: u64 = 64 << 10;
-/// A stream may get nothing for this many periods while its connection is busy with other streams.
+/// How many consecutive [`STALL_PERIOD`]s a stream may be stalled, provided that other streams of
+/// the same connection are making progress.
 const SHARED_PERIODS: u32 = 10;
 
-/// Detects a transfer that makes no progress while others wait for its memory. While nobody waits,
-/// a client may be as slow as it likes.
+/// Detects a request or response that is not being transferred while other calls wait for its
+/// memory.
+///
+/// A client may be arbitrarily slow while no other call is waiting for memory. Otherwise the client
+/// must transfer at least 64 KiB every 3 s. A stream gets about 30 s more if its connection is busy
+/// with other streams, because those streams may be using up the bandwidth.
 #[derive(Debug, Default)]
 pub(crate) struct StallDetector(Option<StallPeriod>);
 
 #[derive(Debug)]
 struct StallPeriod {
     timer: Pin<Box<Sleep>>,
-    /// The bytes moved by the transfer and by its connection when the period began.
+    /// How many bytes the transfer, and its whole connection, had moved when this period began.
     moved: [u64; 2],
     /// How many periods in a row had no progress.
     stalled: u32,
 }
 
 impl StallDetector {
-    /// Call this while the transfer is blocked, with the bytes that it and its whole connection
-    /// have moved so far. Returns whether to end it; otherwise the task is woken for the next
-    /// check.
+    /// Returns whether the transfer has stalled and must be aborted. If it has not, a timer will
+    /// wake the task for the next check.
+    ///
+    /// Call this while the transfer is blocked. `moved` holds two running totals of bytes: the
+    /// first for this transfer, and the second for its whole connection. `others_wait` returns
+    /// whether other calls are waiting for the transfer's memory.
     pub(crate) fn poll(
         &mut self,
         context: &mut Context<'_>,

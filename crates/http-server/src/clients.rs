@@ -1,4 +1,5 @@
-//! The connected clients: their accounts with the memory budget, and how much load each one causes.
+//! Tracks the connected clients: the memory that each connection holds, and the load that it
+//! causes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,13 +14,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::call::CallObserver;
 
-/// How many clients are listed for each kind of load.
+/// How many clients [`ClientRegistry::busiest`] selects for each measure of load, such as requests
+/// or memory.
 const BUSIEST: usize = 5;
 
 /// All clients of a node.
 #[derive(Debug, Default)]
 pub struct ClientRegistry {
-    /// The calls in flight, except for streams and for waiting for a lock.
+    /// The number of calls in flight, excluding streams and calls that wait for a lock.
     pub open_requests: AtomicCount,
     /// The calls that were rejected for lack of memory.
     pub rejected: AtomicCount,
@@ -57,66 +59,73 @@ impl AtomicCount {
     }
 }
 
-/// One client connection. It lives until its last response is dropped.
+/// The state of one client connection. It is kept until the connection's last response has been
+/// dropped.
 #[derive(Debug)]
 pub struct ClientConnection {
-    /// `None` for a Unix socket.
+    /// The client's address, or `None` for a Unix socket.
     pub address: Option<SocketAddr>,
-    /// Its part of the budget.
+    /// The connection's accounts in the pools of the memory budget.
     pub accounts: Arc<Accounts>,
-    /// The registry that it belongs to.
+    /// The registry that the connection belongs to.
     pub clients: Arc<ClientRegistry>,
     pub(crate) observer: Option<Arc<dyn CallObserver>>,
-    /// Set after a TLS handshake, to the common name in the client's certificate.
+    /// The common name in the client's certificate, if any. The cell is filled after the TLS
+    /// handshake, and stays empty on a plaintext connection.
     pub(crate) tls: OnceLock<Option<Arc<str>>>,
-    /// The user of its latest call.
+    /// The user of the connection's latest call.
     pub(crate) user: Mutex<String>,
-    /// Whether any of its calls had a user.
+    /// Whether any call on this connection came from an authenticated user.
     pub(crate) has_had_user: AtomicBool,
-    /// Whether it speaks HTTP/1, or has become a WebSocket.
+    /// Whether the connection speaks HTTP/1, or has been upgraded to a WebSocket.
     pub(crate) is_http1: AtomicBool,
     /// The calls that have begun and not ended.
     pub open_calls: AtomicCount,
-    /// When its latest call began, or else when it was accepted.
+    /// When the latest call began, or when the connection was accepted if it has had no call.
     pub(crate) last_used: Mutex<tokio::time::Instant>,
-    /// Cancelled when it must close, to make room for others.
+    /// Cancelled when the connection must close to make room for other connections.
     pub evicted: CancellationToken,
     pub(crate) requests: AtomicCount,
-    /// In bytes, without TLS.
+    /// The bytes received from the client, excluding the overhead of TLS.
     pub(crate) received: AtomicCount,
     pub(crate) sent: AtomicCount,
-    /// The subscriptions that the service keeps for it.
+    /// The number of watches, or other subscriptions, that the service keeps for this connection.
     pub watches: AtomicCount,
-    /// Unique among the connections of a node.
+    /// An id that is unique among the connections of a node.
     pub(crate) number: u64,
 }
 
-/// Requests, bytes received, and bytes sent.
+/// Three counts: requests, bytes received, and bytes sent.
 type Totals = [u64; 3];
 
 #[derive(Debug)]
 struct LoadTable {
     last_number: u64,
-    /// When the last two samples were taken. Rates are measured from the earlier one.
+    /// The times of the last two calls of [`ClientRegistry::sample`], oldest first. Rates are
+    /// measured from the older time to the present.
     sampled_at: [Instant; 2],
-    /// By number, with the totals at those times.
+    /// The open connections, by their id. Each entry includes the connection's totals at both times
+    /// in `sampled_at`.
     open: BTreeMap<u64, (Weak<ClientConnection>, [Totals; 2])>,
-    /// By host: what closed connections have done since each of those times.
+    /// The load caused by closed connections, summed per IP address. Each entry has the name of the
+    /// most recent user, and one sum for the load since each time in `sampled_at`.
     closed: BTreeMap<Option<IpAddr>, (String, [Totals; 2])>,
 }
 
-/// The load that a connection causes, or all recently closed connections of one host.
+/// The load of one open connection, or the combined load of one host's recently closed connections.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ClientLoad {
-    /// `HOST:PORT`, `HOST` for closed connections, or `unix`.
+    /// The client's address: `HOST:PORT` for an open connection, `HOST` for closed connections, or
+    /// `unix` for a Unix socket.
     pub address: String,
-    /// The user of its latest call.
+    /// The user of the client's latest call.
     pub user: String,
-    /// Requests, bytes received and bytes sent per second, over the last 5 to 10 seconds.
+    /// Three rates per second: requests, bytes received, and bytes sent. They are averaged over the
+    /// last 5 to 10 seconds.
     pub rates: [u64; 3],
-    /// Its subscriptions.
+    /// The number of the client's watches, or other subscriptions.
     pub watches: u64,
-    /// What it holds of the memory budget, in bytes.
+    /// How many bytes of the memory budget the client holds.
     pub memory_bytes: u64,
 }
 
@@ -164,7 +173,8 @@ impl ClientRegistry {
         connection
     }
 
-    /// Starts a new interval for the rates. Call it every few seconds.
+    /// Samples the counters of all connections, from which their rates are computed. Call it every
+    /// few seconds.
     pub fn sample(&self) {
         let connections = self.connections();
         let mut table = lock(&self.table);
@@ -182,7 +192,8 @@ impl ClientRegistry {
         });
     }
 
-    /// The clients with the most requests, traffic, watches or memory, by their rate of requests.
+    /// Returns the clients with the most requests, traffic, watches or memory, sorted by descending
+    /// request rate.
     pub fn busiest(&self) -> Vec<ClientLoad> {
         let connections = self.connections();
 
@@ -225,8 +236,11 @@ impl ClientRegistry {
         busiest
     }
 
-    /// The open connections with their earlier samples. Dropping one locks the table, so the result
-    /// must outlive any lock that the caller takes.
+    /// Returns the open connections. Each comes with its counters from the older of the last two
+    /// samples, which are the baseline for computing its rates.
+    ///
+    /// Dropping the last reference to a connection locks the table. To avoid a deadlock, the caller
+    /// must not drop the result while it holds that lock.
     fn connections(&self) -> Vec<(Arc<ClientConnection>, Totals)> {
         let table = lock(&self.table);
         let open = table.open.values();
@@ -236,12 +250,13 @@ impl ClientRegistry {
 }
 
 impl ClientConnection {
-    /// Whether it uses TLS.
+    /// Whether the connection uses TLS.
     pub fn is_tls(&self) -> bool {
         self.tls.get().is_some()
     }
 
-    /// The common name in the client's certificate, if the server [reads it](crate::ConnectionConfig).
+    /// The common name in the client's certificate, if the server is
+    /// [configured](crate::ConnectionConfig) to read it.
     pub fn common_name(&self) -> Option<&Arc<str>> {
         self.tls.get()?.as_ref()
     }
@@ -270,7 +285,7 @@ fn difference(now: Totals, earlier: Totals) -> Totals {
     std::array::from_fn(|kind| now[kind] - earlier[kind])
 }
 
-/// An address as text. Unix sockets have none.
+/// Formats a client's address. A Unix socket has no address, and is shown as `unix`.
 pub fn describe(address: Option<impl ToString>) -> String {
     address.map_or_else(|| "unix".to_owned(), |address| address.to_string())
 }

@@ -1,12 +1,13 @@
 //! Coalesces the frames that an HTTP/2 connection sends.
 //!
-//! Many calls of a connection end together: those that one read has brought, or that one batch of
-//! writes completes. Each is a task that passes its response to `h2`, which flushes after every
-//! message. A system call and a TCP segment for each would cost more than the rest of a small call,
-//! here and at the client.
+//! Many calls of a connection finish at the same time, for example because they arrived in one read
+//! or were committed in one batch. Each call is a task that passes its response to `h2`, and `h2`
+//! flushes after every message. A system call and a TCP segment per response would cost more than
+//! all other work on a small call, on both the server and the client.
 //!
-//! So small writes stay in a buffer in spite of a flush. The connection's task sends the buffer at
-//! the end of its next turn, when the other ready tasks have run.
+//! Small writes therefore stay in a buffer even when `h2` flushes. The connection's task sends the
+//! buffer at the end of its next turn (its next poll), after the other ready tasks have added their
+//! responses.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -31,7 +32,8 @@ pub(crate) struct CoalescingStream<S>(Arc<Mutex<Buffered<S>>>);
 struct Buffered<S> {
     inner: S,
     buffer: BytesMut,
-    /// Whether the buffer has waited for a turn already.
+    /// Whether the buffer must be sent at the end of the connection's next poll. This is set once
+    /// the bytes have been held back for one poll.
     is_due: bool,
 }
 
@@ -47,7 +49,9 @@ impl<S: AsyncWrite + Unpin> CoalescingStream<S> {
         CoalescingStream(Arc::new(Mutex::new(buffered)))
     }
 
-    /// Sends the buffer if it has waited for a turn. Whenever bytes remain, the task is woken again.
+    /// Call this at the end of each poll of the connection. It sends the buffer if the bytes were
+    /// already held back in the previous poll. If bytes remain in the buffer, the task is woken
+    /// again.
     pub(crate) fn end_turn(&self, context: &mut Context<'_>) -> io::Result<()> {
         let mut this = lock(&self.0);
         if this.is_due {
@@ -66,7 +70,7 @@ impl<S: AsyncWrite + Unpin> CoalescingStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Buffered<S> {
-    /// Writes the buffer, and flushes.
+    /// Writes the buffered bytes to the inner stream, and flushes that stream.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_drain(context))?;
 
@@ -76,7 +80,7 @@ impl<S: AsyncWrite + Unpin> Buffered<S> {
         flushed
     }
 
-    /// Writes the buffer.
+    /// Writes the buffered bytes to the inner stream, without flushing it.
     fn poll_drain(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.buffer.is_empty() {
             match ready!(Pin::new(&mut self.inner).poll_write(context, &self.buffer))? {
@@ -121,7 +125,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<S> {
 
         let is_large = length > LARGE_WRITE_BYTES;
         if is_large || this.buffer.len() + length > BUFFER_BYTES {
-            // No flush: its success would tell the socket that writes are no longer blocked.
+            // Drain without flushing. A successful flush would reset the socket's stall detection,
+            // although the client may still not be reading.
             ready!(this.poll_drain(context))?;
         }
         if is_large {
@@ -138,7 +143,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<S> {
         lock(&self.0).inner.is_write_vectored()
     }
 
-    /// Leaves buffered bytes to [`CoalescingStream::end_turn`].
+    /// Flushes only if the buffer is empty. Buffered bytes are sent later, by
+    /// [`CoalescingStream::end_turn`].
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut this = lock(&self.0);
         if this.buffer.is_empty() { this.poll_send(context) } else { Poll::Ready(Ok(())) }

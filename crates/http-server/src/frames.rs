@@ -1,9 +1,12 @@
-//! Follows the frames that an HTTP/2 client sends, before `h2` reads them (RFC 9113, section 4.1).
+//! Scans the frames that an HTTP/2 client sends, before `h2` reads them (RFC 9113, section 4.1).
 //!
-//! This is the only place where frames are parsed outside of `h2`. It looks at their heads for the
-//! things that `h2` has no setting for: how many streams a turn opens, header blocks of several
-//! frames, the rate of pings, [BDP pings](crate::bdp), and an
-//! [invalid authority](crate::authority).
+//! This is the only place where frames are parsed outside of `h2`. The scanner does what `h2` has
+//! no setting for:
+//!
+//! - It limits how many streams a connection opens before it yields to other connections.
+//! - It detects header blocks that span several frames, so that their memory can be charged.
+//! - It limits the rate of pings, and defers [BDP pings](crate::bdp).
+//! - It repairs an [invalid authority](crate::authority).
 
 use std::time::{Duration, Instant};
 
@@ -12,18 +15,23 @@ use crate::bdp::{BDP_PING, BdpSample};
 
 /// An HTTP/2 client starts with these bytes, and a SETTINGS frame (RFC 9113, section 3.4).
 pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// The credit that a stream takes. A few bytes can open one, and refer to large headers.
+/// The cost of opening a stream, in bytes of read credit. The read credit is the number of bytes
+/// that a connection may read before it yields.
+///
+/// The length of the HEADERS frame would understate the work, because a few bytes can open a stream
+/// and refer to large cached headers.
 pub(crate) const STREAM_CREDIT: usize = 1 << 10;
 
-/// The frame that closes a connection: GOAWAY, `ENHANCE_YOUR_CALM`, and the text that gRPC clients
-/// look for (RFC 9113, section 6.8).
+/// The GOAWAY frame for a client that pings too often (RFC 9113, section 6.8). It has the code
+/// `ENHANCE_YOUR_CALM` and the text `too_many_pings`, which gRPC clients look for.
 pub(crate) const TOO_MANY_PINGS: &[u8] =
     b"\x00\x00\x16\x07\x00\x00\x00\x00\x00\x7f\xff\xff\xff\x00\x00\x00\x0btoo_many_pings";
 
 const HEAD_BYTES: usize = 9;
-/// The position of a frame's type in its head.
+/// The offset of the type field in a frame header.
 const KIND_OFFSET: usize = 3;
-/// A longer frame is invalid, which `h2` then reports.
+/// The maximum size of a frame's payload. Longer frames are invalid, and are left for `h2` to
+/// reject.
 const MAX_FRAME_BYTES: usize = 16 << 10;
 
 /// Types of frames, and their flags.
@@ -33,12 +41,12 @@ const SETTINGS: u8 = 0x4;
 const PING: u8 = 0x6;
 const ACK: u8 = 0x1;
 const CONTINUATION: u8 = 0x9;
-/// An unassigned type. `h2` discards such a frame (RFC 9113, section 5.5).
+/// An unassigned frame type. `h2` discards frames of unknown types (RFC 9113, section 5.5).
 const IGNORED: u8 = 0xff;
 
 /// The length of the server's response to a ping.
 const PING_ACK_BYTES: u64 = HEAD_BYTES as u64 + 8;
-/// How many early pings are tolerated while nothing else is sent.
+/// How many pings may arrive sooner than the minimum interval before the client is disconnected.
 const EARLY_PINGS: u32 = 2;
 
 struct FrameHead {
@@ -48,7 +56,7 @@ struct FrameHead {
 }
 
 impl FrameHead {
-    /// The head at the start of `bytes`, if all of it has arrived.
+    /// Parses the frame header at the start of `bytes`. Returns `None` if the header is incomplete.
     fn parse(bytes: &[u8]) -> Option<FrameHead> {
         let &[high, middle, low, kind, flags, ..] = bytes.first_chunk::<HEAD_BYTES>()?;
         Some(FrameHead { length: u32::from_be_bytes([0, high, middle, low]) as usize, kind, flags })
@@ -67,13 +75,15 @@ pub(crate) fn is_http2(start: &[u8]) -> Option<bool> {
     (length > MAX_FRAME_BYTES || frame.len() >= HEAD_BYTES + length).then_some(true)
 }
 
-/// The position in the bytes of one connection, and what they have shown.
+/// Finds the frame boundaries in the bytes that one client sends, and keeps the state needed to
+/// check those frames.
 #[derive(Debug)]
 pub(crate) struct FrameScanner {
-    /// How many bytes come before the next frame.
+    /// How many more bytes must be skipped to reach the next frame header.
     skip: usize,
     authority: Authority,
-    /// Whether any header block has had several frames. Clients need that only above 16 KiB.
+    /// Whether any header block has spanned several frames. Clients split a header block only if it
+    /// exceeds 16 KiB.
     pub has_split_headers: bool,
     /// Whether the next frame must be a CONTINUATION.
     is_in_header_block: bool,
@@ -81,7 +91,8 @@ pub(crate) struct FrameScanner {
     sample: BdpSample,
 }
 
-/// A client sends the same authority with every call, so the first one decides.
+/// Whether the client's `:authority` header is valid. A client sends the same value with every
+/// call, so if its first call is valid, later calls are not checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Authority {
     Unknown,
@@ -90,7 +101,7 @@ enum Authority {
 }
 
 impl FrameScanner {
-    /// A scanner for a connection's bytes, from its preface on.
+    /// Creates a scanner for a new connection. Its input must start with the HTTP/2 preface.
     pub(crate) fn new(min_ping_interval: Duration) -> FrameScanner {
         FrameScanner {
             skip: PREFACE.len(),
@@ -102,11 +113,14 @@ impl FrameScanner {
         }
     }
 
-    /// Returns how many of the bytes may be passed on. The rest must be scanned again, once there
-    /// is credit or more has arrived. `sent` is the number of bytes written to the client so far.
+    /// Scans received bytes, and returns how many of them may be passed to `h2`.
     ///
-    /// Each HEADERS frame takes [`STREAM_CREDIT`], and waits if none is left. The scan also stops
-    /// where [`FrameScanner::take_due_ping`] has a frame to insert.
+    /// The remaining bytes must be scanned again when there is new credit or more input. `sent` is
+    /// the number of bytes written to the client so far.
+    ///
+    /// The scan stops early in two cases. Each HEADERS frame takes [`STREAM_CREDIT`] from `credit`,
+    /// and the scan stops before such a frame if no credit is left. It also stops between two
+    /// frames if a deferred ping must be inserted there; see [`FrameScanner::take_due_ping`].
     pub(crate) fn scan(&mut self, bytes: &mut [u8], credit: &mut usize, sent: u64) -> usize {
         let mut position = 0;
         loop {
@@ -137,7 +151,8 @@ impl FrameScanner {
         }
     }
 
-    /// Returns the deferred ping, if `h2` should read it right after the bytes scanned so far.
+    /// Returns the frame of the deferred BDP ping if it is time to acknowledge that ping. The
+    /// caller must pass the frame to `h2` right after the bytes scanned so far.
     pub(crate) fn take_due_ping(&mut self, sent: u64) -> Option<&'static [u8]> {
         if !self.is_ping_due(sent) {
             return None;
@@ -152,8 +167,8 @@ impl FrameScanner {
         self.skip == 0 && !self.is_in_header_block && self.sample.is_complete(sent)
     }
 
-    /// Handles a whole SETTINGS or PING frame. `h2` acknowledges every ping that it reads, so a
-    /// deferred one is hidden from it.
+    /// Handles a complete SETTINGS or PING frame. `h2` acknowledges every ping that it reads, so a
+    /// ping is deferred by changing its frame type to one that `h2` ignores.
     fn read_control_frame(&mut self, head: &FrameHead, frame: &mut [u8], sent: u64) {
         if head.kind == SETTINGS {
             self.sample.read_settings(&frame[HEAD_BYTES..]);
@@ -164,7 +179,8 @@ impl FrameScanner {
         }
     }
 
-    /// Mends the authority of a HEADERS frame. Returns `false` if that needs more of its payload.
+    /// Repairs the `:authority` of a HEADERS frame if it is invalid. Returns `false` if more of the
+    /// payload must arrive first.
     fn check_authority(&mut self, head: &FrameHead, payload: &mut [u8]) -> bool {
         if self.authority == Authority::Valid || head.length > MAX_FRAME_BYTES {
             return true;
@@ -180,15 +196,19 @@ impl FrameScanner {
     }
 }
 
-/// Limits how often a client may ping while the server sends it nothing else. As with gRPC's server
-/// in Go, a client that pings more often is disconnected, and then halves its rate. Clients may ping
-/// while they receive data, to measure the connection.
+/// Limits how often a client may ping while the server sends it nothing else.
+///
+/// A client that pings more often is disconnected, as by the Go gRPC server. A gRPC client reacts
+/// by halving its ping rate. The limit does not apply while the client receives data, because
+/// clients then ping to measure the bandwidth.
 #[derive(Debug)]
 pub(crate) struct PingLimit {
     min_interval: Duration,
     last: Option<Instant>,
     early: u32,
-    /// How many bytes the server has sent once it has responded to all pings, and to nothing else.
+    /// How many bytes the client would have been sent in total if it had been sent only ping
+    /// acknowledgements since the last reset of this limit. A higher actual total means that the
+    /// server has sent real data, which resets the limit.
     acked: u64,
 }
 

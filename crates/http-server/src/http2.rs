@@ -1,14 +1,16 @@
 //! HTTP/2 connections, directly on the `h2` library.
 //!
-//! hyper hides three things that isolating clients needs (docs/adr/0018-memory.md):
+//! Isolating clients from each other needs three things that hyper does not expose
+//! (docs/adr/0018-memory.md):
 //!
-//! - **Receiving is separate from flow control.** A stream's frames are always taken from `h2` at
-//!   once, which would otherwise close the connection over many small ones. The client gets its
-//!   window back only when the service reads them. The window of the connection is as large as
-//!   possible, so streams that wait never block the others. That of a stream follows the load
-//!   ([`WindowController`]).
+//! - **Receiving is separate from flow control.** A stream's frames are always taken from `h2`
+//!   immediately, because `h2` closes a connection on which many small frames pile up. The client
+//!   may send more only when the service has read the data. The connection's window is as large as
+//!   possible, so a waiting stream never blocks other streams. The window of each stream adapts to
+//!   the load ([`WindowController`]).
 //! - **A stream can be reset at any time**, even while its response waits for the client's window.
-//! - **Connections take turns.** Each reads and accepts only a little before the next one runs.
+//! - **Connections take turns.** In one *turn*, a connection reads a limited number of bytes and
+//!   accepts a limited number of streams. Then it yields to the other connections.
 
 use std::future::{pending, poll_fn};
 use std::mem::take;
@@ -39,15 +41,20 @@ use crate::server::{ConnectionConfig, ConnectionHandler, Endpoint, HttpService, 
 use crate::socket::{ReadCredit, Socket};
 use crate::window::{MAX_WINDOW, Registration, StreamRegistry, WindowController};
 
-/// How many streams a connection accepts in one turn, or how many bytes it reads instead.
+/// How many new streams a connection may accept before it yields to other tasks. A connection that
+/// reads many bytes yields sooner, because streams and bytes share one budget.
 pub const TURN_STREAMS: usize = 32;
 const TURN_BYTES: usize = TURN_STREAMS * STREAM_CREDIT;
 
-/// The memory that `h2` keeps for each stream that a connection has had open at the same time.
+/// The memory that `h2` allocates for a stream. `h2` does not free it when the stream closes, so a
+/// connection is charged for its peak number of concurrent streams.
 const STREAM_SLOT_BYTES: u64 = 1 << 10;
 
-/// `h2` counts 256 bytes for each small frame that is not taken yet, and closes the connection
-/// above this many. A turn reads far fewer, but a stream's task may run late.
+/// The limit on the total size of the small DATA frames that are buffered in `h2`, in bytes.
+///
+/// `h2` counts each small frame as 256 bytes, and closes the connection if the sum exceeds this
+/// limit. Frames from many turns of the connection can pile up if the task that consumes them is
+/// delayed. The limit is therefore far above what a connection reads in one turn.
 const FRAME_BUDGET_BYTES: usize = 32 << 20;
 
 /// The maximum size of a request's headers, in bytes.
@@ -62,8 +69,8 @@ pub(crate) async fn serve<S: HttpService>(
     let credit = socket.credit();
     let output = CoalescingStream::new(socket);
 
-    // One connection can get half of the pool. The client should queue the calls that can never
-    // fit in that, since they would be rejected.
+    // One connection can use at most half of the pool for calls. Announce a stream limit that fits
+    // in that half, so that the client queues further calls instead of having them rejected.
     let pool = handler.port.pools.calls.usage().capacity;
     let streams =
         u32::try_from(pool / 2 / (CALL_BYTES + 2 * STREAM_SLOT_BYTES)).unwrap_or(u32::MAX);
@@ -78,7 +85,7 @@ pub(crate) async fn serve<S: HttpService>(
             .max_concurrent_streams(streams)
             .initial_connection_window_size(MAX_WINDOW)
             .data_frame_budget(FRAME_BUDGET_BYTES)
-            // A client may cancel every call that one turn reads.
+            // Allow a client to cancel every call that the connection reads before it yields.
             .max_pending_accept_reset_streams(TURN_BYTES / 16)
             .max_header_list_size(HEADER_BYTES)
             .handshake(output.clone()),
@@ -126,8 +133,11 @@ pub(crate) async fn serve<S: HttpService>(
     .await
 }
 
-/// Writes the ends of responses and a GOAWAY frame, as far as there is room at once. That tells the
-/// client which calls were not read, so that it can retry them on a new connection.
+/// Closes a connection without waiting. Pending responses and a GOAWAY frame are written only if
+/// the socket has room for them.
+///
+/// The GOAWAY frame tells the client which calls the server has not read, so that the client can
+/// retry them on a new connection.
 fn close_now(
     connection: &mut Connection<impl AsyncRead + AsyncWrite + Unpin, Chunk>,
     credit: &ReadCredit,
@@ -140,8 +150,8 @@ fn close_now(
     }
 }
 
-/// Reads and writes frames, and starts a task for each new stream. `slots` covers the streams that
-/// `h2` has room for.
+/// Reads and writes frames until the connection must yield, and spawns a task for each new stream.
+/// `slots` reserves the memory that `h2` keeps for each stream.
 fn take_turn(
     connection: &mut Connection<impl AsyncRead + AsyncWrite + Unpin, Chunk>,
     credit: &ReadCredit,
@@ -174,7 +184,8 @@ fn take_turn(
         }
     }
 
-    // This overdraws the pool by one turn at most, since calls are rejected from then on.
+    // This can overdraw the pool, but only by the streams of one turn, because further calls are
+    // rejected while the pool is full.
     slots.force_resize(slots.amount().max(streams * STREAM_SLOT_BYTES));
 
     if credit.load(Ordering::Relaxed) == 0 {
@@ -183,13 +194,14 @@ fn take_turn(
     Poll::Pending
 }
 
-/// Pings a client that has sent nothing for the keepalive interval. Returns if it does not respond.
+/// Pings the client whenever the client has been silent for the keepalive interval. Returns when a
+/// ping times out.
 async fn until_silent(
     mut pings: PingPong,
     connection: &ClientConnection,
     settings: &ConnectionConfig,
 ) {
-    /// How often per interval the traffic is checked.
+    /// How many times per keepalive interval to check whether the client has sent anything.
     const CHECKS: u32 = 4;
 
     let mut received = connection.received.get();
@@ -291,7 +303,8 @@ async fn send_body(mut body: Body, stream: &mut SendStream<Chunk>, call: &Arc<Ca
             break;
         }
 
-        // Other calls have one chunk, and their trailers share its write.
+        // Apply backpressure only to streaming responses. Other responses have a single chunk,
+        // which should be written together with the trailers.
         if call.is_streaming() {
             until_written(stream, call).await?;
         }
@@ -300,7 +313,8 @@ async fn send_body(mut body: Body, stream: &mut SendStream<Chunk>, call: &Arc<Ca
     until_written(stream, call).await
 }
 
-/// Waits until little of the response is unsent. Returns `None` if the client has stalled or left.
+/// Waits until at most [`SMALL_BYTES`] of the response are unsent. Returns `None` if the client has
+/// stalled or reset the stream.
 async fn until_written(stream: &mut SendStream<Chunk>, call: &Call) -> Option<()> {
     let connection = &call.connection;
     let mut stall = StallDetector::default();
@@ -337,13 +351,16 @@ struct BodyQueue {
     memory: Permit,
     /// How many bytes have arrived in total.
     received: u64,
-    /// How the request has ended.
+    /// Whether the request body ended normally or with an error. It is `None` until the body ends.
     end: Option<Result<(), CallError>>,
     reader: Option<Waker>,
 }
 
-/// Bytes of a request that the service has taken. The client may send more once they are dropped,
-/// so a request that waits holds at most one window.
+/// Request bytes that have been passed to the service.
+///
+/// The client may send more data only after this chunk is dropped, which releases its flow-control
+/// capacity. While the service is not reading a request, at most one window of data is therefore
+/// buffered.
 struct RequestChunk {
     data: Vec<u8>,
     window: FlowControl,
@@ -358,7 +375,7 @@ impl AsRef<[u8]> for RequestChunk {
 
 impl Drop for RequestChunk {
     fn drop(&mut self) {
-        // A second panic, in `h2`, would abort the process.
+        // Skip this while unwinding, because a second panic inside `h2` would abort the process.
         if !std::thread::panicking() {
             // This fails only if the stream is closed.
             let _ = self.window.release_capacity(self.data.len());
@@ -367,8 +384,9 @@ impl Drop for RequestChunk {
 }
 
 impl BodyReceiver {
-    /// Returns the body for the service. Most requests are small and complete by now, and need no
-    /// receiver.
+    /// Returns the request body for the service, and a receiver that the caller must poll to fill
+    /// that body. No receiver is returned if the request has already arrived completely, as most
+    /// small requests have.
     fn start(
         mut frames: CatchDrop<RecvStream>,
         receiving: &Arc<StreamRegistry>,
@@ -434,7 +452,7 @@ impl BodyReceiver {
         }
         self.registration.update(call, queue.received);
 
-        // The reader is usually this task, which polls it next.
+        // The reader is usually this same task, which polls the body next and needs no wakeup.
         let reader = queue.reader.take_if(|reader| has_more && !reader.will_wake(context.waker()));
         drop(queue);
         reader.into_iter().for_each(Waker::wake);
@@ -450,7 +468,8 @@ impl BodyQueue {
             Some(Ok(data)) => {
                 self.received += data.len() as u64;
 
-                // Grow by a quarter, since the capacity is charged.
+                // Grow by a quarter instead of doubling, because the whole capacity is charged to
+                // the budget.
                 if data.len() > self.data.capacity() - self.data.len() {
                     self.data.reserve_exact(data.len().max(self.data.len() / 4));
                 }

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! Each request has a [`Call`] in its extensions. The service reads the body with a [`BodyReader`],
-//! takes permits from the call before it allocates, and [offloads](offload) expensive work.
+//! reserves memory through the call before it allocates, and [offloads](offload) expensive work to
+//! blocking threads.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -46,18 +47,18 @@
 //!
 //! # Why this is not just hyper
 //!
-//! hyper parses HTTP/1, and `h2` implements HTTP/2. Their limits apply to one connection or one
-//! stream, and multiply with the number of clients. Each module adds what a bound for the whole
-//! server needs, and those libraries do not offer:
+//! hyper parses HTTP/1, and `h2` implements HTTP/2. Their limits apply per connection or per
+//! stream, so the total memory still grows with the number of clients. This crate adds limits for
+//! the whole server. The table shows what would go wrong without each module:
 //!
 //! | Module | Without it |
 //! |---|---|
 //! | `table` | idle connections would take all descriptors and memory, and lock out new clients |
 //! | `call`, `body` | requests and unread responses would hold memory without a limit, or forever |
-//! | `http2` | a response could not be reset while it waits for its window; hyper hides that of `h2` |
-//! | `window` | a window would be too small for one large request, or too large for many |
-//! | `socket` | the libraries' buffers would be uncounted, and one connection could keep its thread |
-//! | `frames` | a few bytes could open any number of streams in one turn; pings would have no limit |
+//! | `http2` | a stream could not be reset while its response waits for flow control |
+//! | `window` | windows would be too small for one large request, or too large for many |
+//! | `socket` | library buffers would be uncounted, and a connection could monopolize a thread |
+//! | `frames` | a few bytes could open any number of streams at once; pings would be unlimited |
 //! | `authority` | `h2` would reset the calls of clients that gRPC's server in Go accepts |
 //! | `bdp` | a Go client would ping after each response, and its window would stay too small under load |
 //! | `coalesce` | each response would take its own system call |

@@ -1,12 +1,12 @@
 //! Moves expensive work on requests off the threads that serve connections.
 //!
-//! Urgent requests pass through those threads, so each of their turns must be short. Work that grows
-//! faster than the bytes received, or that is large for any other reason, runs on a blocking thread
-//! instead. Connections take turns for these threads (the pool `conversions`).
+//! The connection threads also serve urgent requests, so no task may occupy them for long. Work
+//! runs on a blocking thread instead if it is large, or if a few received bytes cause a lot of it.
+//! The pool `conversions` shares the blocking threads fairly between connections.
 //!
-//! - [`run`] moves one function, such as decompressing or parsing a message.
-//! - [`drive`] moves the rest of a call. A large request is expensive at every step: when it is
-//!   decoded, validated, authorized, executed and dropped.
+//! - [`run`] offloads one function, such as decompressing or parsing a message.
+//! - [`drive`] offloads the rest of a call. This is for large requests, which are expensive at
+//!   every step: decoding, validating, authorizing, executing and dropping.
 
 use std::future::poll_fn;
 use std::ops::ControlFlow;
@@ -21,8 +21,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::call::{Call, CallError};
 
-/// Runs `work` on a blocking thread, when it is the connection's turn. Dropping the future cancels
-/// the work unless it has begun.
+/// Waits until a blocking thread is available to the call's connection, and runs `work` on it.
+/// Dropping the future cancels the work unless it has already started.
 ///
 /// # Errors
 ///
@@ -31,8 +31,9 @@ pub async fn run<T: Send + 'static>(
     call: &Call,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, CallError> {
-    // A separate task waits for the turn, because the caller may not be polled for a long time: a
-    // stream is not while its client does not read. It would keep the thread from everybody else.
+    // Wait for the thread's permit in a separate task. The caller may not be polled for a long
+    // time, for example if it is a stream whose client does not read. If the caller itself were
+    // granted the permit, nobody else could use the thread during that time.
     let turn = call.connection.accounts.conversions.acquire(1);
     let task = tokio::spawn(async move {
         let thread = turn.await;
@@ -49,8 +50,11 @@ pub async fn run<T: Send + 'static>(
     }
 }
 
-/// Runs `work` on a blocking thread. Nobody aborts this task, so only a runtime that shuts down drops
-/// it early. That then waits for the work, which would panic if it used a timer afterwards.
+/// Runs `work` on a blocking thread, and makes a runtime shutdown wait for it.
+///
+/// This future runs in a task that is never aborted, so it is dropped early only by a runtime
+/// shutdown. Dropping it then blocks until `work` has finished. Otherwise `work` could use a timer
+/// after the runtime has stopped, and panic.
 async fn run_to_end<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
@@ -72,9 +76,12 @@ async fn run_to_end<T: Send + 'static>(
     .await
 }
 
-/// Completes the future that serves a call. After [`leave_connection_thread`], each of its polls
-/// takes a turn on a blocking thread. It holds no thread while it waits. `carry_over` wraps the future
-/// before it leaves, so that it can keep its task-local values.
+/// Runs the future that serves a call, and moves it to blocking threads if it turns out to be
+/// expensive.
+///
+/// The future starts on the current thread. After it calls [`leave_connection_thread`], each poll
+/// runs on a blocking thread, and no thread is held between polls. Before the future moves, it is
+/// passed to `carry_over`, which can wrap it to preserve its task-local values.
 ///
 /// # Errors
 ///
@@ -99,7 +106,7 @@ where
     }
 }
 
-/// Within [`drive`], continues on a blocking thread.
+/// Moves the rest of the call to blocking threads. The call must be running inside [`drive`].
 pub async fn leave_connection_thread(call: &Call) {
     call.set_expensive();
     tokio::task::yield_now().await;
@@ -107,8 +114,9 @@ pub async fn leave_connection_thread(call: &Call) {
 
 /// Waits until the other tasks that are ready have run.
 ///
-/// `yield_now` alone is ready at its second poll. A stream that finds no further request sends the
-/// responses that it has, and then polls again within the same turn.
+/// A plain `yield_now` is not enough, because it completes on its second poll, whether or not other
+/// tasks have run. A streaming call can poll its future twice without returning to the scheduler:
+/// once before it sends its pending responses, and once after.
 pub async fn let_others_run() {
     // This fails only if the server stops.
     let _ = tokio::spawn(tokio::task::yield_now()).await;
@@ -137,7 +145,7 @@ where
     }
 }
 
-/// Remembers that a future was woken, even while it is still being polled.
+/// Records a wakeup of a future, so that a wakeup during a poll is not lost.
 #[derive(Default)]
 struct Wakeup(Notify);
 

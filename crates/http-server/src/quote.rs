@@ -1,8 +1,9 @@
 //! Quotes a client's input in errors and log lines.
 //!
-//! Only the beginning of a value is quoted. Escaping makes a text up to nine times as long, and
-//! HTTP/2 lets a client repeat a header of 4 KiB by sending one byte. If errors quoted all of it, a
-//! trickle of anonymous requests would occupy the threads that serve connections.
+//! Only the beginning of a value is quoted, because quoting all of it would allow a cheap denial of
+//! service. With HTTP/2 header compression, a client can repeat a header of 4 KiB by sending one
+//! byte, and escaping makes that text up to nine times as long. A little traffic could thus keep
+//! the connection threads busy formatting errors.
 
 /// How much of a value is quoted, in bytes.
 pub const MAX_QUOTED_BYTES: usize = 100;
@@ -13,12 +14,12 @@ pub fn excerpt(value: impl AsRef<[u8]>) -> String {
     format!("{}{ellipsis}", String::from_utf8_lossy(shown))
 }
 
-/// The beginning of a value, for a log line. All but printable ASCII is escaped.
+/// The beginning of a value, for a log line. Every byte that is not printable ASCII is escaped.
 pub fn escaped(value: impl AsRef<[u8]>) -> String {
     escaped_up_to(value.as_ref(), MAX_QUOTED_BYTES)
 }
 
-/// Like [`escaped`], with another limit.
+/// Like [`escaped`], but keeps up to `max_bytes` of the value.
 pub fn escaped_up_to(value: &[u8], max_bytes: usize) -> String {
     let (shown, ellipsis) = cut(value, max_bytes);
     format!("{}{ellipsis}", shown.escape_ascii())

@@ -1,8 +1,8 @@
 //! Client connections, over HTTP/1 or HTTP/2.
 //!
-//! Each connection has its own accounts with the memory budget, and starts a [`Call`] for every
-//! request, whatever its path. Timeouts keep a slow, silent or disconnected client from holding
-//! resources forever, and the [`ConnectionTable`] evicts idle connections when others need room.
+//! Each connection has its own accounts in the memory budget, and starts a [`Call`] for every
+//! request. Timeouts keep a slow, silent or disconnected client from holding resources forever. The
+//! [`ConnectionTable`] evicts idle connections when new connections need room.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -46,14 +46,15 @@ use crate::{http2, quote};
 /// The idle time before the first TCP keepalive probe, and the interval between probes.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 
-/// The size of each of the two buffers of an HTTP/1 connection, and so of the largest head, in
-/// bytes.
+/// The maximum size of an HTTP/1 connection's read buffer and of its write buffer, in bytes. This
+/// also limits the size of a request's headers.
 pub(crate) const HTTP1_BUFFER_BYTES: usize = 64 << 10;
 
 /// How long pipelined requests are still served after the client has closed its side.
 const HANG_UP_GRACE: Duration = Duration::from_secs(1);
 
-/// A service that can be served. It must always be ready, since the budget provides the backpressure.
+/// A tower service that this server can run. It must always be ready, because backpressure comes
+/// from the memory budget and not from `poll_ready`.
 pub trait HttpService:
     Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send>
     + Clone
@@ -75,25 +76,34 @@ impl<S> HttpService for S where
 /// The limits and the timeouts of connections.
 #[derive(Clone, Debug)]
 pub struct ConnectionConfig {
-    /// The maximum size of a message, in bytes. A stream's window may grow to this.
+    /// The maximum size of a message, in bytes. A stream's HTTP/2 receive window may grow to this
+    /// size.
     pub message_bytes: usize,
-    /// The maximum number of streams of a connection, or 0 for as many as the budget allows.
+    /// The maximum number of concurrent streams per connection. With 0, only the memory budget
+    /// limits them.
     pub concurrent_streams: u32,
     /// The idle time after which a client is pinged. Zero disables pings.
     pub keepalive_interval: Duration,
     /// How long to wait for the response to a ping. Zero disables pings.
     pub keepalive_timeout: Duration,
-    /// The minimum interval between a client's pings while nothing else is sent to it.
+    /// The minimum interval between two pings from a client. It applies only while the server is
+    /// sending no data to that client.
     pub keepalive_min_time: Duration,
-    /// The timeout for the first bytes of a connection, and for the head of an HTTP/1 request.
+    /// How long a client may take to send the first bytes of a connection, or the headers of an
+    /// HTTP/1 request.
     pub head_timeout: Duration,
-    /// Whether a connection has the [common name](ClientConnection::common_name) of its certificate.
+    /// Whether to read the [common name](ClientConnection::common_name) from client certificates.
     pub reads_common_name: bool,
-    /// How many HTTP/1 connections may have a second file descriptor, to notice a hang-up.
+    /// Limits the duplicates of HTTP/1 sockets, which the server polls to detect that a client has
+    /// hung up.
+    ///
+    /// A duplicate is kept only if its file descriptor number is below this limit. Otherwise the
+    /// connection is served without that detection.
     pub duplicated_sockets: usize,
-    /// The response to a request for whose call there is no memory, by whether it [is gRPC](is_grpc).
+    /// Builds the response to a request that is rejected for lack of memory. The argument says
+    /// whether the request [is a gRPC call](is_grpc).
     pub rejection: fn(bool) -> Response<Body>,
-    /// Learns of the calls that have ended.
+    /// An observer that is notified of finished calls.
     pub observer: Option<Arc<dyn CallObserver>>,
 }
 
@@ -118,33 +128,35 @@ impl Default for ConnectionConfig {
     }
 }
 
-/// What the sockets of a port share.
+/// The limits and the state that all listening sockets of one port share.
 #[derive(Debug)]
 pub struct Port {
     /// The connections that wait for room in the table.
     pub backlog: Arc<Backlog>,
     /// The open connections.
     pub table: Arc<ConnectionTable>,
-    /// The budget, with which each connection gets its own accounts.
+    /// The memory pools, in which each connection gets its own accounts.
     pub pools: Pools,
     /// Counts the load of the connections.
     pub clients: Arc<ClientRegistry>,
 }
 
-/// Handles the connections of one socket.
+/// Serves the connections of one listening socket.
 #[derive(Clone)]
 pub struct ConnectionHandler<S> {
     /// Serves the connections that speak HTTP/1.
     pub http1: S,
-    /// Serves those that speak HTTP/2.
+    /// Serves the connections that speak HTTP/2.
     pub http2: S,
     /// The limits and the timeouts.
     pub settings: Arc<ConnectionConfig>,
-    /// The budget and the table.
+    /// The memory budget and the connection table, which several listening sockets may share.
     pub port: Arc<Port>,
-    /// While this is false, HTTP/2 handshakes wait, and open HTTP/2 connections get `GOAWAY`.
+    /// A switch that pauses HTTP/2 while it is `false`. New HTTP/2 handshakes are then delayed, and
+    /// open HTTP/2 connections get `GOAWAY`.
     pub serves_http2: Option<watch::Receiver<bool>>,
-    /// After this is cancelled, only open requests are completed.
+    /// Cancelling this token starts a graceful shutdown: open requests are completed, but no new
+    /// requests are accepted.
     pub stop: CancellationToken,
 }
 
@@ -184,7 +196,8 @@ impl<S: HttpService> ConnectionHandler<S> {
         }
     }
 
-    /// Accepts and serves connections, as `tasks` on the runtime.
+    /// Starts accepting and serving connections. The tasks run on `runtime` and are tracked in
+    /// `tasks`.
     ///
     /// # Errors
     ///
@@ -201,7 +214,8 @@ impl<S: HttpService> ConnectionHandler<S> {
         listener.serve(runtime, tasks, &stop, &backlog, accept)
     }
 
-    /// Waits until HTTP/2 clients must make their next calls elsewhere.
+    /// Waits until HTTP/2 connections must be drained, because the server is stopping or has paused
+    /// HTTP/2.
     pub(crate) async fn until_draining(&self) {
         let is_paused = async {
             let Some(mut serves) = self.serves_http2.clone() else { return false };
@@ -238,7 +252,7 @@ impl<S: HttpService> ConnectionHandler<S> {
     async fn serve(&self, stream: Connection, slot: &Slot) {
         let connection = &slot.connection;
 
-        // Each phase is boxed, so that a connection does not pay for the futures of the others.
+        // Box each phase, so that the connection's task holds only the memory of its current phase.
         let start = Box::pin(timeout(self.settings.head_timeout, self.start(stream, connection)));
         let started = tokio::select! {
             started = start => started,
@@ -256,7 +270,7 @@ impl<S: HttpService> ConnectionHandler<S> {
         } else {
             let duplicate = duplicate(socket.get_ref(), self.settings.duplicated_sockets);
             tokio::select! {
-                // No request may begin after the eviction.
+                // Check for eviction first, so that no request begins on an evicted connection.
                 biased;
                 () = connection.evicted.cancelled() => Ok(()),
                 ended = Box::pin(self.serve_http1(socket, endpoint)) => ended.map_err(BoxError::from),
@@ -266,7 +280,7 @@ impl<S: HttpService> ConnectionHandler<S> {
 
         if let Err(error) = ended {
             self.port.clients.broken.add(1);
-            // The error may have the text of the client's GOAWAY frame.
+            // Escape the error, because it may contain text from the client's GOAWAY frame.
             tracing::debug!(error = quote::escaped(error.to_string()), "connection broken");
         }
 
@@ -274,7 +288,9 @@ impl<S: HttpService> ConnectionHandler<S> {
         let _ = dropped.await;
     }
 
-    /// Waits until the connection can be served. Also returns whether it speaks HTTP/2.
+    /// Reads the client's first bytes to detect its protocol. If the protocol is HTTP/2 and HTTP/2
+    /// is paused, also waits for the pause to end. The returned flag says whether the connection
+    /// speaks HTTP/2.
     async fn start(
         &self,
         mut stream: Connection,
@@ -292,8 +308,9 @@ impl<S: HttpService> ConnectionHandler<S> {
         let mut socket = Box::new(Socket::new(stream, Arc::clone(connection)));
         let is_http2 = socket.read_preface(self.settings.keepalive_min_time).await.ok()?;
 
-        // A gRPC balancer sends calls to every server that has completed the handshake. Closing the
-        // connection instead would make the client back off, for up to two minutes.
+        // While HTTP/2 is paused, delay the handshake. A gRPC load balancer sends calls to every
+        // server that has completed the handshake. Closing the connection instead would make the
+        // client back off for up to two minutes.
         if is_http2 && let Some(mut serves) = self.serves_http2.clone() {
             tokio::select! {
                 biased;
@@ -353,7 +370,8 @@ impl<S: HttpService> ConnectionHandler<S> {
 }
 
 impl<S: HttpService> Endpoint<S> {
-    /// Call [`Call::end_request`] when the response is ready.
+    /// Passes a request to the service. The caller must call [`Call::end_request`] when the
+    /// response is ready.
     pub(crate) fn respond(&self, mut request: Request<Body>, call: &Arc<Call>) -> S::Future {
         request.extensions_mut().insert(Arc::clone(call));
         self.service.clone().call(request)
@@ -364,7 +382,7 @@ impl<S: HttpService> Endpoint<S> {
     }
 }
 
-/// A body whose bytes keep their permits until hyper has written them.
+/// An HTTP/1 response body. The memory for its bytes stays reserved until hyper has written them.
 struct Http1Body {
     inner: Body,
     call: Arc<Call>,
@@ -397,8 +415,8 @@ impl http_body::Body for Http1Body {
     }
 }
 
-/// A second descriptor of the socket, whose readiness is tracked separately. Returns `None` if
-/// descriptors are scarce.
+/// Duplicates the socket's descriptor, so that its readiness can be polled independently of hyper.
+/// Returns `None` if no descriptor number below `limit` is free.
 fn duplicate(connection: &Connection, limit: usize) -> Option<TcpStream> {
     let descriptor = match socket_of(connection) {
         Either::Left(stream) => stream.as_fd(),
@@ -407,13 +425,15 @@ fn duplicate(connection: &Connection, limit: usize) -> Option<TcpStream> {
     // A new descriptor gets the lowest free number, so this bounds how many duplicates exist.
     let is_allowed = |new: &OwnedFd| (new.as_raw_fd() as usize) < limit;
     let duplicate = descriptor.try_clone_to_owned().ok().filter(is_allowed)?;
-    // It is only polled, so the type does not matter for a Unix socket.
+    // The duplicate is only polled for readiness, so `TcpStream` works for a Unix socket too.
     TcpStream::from_std(duplicate.into()).ok()
 }
 
-/// Returns soon after the client has closed the connection. hyper notices that only by reading, and
-/// does not read while a pipelined request waits. An abandoned call that waits for a lock would
-/// therefore keep its connection forever.
+/// Returns shortly after the client has closed the connection.
+///
+/// hyper detects a closed connection only by reading, and it stops reading while a pipelined
+/// request is queued. Without this check, an abandoned call that waits for a lock would keep its
+/// connection open forever.
 async fn until_hung_up(socket: Option<TcpStream>) {
     while let Some(socket) = &socket
         && let Ok(ready) = socket.ready(Interest::READABLE).await

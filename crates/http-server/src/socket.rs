@@ -1,12 +1,17 @@
-//! A client's socket, below HTTP/1, HTTP/2 and WebSockets. It counts the traffic, limits how much is
-//! read at a time, and fails if the client does not read while others wait for its memory.
+//! A wrapper for a client's socket, underneath HTTP/1, HTTP/2 and WebSockets.
 //!
-//! **It is not read while writes block.** The protocol libraries respond to some input themselves,
-//! such as pings, and queue those responses without a limit. A stream that waits for its HTTP/2
-//! window does not block the socket, so the window's update is still read.
+//! The wrapper counts the traffic, and limits how much is read at a time. It closes the connection
+//! if the client does not read its responses while other clients wait for the memory that those
+//! responses hold.
 //!
-//! **It pays for the buffers above it.** The libraries do not report their sizes, so the socket
-//! estimates them from the reads and writes that it sees. It fails if there is no memory for them.
+//! **Reading is throttled while writes block.** The protocol libraries respond to some input
+//! themselves, such as pings, and queue those responses without a limit. Without the throttle, a
+//! client that keeps sending but never reads could exhaust memory. A response that waits for HTTP/2
+//! flow control does not count as a blocked write, so the client's window updates are still read.
+//!
+//! **The libraries' buffers are charged to the memory budget.** The libraries do not report the
+//! sizes of their buffers, so the wrapper estimates them from the reads and writes that it sees.
+//! The connection fails if there is no memory for the buffers.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -25,50 +30,61 @@ use crate::clients::ClientConnection;
 use crate::coalesce;
 use crate::frames::{self, FrameScanner, TOO_MANY_PINGS};
 
-/// Some clients send requests without waiting for the handshake. Reading ahead stops at this size.
+/// The most bytes that are buffered while the HTTP/2 handshake is delayed. Some clients send
+/// requests without waiting for the handshake.
 const MAX_UNREAD_BYTES: usize = 16 << 10;
 
-/// A large response on a slow link blocks writes all the time, and must not shut out cancellations
-/// and lease renewals. So a byte is still read for every this many that the client has taken. No
-/// response that is queued outside the budget is that much larger than its request.
+/// How many bytes a socket must write for each byte that it reads, while its writes are blocking.
+///
+/// Reading cannot stop entirely. A large response on a slow link blocks writes all the time, and
+/// the client's cancellations and lease renewals must still get through. For example, after reading
+/// 100 bytes, the socket must write 3,200 bytes before it reads again.
+///
+/// This ratio keeps memory bounded. The automatic responses of the protocol libraries, such as ping
+/// acknowledgements, are less than 32 times as large as the input that causes them.
 const WRITTEN_PER_READ_BYTE: usize = 32;
 
-/// The libraries begin with a read buffer of this size, and a quiet connection uses half of it.
+/// The initial size of the read buffer in hyper and `h2`. A read of more than half this size is
+/// taken as a sign that the buffer grows, and the connection is charged for the growth.
 const INITIAL_READ_BUFFER_BYTES: usize = 8 << 10;
-/// The most that TLS holds while writes block.
+/// The most data that the TLS layer buffers while writes block.
 const TLS_WRITE_BUFFER_BYTES: usize = 64 << 10;
 
-/// What the HTTP/2 library may hold while it waits for a CONTINUATION frame: a map of hundreds of
-/// short headers, which belongs to no call yet.
+/// The memory that `h2` may hold while it waits for a CONTINUATION frame. A partial header block
+/// can decode to hundreds of short headers, and there is no call yet to charge them to.
 const SPLIT_HEADERS_BYTES: usize = 128 << 10;
 
-/// How many more bytes may be read. At zero, reading is pending and no task is woken: a caller that
-/// lowers the credit must poll again after raising it.
+/// How many more bytes the connection may read before it must yield.
+///
+/// When the credit is zero, reads return `Pending` without registering a waker. The code that
+/// raises the credit must therefore poll the connection again itself.
 pub(crate) type ReadCredit = Arc<AtomicUsize>;
 
 #[derive(Debug)]
 pub(crate) struct Socket<S> {
     inner: S,
     connection: Arc<ClientConnection>,
-    /// Bytes that were received, and are not passed on yet.
+    /// Bytes that have been received, but not yet passed to the protocol library.
     unread: BytesMut,
-    /// How many of those have been scanned, and may be passed on.
+    /// How many bytes at the start of `unread` have been scanned, and may be passed on.
     scanned: usize,
     credit: ReadCredit,
     stall: StallDetector,
     /// Whether the latest write or flush was pending.
     is_blocked: bool,
-    /// How many bytes must be written before a blocked socket is read again.
+    /// How many more bytes must be written before reading resumes. This applies only while writes
+    /// are blocking.
     write_debt: usize,
-    /// The task that waits for that.
+    /// The task to wake when the socket may be read again.
     reader: Option<Waker>,
-    /// Set if the client speaks HTTP/2.
+    /// The frame scanner, if the client speaks HTTP/2.
     frames: Option<FrameScanner>,
     /// How much the read buffers have grown, in bytes. They do not shrink.
     read_buffer_growth: usize,
-    /// Covers what the buffers take beyond those of a quiet connection.
+    /// Reserves the memory for buffers that have grown. The buffers of a quiet connection are
+    /// covered by a fixed charge in the connection table.
     memory: Permit,
-    /// Dropped with the socket.
+    /// A sender that is dropped with the socket, which completes [`Socket::dropped`].
     alive: Option<oneshot::Sender<()>>,
 }
 
@@ -102,12 +118,13 @@ impl<S: AsyncRead + Unpin> Socket<S> {
         dropped
     }
 
-    /// The credit for reading, which starts out unlimited.
+    /// Returns a handle to the socket's [`ReadCredit`], which is initially unlimited.
     pub(crate) fn credit(&self) -> ReadCredit {
         Arc::clone(&self.credit)
     }
 
-    /// Waits until the client has sent HTTP/2's whole preface, or something else. Returns which.
+    /// Reads enough of the client's first bytes to identify the protocol. Returns `true` for
+    /// HTTP/2.
     pub(crate) async fn read_preface(&mut self, min_ping_interval: Duration) -> io::Result<bool> {
         let mut start = BytesMut::with_capacity(256);
 
@@ -126,8 +143,10 @@ impl<S: AsyncRead + Unpin> Socket<S> {
         Ok(is_http2)
     }
 
-    /// Returns when the client disconnects, unless it sends more than [`MAX_UNREAD_BYTES`] first.
-    /// What it sends is kept for later reads. This is cancel safe.
+    /// Returns when the client disconnects. This is cancel safe.
+    ///
+    /// Any bytes that the client sends in the meantime are kept for later reads. Once
+    /// [`MAX_UNREAD_BYTES`] are buffered, this stops reading and no longer detects a disconnect.
     pub(crate) async fn closed(&mut self) {
         while self.unread.len() < MAX_UNREAD_BYTES {
             match self.inner.read_buf(&mut self.unread).await {
@@ -151,7 +170,8 @@ impl<S> Socket<S> {
         self.frames.as_ref().is_some_and(|frames| frames.has_split_headers)
     }
 
-    /// Returns how many of these bytes may be passed on, and takes the credit for them.
+    /// Returns how many of these bytes may be passed to the protocol library, and deducts them from
+    /// the read credit.
     fn scan(&mut self, bytes: &mut [u8]) -> usize {
         let mut credit = self.credit.load(Ordering::Relaxed);
         let scanned = match &mut self.frames {
@@ -162,7 +182,8 @@ impl<S> Socket<S> {
         scanned
     }
 
-    /// Puts a [deferred ping](crate::bdp) before the unread bytes, if it is due.
+    /// If it is time to acknowledge a [deferred ping](crate::bdp), inserts that ping in front of
+    /// the unread bytes.
     fn insert_due_ping(&mut self) {
         if self.scanned == 0
             && let Some(frames) = &mut self.frames
@@ -174,7 +195,8 @@ impl<S> Socket<S> {
         }
     }
 
-    /// Passes on what has been scanned of the unread bytes. Returns how many that were.
+    /// Copies as many of the unread bytes into `buffer` as the scanner allows. Returns their
+    /// number.
     fn take_unread(&mut self, buffer: &mut ReadBuf<'_>) -> usize {
         if self.scanned == 0 {
             let mut unread = std::mem::take(&mut self.unread);
@@ -193,9 +215,11 @@ impl<S> Socket<S> {
         bytes
     }
 
-    /// Charges for a read of `bytes` into a buffer that had `room` for that many.
+    /// Updates the estimated size of the read buffers after a read, and charges it to the budget.
+    /// `bytes` were read into a buffer with `room` bytes of free space.
     fn charge_read(&mut self, bytes: usize, room: usize) -> io::Result<()> {
-        // Large room gives away a frame or a head that arrives in small pieces.
+        // A large free space reveals that the library has grown its buffer, even if the data
+        // arrives in small pieces.
         let size = bytes.max(room.saturating_sub(INITIAL_READ_BUFFER_BYTES));
         if size > INITIAL_READ_BUFFER_BYTES / 2 {
             // Buffers grow by doubling.
@@ -222,7 +246,8 @@ impl<S> Socket<S> {
         Err(io::Error::other("there is no memory for the buffers of the connection"))
     }
 
-    /// Counts what a write has written. If it is pending, checks whether the client has stalled.
+    /// Counts the bytes of a completed write. If the write is pending, checks whether the client
+    /// has stalled.
     fn count(
         &mut self,
         context: &mut Context<'_>,
@@ -273,7 +298,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
         let room = buffer.remaining();
         let mut bytes = if self.unread.is_empty() { 0 } else { self.take_unread(buffer) };
 
-        // What is unread now is the beginning of a frame.
+        // Any bytes still in `unread` are an incomplete frame, so read more from the socket.
         while bytes == 0 && room > 0 {
             ready!(Pin::new(&mut self.inner).poll_read(context, buffer))?;
             let received = &mut buffer.filled_mut()[start..];
@@ -281,13 +306,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
             self.charge_read(received.len(), room)?;
 
             if received.is_empty() {
-                // The library reports a frame that the end of the connection has cut off.
+                // The connection has ended. Pass on any incomplete frame, so that the library
+                // reports it.
                 self.scanned = self.unread.len();
                 bytes = self.take_unread(buffer);
                 break;
             }
 
-            // Usually everything passes, without a copy.
+            // Usually all received bytes can be passed on in place, without a copy.
             if self.unread.is_empty() {
                 bytes = self.scan(received);
             }

@@ -1,22 +1,26 @@
-//! The open connections of a port: admitting new ones, and evicting others to make room.
+//! Tracks the open connections of a port. It admits new connections, and evicts existing
+//! connections to make room.
 //!
-//! A connection needs a file descriptor, and memory from the pool for calls, which it is charged
-//! before its TLS handshake. When either runs out, a new connection takes the place of others, in
-//! this order:
+//! A connection needs a file descriptor and some memory from the `calls` pool. The memory is
+//! charged before the TLS handshake. When descriptors or memory run out, a new connection evicts
+//! existing connections, in this order:
 //!
-//! 1. Connections without an open call.
-//! 2. If authentication is on, and on the metrics port, connections that have never had a user.
-//!    Anybody can keep a call open, for example by not reading its response.
-//! 3. HTTP/1 connections that hold much memory, and have not begun a call lately. Their clients may
-//!    be gone: HTTP/1 is not read while a request waits, so the end of the connection stays queued
-//!    behind the unread bytes, on the client's machine.
+//! 1. Idle connections, which have no open call.
+//! 2. Connections on which no user has ever authenticated. An open call does not protect them,
+//!    because anybody can keep a call open, for example by not reading its response. This group
+//!    exists only if authentication is enabled, and on the metrics port.
+//! 3. HTTP/1 connections that hold a lot of memory and have not started a call recently. Their
+//!    clients may have disconnected unnoticed: the server does not read while a request waits, so
+//!    the client's FIN stays queued behind the rest of its request.
 //!
-//! In each group, the address with the most connections loses its least recently used one. So a
-//! flood displaces its own connections. All other connections stay open, unless the node itself
-//! needs their descriptors.
+//! Within each group, the IP address with the most connections loses its least recently used
+//! connection. A flood from one address therefore evicts its own connections. A connection outside
+//! these groups is closed only if the node needs its descriptor for the node's own files.
 //!
-//! A connection is spared during its first second, so a flood soon has to wait for itself. An
-//! address with fewer connections does not wait for that.
+//! A connection is protected from eviction during its first second. This throttles a flood, because
+//! each new connection of the flood must wait until an earlier connection is a second old. A client
+//! from an address with fewer connections does not wait: it may evict even the flood's protected
+//! connections.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -35,41 +39,51 @@ use tokio_util::sync::CancellationToken;
 use crate::clients::ClientConnection;
 use crate::server::HTTP1_BUFFER_BYTES;
 
-/// The resident memory of a quiet connection with jemalloc, in bytes. The libraries allocate 16 KiB
-/// more, which stay untouched until there is traffic. The socket is charged for that.
+/// The resident memory of a connection without traffic, in bytes, as measured with jemalloc.
+///
+/// The protocol libraries allocate another 16 KiB, which becomes resident only when there is
+/// traffic. The `socket` module charges for that memory.
 const CONNECTION_BYTES: u64 = 20 << 10;
 
-/// The same for a quiet TLS session. Before that, both together cover a handshake that receives up
-/// to [`USUAL_HANDSHAKE_BYTES`].
+/// The additional resident memory of a TLS connection without traffic, in bytes. A handshake needs
+/// no further reservation unless it receives more than [`USUAL_HANDSHAKE_BYTES`].
 const TLS_SESSION_BYTES: u64 = 12 << 10;
 const USUAL_HANDSHAKE_BYTES: usize = 8 << 10;
-/// A handshake may keep its bytes as they were received, parsed, and for the client's signature.
+/// A TLS handshake may keep three copies of the received data: the raw bytes, the parsed messages,
+/// and the transcript for verifying the client's signature.
 const HANDSHAKE_COPIES: u64 = 3;
 
-/// A connection is admitted only if the pool has room for this fraction of what all connections
-/// hold. Otherwise they could leave nothing for their calls.
+/// A new connection is admitted only if one eighth of the memory that all connections hold is still
+/// free in the pool.
+///
+/// Without this headroom, connections could fill the pool and leave nothing for their calls. For
+/// example, if connections hold 80 MiB, another 10 MiB must be free.
 const ADMISSION_HEADROOM_DIVISOR: u64 = 8;
-/// When calls leave less room than this fraction, connections are evicted for them.
+/// Connections are evicted to make room for calls when the pool's free memory falls below one
+/// sixteenth of the memory that all connections hold. For example, if connections hold 80 MiB,
+/// eviction starts when less than 5 MiB is free.
 const EVICTION_HEADROOM_DIVISOR: u64 = 16;
 
 /// How long a new connection is safe from eviction. Without this, clients that compete for the last
 /// slot would evict each other before their first request.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// An HTTP/1 connection that holds more bytes of the pool has received a large request. Its two
-/// buffers alone take less.
+/// The memory use above which an HTTP/1 connection counts as bulky, and may be evicted. Its read
+/// and write buffers alone take less, so such a connection must have received a large request.
 const BULKY_BYTES: u64 = 3 * HTTP1_BUFFER_BYTES as u64;
 
-/// How often the connections are sorted for eviction, at most, and the headroom is checked.
+/// How often the free memory is checked. The list of eviction candidates is also sorted at most
+/// this often.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The connections of the sockets that share a limit.
+/// The open connections of one or more listening sockets that share a connection limit.
 pub struct ConnectionTable {
     max_connections: AtomicUsize,
-    /// Whether only the call of a user protects a connection.
+    /// Returns whether the port requires authentication. If it does, a connection on which no user
+    /// has authenticated may be evicted even while it has an open call.
     requires_user: Box<dyn Fn() -> bool + Send + Sync>,
     state: Mutex<TableState>,
-    /// Notified when a connection has closed by itself.
+    /// Notified when a connection closes without having been evicted.
     vacancy: Notify,
     log: LogLimit,
 }
@@ -82,11 +96,14 @@ impl std::fmt::Debug for ConnectionTable {
 }
 
 struct TableState {
-    /// By number.
+    /// The open connections, by their number.
     open: BTreeMap<u64, OpenConnection>,
     open_by_address: BTreeMap<Option<IpAddr>, usize>,
-    /// One permit for all connections. Separate permits of one account would get only half of the
-    /// pool, and those of separate accounts would use up the reserve for calls.
+    /// One permit for the memory of all connections.
+    ///
+    /// A separate permit per connection would not work. If all those permits belonged to one
+    /// account, the per-account limit would restrict them to half of the pool. If each permit had
+    /// its own account, the connections would use up the pool's reserve, which is meant for calls.
     memory: Permit,
     candidates: Candidates,
     sorted_at: Option<Instant>,
@@ -96,20 +113,22 @@ struct TableState {
 struct OpenConnection {
     connection: Arc<ClientConnection>,
     admitted_at: Instant,
-    /// Its part of [`TableState::memory`].
+    /// This connection's part of [`TableState::memory`].
     bytes: u64,
     closed: CancellationToken,
 }
 
-/// The numbers of the connections to evict before they are sorted again, the next one last.
+/// The ids of the connections to evict next. The lists are cached, because sorting them is
+/// expensive. Each list is consumed from its end.
 #[derive(Default)]
 struct Candidates {
     due: Vec<(u64, EvictionClass)>,
-    /// Those of the address with the most, however new they are.
+    /// The evictable connections of one IP address: the address that has the most of them. This
+    /// list includes connections that are still in their [`GRACE_PERIOD`].
     crowd: Vec<(u64, EvictionClass)>,
 }
 
-/// Why a connection may be evicted. Earlier groups go first.
+/// Why a connection may be evicted. Connections of an earlier variant are evicted first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum EvictionClass {
     Idle,
@@ -124,7 +143,10 @@ pub(crate) struct Slot {
 }
 
 impl ConnectionTable {
-    /// An empty table, which resizes `memory` to cover its connections.
+    /// Creates an empty table. The table resizes the permit `memory` as connections open and close.
+    ///
+    /// While `requires_user` returns `true`, a connection on which no user has authenticated may be
+    /// evicted even during a call.
     pub fn new(
         max_connections: usize,
         memory: Permit,
@@ -146,13 +168,15 @@ impl ConnectionTable {
         })
     }
 
-    /// Changes the limit for new connections.
+    /// Sets the maximum number of connections. The limit is checked when a new connection arrives,
+    /// so lowering it closes nothing by itself; see [`ConnectionTable::shrink_to`].
     pub fn set_max_connections(&self, max_connections: usize) {
         self.max_connections.store(max_connections, Ordering::Relaxed);
     }
 
-    /// Evicts all connections beyond this number. If the usual candidates are too few, the newest
-    /// of those in use follow.
+    /// Evicts connections until at most `count` remain. The usual candidates, such as idle
+    /// connections, are evicted first. If that is not enough, active connections are evicted too,
+    /// newest first.
     pub fn shrink_to(&self, count: usize) {
         let requires_user = (self.requires_user)();
         let mut state = lock(&self.state);
@@ -166,8 +190,8 @@ impl ConnectionTable {
         }
     }
 
-    /// Waits until there is room for a connection. From then on, the connection must close as soon
-    /// as it is [evicted](ClientConnection::evicted).
+    /// Waits until there is room for a connection, and adds it to the table. The caller must close
+    /// the connection as soon as it is [evicted](ClientConnection::evicted).
     pub(crate) async fn admit(
         self: &Arc<Self>,
         connection: Arc<ClientConnection>,
@@ -180,12 +204,13 @@ impl ConnectionTable {
                 evict(victims).await;
                 return slot;
             }
-            // Nothing signals that a call has ended, or that the pool has room again.
+            // Poll with a timeout, because there is no notification when a call ends or the pool
+            // has room again.
             let _ = timeout(CHECK_INTERVAL, self.vacancy.notified()).await;
         }
     }
 
-    /// Evicts connections whenever calls need their memory. Never returns.
+    /// Evicts connections whenever too little memory is left for calls. Never returns.
     pub async fn keep_headroom(self: Arc<Self>) {
         loop {
             let has_room = lock(&self.state).reserve(0, EVICTION_HEADROOM_DIVISOR);
@@ -199,8 +224,11 @@ impl ConnectionTable {
         }
     }
 
-    /// Inserts a connection, and returns those that it replaces. It takes their place before they
-    /// have closed, since another one would get there first otherwise.
+    /// Inserts a connection, and returns the connections that must be evicted for it. Returns
+    /// `None` if there is no room and nothing can be evicted.
+    ///
+    /// The connection is inserted before the evicted connections have closed. Otherwise another new
+    /// connection could take the freed slot first.
     fn try_insert(
         &self,
         connection: &Arc<ClientConnection>,
@@ -221,7 +249,8 @@ impl ConnectionTable {
 
             let own = state.open_by_address.get(&address).copied().unwrap_or(0);
             let first = state.next_victim(requires_user, Some(own))?;
-            // One without TLS frees less than one with TLS needs.
+            // A plaintext connection frees less memory than a TLS connection needs, so a second
+            // victim may be necessary.
             let second = (first.bytes < bytes).then(|| state.next_victim(requires_user, Some(own)));
             victims.push(first);
             victims.extend(second.flatten());
@@ -259,14 +288,20 @@ impl OpenConnection {
 }
 
 impl TableState {
-    /// Takes `bytes` more from the pool, if it then still has room for a fraction of the total.
+    /// Tries to reserve `bytes` more for connections, and returns whether it succeeded.
+    ///
+    /// The pool must keep some headroom afterwards: at least the memory of all connections divided
+    /// by `headroom_divisor`.
     fn reserve(&mut self, bytes: u64, headroom_divisor: u64) -> bool {
         let total = self.memory.amount() + bytes;
         self.memory.try_resize(total + total / headroom_divisor) && self.memory.try_resize(total)
     }
 
-    /// The next connection to evict. If that is for a new connection, `own` is the number of those
-    /// that its address has.
+    /// Picks the next connection to evict.
+    ///
+    /// If the eviction makes room for a new connection, `own` is the number of open connections
+    /// from the new connection's IP address. If another address has clearly more evictable
+    /// connections than that, they may be picked even during their [`GRACE_PERIOD`].
     fn next_victim(&mut self, requires_user: bool, own: Option<usize>) -> Option<OpenConnection> {
         // Sorting for every eviction would let a flood keep a thread busy.
         if self.sorted_at.is_none_or(|sorted_at| sorted_at.elapsed() >= CHECK_INTERVAL) {
@@ -279,7 +314,8 @@ impl TableState {
             let is_outnumbered = own.is_some_and(|own| own + 1 < crowd.len());
             let (number, group) = due.pop().or_else(|| crowd.pop_if(|_| is_outnumbered))?;
 
-            // It may have closed or begun a call since.
+            // Check the candidate again, because it may have closed or started a call since the
+            // sort.
             if let Some(open) = self.open.get(&number)
                 && EvictionClass::classify(&open.connection, requires_user)
                     .is_some_and(|now| now <= group)
@@ -317,8 +353,10 @@ impl TableState {
         let mut crowd = crowds.into_values().max_by_key(Vec::len).unwrap_or_default();
         crowd.reverse();
 
-        // A flood replaces what it loses, so the end of this order would soon be wrong. And skipping
-        // its new connections would evict those of other addresses instead.
+        // Use only the front of the order, until the busiest address has lost half of its
+        // connections. A flood replaces the connections that it loses, so the rest of the order
+        // would soon be outdated. Also stop at the first connection in its grace period, because
+        // skipping a flood's new connections would evict those of other addresses instead.
         for members in order.chunk_by(|one, other| one.0 == other.0) {
             let (group, Reverse(most), ..) = members[0];
             let due = members.iter().take_while(|&&(_, Reverse(left_at_address), is_new, ..)| {
@@ -326,7 +364,8 @@ impl TableState {
             });
             let due = &members[..due.count()];
 
-            // Otherwise one new connection would protect all those of the next group.
+            // If this group has no candidate, try the next group. Otherwise a single new connection
+            // would protect all connections of the later groups.
             if !due.is_empty() {
                 let due = due.iter().rev().map(|&(.., number)| (number, group)).collect();
                 return Candidates { due, crowd };
@@ -356,8 +395,10 @@ impl EvictionClass {
 }
 
 impl Slot {
-    /// Charges the connection for a TLS handshake that has received this many bytes. Returns whether
-    /// there is room. The charge stays, since the session keeps the client's certificates.
+    /// Charges the connection for a TLS handshake that has received this many bytes. Returns
+    /// whether there is enough memory.
+    ///
+    /// The charge remains after the handshake, because the session keeps the client's certificates.
     pub(crate) fn reserve_handshake(&self, received: usize) -> bool {
         let Some(unusual) = received.checked_sub(USUAL_HANDSHAKE_BYTES) else { return true };
         let needed = CONNECTION_BYTES + TLS_SESSION_BYTES + HANDSHAKE_COPIES * unusual as u64;
@@ -368,7 +409,8 @@ impl Slot {
         let more = needed.saturating_sub(state.open[&self.connection.number].bytes);
 
         if more > 0 && !state.reserve(more, ADMISSION_HEADROOM_DIVISOR) {
-            // As at admission, so that a flood keeps no client with a long chain out.
+            // Evict other connections, as for a new connection, so that a flood cannot lock out a
+            // client with a long certificate chain.
             let own = state.open_by_address.get(&address).copied();
             let mut freed = 0;
             while freed < more {

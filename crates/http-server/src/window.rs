@@ -1,14 +1,16 @@
 //! The receive window of a connection's HTTP/2 streams.
 //!
-//! A request that waits for memory queues up to one window. So a small window makes a large request
-//! take many round trips, and a large one lets many requests exhaust the pool for calls. `h2` cannot
-//! open the window of a single stream, so this changes the setting for all streams of a connection:
+//! While a request waits for memory, the server buffers up to one window of its data. With a small
+//! window, a large request takes many round trips. With a large window, the buffers of many waiting
+//! requests can exhaust the `calls` pool. `h2` cannot resize the window of a single stream, so this
+//! module changes the setting for all streams of a connection:
 //!
-//! - It begins at HTTP/2's default.
-//! - After a large request, it fits a whole message. That request takes two round trips, and later
-//!   ones take one.
-//! - Such connections share an allowance equally, and each divides its share among its uploads. So
-//!   under load the window shrinks, and requests wait at the client.
+//! - The window starts at HTTP/2's default of 64 KiB.
+//! - When a large request arrives, the window grows to fit a whole message. That request takes two
+//!   round trips, and later requests take one.
+//! - All connections with a large window get equal shares of a fixed *allowance* of memory. Each
+//!   connection divides its share among its *uploads*, the large requests that it is receiving.
+//!   Under load the windows therefore shrink, and request data waits at the client.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -28,16 +30,20 @@ use tokio::time::{Sleep, sleep};
 use crate::call::{Call, Chunk};
 use crate::clients::{AtomicCount, ClientRegistry};
 
-/// The largest window that HTTP/2 allows, its default, and the smallest that is used.
+/// Three window sizes: HTTP/2's maximum, HTTP/2's default, and the smallest size that this module
+/// sets.
 pub(crate) const MAX_WINDOW: u32 = (1 << 31) - 1;
 pub(crate) const DEFAULT_WINDOW: u64 = (1 << 16) - 1;
 const MIN_WINDOW: u64 = 16 << 10;
 
-/// The allowance is the pool for calls divided by this. Uploads keep what they have queued when
-/// the window shrinks, so together they can hold several times as much.
+/// Connections with a large window share one sixteenth of the `calls` pool.
+///
+/// This fraction is small because the real memory use can be several times higher. When a window
+/// shrinks, its requests keep the data that they have already buffered.
 const ALLOWANCE_DIVISOR: u64 = 16;
 
-/// A connection without a large request for this long gives up its share, if others need it.
+/// A connection that has received no large request for this long gives up its large window, if
+/// other connections need the memory.
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Decides the window of one connection.
@@ -45,23 +51,25 @@ pub(crate) struct WindowController {
     streams: Arc<StreamRegistry>,
     clients: Arc<ClientRegistry>,
     allowance: u64,
-    /// The size that fits any message.
+    /// The largest useful window, which fits a message of the maximum size.
     largest: u64,
-    /// The size that was last announced.
+    /// The window size that was last announced to the client.
     size: u64,
-    /// Whether that announcement made the window smaller.
+    /// Whether the last announced window size was smaller than the size before it.
     has_shrunk: bool,
     share: Option<WindowShare>,
 }
 
-/// The streams of a connection that are receiving a request.
+/// Tracks the streams on which a connection is still receiving a request body.
 #[derive(Default)]
 pub(crate) struct StreamRegistry {
-    /// By stream id.
+    /// The flow-control handles of the streams, by stream id.
     windows: Mutex<BTreeMap<u32, FlowControl>>,
-    /// The short calls whose request is not small.
+    /// The number of uploads, which are short-lived calls that have received more than
+    /// [`SMALL_BYTES`].
     uploads: AtomicCount,
-    /// Whether one of them has lately used half of the default window.
+    /// Whether a large request has arrived recently. A request is large if it exceeds half of the
+    /// default window.
     has_large: AtomicBool,
     connection_task: AtomicWaker,
 }
@@ -73,14 +81,15 @@ pub(crate) struct Registration {
     is_upload: bool,
 }
 
-/// A connection's part of the allowance.
+/// A connection's claim on the memory that all large windows share.
 struct WindowShare {
     clients: Arc<ClientRegistry>,
     idle_timer: Pin<Box<Sleep>>,
 }
 
 impl WindowController {
-    /// The window of a new connection, for this capacity of the pool for calls and this size limit.
+    /// Creates the controller for a new connection. `pool_bytes` is the capacity of the pool for
+    /// calls, and `message_bytes` is the maximum size of a message.
     pub(crate) fn new(
         clients: &Arc<ClientRegistry>,
         pool_bytes: u64,
@@ -101,7 +110,8 @@ impl WindowController {
         &self.streams
     }
 
-    /// Announces a new size if one is due. Call it whenever the connection has been polled.
+    /// Announces a new window size to the client if the size should change. Call it after each poll
+    /// of the connection.
     pub(crate) fn adjust(
         &mut self,
         connection: &mut Connection<impl AsyncRead + AsyncWrite + Unpin, Chunk>,
@@ -120,10 +130,13 @@ impl WindowController {
         }
         context.waker().wake_by_ref();
 
-        // `h2` holds a window update back until it is worth half a window, and checks that only
-        // when a stream releases bytes. A stream that has released 100 KiB of 2 MiB would therefore
-        // never receive anything again once the window is 64 KiB. So make `h2` check, now that the
-        // smaller window is in effect. Announcing it twice is the only way to learn when that is.
+        // Shrinking the window can deadlock a stream. `h2` sends a window update only when it
+        // amounts to half a window, and checks this only when the stream releases bytes. A stream
+        // that has released 100 KiB of a 2 MiB window has sent no update, and after a shrink to 64
+        // KiB it would never receive data again. Releasing zero bytes makes `h2` repeat the check.
+        //
+        // This must happen after the client has acknowledged the smaller window. The only way to
+        // detect that is to announce a size again, which has just succeeded.
         if self.has_shrunk {
             for window in lock(&self.streams.windows).values_mut() {
                 let _ = window.release_capacity(0);
@@ -165,8 +178,8 @@ impl WindowController {
         let limit = if self.share.is_some() { self.largest } else { DEFAULT_WINDOW };
         let fair = (self.share_bytes() / uploads.max(1)).max(MIN_WINDOW);
 
-        // Each change takes time for every stream, on both sides. So sizes are powers of two, and a
-        // load that hovers around one of them changes nothing.
+        // Changing the window takes time for every stream, on both sides. To make changes rare,
+        // sizes are powers of two, and a window with several uploads grows only if it could triple.
         let size = limit.min(1 << fair.ilog2());
 
         let is_worth_growing = fair >= 3 * self.size;

@@ -1,11 +1,12 @@
-//! Bumps the revision when a new cluster is forced.
+//! Bumps the revision when an operator forces a new cluster after losing the quorum.
 //!
 //! The lost members may have shown clients revisions that this member never had. A client with a
-//! cache, such as Kubernetes, would resume its watch there and miss changes. After a bump its
-//! revision is compacted, so it lists everything again.
+//! cache, such as Kubernetes, would resume its watch at such a revision and miss changes. After a
+//! bump, the client's revision counts as compacted, so the client lists all keys again.
 //!
-//! The bump is a command in the log, so members that are added later apply it too. It is a separate
-//! step from the removal of the other members, and a file in the data directory ties them together:
+//! The bump is a command in the log, so members that are added later apply it too. It cannot be
+//! atomic with the removal of the other members, so a file in the data directory records the
+//! progress:
 //!
 //! ```text
 //!   1. write "by AMOUNT"       before anything is changed
@@ -15,8 +16,9 @@
 //!   5. delete the file         once the forced start is recorded, and before clients are served
 //! ```
 //!
-//! After a crash, the next start continues from what the file says, with or without the settings.
-//! If the other members are still there, step 2 has not happened, and the file is deleted.
+//! After a crash, the next start continues from the step in the file, even if the operator has not
+//! repeated the settings. If the other members are still in the membership, step 2 has not
+//! happened, so the file is deleted without a bump.
 
 use balsa_kv_statemachine::auth::Caller;
 use balsa_kv_statemachine::limits::MAX_REVISION;
@@ -27,10 +29,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 
-/// The file that exists while a bump is unfinished.
+/// The name of the file that records the progress of a revision bump. It is deleted when the bump
+/// is finished.
 const FILE: &str = "revision-bump";
 
-/// A bump that has been asked for and may not have been applied.
+/// A revision bump that an operator has requested, and that is not yet recorded as finished.
 pub(crate) struct PendingBump {
     data_dir: DataDir,
     step: BumpStep,
@@ -44,7 +47,8 @@ enum BumpStep {
 }
 
 impl PendingBump {
-    /// Records a bump by `amount` if this start forces a new cluster, or finds an unfinished one.
+    /// Records a bump by `amount` if this start forces a new cluster. Otherwise returns the
+    /// unfinished bump of an earlier start, if any.
     pub(crate) fn prepare(
         opened: &OpenedNode,
         amount: u64,
@@ -61,7 +65,8 @@ impl PendingBump {
         Ok(step.map(|step| PendingBump { data_dir, step }))
     }
 
-    /// Applies the bump, if the node is the only member.
+    /// Raises the revision through the log. Does nothing if the node is not the only member,
+    /// because the new cluster was then never forced.
     pub(crate) async fn apply(
         &self,
         node: &ReplicaHandle<Reply>,
@@ -90,8 +95,9 @@ impl PendingBump {
         Ok(())
     }
 
-    /// Deletes the file. The forced start must be recorded by now, or the next start would repeat
-    /// it with another bump.
+    /// Deletes the file. Call this only after the node has recorded that it forced a new cluster.
+    /// Otherwise the next start would force a new cluster again, and bump the revision a second
+    /// time.
     pub(crate) fn finish(self) -> Result<(), StartError> {
         Ok(self.data_dir.remove_metadata(FILE)?)
     }
@@ -103,7 +109,7 @@ fn read_step(data_dir: &DataDir) -> Result<Option<BumpStep>, StartError> {
             return error.into();
         }
         let file = data_dir.metadata_path(FILE);
-        let why = format!("{} is corrupt: delete it, and ask for the bump again", file.display());
+        let why = format!("{} is corrupt: delete it, and repeat the revision bump", file.display());
         ForceError::Application(why.into()).into()
     })
 }

@@ -38,7 +38,7 @@ pub(crate) enum PeerRequest {
 
 /// The response to a [`PeerRequest`].
 pub(crate) enum PeerResponse {
-    /// In the order of the requests.
+    /// One reply for each lease request, in the same order.
     Leases(Vec<LeaseReply>),
     Hash {
         sender: NodeId,
@@ -70,8 +70,8 @@ pub(crate) enum LeaseReply {
     },
     /// There is no such lease.
     NotFound,
-    /// Nothing is confirmed: the node is not the leader or was too slow, or the lease is about to
-    /// end.
+    /// The request was not served and must be retried: the node is not the leader or was too slow,
+    /// or the lease is about to end.
     Retry,
 }
 
@@ -92,7 +92,8 @@ pub(crate) struct HashRequest {
 pub(crate) struct DataHash {
     /// The hash.
     pub hash: u32,
-    /// The revision of the last compaction. Hashes are comparable only if it is equal.
+    /// The revision of the last compaction. Two hashes are comparable only if their compact
+    /// revisions are equal.
     pub compact_revision: i64,
 }
 
@@ -106,8 +107,9 @@ pub(crate) struct PeerCaller {
 }
 
 impl PeerCaller {
-    /// Sends a batch of lease requests to the leader. The replies are in the order of the requests.
-    /// They are [`LeaseReply::Retry`] if there is no connection, or no response within the timeout.
+    /// Sends a batch of lease requests to the leader, and returns one reply per request, in order.
+    ///
+    /// If there is no connection or the call times out, every reply is [`LeaseReply::Retry`].
     pub(crate) async fn forward_leases(
         &self,
         leader: NodeId,
@@ -122,11 +124,12 @@ impl PeerCaller {
         replies
     }
 
-    /// Fetches a hash of a member's data. This also works before this member runs.
+    /// Fetches a hash of another member's data. This dials the member if necessary, so it also
+    /// works while this node is still starting.
     ///
     /// # Errors
     ///
-    /// If the member cannot be reached, another one responds, or the call times out.
+    /// If the member cannot be reached, a different member responds, or the call times out.
     pub(crate) async fn fetch_hash(
         &self,
         peer: &Peer,
@@ -153,7 +156,8 @@ impl PeerCaller {
         Ok(status)
     }
 
-    /// Sends an encoded report of the timeline to a member, and returns its reply.
+    /// Sends a member an encoded report of this node's recent load and events (its *timeline*), and
+    /// returns the reply.
     ///
     /// # Errors
     ///
@@ -200,7 +204,7 @@ impl PeerCaller {
 }
 
 impl PeerRequest {
-    /// Decodes a request to one of the methods.
+    /// Decodes a peer's request. `method` is the name of the call.
     pub(crate) fn decode(method: &str, request: Bytes) -> Result<PeerRequest, PeerError> {
         let invalid = |error: prost::DecodeError| PeerError::InvalidRequest(error.to_string());
 
@@ -245,7 +249,7 @@ impl PeerResponse {
     }
 }
 
-/// Decodes a hash, which must come from the expected member.
+/// Decodes the response to a hash request, and checks that the member `expected` sent it.
 fn hash_from(expected: NodeId, response: Bytes) -> Result<DataHash, PeerError> {
     let wire::HashReply { sender, hash, compact_revision } = decode(response)?;
     if sender != expected.0 {
@@ -332,6 +336,6 @@ mod tests {
         let response = PeerResponse::Hash { sender: NodeId(1), hash }.encode();
         assert_eq!(hash_from(NodeId(1), response.clone()), Ok(hash));
         let error = hash_from(NodeId(3), response).expect_err("the sender differs");
-        assert!(error.to_string().contains("confused with each other"), "{error}");
+        assert!(error.to_string().contains("leads to the wrong member"), "{error}");
     }
 }

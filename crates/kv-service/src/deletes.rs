@@ -1,8 +1,11 @@
-//! Admits deletes into the free disk space (docs/adr/0008-degraded-members.md).
+//! Admission control for deletes, based on the free disk space (docs/adr/0008-degraded-members.md).
 //!
-//! A delete writes its keys again, as history, which a compaction removes later. A member keeps
-//! space only for a small batch or for the largest lease, so a larger delete could end all members
-//! at once. Usually the disks could take the deletion of every key, and nothing is measured.
+//! A delete needs disk space before it frees any, because it writes its keys again as history,
+//! which a later compaction removes. A member reserves space only for a small delete or for its
+//! largest lease. A larger delete could therefore fill the disks and stop all members at once.
+//!
+//! Usually the disks have enough free space to delete every key in the store. Deletes are then
+//! admitted without being measured.
 //!
 //! Every member admits deletes without asking the others, so each gets an equal share of the space.
 
@@ -14,22 +17,23 @@ use balsa_kv_statemachine::limits::{MAX_DELETION_BYTES, SMALL_DELETION_BYTES};
 use balsa_raft_runtime::space::MAX_REPORT_DELAY;
 use tokio::time::Instant;
 
-/// For how long an applied delete may be missing from the members' reports of their free space,
-/// including the time that a report is on its way.
+/// The longest time from applying a delete until the members' reports of their free disk space
+/// reflect it. This includes the network delay.
 const REPORT_DELAY: Duration = MAX_REPORT_DELAY.saturating_add(Duration::from_millis(50));
 
-/// What the deletes at this member may write. It does no I/O.
+/// Tracks how many bytes the deletes admitted by this member may write. It does no I/O.
 pub(crate) struct DeleteBudget {
     room: DeleteRoom,
     admitted: Vec<AdmittedDelete>,
-    /// Their sum.
+    /// The total bytes of the deletes in `admitted`.
     admitted_bytes: u64,
 }
 
-/// The disk space for deletes, and who shares it.
+/// The disk space that is available for deletes, and the facts needed to compute this member's
+/// share of it.
 #[derive(Clone, Copy)]
 pub(crate) struct DeleteRoom {
-    /// What the disks of a majority can take.
+    /// The spare disk space that a majority of the voters has, in bytes.
     pub bytes: u64,
     /// The number of members, including learners and read replicas.
     pub members: usize,
@@ -41,7 +45,7 @@ pub(crate) struct DeleteRoom {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
     Admitted,
-    /// It fits only without the deletes in flight.
+    /// The delete may fit once the deletes in flight have finished.
     Wait,
     TooLarge,
 }
@@ -49,11 +53,13 @@ pub(crate) enum Admission {
 struct AdmittedDelete {
     bytes: u64,
     guard: Weak<()>,
-    /// When it was first found to have ended.
+    /// When the delete was first seen to have finished, that is, when its [`DeleteGuard`] was found
+    /// dropped.
     ended_at: Option<Instant>,
 }
 
-/// Held from the admission of a delete until it is applied.
+/// A guard that marks a delete as in flight. Hold it from the admission of the delete until the
+/// delete is applied.
 pub(crate) type DeleteGuard = Arc<()>;
 
 impl DeleteBudget {
@@ -62,7 +68,8 @@ impl DeleteBudget {
         DeleteBudget { room, admitted: Vec::new(), admitted_bytes: 0 }
     }
 
-    /// Updates the free space, and forgets the deletes that it already reflects.
+    /// Records a new measurement of the free disk space. Deletes that finished long enough ago to
+    /// be included in the measurement stop counting against the budget.
     pub(crate) fn update(&mut self, room: DeleteRoom, now: Instant) {
         self.room = room;
         self.admitted.retain_mut(|delete| {
@@ -72,20 +79,24 @@ impl DeleteBudget {
         self.admitted_bytes = self.admitted.iter().map(|delete| delete.bytes).sum();
     }
 
-    /// Whether this many bytes fit beside the admitted deletes.
+    /// Whether the budget has room for `bytes` more, in addition to the deletes that are already
+    /// admitted.
     pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
         self.admitted_bytes.saturating_add(bytes) <= self.room.bytes
     }
 
-    /// Whether the largest delete that any state allows would fit.
+    /// Whether this member's share has room for the largest delete that the request limits allow.
     pub(crate) fn is_ample(&self) -> bool {
         self.share_bytes() >= MAX_DELETION_BYTES
     }
 
-    /// The most that an operation and the admitted deletes may write together.
+    /// The limit on the bytes written by `operation` plus those written by all deletes that are
+    /// already admitted.
     ///
-    /// A long key or a lease cannot be split, and may exceed a share. Only voters admit those, so
-    /// that the excess does not grow with the number of read replicas.
+    /// The limit is normally this member's share of the free space. It is higher for a delete that
+    /// a client cannot split into smaller requests, such as deleting a single long key or revoking
+    /// a lease. Only voters allow the higher limit, so that the total by which the members can
+    /// exceed their shares does not grow with the number of read replicas.
     pub(crate) fn limit_bytes(&self, operation: &Operation) -> u64 {
         match operation {
             _ if !self.room.is_voter => self.share_bytes(),
@@ -94,7 +105,7 @@ impl DeleteBudget {
         }
     }
 
-    /// Admits an operation whose deletes write this many bytes, if they fit now.
+    /// Admits an operation if the budget has room for the bytes that its deletes write to disk.
     pub(crate) fn admit(
         &mut self,
         operation: &Operation,

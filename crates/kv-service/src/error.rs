@@ -12,12 +12,13 @@ use balsa_raft_runtime::CallError;
 use balsa_raft_storage::StorageError;
 
 /// Why a request failed. [`Error::is_outcome_unknown`] tells whether a write may have happened.
-/// Where etcd has a message for the error, this is that message without the prefix `etcdserver: `.
-/// The gRPC API adds the prefix, and its clients match on the result.
+///
+/// Where etcd has a message for an error, Balsa uses the same message without the prefix
+/// `etcdserver: `. The gRPC API adds the prefix, and its clients match on the result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The request is invalid, now and on every node.
+    /// The store rejected the request. The [`KvError`] says why.
     #[error(transparent)]
     Request(#[from] KvError),
     /// The request exceeds the size limit.
@@ -26,7 +27,7 @@ pub enum Error {
     /// The write was executed, but its response exceeds the size limit.
     #[error(
         "the write is done, in revision {revision}, but what it reads is too large for a \
-         response: read it separately"
+         response: read those keys in a separate request"
     )]
     ResponseTooLarge {
         /// The revision of the store after the write.
@@ -41,8 +42,8 @@ pub enum Error {
         /// The size of the largest response, in bytes. Each key counts an extra 128 bytes.
         limit: u64,
     },
-    /// A watch has ended, because its events of one revision do not fit in this member's memory for
-    /// responses.
+    /// A watch has ended, because the events of a single revision do not fit in this member's
+    /// memory for responses.
     #[error(
         "{} what this member's memory limit allows: read the keys again with pagination or \
          RangeStream, and watch from there",
@@ -64,8 +65,8 @@ pub enum Error {
     /// The lease ended while its key waited for a lock. The message is that of etcd's Go client.
     #[error("mutex: session is expired")]
     LockLost,
-    /// The leadership after an election is lost, so nothing was written. The message is that of
-    /// etcd's Go client.
+    /// The client no longer holds the lock or the leadership that it won in an election, so nothing
+    /// was written. The message is that of etcd's Go client.
     #[error("election: not leader")]
     NotElected,
     /// The node is stopping. A write may have been executed.
@@ -74,8 +75,8 @@ pub enum Error {
     /// The membership change was rejected. Nothing was done.
     #[error("{}", etcd_message(*.0))]
     Members(ChangeRejection),
-    /// The membership change may have been made, or may still be. It is safe to
-    /// repeat: if both attempts are executed, the second is rejected or has no effect.
+    /// The membership change may have taken effect, or may still do so. It is safe to repeat: if
+    /// both attempts are executed, the second is rejected or has no effect.
     #[error("request timed out")]
     ChangeUnknown,
     /// Only the leader can do this. Nothing was done.
@@ -99,10 +100,10 @@ pub enum Error {
          or `quota_bytes`, or keep the state in RocksDB"
     )]
     MemoryFull,
-    /// Not all members know this kind of request yet. Nothing was done.
+    /// Some members do not support this kind of request yet. Nothing was done.
     #[error(
         "this request needs format version {format_version}: all members must run a release that \
-         knows it, with no lower maximum format version"
+         supports it, and no member may be limited to a lower format version"
     )]
     NeedsUpgrade {
         /// The format version of the request.
@@ -116,8 +117,8 @@ pub enum Error {
     Internal(#[source] SharedError),
 }
 
-/// The source of an [`Error`]. It dereferences to the original error, which can be downcast. Only
-/// clones are equal.
+/// The source of an [`Error`]. It dereferences to the original error, which can be downcast. Two
+/// values are equal only if one is a clone of the other.
 #[derive(Clone, Debug)]
 pub struct SharedError(Arc<dyn std::error::Error + Send + Sync>);
 
@@ -154,13 +155,14 @@ impl Error {
     /// Whether a write that failed with this error may have taken effect, or may still do so. If
     /// not, it was rejected and has changed nothing.
     ///
-    /// A read cannot resolve an unknown outcome, because the write can still commit after the read.
-    /// Either repeat a write that does no harm if it is applied twice, or send it as a transaction
-    /// that compares the key's mod revision, and repeat that same transaction. At most one of the
-    /// attempts then succeeds.
+    /// Reading the key does not tell you whether the write happened, because the write can still
+    /// commit after the read. Instead, retry the write if applying it twice is harmless.
     ///
-    /// This includes [`Error::ResponseTooLarge`], where the write was executed and only its result
-    /// is unknown.
+    /// If it is not harmless, send the write as a transaction that compares the key's mod revision,
+    /// and retry that same transaction. At most one of the attempts then succeeds.
+    ///
+    /// This method also returns true for [`Error::ResponseTooLarge`], where the write was executed
+    /// and only its result is unknown.
     pub fn is_outcome_unknown(&self) -> bool {
         match self {
             Error::LeaderChanged
@@ -168,7 +170,8 @@ impl Error {
             | Error::Stopped
             | Error::ChangeUnknown
             | Error::TransferTimedOut => true,
-            // A large response is read after its write is applied.
+            // A large response is read after its write is applied, so these errors can follow a
+            // successful write.
             Error::ResponseTooLarge { .. } | Error::Storage(_) => true,
             Error::Request(_)
             | Error::TooLarge
@@ -193,7 +196,8 @@ impl Error {
         Error::Internal(SharedError::new(source))
     }
 
-    /// The reason, if the caller or a change of users was rejected.
+    /// Returns the [`AuthError`], if the request failed authentication or authorization, or was an
+    /// invalid change to users or roles.
     pub fn auth(&self) -> Option<AuthError> {
         match self {
             Error::Request(KvError::Auth(error)) => Some(*error),
@@ -225,7 +229,8 @@ impl From<ReadError> for Error {
 }
 
 impl From<CallError> for Error {
-    /// A request without a leader was retried until its timeout, so that is a timeout.
+    /// Converts an error of a Raft call. "No leader" becomes [`Error::TimedOut`], because the
+    /// request has already been retried until its timeout.
     fn from(error: CallError) -> Error {
         let error = match error {
             error if error.lacks_leader() => return Error::TimedOut,

@@ -1,4 +1,5 @@
-//! The key-value store as a running service: [`balsa_kv_statemachine`] on a [`balsa_raft_runtime`] node.
+//! The key-value store as a running service: [`balsa_kv_statemachine`] on a [`balsa_raft_runtime`]
+//! node.
 //!
 //! A [`Client`] reads, writes and watches keys, and manages leases and locks, within the process.
 //! Its [`Auth`], [`Cluster`] and [`Maintenance`] are for administration, and the gRPC API is built
@@ -46,12 +47,12 @@
 //! | `client` | every request, one file for each feature; follow a write from `client/mod.rs` |
 //! | `memory` | the memory budget: how it is sized and divided |
 //! | `background` | automatic compaction, corruption checks, the alarm `NOSPACE` |
-//! | `space` | which puts and deletes fit on the disk |
+//! | `space`, `deletes` | which puts and deletes fit on the disk |
 //! | `quota` | which puts fit into the quota, and who raises its alarm |
 //! | `calls`, `peer_service` | calls between members: lease renewals, hashes, status, timelines, leader transfers |
 //!
-//! What must be the same on all replicas is in [`balsa_kv_statemachine`]. This crate adds what is local
-//! to a member: clocks, threads, retries and limits.
+//! The deterministic logic that all replicas share is in [`balsa_kv_statemachine`]. This crate adds
+//! what is local to a member: clocks, threads, retries and limits.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
@@ -91,8 +92,10 @@ pub use {
     balsa_raft_storage as raft_storage, bytes,
 };
 
-/// What a server needs beyond the ordinary calls of a [`Client`]: acting for a remote caller,
-/// accounting for its memory, and many watchers or leases on one stream.
+/// Types for building a server on top of the store.
+///
+/// Beyond the ordinary calls of a [`Client`], they let a server act for a remote caller, account
+/// for that caller's memory, and serve many watchers or leases on one stream.
 pub mod server {
     pub use crate::client::{
         Auditor, Backend, BrowsePage, Identity, ListReader, LockKey, MeteredResponse,

@@ -8,12 +8,12 @@
 //!   calls ─▶ requests ─▶ responses ─▶ read threads   a read
 //! ```
 //!
-//! A request holds permits of the pools on the left while it waits for one on the right, never the
-//! other way round. So the pools cannot deadlock. Apply, the Raft worker and the watch hub never
-//! wait for any of them.
+//! A request acquires permits from left to right. It never waits for a pool on the left while
+//! holding a permit from the right, so the pools cannot deadlock. The apply thread, the Raft worker
+//! and the watch hub never wait for any pool.
 //!
-//! The pools that reject work when they are full own only a little, and borrow the rest from a part
-//! that they share.
+//! The pools for calls, requests and responses each have only a little memory of their own. When
+//! they need more, they borrow from an amount that all three share.
 
 use std::fs;
 use std::path::Path;
@@ -25,16 +25,20 @@ use balsa_raft_runtime::environment::Environment;
 
 use crate::client::UNPOOLED_READS;
 
-/// A connection that has this many bytes of responses gets no more until it has read some.
+/// The most memory that one connection's unsent responses may take, in bytes. At this limit,
+/// further responses wait until the client has read some.
 const RESPONSE_SHARE: u64 = 64 << 20;
 
-/// What a connection gets from the reserve: room for a keep-alive stream, a watch and a few calls.
+/// The memory for calls that each connection may take from the pool's reserve, even when the rest
+/// of the pool is exhausted. It is enough for a keep-alive stream, a watch and a few calls.
 const MIN_CALL_BYTES: u64 = 96 << 10;
 
-/// The memory limit allows one thread that serves clients for each this many bytes.
+/// Limits the number of threads that serve clients: a node may have one such thread for every this
+/// many bytes of its memory limit.
 const BYTES_PER_API_THREAD: u64 = 128 << 20;
 
-/// How many quick reads run at once, and how many long ones at most. Half as many read the history.
+/// The number of threads for quick reads. Long reads have their own threads, one per core up to
+/// [`MAX_LONG_READS`].
 const QUICK_READS: u64 = 4;
 const MAX_LONG_READS: u64 = 12;
 const _: () = assert!(
@@ -60,25 +64,31 @@ impl MemoryLimit {
         self.0
     }
 
-    /// The size of the state's block cache, in bytes, unless that exceeds its default.
+    /// The largest block cache that the state may use under this memory limit, in bytes. If the
+    /// store's default cache size is smaller, the default is used.
     pub fn cache_bytes(self) -> u64 {
         self.0 / 8
     }
 
-    /// The size of one of the state's write buffers, in bytes, unless that exceeds its default.
-    /// Under load there are about eight.
+    /// The largest size of one write buffer of the state under this memory limit, in bytes. If the
+    /// store's default size is smaller, the default is used. Under load there are about eight
+    /// buffers.
     pub fn write_buffer_bytes(self) -> u64 {
         self.0 / 64
     }
 
-    /// The default quota of a state in memory, in bytes. The state may take several times as much,
-    /// since views and the last snapshot keep old rows, and the allocator rounds sizes up.
+    /// The default quota for a state that is kept in memory, in bytes.
+    ///
+    /// The state's real memory use may be several times the quota, because views and the last
+    /// snapshot keep old rows alive, and the allocator rounds sizes up.
     pub fn quota_bytes(self) -> u64 {
         self.0 / 8
     }
 
-    /// The maximum number of threads that serve clients, at least 1. The allocator keeps some
-    /// megabytes of freed memory for each busy thread, which no pool counts.
+    /// The maximum number of threads that serve clients, at least 1.
+    ///
+    /// The number is limited because the allocator caches several megabytes of freed memory for
+    /// each busy thread, and no pool accounts for that memory.
     pub fn max_api_threads(self) -> usize {
         usize::try_from(self.0 / BYTES_PER_API_THREAD).unwrap_or(usize::MAX).max(1)
     }
@@ -116,7 +126,8 @@ fn system_limit(read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
 }
 
 impl MemoryLimit {
-    /// Divides the memory. The rest is for the state, and for storing and applying Raft's log.
+    /// Creates the memory and thread pools for clients. Memory that is not assigned to a pool is
+    /// left for the state, and for storing and applying the Raft log.
     pub fn pools(self) -> Pools {
         self.pools_for_cores(Environment::default().cores())
     }
@@ -140,9 +151,10 @@ impl MemoryLimit {
         let requests = bytes(self.0 / 32, self.0 / 16);
         let responses = bytes(self.0 / 16, (self.0 / 24).min(RESPONSE_SHARE));
 
-        // Requests and responses can wait, so they leave room for new connections and calls.
-        // Requests borrow little: a flood of them fills whatever it gets, and the allocator keeps
-        // their freed buffers for some seconds.
+        // Requests and responses can wait for memory, so they leave headroom in the shared part for
+        // new connections and calls. Requests may borrow only a quarter of it, because a flood of
+        // requests fills whatever it is given, and the allocator keeps the freed buffers for
+        // several seconds.
         let [calls, requests, responses] = Pool::sharing(
             shared,
             [
@@ -152,7 +164,8 @@ impl MemoryLimit {
             ],
         );
 
-        // More proposals would only queue for longer, and Raft never rejects this many.
+        // A larger pool would only make proposals queue for longer. Staying within the driver's own
+        // limit means that Raft never rejects them as too many.
         let proposals = (self.0 / 64).min(DriverLimits::default().admitted_bytes);
         // A watch whose events do not fit reads them from the history later.
         let events = self.0 / 32;

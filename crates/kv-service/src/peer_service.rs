@@ -1,4 +1,5 @@
-//! Serves the [calls](crate::calls) of other members, and the pages, on the peer port.
+//! Serves the [calls](crate::calls) of other members, and the server's HTTP pages, on the peer
+//! port.
 
 use std::sync::{Arc, Weak};
 
@@ -11,8 +12,8 @@ use crate::background::corruption;
 use crate::calls::{PeerRequest, PeerResponse};
 use crate::client::{Backend, Inner};
 
-/// Serves application calls. The reference is weak, so that a connection does not keep the store
-/// open.
+/// Serves the calls that other members make to this store. It holds only a weak reference, so that
+/// an open peer connection does not keep the store alive.
 pub(crate) struct PeerService(Weak<Inner>);
 
 impl PeerService {
@@ -27,11 +28,12 @@ impl ApplicationService for PeerService {
         let request = PeerRequest::decode(method, request)?;
         let backend = self.0.upgrade().map(Backend::for_node);
         let backend = backend.ok_or_else(|| unavailable("it has stopped"))?;
-        // The sender has checked its client's permissions against its own data.
+        // The sender has authorized these requests against its own copy of the users. Reject them
+        // if its history may have diverged from ours.
         if matches!(request, PeerRequest::Leases(_) | PeerRequest::Transfer { .. })
             && backend.inner.replica.doubts_history_of(sender)
         {
-            return Err(unavailable("the caller may have another history"));
+            return Err(unavailable("the caller's log may have diverged from the leader's"));
         }
         Ok(handle(&backend, request).await?.encode())
     }

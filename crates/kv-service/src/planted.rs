@@ -10,7 +10,8 @@ use balsa_raft_core::Index;
 pub enum Bug {
     /// A leader renews a lease without asking the other nodes whether it still leads.
     RenewsUnconfirmed,
-    /// A call for a lock that fails deletes its key, even if another call holds the lock with it.
+    /// A failed attempt to acquire a lock deletes its key, even if another call holds the lock with
+    /// the same key.
     FailedLockCallUnlocks,
     /// A node with a root password is ready before it has created the user `root`.
     ServesBeforeRoot,
@@ -26,7 +27,7 @@ impl Bug {
         }
     }
 
-    /// Its row in the table in `docs/known-failures.md`.
+    /// The bug's row in the table in `docs/known-failures.md`.
     pub fn row(self) -> u8 {
         match self {
             Bug::RenewsUnconfirmed => 49,
@@ -36,7 +37,8 @@ impl Bug {
     }
 }
 
-/// [`Bug::RenewsUnconfirmed`].
+/// [`Bug::RenewsUnconfirmed`]: lets a renewal proceed without the heartbeat round that confirms the
+/// leadership.
 pub(crate) fn unconfirmed(
     keeper: &mut LeaseKeeper,
     view: &KvView,

@@ -1,12 +1,17 @@
-//! Admits puts into the quota (docs/adr/0008-degraded-members.md).
+//! Enforces the storage quota on puts (docs/adr/0008-degraded-members.md).
 //!
-//! The quota counts the logical size of the state: its keys, values and history, uncompressed. As
-//! in etcd, a member at which a put would exceed it raises the alarm `NOSPACE` in the log, which
-//! stops the puts at all members. It clears the alarm once the state has shrunk, to at most 90% of
-//! the quota. The leader does that for a member that is down, damaged or removed.
+//! The quota limits the logical size of the state: its keys, values and history, uncompressed. As
+//! in etcd, a member that receives a put that would exceed the quota raises the `NOSPACE` alarm
+//! through the log. The alarm blocks puts on all members.
 //!
-//! Each member removes compacted rows at its own pace, so their counts differ. Apply therefore
-//! never consults the count, and a member whose count may be too high rejects only its own puts.
+//! The member clears its alarm once the state has shrunk to at most 90% of the quota. If that
+//! member is down, damaged or removed, the leader clears the alarm instead.
+//!
+//! Each member removes compacted rows at its own pace, so the members' sizes differ. To stay
+//! deterministic, the state machine therefore never checks the quota when it applies a put.
+//!
+//! A member that is over the quota while it is still removing rows rejects the puts that it
+//! receives. It raises no alarm, because the other members may have room.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -25,8 +30,11 @@ use crate::error::Error;
 use crate::memory::MemoryLimit;
 use crate::space::SpaceLimit;
 
-/// An alarm lasts at least this long, so that a client whose put was rejected can still list and
-/// disarm it. A large put may raise it while the state is already small enough to clear it.
+/// The minimum time for which the quota alarm stays raised.
+///
+/// A single large put can raise the alarm even though the state is far below the quota. The alarm
+/// would then be cleared at once. Keeping it for a while lets the client whose put was rejected
+/// list and disarm it.
 const MIN_ALARM_DURATION: Duration = Duration::from_secs(5);
 
 /// The maximum logical size of the state: its keys, values and history, uncompressed.
@@ -35,10 +43,10 @@ pub enum Quota {
     /// Only the disk limits the state.
     #[default]
     Unlimited,
-    /// This many bytes. Puts beyond them fail with [`KvError::NoSpace`].
+    /// A quota of this many bytes. Puts that would exceed it fail with [`KvError::NoSpace`].
     Bytes(u64),
-    /// [`MemoryLimit::quota_bytes`], for a state in memory. Puts beyond that fail with
-    /// [`Error::MemoryFull`].
+    /// The default quota for a state in memory, [`MemoryLimit::quota_bytes`]. Puts that would
+    /// exceed it fail with [`Error::MemoryFull`].
     Memory,
 }
 
@@ -46,9 +54,10 @@ pub enum Quota {
 pub(crate) struct QuotaBudget {
     /// `None` if there is no quota.
     pub limit_bytes: Option<u64>,
-    /// Whether that is a [`Quota::Memory`].
+    /// Whether the limit comes from [`Quota::Memory`].
     is_for_memory: bool,
-    /// The sum over all [`QuotaGuard`]s.
+    /// The total size of the puts that are admitted but not yet applied, in bytes. Each of them
+    /// holds a [`QuotaGuard`].
     in_flight_bytes: Arc<AtomicU64>,
     /// When this process last raised the alarm.
     alarm_raised_at: Mutex<Option<Instant>>,
@@ -77,7 +86,8 @@ impl QuotaBudget {
     }
 }
 
-/// Held from the admission of a put until it is applied.
+/// A guard that reserves part of the quota for a put. Hold it from the admission of the put until
+/// the put is applied.
 pub(crate) struct QuotaGuard {
     bytes: u64,
     in_flight_bytes: Arc<AtomicU64>,
@@ -90,8 +100,10 @@ impl Drop for QuotaGuard {
 }
 
 impl Inner {
-    /// The size of the state that counts toward the quota. Small keys take ten times their size in
-    /// memory, so a [`Quota::Memory`] also counts the indexes and the overhead of each row.
+    /// The size of the state that counts toward the quota, in bytes.
+    ///
+    /// Normally this is the logical size. A [`Quota::Memory`] also counts the indexes and the
+    /// overhead of each row, because a small key takes about ten times its logical size in memory.
     pub(crate) fn counted_bytes(&self) -> u64 {
         if self.space.quota.is_for_memory {
             self.reader.row_bytes().saturating_add(self.store.overhead_bytes())
@@ -100,22 +112,25 @@ impl Inner {
         }
     }
 
-    /// The limit of the quota, if there is one.
+    /// The size of the quota and how much of it remains. `None` if there is no quota.
     pub(crate) fn quota_limit(&self) -> Option<SpaceLimit> {
         let total_bytes = self.space.quota.limit_bytes?;
         let remaining_bytes = total_bytes.saturating_sub(self.counted_bytes());
         Some(SpaceLimit { total_bytes, remaining_bytes })
     }
 
-    /// Admits a put of this size. If it fits only without the puts in flight, it waits to see what
-    /// they leave.
+    /// Reserves `bytes` of the quota for a put.
+    ///
+    /// If the put does not fit only because of other puts in flight, this waits for them to be
+    /// applied and checks again.
     ///
     /// # Errors
     ///
     /// Those of [`Inner::enforce_quota`].
     pub(crate) async fn admit_put(&self, bytes: u64) -> Result<Option<QuotaGuard>, Error> {
         let Some(quota) = self.space.quota.limit_bytes else { return Ok(None) };
-        // The voters' quota decides, and they raise the alarm for a read replica's puts too.
+        // A read replica does not enforce a quota, unless it needs one to protect its own memory.
+        // The leader raises the alarm when puts from read replicas fill the voters' quota.
         if self.replica.is_read_replica() && !self.space.quota.is_for_memory {
             return Ok(None);
         }
@@ -125,7 +140,8 @@ impl Inner {
         }
 
         loop {
-            // In this order, a put that is applied in between counts twice instead of never.
+            // Read the bytes in flight before the size of the state. A put that is applied in
+            // between is then counted twice, rather than not at all.
             let (guard, in_flight_bytes) = self.space.quota.reserve(bytes);
             if self.counted_bytes().saturating_add(in_flight_bytes) < quota {
                 return Ok(Some(guard));
@@ -137,15 +153,18 @@ impl Inner {
         }
     }
 
-    /// Checks that the cluster's current state has room for this many bytes. If not, it raises the
-    /// alarm, provided that this member can speak for the others.
+    /// Checks that the up-to-date state has room for `bytes` more within the quota.
+    ///
+    /// If it has not, this fails and raises the `NOSPACE` alarm. No alarm is raised if the other
+    /// members may still have room, for example because this member is still removing compacted
+    /// rows.
     ///
     /// # Errors
     ///
     /// [`KvError::NoSpace`], or the errors of a linearizable read.
     pub(crate) async fn enforce_quota(&self, bytes: u64) -> Result<(), Error> {
         let has_alarm = || self.reader.alarms().is_raised(AlarmKind::NO_SPACE);
-        // A member that is behind may have missed a compaction.
+        // Catch up first, because a lagging member may have missed a compaction that freed space.
         if !has_alarm() {
             self.replica.read_index().await?;
         }
@@ -153,15 +172,17 @@ impl Inner {
             return Err(KvError::NoSpace.into());
         }
 
-        // This comes before the count, which a removal that finishes in between would outdate.
+        // Check for a pending removal before reading the size. Otherwise a removal could finish in
+        // between, and the old, larger size would raise the alarm.
         let is_removing_rows = !self.reader.view().is_compaction_finished();
         let counted = self.counted_bytes();
         if self.space.quota.limit_bytes.is_none_or(|quota| counted.saturating_add(bytes) < quota) {
             return Ok(());
         }
 
-        // The others may have room. A damaged member may be unable to remove rows, and so to clear
-        // its alarm. A read replica may have less memory than the voters.
+        // Raise no alarm if the other members may still have room. They may have finished removing
+        // compacted rows, or have more memory than this read replica. A damaged member may be
+        // unable to remove rows at all, and could then never clear its alarm.
         let may_be_only_full_member =
             is_removing_rows || self.replica.damage().is_some() || self.replica.is_read_replica();
         if !may_be_only_full_member {
@@ -171,8 +192,11 @@ impl Inner {
         Err(KvError::NoSpace.into())
     }
 
-    /// Which member's alarm must change without a put, and how. The leader raises its own for the
-    /// puts at read replicas, which no voter admits.
+    /// Returns the change to a `NOSPACE` alarm that the background job should propose, if any.
+    ///
+    /// An alarm is cleared once the state has shrunk. Alarms are normally raised by the put that
+    /// exceeds the quota, but read replicas do not check their puts against it. In a cluster with
+    /// read replicas, the leader therefore raises its own alarm when it finds the quota reached.
     pub(crate) fn due_alarm_action(&self) -> Option<(AlarmAction, NodeId)> {
         let quota = self.space.quota.limit_bytes.unwrap_or(u64::MAX);
         let alarms = self.reader.alarms();
@@ -193,8 +217,11 @@ impl Inner {
         is_due.then_some((AlarmAction::Raise, self.replica.member))
     }
 
-    /// A member decides for itself, since its quota may be smaller than the leader's. But a damaged
-    /// one may apply nothing, and would never see the state shrink.
+    /// Whether this node may clear the `NOSPACE` alarm of `member`.
+    ///
+    /// A member normally clears its own alarm, because its quota may be smaller than the leader's.
+    /// The leader steps in for a member that is down or damaged, which would never see the state
+    /// shrink.
     fn may_clear_alarm_of(&self, member: NodeId) -> bool {
         if member != self.replica.member {
             let health = self.replica.health();
@@ -205,7 +232,8 @@ impl Inner {
         lock(&self.space.quota.alarm_raised_at).is_none_or(|at| at.elapsed() >= MIN_ALARM_DURATION)
     }
 
-    /// Replaces etcd's error for a full quota with [`Error::MemoryFull`], where that is the cause.
+    /// Replaces etcd's generic [`KvError::NoSpace`] with the more helpful [`Error::MemoryFull`] if
+    /// the cause is the default quota of a state in memory.
     pub(crate) fn explain_no_space(&self, error: Error) -> Error {
         if !self.space.quota.is_for_memory || error != Error::Request(KvError::NoSpace) {
             return error;

@@ -35,13 +35,14 @@ pub struct KvConfig {
     pub auto_compaction: Option<AutoCompaction>,
     /// Passwords and tokens.
     pub auth: AuthConfig,
-    /// If there is no user `root`, the node creates it with this password and enables authentication.
+    /// The initial password of the user `root`. If that user does not exist, the node creates it
+    /// and enables authentication.
     pub root_password: Option<RootPassword>,
     /// When the members compare their data.
     pub corruption_checks: CorruptionChecks,
     /// How much memory the process may use.
     pub memory_limit: MemoryLimit,
-    /// What a start that forces a new cluster adds to the revision; 0 for no bump.
+    /// How much to add to the revision if this start forces a new cluster; 0 for no bump.
     pub revision_bump: u64,
 }
 
@@ -65,9 +66,9 @@ impl KvService {
     ///
     /// # Errors
     ///
-    /// If the log does not fit the state, the peer port cannot be bound, the cluster rejects this
-    /// node, or a bump of the revision fails. The [`StartError`] says which, and the node is shut
-    /// down.
+    /// If the log is inconsistent with the state, the peer port cannot be bound, the cluster
+    /// rejects this node, or a revision bump fails. The [`StartError`] says which, and the node is
+    /// shut down.
     pub async fn start(
         mut opened: OpenedNode,
         mut machine: KvStateMachine,
@@ -107,7 +108,7 @@ impl KvService {
             move || store.checksummed_files()
         });
 
-        // Tools search logs for etcd's message.
+        // Keep the wording of this message: it is etcd's, and tools search logs for it.
         reader.observe_compactions(|FinishedCompaction { revision, took }| {
             tracing::info!(?took, "compact-revision" = revision, "finished scheduled compaction");
         });
@@ -170,13 +171,14 @@ impl KvService {
             runtime.spawn(backend.clone().sample_metrics_regularly());
         }
 
-        // The embedding program's requests must not delay the background jobs.
+        // Give the embedding program its own accounts, so that its requests cannot delay the
+        // background jobs.
         let backend = backend.with_accounts(Arc::new(backend.pools().accounts()), 1);
         Ok(KvService { backend, node })
     }
 
-    /// Waits until the node has replayed its log, and has checked the space that the state now
-    /// takes. This needs no quorum.
+    /// Waits until the node has replayed its log, and has checked its space usage after the replay.
+    /// This needs no quorum.
     ///
     /// # Errors
     ///

@@ -1,12 +1,12 @@
 //! Decides which writes fit on the disk.
 //!
-//! Puts are rejected while no majority has room on its disk. The
-//! [engine](balsa_raft_runtime::space) finds that out, and nothing is replicated, but clients see
-//! etcd's alarm `NOSPACE` as they do for the [quota](crate::quota). Reads, deletes and compactions
-//! continue.
+//! Puts are rejected unless a majority of the voters has free disk space. Reads, deletes and
+//! compactions continue. The [engine](balsa_raft_runtime::space) detects this condition without
+//! writing to the log, but clients see etcd's `NOSPACE` alarm, just as they do for the
+//! [quota](crate::quota).
 //!
-//! The headroom includes a small [delete](crate::deletes), or nobody could remove the data that
-//! fills the disk.
+//! Each member reserves enough disk space for a small [delete](crate::deletes). Otherwise nobody
+//! could remove the data that has filled the disk.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -22,7 +22,8 @@ use crate::deletes::{Admission, DeleteBudget, DeleteGuard, DeleteRoom};
 use crate::memory::MemoryLimit;
 use crate::quota::{Quota, QuotaBudget};
 
-/// The disk space that the store needs, including that for a small delete or the largest lease.
+/// Computes how much disk space the store needs. This includes a reserve for deleting a few keys,
+/// or for revoking the largest lease.
 pub(crate) fn space_needs(store: &dyn StateStore, reader: &KvReader) -> SpaceNeeds {
     let needs = store.space_needs();
     SpaceNeeds { headroom_bytes: needs.headroom_bytes + reader.view().cleanup_bytes(), ..needs }
@@ -33,7 +34,7 @@ pub(crate) fn space_needs(store: &dyn StateStore, reader: &KvReader) -> SpaceNee
 pub struct SpaceLimit {
     /// The quota, or the size of the file system, in bytes.
     pub total_bytes: u64,
-    /// How much more of that may be used before puts are rejected, in bytes.
+    /// How many more bytes may be used before puts are rejected.
     pub remaining_bytes: u64,
 }
 
@@ -41,7 +42,8 @@ pub struct SpaceLimit {
 pub(crate) struct WriteLimits {
     pub quota: QuotaBudget,
     pub deletes: Mutex<DeleteBudget>,
-    /// Whether the last expiry of a lease did not fit.
+    /// Whether the last lease expiries were postponed for lack of disk space. This keeps the
+    /// warning from being repeated.
     delays_expiry: AtomicBool,
 }
 
@@ -65,20 +67,24 @@ impl Inner {
         lock(&self.space.deletes).update(room, Instant::now());
     }
 
-    /// Whether the disks could take the deletion of all keys.
+    /// Whether the members have enough disk space to record the deletion of all keys. If so, every
+    /// delete fits.
     pub(crate) fn has_room_for_any_delete(&self) -> bool {
         let bytes = self.reader.view().full_deletion_bytes();
         lock(&self.space.deletes).has_room_for(bytes)
     }
 
-    /// The limit of the disk; `None` if the free space is unknown.
+    /// The size of the disk, and how much more may be written before puts are rejected. `None` if
+    /// the free space is unknown.
     pub(crate) fn disk_limit(&self) -> Option<SpaceLimit> {
         let report = self.replica.space();
         let remaining_bytes = report.remaining_bytes()?;
         Some(SpaceLimit { total_bytes: report.total_bytes, remaining_bytes })
     }
 
-    /// The alarms in a view of the state, and those that stand for disk pressure.
+    /// Returns the alarms to report to clients. These are the replicated alarms in `view` and,
+    /// while puts are blocked for lack of disk space, a `NOSPACE` alarm for each voter that is low
+    /// on disk.
     pub(crate) fn alarms(&self, view: &KvView) -> Vec<Alarm> {
         let low_on_disk =
             self.replica.disk_pressure().into_iter().flat_map(|disk_pressure| disk_pressure.voters);
@@ -87,7 +93,11 @@ impl Inner {
         Vec::from_iter(raised.chain(low_on_disk).collect::<BTreeSet<_>>())
     }
 
-    /// Drops the expiries of leases that would overflow the disks. The keeper proposes them again.
+    /// Removes from `operations` the lease expiries whose deletes would not fit on the disks. The
+    /// lease keeper proposes them again later.
+    ///
+    /// The returned guard reserves the disk space for the remaining expiries. Hold it until they
+    /// are applied.
     pub(crate) fn keep_expiries_that_fit(&self, operations: &mut Vec<Operation>) -> DeleteGuard {
         let guard = DeleteGuard::default();
         let count = operations.len();

@@ -34,7 +34,7 @@
 //! writes.
 //!
 //! Requests and responses have etcd's fields and semantics, including the corner cases. Comments
-//! point out where the source is etcd's behaviour rather than its documentation.
+//! point out where the code follows etcd's actual behaviour rather than its documentation.
 //!
 //! # Example
 //!
@@ -79,7 +79,7 @@
 //!
 //! ```text
 //!   backup/       export and import in etcd's snapshot format
-//!   background/   jobs that propose commands: auto-compaction, the space alarm, lease expiry
+//!   background/   jobs that propose commands: auto-compaction, lease expiry
 //!   machine/      KvStateMachine and KvReader: apply entries, commit, publish
 //!   watch/        the watch hub and watch streams
 //!   read/         KvView: ranges, hashes, usage by prefix, browsing
@@ -151,9 +151,10 @@ pub mod standby {
     //!                              diverged: only ForcePromote is left
     //! ```
     //!
-    //! Only a [`StandbyCommand`] changes its keys and leases. It expires no lease, starts no
-    //! compaction, and keeps the users of the backup that it was restored from. After the promotion
-    //! it is an ordinary store, and each lease begins with its full TTL.
+    //! The keys and leases of a standby change only through [`StandbyCommand`]s. A standby does not
+    //! expire leases or compact history on its own, and it keeps the users of the backup that it
+    //! was restored from. After the promotion it is an ordinary store, and each lease starts over
+    //! with its full TTL.
 
     pub use crate::types::standby::{
         ArchivePosition, Cutover, KeyChange, Replay, RevisionChanges, StandbyCommand, StandbyError,
@@ -174,9 +175,10 @@ pub mod auth {
     //! [`needs`] against the permissions at that point in the log. While authentication is
     //! disabled, every request is allowed. Users with the [`ROOT`] role are never restricted.
     //!
-    //! Each change increments the *auth revision*. A caller carries the auth revision at which its
-    //! password was verified, and is rejected if the password has been set since. A login therefore
-    //! does not outlive its password, and is not valid for a new user with the same name.
+    //! Changes to users and roles increment the *auth revision*. A caller carries the auth revision
+    //! at which its password was verified, and is rejected if the password has been set since. A
+    //! login therefore does not outlive its password, and is not valid for a new user with the same
+    //! name.
     //!
     //! Passwords and tokens are verified by the node, not here.
 

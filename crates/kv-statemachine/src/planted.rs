@@ -9,44 +9,49 @@ use crate::types::auth::Caller;
 use crate::types::permissions::needs_of_txn;
 use crate::types::request::{LeaseTimeEvent, LeaseTimeRequest, Operation, RequestOp, TxnRequest};
 
-/// A replica that applies a batch of at least this many entries counts as late.
+/// [`Bug::ExpiresByOwnClock`] treats a replica as lagging if it applies at least this many entries
+/// in one batch.
 const LATE_BATCH: usize = 20;
 
-/// A bug that a real replicated store had.
+/// A bug that tests can switch on. Each is modelled on a bug in a real replicated store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bug {
     /// Each replica decides by its own clock, when it applies a put, whether the put has expired.
     ExpiresByOwnClock,
-    /// A lease expires although a later leader has restarted its TTL.
+    /// An expiry that an earlier leader decided is applied, although a later leader has restarted
+    /// the lease's TTL.
     ObeysExpiryOfEarlierTerm,
-    /// A lease expires because an earlier one with the same id has expired.
+    /// The expiry of an old lease deletes a new lease that has the same id.
     ObeysExpiryOfEarlierGrant,
-    /// A leader renews a lease after it has proposed its expiry.
+    /// A leader renews a lease whose expiry it has already proposed.
     RenewsExpiredLease,
-    /// A watcher that has read a batch of the history gets only new changes from then on, although
-    /// there are changes in between.
+    /// A watcher that is catching up switches to live changes after one batch of history, and
+    /// misses the changes in between.
     JoinsTooEarly,
-    /// Compacted changes are removed although watchers have yet to get them.
+    /// Compacted changes are removed before watchers have received them.
     RemovesUnreadHistory,
-    /// A watcher that is still reading the history is notified of the progress of the others.
+    /// A watcher that is still catching up gets a progress notification for revisions whose events
+    /// it has not received yet.
     ProgressBeforeEvents,
-    /// A watcher that has read more of the history than the others have got is notified of their
-    /// progress, and continues there when it connects again.
+    /// A progress notification goes backwards. A watcher that has read further than the watch hub
+    /// is told the hub's older revision, and resumes from that revision after reconnecting.
     ProgressGoesBack,
     /// Permissions are checked only before a command is proposed.
     ChecksOnlyBeforeProposing,
     /// When a transaction is applied, the permissions for its nested transactions are not checked.
     ChecksOnlyOuterTxn,
-    /// A command is applied although its user has got a new password since the login.
+    /// A command is applied although its user's password has changed since the login.
     AcceptsOldAuthRevision,
     /// A leader confirms a renewal only once it has applied all committed entries.
     RenewalWaitsForApply,
-    /// A leader confirms a renewal from its applied state alone, although the lease's expiry is
-    /// committed.
+    /// A leader ignores committed entries that it has not applied yet. It therefore confirms the
+    /// renewal of a lease whose expiry is already committed.
     IgnoresUnappliedEntries,
-    /// After a crash in the middle of an entry, the changes that it has committed so far are kept.
+    /// After a crash in the middle of applying an entry, the entry's partial changes are not rolled
+    /// back.
     KeepsInterruptedEntry,
-    /// An entry that is applied ahead of the log goes to the store, which may flush it.
+    /// An entry's changes are written to the store before the entry is fsynced to the log. After a
+    /// crash, the state can be ahead of the log.
     StoresAheadOfLog,
 }
 
@@ -70,7 +75,7 @@ impl Bug {
         Bug::StoresAheadOfLog,
     ];
 
-    /// Its name on a command line.
+    /// The bug's name on a command line.
     pub fn name(self) -> &'static str {
         match self {
             Bug::ExpiresByOwnClock => "expires-by-own-clock",
@@ -91,7 +96,7 @@ impl Bug {
         }
     }
 
-    /// Its row in the table in docs/known-failures.md.
+    /// The bug's row in the table in docs/known-failures.md.
     pub fn row(self) -> u8 {
         match self {
             Bug::ExpiresByOwnClock => 35,
@@ -129,8 +134,8 @@ impl Caller {
 }
 
 impl Operation {
-    /// [`Bug::ExpiresByOwnClock`]: a large batch means that the replica is late, so by its own
-    /// clock a put has expired. On other replicas it has not.
+    /// [`Bug::ExpiresByOwnClock`]: drops a put as expired if this replica is lagging, which a large
+    /// batch indicates. Replicas that are not lagging apply the put.
     pub(crate) fn expired_in(self, batch: &[Entry]) -> Operation {
         match self {
             Operation::Put(_) if batch.len() >= LATE_BATCH => Operation::Txn(TxnRequest::default()),
@@ -150,8 +155,8 @@ impl Operation {
 }
 
 impl Writer {
-    /// [`Bug::ChecksOnlyOuterTxn`]: gives the caller all permissions if it may run the transaction
-    /// without its nested transactions.
+    /// [`Bug::ChecksOnlyOuterTxn`]: checks permissions for the outermost transaction only. If that
+    /// check passes, the caller gets all permissions.
     pub(crate) fn trust(&self, caller: Caller, operation: &Operation) -> Caller {
         let Operation::Txn(txn) = operation else { return caller };
         let mut outer = txn.clone();
@@ -162,7 +167,8 @@ impl Writer {
         checked.map_or(caller, |()| Caller::Node)
     }
 
-    /// [`Bug::ObeysExpiryOfEarlierGrant`]: points an expiry at the current grant of its lease id.
+    /// [`Bug::ObeysExpiryOfEarlierGrant`]: rewrites an expiry so that it matches whichever lease
+    /// has its id now.
     pub(crate) fn regrant(&self, operation: Operation) -> Operation {
         let Operation::LeaseTime(LeaseTimeRequest {
             term,

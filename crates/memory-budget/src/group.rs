@@ -1,12 +1,15 @@
-//! The pools that borrow from one shared part.
+//! A group of pools that can exceed their own sizes by borrowing from a shared budget.
 
 use std::task::Waker;
 
 use crate::ledger::Ledger;
 use crate::{Borrower, Usage};
 
-/// The ledgers of some pools. Each one's credit always reflects what the others have borrowed, so
-/// together they never borrow more than `shared`, unless a permit is forced.
+/// The ledgers of all pools that borrow from the same shared budget.
+///
+/// A pool's credit is the amount that it may borrow. It is updated whenever another pool borrows or
+/// repays, so the pools together never borrow more than `shared`. Only a forced resize of a permit
+/// can exceed that limit.
 #[derive(Debug)]
 pub(crate) struct Group {
     shared: u64,
@@ -24,7 +27,8 @@ impl Group {
         group
     }
 
-    /// Changes the ledger of a pool. Also returns the tasks whose requests were served, in any pool.
+    /// Runs `change` on the ledger of a pool. Returns its result, and the wakers of all requests in
+    /// the group that were granted as a consequence.
     pub(crate) fn change<T>(
         &mut self,
         pool: usize,
@@ -57,13 +61,17 @@ impl Group {
         self.ledgers.iter().map(Ledger::borrowed).sum()
     }
 
-    /// How much a pool may borrow while the `others` have borrowed this much.
+    /// The amount that a pool may borrow, given that the other pools have borrowed `others` in
+    /// total.
     fn credit(&self, pool: usize, others: u64) -> u64 {
         self.shared.saturating_sub(others).saturating_sub(self.headrooms[pool])
     }
 
-    /// A new credit may serve requests, which lowers the credits of the other pools. So this repeats
-    /// until nothing more is borrowed.
+    /// Recomputes how much each pool may borrow.
+    ///
+    /// A larger credit may let a pool grant waiting requests. The pool then borrows more, which
+    /// lowers the credits of the other pools. The loop therefore repeats until the borrowed total
+    /// is stable.
     fn update_credits(&mut self) {
         loop {
             let before = self.borrowed();

@@ -5,53 +5,58 @@ use std::task::Waker;
 
 use crate::{Limits, Usage};
 
-/// The reserve is divided among at least this many accounts, so that the first ones leave some of
-/// it to those that are opened later.
+/// The reserve is divided as if there were at least this many accounts. Otherwise the first
+/// accounts could take all of it, and leave nothing for accounts that are opened later.
 const MIN_ACCOUNTS: usize = 16;
 
-/// The place of a waiting request.
+/// Identifies a waiting request. Tickets increase, so they also order an account's queue.
 pub(crate) type Ticket = u64;
 
-/// What one permit holds.
+/// The ledger's record of one permit: its size, and where it was granted from.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Allocation {
     pub amount: u64,
     pub is_from_reserve: bool,
-    /// The [`QueueHead::id`] of the waiting request that it has overtaken, or 0.
+    /// The [`QueueHead::id`] of the request that was waiting at the head of the queue when this
+    /// permit was granted, or 0 if no request was waiting.
     pub overtook: Ticket,
 }
 
 #[derive(Debug)]
 pub(crate) struct Ledger {
     limits: Limits,
-    /// How much the pool may borrow beyond [`Limits::common`], given what the others have borrowed.
+    /// How much the pool may borrow beyond [`Limits::common`], given what the other pools have
+    /// borrowed.
     credit: u64,
     /// The tasks to wake once the lock is released.
     pub served: Vec<Waker>,
     total: Balance,
-    /// Indexed by account id.
+    /// The state of each account, indexed by account id.
     accounts: Vec<AccountState>,
-    /// The ids of closed accounts.
+    /// The ids of closed accounts, which new accounts reuse.
     vacant: Vec<usize>,
-    /// The accounts that wait for room in the common part. The first one's request does not fit.
+    /// The round-robin queue of accounts that wait for room in the common part. The account at the
+    /// front is always blocked, because its next request does not fit yet.
     turns: VecDeque<usize>,
-    /// That request, if there is one.
+    /// The request that waits at the head of `turns`; `None` if `turns` is empty.
     first: Option<QueueHead>,
     last_ticket: Ticket,
     waiting: u64,
-    /// The requests that were served, until their tasks take the permits.
+    /// The requests that have been granted, but whose tasks have not collected their permits yet.
     granted: BTreeMap<Ticket, Allocation>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct QueueHead {
-    /// Identifies this stay at the head of the line. A request leaves the line while its account
-    /// holds its share, and may return. Permits that overtook it earlier are not in the new
-    /// `overtaken_by`, so they must not be subtracted from it.
+    /// A number that is assigned anew each time a request reaches the head of the queue.
+    ///
+    /// The same request can reach the head more than once, because it leaves the queue while its
+    /// account holds its full share. Each time, `overtaken_by` restarts at zero. A released permit
+    /// is subtracted from `overtaken_by` only if it was granted under the current id.
     id: Ticket,
     ticket: Ticket,
     amount: u64,
-    /// The sum of the permits that have overtaken it.
+    /// The total size of the live permits that were granted while this request waited at the head.
     overtaken_by: u64,
 }
 
@@ -66,7 +71,8 @@ struct AccountState {
     held: Balance,
     /// The waiting requests with their amounts, oldest first.
     queue: BTreeMap<Ticket, (u64, Waker)>,
-    /// Whether the account is in [`Ledger::turns`]. It is not while it holds its share.
+    /// Whether the account is queued in [`Ledger::turns`]. An account that holds its full share is
+    /// not queued, even if it has waiting requests.
     has_turn: bool,
     /// See [`Pool::weighted_account`](crate::Pool::weighted_account).
     weight: u64,
@@ -104,28 +110,29 @@ impl Ledger {
         id
     }
 
-    /// Closes an account without permits and requests. It may still have a turn, which passes.
+    /// Closes an account that has no permits and no waiting requests. If the account is still in
+    /// `turns`, it is skipped when its turn comes.
     pub(crate) fn close(&mut self, id: usize) {
         self.vacant.push(id);
     }
 
-    /// The usage, for a pool that can borrow at most `max_credit`.
+    /// Returns the pool's usage. Its capacity includes `max_credit`, the most that it could borrow.
     pub(crate) fn usage(&self, max_credit: u64) -> Usage {
         let capacity = self.limits.common + self.limits.reserve + max_credit;
         Usage { capacity, used: self.total.common + self.total.reserve, waiting: self.waiting }
     }
 
-    /// The present size of the common part.
+    /// The current size of the common part, including what the pool may borrow.
     pub(crate) fn common(&self) -> u64 {
         self.limits.common + self.credit
     }
 
-    /// How much the permits exceed the pool's own common part.
+    /// The amount that the pool has borrowed: its use of the common part beyond [`Limits::common`].
     pub(crate) fn borrowed(&self) -> u64 {
         self.total.common.saturating_sub(self.limits.common)
     }
 
-    /// Changes how much the pool may borrow, and serves the requests that then fit.
+    /// Changes how much the pool may borrow, and grants the waiting requests that now fit.
     pub(crate) fn set_credit(&mut self, credit: u64) {
         self.credit = credit;
         self.serve_turns();
@@ -136,7 +143,8 @@ impl Ledger {
         common + reserve
     }
 
-    /// `is_loan_wanted` says that other pools are short of what this one has borrowed.
+    /// Whether releasing the permits of account `id` could help a waiting request. `is_loan_wanted`
+    /// means that the shared part is running low, so this pool should repay what it has borrowed.
     pub(crate) fn blocks_a_request(&self, id: usize, is_loan_wanted: bool) -> bool {
         let account = &self.accounts[id];
         let has_waiters = !self.turns.is_empty() || !account.queue.is_empty();
@@ -144,7 +152,8 @@ impl Ledger {
         account.held.common > 0 && (has_waiters || must_repay)
     }
 
-    /// Serves a request, or keeps it in the queue under `ticket`.
+    /// Polls a request, and returns its allocation once it is granted. If the first poll cannot
+    /// grant it, the request is queued and its place is stored in `ticket`.
     pub(crate) fn poll(
         &mut self,
         id: usize,
@@ -173,7 +182,7 @@ impl Ledger {
         self.granted.remove(&ticket)
     }
 
-    /// Withdraws a request, which may have been served already.
+    /// Cancels a request. If it was already granted, its allocation is released.
     pub(crate) fn cancel(&mut self, id: usize, ticket: Ticket) {
         if self.accounts[id].queue.remove(&ticket).is_some() {
             self.waiting -= 1;
@@ -210,14 +219,15 @@ impl Ledger {
         is_from_reserve.is_some()
     }
 
-    /// Resizes in the common part, whatever its limit. Returns whether it is within the limit.
+    /// Resizes an allocation and charges it to the common part, even if that exceeds the limit.
+    /// Returns whether the common part is still within its limit.
     pub(crate) fn force(&mut self, id: usize, allocation: &mut Allocation, amount: u64) -> bool {
         self.subtract(id, *allocation);
         *allocation = Allocation { amount, is_from_reserve: false, overtook: self.first_id() };
         self.add(id, *allocation);
         let has_room = self.total.common <= self.common();
 
-        // The permit may have left the reserve.
+        // If the permit has moved out of the reserve, a waiting request may now fit there.
         self.serve(id);
         has_room
     }
@@ -242,7 +252,14 @@ impl Ledger {
         self.first.map_or(0, |first| first.id)
     }
 
-    /// Whether no request waits, or the first one would not fit even if nothing had overtaken it.
+    /// Whether a later request may be granted ahead of the request at the head of the queue.
+    ///
+    /// Overtaking is allowed as long as it does not delay the head request. That is the case if the
+    /// head request would not fit even after all permits that overtook it were released.
+    ///
+    /// For example, suppose that the head request needs 50, and overtaking permits hold 10. If 20
+    /// are free, it must wait for older permits anyway, so overtaking continues. Once 40 are free,
+    /// only the overtaking permits are in its way, so overtaking stops.
     fn may_overtake(&self) -> bool {
         self.first.is_none_or(|first| first.amount > self.free() + first.overtaken_by)
     }
@@ -254,7 +271,8 @@ impl Ledger {
         held <= quota.max(self.limits.minimum) && self.total.reserve + amount <= self.limits.reserve
     }
 
-    /// Serves all requests that fit, after a change to the account `changed`.
+    /// Grants all waiting requests that now fit. `changed` is the account whose permits or requests
+    /// have just changed. Its requests may also be granted from the reserve.
     fn serve(&mut self, changed: usize) {
         while self.next_amount(changed).is_some_and(|amount| self.fits_in_reserve(changed, amount))
         {
@@ -285,8 +303,9 @@ impl Ledger {
         });
     }
 
-    /// Serves later requests while the first one waits for older permits. A nearly full pool is not
-    /// worth the search.
+    /// Lets later requests that fit overtake the head request, for as long as
+    /// [`Ledger::may_overtake`] allows that. Stops once the free space is down to a sixteenth of
+    /// the common part.
     fn backfill(&mut self) {
         let mut position = 1;
         while self.free() > self.common() / 16
@@ -300,7 +319,8 @@ impl Ledger {
         }
     }
 
-    /// Serves the next request of an account in `turns`, which then goes to the end.
+    /// Grants the next request of the account at `position` in `turns`. If the account has more
+    /// requests and is below its share, it moves to the back of the queue.
     fn take_turn(&mut self, position: usize) {
         let Some(id) = self.turns.remove(position) else { return };
         self.accounts[id].has_turn = false;
@@ -322,8 +342,10 @@ impl Ledger {
         self.accounts[id].held.common < self.limits.share
     }
 
-    /// An account's oldest request, and what it would get now. That is never more than the common
-    /// part, so it fits once this pool's permits are returned, whatever other pools hold.
+    /// Returns an account's oldest waiting request, and the amount that it would be granted now.
+    ///
+    /// The amount is capped at the current size of the common part. The request therefore fits as
+    /// soon as this pool's permits are released, no matter what other pools have borrowed.
     fn next_request(&self, id: usize) -> Option<(Ticket, u64)> {
         let (ticket, (amount, _)) = self.accounts[id].queue.first_key_value()?;
         Some((*ticket, self.common().min(*amount)))

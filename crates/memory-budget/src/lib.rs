@@ -6,26 +6,33 @@
 //! ```text
 //!   ├── reserve ──────┤├── common part ───────────────┬╌╌ borrowed ╌╌┤
 //!    an equal quota     waiting accounts take turns,
-//!    for every account  and none starts beyond its share
+//!    for every account  and each is limited to its share
 //! ```
 //!
+//! A pool has a small *reserve*, in which every account has a quota, and a *common part*, for which
+//! the accounts compete:
+//!
 //! - **Turns.** When the common part is exhausted, requests wait. Each account's requests are
-//!   served in order, and accounts take turns. A large request is overtaken only while it waits for
-//!   permits that are older than its turn (backfilling), so it neither starves nor blocks the pool.
-//! - **Shares.** An account that holds its share waits, even if the pool has room. So one client
-//!   cannot take everything, yet a single request may be as large as the common part.
-//! - **The reserve** serves a request that the common part cannot serve now, if it fits in the
-//!   account's quota. So a client that needs little never waits for those that need much.
-//! - **Borrowing.** The pools of [`Pool::sharing`] extend their common parts from one shared part,
-//!   so their own sizes are guarantees and not caps. A request never waits for another pool to
-//!   repay, which could deadlock: at worst it gets all that its pool can have at that moment.
+//!   granted in order, and the accounts are served round-robin.
+//! - **Backfilling.** Small requests may overtake a large request that is waiting, but only while
+//!   the large request has to wait for older permits anyway. A large request therefore neither
+//!   starves nor blocks the pool.
+//! - **Shares.** An account that already holds its *share* of the common part must wait, even if
+//!   the pool has room. This keeps one client from taking everything with many requests. A single
+//!   request may still be as large as the whole common part.
+//! - **The reserve.** A request that the common part cannot grant now is granted from the reserve,
+//!   if it fits in the account's quota. A client that needs little thus does not wait for clients
+//!   that need much.
+//! - **Borrowing.** Pools created by [`Pool::sharing`] can extend their common parts by borrowing
+//!   from one *shared part*, so a pool's own size is a guarantee and not a cap. A request never
+//!   waits for another pool to repay, because that could deadlock. Instead, a request that is
+//!   larger than its pool can currently become gets a smaller permit than it asked for.
 //!
-//! To avoid deadlocks, never wait for a pool while holding one of its permits. Something that grows
-//! uses a [`Meter`], which never waits. If the meter fails, release everything, wait for the larger
-//! amount, and start again.
+//! To avoid deadlocks, never wait for a pool while holding one of its permits. For an allocation
+//! that grows, use a [`Meter`], which fails instead of waiting. If the meter fails, release
+//! everything, wait for a permit of the larger amount, and start again.
 //!
-//! There are no threads and no clocks here, so this works with any async runtime and in a
-//! simulator.
+//! This crate uses no threads and no clocks, so it works with any async runtime and in a simulator.
 //!
 //! ```
 //! let limits = balsa_memory_budget::Limits { common: 100, reserve: 0, share: 100, minimum: 0 };
@@ -57,31 +64,37 @@ pub use resources::{Accounts, Pools, Resources, SMALL_BYTES};
 /// The size of a [`Pool`], in the unit of its permits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The part for which accounts compete, without what the pool borrows.
+    /// The size of the common part, for which accounts compete. It excludes what the pool borrows.
     pub common: u64,
-    /// The part that is divided equally among all accounts, or among 16 if there are fewer.
+    /// The size of the reserve, which is divided equally among the accounts. With fewer than 16
+    /// accounts, each gets a sixteenth.
     pub reserve: u64,
-    /// An account that holds this much of the common part gets no further permit from it.
+    /// The soft limit for one account: while it holds this much of the common part, it gets no
+    /// further permit from that part.
     pub share: u64,
-    /// An account gets this much of the reserve while that lasts, however many accounts there are.
+    /// The smallest quota that an account has in the reserve, no matter how many accounts there
+    /// are. The quota is not guaranteed, because other accounts may already have used up the
+    /// reserve.
     pub minimum: u64,
 }
 
-/// One of the pools of [`Pool::sharing`].
+/// The configuration of one pool in [`Pool::sharing`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Borrower {
-    /// What the pool owns.
+    /// The pool's own size, which it has without borrowing.
     pub limits: Limits,
-    /// The pool borrows only while this much of the shared part stays free. So pools with less
-    /// headroom can always grow, and it must then make do with less.
+    /// How much of the shared part this pool must leave free when it borrows.
+    ///
+    /// A larger headroom means a lower priority: pools with less headroom can still borrow after
+    /// this one has had to stop.
     pub headroom: u64,
 }
 
-/// A limited resource. Clones are the same pool.
+/// A limited amount of a resource, which is handed out in permits. Clones refer to the same pool.
 #[derive(Clone, Debug)]
 pub struct Pool {
     group: Arc<Mutex<Group>>,
-    /// The position in the group.
+    /// The index of this pool in `group`.
     index: usize,
 }
 
@@ -89,7 +102,8 @@ pub struct Pool {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Usage {
-    /// The common part, the reserve, and what the pool may borrow while no other pool does.
+    /// The most that the pool can hand out. This is the sum of its common part, its reserve, and
+    /// the amount that it could borrow if no other pool had borrowed anything.
     pub capacity: u64,
     /// The sum of all permits.
     pub used: u64,
@@ -98,13 +112,13 @@ pub struct Usage {
 }
 
 impl Pool {
-    /// An unused pool that cannot borrow.
+    /// Creates a pool that cannot borrow.
     pub fn new(limits: Limits) -> Pool {
         let [pool] = Pool::sharing(0, [Borrower { limits, headroom: 0 }]);
         pool
     }
 
-    /// Unused pools that together may borrow up to `shared` beyond their own limits.
+    /// Creates pools that together may borrow up to `shared` beyond their own limits.
     pub fn sharing<const N: usize>(shared: u64, pools: [Borrower; N]) -> [Pool; N] {
         let group = Arc::new(Mutex::new(Group::new(shared, &pools)));
         std::array::from_fn(|index| Pool { group: Arc::clone(&group), index })
@@ -115,13 +129,18 @@ impl Pool {
         Pool::new(Limits { common: u64::MAX / 2, reserve: 0, share: u64::MAX, minimum: 0 })
     }
 
-    /// Opens an account, which is closed when it and its permits are dropped.
+    /// Opens an account. The account is closed once all its clones and all its permits are dropped.
     pub fn account(&self) -> Account {
         self.weighted_account(1)
     }
 
-    /// Opens an account that may hold `weight` times as much as is still free; see
-    /// [`Permit::try_resize`].
+    /// Opens an account that may take a larger fraction of the pool without waiting.
+    ///
+    /// An ordinary account can take permits without waiting until it holds as much as is still
+    /// free. In an otherwise unused pool, it can thus take half.
+    ///
+    /// A weighted account can continue until it holds `weight` times as much as is still free. With
+    /// a weight of 4, it can take four fifths of the pool. See [`Permit::try_resize`].
     pub fn weighted_account(&self, weight: u64) -> Account {
         let id = self.with(|ledger| ledger.open(weight));
         Account(Arc::new(OpenAccount { id, pool: self.clone() }))
@@ -132,7 +151,8 @@ impl Pool {
         self.lock().usage(self.index)
     }
 
-    /// Changes the ledger, and then wakes the requests that the change has served.
+    /// Runs `change` on the pool's ledger, and then wakes the tasks whose requests were granted as
+    /// a result.
     fn with<T>(&self, change: impl FnOnce(&mut Ledger) -> T) -> T {
         let (result, served) = self.lock().change(self.index, change);
         served.into_iter().for_each(Waker::wake);
@@ -144,7 +164,8 @@ impl Pool {
     }
 }
 
-/// One client's use of a [`Pool`]. Clones are the same account.
+/// One client's account with a [`Pool`], through which it acquires permits. Clones refer to the
+/// same account.
 #[derive(Clone, Debug)]
 pub struct Account(Arc<OpenAccount>);
 
@@ -155,26 +176,27 @@ struct OpenAccount {
 }
 
 impl Account {
-    /// Waits for a permit. If the amount exceeds [`Account::largest`] when its turn comes, the
-    /// permit has only that size.
+    /// Waits for a permit of size `amount`. If `amount` exceeds [`Account::largest`] when the
+    /// request is granted, the permit is reduced to that size.
     ///
     /// Dropping the future gives up its place in the queue.
     pub fn acquire(&self, amount: u64) -> Acquire {
         Acquire { account: Some(self.clone()), amount, ticket: None }
     }
 
-    /// Returns a permit if that needs no waiting; see [`Permit::try_resize`].
+    /// Returns a permit if one is available without waiting; see [`Permit::try_resize`].
     pub fn try_acquire(&self, amount: u64) -> Option<Permit> {
         let mut permit = self.empty_permit();
         permit.try_resize(amount).then_some(permit)
     }
 
-    /// A permit for nothing, which can be resized.
+    /// Returns a permit of size zero, which can be resized later.
     pub fn empty_permit(&self) -> Permit {
         Permit { account: Some(self.clone()), allocation: Allocation::default() }
     }
 
-    /// The size of the largest permit: the common part, with what the pool could borrow now.
+    /// The size of the largest permit that the pool can grant: its common part plus what it could
+    /// borrow now.
     pub fn largest(&self) -> u64 {
         self.with(|ledger, _| ledger.common())
     }
@@ -184,8 +206,13 @@ impl Account {
         self.with(|ledger, id| ledger.held_by(id))
     }
 
-    /// Whether a request waits for something that this account holds. That is also assumed if its
-    /// pool has borrowed, and less than a quarter of the shared part is left.
+    /// Whether this account holds permits that a waiting request may need.
+    ///
+    /// This is true if the account holds some of the common part while a request waits in the same
+    /// pool.
+    ///
+    /// Requests in other pools may need the permits too. So this is also true if the account's pool
+    /// has borrowed, and less than a quarter of the shared part is left.
     pub fn blocks_a_request(&self) -> bool {
         let OpenAccount { pool, id } = &*self.0;
         pool.lock().blocks_a_request(pool.index, *id)
@@ -202,11 +229,11 @@ impl Drop for OpenAccount {
     }
 }
 
-/// The future of [`Account::acquire`].
+/// The future that [`Account::acquire`] returns.
 #[derive(Debug)]
 #[must_use = "futures do nothing unless polled"]
 pub struct Acquire {
-    /// `None` once the permit is returned.
+    /// The account that makes the request; `None` once the future has completed.
     account: Option<Account>,
     amount: u64,
     /// The place in the queue.
@@ -234,8 +261,9 @@ impl Drop for Acquire {
     }
 }
 
-/// A part of a pool, which is returned on drop. The default permit belongs to no pool, and can be
-/// resized without limit.
+/// The right to use some amount of a pool. Dropping the permit releases that amount.
+///
+/// The default permit belongs to no pool, and can be resized without limit.
 #[derive(Debug, Default)]
 #[must_use = "the permit is returned when it is dropped"]
 pub struct Permit {
@@ -249,11 +277,16 @@ impl Permit {
         self.allocation.amount
     }
 
-    /// Changes the size if that needs no waiting. Shrinking always succeeds.
+    /// Resizes the permit if that is possible without waiting, and returns whether it succeeded.
+    /// Shrinking always succeeds.
     ///
-    /// Growing fails if it would delay a request that waits. It also fails if the account's other
-    /// permits exceed what is still free (dynamic thresholds: Choudhury and Hahne, 1998). So
-    /// clients that never release their permits leave room for a newcomer.
+    /// The permit cannot grow in the common part if that would delay a waiting request, or if the
+    /// account's other permits already hold as much as is still free. In both cases, it can still
+    /// grow if it fits in the account's quota of the reserve.
+    ///
+    /// Limiting an account by the free space keeps room for newcomers (dynamic thresholds:
+    /// Choudhury and Hahne, 1998). For example, a single client stops at about half of the pool, so
+    /// the other half stays available even if that client never releases its permits.
     pub fn try_resize(&mut self, amount: u64) -> bool {
         let Permit { account, allocation } = self;
         match account {
@@ -267,8 +300,10 @@ impl Permit {
         }
     }
 
-    /// Changes the size even if that overdraws the pool, for something that already exists. Others
-    /// then wait until the excess is returned. Returns whether the pool had room.
+    /// Resizes the permit even if that overdraws the pool. Returns whether the pool had room.
+    ///
+    /// Use this to account for an allocation that already exists. Other requests then wait until
+    /// the excess is released.
     pub fn force_resize(&mut self, amount: u64) -> bool {
         if self.try_resize(amount) {
             return true;
@@ -279,7 +314,7 @@ impl Permit {
             .is_none_or(|account| account.with(|ledger, id| ledger.force(id, allocation, amount)))
     }
 
-    /// Moves up to `amount` into a new permit.
+    /// Takes up to `amount` away from this permit, and returns it as a new permit.
     pub fn split(&mut self, amount: u64) -> Permit {
         let amount = amount.min(self.allocation.amount);
         self.allocation.amount -= amount;
@@ -296,7 +331,8 @@ impl Drop for Permit {
     }
 }
 
-/// Counts the size of something that grows, and keeps a permit that covers it.
+/// Tracks the size of a growing allocation, such as a response that is being built, and grows a
+/// permit to cover it.
 #[derive(Debug)]
 pub struct Meter {
     permit: Permit,
@@ -306,8 +342,8 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// Starts at zero, with what `permit` already holds. Each unit counts `weight` times, for
-    /// example because it will be copied.
+    /// Creates a meter with a total of zero, which grows `permit` as needed. Each added unit counts
+    /// `weight` times, for example 2 for data that will be copied once.
     pub fn new(permit: Permit, weight: u64) -> Meter {
         Meter { permit, weight, free: 0, needed: 0 }
     }
@@ -317,42 +353,44 @@ impl Meter {
         Meter::new(Permit::default(), 1)
     }
 
-    /// Needs no permit for a total of up to `free`, which the caller has accounted for.
+    /// Lets the total grow up to `free` before a permit is needed. The caller must have accounted
+    /// for that amount elsewhere.
     pub fn with_free(self, free: u64) -> Meter {
         Meter { free, ..self }
     }
 
-    /// Counts more units. Returns whether the total is covered. They are counted in any case.
+    /// Adds `units` to the total, and tries to grow the permit to match. Returns whether the permit
+    /// now covers the total. The units are added to the total even if the permit cannot grow.
     pub fn add(&mut self, units: u64) -> bool {
         self.needed = self.needed.saturating_add(units.saturating_mul(self.weight));
-        // Grow in steps, since each one takes the pool's lock.
+        // Ask for an eighth more than is needed, because every resize takes the pool's lock.
         self.is_covered()
             || self.permit.try_resize(self.needed.saturating_add(self.needed / 8))
             || self.permit.try_resize(self.needed)
     }
 
-    /// Stops counting some units. The permit keeps its size.
+    /// Subtracts units from the total. The permit keeps its size.
     pub fn remove(&mut self, units: u64) {
         self.needed -= units * self.weight;
     }
 
-    /// The weighted total.
+    /// The total of the added units, multiplied by the weight.
     pub fn needed(&self) -> u64 {
         self.needed
     }
 
-    /// Whether the total is free or covered by the permit.
+    /// Whether the total fits in the permit, or in the allowance of [`Meter::with_free`].
     pub fn is_covered(&self) -> bool {
         self.needed <= self.free.max(self.permit.amount())
     }
 
-    /// Stops counting some units, and returns their part of the permit.
+    /// Subtracts units from the total, and returns a separate permit that covers them.
     pub fn split(&mut self, units: u64) -> Permit {
         self.remove(units);
         self.permit.split(units * self.weight)
     }
 
-    /// Returns the permit, no larger than the total.
+    /// Consumes the meter and returns its permit, shrunk to the total if it was larger.
     pub fn finish(mut self) -> Permit {
         self.permit.try_resize(self.needed.min(self.permit.amount()));
         self.permit

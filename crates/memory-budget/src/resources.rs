@@ -2,22 +2,25 @@
 
 use crate::{Account, Pool};
 
-/// Requests and responses of up to this many bytes need no permit of their own. The permit of their
-/// call covers them.
+/// Requests and responses of up to this many bytes need no permit of their own, because the permit
+/// that was taken for their call already covers them.
 pub const SMALL_BYTES: u64 = 4 << 10;
 
-/// The watchers of one client may take four fifths of what the others leave.
+/// The [weight](Pool::weighted_account) of a client's account for watchers. It lets one client's
+/// watchers take four fifths of the memory that is not otherwise in use.
 const WATCHER_WEIGHT: u64 = 4;
 
-/// One value for each resource that clients compete for: a [`Pool`], or an [`Account`] with it.
+/// The resources that clients compete for. Each field holds the resource's [`Pool`], or one
+/// client's [`Account`] with that pool.
 #[derive(Clone, Debug)]
 pub struct Resources<T> {
-    /// Bytes of connections, open calls and streams, and of requests that wait to be
-    /// read. These may stay forever, so nothing queues for this pool: a call for which there is no
-    /// room is rejected.
+    /// Memory for connections, open calls and streams, and requests that have not been read yet.
+    ///
+    /// Clients may hold this memory indefinitely, so waiting for it would be pointless. A call for
+    /// which there is no room is rejected instead.
     pub calls: T,
-    /// Bytes of watchers. A node has one pool for these and for calls. The separate account keeps
-    /// room for a client's streams when it has too many watchers.
+    /// Memory for watchers. A node uses the same pool as for `calls`, but a separate account, so
+    /// that a client with too many watchers can still open streams.
     pub watchers: T,
     /// Bytes of the requests that are being received or served.
     pub requests: T,
@@ -31,17 +34,18 @@ pub struct Resources<T> {
     pub quick_reads: T,
     /// Threads for large reads.
     pub long_reads: T,
-    /// Threads on which slow watch streams read the history. However many of them wait, they take
-    /// no thread from a list.
+    /// Threads on which slow watch streams read past revisions. They have their own pool, so that a
+    /// backlog of such streams cannot take the threads of large range reads.
     pub history_reads: T,
-    /// Threads for parsing and checking expensive requests. The holder of one waits for no pool.
+    /// Threads for parsing and validating expensive requests. A task that holds one of these
+    /// permits must not wait for any pool.
     pub conversions: T,
 }
 
 /// The resources of one node.
 pub type Pools = Resources<Pool>;
 
-/// One client's part of the resources.
+/// One client's accounts, one for each resource.
 pub type Accounts = Resources<Account>;
 
 impl Pools {
@@ -63,7 +67,7 @@ impl Pools {
 }
 
 impl<T> Resources<T> {
-    /// Calls `new` for each resource.
+    /// Fills each field with the result of a separate call to `new`.
     pub fn from_fn(mut new: impl FnMut() -> T) -> Resources<T> {
         Resources {
             calls: new(),
@@ -79,7 +83,8 @@ impl<T> Resources<T> {
         }
     }
 
-    /// The resources that are measured in bytes, by name.
+    /// Returns the memory resources with their names. `watchers` is left out, because it shares the
+    /// pool of `calls`.
     pub fn memory(&self) -> [(&'static str, &T); 5] {
         let Resources { calls, requests, responses, proposals, events, .. } = self;
         [

@@ -1,27 +1,31 @@
 //! Adopts etcd's data directory at startup, so that `balsa` can be started in etcd's place.
 //!
-//! An adoption is a [restore](crate::restore) that takes the members, with their ids, from etcd's
-//! directory. It does not change the contents of [etcd's files](crate::etcd_files).
+//! An adoption is a [restore](crate::restore) that keeps the members and their ids from etcd's
+//! directory. It does not change the contents of [etcd's files](crate::etcd_files). The steps are:
 //!
-//! 1. Record the conversion as unfinished. No node starts then, and the adoption starts over.
+//! 1. Record that a conversion is in progress. While this record exists, no node starts on the
+//!    directory, and the next start repeats the adoption.
 //! 2. Write Balsa's snapshot.
-//! 3. Rename etcd's `snap` to `snap.adopted`, and put the guard in its place.
+//! 3. Rename etcd's `snap` directory to `snap.adopted`. Create the *guard* in its place: a regular
+//!    file that keeps etcd from starting.
 //! 4. Create the log, and record the member.
 //!
-//! So before Balsa takes its first write, the database that lacks it is where neither etcd nor
-//! another adoption uses it.
+//! etcd's database is outdated as soon as Balsa accepts a write. Step 3 moves it before that can
+//! happen, so that neither etcd nor a second adoption uses it by mistake.
 //!
 //! # When it is safe
 //!
 //! Each member decides alone, and no write that etcd has acknowledged may be lost. So etcd must be
 //! stopped, its database must include all of its log, and one of the following must hold:
 //!
-//! - **The member is the only one.** Then no other member has later writes.
-//! - **The member has never seen a leader,** as after `etcdutl snapshot restore`. Balsa serves once
-//!   a majority has been adopted. A write that etcd acknowledged after the restore would be in the
-//!   log of a majority, and one of those members would have been rejected.
+//! - **The cluster has only this member.** Then no other member can have later writes.
+//! - **The member has never seen a leader,** as after `etcdutl snapshot restore`. This is safe
+//!   because Balsa serves only once a majority of the members has been adopted. Suppose that etcd
+//!   had acknowledged a write after the restore. Then a majority of the members would have seen a
+//!   leader and could not be adopted, so Balsa would never start to serve.
 //!
-//! Any other member may lack writes that the others have, or the others may still be running.
+//! In any other case the adoption is rejected, because the member may lack writes that the other
+//! members have, or they may still be running.
 
 use std::fs;
 use std::path::Path;
@@ -39,8 +43,10 @@ use crate::restore::{ClusterRole, RestoreError, RestoreReport, open_unused, read
 
 impl NodeBuilder {
     /// Converts etcd's data in the data directory, if it comes from `etcdutl snapshot restore` or
-    /// from a stopped cluster of one member. etcd's files are kept, but etcd no longer starts on
-    /// them. `wal_dir` is etcd's `--wal-dir`. Call this before each start; it blocks.
+    /// from a stopped single-member cluster.
+    ///
+    /// etcd's files are kept, but etcd cannot start on them afterwards. `wal_dir` is etcd's
+    /// `--wal-dir`. Call this before each start. The call blocks.
     ///
     /// Returns `None` if there is nothing to convert.
     ///
@@ -100,8 +106,8 @@ impl NodeBuilder {
             leases = restored.leases,
             users = restored.users,
             keys_of_missing_leases = restored.keys_of_missing_leases,
-            "adopted etcd's data. Its files {}/* and {}/*.wal get no further writes: delete them once \
-             you no longer need them to go back",
+            "adopted etcd's data. etcd's files {}/* and {}/*.wal are kept, but get no further \
+             writes: delete them once you are sure that you will not go back to etcd",
             to.display(),
             wal_dir.display()
         );
@@ -109,16 +115,19 @@ impl NodeBuilder {
     }
 }
 
-/// The path of the database to adopt, relative to the data directory.
+/// Returns the path of the etcd database to adopt, relative to the data directory. Returns `None`
+/// if there is nothing to adopt.
 fn database_to_adopt(data_dir: &DataDir) -> Result<Option<&'static str>, RestoreError> {
     let is_interrupted = data_dir.pending_operation()? == Some(PendingOperation::Conversion);
     let is_in_place = exists(data_dir, ETCD_DATABASE)?;
     let is_renamed = exists(data_dir, ADOPTED_DATABASE)?;
 
     if is_renamed && is_in_place && is_interrupted {
-        // The crash came between the rename and the guard.
-        let why = "etcd created it while an adoption of snap.adopted/db was unfinished. If etcd \
-                   served clients then, move snap.adopted away; otherwise move snap away";
+        // An adoption crashed after the rename but before it created the guard, and etcd was
+        // started afterwards.
+        let why = "etcd created this database while the adoption of snap.adopted/db was \
+                   unfinished. If etcd has served clients since then, move snap.adopted away; \
+                   otherwise move snap away";
         let path = data_dir.files().describe(ETCD_DATABASE).into();
         Err(RestoreError::Source { path, why: why.to_owned() })
     } else if is_renamed {
@@ -130,7 +139,8 @@ fn database_to_adopt(data_dir: &DataDir) -> Result<Option<&'static str>, Restore
     }
 }
 
-/// The ids and the members of the new cluster, or why this member cannot be adopted.
+/// Builds the member id, the cluster id and the membership that the adopted node starts with. The
+/// error says why this etcd member cannot be adopted.
 fn owner(member: &EtcdMember) -> Result<Owner, String> {
     let members: Option<Vec<_>> = member.members.iter().map(|json| parse_member(json)).collect();
     let members = members.ok_or("its list of members is invalid")?;
@@ -140,7 +150,8 @@ fn owner(member: &EtcdMember) -> Result<Owner, String> {
         return Err(format!("member {:x} is not among the members that it lists", member.id));
     }
     match member.term {
-        // A restore writes one entry for each member, and records them as applied at its end.
+        // etcd's restore writes one log entry for each member, and marks the entries as applied in
+        // its last step.
         ..=1 if (member.applied, member.last) == (count, count) => {}
         ..=1 => return Err("its restore or its bootstrap has not finished".to_owned()),
         _ if count == 1 => {}

@@ -26,11 +26,15 @@ use crate::etcd_files;
 use crate::node::Node;
 use crate::restore::{ClusterRole, InitialBackup};
 
-/// The name by which members and data directories of the store are recognized.
+/// The application name of the key-value store. Data directories record it and peers exchange it,
+/// so that different applications are never mixed.
 pub(crate) const APPLICATION: &str = "balsa-kv";
 
-/// That name in a build without RocksDB, which cannot read the snapshots of the other build. With
-/// one name for both, a member would start, and fail only when it needs such a snapshot.
+/// The application name in a build without RocksDB, which cannot read the snapshots of a build with
+/// RocksDB.
+///
+/// If both builds had the same name, a mixed cluster would start, and fail only when a member needs
+/// a snapshot.
 pub(crate) const APPLICATION_WITHOUT_ROCKSDB: &str = "balsa-kv-without-rocksdb";
 
 /// Configures a [`Node`]. Every setting has etcd's default: a single node `default` of the cluster
@@ -41,7 +45,7 @@ pub(crate) const APPLICATION_WITHOUT_ROCKSDB: &str = "balsa-kv-without-rocksdb";
 pub struct NodeBuilder {
     pub(crate) settings: Settings,
     pub(crate) kv: KvConfig,
-    /// `None` for the default, which depends on the store.
+    /// `None` selects the default quota, which depends on the state store.
     quota: Option<Quota>,
     etcd_data_dir: Option<DataDir>,
     pub(crate) in_memory: bool,
@@ -70,21 +74,22 @@ impl fmt::Debug for NodeBuilder {
     }
 }
 
-/// Why a node failed to start. Its message names the methods of this library; a program with flags or
-/// a configuration file uses [`NodeStartError::explain`].
+/// Why a node failed to start. The message refers to settings by the names of this library's
+/// methods. To use the names of your own flags instead, call [`NodeStartError::explain`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeStartError {
     /// A setting, the data directory, the peer port or the cluster prevents startup.
     #[error("{}", self.explain(&NodeSettingNames::LIBRARY))]
     Replica(StartError),
-    /// The directory holds etcd's data, which a new, empty store would replace.
+    /// The directory holds etcd's data. Starting would replace that data with a new, empty store.
     #[error("{}", self.explain(&NodeSettingNames::LIBRARY))]
     EtcdData {
         /// The directory with etcd's data.
         directory: String,
     },
-    /// A build with the feature `rocksdb` has used the directory, and this build lacks it.
+    /// The directory was used by a build with the feature `rocksdb`, and this build lacks that
+    /// feature.
     #[error("{}", self.explain(&NodeSettingNames::LIBRARY))]
     NeedsRocksDb {
         /// The data directory.
@@ -96,7 +101,7 @@ pub enum NodeStartError {
 }
 
 impl NodeStartError {
-    /// The message, with these names for the settings that the operator must change.
+    /// Formats the error, and uses `names` to refer to the settings that the operator must change.
     pub fn explain(&self, names: &NodeSettingNames) -> String {
         match self {
             NodeStartError::Replica(error) => error.explain(&names.replica),
@@ -109,8 +114,8 @@ impl NodeStartError {
             ),
             NodeStartError::NeedsRocksDb { directory } => format!(
                 "{directory} belongs to a build with RocksDB, and this program was built without \
-                 it: start that build, or name another directory with {}. A backup moves the data \
-                 between the two (docs/install.md)",
+                 it: use a build with RocksDB, or name another directory with {}. To move the \
+                 data between the builds, restore a backup (docs/install.md)",
                 names.data_dir
             ),
             NodeStartError::Inconsistent(error) => error.to_string(),
@@ -121,7 +126,8 @@ impl NodeStartError {
 impl From<StartError> for NodeStartError {
     fn from(error: StartError) -> NodeStartError {
         match error {
-            // The replica takes the other build for another application, and cannot say what to do.
+            // The Raft runtime sees only a different application name. Report the actual cause,
+            // which is that the directory needs a build with RocksDB.
             StartError::Config(ConfigError::OtherApplication { directory, found, .. })
                 if found == Application::new(APPLICATION) =>
             {
@@ -144,15 +150,16 @@ impl From<StorageError> for NodeStartError {
 pub struct NodeSettingNames {
     /// The settings that do not depend on the state machine.
     pub replica: balsa_raft_runtime::SettingNames,
-    /// Stands for [`NodeBuilder::data_dir`].
+    /// The name for [`NodeBuilder::data_dir`].
     pub data_dir: &'static str,
-    /// Stands for [`RestoreSource::UncheckedFile`](crate::backup::RestoreSource::UncheckedFile).
+    /// The name for [`RestoreSource::UncheckedFile`](crate::backup::RestoreSource::UncheckedFile).
     pub unchecked_file: &'static str,
-    /// Stands for [`RestoreSource::EtcdDataDir`](crate::backup::RestoreSource::EtcdDataDir).
+    /// The name for [`RestoreSource::EtcdDataDir`](crate::backup::RestoreSource::EtcdDataDir).
     pub from_etcd_data_dir: &'static str,
-    /// Stands for the location of etcd's WAL, in a restore or an adoption.
+    /// The name for the location of etcd's WAL, which is needed to convert etcd's data directory.
     pub etcd_wal_dir: &'static str,
-    /// Describes how to restore from the etcd data directory at the given path.
+    /// A function that takes the path of an etcd data directory, and returns instructions for the
+    /// operator on how to restore from that directory.
     pub convert_etcd_data: fn(&str) -> String,
 }
 
@@ -226,9 +233,11 @@ impl NodeBuilder {
     }
 
     /// The address at which the other members reach this node, such as `10.0.0.1:2380`. The node
-    /// listens there, unless [`NetworkConfig`] has other addresses. With an empty data directory,
-    /// and neither [`join`](Self::join) nor [`initial_members`](Self::initial_members), it
-    /// bootstraps a cluster that others can join. The only voter may get a new address at any start.
+    /// also listens there, unless [`NetworkConfig`] has other listen addresses.
+    ///
+    /// If the data directory is empty and neither [`join`](Self::join) nor
+    /// [`initial_members`](Self::initial_members) is set, the node bootstraps a cluster that others
+    /// can join. A node that is its cluster's only voter may change its address at any start.
     pub fn address(mut self, address: impl Display) -> Self {
         self.settings.listens_at_own_urls = true;
         self.cluster(|cluster| cluster.addresses = vec![address.to_string()])
@@ -256,7 +265,7 @@ impl NodeBuilder {
         self.cluster(|cluster| cluster.read_replica = true)
     }
 
-    /// Changes how the node finds its cluster, or repairs it.
+    /// Changes the settings for bootstrapping, joining or recovering a cluster.
     pub fn cluster(mut self, change: impl FnOnce(&mut ClusterConfig)) -> Self {
         self.settings.cluster.change(change);
         self
@@ -296,35 +305,41 @@ impl NodeBuilder {
         self
     }
 
-    /// The directory where etcd would keep this member's data. If it or the data directory holds
-    /// etcd's data, the node does not bootstrap an empty cluster.
+    /// The directory where etcd would keep this member's data. The node refuses to bootstrap an
+    /// empty cluster if it finds etcd's data there, or in its own data directory.
     pub fn etcd_data_dir(mut self, directory: impl Into<PathBuf>) -> NodeBuilder {
         self.etcd_data_dir = Some(DataDir::from(directory));
         self
     }
 
-    /// If this node bootstraps a cluster, that cluster begins with the data of this backup or etcd
-    /// snapshot. A node that has data or joins a cluster does not read the file, so the setting can
-    /// stay. After a crash during the restore, the next start repeats it.
+    /// Sets a backup or an etcd snapshot as the initial data of a new cluster.
+    ///
+    /// The file is read only if this node bootstraps a cluster. A node that has data or joins a
+    /// cluster ignores it, so the setting can stay in place. After a crash during the restore, the
+    /// next start repeats the restore.
     ///
     /// With [`ClusterConfig::bootstrap_member`], only that node needs the file. With
-    /// [`NodeBuilder::initial_members`], all need the same file and the same bump.
+    /// [`NodeBuilder::initial_members`], every member needs the same file and the same [revision
+    /// bump](NodeBuilder::bump_revision).
     pub fn restore_from(mut self, backup: impl Into<PathBuf>) -> NodeBuilder {
         self.backup = Some(BackupSource::File { path: backup.into(), is_awaited: false });
         self
     }
 
-    /// Like [`NodeBuilder::restore_from`], but the [bootstrap member](ClusterConfig::bootstrap_member)
-    /// waits until the file exists. The file must be complete by then, so rename it into place.
+    /// Like [`NodeBuilder::restore_from`], but the [bootstrap
+    /// member](ClusterConfig::bootstrap_member) waits until the file exists.
+    ///
+    /// The file must be complete when it appears, so write it under another name and rename it.
     pub fn wait_for_backup(mut self, backup: impl Into<PathBuf>) -> NodeBuilder {
         self.backup = Some(BackupSource::File { path: backup.into(), is_awaited: true });
         self
     }
 
-    /// When [`ClusterConfig::force_new_cluster`] or [`NodeBuilder::restore_from`] takes effect, also
-    /// adds this amount to the revision and compacts all history, before any client is served. Use
-    /// that if clients may have seen later revisions than this member has. The default is 0, for no
-    /// bump.
+    /// The amount to add to the revision when [`ClusterConfig::force_new_cluster`] or
+    /// [`NodeBuilder::restore_from`] takes effect. The default is 0, for no bump.
+    ///
+    /// Use this if clients may have seen later revisions than this member has. A bump also compacts
+    /// all history before any client is served, so that such clients reload their data.
     pub fn bump_revision(mut self, amount: u64) -> NodeBuilder {
         self.kv.revision_bump = amount;
         self
@@ -337,8 +352,8 @@ impl NodeBuilder {
         self
     }
 
-    /// The maximum uncompressed size of the keys, values and history, in bytes, before puts are
-    /// rejected and the alarm NOSPACE is raised. `None` means no limit.
+    /// The maximum uncompressed size of the keys, values and history, in bytes. At this size, puts
+    /// are rejected and the alarm NOSPACE is raised. `None` means no limit.
     ///
     /// By default, a state in memory may take an eighth of the [memory
     /// limit](NodeBuilder::memory_limit), and further puts fail with
@@ -348,16 +363,19 @@ impl NodeBuilder {
         self
     }
 
-    /// How much memory the node may use. The default is the limit of the process's cgroup, or the
-    /// machine's memory; a program that embeds a node should leave it only a part of that. It also
+    /// How much memory the node may use.
+    ///
+    /// The default is the limit of the process's cgroup, or else the machine's memory. A program
+    /// that embeds a node should set a lower limit, to leave memory for itself. The limit also
     /// determines the default [quota](NodeBuilder::quota_bytes) of a state in memory.
     pub fn memory_limit(mut self, limit: MemoryLimit) -> NodeBuilder {
         self.kv.memory_limit = limit;
         self
     }
 
-    /// How much history is kept. `None`, the default, keeps all of it until a client compacts. The
-    /// leader's setting applies, so use the same on all members.
+    /// Sets how much history automatic compaction keeps. With `None`, the default, all history is
+    /// kept until a client compacts it. Only the leader's setting takes effect, so use the same
+    /// setting on all members.
     pub fn auto_compaction(mut self, setting: Option<AutoCompaction>) -> NodeBuilder {
         self.kv.auto_compaction = setting;
         self
@@ -369,8 +387,10 @@ impl NodeBuilder {
         self
     }
 
-    /// If the store has no user `root`, the node creates it with this password and enables
-    /// authentication, before it is [ready](crate::Client::wait_until_ready). Set it on all members.
+    /// Sets the initial password of the user `root`. Use the same password on all members.
+    ///
+    /// If the store has no user `root`, the node creates that user and enables authentication
+    /// before it becomes [ready](crate::Client::wait_until_ready).
     ///
     /// An existing `root` is left as it is. The node logs a warning if that user has another
     /// password, or if authentication is disabled.
@@ -385,8 +405,10 @@ impl NodeBuilder {
         self
     }
 
-    /// Keeps the state in memory. Log and snapshots stay on disk, so no write is lost, but each
-    /// start reads them all. This is implied if the [`DataDir`] is in memory or simulated.
+    /// Keeps the state in memory.
+    ///
+    /// The log and the snapshots stay on disk, so no write is lost, but each start must rebuild the
+    /// state from them. This is implied if the [`DataDir`] is in memory or simulated.
     pub fn state_in_memory(mut self) -> NodeBuilder {
         self.in_memory = true;
         self
@@ -399,8 +421,10 @@ impl NodeBuilder {
         self
     }
 
-    /// How log messages and the errors of a restore's source refer to settings. By default they name
-    /// this library's methods. Pass the same names to [`NodeStartError::explain`].
+    /// Sets the names that are used for settings in log messages, and in errors about a backup.
+    ///
+    /// The default is the names of this library's methods. Pass the same names to
+    /// [`NodeStartError::explain`].
     pub fn setting_names(mut self, names: &'static NodeSettingNames) -> NodeBuilder {
         self.settings.names = &names.replica;
         self.names = names;
@@ -411,45 +435,53 @@ impl NodeBuilder {
     ///
     /// # Errors
     ///
-    /// If the directory cannot be read, or the node may not start with an empty one.
+    /// Fails if the directory cannot be read, or with [`NodeStartError::EtcdData`] if etcd has left
+    /// data for this member. Also fails if the directory is empty although
+    /// [`ClusterConfig::force_new_cluster`] is set.
     pub fn needs_initial_members(&self) -> Result<bool, NodeStartError> {
         self.check_no_etcd_data()?;
         Ok(self.repeats_restore()? || self.settings.needs_initial_members()?)
     }
 
-    /// Starts the node. On return it has replayed its log. That needs no quorum, so there may be no
-    /// leader yet; linearizable reads and writes wait for one. A node whose state is too damaged to
-    /// replay the log returns only after its repair, which needs the other members.
+    /// Starts the node, and returns once it has replayed its log.
     ///
-    /// After a crash, the replay may end before the last writes that the node had applied. So call
-    /// [`Client::wait_until_ready`](crate::Client::wait_until_ready) before a watch or a
-    /// serializable read. A server does that by itself.
+    /// The replay needs no quorum, so the cluster may have no leader yet. Linearizable reads and
+    /// writes wait for a leader. If the node's state is too damaged to replay the log, the call
+    /// returns only after the state has been repaired from the other members.
+    ///
+    /// After a crash, the replayed state may lack the last writes that the node had applied. So
+    /// call [`Client::wait_until_ready`](crate::Client::wait_until_ready) before a watch or a
+    /// serializable read. The server for etcd's API does that by itself.
     ///
     /// # Errors
     ///
-    /// [`NodeStartError::EtcdData`] if the directory holds etcd's data,
-    /// [`NodeStartError::NeedsRocksDb`] if it belongs to the other build, and
-    /// [`NodeStartError::Inconsistent`] if the initial corruption check fails.
-    /// [`NodeStartError::Replica`] has all other causes: an invalid setting, a data directory that
-    /// is locked or corrupt, a peer port that is in use, or a cluster that rejects this node.
+    /// - [`NodeStartError::EtcdData`] if the directory holds etcd's data.
+    /// - [`NodeStartError::NeedsRocksDb`] if the directory needs the feature `rocksdb`.
+    /// - [`NodeStartError::Inconsistent`] if the initial corruption check fails.
+    /// - [`NodeStartError::Replica`] for all other causes, such as an invalid setting, a locked or
+    ///   corrupt data directory, a peer port that is in use, or a cluster that rejects this node.
     pub async fn start(self) -> Result<Node, NodeStartError> {
         let Node(service) = self.launch().await?;
         Ok(Node(service.recovered().await?))
     }
 
     /// Like [`NodeBuilder::start`], but returns while the node is still replaying its log, so that
-    /// a server can respond to probes meanwhile. Until the node is ready, its state may be of any
-    /// age.
+    /// a server can respond to probes meanwhile.
+    ///
+    /// Until the node is ready, its state may be arbitrarily stale.
     ///
     /// # Errors
     ///
-    /// Those of [`NodeBuilder::start`], except that [`Node::wait`] reports a failure of the replay.
+    /// The same as for [`NodeBuilder::start`], except that a failure of the replay is reported by
+    /// [`Node::wait`].
     pub fn launch(self) -> BoxFuture<Result<Node, NodeStartError>> {
         Box::pin(self.open_and_run())
     }
 
-    /// Has a damaged member replaced, after its node has ended or has failed to start. See
-    /// [`Settings::replace_member`] and [`ClusterConfig::replace_if_damaged`].
+    /// Asks the cluster to replace this member because its data is damaged.
+    ///
+    /// Call it after the node has stopped or has failed to start. See [`Settings::replace_member`]
+    /// and [`ClusterConfig::replace_if_damaged`].
     ///
     /// # Errors
     ///
@@ -526,22 +558,27 @@ impl NodeBuilder {
         Ok(Node(KvService::start(opened, machine, store, kv).await?))
     }
 
-    /// The history grows with every write. On a disk, the disk's reserve limits it. In memory, it
-    /// would grow until the process is killed, and again at each start.
+    /// The quota if none is configured.
+    ///
+    /// A state on disk needs none, because the disk reserve limits its growth. A state in memory
+    /// would grow until the process is killed, and the same would happen at each restart.
     fn default_quota(&self) -> Quota {
         let has_directory = self.settings.data_dir.path().is_some();
         let is_in_rocksdb = cfg!(feature = "rocksdb") && !self.in_memory && has_directory;
         if self.store.is_some() || is_in_rocksdb { Quota::Unlimited } else { Quota::Memory }
     }
 
-    /// Whether the start will discard an interrupted restore. Without a backup, it fails instead.
+    /// Whether the data directory holds an interrupted restore that this start will repeat. The
+    /// restore can only be repeated if a backup is configured. Without a backup, the start fails.
     fn repeats_restore(&self) -> Result<bool, StorageError> {
         let operation = self.settings.data_dir.pending_operation()?;
         Ok(self.backup.is_some() && operation == Some(PendingOperation::Restore))
     }
 
-    /// Fails rather than start with an empty store where etcd keeps this member's data. Replacing a
-    /// cluster's members one by one in that way would lose all data.
+    /// Fails if the node would start with an empty store although etcd has left data for this
+    /// member.
+    ///
+    /// If an operator replaced all members of an etcd cluster that way, all data would be lost.
     fn check_no_etcd_data(&self) -> Result<(), NodeStartError> {
         let settings = &self.settings;
         let has_own_data = !self.repeats_restore()? && settings.data_dir.identify()?.is_some();
@@ -566,13 +603,14 @@ impl NodeBuilder {
 /// What a store is opened for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StorePurpose {
-    /// A running node, whose checks of the disk space allow compactions.
+    /// A running node. RocksDB compactions run only when the node has found enough free disk space.
     Node,
     /// A node whose state is too damaged to open. The store is empty until a snapshot is installed.
     Repair,
-    /// A restore or an export. Compactions are always allowed.
+    /// A restore or an export. RocksDB compactions are always allowed.
     Temporary,
-    /// An export of a damaged state. A compaction could fail it, so there are none.
+    /// An export of a damaged state. RocksDB compactions never run, because one that hits a damaged
+    /// block could fail the export.
     Salvage,
 }
 
@@ -605,8 +643,10 @@ fn open_rocksdb(
     use balsa_raft_storage::files::scaled;
     use balsa_raft_storage::rocksdb::{RocksConfig, RocksState};
 
-    /// A write buffer is limited to the file system's size divided by this number. SST files are as
-    /// large as a buffer, and a compaction writes several before it deletes any.
+    /// A write buffer is limited to the file system's size divided by this number.
+    ///
+    /// Each SST file is as large as a write buffer, and a compaction writes several new files
+    /// before it deletes the old ones. Large buffers could therefore fill a small disk.
     const STATE_BUFFER_DIVISOR: u64 = 256;
 
     let mut config = RocksConfig::new(owner.node, owner.cluster, seed);
@@ -616,13 +656,14 @@ fn open_rocksdb(
     config.options.block_cache_bytes = cache as usize;
     let buffer = memory.write_buffer_bytes().min(config.options.write_buffer_bytes as u64);
     config.options.write_buffer_bytes = scaled(&*files, buffer, STATE_BUFFER_DIVISOR) as usize;
-    // Clients need most of a low limit.
+    // RocksDB gets at most an eighth of the open file limit, to leave the rest for client
+    // connections.
     let open_files = u32::try_from(balsa_raft_net::listener::open_files_limit() / 8);
     config.options.max_open_files =
         config.options.max_open_files.min(open_files.unwrap_or(u32::MAX));
 
-    // `latest` holds the current version of each key: every write and every read looks there. Each
-    // large value is looked up in `values`.
+    // These keyspaces get point lookups, which Bloom filters speed up. Every read and write looks
+    // up the key's current version in `latest`, and large values are looked up in `values`.
     config.options.bloom_filter_keyspaces = vec!["latest".to_owned(), "values".to_owned()];
     config.options.scanned_keyspaces = KvStateMachine::SCANNED_KEYSPACES.map(str::to_owned).into();
     config.options.appended_keyspaces = vec!["values".to_owned()];

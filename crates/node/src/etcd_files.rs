@@ -1,7 +1,7 @@
 //! Keeps Balsa and etcd from starting on each other's data.
 //!
-//! Both keep a member's data in `member`, under different names. Each would take the other's
-//! directory for a new one, and serve an empty store.
+//! Both keep a member's data in the directory `member`, but under different file names. Without a
+//! check, each would treat the other's directory as new, and serve an empty store.
 //!
 //! ```text
 //!   etcd              Balsa                    Balsa, after an adoption
@@ -12,8 +12,9 @@
 //!                                                wal/
 //! ```
 //!
-//! Balsa looks for etcd's files. etcd is stopped by the guard, a regular file where it needs a
-//! directory. A script that copies `member/snap/db` as a backup fails on the guard too.
+//! Balsa checks for etcd's files before it starts. To stop etcd, Balsa creates the *guard*: a
+//! regular file named `snap`, where etcd needs a directory. The guard also makes a backup script
+//! fail if it still copies `member/snap/db`.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -22,7 +23,7 @@ use balsa_raft_runtime::directory::DataDir;
 use balsa_raft_storage::StorageError;
 use balsa_raft_storage::files::{Files, OsFiles, replace_file};
 
-/// The database and the WAL in etcd's data directory.
+/// The paths of etcd's database and WAL, relative to its data directory.
 pub(crate) const ETCD_DATABASE: &str = "member/snap/db";
 pub(crate) const ETCD_WAL: &str = "member/wal";
 /// Where an adoption leaves etcd's database.
@@ -36,7 +37,8 @@ const GUARD_TEXT: &str = "This directory holds the data of a Balsa member, which
 /// Durably creates the guard, unless it exists.
 pub(crate) fn create_guard(data_dir: &DataDir) -> Result<(), StorageError> {
     let guard = format!("member/{GUARD}");
-    // Setup scripts create etcd's directories in advance. Only an empty one can be removed.
+    // Setup scripts may have created etcd's `snap` directory in advance. This call removes it only
+    // if it is empty.
     let _ = data_dir.files().remove_dir(&guard);
     if exists(data_dir, &guard)? {
         return Ok(());
@@ -52,7 +54,8 @@ pub(crate) fn has_etcd_data(data_dir: &DataDir) -> Result<bool, StorageError> {
     Ok(!wal.is_empty() || exists(data_dir, ETCD_DATABASE)?)
 }
 
-/// Rejects a directory in which only the operator can tell which data counts.
+/// Rejects a data directory in two cases: if it has data of both Balsa and etcd, or if etcd's data
+/// was adopted earlier and Balsa's log is now missing. The operator must decide which data to use.
 pub(crate) fn check_one_history(
     data_dir: &DataDir,
     has_own_data: bool,
@@ -62,8 +65,8 @@ pub(crate) fn check_one_history(
          To go on with Balsa's data, move snap and wal out of it. To go on with etcd's, move \
          everything else out of it"
     } else if !has_own_data && exists(data_dir, ADOPTED_DATABASE)? {
-        "Balsa's log is missing, and etcd's data in snap.adopted was adopted before, so it lacks \
-         the writes since then. To start without it, move this directory away"
+        "Balsa's log is missing. etcd's data in snap.adopted was adopted before, and lacks all \
+         writes since then. To start without any data, move this directory away"
     } else {
         return Ok(());
     };
@@ -72,7 +75,7 @@ pub(crate) fn check_one_history(
     Err(StorageError::Rejected { directory, why: why.to_owned() })
 }
 
-/// The files of etcd's WAL, in order; none if the directory does not exist.
+/// The files of etcd's WAL, in order. The list is empty if the directory does not exist.
 pub(crate) fn wal_files(wal_dir: &Path) -> io::Result<Vec<PathBuf>> {
     let names = wal_names(&OsFiles::at(wal_dir), "")?;
     Ok(names.iter().map(|name| wal_dir.join(name)).collect())
@@ -87,7 +90,7 @@ fn wal_names(files: &dyn Files, wal_dir: &str) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Whether a path exists. One that leads through the guard does not.
+/// Whether a path exists. A path below the guard file, such as `member/snap/db`, counts as missing.
 pub(crate) fn exists(data_dir: &DataDir, path: &str) -> Result<bool, StorageError> {
     match data_dir.files().exists(path) {
         Ok(exists) => Ok(exists),

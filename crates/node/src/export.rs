@@ -1,10 +1,12 @@
 //! Writes a backup from the data directory of a stopped member.
 //!
-//! The state is [rebuilt](balsa_raft_runtime::offline) in a temporary store, which is then exported as a
-//! running member's would be. Both the store and the unfinished backup are in the directory
-//! `FILE.part`, since the system's directory for temporary files is often in memory.
+//! The state is [rebuilt](balsa_raft_runtime::offline) in a temporary store, which is then exported
+//! like the store of a running member. The temporary store and the unfinished backup are kept in
+//! the directory `FILE.part`, because the system's temporary directory is often in memory.
 //!
-//! [`export`] needs an intact directory. [`rescue`] tries each history that a damaged one still has.
+//! [`export`] needs an intact data directory. [`rescue`] also works on a damaged one. It tries each
+//! *history* that is left: a starting point, such as a snapshot, together with the log entries that
+//! follow it.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufWriter, ErrorKind, Write};
@@ -33,19 +35,23 @@ const MEMORY_BYTES: u64 = 512 * 1024 * 1024;
 pub struct ExportReport {
     /// The last log entry that the backup includes.
     pub index: Index,
-    /// How many of the included entries the member did not know to be committed.
+    /// How many of the included entries are above the member's commit index. They may or may not
+    /// have been committed.
     pub unconfirmed_entries: u64,
-    /// How many later entries of the log are left out.
+    /// How many log entries after `index` are left out of the backup.
     pub omitted_entries: u64,
     /// The latest revision.
     pub revision: Revision,
     /// The number of keys.
     pub keys: u64,
-    /// False if acknowledged writes may be missing after the included and omitted entries.
+    /// Whether the data directory is known to still have every write that the member had
+    /// acknowledged. Writes that the directory has lost are not counted in `omitted_entries`.
     pub is_complete: bool,
-    /// What was found to be damaged or missing, or was skipped. It need not affect the backup.
+    /// Describes each file or block that was damaged, missing or skipped. The backup may be
+    /// complete nevertheless.
     pub damage: Vec<String>,
-    /// If damaged blocks were skipped, the keys that are missing. The backup then has no history.
+    /// The keys that are missing because their blocks were damaged and skipped. If this is set, the
+    /// backup has only current versions of keys, and no older revisions.
     pub lost_keys: Option<Vec<LostKeys>>,
 }
 
@@ -54,8 +60,8 @@ pub struct ExportReport {
 pub struct RescueOptions {
     /// The last entry to include; `None` for the whole log.
     pub last: Option<Index>,
-    /// Whether to leave out the keys in damaged blocks of the state, rather than fall back to a
-    /// shorter history or fail. Users, roles and leases are never left out.
+    /// Whether to leave out the keys in damaged blocks of the state. Otherwise the export falls
+    /// back to an earlier state, or fails. Users, roles and leases are never left out.
     pub skip_damaged: bool,
 }
 
@@ -72,13 +78,14 @@ pub enum ExportError {
         /// What is damaged or missing.
         damage: Vec<String>,
     },
-    /// The directory does not name its application, and its log has no write to a key.
+    /// The directory may belong to an application other than the key-value store. The file that
+    /// names its application is unreadable, and its log contains no write to a key.
     #[error(
         "member/record is damaged or missing, and no key was ever written, so the directory may \
          belong to another application. Use another member or a backup"
     )]
     UnknownApplication,
-    /// The backup cannot be written there.
+    /// The backup file cannot be written.
     #[error("cannot write {}: {error}", path.display())]
     Output {
         /// The path of the backup.
@@ -101,13 +108,14 @@ impl From<StorageError> for ExportError {
 /// The backup includes the log up to the entry `last`. With `None` that is the whole log, because
 /// any of its entries may have been acknowledged.
 ///
-/// A copy of the state is temporarily kept next to `file`, or without the feature `rocksdb` in
-/// memory. `progress` gets the fraction of the file that has been written, from 0 to 1.
+/// A temporary copy of the state is kept next to `file`. Without the feature `rocksdb`, the copy is
+/// in memory. `progress` is called with the fraction of the file that has been written, from 0 to
+/// 1.
 ///
 /// # Errors
 ///
-/// [`ExportError::Replay`] if the state cannot be rebuilt up to that entry,
-/// [`ExportError::UnknownApplication`] if it may not be that of a store, or
+/// [`ExportError::Replay`] if the state cannot be rebuilt up to the entry `last`,
+/// [`ExportError::UnknownApplication`] if the directory may belong to another application, or
 /// [`ExportError::Output`] if the file cannot be written.
 pub fn export(
     member: StoppedMember,
@@ -121,13 +129,13 @@ pub fn export(
     member.with_history(|history| output.write(history, options, progress))
 }
 
-/// Like [`export`], for a directory that may be damaged, or a copy of a running member. Writes the
-/// longest history that its snapshots, its state and its log still form.
+/// Like [`export`], for a directory that may be damaged, or that was copied from a running member.
+/// Exports the latest state that can be rebuilt from the intact snapshots, state and log.
 ///
 /// # Errors
 ///
-/// Those of [`StoppedMember::open`] and of [`export`], but for damage only
-/// [`ExportError::NoHistory`].
+/// The same as for [`StoppedMember::open`] and [`export`]. Damage causes an error only if nothing
+/// can be rescued, and that error is [`ExportError::NoHistory`].
 pub fn rescue(
     data_dir: impl Into<DataDir>,
     file: &Path,
@@ -136,7 +144,7 @@ pub fn rescue(
 ) -> Result<ExportReport, ExportError> {
     let data_dir = data_dir.into();
     let mut rescue = Rescue::open(&data_dir)?;
-    // The data does not depend on this record.
+    // The cluster record is not needed to rebuild the data, so damage to it is only reported.
     let (record, record_damage) = match ClusterRecord::read(&data_dir) {
         Ok(None) => (None, Some("member/record is missing".to_owned())),
         Ok(record) => (record, None),
@@ -155,8 +163,9 @@ pub fn rescue(
     damage.extend(state_damage.into_iter().chain(record_damage));
 
     let mut out_of_range = None;
-    // The end of the best history that is not known to be damaged. An early `last` may need a
-    // shorter history, but that does not mean that writes are missing.
+    // Remember where the longest undamaged history ends, and report against that. A low
+    // `options.last` may be served from a shorter history, which does not mean that writes are
+    // lost.
     let mut best = None;
     for history in rescue.take_histories() {
         let (end, is_complete) = *best.get_or_insert((history.last().index, history.is_complete()));
@@ -189,7 +198,8 @@ struct Output<'a> {
     file: &'a Path,
     parent: PathBuf,
     temporary: TemporaryDir,
-    /// Whether the data directory is known to be that of a store.
+    /// Whether the data directory is known to belong to a key-value store, and not to another
+    /// application.
     is_store: bool,
 }
 
@@ -205,7 +215,8 @@ impl Output<'_> {
         Ok(Output { file, parent, temporary, is_store })
     }
 
-    /// Writes the backup of a history up to `last`. A failed attempt leaves nothing behind.
+    /// Rebuilds the state by replaying the log entries of `history` up to the entry `last`, and
+    /// writes that state as a backup. A failed attempt leaves no files behind.
     fn write(
         &self,
         history: ReplaySource,
@@ -222,7 +233,7 @@ impl Output<'_> {
 
         let memory = MemoryLimit::from_bytes(MemoryLimit::default().bytes().min(MEMORY_BYTES));
         let machine = history.replay(index, |bootstrap| {
-            // A backup does not record who owns the store.
+            // The ids are placeholders, because a backup does not record them.
             let owner = Owner { node: NodeId(1), cluster: 1, bootstrap };
             let directory = DataDir::from(&attempt.0);
             let purpose =
@@ -277,7 +288,8 @@ struct OwnState {
     owner: DirectoryId,
 }
 
-/// The member's own state, if it has one on disk. `temporary` is a directory to create.
+/// Opens the member's state, if it keeps one on disk. `temporary` is the path for a scratch
+/// directory.
 #[cfg_attr(not(feature = "rocksdb"), expect(unused_variables, reason = "only RocksDB needs them"))]
 fn read_state(data_dir: &DataDir, temporary: PathBuf) -> Result<Option<OwnState>, StorageError> {
     #[cfg(feature = "rocksdb")]
@@ -303,8 +315,9 @@ fn read_state(data_dir: &DataDir, temporary: PathBuf) -> Result<Option<OwnState>
     Ok(None)
 }
 
-/// Rejects the directory of another application, whose log could pass for that of an empty store.
-/// Returns false if the application is unknown.
+/// Fails if the directory belongs to an application other than the key-value store. Such a
+/// directory would otherwise be exported as an empty store. Returns `false` if the directory does
+/// not say which application it belongs to.
 fn check_application(
     data_dir: &DataDir,
     record: Option<ClusterRecord>,
@@ -319,9 +332,9 @@ fn check_application(
     }
 }
 
-/// The directory of `file`, if a backup may be written there.
+/// Checks that a backup may be written to `file`, and returns the file's parent directory.
 fn output_dir(data_dir: &DataDir, file: &Path) -> io::Result<PathBuf> {
-    // The rename would replace a device, or a link such as /dev/stdout.
+    // The final rename would replace a device or a symlink, such as /dev/stdout.
     if file.symlink_metadata().is_ok_and(|metadata| !metadata.is_file()) {
         return Err(io::Error::other("it is not a regular file; choose another name"));
     }
@@ -362,7 +375,7 @@ fn write_backup(
 struct HashedFile<'a> {
     file: File,
     hash: digest::Context,
-    /// Gets the length of each write.
+    /// Called with the length of each write.
     on_write: &'a mut dyn FnMut(usize),
 }
 
@@ -379,8 +392,10 @@ impl Write for HashedFile<'_> {
     }
 }
 
-/// A directory that is deleted on drop. Its name is fixed, so that killed exports do not pile up
-/// copies of the state unnoticed.
+/// A directory that is deleted on drop.
+///
+/// Its name is derived from the backup's name, and is not random. If an export is killed, the next
+/// export to the same file reports the leftover directory, so copies of the state do not pile up.
 struct TemporaryDir(PathBuf);
 
 impl TemporaryDir {
@@ -404,7 +419,7 @@ impl TemporaryDir {
 
 impl Drop for TemporaryDir {
     fn drop(&mut self) {
-        // The next export reports what is left.
+        // If this fails, the next export reports the leftover directory.
         let _ = fs::remove_dir_all(&self.0);
     }
 }

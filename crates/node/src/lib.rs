@@ -47,12 +47,12 @@
 //! | `s3` | archives in S3-compatible buckets, for `NodeBuilder::rebuild_from` |
 //! | `rocksdb` | the state on disk, so that it can be larger than memory; needs a C++ compiler and libclang |
 //!
-//! Without `rocksdb` the state is in memory, and has a [quota](NodeBuilder::quota_bytes) by default.
-//! Its history counts too, so set [`NodeBuilder::auto_compaction`]. The log and the snapshots are
-//! always on disk, so no acknowledged write is lost.
+//! Without `rocksdb` the state is in memory, and has a [quota](NodeBuilder::quota_bytes) by
+//! default. Old revisions count towards the quota, so set [`NodeBuilder::auto_compaction`]. The log
+//! and the snapshots are always on disk, so no acknowledged write is lost.
 //!
-//! A node with `rocksdb` takes over the data directory of one without it, but not the other way
-//! round, and the two cannot be members of one cluster.
+//! A node that is built with `rocksdb` can take over the data directory of a node that is built
+//! without it, but not the other way round. The two builds cannot be mixed in one cluster.
 
 #[cfg(feature = "server")]
 mod adopt;
@@ -80,8 +80,8 @@ pub mod auth {
     pub use balsa_kv_statemachine::auth::{Access, AuthChange, AuthError, AuthStatus, Permission};
 }
 
-/// Taking a backup with [`Maintenance::backup`](cluster::Maintenance::backup) or, from a stopped
-/// member, with [`backup::export`], and restoring one with [`NodeBuilder::restore`].
+/// Backups. [`Maintenance::backup`](cluster::Maintenance::backup) takes one from a running member,
+/// and [`backup::export`] from a stopped member. [`NodeBuilder::restore`] restores a backup.
 pub mod backup {
     #[cfg(feature = "server")]
     pub use balsa_backup::{Archive, RebuildConfig};
@@ -135,8 +135,10 @@ pub mod kv {
     };
 }
 
-/// A cluster that replays the history of another one: [`NodeBuilder::restore_standby`] creates it,
-/// and [`Maintenance::execute_standby`](cluster::Maintenance::execute_standby) feeds it.
+/// A cluster that replays the history of another cluster.
+///
+/// [`NodeBuilder::restore_standby`] creates it, and
+/// [`Maintenance::execute_standby`](cluster::Maintenance::execute_standby) applies revisions to it.
 pub mod standby {
     pub use balsa_kv_statemachine::standby::*;
 }

@@ -21,9 +21,10 @@ use balsa_raft_runtime::NodeError;
 /// ```
 ///
 /// Dropping a node stops it immediately, as in a crash; no acknowledged write is lost.
-/// [`Node::stop`] first transfers leadership and makes the state durable. The data directory is
-/// released once the node has stopped and its clients are dropped. A process should not exit before
-/// that.
+/// [`Node::stop`] first transfers leadership and makes the state durable.
+///
+/// The data directory is released once the node has stopped and all its clients are dropped. The
+/// process should not exit before then.
 pub struct Node(pub(crate) KvService);
 
 impl fmt::Debug for Node {
@@ -63,7 +64,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state durable.
+    /// A [`NodeError`] if the node has stopped by itself, or cannot make its state durable.
     pub async fn wait(&self) -> Result<(), NodeError> {
         self.0.wait().await
     }
@@ -74,7 +75,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Those of [`Node::wait`].
+    /// The same as for [`Node::wait`].
     pub async fn stop(self) -> Result<(), NodeError> {
         self.0.stop().await
     }
@@ -84,7 +85,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Those of [`Node::wait`].
+    /// The same as for [`Node::wait`].
     pub async fn stop_without_transfer(self) -> Result<(), NodeError> {
         self.0.stop_without_transfer().await
     }

@@ -1,5 +1,7 @@
-//! Begins a new cluster with the latest moment of a continuous backup. [`Rebuild`] decides and restores;
-//! this module makes it the [`InitialState`] of a start.
+//! Bootstraps a cluster from the latest state in a continuous backup.
+//!
+//! [`Rebuild`] makes the decisions and restores the data. This module adapts it to the
+//! [`InitialState`] trait, which the node's startup calls.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,24 +24,30 @@ use crate::restore::{ClusterRole, Importer};
 /// The pause between two attempts to use the archive.
 const BACKOFF: Duration = Duration::from_millis(500);
 
-/// How often a claim is tried. The start then begins again, and asks the other nodes again too.
+/// How many times the node tries to record its rebuild in the archive. If all attempts fail,
+/// startup begins again with the check that no other node has data.
 const CLAIM_ATTEMPTS: u32 = 5;
 
-/// How long a member with data waits for an archive that does not respond.
+/// The timeout for checking the archive when a member starts with data. The member then starts
+/// without the check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 const NEEDS_JOIN: &str =
-    "a cluster is rebuilt from an archive only if its members join by themselves";
+    "a rebuild from an archive requires that the members are configured with addresses to join";
 
 impl NodeBuilder {
-    /// If all members have lost their data, they wait until [`Archive::approve_rebuild`] lets the cluster
-    /// come back with the latest moment of this archive. **Writes that the archive has not received are
-    /// lost.** The setting replaces [`NodeBuilder::restore_from`], and should stay.
+    /// Rebuilds the cluster from this archive if all members have lost their data. **Writes that
+    /// the archive has not received are lost.**
     ///
-    /// The [bootstrap member](crate::config::ClusterConfig::bootstrap_member) logs the id to approve,
-    /// once all nodes of [`join`](crate::config::ClusterConfig::join) have reported empty directories.
-    /// It also writes to the archive. A member with data only checks that no rebuild has taken the
-    /// place of its cluster.
+    /// The members wait until an operator calls [`Archive::approve_rebuild`]. This setting replaces
+    /// [`NodeBuilder::restore_from`], and should stay in place permanently.
+    ///
+    /// The [bootstrap member](crate::config::ClusterConfig::bootstrap_member) logs the id to
+    /// approve once all nodes listed in [`join`](crate::config::ClusterConfig::join) have reported
+    /// empty data directories. That member needs write access to the archive.
+    ///
+    /// A member that starts with data uses the archive too. It checks that its cluster has not been
+    /// replaced by a rebuild, and withdraws any unused approvals.
     pub fn rebuild_from(mut self, archive: Archive, config: RebuildConfig) -> NodeBuilder {
         self.backup = Some(BackupSource::Archive(archive, config));
         self
@@ -58,7 +66,7 @@ impl NodeBuilder {
             has_claimed: AtomicBool::new(false),
             is_empty: AtomicBool::new(false),
             scratch: data_dir.map_or_else(std::env::temp_dir, |root| member_dir(&root)),
-            // The database is bumped already.
+            // `Rebuild` has already bumped the revision of the database.
             importer: self.importer(ClusterRole::Primary { revision_bump: 0 })?,
             cancel: self.settings.runtime.cancel_start.clone(),
         };
@@ -73,9 +81,10 @@ struct InitialArchive {
     location: String,
     rebuild: Mutex<Rebuild>,
     archive: Archive,
-    /// Whether this start has rebuilt the cluster.
+    /// Whether this node has recorded a rebuild of its own in the archive since it started.
     has_claimed: AtomicBool,
-    /// Whether the last poll has allowed a first installation.
+    /// Whether the last poll found that this is a first installation: the archive is empty, and the
+    /// configuration allows starting an empty cluster.
     is_empty: AtomicBool,
     /// The directory for the download.
     scratch: PathBuf,
@@ -84,19 +93,21 @@ struct InitialArchive {
 }
 
 impl InitialArchive {
-    /// Runs on the calling thread. A restore blocks, and the node's threads must respond to its peers.
+    /// Runs `work` in its own runtime on the calling thread. A restore blocks, so it must not run
+    /// on the node's threads, which respond to peers.
     fn run<T>(&self, work: impl Future<Output = T>) -> Result<T, StartError> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime
             .map_err(|error| StartError::System { what: "cannot start a runtime", error })?;
         let outcome = runtime.block_on(self.cancel.run_until_cancelled(work));
-        // A DNS lookup cannot be cancelled.
+        // Do not wait for a DNS lookup, which cannot be cancelled.
         runtime.shutdown_background();
         outcome.ok_or(StartError::Cancelled)
     }
 
-    /// Spends the approval of the rebuild that this start has made, however long that takes. Returns
-    /// `false` if another cluster has been recorded since the claim.
+    /// Marks the rebuild that this node has just performed as finished in the archive, and retries
+    /// until that succeeds. Returns `false` if another cluster has taken over the archive in the
+    /// meantime.
     async fn finish(&self, cluster: u64) -> bool {
         let attempt = async || {
             let is_current = self.archive.finish_rebuild(cluster).await?;
@@ -114,8 +125,9 @@ impl InitialArchive {
         }
     }
 
-    /// Whether another cluster has taken this one's place. The cluster must not depend on its archive,
-    /// so the answer is no if that does not respond.
+    /// Whether the archive says that another cluster has replaced `cluster`. Returns `false` if the
+    /// archive does not respond to the first request, because a cluster must be able to start
+    /// without its archive.
     async fn is_superseded(&self, cluster: u64, is_new: bool) -> Result<bool, StartError> {
         let deadline = Instant::now() + CHECK_TIMEOUT;
         match until(deadline, self.archive.may_be_superseded(cluster)).await {
@@ -133,7 +145,7 @@ impl InitialArchive {
         }
 
         let spend_approvals = async {
-            // A crash may have come between a rebuild and its finish.
+            // The node may have crashed after a rebuild, before it marked the rebuild as finished.
             if is_new {
                 self.archive.finish_rebuild(cluster).await?;
             }
@@ -183,7 +195,8 @@ impl InitialState for InitialArchive {
         self.is_empty.load(Ordering::Relaxed)
     }
 
-    /// An interrupted rebuild can always be discarded: `fetch` decides what follows.
+    /// Always succeeds, which allows the files of an interrupted rebuild to be discarded. That is
+    /// safe because `fetch` checks the archive again.
     fn verify(&self) -> Result<(), StartError> {
         Ok(())
     }
@@ -248,7 +261,8 @@ async fn until<T>(
     }
 }
 
-/// `None` for a read replica that has not opened its state yet.
+/// Describes a node that has survived from an old cluster and has contacted this node. Returns
+/// `None` if the caller is a read replica that has not opened its state yet.
 fn survivor(caller: &Caller) -> Option<Survivor> {
     let cluster = caller.cluster;
     Some(match caller.read_replica.clone() {

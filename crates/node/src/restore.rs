@@ -3,9 +3,9 @@
 //! A restore imports the file into a temporary store, and writes that as a Raft snapshot, with an
 //! empty log after it. A node reads its state from this snapshot at its first start.
 //!
-//! [`NodeBuilder::restore`] and an adoption do that before the start. An
-//! [`InitialBackup`] does it during the start, once the node knows that it bootstraps a cluster. All
-//! three run an [`Importer`] within a [`Restore`].
+//! There are three kinds of restore. [`NodeBuilder::restore`] and the adoption of etcd's data run
+//! before the node starts. An [`InitialBackup`] is restored during startup, once the node knows
+//! that it bootstraps a cluster. All three run an [`Importer`] within a [`Restore`].
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, BufReader, Cursor, Read, Seek, SeekFrom};
@@ -38,7 +38,8 @@ use crate::etcd_files::{ETCD_DATABASE, ETCD_WAL, create_guard, wal_files};
 pub enum RestoreSource {
     /// A Balsa backup or an etcd snapshot.
     File(PathBuf),
-    /// The same, but its SHA-256 may be wrong or missing, as in a copy of etcd's `member/snap/db`.
+    /// A backup or snapshot whose SHA-256 may be wrong or missing, such as a copy of etcd's
+    /// `member/snap/db`.
     UncheckedFile(PathBuf),
     /// The contents of a backup or a snapshot, with its SHA-256.
     Bytes(Bytes),
@@ -68,7 +69,8 @@ pub struct RestoreReport {
     pub leases: u64,
     /// The number of users.
     pub users: u64,
-    /// How many keys referred to a lease that is not in the backup. They now have no lease.
+    /// How many keys referred to a lease that is not in the backup. They are restored without a
+    /// lease.
     pub keys_of_missing_leases: u64,
 }
 
@@ -90,7 +92,7 @@ pub enum RestoreError {
 }
 
 impl RestoreError {
-    /// The message, with these names for the settings that the operator must change.
+    /// Formats the error, and uses `names` to refer to the settings that the operator must change.
     pub fn explain(&self, names: &NodeSettingNames) -> String {
         match self {
             RestoreError::Node(error) => error.explain(&names.replica),
@@ -136,8 +138,8 @@ impl NodeBuilder {
     ///
     /// # Errors
     ///
-    /// Those of [`NodeBuilder::restore`]. The source must have a SHA-256, by which the standby
-    /// finds its place in an archive.
+    /// The same as for [`NodeBuilder::restore`]. In addition, the source must have a SHA-256,
+    /// because the standby uses it to find its snapshot in the archive.
     pub fn restore_standby(
         self,
         source: &RestoreSource,
@@ -171,7 +173,7 @@ impl NodeBuilder {
             data_dir.path().map(|root| member_dir(&root)).filter(|dir| is_missing(dir));
         let restore = Restore::begin(settings)?;
 
-        // The SHA-256 takes half as long as the import, so it is checked meanwhile.
+        // Checking the SHA-256 takes half as long as the import, so the two run in parallel.
         let (hash, imported) = thread::scope(|scope| {
             let hash = scope.spawn(|| checked.as_ref().map_or(Ok(()), HashedBytes::check));
             let imported = self.import(&restore, owner, &path, file, role);
@@ -180,11 +182,13 @@ impl NodeBuilder {
 
         if let Err(error) = hash {
             drop(restore);
-            // If this fails, the unfinished restore still keeps a node from starting.
+            // Remove what the restore has created. If that fails, the record of the unfinished
+            // restore still keeps a node from starting.
             if let Some(member) = new_member {
                 let _ = fs::remove_dir_all(member);
             }
-            // Only if it is empty: another program may have put files there meanwhile.
+            // Remove the data directory only if it is empty, since another program may have put
+            // files there.
             if let Some(root) = new_root {
                 let _ = fs::remove_dir(root);
             }
@@ -194,7 +198,8 @@ impl NodeBuilder {
         imported?.finish(restore)
     }
 
-    /// Writes the snapshot of a restore from the database `file` at `path`.
+    /// Imports the database in `file`, and writes it as the Raft snapshot of the new cluster.
+    /// `path` is the file's location.
     pub(crate) fn import(
         &self,
         restore: &Restore,
@@ -248,7 +253,7 @@ pub(crate) struct Imported {
 }
 
 impl Imported {
-    /// Creates the log. From now on a node can start.
+    /// Creates the log, which completes the restore. A node can then start on the directory.
     pub(crate) fn finish(self, restore: Restore) -> Result<RestoreReport, RestoreError> {
         restore.finish(self.covered, &self.owner, self.seed)?;
         Ok(self.report)
@@ -259,7 +264,8 @@ impl Imported {
 pub(crate) enum ClusterRole {
     /// It serves clients.
     Primary { revision_bump: u64 },
-    /// It replays the history after the backup with this SHA-256.
+    /// The cluster is a standby. `origin` is the SHA-256 of the restored backup, by which the
+    /// standby finds the place in the archive where its replay begins.
     Standby { origin: Bytes },
 }
 
@@ -272,7 +278,8 @@ pub(crate) struct Importer {
 }
 
 impl Importer {
-    /// Imports the database into a store in `temporary`, and writes that as a snapshot.
+    /// Imports the database into a state store in the directory `temporary`, then writes the
+    /// contents of that store to `snapshots` as a Raft snapshot.
     pub(crate) fn write(
         &self,
         database: impl Read + Seek,
@@ -280,7 +287,7 @@ impl Importer {
         membership: Membership,
         temporary: &DataDir,
     ) -> Result<(ImportedStore, SnapshotMeta), BackupError> {
-        // A snapshot does not record whose store it was taken from.
+        // The ids are placeholders, because a snapshot does not record them.
         let owner = Owner { node: NodeId(1), cluster: 1, bootstrap: SnapshotMeta::default() };
         let Importer { seed, memory_limit, in_memory, .. } = *self;
         let store =
@@ -310,7 +317,8 @@ pub(crate) struct InitialBackup {
     pub revision_bump: u64,
     pub importer: Importer,
     pub names: &'static NodeSettingNames,
-    /// Opened once, since a newer backup may be renamed into its place after it is verified.
+    /// The open backup file. It is opened only once, because a newer backup could be renamed to the
+    /// same path between the verification and the import.
     pub file: OnceLock<File>,
 }
 
@@ -352,15 +360,16 @@ impl InitialState for InitialBackup {
     }
 
     fn verify(&self) -> Result<(), StartError> {
-        // A crash during the restore may have taken the file with it. The node then discards what it
-        // has written, and waits again.
+        // The file may be gone after a crash during the restore. The node then discards what it has
+        // written, and waits for the file again.
         if self.is_pending() {
             return Ok(());
         }
         HashedBytes::File(self.open()?).check().map_err(|error| self.unusable(error))
     }
 
-    /// Half of the file's SHA-256, combined with the bump.
+    /// Returns a fingerprint of the initial data: the last 16 bytes of the backup's SHA-256,
+    /// combined with the revision bump.
     fn digest(&self, _: &SnapshotMeta) -> Result<u128, StartError> {
         let mut file = self.open()?;
         let mut hash = [0; 16];
@@ -393,8 +402,8 @@ trait BackupReader: Read + Seek {}
 
 impl<T: Read + Seek> BackupReader for T {}
 
-/// Reports how much of a database has been read. The position would not tell, since the pages are
-/// in any order.
+/// Reports progress by counting the bytes that are read from a database. The file position would be
+/// misleading, since the pages are read in any order.
 struct ProgressReader<'a> {
     file: Box<dyn BackupReader>,
     read_bytes: u64,
@@ -428,7 +437,8 @@ impl Seek for ProgressReader<'_> {
 struct OpenBackup {
     path: PathBuf,
     file: Box<dyn BackupReader>,
-    /// The same bytes, if their SHA-256 must be checked.
+    /// A second handle to the backup, for checking its SHA-256. It is `None` if the check is
+    /// skipped.
     checked: Option<HashedBytes>,
 }
 
@@ -439,7 +449,7 @@ enum HashedBytes {
 }
 
 impl HashedBytes {
-    /// The length of the database, and the SHA-256 after it.
+    /// Returns the length of the database, and the SHA-256 that is stored after the database.
     fn trailer(&self) -> io::Result<(u64, [u8; SHA256_OUTPUT_LEN])> {
         let length = match self {
             HashedBytes::File(file) => file.metadata()?.len(),
@@ -453,7 +463,8 @@ impl HashedBytes {
         Ok((end, hash))
     }
 
-    /// Compares the SHA-256. Does not move the position of the file, which the import reads too.
+    /// Checks the database against its stored SHA-256. The file position is left unchanged, because
+    /// the import reads from the same file.
     fn check(&self) -> io::Result<()> {
         let (end, expected) = self.trailer()?;
 
@@ -514,7 +525,10 @@ impl RestoreSource {
                 let wal_dir = wal_dir.clone().unwrap_or_else(|| data_dir.join(ETCD_WAL));
                 read_complete_member(&file, &wal_dir, names).err().map(|why| {
                     let setting = names.unchecked_file;
-                    format!("{why}. To go on without such writes, restore this file with {setting}")
+                    format!(
+                        "{why}. To continue and lose any writes that are only in etcd's log, \
+                         restore this file with {setting}"
+                    )
                 })
             }
         };
@@ -532,7 +546,7 @@ impl RestoreSource {
     }
 }
 
-/// Checks that a file has room for a SHA-256 after its last page.
+/// Checks that the file's length is that of whole database pages followed by a SHA-256.
 fn check_length(mut file: impl Seek, names: &NodeSettingNames) -> io::Result<()> {
     let length = file.seek(SeekFrom::End(0))?;
     file.rewind()?;
@@ -548,17 +562,19 @@ fn check_length(mut file: impl Seek, names: &NodeSettingNames) -> io::Result<()>
     Ok(())
 }
 
-/// Opens a database unless etcd is running on it. etcd cannot start until the file is closed.
+/// Opens an etcd database, and fails if etcd is running on it. The file stays locked while it is
+/// open, so etcd cannot start meanwhile.
 pub(crate) fn open_unused(path: &Path) -> Result<File, String> {
     let file = File::open(path).map_err(|error| error.to_string())?;
     match file.try_lock_shared() {
         Err(TryLockError::WouldBlock) => Err("it is in use; stop etcd first".to_owned()),
-        // etcd does not run on a file system without locks.
+        // Ignore a failure to lock: etcd cannot be running on a file system without locks.
         Ok(()) | Err(TryLockError::Error(_)) => Ok(file),
     }
 }
 
-/// Reads a stopped etcd's member, unless some of its writes may be only in the write-ahead log.
+/// Reads the member's identity and membership from the database of a stopped etcd. Fails if the
+/// write-ahead log may have writes that the database lacks.
 pub(crate) fn read_complete_member(
     database: &File,
     wal_dir: &Path,

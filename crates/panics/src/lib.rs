@@ -1,18 +1,20 @@
 //! Decides which panics end one task, and which end the process.
 //!
-//! A panic usually means a broken invariant. A member that continued could corrupt data, or look
-//! healthy while one of its jobs is gone, so it should abort. But network libraries also panic on
-//! input that they did not expect, and an attacker can send that input to all members at once.
+//! A panic usually means a broken invariant. A cluster member that kept running could corrupt data,
+//! or look healthy although one of its background tasks has died, so it should abort. But network
+//! libraries also panic on unexpected input. If those panics aborted the process, an attacker could
+//! crash a whole cluster by sending such input to every member. Panics in network tasks are
+//! therefore *contained*: they end only that task.
 //!
 //! | A panic | Ends |
 //! |---|---|
 //! | in a [`Scope`], marked by [`contain`] or [`catch`] | that task; it is counted |
 //! | while [`uncontained`] suspends the scope | the process |
-//! | under a lock | the process, when the next task takes that lock and calls [`recover`] |
+//! | in a scope, while holding a lock | the process, when the next task takes that lock and calls [`recover`] |
 //! | anywhere else | the process |
 //!
-//! The process only ends if it has called [`abort_unless_contained`]. A program that embeds a node
-//! keeps its own panic hook.
+//! The process is aborted only if the program has called [`abort_unless_contained`]. A program that
+//! embeds a node as a library can omit that call and keep its own panic hook.
 //!
 //! ```
 //! use balsa_panics::{Scope, abort_unless_contained, catch};
@@ -36,7 +38,7 @@ use std::{fmt, process, thread};
 
 /// Whether [`abort_unless_contained`] was called.
 static ABORTS: AtomicBool = AtomicBool::new(false);
-/// The contained panics, in the order of [`Scope::ALL`].
+/// The number of contained panics for each scope, in the order of [`Scope::ALL`].
 static PANICS: [AtomicU64; Scope::ALL.len()] = [const { AtomicU64::new(0) }; Scope::ALL.len()];
 
 thread_local! {
@@ -48,9 +50,9 @@ thread_local! {
 pub enum Scope {
     /// A connection that was accepted, including its TLS handshake.
     Connection,
-    /// One request on such a connection.
+    /// One request on an accepted connection.
     Request,
-    /// A connection to another server, or a call on it.
+    /// An outgoing connection to another server, or a call on that connection.
     Dial,
     /// Sending traces or metrics to a collector.
     Export,
@@ -60,7 +62,7 @@ impl Scope {
     /// All scopes.
     pub const ALL: [Scope; 4] = [Scope::Connection, Scope::Request, Scope::Dial, Scope::Export];
 
-    /// Its name in logs and metrics.
+    /// The scope's name in logs and metrics.
     pub fn name(self) -> &'static str {
         match self {
             Scope::Connection => "connection",
@@ -70,26 +72,27 @@ impl Scope {
         }
     }
 
-    /// How many panics this process has contained in it. Each one is a bug.
+    /// The number of panics that this process has contained in this scope. Each one is a bug.
     pub fn panics(self) -> u64 {
         PANICS[self as usize].load(Ordering::Relaxed)
     }
 }
 
-/// The result of a task that has panicked.
+/// The error that is returned for a task that has panicked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Panicked;
 
 impl fmt::Display for Panicked {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an internal error ended the task; the log has the panic")
+        f.write_str("an internal error ended the task; see the panic in the log")
     }
 }
 
 impl std::error::Error for Panicked {}
 
-/// Replaces the panic hook. `report` gets each panic, with the scope that contains it. If there is
-/// none, the process then aborts.
+/// Installs a panic hook that aborts the process, unless the panic occurs inside a [`Scope`].
+///
+/// The hook first calls `report` with the panic and its scope, which is `None` outside any scope.
 pub fn abort_unless_contained(
     report: impl Fn(&PanicHookInfo<'_>, Option<Scope>) + Send + Sync + 'static,
 ) {
@@ -103,11 +106,11 @@ pub fn abort_unless_contained(
     }));
 }
 
-/// Runs a function in a scope.
+/// Runs `work` in a scope, so that a panic in it becomes an error instead of aborting the process.
 ///
 /// # Errors
 ///
-/// If it panics.
+/// [`Panicked`] if `work` panics.
 pub fn catch<T>(scope: Scope, work: impl FnOnce() -> T) -> Result<T, Panicked> {
     let _entered = ScopeGuard::enter(Some(scope));
     panic::catch_unwind(AssertUnwindSafe(work)).map_err(|_| {
@@ -116,13 +119,14 @@ pub fn catch<T>(scope: Scope, work: impl FnOnce() -> T) -> Result<T, Panicked> {
     })
 }
 
-/// Polls and drops a future in a scope. That does not include the tasks that it spawns.
+/// Wraps a future so that a panic while it is polled or dropped ends only that future. Tasks that
+/// the future spawns do not inherit the scope.
 pub fn contain<F: Future>(scope: Scope, future: F) -> Contained<F> {
     Contained { scope, future: Some(future) }
 }
 
 pin_project_lite::pin_project! {
-    /// The future of [`contain`].
+    /// The future that [`contain`] returns.
     #[derive(Debug)]
     #[must_use = "futures do nothing unless they are polled"]
     pub struct Contained<F> {
@@ -149,13 +153,15 @@ impl<F: Future> Future for Contained<F> {
     }
 }
 
-/// Suspends the current scope until the guard is dropped. This is for work that a task does on
-/// behalf of the whole process, such as running the Raft worker.
+/// Suspends the current scope until the guard is dropped, so that a panic aborts the process.
+///
+/// Use this when a task does work on behalf of the whole process, such as running the Raft worker.
 pub fn uncontained() -> ScopeGuard {
     ScopeGuard::enter(None)
 }
 
-/// Restores the previous scope of its thread. It cannot be held across an `await`.
+/// A guard that restores the thread's previous scope when it is dropped. It is not `Send`, and must
+/// not be held across an `await`.
 #[derive(Debug)]
 #[must_use = "the previous scope applies again when this is dropped"]
 pub struct ScopeGuard {
@@ -177,16 +183,17 @@ impl Drop for ScopeGuard {
     }
 }
 
-/// Locks a mutex. See [`recover`] for one that is poisoned.
+/// Locks a mutex. If the mutex is poisoned, this calls [`recover`].
 #[inline]
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(recover)
 }
 
-/// Handles a lock under which another task has panicked: `rw_lock.read().unwrap_or_else(recover)`.
+/// Handles a poisoned lock, as in `rw_lock.read().unwrap_or_else(recover)`.
 ///
-/// The data may be half changed, so this ends the process after [`abort_unless_contained`].
-/// Otherwise it returns the guard: a node that is embedded must still be able to shut down.
+/// Another task has panicked while it held the lock, so the data may be inconsistent. If the
+/// program has called [`abort_unless_contained`], this aborts the process. Otherwise it returns the
+/// guard, because an embedded node must still be able to shut down.
 #[cold]
 pub fn recover<G>(poisoned: PoisonError<G>) -> G {
     if ABORTS.load(Ordering::Relaxed) {
@@ -196,8 +203,11 @@ pub fn recover<G>(poisoned: PoisonError<G>) -> G {
     poisoned.into_inner()
 }
 
-/// A value whose destructor may panic after an earlier panic, which would abort the process from
-/// any scope. The streams of `h2` do so once their connection has panicked under its own lock.
+/// A wrapper that catches a double panic: a panic in the wrapped value's destructor while the
+/// thread is already unwinding.
+///
+/// Rust aborts the process on such a double panic, even inside a [`Scope`]. For example, dropping
+/// an `h2` stream panics if its connection has panicked while holding its internal lock.
 #[derive(Debug)]
 pub struct CatchDrop<T>(Option<T>);
 
@@ -225,7 +235,7 @@ impl<T> DerefMut for CatchDrop<T> {
 impl<T> Drop for CatchDrop<T> {
     fn drop(&mut self) {
         if thread::panicking() {
-            // The first panic is the one that counts.
+            // Ignore a second panic: the first one is already being handled.
             let _ = panic::catch_unwind(AssertUnwindSafe(|| self.0 = None));
         }
     }

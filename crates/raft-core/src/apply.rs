@@ -1,12 +1,14 @@
 //! Passes committed entries to the state machine.
 //!
-//! After a restart the log is not in memory, and the state machine may be gigabytes behind it.
-//! Committed entries are then read from disk in batches, the next one while the current one is
-//! being applied. Memory use is bounded by
+//! After a restart the log is not in memory, and the state machine may be gigabytes behind the log.
+//! Committed entries are then read from disk in batches. Each batch is read while the previous
+//! batch is being applied. Memory use is bounded by
 //! [`Limits::applying_bytes`](crate::Limits::applying_bytes) plus one batch.
 //!
-//! An entry is usually passed once it is committed and on this node's disk. While that disk is slow,
-//! it is passed *ahead* of the disk, since a quorum has synced it (docs/rules.md, rule 2):
+//! An entry is usually passed to the state machine once it is committed and on this node's disk.
+//! While that disk is slow, a committed entry is passed *ahead* of the disk, before the local write
+//! has finished. That is safe because a quorum has already synced the entry (docs/rules.md, rule
+//! 2):
 //!
 //! ```text
 //!   committed ─▶ ApplyAhead ─▶ clients see it
@@ -37,13 +39,14 @@ pub(crate) struct ApplyCursor {
     /// Last index and size of each batch in flight, oldest first.
     in_flight: VecDeque<(Index, u64)>,
     bytes_in_flight: u64,
-    /// When the state machine started on the oldest batch, or started waiting for entries from
-    /// disk.
+    /// The time at which the state machine began to apply the oldest batch in flight, or began to
+    /// wait for entries from disk.
     busy_since: Time,
-    /// The last entry that the state machine may be working on. It may apply all entries that it
-    /// had at `busy_since` as one batch.
+    /// The last entry that the state machine may be working on. This can be beyond the oldest batch
+    /// in flight, because the state machine may apply several queued batches together.
     busy_up_to: Index,
-    /// The snapshot that replaces the state. No entries are passed until it is applied.
+    /// The received snapshot that is replacing the state. No entries are passed to the state
+    /// machine until the snapshot is applied.
     installing: Option<Installation>,
     /// The id of the in-flight fetch of entries for the state machine.
     fetch: Option<u64>,
@@ -54,7 +57,8 @@ pub(crate) struct ApplyCursor {
     pub(crate) has_failed: bool,
 }
 
-/// The entries that were passed ahead of the disk, and that no [`Effect::Synced`] covers yet.
+/// The entries that were passed to the state machine before they were on this node's disk, and for
+/// which no [`Effect::Synced`] was emitted yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Unsynced {
     first: Index,
@@ -91,7 +95,8 @@ impl ApplyCursor {
         self.forget_in_flight();
     }
 
-    /// Records that the state machine applies nothing more, including what it was already passed.
+    /// Records that the state machine has failed. It applies no more entries, not even those that
+    /// were already passed to it.
     pub(crate) fn fail(&mut self) {
         self.has_failed = true;
         self.forget_in_flight();
@@ -103,8 +108,8 @@ impl ApplyCursor {
         self.fetch = None;
     }
 
-    /// Whether this transfer's snapshot was passed to the state machine. `None` if that snapshot is
-    /// not being installed.
+    /// Whether the snapshot that arrived in the transfer `id` was passed to the state machine.
+    /// Returns `None` if that snapshot is not being installed.
     pub(crate) fn is_snapshot_passed(&self, from: NodeId, id: TransferId) -> Option<bool> {
         let current = self.installing.filter(|current| (current.from, current.id) == (from, id));
         current.map(|current| current.is_passed)
@@ -123,8 +128,8 @@ impl ApplyCursor {
         self.busy_since = Time(0);
     }
 
-    /// When the state machine started on its batch, or started waiting for one from disk. `None` if
-    /// it is idle.
+    /// The time at which the state machine began to apply its current batch, or began to wait for
+    /// entries from disk. `None` if the state machine is idle.
     pub(crate) fn busy_since(&self) -> Option<Time> {
         let is_busy = !self.in_flight.is_empty() || self.fetch.is_some();
         is_busy.then_some(self.busy_since)
@@ -152,8 +157,9 @@ impl ApplyCursor {
         self.fetch.is_some()
     }
 
-    /// Records that all entries up to `index` are applied, and returns whether that is news. The
-    /// next batch is timed from now, since the state machine was busy with earlier batches.
+    /// Records that all entries up to `index` are applied, and returns whether the applied index
+    /// has advanced. If it has, `busy_since` is reset, because the state machine starts on its next
+    /// batch now.
     fn record_applied(&mut self, now: Time, index: Index) -> bool {
         assert!(index <= self.passed, "entry {index} was reported as applied but never passed");
         while let Some((_, bytes)) = self.in_flight.front().filter(|(last, _)| *last <= index) {
@@ -174,7 +180,7 @@ impl ApplyCursor {
         is_new
     }
 
-    /// The next entry to pass.
+    /// The index of the next entry to pass to the state machine.
     pub(crate) fn next(&self) -> Index {
         self.passed.next()
     }
@@ -193,7 +199,7 @@ impl ApplyCursor {
 }
 
 impl Raft {
-    /// Passes the entries that may be applied to the state machine.
+    /// Gives the state machine the entries that are ready to be applied.
     pub(crate) fn apply_committed(&mut self, fx: &mut Effects) {
         let end = self.may_apply_to();
         let limit = self.config.limits.applying_bytes;
@@ -213,7 +219,8 @@ impl Raft {
         }
     }
 
-    /// Passes the committed entries that wait for a slow disk to the state machine.
+    /// Passes committed entries to the state machine before they are on this node's disk, if that
+    /// disk is slow.
     pub(crate) fn apply_ahead(&mut self, fx: &mut Effects) {
         planted!(AppendEndsLog if self.commit > self.log.last_index(), return);
         if self.apply.passed >= self.commit || !self.may_apply_ahead() {
@@ -234,11 +241,15 @@ impl Raft {
         fx.push(Effect::ApplyAhead(batch));
     }
 
-    /// Whether the next entry waits only for the disk, and the disk is slow. Holding a result back
-    /// from the state's disk costs more than a wait for a fast one.
+    /// Whether the next entry may be applied before it is on this node's disk.
     ///
-    /// Nothing is passed ahead while a membership is being written. So a member that has applied a
-    /// change also starts with it, which is what operators and joining nodes expect.
+    /// Applying ahead is allowed only while the disk is slow. The state machine must then keep the
+    /// results in memory until the entries are synced. With a fast disk, it is cheaper to wait for
+    /// the sync.
+    ///
+    /// No entry is applied ahead while a membership entry is being written. A member that has
+    /// applied a membership change therefore still has that change after a restart, which is what
+    /// operators and joining nodes expect.
     fn may_apply_ahead(&self) -> bool {
         let writes = self.log.writes();
         self.config.apply_ahead_after.is_some_and(|slow| writes.write_time(self.now) >= slow)
@@ -248,7 +259,8 @@ impl Raft {
             && self.log.summary().history.index() <= writes.durable()
     }
 
-    /// Tells the state machine which of the entries that it got ahead have reached the disk.
+    /// Tells the state machine which of the entries from [`Effect::ApplyAhead`] have since reached
+    /// this node's disk.
     pub(crate) fn report_synced(&mut self, fx: &mut Effects) {
         let Some(Unsynced { first, last, bytes }) = self.apply.unsynced else { return };
         let synced = self.log.writes().durable().min(last);
@@ -262,7 +274,9 @@ impl Raft {
         fx.push(Effect::Synced(synced));
     }
 
-    /// The next entries up to `end` that fit in `max_bytes`, at least one.
+    /// Returns the next batch for the state machine from the cache. The batch contains no entry
+    /// after `end`, and fits in `max_bytes`. The first entry is included even if it is larger than
+    /// that.
     fn cached_batch(&self, end: Index, max_bytes: u64) -> Vec<Entry> {
         let mut bytes = 0;
         let mut batch: Vec<Entry> = Vec::new();
@@ -296,8 +310,10 @@ impl Raft {
         self.apply.passed < self.may_apply_to()
     }
 
-    /// The state may store only entries that are committed *and* durable on this node. Otherwise a
-    /// crash could leave the state ahead of the log (docs/rules.md, rule 2).
+    /// The last entry that is both committed and durable on this node.
+    ///
+    /// The state machine may store results only up to this entry. Otherwise a crash could leave the
+    /// state ahead of the log (docs/rules.md, rule 2).
     fn may_apply_to(&self) -> Index {
         let durable = self.log.writes().durable();
         planted!(AppliesBeforeDurable, let durable = self.commit);
@@ -336,10 +352,12 @@ impl Raft {
 
     /// Evicts entries that are no longer needed from the cache.
     ///
-    /// While its state waits for a snapshot, which may take minutes, a follower also evicts
-    /// committed entries that are not applied yet. That makes room for new entries, and the old
-    /// ones are read back from disk later. A leader keeps them, since it limits proposals by the
-    /// bytes in memory.
+    /// A follower's state machine may wait minutes for a snapshot. Meanwhile the follower also
+    /// evicts committed entries that are not applied yet, to make room for new entries. It reads
+    /// the evicted entries back from disk later.
+    ///
+    /// A leader never evicts unapplied entries, because it uses their total size to limit
+    /// proposals.
     pub(crate) fn evict_cached_entries(&mut self) {
         let awaits_snapshot = self.is_installing() || self.is_apply_paused();
         let fetches_later = awaits_snapshot && !matches!(self.role, Role::Leader(_));
@@ -379,8 +397,10 @@ impl Raft {
         });
     }
 
-    /// Passes fetched entries to the state machine. There is no need to check the log's epoch:
-    /// committed entries are never replaced, and a snapshot installation cancels the fetch.
+    /// Passes entries that were fetched from disk to the state machine.
+    ///
+    /// The fetched entries cannot be stale, because committed entries are never replaced, and
+    /// installing a snapshot cancels the fetch.
     ///
     /// # Panics
     ///

@@ -13,8 +13,9 @@
 /// - `planted!(Bug, let name = wrong)` shadows a correct value with a wrong one.
 /// - `planted!(Bug, action)` runs an extra statement, such as an early return.
 ///
-/// `Bug if condition` narrows either form, and `_ if condition` depends on the condition alone. The
-/// crate's module `planted` is in scope in all arguments.
+/// In either form, write `Bug if condition` to trigger the bug only while the condition holds.
+/// `planted!(_ if condition, action)` runs the action whenever the condition holds, even if no bug
+/// is planted. The module `planted` is in scope in the arguments of a line that names a bug.
 #[cfg(feature = "planted-bugs")]
 #[doc(hidden)]
 #[macro_export]

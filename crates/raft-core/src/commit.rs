@@ -20,8 +20,10 @@ impl Raft {
         self.commit
     }
 
-    /// The committed entries after `index` that are in memory, in order. A leader keeps all entries
-    /// that it has not applied, except for those from before its start.
+    /// The committed entries after `index` that are in memory, in order.
+    ///
+    /// A leader keeps every unapplied entry in memory, unless the entry was written before this
+    /// process started.
     pub fn committed_after(&self, index: Index) -> impl Iterator<Item = &Entry> {
         self.log.cache().cached(index.next(), self.commit)
     }
@@ -48,8 +50,9 @@ impl Raft {
         }
     }
 
-    /// Advances a follower's commit index to the leader's, but not beyond `verified`, the prefix of
-    /// the log that is known to match the leader's. The rest may be a tail from an earlier term.
+    /// Advances a follower's commit index to `leader_commit`, but not beyond `verified`. The
+    /// follower's log is known to match the leader's only up to `verified`. Entries after that
+    /// index may be left over from an earlier term.
     pub(crate) fn follow_commit(&mut self, leader_commit: Index, verified: Index) {
         let commit = leader_commit.min(verified);
         planted!(CommitsUnverified, let commit = leader_commit.min(self.log.last_index()));
@@ -64,9 +67,11 @@ impl Raft {
         }
     }
 
-    /// The highest index that a voter is known to have on disk. The leader counts only its durable
-    /// entries, like any other voter, so an entry can be committed before it is on the leader's
-    /// disk (docs/rules.md, rule 2).
+    /// The highest index that a voter is known to have on disk.
+    ///
+    /// The leader is treated like any other voter: only its durable entries count. A quorum of
+    /// followers can therefore commit an entry before it is on the leader's disk (docs/rules.md,
+    /// rule 2).
     pub(crate) fn match_index(&self, leader: &Leader, voter: NodeId) -> Index {
         let own = self.log.writes().durable();
         planted!(SoleVoterCountsUnsynced, let own = self.unsynced_if_alone(leader));

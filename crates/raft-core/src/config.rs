@@ -17,62 +17,75 @@ pub struct Config {
     pub election_timeout: Duration,
     /// The interval between a leader's heartbeats.
     pub heartbeat_interval: Duration,
-    /// How long the state machine may take for one batch of committed entries before a leader
-    /// transfers leadership to a healthier voter, if there is one. Values below two election
-    /// timeouts are raised to that minimum. Allow more time than the state machine needs for
-    /// [`Limits::applying_bytes`].
+    /// How long the state machine may take to apply one batch of committed entries. A leader that
+    /// takes longer transfers leadership to a healthier voter, if there is one.
+    ///
+    /// Choose a value above the time needed to apply [`Limits::applying_bytes`] of entries. Values
+    /// below two election timeouts are raised to that minimum.
     pub apply_timeout: Duration,
-    /// While a write to the log takes at least this long, committed entries are applied before they
-    /// are on this node's disk ([`Effect::ApplyAhead`](crate::Effect::ApplyAhead)). With `None`,
-    /// the default, they always wait for the disk.
+    /// The write latency at which the log's disk counts as slow. While the disk is slow, committed
+    /// entries are applied before they are on this node's disk
+    /// ([`Effect::ApplyAhead`](crate::Effect::ApplyAhead)). With `None`, the default, entries are
+    /// applied only after they are on disk.
     pub apply_ahead_after: Option<Duration>,
     /// Whether a node runs a pre-vote before it campaigns (thesis, section 9.6).
     pub pre_vote: bool,
-    /// Whether a leader transfers leadership to a voter that hears from a majority much sooner
+    /// Whether the leader transfers leadership to a voter that has a much lower latency. Latency
+    /// here is the round-trip time to a majority
     /// ([`Fitness::quorum_delay`](crate::Fitness::quorum_delay)).
     pub transfer_slow_leader: bool,
-    /// The limits.
+    /// The limits on messages, memory and the size of the log.
     pub limits: Limits,
 }
 
-/// The core's limits (docs/rules.md, rule 16). Sizes are measured with
-/// [`Entry::size`](crate::Entry::size), and those of the on-disk log with
-/// [`LogSizes`](crate::LogSizes).
+/// The core's limits (docs/rules.md, rule 16).
+///
+/// Entries in memory and in messages are measured with [`Entry::size`](crate::Entry::size). The log
+/// on disk is measured with [`LogSizes`](crate::LogSizes).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Limits {
-    /// Entries in one append message.
+    /// The maximum number of entries in one append message.
     pub message_entries: u64,
-    /// Bytes of entries in one append message. One entry is always allowed.
+    /// The maximum bytes of entries in one append message. An entry that exceeds the limit is sent
+    /// in a message of its own.
     pub message_bytes: u64,
-    /// Append messages with entries that one follower has not received yet.
+    /// The maximum number of append messages in transit to one follower. Messages without entries
+    /// do not count.
     pub inflight_messages: u64,
-    /// Bytes of entries that were sent to one follower, and that it has not synced yet. One append
-    /// message is always allowed.
+    /// The maximum bytes of entries that the leader sends to one follower before it waits for the
+    /// follower to sync them. A single append message may exceed the limit.
     pub inflight_bytes: u64,
-    /// Bytes of entries that the leader has not applied yet, committed or not. Proposals beyond
-    /// this limit are rejected, but one is always allowed. A follower applies backpressure by not
-    /// accepting entries while its state machine or disk is behind and its cache exceeds this limit
-    /// plus [`Limits::cached_bytes`].
+    /// The maximum bytes of entries that the leader has not applied yet, committed or not.
+    ///
+    /// The leader rejects proposals that would exceed this limit. If nothing is pending, it accepts
+    /// one proposal of any size.
+    ///
+    /// The limit also applies to followers. A follower whose state machine or disk lags ignores
+    /// appends while its entry cache is larger than this limit plus [`Limits::cached_bytes`].
     pub pending_bytes: u64,
-    /// Bytes passed to the state machine and not yet applied. The same limit holds for the bytes
-    /// that are passed to it and not yet on this node's disk.
+    /// The maximum bytes of entries that are queued for the state machine and not applied yet.
+    ///
+    /// The same limit applies separately to entries that were passed to the state machine before
+    /// they were synced to this node's disk. Those entries count until they are synced.
     pub applying_bytes: u64,
-    /// Durable, applied entries that stay cached for followers that lag slightly.
+    /// How many durable, applied entries stay cached for followers that lag slightly.
     pub cached_entries: u64,
-    /// Bytes of those cached entries.
+    /// How many bytes of durable, applied entries stay cached.
     pub cached_bytes: u64,
-    /// Reads waiting for a heartbeat round. Further reads are rejected.
+    /// The maximum number of reads that wait for a heartbeat round. Further reads are rejected.
     pub waiting_reads: u64,
     /// A snapshot is taken after this many applied entries.
     pub snapshot_entries: u64,
     /// A snapshot is taken after this many applied bytes.
     pub snapshot_bytes: u64,
-    /// Bytes that a purge leaves at the end of the log, so that a follower needs no snapshot after
-    /// a short outage.
+    /// How many bytes of the newest entries stay in the log when it is purged. They let a follower
+    /// catch up after a short outage without a snapshot.
     pub trailing_bytes: u64,
-    /// Bytes of log retained for members that are catching up. A member that installs a snapshot
-    /// needs the entries after it. If more than this is written during the installation, the member
-    /// needs another snapshot; with 0, any write causes that.
+    /// The maximum bytes of log that are retained for members that are catching up from a snapshot.
+    ///
+    /// A member that installs a snapshot needs the entries after it. If the log grows by more than
+    /// this limit during the installation, the member needs another snapshot. With a limit of 0, no
+    /// extra entries are retained.
     pub catch_up_bytes: u64,
 }
 
@@ -104,8 +117,8 @@ impl Default for Limits {
 }
 
 impl Config {
-    /// A configuration with etcd's default timeouts: heartbeats every 100 ms, elections after 1 to
-    /// 1.5 s. `apply_timeout` defaults to 10 s, since it depends on disks rather than the network.
+    /// A configuration with etcd's default timeouts: heartbeats every 100 ms, and elections after 1
+    /// to 1.5 s. `apply_timeout` is 10 s.
     pub fn new(id: NodeId, incarnation: Incarnation) -> Config {
         Config {
             id,

@@ -21,13 +21,16 @@ pub enum Effect {
     /// Send this message.
     Send(Message),
     /// Apply these consecutive committed entries, then report
-    /// [`Event::Applied`](crate::Event::Applied). They and all earlier entries are on this node's
-    /// disk.
+    /// [`Event::Applied`](crate::Event::Applied). The log is already on this node's disk up to the
+    /// last of these entries.
     Apply(Vec<Entry>),
     /// Like [`Effect::Apply`], for entries that are on the disks of a quorum but not yet on this
-    /// node's. Clients may see their result. But it must not become durable, in the state or in a
-    /// snapshot, before [`Effect::Synced`] covers it (docs/rules.md, rule 2). Only emitted with
-    /// [`Config::apply_ahead_after`](crate::Config::apply_ahead_after).
+    /// node's disk.
+    ///
+    /// Clients may see the results of these entries. The results must not become durable, in the
+    /// state or in a snapshot, until [`Effect::Synced`] reports that the entries are on disk
+    /// (docs/rules.md, rule 2). This effect is emitted only if
+    /// [`Config::apply_ahead_after`](crate::Config::apply_ahead_after) is set.
     ApplyAhead(Vec<Entry>),
     /// The entries of [`Effect::ApplyAhead`] are now on this node's disk, up to this index.
     Synced(Index),
@@ -38,20 +41,24 @@ pub enum Effect {
     /// Read entries from the log store, for a peer that is behind or for this node's state machine,
     /// then report [`Event::Fetched`](crate::Event::Fetched).
     Fetch {
-        /// Echoed in the event.
+        /// The id of this fetch. Copy it into the `Fetched` event.
         id: u64,
-        /// The log's epoch, which increases when entries are replaced. Echoed in the event. The
-        /// core ignores the entries if the epoch has changed by then (docs/rules.md, rule 7).
+        /// A counter that increases whenever entries in the log are replaced. Copy it into the
+        /// `Fetched` event. The core ignores the fetched entries if the counter has changed in the
+        /// meantime (docs/rules.md, rule 7).
         epoch: u64,
         /// The first index to read.
         first: Index,
         /// The last index to read.
         last: Index,
-        /// The maximum sum of [`Entry::size`]. Read at least one entry.
+        /// The maximum total [`Entry::size`] of the entries to read. Read the first entry even if
+        /// it is larger.
         max_bytes: u64,
         /// Whether the entries are for this node's state machine, which needs old entries after a
-        /// restart. Until it has them, only a received snapshot can remove them from the log. If
-        /// they cannot be read for any other reason, the node must stop.
+        /// restart.
+        ///
+        /// Such entries are missing from the log only if a received snapshot has replaced the log.
+        /// If they cannot be read for any other reason, the node must stop.
         for_state: bool,
     },
     /// Stream the newest complete snapshot to a peer, then report
@@ -59,7 +66,7 @@ pub enum Effect {
     SendSnapshot {
         /// The receiver.
         to: NodeId,
-        /// The term, for the header of the stream.
+        /// The leader's term, which the caller sends along with the snapshot.
         term: Term,
         /// The id of the transfer.
         id: TransferId,
@@ -68,8 +75,8 @@ pub enum Effect {
     /// [`Event::SnapshotTaken`](crate::Event::SnapshotTaken) or
     /// [`Event::SnapshotFailed`](crate::Event::SnapshotFailed).
     TakeSnapshot,
-    /// The log has outgrown its limit, so entries that this member still needs are being purged.
-    /// The member will need another snapshot.
+    /// Reports that this member will need another snapshot. The leader was retaining the entries
+    /// that the member needs to catch up, but is purging them to limit the size of its log.
     NeedsAnotherSnapshot(NodeId),
     /// Delete a received snapshot that is not needed.
     DiscardSnapshot {
@@ -96,34 +103,37 @@ pub enum Effect {
     },
     /// This leader steps down; [`Effect::RoleChanged`] follows.
     SteppedDown {
-        /// Why.
+        /// Why the leader steps down.
         reason: StepDownReason,
-        /// The node to which leadership was transferred, or which has a higher term.
+        /// The other node involved, if any: the target of a leadership transfer, or the node that
+        /// has a higher term.
         other: Option<NodeId>,
     },
-    /// A transfer that this leader started by itself has timed out.
+    /// An automatic leadership transfer, which this leader started by itself, has timed out.
     TransferFailed {
-        /// Its target.
+        /// The voter that was to take over.
         to: NodeId,
-        /// Why the leader wanted to leave.
+        /// Why the leader wanted to give up leadership.
         reason: StepDownReason,
     },
-    /// A new membership is in effect, possibly uncommitted. The transport connects to new members.
-    /// Removed members keep receiving messages until they know of their removal; the transport
-    /// disconnects a peer that receives none.
+    /// A new membership is in effect, although it may not be committed yet.
+    ///
+    /// The transport should connect to the new members. A removed member keeps receiving messages
+    /// until it has learned of its removal, so the transport should disconnect it only once no more
+    /// messages are sent to it.
     MembershipChanged {
-        /// The index of its entry.
+        /// The index of the entry that holds the membership.
         index: Index,
         /// The membership.
         membership: Membership,
     },
     /// Check immediately whether this peer's process still exists (docs/rules.md, rule 4).
     Probe(NodeId),
-    /// An input was ignored. Count it by reason.
+    /// The core ignored an input. The caller may count these effects in a metric, by reason.
     Ignored {
-        /// The sender, if it came from a node.
+        /// The node that sent the input, if any.
         from: Option<NodeId>,
-        /// Why.
+        /// Why the input was ignored.
         reason: IgnoreReason,
     },
     /// This node must stop, permanently or until it is upgraded.
@@ -133,18 +143,18 @@ pub enum Effect {
 /// The response to a request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Reply {
-    /// A proposal or membership change is in the leader's log at this position. It has succeeded
-    /// once this position is applied, and has definitely failed if an entry of another term is
-    /// applied at that index.
+    /// The proposal or membership change was appended to the leader's log at this index and term.
+    /// The request has succeeded once that entry is applied. It has definitely failed if an entry
+    /// of another term is applied at the same index.
     Accepted(LogId),
     /// A read may be served when this index is applied.
     ReadAt(Index),
-    /// Leadership was transferred to this node.
+    /// Leadership was transferred to the node with this id.
     Transferred(NodeId),
     /// The request was not performed and never will be. There is one exception: after
     /// [`Rejection::TransferTimedOut`], the transfer may still happen.
     Rejected {
-        /// Why.
+        /// Why the request was rejected.
         reason: Rejection,
         /// The leader, if known.
         leader: Option<NodeId>,
@@ -154,7 +164,8 @@ pub enum Reply {
 /// Why a request was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Rejection {
-    /// Only the leader can handle the request. For a read on a follower: no leader is known.
+    /// This node is not the leader. A read on a follower gets this rejection if the follower knows
+    /// no leader, or if its leader has rejected the read.
     NotLeader,
     /// Leadership was lost or changed while the request was pending.
     LeadershipLost,
@@ -170,27 +181,28 @@ pub enum Rejection {
     ChangeInProgress,
     /// The change is not possible with the current membership.
     InvalidChange(InvalidChange),
-    /// The transfer target is not a voter, is this node, or is unreachable.
+    /// The target of the leadership transfer is not a voter, is the leader itself, or is
+    /// unreachable.
     BadTransferTarget,
-    /// The target did not take over within an election timeout. It may still do so if the message
-    /// to it is only delayed.
+    /// The transfer target did not take over within an election timeout. It may still become the
+    /// leader, because the `TimeoutNow` message may only be delayed.
     TransferTimedOut,
 }
 
-/// A node's role, without its details.
+/// The name of a node's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RoleName {
     /// Follows a leader and may campaign.
     Follower,
-    /// Follows a leader and must not campaign, since it has no vote.
+    /// Follows a leader and never campaigns, since it has no vote.
     Learner,
     /// Follows a leader and serves clients, but never gets a vote.
     ReadReplica,
-    /// Asks whether it would be elected.
+    /// Runs a pre-vote, to find out whether it would win an election.
     PreCandidate,
-    /// Campaigns.
+    /// Has started an election, and is collecting votes.
     Candidate,
-    /// Leads.
+    /// Has won the election of the current term.
     Leader,
 }
 
@@ -202,21 +214,22 @@ pub enum StepDownReason {
     QuorumLost,
     /// Heartbeats reach a quorum, but entries do not (docs/rules.md, rule 12).
     LinksStalled,
-    /// A write to the log takes over an election timeout, and much longer than on a quorum of others.
+    /// A write to the leader's log takes over an election timeout, and a quorum of the other voters
+    /// write much faster.
     DiskHangs,
     /// The state machine hangs, and leadership was transferred to a healthier node.
     StateHangs,
-    /// The snapshot cannot be read, and leadership was transferred to a healthier node.
+    /// The leader cannot read its own snapshot, so it transferred leadership to a healthier node.
     SnapshotUnreadable,
-    /// Some of its data is damaged.
+    /// Some of the leader's data is damaged.
     Damaged,
-    /// Its disk is nearly full.
+    /// The leader's disk is nearly full.
     LowOnDisk,
-    /// Another member reaches more voters.
+    /// Another member can reach more voters than the leader.
     ReachesFewer,
     /// Another member has a higher priority.
     LowerPriority,
-    /// Another member hears from a majority much sooner.
+    /// Another member has a much shorter round trip to a majority than the leader.
     Slower,
     /// A transfer was requested.
     HandedOver,
@@ -230,42 +243,53 @@ pub enum StepDownReason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum IgnoreReason {
-    /// It is addressed to another node, or names this node as the sender.
+    /// The message is addressed to another node, or names this node as the sender.
     Misdirected,
-    /// It is a response from an older term.
+    /// The message is a response from an older term.
     OldTerm,
-    /// It does not fit this node's role, or the sender is not among this leader's peers.
+    /// The message does not fit this node's role. A leader also reports this reason if the sender
+    /// is not one of its peers.
     WrongRole,
-    /// It responds to a stale request.
+    /// The input belongs to a request that is no longer current.
     Stale,
-    /// It is inconsistent, so the sender is faulty.
+    /// The message is inconsistent, so the sender is faulty.
     Malformed,
-    /// It comes from a second leader in one term, so a node broke the rules of voting.
+    /// The message comes from a second leader in the same term, so some node broke the rules of
+    /// voting.
     SecondLeader,
-    /// It is a vote request while this node has a healthy leader (thesis, section 4.2.3).
+    /// The message is a vote request, and this node has a healthy leader (thesis, section 4.2.3).
     LeaderIsHealthy,
-    /// It is an append, but the cache is full of entries that wait for the state machine or the
-    /// disk. The leader will resend it.
+    /// The message is an append, and the cache is full of entries that wait for the state machine
+    /// or the disk. The leader will resend the append.
     StateIsSlow,
 }
 
 /// Why this node must stop.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum StopReason {
-    /// Its removal from the cluster is committed.
+    /// This member was removed from the cluster, and the removal is committed.
     Removed,
-    /// A new cluster was forced without this member. The core never reports this itself, since it
-    /// receives no message from that cluster.
+    /// An operator has forced a new cluster that does not include this member.
+    ///
+    /// The core never emits this reason, because it receives no messages from the new cluster. The
+    /// caller detects the situation.
     Superseded,
-    /// Its log lacks entries that it has acknowledged, so it may have forgotten a vote too.
+    /// This member's log lacks entries that the member has acknowledged. It may have forgotten a
+    /// vote too.
     RolledBack,
-    /// It has committed another entry than its leader at the same index. Raft rules that out, so
-    /// other members have lost data, as when all volumes are rolled back to different times.
+    /// This member and its leader have committed different entries at the same index.
+    ///
+    /// Raft prevents this as long as no member loses synced data. It can happen if the disks of all
+    /// members are rolled back to different points in time.
     Forked,
-    /// It is a read replica, and its voters have other data, as after a restore. The core never
-    /// reports this itself, since it receives no entry from them.
+    /// This member is a read replica, and its data has diverged from that of the voters. For
+    /// example, the voters were restored from a backup.
+    ///
+    /// The core never emits this reason, because the voters send a diverged replica no entries. The
+    /// caller detects the situation.
     Diverged,
-    /// The kind of an entry, or the format of a membership, is unknown. This node must be upgraded.
+    /// This version cannot decode the entry at this position, because the entry's kind or the
+    /// format of its membership is unknown. The node must be upgraded.
     UnknownEntry(LogId),
 }
 

@@ -6,9 +6,11 @@ use bytes::Bytes;
 
 use crate::types::{Index, LogId, RequestId, Term};
 
-/// The kind of an entry. A number rather than an enum, so that entries of unknown kinds can be
-/// decoded. A node that receives one stops with an error instead of skipping an entry that other
-/// nodes apply.
+/// The kind of an entry.
+///
+/// This is a number rather than an enum, so that entries of unknown kinds can be decoded. A node
+/// that receives an entry of an unknown kind stops with an error, because it must not skip an entry
+/// that other nodes apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct EntryKind(pub u8);
@@ -44,16 +46,17 @@ impl fmt::Display for EntryKind {
 pub struct Entry {
     /// The term of the leader that appended it.
     pub term: Term,
-    /// Its index in the log.
+    /// The entry's index in the log.
     pub index: Index,
-    /// Its kind.
+    /// Whether the entry is a command, a membership or a no-op.
     pub kind: EntryKind,
     /// The version of the payload's encoding. The state machine defines it.
     pub format: u8,
     /// The content. The core reads it only if it is a membership.
     pub payload: Bytes,
-    /// The id of the write, if a follower forwarded it to the leader. When that follower applies
-    /// the entry, it finds the waiting client by this id. The core does not use it.
+    /// The id of the write, if a follower forwarded the write to the leader. When that follower
+    /// applies the entry, it uses this id to find the waiting client. The core does not read the
+    /// id.
     pub request: Option<RequestId>,
 }
 

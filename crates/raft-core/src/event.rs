@@ -17,28 +17,34 @@ use crate::types::{Incarnation, Index, NodeId, RequestId, Term, Ticket, Transfer
 /// # The caller's contract
 ///
 /// **Writes** are performed in the order of their effects. `Persisted(seq)` means that write `seq`
-/// *and all earlier writes* are on stable storage. A report may be skipped if a higher one follows,
-/// and a report below an earlier one has no effect. Without these reports, a node counts towards no
-/// quorum, and a leader steps down. `Applied` follows the same rules: batches are applied in order,
-/// and only indexes that were passed to the state machine are reported.
+/// *and all earlier writes* are on stable storage. The caller may therefore report only the last of
+/// several writes. A report with a lower `seq` than an earlier report has no effect. If the caller
+/// never reports writes, the node never counts towards a quorum.
+///
+/// **Batches of entries** are applied in order too. `Applied(index)` covers all earlier entries,
+/// and may only name an index that was passed to the state machine.
 ///
 /// **Each of these effects is completed by exactly one event**, whether the work succeeds or fails:
 ///
-/// - [`Fetch`](crate::Effect::Fetch) with `Fetched`. Without it, the state machine gets no entries
-///   until a snapshot is installed, and a peer gets none until the stream to it breaks.
-/// - [`SendSnapshot`](crate::Effect::SendSnapshot) with `SnapshotSent`, unless a later transfer to
-///   the same peer replaces it. Without it, the peer gets no entries until it acknowledges the
-///   snapshot or the leader steps down.
-/// - [`TakeSnapshot`](crate::Effect::TakeSnapshot) with `SnapshotTaken` or `SnapshotFailed`.
-///   Without it, the log is not purged.
+/// - [`Fetch`](crate::Effect::Fetch) is completed by `Fetched`. If the event is missing, the state
+///   machine or the peer that needs the entries stalls. The state machine recovers only by
+///   installing a snapshot, and the peer only when the stream to it breaks.
+/// - [`SendSnapshot`](crate::Effect::SendSnapshot) is completed by `SnapshotSent`, unless a later
+///   transfer to the same peer replaces it. If the event is missing, the peer gets no entries until
+///   it acknowledges the snapshot or the leader steps down.
+/// - [`TakeSnapshot`](crate::Effect::TakeSnapshot) is completed by `SnapshotTaken` or
+///   `SnapshotFailed`. If the event is missing, the log is not purged.
 ///
 /// The work may take any amount of time. The core cannot tell slow work from lost work, so it waits
 /// and never retries. A duplicate of one of these events is harmless.
 ///
-/// **Order matters** in two more cases. `SnapshotTaken` must follow the `Applied` for its index;
-/// otherwise it counts as `SnapshotFailed`. `PeerGone` must follow the last message from the
-/// process that exited. The core treats a later message from that process as delayed or, after more
-/// than an election timeout, as proof that the report was wrong.
+/// **Order matters** in two more cases:
+///
+/// - `SnapshotTaken` must follow the `Applied` for its index. Otherwise it counts as
+///   `SnapshotFailed`.
+/// - `PeerGone` must follow the last message from the process that exited. If another message from
+///   that process arrives within an election timeout, the core assumes that it was delayed. A
+///   message that arrives later than that is taken as proof that the report was wrong.
 ///
 /// **All other events** may be reordered, delayed, duplicated or lost: messages, requests (each
 /// duplicate gets its own response), wake-ups, reports about peers, and received snapshots.
@@ -57,12 +63,15 @@ pub enum Event {
     },
     /// Replicate these commands, in this order.
     Propose(Vec<Proposal>),
-    /// Like [`Event::Propose`], for small commands that must get through while ordinary ones are
-    /// rejected. They may exceed [`Limits::pending_bytes`](crate::Limits::pending_bytes) by as much
-    /// as a follower still accepts.
+    /// Like [`Event::Propose`], for small commands that must get through even when the leader is
+    /// overloaded.
+    ///
+    /// These commands may exceed [`Limits::pending_bytes`](crate::Limits::pending_bytes) by up to
+    /// [`Limits::cached_bytes`](crate::Limits::cached_bytes). The sum of the two limits is what a
+    /// lagging follower buffers before it ignores appends.
     ProposeUrgent(Vec<Proposal>),
-    /// Get the index at which linearizable reads may be served. They share a heartbeat round, and
-    /// each gets a response.
+    /// Get the index at which these linearizable reads may be served. The reads share one heartbeat
+    /// round, and each read gets its own response.
     Read(Vec<Ticket>),
     /// Change the membership.
     ChangeMembership {
@@ -78,8 +87,11 @@ pub enum Event {
         /// The next leader. With `None` the core chooses a voter.
         to: Option<NodeId>,
     },
-    /// What the caller knows about the voters, including this node. It replaces the previous report,
-    /// and only a leader keeps it. Without one, a leader leaves only if it makes no progress.
+    /// The health, priority and latency of the voters, including this node.
+    ///
+    /// A leader uses this report to decide whether another voter would lead better. Nodes that are
+    /// not the leader ignore it. Each report replaces the previous report. Without these reports, a
+    /// leader starts an automatic transfer only if the leader itself stalls.
     Fitness(BTreeMap<NodeId, Fitness>),
     /// All writes up to and including `seq` are on stable storage.
     Persisted(WriteSeq),
@@ -89,51 +101,57 @@ pub enum Event {
     Fetched {
         /// The fetch's id.
         id: u64,
-        /// The log's epoch when the fetch was requested. The epoch increases when entries are
-        /// replaced, which lets the core detect stale results.
+        /// The `epoch` from the `Fetch` effect. The core uses it to detect that entries in the log
+        /// were replaced during the fetch.
         epoch: u64,
-        /// Consecutive entries from the first requested one on, at least one. `None` if they could
-        /// not be read, for example because they were purged. If the entries are for the state
-        /// machine, `None` is allowed only if a snapshot has replaced the log since the request.
+        /// One or more consecutive entries, starting at the first requested index. `None` if the
+        /// entries could not be read, for example because they were purged.
+        ///
+        /// For a fetch with `for_state` set, `None` is allowed only if a snapshot has replaced the
+        /// log since the request.
         entries: Option<Vec<Entry>>,
     },
     /// A snapshot of this node's state is complete and synced, and the state is durable up to the
-    /// same index. `Applied` was reported up to that index before.
+    /// same index. Report `Applied` for that index before this event.
     SnapshotTaken(SnapshotMeta),
-    /// The snapshot could not be taken. The core requests another one later.
+    /// The snapshot could not be taken. The core requests a new snapshot later.
     SnapshotFailed,
-    /// Free disk space. The newest snapshot may pin data that the state has since deleted, so the
-    /// core requests another snapshot even if none is due. It then purges the log up to that
-    /// snapshot, except for entries that are cached or that a peer lacks.
+    /// The node needs to free disk space.
+    ///
+    /// The newest snapshot may keep files on disk that the state has since deleted. The core
+    /// therefore requests a new snapshot, even if none is due. It then purges the log up to the new
+    /// snapshot, but keeps entries that are cached or that a peer lacks.
     ReclaimSpace {
-        /// Whether there is too little space for clients' writes. The core then also purges the
-        /// entries that it keeps for members that are catching up.
+        /// Whether the disk is too full to accept client writes. If so, the core also purges the
+        /// entries that it has retained for members that are catching up.
         is_low_on_disk: bool,
     },
-    /// The disk has no space to spare. The core purges the entries that it keeps only for read
-    /// replicas that are catching up. Repeat this for as long as it is true.
+    /// The disk has no space to spare, so the core purges the entries that it retains only for read
+    /// replicas that are catching up. Repeat this event for as long as space is short.
     NoSpaceForReplicas,
-    /// Whether to ask the leader for a snapshot that replaces a damaged state. A follower applies
-    /// no entries while it asks, but it still votes and stores them. It stops asking once any
-    /// snapshot is installed.
+    /// Start (`true`) or stop (`false`) asking the leader for a snapshot to replace this node's
+    /// damaged state.
+    ///
+    /// While a follower is asking, it applies no entries, but it still votes and appends entries to
+    /// its log. It stops asking once any snapshot is installed.
     RepairState(bool),
-    /// The state machine has met damage, and ignores all entries until the next
-    /// [`Effect::ApplySnapshot`](crate::Effect::ApplySnapshot). Report this in order with
+    /// The state machine has found damaged data, and ignores all entries until the next
+    /// [`Effect::ApplySnapshot`](crate::Effect::ApplySnapshot). Do not reorder this event with
     /// `Applied`.
     StateFailed,
-    /// Take a snapshot even if none is due, because the newest one or the log is damaged.
+    /// Take a snapshot even if none is due, because the newest snapshot or the log is damaged.
     RenewSnapshot {
-        /// The entries up to here are then purged even if a peer lacks them, as far as the snapshot
-        /// covers them.
+        /// Once the snapshot is taken, the log is purged up to this index, even if a peer still
+        /// needs those entries. The purge never goes beyond the end of the snapshot.
         purge_through: Index,
     },
     /// A snapshot was received completely, verified and synced. The caller keeps it until it is
     /// installed ([`WriteOp::Install`](crate::WriteOp::Install)) or discarded
     /// ([`Effect::DiscardSnapshot`](crate::Effect::DiscardSnapshot)).
     SnapshotReceived {
-        /// The leader that sent it.
+        /// The leader that sent the snapshot.
         from: NodeId,
-        /// The term in which it was sent.
+        /// The term in which the snapshot was sent.
         term: Term,
         /// The transfer.
         id: TransferId,
@@ -146,7 +164,7 @@ pub enum Event {
         to: NodeId,
         /// The transfer.
         id: TransferId,
-        /// How it ended.
+        /// How the transfer ended.
         delivery: Delivery,
     },
     /// The peer's process has exited: all its connections are closed, and a redial was refused or
@@ -181,7 +199,8 @@ pub struct Proposal {
     pub format: u8,
     /// The command.
     pub payload: Bytes,
-    /// The id of the write if another node forwarded it. It goes into [`Entry::request`].
+    /// The id of the write, if another node forwarded the write to this leader. The core copies the
+    /// id into [`Entry::request`].
     pub request: Option<RequestId>,
 }
 

@@ -20,20 +20,22 @@ use crate::types::{Index, LogId, NodeId, Time};
 pub(crate) struct Leader {
     /// The progress of all other members. A removed member is kept until it knows of its removal.
     pub(crate) peers: BTreeMap<NodeId, Progress>,
-    /// The first entry of this term. The leader does not know the commit index until this entry is
-    /// committed.
+    /// The first entry of this term. Until this entry is committed, the leader does not know which
+    /// entries of earlier terms are committed.
     pub(crate) term_start: Index,
     /// When the next heartbeats are due.
     pub(crate) heartbeat_at: Time,
     /// Pending reads and the heartbeat rounds that confirm them.
     pub(crate) reads: ReadRounds,
-    /// Bytes of entries in memory that this node has not applied yet.
+    /// The total size of the cached entries that this node has not applied yet.
     pub(crate) pending_bytes: u64,
-    /// The membership version that `peers` matches.
+    /// The log's membership version when `peers` was last updated. If the log's version differs
+    /// from this number, the membership has changed and `peers` is outdated.
     pub(crate) peers_version: u64,
     /// When the next pings are due.
     pub(crate) ping_at: Time,
-    /// What the caller has last reported about the voters.
+    /// The last [`Event::Fitness`](crate::Event::Fitness): the health, priority and latency of each
+    /// voter.
     pub(crate) fitness: BTreeMap<NodeId, Fitness>,
 }
 
@@ -92,8 +94,8 @@ impl Raft {
         fx.push(Effect::Persist(write.expect("a leader's own entries continue its log")));
     }
 
-    /// Makes the list of peers match the current membership. A removed peer stays until it knows
-    /// that it is removed (docs/rules.md, rule 8).
+    /// Makes the list of peers match the current membership. A removed peer stays in the list until
+    /// it has learned of its removal (docs/rules.md, rule 8).
     pub(crate) fn update_peers(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
         let next = self.log.last_index().next();
@@ -118,8 +120,8 @@ impl Raft {
         self.follow_term(self.hard_state.term, fx);
     }
 
-    /// Reports that this leader steps down because it is about to adopt another node's higher term.
-    /// Does nothing on other nodes.
+    /// Emits `SteppedDown` if this node is the leader. Call this before adopting the higher term of
+    /// the node `by`.
     pub(crate) fn report_if_deposed(&self, by: NodeId, fx: &mut Effects) {
         if !matches!(self.role, Role::Leader(_)) {
             return;
@@ -183,8 +185,8 @@ impl Raft {
         proposals.for_each(|proposal| self.reject(proposal.ticket, Rejection::Overloaded, fx));
     }
 
-    /// How many of the proposals fit within the limit on pending bytes. At least one does if
-    /// nothing is pending.
+    /// How many of the proposals fit within the limit on pending bytes. If nothing is pending, the
+    /// first proposal always fits.
     fn count_admissible(&self, proposals: &[Proposal], limit: u64) -> usize {
         let Role::Leader(leader) = &self.role else { return 0 };
         let mut pending = leader.pending_bytes;

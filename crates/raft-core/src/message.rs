@@ -17,7 +17,8 @@ pub struct Message {
     pub from: NodeId,
     /// The receiver.
     pub to: NodeId,
-    /// The sender's term. In a pre-vote, the term of the future campaign is in the body.
+    /// The sender's current term. A pre-vote carries the term of the planned election separately,
+    /// in its body.
     pub term: Term,
     /// The content.
     pub body: Body,
@@ -41,14 +42,16 @@ impl fmt::Display for Round {
     }
 }
 
-/// Whether a node's state machine and its snapshot allow it to lead. Greater is worse.
+/// Whether a node's state machine and snapshot are healthy enough for the node to lead. The
+/// variants are ordered from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum StateStatus {
     /// Fit to lead.
     #[default]
     Healthy,
-    /// The newest snapshot is unreadable, so the node cannot help a member that needs one.
+    /// The newest snapshot is unreadable, so the node cannot send it to a member that needs a
+    /// snapshot.
     SnapshotUnreadable,
     /// The state machine is hung, so the node completes no writes or linearizable reads.
     StateHangs,
@@ -73,7 +76,7 @@ impl fmt::Display for StateStatus {
 pub enum Body {
     /// AppendEntries (Raft paper, figure 2).
     Append {
-        /// The entry before the first one sent.
+        /// The position of the entry that precedes `entries` in the leader's log.
         prev: LogId,
         /// Consecutive entries after `prev`; may be empty.
         entries: Vec<Entry>,
@@ -89,8 +92,9 @@ pub enum Body {
     AppendRejected {
         /// The `prev.index` of the rejected append.
         prev: Index,
-        /// The last entry up to `prev` whose term is at most that of `prev`. No entry after it can
-        /// match the leader's log.
+        /// Where the leader should try next. This is the follower's last entry whose index and term
+        /// are both at most those of the rejected `prev`. The follower's later entries cannot match
+        /// the leader's log.
         hint: LogId,
     },
     /// Sent periodically by the leader to keep followers from campaigning. The responses confirm
@@ -100,44 +104,51 @@ pub enum Body {
         round: Round,
         /// The commit index, capped at this follower's match index.
         commit: Index,
-        /// The first entry that a member which is catching up may need. All nodes retain the log
-        /// from here on, since any of them may be the next leader.
+        /// The lowest index that must not be purged, because a member that is catching up may still
+        /// need it. Followers retain these entries too, since any of them may be the next leader.
         keep_log_from: Option<Index>,
     },
     /// Accepts the sender of a heartbeat as the leader of this term.
     HeartbeatAck {
         /// The heartbeat's round.
         round: Round,
-        /// The follower's log is known to match this leader's up to here, durable or not. This lets
-        /// the leader detect a lost append or response.
+        /// The index up to which the follower's log is known to match the leader's, including
+        /// entries that are not synced yet. The leader uses it to detect that an append or an
+        /// acknowledgement was lost.
         verified: Index,
         /// Whether the follower is healthy enough to lead.
         state_status: StateStatus,
         /// The last index that the follower's state machine has applied.
         applied: Index,
-        /// How long the last write to the follower's log took, or the current one if that is longer.
+        /// How long the last write to the follower's log took, or the age of the write in progress
+        /// if that is longer.
         write_time: Duration,
-        /// The last entry of a read replica.
+        /// Set only by a read replica, and identifies its last entry. The leader uses it to verify
+        /// that the replica's log has not diverged from its own.
         history: Option<HistoryMark>,
-        /// Set if the follower's state is damaged, and it asks for a snapshot that reaches this
-        /// index.
+        /// Set if the follower's state is damaged. The follower asks for a snapshot that covers at
+        /// least this index.
         needs_snapshot: Option<Index>,
     },
-    /// Tests the path of the appends: it is queued behind them, and its response behind whatever the
-    /// follower sends to the leader.
+    /// Measures the delay of the connection that carries appends. A ping queues behind the appends,
+    /// and its response queues behind whatever the follower sends to the leader.
     Ping {
-        /// Counts the pings to this follower in this term.
+        /// The ping's sequence number. The leader numbers its pings per follower and term.
         number: u64,
-        /// The last entry that was sent to the follower.
+        /// The last entry that was sent to the follower. The follower responds to the ping only if
+        /// it has received that entry, or if it is dropping appends because of its own backlog.
         sent: Index,
         /// Whether the transport must make the message larger than one packet.
         is_padded: bool,
     },
-    /// The follower has received a ping, and the entries before it. They may not be synced yet.
+    /// The response to a ping. The follower has received the entries that were sent before the
+    /// ping, unless it is dropping appends because of its own backlog. The entries may not be
+    /// synced yet.
     Pong {
         /// The number of the ping.
         number: u64,
-        /// As in the ping.
+        /// Whether the transport must pad the response to more than one packet. Copied from the
+        /// ping, so that the link is tested with a large message in both directions.
         is_padded: bool,
     },
     /// Asks whether the receiver would vote for the sender (thesis, section 9.6).
@@ -149,7 +160,7 @@ pub enum Body {
     },
     /// The response to a pre-vote.
     PreVoteReply {
-        /// The term in the pre-vote.
+        /// The term of the planned election, copied from the request.
         next: Term,
         /// Whether the sender would grant the vote.
         granted: bool,
@@ -172,7 +183,9 @@ pub enum Body {
     /// Asks the receiver to campaign immediately, to complete a leadership transfer (thesis,
     /// section 3.10).
     TimeoutNow {
-        /// The automatic transfers up to this one, which delay the next. None if it was requested.
+        /// The counts of recent automatic transfers, including this transfer. The higher the
+        /// counts, the longer the next leader waits before it starts a transfer itself. All counts
+        /// are zero if an operator requested this transfer.
         recent: RecentTransfers,
     },
     /// Asks the leader at which index a batch of reads may be served.
@@ -199,8 +212,10 @@ pub enum Body {
 }
 
 impl Body {
-    /// Whether the message is a request. A request from an old term gets a response. A response
-    /// from an old term does not, or two nodes would respond to each other forever.
+    /// Whether the message is a request rather than a response.
+    ///
+    /// A node answers a request from an old term, so that the sender learns the new term. It never
+    /// answers a response, or two nodes could answer each other forever.
     pub fn is_request(&self) -> bool {
         match self {
             Body::Append { .. }
@@ -222,8 +237,8 @@ impl Body {
         }
     }
 
-    /// Whether the transport must not queue the message behind appends. True for everything except
-    /// appends, pings and their responses.
+    /// Whether the message must bypass queued appends in the transport. All messages are urgent
+    /// except appends, pings, and the responses to those two.
     pub fn is_urgent(&self) -> bool {
         !matches!(
             self,

@@ -11,8 +11,8 @@ use crate::timers::Jitter;
 use crate::types::{Index, Time, WriteSeq};
 
 impl Raft {
-    /// Resets all times to 0, including the current time. Renumbers the writes so that 1 is the
-    /// first one not yet persisted, and restarts the election jitter.
+    /// Resets all times to 0, including the current time, and resets the jitter of the election
+    /// timeout. Also renumbers the writes, so that the oldest write in flight has number 1.
     ///
     /// All timers are then due at the next [`Event::Wakeup`](crate::Event::Wakeup). Terms, votes,
     /// logs and roles do not change. A leader forgets its measurements, so it starts no transfer by
@@ -70,7 +70,8 @@ fn reset_times(peer: &mut Progress) {
         *at = Time(0);
     }
 
-    // A removed peer gets a new deadline. With 0 the next heartbeat would end its removal.
+    // Give a removed peer a new deadline. With a deadline of 0, the next wake-up would drop the
+    // peer before it has learned of its removal.
     if let Some(removal) = peer.removal.take() {
         peer.begin_removal(removal.index, Time(0));
         if let Some(new) = &mut peer.removal {
@@ -80,7 +81,7 @@ fn reset_times(peer: &mut Progress) {
 }
 
 impl WriteSeq {
-    /// The number of this write after a renumbering, in which all writes up to `base` get number 0.
+    /// This sequence number minus `base`, or 0 if it is not above `base`.
     pub(crate) fn relative_to(self, base: WriteSeq) -> WriteSeq {
         WriteSeq(self.0.saturating_sub(base.0))
     }

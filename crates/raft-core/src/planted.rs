@@ -24,7 +24,7 @@ pub enum Bug {
     ChangesBeforeOwnTerm,
     /// Elections use the applied membership, not the last one in the log (etcd#12133, raft-rs#226).
     ElectsByApplied,
-    /// Only the leader that began a joint phase ends it (etcd#12136).
+    /// A joint phase can be ended only by the leader that began it (etcd#12136).
     OnlyBeginnerLeavesJoint,
     /// A joint phase is left before it is committed (camunda#62842).
     LeavesUncommittedJoint,
@@ -55,72 +55,82 @@ pub enum Bug {
     /// A follower commits up to the leader's commit index even if its log is not verified up to
     /// there (scylla#9965, scylla#10578).
     CommitsUnverified,
-    /// An append ends the log: entries after it are removed, even if they match (redpanda#17895).
+    /// An append truncates the log after its last entry, even if the later entries match the
+    /// leader's (redpanda#17895).
     AppendEndsLog,
-    /// An append after an entry that was compacted away is rejected as a conflict (openraft#511).
+    /// An append is rejected as a conflict if the follower has already purged the preceding entry
+    /// (openraft#511).
     CompactedIsConflict,
-    /// An acknowledgement counts for all that was sent, not only for its append (CCF#6016).
+    /// An acknowledgement counts for all entries that were sent, not only for the append that it
+    /// responds to (CCF#6016).
     AcknowledgesAllSent,
-    /// An acknowledgement of an earlier term counts (openraft cecb5de8, fbbf37b1).
+    /// A leader accepts an acknowledgement that was sent in an earlier term (openraft cecb5de8,
+    /// fbbf37b1).
     OldAcknowledgement,
-    /// The completion of a write counts for the entries that replaced its own (etcd-io/raft
-    /// `newStorageAppendRespMsg`, openraft#1964).
+    /// Entries are replaced while their write is in flight. When that write completes, the
+    /// replacements are wrongly marked as durable (etcd-io/raft `newStorageAppendRespMsg`,
+    /// openraft#1964).
     UnclippedWrites,
     /// Half of an even number of voters is enough to commit, and in a joint phase only the new
     /// voters count (openraft#1802).
     HalfIsQuorum,
-    /// A voter without peers counts what is not on its disk (etcd#14370).
+    /// A sole voter commits entries that are not on its disk yet (etcd#14370).
     SoleVoterCountsUnsynced,
-    /// A snapshot is installed although the log holds its last entry and more (camunda#6092,
-    /// hashicorp/raft#704).
+    /// A snapshot is installed although the log already reaches beyond the snapshot, so newer
+    /// entries are deleted (camunda#6092, hashicorp/raft#704).
     SnapshotOverNewer,
-    /// The acknowledgement of any snapshot in the term counts for the current transfer
-    /// (etcd#18055).
+    /// The acknowledgement of an earlier snapshot in the same term is mistaken for that of the
+    /// current snapshot (etcd#18055).
     SnapshotAckByTermAlone,
-    /// A peer about which nothing is known gets no snapshot (openraft#1828).
+    /// The leader sends no snapshot to a peer whose progress is still unknown (openraft#1828).
     NoSnapshotForUnknown,
     /// Entries that are replaced in the log stay in the cache (cockroach#63302).
     CacheNotCut,
-    /// A leader without a vote in the committed membership does not step down (etcd#11038).
+    /// A leader does not step down after a committed membership change has taken its vote away
+    /// (etcd#11038).
     RemovedLeaderStays,
     /// Nodes campaign without a pre-vote, and do not reject votes because of a healthy leader.
     IgnoresHealthyLeader,
-    /// Entries of earlier terms are committed by counting (Raft paper, figure 8;
-    /// async-raft#108, PySyncObj#169).
+    /// A leader commits an entry of an earlier term as soon as a majority has it (Raft paper,
+    /// figure 8; async-raft#108, PySyncObj#169).
     CommitsOlderTerms,
     /// One follower is enough to confirm the leadership for reads.
     OneConfirmsReads,
     /// The durable index is not lowered when entries are replaced.
     DurableStaysHigh,
-    /// Several voters change in one step.
+    /// Several voters are changed at once, without a joint phase.
     NoJointPhase,
-    /// An acknowledgement without new entries does not wait for the writes before it.
+    /// If an append has no new entries, the follower acknowledges it without waiting for earlier
+    /// writes to be synced.
     EarlyAcknowledgement,
     /// Committed entries are applied before they are on this node's disk (etcd-io/raft,
     /// asynchronous storage writes).
     AppliesBeforeDurable,
-    /// Entries from disk are sent to any peer, without a check whether they were replaced.
+    /// Entries fetched from disk are sent to the first peer that waits for a fetch, without
+    /// checking whether they were replaced in the meantime.
     FetchUnchecked,
     /// A read joins the heartbeat round that is already in flight (thesis, 6.4).
     ReadJoinsRound,
     /// The log after a snapshot is purged while a member installs it (openraft#1706, consul#9609).
     KeepsNothingForSnapshots,
-    /// A follower's request for a read index also counts as its response to the next round, which
-    /// other reads need.
+    /// The leader mistakes a follower's ReadIndex request for a response to the next heartbeat
+    /// round, and uses it to confirm other reads.
     ReadRequestConfirmsRound,
-    /// Votes and acknowledgements are sent before the writes that they promise are durable.
+    /// Votes and acknowledgements are sent before the vote or the entries are durable.
     RespondsBeforeSync,
     /// A voter does not compare the candidate's log with its own (Raft paper, section 5.4.1).
     VotesForAnyLog,
-    /// A follower goes on although a heartbeat commits entries that it has lost.
+    /// A follower keeps running although a heartbeat shows that it has lost acknowledged entries.
     IgnoresRollback,
-    /// A leader takes a read replica's entries for its own wherever index and term agree.
+    /// A leader trusts a read replica's log if indexes and terms match, and does not check whether
+    /// the log has diverged.
     IgnoresReplicaHistory,
     /// A snapshot that repairs a damaged state also resets the log.
     RepairResetsLog,
-    /// The election timer runs while votes are being synced, and never grows.
+    /// The election timeout makes no allowance for the time to sync votes, and does not grow after
+    /// failed elections.
     ElectionIgnoresSyncs,
-    /// A leader stays for as long as its heartbeats arrive, even if its entries do not.
+    /// A leader keeps leading as long as its heartbeats arrive, even if its entries do not.
     LeaderIgnoresLinks,
 }
 
@@ -223,7 +233,7 @@ impl Bug {
         }
     }
 
-    /// Its row in the table in docs/known-failures.md.
+    /// The bug's row in the table in docs/known-failures.md.
     pub fn row(self) -> u8 {
         match self {
             Bug::ChangesBeforeOwnTerm => 1,
@@ -301,19 +311,19 @@ pub(crate) fn remember_leader(node: NodeId, term: Option<Term>) {
     LEADER_TERMS.with_borrow_mut(|terms| terms.insert(node, term));
 }
 
-/// For [`Bug::OldAcknowledgement`].
+/// A helper for [`Bug::OldAcknowledgement`].
 pub(crate) fn is_acknowledgement(body: &Body) -> bool {
     matches!(body, Body::AppendAccepted { .. })
 }
 
-/// [`Bug::NoJointPhase`].
+/// Implements [`Bug::NoJointPhase`].
 pub(crate) fn skip_joint_phase(joint: &Membership) -> Result<Membership, Rejection> {
     joint.changed(&Change::LeaveJoint).map_err(Rejection::InvalidChange)
 }
 
 /// Bugs in elections and membership changes.
 impl Raft {
-    /// [`Bug::StepDownForgetsVote`].
+    /// Implements [`Bug::StepDownForgetsVote`].
     pub(crate) fn forget_vote(&mut self, fx: &mut Effects) {
         self.hard_state.vote = None;
         fx.push(Effect::Persist(self.log.write_hard_state(self.now, self.hard_state)));
@@ -327,7 +337,7 @@ impl Raft {
         }
     }
 
-    /// [`Bug::CandidateBeforeDurable`].
+    /// Implements [`Bug::CandidateBeforeDurable`].
     pub(crate) fn campaign_before_durable(&mut self, request: Body, fx: &mut Effects) {
         self.send_to_voters(request, Raft::send, fx);
         self.count_own_vote(fx);
@@ -344,7 +354,7 @@ impl Raft {
             .with_borrow(|terms| terms.get(&self.config.id) == Some(&Some(self.hard_state.term)))
     }
 
-    /// For [`Bug::ElectsByApplied`].
+    /// The membership at the applied index. [`Bug::ElectsByApplied`] uses it for elections.
     pub(crate) fn applied_membership(&self) -> &Membership {
         let summary = self.log.summary();
         summary.membership_at(self.apply.applied().max(summary.base().index))
@@ -369,17 +379,19 @@ impl Raft {
         indexes.get(middle).copied().unwrap_or(Index::ZERO)
     }
 
-    /// [`Bug::SoleVoterCountsUnsynced`]: the leader's own match index.
+    /// Implements [`Bug::SoleVoterCountsUnsynced`]: returns the leader's own match index, which
+    /// wrongly includes unsynced entries if the leader has no peers.
     pub(crate) fn unsynced_if_alone(&self, leader: &Leader) -> Index {
         if leader.peers.is_empty() { self.log.last_index() } else { self.log.writes().durable() }
     }
 
-    /// For [`Bug::AcknowledgesAllSent`].
+    /// The last index that was sent to a peer. [`Bug::AcknowledgesAllSent`] treats it as
+    /// acknowledged.
     pub(crate) fn last_sent_to(&mut self, id: NodeId) -> Index {
         self.peer(id).map_or(Index::ZERO, |(_, peer)| peer.next.prev())
     }
 
-    /// [`Bug::CompactedIsConflict`].
+    /// Implements [`Bug::CompactedIsConflict`].
     pub(crate) fn agrees_unless_compacted(&self, prev: LogId) -> bool {
         let summary = self.log.summary();
         prev == LogId::ZERO || (prev.index > summary.base().index && summary.holds(prev))
@@ -407,19 +419,21 @@ impl Raft {
     }
 
     /// Whether the entry `next` is fetched from disk even if it is cached. [`Bug::FetchUnchecked`]
-    /// needs this, or no fetched entry would ever be replaced.
+    /// shows only if an entry is replaced while it is being fetched. Entries that can still be
+    /// replaced are normally cached, so their fetch has to be forced.
     pub(crate) fn fetches_durable(&self, next: Index) -> bool {
         let is_on = FETCHES_DURABLE.get() || crate::is_planted(Bug::FetchUnchecked.name());
         is_on && next <= self.log.writes().durable()
     }
 
-    /// For [`Raft::fetches_durable`]: the last durable index up to `last`.
+    /// Caps `last` at the durable index, so that a fetch forced by [`Raft::fetches_durable`] reads
+    /// only entries that are on disk.
     pub(crate) fn durable_up_to(&self, last: Index) -> Index {
         last.min(self.log.writes().durable())
     }
 
-    /// [`Bug::FetchUnchecked`]: directs fetched entries to the first peer with any fetch, even if
-    /// it needs other entries. Returns the id of that peer's fetch.
+    /// Implements [`Bug::FetchUnchecked`]: gives the fetched entries to the first peer that waits
+    /// for a fetch, even if that peer needs other entries. Returns the id of that peer's fetch.
     pub(crate) fn misdirect(&mut self, id: u64, entries: &Option<Vec<Entry>>) -> u64 {
         let Role::Leader(leader) = &mut self.role else { return id };
         let Some(peer) = leader.peers.values_mut().find(|peer| peer.fetch.is_some()) else {
@@ -437,7 +451,8 @@ impl Raft {
         fetch.id
     }
 
-    /// [`Bug::RepairResetsLog`]: installs the snapshot like any other.
+    /// Implements [`Bug::RepairResetsLog`]: resets the log when it installs a snapshot for a
+    /// repair.
     pub(crate) fn repair_with_reset(
         &mut self,
         from: NodeId,
@@ -477,12 +492,12 @@ impl Raft {
         self.now < self.quorum_deadline(leader) && self.has_committed_in_term()
     }
 
-    /// [`Bug::ReadsByLease`].
+    /// Implements [`Bug::ReadsByLease`].
     pub(crate) fn read_by_lease(&self, ticket: Ticket, fx: &mut Effects) {
         fx.push(Effect::Respond { ticket, reply: Reply::ReadAt(self.commit) });
     }
 
-    /// [`Bug::ReadRequestConfirmsRound`].
+    /// Implements [`Bug::ReadRequestConfirmsRound`].
     pub(crate) fn confirm_next_round(&mut self, from: NodeId) {
         if let Role::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&from)
@@ -493,14 +508,15 @@ impl Raft {
 }
 
 impl Leader {
-    /// For [`Bug::OneConfirmsReads`].
+    /// Whether any peer has confirmed this round. [`Bug::OneConfirmsReads`] treats that as a
+    /// quorum.
     pub(crate) fn has_any_confirmed(&self, round: Round) -> bool {
         self.peers.values().any(|peer| peer.confirmed >= round)
     }
 }
 
 impl ReadRounds {
-    /// [`Bug::ReadJoinsRound`].
+    /// Implements [`Bug::ReadJoinsRound`].
     pub(crate) fn join_round_in_flight(&mut self) {
         if !self.in_flight.is_empty() {
             self.in_flight.append(&mut self.waiting);
@@ -509,8 +525,9 @@ impl ReadRounds {
 }
 
 impl Progress {
-    /// [`Bug::SnapshotAckByTermAlone`]: whether a snapshot acknowledgement is current, and the
-    /// match index that it proves.
+    /// Implements [`Bug::SnapshotAckByTermAlone`]: treats any snapshot acknowledgement as belonging
+    /// to the transfer in progress. Returns whether there is such a transfer, and the peer's
+    /// supposed match index.
     pub(crate) fn accept_any_ack(&self, matched: Index) -> (bool, Index) {
         match self.mode {
             SendMode::Snapshot { index, .. } => (true, matched.max(index)),
@@ -520,14 +537,16 @@ impl Progress {
 }
 
 impl Log {
-    /// [`Bug::KeepsMembershipOverSnapshot`].
+    /// Implements [`Bug::KeepsMembershipOverSnapshot`].
     pub(crate) fn with_current_membership(&self, meta: SnapshotMeta) -> SnapshotMeta {
         SnapshotMeta { membership: self.summary().membership().clone(), ..meta }
     }
 }
 
 impl LogSummary {
-    /// [`Bug::KeepsReplacedMembership`]: the membership changes only if the entries contain one.
+    /// Implements [`Bug::KeepsReplacedMembership`]: appends the entries, but keeps the current
+    /// membership even if they overwrite its entry. Only a membership among the new entries
+    /// replaces it.
     pub(crate) fn append_keeping_membership(&mut self, entries: &[Entry]) -> Result<(), BrokenLog> {
         let before = self.membership().clone();
         entries.iter().try_for_each(|entry| self.append(entry))?;
@@ -541,7 +560,7 @@ impl LogSummary {
 }
 
 impl Cache {
-    /// [`Bug::CacheNotCut`].
+    /// Implements [`Bug::CacheNotCut`].
     pub(crate) fn append_without_truncating(&mut self, entries: &[Entry]) {
         for entry in entries {
             if self.next() == entry.index {

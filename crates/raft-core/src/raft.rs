@@ -1,7 +1,7 @@
 //! The entry point: dispatches each event, then makes whatever progress the event allows, such as
 //! committing, sending and applying entries.
 //!
-//! Also home to the outbox, which holds messages until a write is durable.
+//! This module also has the outbox, which holds messages until a write is durable.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -21,7 +21,7 @@ use crate::snapshot::SnapshotSchedule;
 use crate::timers::{ElectionTimer, Jitter};
 use crate::types::{HardState, Incarnation, Index, NodeId, Term, Ticket, Time, WriteSeq};
 
-/// The protocol state of one node. It is a value: it can be cloned, compared and hashed.
+/// The protocol state of one node. It is plain data, so it can be cloned, compared and hashed.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Raft {
     pub(crate) config: Config,
@@ -40,7 +40,7 @@ pub struct Raft {
     pub(crate) transfer_backoff: TransferBackoff,
     /// The last id assigned to a fetch, a snapshot transfer or a batch of reads.
     pub(crate) counter: u64,
-    /// [`Effect::Stop`] was emitted.
+    /// Whether [`Effect::Stop`] was emitted because this node was removed.
     pub(crate) stopping: bool,
 }
 
@@ -104,12 +104,14 @@ impl Raft {
         })
     }
 
-    /// Like [`Raft::restore`], for a node whose state is lost. It starts as after
-    /// [`Event::StateFailed`], and [`PersistentState::applied`] is ignored.
+    /// Like [`Raft::restore`], for a node whose state machine has lost its data.
+    ///
+    /// The node starts as if [`Event::StateFailed`] had been reported, and
+    /// [`PersistentState::applied`] is ignored.
     ///
     /// # Errors
     ///
-    /// Those of [`Raft::restore`].
+    /// The same as for [`Raft::restore`].
     pub fn restore_without_state(
         config: Config,
         saved: PersistentState,
@@ -210,9 +212,10 @@ impl Raft {
             self.report_if_deposed(from, fx);
             self.follow_term(term, fx);
 
-            // The sender may be a candidate that the followers reject because they hear from this
-            // leader. Then nobody leads until this node campaigns again. If there is a new leader,
-            // its first message resets the timer, and its followers reject the pre-vote.
+            // The higher term may come from a candidate that cannot win, because the followers
+            // still hear from this node and reject it. The cluster would then have no leader, so
+            // start a pre-vote soon. If there is a new leader after all, the pre-vote is harmless:
+            // that leader's followers reject it.
             if is_deposed {
                 self.pre_campaign_soon();
             }
@@ -275,7 +278,7 @@ impl Raft {
         }
     }
 
-    /// All writes up to `seq` are durable.
+    /// Handles the report that all writes up to `seq` are durable.
     fn on_persisted(&mut self, seq: WriteSeq, fx: &mut Effects) {
         if self.log.persisted(self.now, seq) {
             self.send_held(fx);
@@ -400,7 +403,8 @@ struct VisibleState {
     membership_version: u64,
 }
 
-/// Whether this node adopts a message's higher term before handling the message. It does not for:
+/// Whether this node adopts a message's higher term before handling the message. It adopts the term
+/// of all messages except these:
 ///
 /// - A pre-vote, which promises nothing.
 /// - A vote request. A node with a healthy leader rejects it without adopting the term, and other
@@ -416,8 +420,9 @@ fn adopts_term(body: &Body) -> bool {
     )
 }
 
-/// Whether the message proves that the sender follows this term's leader. A vote request does not:
-/// if it counted, a leader without any followers would never step down.
+/// Whether the message proves that the sender follows this term's leader, and so counts for
+/// check-quorum. Vote requests do not count. Otherwise a leader whose followers are all campaigning
+/// would never step down.
 fn proves_contact(body: &Body) -> bool {
     matches!(
         body,
@@ -428,15 +433,15 @@ fn proves_contact(body: &Body) -> bool {
     )
 }
 
-/// Messages that claim something which is not durable yet. Each waits for the last write issued
-/// before it.
+/// Messages that must wait for an fsync, such as votes and acknowledgements. Each message is sent
+/// once all writes that were issued before it are durable.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Outbox {
     held: VecDeque<(WriteSeq, Message)>,
 }
 
 impl Outbox {
-    /// Drops all messages, which belong to an old term.
+    /// Drops all held messages. Called when the term changes, which makes them obsolete.
     pub(crate) fn clear(&mut self) {
         self.held.clear();
     }
@@ -449,7 +454,8 @@ impl Outbox {
 }
 
 impl Raft {
-    /// Sends a message immediately. The message must make no claim about this node's disk.
+    /// Sends a message immediately. If the message tells the receiver that something is on this
+    /// node's disk, use `send_durable` instead.
     pub(crate) fn send(&mut self, to: NodeId, body: Body, fx: &mut Effects) {
         fx.push(Effect::Send(self.message(to, body)));
     }

@@ -1,14 +1,14 @@
 //! A small, fast, seeded random number generator that gives the same sequence on every machine.
 //!
 //! A seed defines a root stream, from which each component forks an independent stream by name.
-//! Drawing more numbers from one stream does not affect the others, so a change to the simulator
-//! perturbs little of a seed's history.
+//! Drawing more numbers from one stream does not affect the other streams. A change to one part of
+//! the simulator therefore leaves the random choices of the other parts intact.
 
 /// A stream of random numbers: xoshiro256** (Blackman and Vigna, 2018), seeded through SplitMix64
 /// (Steele, Lea and Flood, 2014).
 ///
-/// Tests and the simulator draw from it, and stores derive identifiers from a seed with it. It is
-/// not suitable for secrets.
+/// Tests and the simulator use this generator, and the stores use it to derive identifiers from a
+/// seed. It is not suitable for secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Random {
     /// The stream's seed. Forks depend on the seed, not on the current state.
@@ -25,7 +25,7 @@ impl Random {
     }
 
     /// Forks an independent stream. The fork depends only on the seed and `name`, not on the
-    /// numbers drawn so far, so changing a name changes the history of every seed.
+    /// numbers drawn so far. Renaming a fork changes the numbers that it yields for every seed.
     pub fn fork(&self, name: &str) -> Random {
         let hash = name.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)

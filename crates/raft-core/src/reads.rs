@@ -1,27 +1,31 @@
 //! Linearizable reads with ReadIndex (thesis, section 6.4; docs/rules.md, rule 5).
 //!
-//! The leader confirms its leadership with a heartbeat round. A read may then be served once the
-//! commit index at the time of its arrival is applied. A follower asks its leader for that index.
+//! When a read arrives, the leader notes its commit index, the *read index*. It then confirms its
+//! leadership with a heartbeat round. The read may be served once the state machine has applied the
+//! read index. A follower asks its leader for the read index.
 //!
 //! ```text
 //!   reads arrive     a  b        c d e            f
 //!   rounds           ├─ r7: a ──────────┤├─ r8: b c d e ──────┤├─ r9: f …
 //! ```
 //!
-//! A read can only join a round that has not been sent yet: a follower may have acknowledged an
-//! earlier round before another leader committed a newer write. One round is in flight at a time,
-//! and reads that arrive in the meantime share the next one.
+//! A read can only join a round that has not been sent yet. A round that was sent earlier proves
+//! nothing for the read: after the followers acknowledged it, a new leader may have been elected
+//! and committed a write. One round is in flight at a time, and reads that arrive in the meantime
+//! share the next round.
 //!
 //! Three things keep the rounds few and small:
 //!
-//! - A round goes only to the voters that confirmed the previous one. If they do not respond soon,
-//!   it goes to all voters, as does the first round after each periodic heartbeat.
-//! - A round for several reads is followed by a short batching delay, so that the next one serves
-//!   more reads. It ends once as many reads wait as before, so a few clients rarely wait for it, and
-//!   a single client never does.
-//! - A follower that asks for a read index evidently follows this leader. If the two form a
-//!   majority, as in a three-node cluster, that request needs no round. In larger clusters it waits
-//!   for a round like any other read, and does not count as a response to that round.
+//! - A round goes only to the voters that confirmed the previous round. If they do not respond
+//!   soon, it goes to all voters. The first round after each periodic heartbeat also goes to all
+//!   voters.
+//! - A round that served several reads is followed by a short batching delay, so that the next
+//!   round serves more reads. The delay ends early once as many reads are waiting as were
+//!   outstanding before. With few clients it is therefore rarely noticeable, and with a single
+//!   client there is no delay.
+//! - A follower's request for a read index proves that it follows this leader. If the two form a
+//!   majority, as in a three-node cluster, that request needs no round. In larger clusters the
+//!   request waits for a round like any other read, and does not count as a response to that round.
 
 use std::time::Duration;
 
@@ -31,7 +35,8 @@ use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{Index, LogId, NodeId, RequestId, Ticket, Time};
 
-/// A round goes to all voters if it is not confirmed within a heartbeat interval divided by this.
+/// The timeout of a heartbeat round for reads is the heartbeat interval divided by this number, 5
+/// ms by default. A round first goes only to a quorum. After the timeout, it is sent to all voters.
 const ROUND_TIMEOUT_DIVISOR: u32 = 20;
 
 /// The batching delay after a round grows by this much for each read served, up to a limit.
@@ -40,17 +45,20 @@ const MAX_BATCHING_DELAY: Duration = Duration::from_millis(2);
 
 /// The wait for more reads between two rounds.
 ///
-/// Clients that get a response often send their next read at once. Without a delay, they would
-/// spread over many small rounds, and each round costs more than a dozen reads.
+/// Clients often send their next read as soon as they get a response. Without a delay, those reads
+/// would be spread over many small heartbeat rounds. That is wasteful, because one round costs as
+/// much as serving more than a dozen reads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct BatchingDelay {
     until: Time,
-    /// The delay ends early once this many reads wait, since no further client may be sending any.
+    /// The delay ends early once this many reads are waiting. By then, every client that was active
+    /// has sent its next read, so more reads are unlikely to arrive.
     expected: usize,
 }
 
 impl BatchingDelay {
-    /// The delay after serving `served` reads together, while `waiting` others have arrived.
+    /// Starts the delay after a heartbeat round. The round has confirmed `served` reads, and
+    /// `waiting` further reads arrived while it was in flight.
     fn new(now: Time, served: usize, waiting: usize) -> BatchingDelay {
         let delay = match u32::try_from(served) {
             Ok(0 | 1) => Duration::ZERO,
@@ -60,7 +68,7 @@ impl BatchingDelay {
         BatchingDelay { until: now.after(delay), expected: served + waiting }
     }
 
-    /// When the next round may begin, if this many reads wait for it.
+    /// When the next round may begin, given the number of reads that are `waiting` for it.
     fn end(&self, waiting: usize) -> Time {
         if waiting >= self.expected { Time(0) } else { self.until }
     }
@@ -96,7 +104,8 @@ pub(crate) struct ReadRounds {
     pub(crate) waiting: Vec<PendingRead>,
     /// The voters that confirmed the previous round. The next round goes only to them.
     quorum: Vec<NodeId>,
-    /// When the in-flight round goes to all voters, unless it is confirmed first.
+    /// The deadline of the in-flight round. If the round is not confirmed by then, it is sent to
+    /// all voters.
     retry_at: Time,
     delay: BatchingDelay,
 }
@@ -121,7 +130,8 @@ impl ReadRounds {
         }
     }
 
-    /// Sends the next round to all voters, to find out which voters are the fastest now.
+    /// Forgets which voters confirmed the previous round. The next round then goes to all voters,
+    /// which shows which of them respond fastest.
     pub(crate) fn forget_quorum(&mut self) {
         self.quorum.clear();
     }
@@ -149,13 +159,14 @@ impl Raft {
 
     /// Handles a follower's ReadIndex request for a batch of reads.
     ///
-    /// The follower sent the request after the reads had arrived, and had not voted in a later term
-    /// by then. If the follower and this leader are a majority, no other leader existed at that
-    /// time.
+    /// If the follower and this leader form a majority, no heartbeat round is needed. The request
+    /// shows that the follower was still in this term after the reads had arrived. No other leader
+    /// can have been elected by then, since that would have needed the vote of one of these two
+    /// nodes.
     pub(crate) fn on_read_index(&mut self, from: NodeId, id: RequestId, fx: &mut Effects) {
         planted!(ReadRequestConfirmsRound, self.confirm_next_round(from));
-        // An index means nothing to a node with another history. A replica that is not checked yet
-        // repeats its request.
+        // A read index is meaningless to a read replica with a different history. If the replica's
+        // history is merely not verified yet, the replica will repeat its request.
         if self.doubts_history_of(from) {
             self.ignore(from, IgnoreReason::WrongRole, fx);
             return;
@@ -184,8 +195,9 @@ impl Raft {
         leader.reads.waiting.push(read);
     }
 
-    /// Raises the index of waiting reads to the first entry of this term, which is now committed.
-    /// It covers all earlier terms.
+    /// Raises the read index of each waiting read to at least this leader's first entry. Called
+    /// once that entry is committed. Until then, the leader's commit index may have lagged behind
+    /// what earlier leaders had committed.
     pub(crate) fn raise_read_indexes(&mut self) {
         let Role::Leader(leader) = &mut self.role else { return };
         let term_start = leader.term_start;
@@ -232,7 +244,8 @@ impl Raft {
         voters.into_iter().for_each(|id| self.send_heartbeat(id, fx));
     }
 
-    /// The leader's next deadline for reads.
+    /// When the leader must wake up to resend the heartbeat round in flight, or to begin the next
+    /// round for the waiting reads.
     pub(crate) fn reads_wakeup(&self, reads: &ReadRounds) -> Time {
         if !reads.in_flight.is_empty() {
             reads.retry_at
@@ -256,9 +269,9 @@ impl Raft {
     /// Completes the reads of the in-flight round once a majority of each voter set has confirmed
     /// it.
     ///
-    /// A membership change can also complete a round, if the voters that have not responded lose
-    /// their vote. That is safe: the current voters overlap with every quorum that could have
-    /// elected another leader, including those of the previous membership.
+    /// A membership change can also complete a round, by removing voters that have not responded.
+    /// That is safe, because a quorum of the new voters overlaps with every quorum that could have
+    /// elected another leader, even under the previous membership.
     pub(crate) fn confirm_reads(&mut self, fx: &mut Effects) {
         let own = self.config.id;
         let Role::Leader(leader) = &mut self.role else { return };
@@ -379,9 +392,9 @@ impl Raft {
         self.send(leader, Body::ReadIndex { id }, fx);
     }
 
-    /// Called on each heartbeat. Resends the ReadIndex request if there was no response within a
-    /// heartbeat interval. A response to either request is valid, since both were sent after the
-    /// reads arrived.
+    /// Resends the ReadIndex request if the leader has not responded within a heartbeat interval.
+    /// Called on each heartbeat. A late response to the original request is still valid, since that
+    /// request too was sent after the reads arrived.
     pub(crate) fn resend_read(&mut self, fx: &mut Effects) {
         let now = self.now;
         let retry_interval = self.config.heartbeat_interval;
@@ -411,7 +424,8 @@ impl Raft {
             return;
         };
 
-        // A read index is that of a committed entry of the leader's own term.
+        // A read index always refers to a committed entry of the leader's own term, so it can
+        // reveal that this node has committed a different entry there.
         let term = self.hard_state.term;
         if index.is_some_and(|index| self.has_committed_other_than(LogId { term, index })) {
             for ticket in batch.tickets {

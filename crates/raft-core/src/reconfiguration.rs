@@ -26,10 +26,12 @@ impl Raft {
         }
     }
 
-    /// The membership after a change, if the change is allowed now. Only one change may be in
-    /// progress, and the leader must have committed an entry of its own term. Otherwise two leaders
-    /// could each add a voter to a different uncommitted membership, and the results could have
-    /// disjoint majorities (raft-dev mailing list, 2015).
+    /// Returns the membership that results from `change`, or a rejection if the change is not
+    /// allowed now.
+    ///
+    /// Only one change may be in progress, and the leader must have committed an entry of its own
+    /// term. Otherwise two leaders could each add a voter to a different uncommitted membership,
+    /// and the results could have disjoint majorities (raft-dev mailing list, 2015).
     fn next_membership(&self, change: &Change) -> Result<Membership, Rejection> {
         if !matches!(self.role, Role::Leader(_)) {
             return Err(Rejection::NotLeader);
@@ -56,8 +58,8 @@ impl Raft {
         Ok(next)
     }
 
-    /// Ends a committed joint phase, even if an earlier leader began it, since that leader may be
-    /// down.
+    /// Ends the joint phase once the joint membership is committed. Any leader does this, because
+    /// the leader that began the joint phase may be down.
     fn leave_joint(&mut self, fx: &mut Effects) {
         let membership = self.log.summary().membership();
         planted!(OnlyBeginnerLeavesJoint if !self.has_appended_membership(), return);

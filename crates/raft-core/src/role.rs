@@ -10,9 +10,9 @@
 //!      └───── leader heard, rejected, higher term ───────┴── no quorum ─┘
 //! ```
 //!
-//! A learner is a follower without a vote in the current membership; this is derived, not stored.
-//! The membership in a node's log may be stale, so a node responds to vote requests in every role,
-//! but it campaigns only if it has a vote (docs/rules.md, rule 8).
+//! Learner is not a separate role here: a learner is a follower that has no vote in the current
+//! membership. A node campaigns only if it has a vote. But even a learner responds to vote
+//! requests, because it may have been promoted without knowing it yet (docs/rules.md, rule 8).
 
 use std::collections::BTreeMap;
 
@@ -41,24 +41,25 @@ pub(crate) struct Campaign {
     pub(crate) hard_state_write: WriteSeq,
 }
 
-/// A follower's state. It is dropped when the term ends. The vote is not part of it, since the vote
-/// is durable.
+/// A follower's volatile state, which is dropped when the term ends. The vote is kept in the hard
+/// state instead.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Follower {
     /// The leader of this term and the incarnation of its process, if known.
     pub(crate) leader: Option<(NodeId, Incarnation)>,
     /// When the last message from the leader arrived.
     pub(crate) contact: Time,
-    /// The log agrees with this leader's log up to here. Committed entries are in the log of every
-    /// later leader (Leader Completeness, Raft paper, section 5.4).
+    /// The index up to which this node's log is known to match the leader's. It starts at the
+    /// commit index, since every later leader has all committed entries (Leader Completeness, Raft
+    /// paper, section 5.4).
     pub(crate) verified: Index,
     /// Reads waiting for a read index from the leader.
     pub(crate) reads: FollowerReads,
 }
 
 impl Raft {
-    /// Becomes a follower in `term`. A higher term is written without a vote. Within the same term
-    /// the vote is kept, or the node could vote twice.
+    /// Becomes a follower in `term`. If the term is new, it is persisted and the vote is cleared.
+    /// If the term is unchanged, the vote is kept, so that the node cannot vote twice.
     pub(crate) fn follow_term(&mut self, term: Term, fx: &mut Effects) {
         invariant!(term >= self.hard_state.term, "the term never decreases");
         planted!(StepDownForgetsVote if term <= self.hard_state.term, self.forget_vote(fx));
@@ -68,9 +69,11 @@ impl Raft {
         self.become_follower(None, fx);
     }
 
-    /// Ends the current role and becomes a follower of `leader`, if known. A former leader had no
-    /// election deadline and gets a new one. Other nodes keep theirs, although a candidate's may
-    /// move up if the leader's process has exited.
+    /// Ends the current role and becomes a follower of `leader`, if known.
+    ///
+    /// A leader has no election timer, so the timer is started when a leader steps down. Other
+    /// nodes keep their timer running. As an exception, a candidate retries sooner if the last
+    /// leader's process is known to have exited.
     pub(crate) fn become_follower(
         &mut self,
         leader: Option<(NodeId, Incarnation)>,
@@ -104,8 +107,8 @@ impl Raft {
         }
     }
 
-    /// Accepts `from` as the leader of this term: it sent an append, a heartbeat or a snapshot.
-    /// Returns `false` if another node leads this term.
+    /// Accepts `from` as the leader of this term, after it has sent an append, a heartbeat or a
+    /// snapshot. Returns `false` if another node leads this term.
     pub(crate) fn accept_leader(
         &mut self,
         from: NodeId,
@@ -162,10 +165,11 @@ impl Raft {
     /// Whether this node may campaign. A learner may not, but is otherwise like any follower: it
     /// receives entries, responds to vote requests and serves reads.
     ///
-    /// A node whose vote was removed may still campaign until that membership is committed (thesis,
-    /// section 4.2.2). Example: the voters are a and b. The leader a appends {b} and is cut off
-    /// before b receives it. Now b needs a's vote, but a has the longer log. So only a can be
-    /// elected. It steps down when {b} is committed.
+    /// A voter that is being removed may still campaign until its removal is committed (thesis,
+    /// section 4.2.2). For example, the voters are A and B. The leader A appends a membership that
+    /// has only B, and loses leadership before B receives that entry. B cannot be elected: it still
+    /// needs A's vote, and A has the longer log. So A must be able to campaign. It steps down once
+    /// the new membership is committed.
     pub(crate) fn can_campaign(&self) -> bool {
         let log = self.log.summary();
         let is_voter = self.electorate().is_voter(self.config.id);

@@ -9,10 +9,10 @@
 //!                                                     └▶ ApplySnapshot ─▶ Applied ─▶ Apply …
 //! ```
 //!
-//! Once the log is reset, the snapshot and the log on disk hold every entry that this node
-//! acknowledges, so it can vote and acknowledge entries before its state is replaced. A crash in
-//! between leaves a state that ends before the log begins. The caller then completes the
-//! installation before restoring the core.
+//! Once the log is reset, everything that this node acknowledges is on its disk, either in the
+//! snapshot or in the log. The node can therefore vote and acknowledge entries while its state is
+//! still being replaced. If it crashes during that time, there is a gap between its state and its
+//! log. The caller must then finish installing the snapshot before it restores the core.
 
 use crate::effect::{Effect, Effects, IgnoreReason, StopReason};
 use crate::event::Delivery;
@@ -32,20 +32,23 @@ pub(crate) struct SnapshotSchedule {
     taking: bool,
     /// How far the log could be purged if no member were catching up.
     purgeable: Index,
-    /// The first entry that a member which is catching up may need, from the leader's last
-    /// heartbeat.
+    /// The lowest index that must stay in the log for members that are catching up, according to
+    /// the leader's last heartbeat.
     pub(crate) keep_log_from: Option<Index>,
     /// Bytes passed to the state machine since the last snapshot began.
     bytes_since: u64,
-    /// Set if a snapshot is to be taken to free disk space. `Some(true)` if the node is low on disk.
+    /// `Some` if a snapshot should be taken to free disk space. The flag inside says whether the
+    /// node is low on disk.
     space_wanted: Option<bool>,
-    /// The value of `space_wanted` when the last snapshot started.
+    /// `Some` if the last snapshot was started to free disk space, in which case the purge that
+    /// follows it retains fewer entries. The flag inside says whether the node was low on disk.
     for_space: Option<bool>,
-    /// Whether a repair needs a snapshot, here or on a peer.
+    /// Whether a snapshot was requested for the repair of this node or of a peer.
     is_requested: bool,
-    /// The entries up to here are damaged, so they are not kept for peers.
+    /// The log is damaged up to this index, so these entries are not retained for peers.
     damaged_through: Index,
-    /// After a failure, the next snapshot waits until this entry is applied.
+    /// After a snapshot has failed, the next attempt waits until the entry at this index is
+    /// applied.
     not_before: Index,
     /// The number of consecutive failures to read the newest snapshot for a peer.
     unreadable: u32,
@@ -75,26 +78,29 @@ impl SnapshotSchedule {
         self.bytes_since += bytes;
     }
 
-    /// Whether a snapshot is being taken, or will be taken although none is due.
+    /// Whether a snapshot is being taken, or an extra snapshot has been requested outside the
+    /// regular schedule.
     pub(crate) fn is_pending(&self) -> bool {
         self.taking || self.space_wanted.is_some() || self.is_requested
     }
 
-    /// Requests a snapshot for a repair. The log is then purged at least through this index.
+    /// Requests a snapshot that is needed to repair this node or a peer. Once the snapshot is
+    /// taken, the log is purged at least up to `purge_through`, but never beyond the snapshot.
     pub(crate) fn request(&mut self, purge_through: Index) {
         self.is_requested = true;
         self.damaged_through = self.damaged_through.max(purge_through);
     }
 
-    /// A snapshot from the leader became the newest one.
+    /// Records that a snapshot from the leader has become the newest one.
     pub(crate) fn on_installed(&mut self, index: Index) {
         self.newest = self.newest.max(index);
         self.bytes_since = 0;
         self.unreadable = 0;
     }
 
-    /// Records whether the newest snapshot could be read for a peer. Taking a new snapshot does not
-    /// reset the count: it shares unchanged files with the old one, including any corruption.
+    /// Counts consecutive failures to read the newest snapshot while sending it to a peer. Taking a
+    /// new snapshot does not reset the count, because the new snapshot shares files with the old
+    /// snapshot, and those files may be the corrupt ones.
     pub(crate) fn on_sent(&mut self, delivery: Delivery) {
         match delivery {
             Delivery::Complete => self.unreadable = 0,
@@ -103,8 +109,8 @@ impl SnapshotSchedule {
         }
     }
 
-    /// Assumes that the newest snapshot is readable. A new leader cannot know, since a failure in
-    /// an earlier term may have been transient.
+    /// Forgets earlier failures to read the newest snapshot. A new leader calls this, since
+    /// failures in an earlier term may have been transient.
     pub(crate) fn assume_readable(&mut self) {
         self.unreadable = 0;
     }
@@ -116,9 +122,11 @@ impl SnapshotSchedule {
 }
 
 impl Raft {
-    /// Requests a snapshot once enough has been applied since the last one. A node that joined with
-    /// an empty membership takes none until it knows the members, since a node that installed such
-    /// a snapshot would know no voters.
+    /// Asks the caller to take a snapshot if enough entries or bytes were applied since the last
+    /// snapshot, or if an extra snapshot was requested.
+    ///
+    /// A node that joined with an empty membership takes no snapshot until it knows the members.
+    /// Such a snapshot would list no voters, and would be useless to a node that installs it.
     pub(crate) fn take_snapshot_if_due(&mut self, fx: &mut Effects) {
         let applied = self.apply.applied();
         if self.is_installing()
@@ -154,23 +162,27 @@ impl Raft {
         fx.push(Effect::TakeSnapshot);
     }
 
-    /// Requests a snapshot to free disk space. The newest snapshot may pin files that the state no
-    /// longer uses, and the next one may not be due for a long time. A snapshot in progress may pin
-    /// those files too, so another one follows it.
+    /// Requests a snapshot to free disk space. The newest snapshot may keep files on disk that the
+    /// state has deleted, and only a newer snapshot releases them. If a snapshot is in progress, it
+    /// may hold the same files, so another snapshot is taken after it.
     pub(crate) fn on_reclaim_space(&mut self, is_low_on_disk: bool) {
         self.snapshots.space_wanted = self.snapshots.space_wanted.max(Some(is_low_on_disk));
     }
 
-    /// Whether the snapshot for an [`Event::ReclaimSpace`](crate::Event::ReclaimSpace) is unfinished.
+    /// Whether a snapshot that [`Event::ReclaimSpace`](crate::Event::ReclaimSpace) requested is
+    /// still waiting to start or in progress.
     pub fn is_reclaiming_space(&self) -> bool {
         let SnapshotSchedule { space_wanted, taking, for_space, .. } = self.snapshots;
         space_wanted.is_some() || (taking && for_space.is_some())
     }
 
-    /// Handles a completed snapshot; the state is durable up to the same index. The snapshot counts
-    /// as failed if its index has not been reported as applied, since the log cannot be purged
-    /// there. A snapshot older than the newest one is ignored: the log may be purged only as far as
-    /// the state is durable, which is not known for the newest one.
+    /// Handles a completed snapshot. The state is durable up to the snapshot's index.
+    ///
+    /// If that index has not been reported as applied, the log cannot be purged up to it, so the
+    /// snapshot counts as failed.
+    ///
+    /// If a newer snapshot was received in the meantime, the log is not purged. A purge always goes
+    /// up to the newest snapshot, and the state may not be durable that far yet.
     pub(crate) fn on_snapshot_taken(&mut self, meta: &SnapshotMeta, fx: &mut Effects) {
         let index = meta.position.index;
         if index > self.apply.applied() {
@@ -250,19 +262,23 @@ impl Raft {
 pub(crate) struct Installation {
     /// The write that resets the log to begin after the snapshot.
     pub(crate) write: WriteSeq,
-    /// The last entry that it covers.
+    /// The last entry that the snapshot covers.
     pub(crate) index: Index,
     pub(crate) from: NodeId,
     pub(crate) id: TransferId,
-    /// The snapshot was passed to the state machine.
+    /// Whether the snapshot was passed to the state machine.
     pub(crate) is_passed: bool,
 }
 
 impl Raft {
-    /// Handles a received snapshot, which is complete, verified and synced. It is installed only if
-    /// it is ahead of the commit index and the log does not hold its last entry. An older snapshot
-    /// would delete newer entries, and a log that holds the entry needs no snapshot. The exception
-    /// is a snapshot that this node has asked for, to [repair its state](crate::repair).
+    /// Handles a received snapshot, which is complete, verified and synced.
+    ///
+    /// The snapshot is installed only if it is ahead of the commit index and the log does not hold
+    /// its last entry. Installing an older snapshot would delete newer entries, and a log that
+    /// holds the last entry needs no snapshot.
+    ///
+    /// The exception is a snapshot that this node has asked for, to [repair its
+    /// state](crate::repair).
     pub(crate) fn on_snapshot_received(
         &mut self,
         from: NodeId,
@@ -273,9 +289,10 @@ impl Raft {
     ) {
         let discard = Effect::DiscardSnapshot { from, id };
         if let Some(is_passed) = self.apply.is_snapshot_passed(from, id) {
-            // A duplicate event. Until the log is reset, the received snapshot is still needed.
-            // After that it is a second copy and must be discarded, because the sender cannot send
-            // another snapshot while it exists.
+            // This is a duplicate event for the snapshot that is being installed. Until the write
+            // that resets the log is done, the received files are still needed. After that write,
+            // they can only be a second copy. That copy must be discarded, because it blocks
+            // further snapshots from the same sender.
             if is_passed {
                 fx.push(discard);
             }
@@ -331,9 +348,9 @@ impl Raft {
             fx.push(discard);
             self.commit = index;
         } else if self.follower().is_some_and(|follower| index <= follower.verified) {
-            // The log holds another entry there, which this leader verified in this term. So the
-            // leader contradicts itself. If the snapshot were installed, the log would end before
-            // the verified index.
+            // The log holds a different entry at the snapshot's index, and this same leader
+            // confirmed that entry earlier in this term. The leader contradicts itself. Installing
+            // the snapshot would also drop entries that this node has acknowledged.
             fx.push(discard);
             self.ignore(from, IgnoreReason::Malformed, fx);
             return;
@@ -361,7 +378,8 @@ impl Raft {
         fx.push(Effect::Persist(write));
     }
 
-    /// Tells the leader how far the log matches, once all writes so far are durable.
+    /// Acknowledges a snapshot by telling the leader how far this node's log matches the leader's.
+    /// The message is held until all writes issued so far are durable.
     pub(crate) fn acknowledge_snapshot(&mut self, from: NodeId, id: TransferId, fx: &mut Effects) {
         let commit = self.commit;
         let Some(follower) = self.follower() else { return };

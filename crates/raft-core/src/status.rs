@@ -13,7 +13,7 @@ use crate::types::{HardState, Index, LogId, NodeId, Term};
 pub struct Status {
     /// This node.
     pub id: NodeId,
-    /// Its role.
+    /// This node's role.
     pub role: RoleName,
     /// Term and vote. They may not be on disk yet.
     pub hard_state: HardState,
@@ -31,11 +31,12 @@ pub struct Status {
     pub last: LogId,
     /// The index of the newest complete snapshot.
     pub snapshot: Index,
-    /// Whether a snapshot is being taken, or will be taken although none is due.
+    /// Whether a snapshot is being taken, or an extra snapshot has been requested outside the
+    /// regular schedule.
     pub takes_snapshot: bool,
     /// The current membership.
     pub membership: Membership,
-    /// The index of its entry.
+    /// The index of the entry that holds the current membership.
     pub membership_index: Index,
     /// How many times the membership has changed since the node started.
     pub membership_version: u64,
@@ -45,7 +46,7 @@ pub struct Status {
     pub peers: Vec<PeerStatus>,
 }
 
-/// The progress of a leader's peer.
+/// The replication progress of one peer, as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PeerStatus {
     /// The peer.
@@ -56,11 +57,14 @@ pub struct PeerStatus {
     pub next: Index,
     /// What the leader is sending to the peer.
     pub state: PeerState,
-    /// For how many whole election timeouts the peer has not responded. The count starts when this
-    /// node becomes the leader, or the peer a member.
+    /// How long the peer has been silent, in whole election timeouts. For a peer that has never
+    /// responded, the time is measured from when this node became the leader or the peer was added.
     pub silent_timeouts: u32,
-    /// Whether the peer responds to heartbeats while it accepts no entries, or is being sent a
-    /// snapshot once more. The former is briefly true of a healthy peer too.
+    /// Whether the peer is reachable but does not catch up.
+    ///
+    /// That is the case if the peer responds to heartbeats but accepts no entries, or if it is
+    /// being sent another snapshot after the first did not suffice. A healthy peer can also appear
+    /// stalled for a moment.
     pub is_stalled: bool,
 }
 
@@ -76,8 +80,9 @@ pub enum PeerState {
 }
 
 impl Raft {
-    /// The term of the entry at this index of the log, durable or not. `None` after the end of the
-    /// log, and before the last purged entry.
+    /// The term of the log entry at `index`, whether or not the entry is durable. Returns `None` if
+    /// `index` is beyond the end of the log, or if the entry was purged. The term of the last
+    /// purged entry is still known.
     pub fn term_at(&self, index: Index) -> Option<Term> {
         self.log.summary().term_at(index)
     }
@@ -122,7 +127,9 @@ impl Raft {
 
     /// Updates a status that [`Raft::status`] returned earlier, and returns whether anything
     /// changed. This is cheaper than building a new status, since the membership is copied only if
-    /// it changed. The status must not predate a restart, which resets `membership_version` to 0.
+    /// it changed.
+    ///
+    /// `status` must come from this same `Raft` instance, and not from before a restart.
     pub fn refresh(&self, status: &mut Status) -> bool {
         let summary = self.log.summary();
         let Status {

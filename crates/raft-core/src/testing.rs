@@ -10,9 +10,8 @@
 //! | Log Matching (figure 3) | [`EntryHistory`] |
 //! | State Machine Safety, Leader Completeness (figure 3) | [`CommittedLog`] |
 //!
-//! The golden scripts (`tests/scripts`), the simulator and its model checker (`balsa_sim::explore`) use
-//! these types. Each also checks properties of disks, memberships and reads that are not in the
-//! paper.
+//! The golden scripts (`tests/scripts`), the simulator and its model checker (`balsa_sim::explore`)
+//! use these types. All three add their own checks of disks, memberships and reads.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +34,7 @@ impl LeaderHistory {
     ///
     /// # Errors
     ///
-    /// If another node led it.
+    /// If another node was already reported as the leader of that term.
     pub fn report(&mut self, term: Term, node: NodeId) -> Result<(), String> {
         match *self.0.entry(term).or_insert(node) {
             first if first == node => Ok(()),
@@ -49,7 +48,8 @@ impl LeaderHistory {
 pub struct VoteHistory(BTreeMap<(NodeId, Term), NodeId>);
 
 impl VoteHistory {
-    /// Reports a hard state that is on a node's disk, or that the node sent ([`hard_state_in`]).
+    /// Records a node's term and vote, as found on its disk or as implied by a message that it sent
+    /// ([`hard_state_in`]).
     pub fn report(&mut self, node: NodeId, hard_state: HardState) -> Result<(), String> {
         let HardState { term, vote: Some(vote) } = hard_state else { return Ok(()) };
         match *self.0.entry((node, term)).or_insert(vote) {
@@ -59,8 +59,9 @@ impl VoteHistory {
     }
 }
 
-/// The hard state that the sender of a message must have on its disk. A candidate votes for
-/// itself.
+/// The term and vote that a node must have on its disk before it may send this message. A vote
+/// request implies that the sender has voted for itself. Returns `None` unless the message requests
+/// or grants a vote.
 pub fn hard_state_in(message: &Message) -> Option<HardState> {
     let vote = match message.body {
         Body::Vote { .. } => message.from,
@@ -72,7 +73,8 @@ pub fn hard_state_in(message: &Message) -> Option<HardState> {
 
 /// Log Matching: two logs that hold an entry with the same index and term are the same up to it.
 ///
-/// This holds if each position has the same entry in all logs, and the same position before it.
+/// The type checks two conditions that together imply the property. All logs must have the same
+/// entry at a given index and term, and they must agree on the term of the preceding entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct EntryHistory(BTreeMap<LogId, (Term, Entry)>);
 
@@ -81,7 +83,8 @@ impl EntryHistory {
     ///
     /// # Errors
     ///
-    /// If another log has a different entry at that position, or a different one before it.
+    /// If another log has a different entry at that position, or a different term for the preceding
+    /// entry.
     pub fn report(&mut self, before: Term, entry: &Entry) -> Result<(), String> {
         match self.0.get(&entry.position()) {
             None => {
@@ -114,8 +117,8 @@ impl CommittedLog {
         self.0.get(place).map(|(entry, _)| entry)
     }
 
-    /// State Machine Safety: reports that a node committed or applied an entry in this term.
-    /// Returns whether the entry is new.
+    /// Records that `node` committed or applied `entry` while it was in `term`, and checks State
+    /// Machine Safety. Returns `true` if this is the first report of the entry.
     ///
     /// # Errors
     ///
@@ -137,8 +140,8 @@ impl CommittedLog {
         }
     }
 
-    /// Leader Completeness: all entries that were committed before a term are in the log of its
-    /// leader. By Log Matching it is enough to check the last one.
+    /// Checks Leader Completeness: the leader of `term` must have every entry that was committed in
+    /// an earlier term. Only the last such entry is looked up, since Log Matching implies the rest.
     pub fn check_leader(
         &self,
         leader: NodeId,

@@ -27,25 +27,28 @@ pub(crate) struct ElectionTimer {
     /// When a follower campaigns, or a candidate starts a new campaign.
     pub(crate) deadline: Time,
     pub(crate) jitter: Jitter,
-    /// The report that the leader's process has exited, until it is withdrawn.
+    /// The transport's report that the leader's process has exited, if there is one.
     pub(crate) gone_leader: Option<LeaderExit>,
-    /// The last write of the hard state, until it is durable.
+    /// The latest write of the hard state; `None` once that write is durable.
     pub(crate) unsynced_hard_state: Option<WriteSeq>,
-    /// In how many terms this node has voted since it last knew a leader.
+    /// The number of terms in which this node has voted since it last heard from a leader.
     pub(crate) rounds: u32,
 }
 
-/// The wait for the result of an election has two parts. Each is at most this many election
-/// timeouts, so that a cluster is not slow to recover from a long fault.
+/// Caps the wait for the result of an election, so that a cluster recovers quickly after a long
+/// outage.
+///
+/// The wait is the sum of a backoff and an allowance for slow disks. Each of the two is at most
+/// this many election timeouts.
 const MAX_ROUND_TIMEOUTS: u32 = 8;
 
 impl Raft {
     /// When to deliver the next [`Event::Wakeup`](crate::Event::Wakeup), or [`Time::NEVER`] if no
     /// timer is set.
     ///
-    /// There are no ticks: each role knows its next deadline, and timers fire only in `Wakeup`.
-    /// After a process pause, the caller can therefore drain its inbox before the node draws any
-    /// conclusion from the silence (docs/rules.md, rule 14).
+    /// Timers fire only in `Wakeup`, never as a side effect of another event. After a process
+    /// pause, the caller can therefore deliver all queued messages first, so that the node does not
+    /// mistake its own pause for a failure of its peers (docs/rules.md, rule 14).
     pub fn next_wakeup(&self) -> Time {
         let role = match &self.role {
             Role::Leader(leader) => self.leader_wakeup(leader),
@@ -71,8 +74,8 @@ impl Raft {
         }
     }
 
-    /// Handles the election timeout. A node that may not campaign forgets its leader, so that
-    /// pending reads are rejected and clients try another node.
+    /// Handles the election timeout. A node that cannot campaign, such as a learner, forgets its
+    /// leader instead. Its pending reads are then rejected, and the clients can try another node.
     fn on_election_timeout(&mut self, fx: &mut Effects) {
         if self.can_campaign() {
             self.campaign_if_healthy(fx);
@@ -94,11 +97,17 @@ impl Raft {
         self.set_election_timer(self.config.election_timeout);
     }
 
-    /// Starts to wait for the result of an election, once this node's vote is durable.
+    /// Restarts the election timer once this node's vote is durable, to wait for the result of the
+    /// election.
     ///
-    /// Each other voter may have to finish one write before it can sync its vote, and its disk is
-    /// probably like this one. It may also be slower, so the wait doubles after each failed round.
-    /// Pre-votes write nothing, and are no rounds: a partition does not lengthen the wait.
+    /// The wait must allow for slow disks, or every election would time out before the votes are
+    /// synced. Another voter may have to finish one write before it can sync its vote, so the wait
+    /// includes twice the duration of a write on this node. The other disks may be slower still, so
+    /// the wait also includes an election timeout that doubles after each failed election.
+    ///
+    /// For example, with an election timeout of 1 s and writes that take 2 s, this node waits for
+    /// at least 1 + 4 s after its first vote, and 2 + 4 s after its second. Pre-votes do not count
+    /// as failed elections, so a partition does not lengthen the wait.
     pub(crate) fn restart_timer_after_vote(&mut self) {
         let writes = self.log.writes();
         let synced = self.election.unsynced_hard_state.take_if(|write| writes.is_persisted(*write));
@@ -162,8 +171,9 @@ impl Raft {
         self.quorum_contact(leader).after(self.config.election_timeout)
     }
 
-    /// The latest time at or after which every member of some quorum has responded. The leader
-    /// counts itself if it has a vote.
+    /// The time at which the leader last heard from a quorum. With five voters, for example, the
+    /// leader needs two peers besides itself, so this is the second most recent of the peers' last
+    /// responses. A leader without a vote does not count itself.
     fn quorum_contact(&self, leader: &Leader) -> Time {
         let contact = |id: NodeId| match leader.peers.get(&id) {
             Some(peer) => peer.contact.0,

@@ -8,7 +8,8 @@ use std::time::Duration;
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct NodeId(pub u64);
 
-/// `n1`, for tests and traces. For operators, `{:x}` shows only the hexadecimal number.
+/// Formats the id like `n1`, for tests and traces. Messages for operators use `{:x}`, which shows
+/// only the hexadecimal number.
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "n{:x}", self.0)
@@ -21,8 +22,8 @@ impl fmt::LowerHex for NodeId {
     }
 }
 
-/// Identifies one run of a node's process: a random number drawn at each start. It shows whether a
-/// message or report belongs to a process that has exited.
+/// Identifies one run of a node's process. It is a random number that is drawn at each start, so
+/// that peers can tell a restarted process from its predecessor.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Incarnation(pub u64);
@@ -43,9 +44,10 @@ impl Term {
     pub const ZERO: Term = Term(0);
 
     /// The highest valid term, which no cluster reaches. Messages with a higher term are ignored,
-    /// so terms never overflow. No node is elected after this term, so a faulty member could block
-    /// all elections by sending it. There is no protection against that, because members are
-    /// trusted.
+    /// so terms never overflow.
+    ///
+    /// No election is possible after this term, so a faulty member could block all elections by
+    /// sending it. The core does not protect against that, because it trusts the members.
     pub const LAST: Term = Term(u64::MAX / 2);
 
     /// The term after this one.
@@ -95,9 +97,11 @@ impl fmt::Display for Index {
     }
 }
 
-/// Term and index of one log entry. If two logs have an entry at the same position, they have the
-/// same entries up to it (Log Matching, Raft paper, section 5.3). The order is that of "more up to
-/// date" (section 5.4.1): by term, then by index.
+/// The term and index of one log entry. If two logs have an entry with the same `LogId`, they are
+/// identical up to that entry (Log Matching, Raft paper, section 5.3).
+///
+/// Values are ordered by term and then by index, so the log with the greater last `LogId` is the
+/// more up-to-date one (section 5.4.1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct LogId {
@@ -124,8 +128,8 @@ impl fmt::Display for LogId {
     }
 }
 
-/// The term of a node and its vote in that term. It is written as one record: a crash between two
-/// records could lead to a second vote.
+/// A node's current term and its vote in that term. The two must be written atomically. If they
+/// were written separately, a crash in between could let the node vote twice in a term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct HardState {
@@ -195,9 +199,8 @@ impl fmt::Display for Ticket {
     }
 }
 
-/// The id of a write that a follower forwards to its leader, or of a batch of reads that it asks
-/// the leader about. Writes and reads have separate counters, so a write and a batch of reads may
-/// have equal ids.
+/// The id of a follower's request to its leader: either a forwarded write, or a ReadIndex request
+/// for a batch of reads. The two kinds are numbered separately, so their ids may coincide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct RequestId {

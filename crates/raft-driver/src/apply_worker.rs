@@ -1,14 +1,16 @@
 //! The apply worker: applies committed entries and responds to the clients waiting for them.
 //!
-//! It owns the state machine and processes its inbox in order, applying consecutive entries as one
-//! batch. A client is always registered before its entry is applied, since the Raft worker sends
-//! the two in that order. Clients are identified by [`Ticket`], the node's id for a request.
+//! The worker owns the state machine. It processes its inbox in order, and applies consecutive
+//! entries as one batch. The Raft worker always registers a waiting client here before it sends the
+//! client's entry, so no response is missed. Clients are identified by [`Ticket`], the node's id
+//! for a request.
 //!
-//! While the log's disk is slow, entries arrive before they are synced here (docs/rules.md, rule 2).
-//! The state machine applies those that it can keep from its own disk. The others, and snapshots,
-//! wait in this worker for [`ApplyItem::Synced`]. The worker never blocks on the log.
+//! While the log's disk is slow, committed entries arrive before they are synced on this node
+//! (docs/rules.md, rule 2). The state machine applies such an entry only if it can hold the result
+//! in memory. All other entries wait in this worker until [`ApplyItem::Synced`] arrives, and so do
+//! snapshots. The worker never blocks on the log.
 //!
-//! If the state machine meets damaged data, the node keeps running, because its vote does not
+//! If the state machine finds damaged data, the node keeps running, because its vote does not
 //! depend on its state. This worker then drops all entries until a snapshot replaces the state.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,11 +40,15 @@ pub struct ApplyWorker<S: RawStateMachine + ?Sized> {
     entries: Vec<Entry>,
     /// The entries up to here are on this node's disk.
     synced: Index,
-    /// What had been applied when the log last asked for a flush.
+    /// The applied index when the log worker last asked for a flush of the state. If the state is
+    /// durable beyond this index at the next request, the state machine has flushed by itself, and
+    /// the flush is skipped.
     applied_at_flush_request: Index,
-    /// The state machine has declined to apply the next entry before it is synced.
+    /// Whether the state machine has declined to apply the next entry until that entry is synced to
+    /// the log.
     awaits_sync: bool,
-    /// A snapshot that waits until the entries up to this index are synced.
+    /// A snapshot that is on hold, together with the index up to which the log must be synced
+    /// before the snapshot can proceed.
     snapshot: Option<(Index, WaitingSnapshot)>,
     waiters: Waiters,
     /// The state machine may have background work to do.
@@ -50,19 +56,26 @@ pub struct ApplyWorker<S: RawStateMachine + ?Sized> {
     /// A buffer reused by all batches.
     replies: Vec<Option<S::Reply>>,
     failed: bool,
-    /// The state machine has met damage. It is not called again, except to install a snapshot.
+    /// The state machine has found damaged data. It is not called again, except to install a
+    /// snapshot.
     pub(crate) is_damaged: bool,
-    /// That damage, until the next run reports it.
+    /// The state machine's error about damaged data. It is kept here until the worker has reported
+    /// it.
     unreported_damage: Option<StorageError>,
 }
 
-/// A snapshot waits for the log twice, since one that is ahead of the log would pass for a snapshot
-/// from the leader after a crash.
+/// A snapshot that is on hold until the log is synced. A snapshot can be held twice: before it is
+/// prepared, and before it is written.
+///
+/// A snapshot must never be ahead of the durable log. If it were, crash recovery would mistake it
+/// for a snapshot that was received from the leader.
 enum WaitingSnapshot {
-    /// It must include everything that was applied when it was requested, but a machine may leave out
-    /// what is not synced.
+    /// The snapshot is not prepared yet. It must include all entries that were applied when it was
+    /// requested. A state machine may leave out entries that are not synced, so the snapshot waits
+    /// until those entries are synced.
     Requested,
-    /// A machine may also include what is not synced.
+    /// The snapshot is prepared, but not written yet. A state machine may have included entries
+    /// that are not synced, so the snapshot waits until those entries are synced.
     Prepared(PreparedSnapshot),
 }
 
@@ -198,7 +211,8 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
                 }
                 ApplyItem::EntriesAhead(entries) => self.add_entries(entries),
                 ApplyItem::Synced(index) => self.on_synced(index)?,
-                // The client's entry comes later, so the batch need not be applied first.
+                // The entry that this client waits for comes later in the inbox, so there is no
+                // need to apply the collected entries first.
                 ApplyItem::Await(waiter, target) => {
                     self.waiters.add(waiter, target);
                     if let WaitTarget::Read(_) = target {
@@ -241,8 +255,8 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
         Ok(())
     }
 
-    /// Runs a step that uses the state machine. Returns `None` if the state is damaged, whether
-    /// that was known before or the step has found it.
+    /// Runs a closure that uses the state machine, unless the state is known to be damaged. Returns
+    /// `None` if the closure was skipped or has found damage.
     fn unless_damaged<T>(
         &mut self,
         step: impl FnOnce(&mut Self) -> Result<T, StorageError>,
@@ -278,7 +292,8 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
         Ok(())
     }
 
-    /// Applies the entries that have arrived, as far as the log and the state machine allow.
+    /// Applies the entries that have arrived. An entry that is not synced to the log yet stays
+    /// queued if the state machine declines to apply it early.
     fn apply(&mut self, out: &mut Output<S::Reply>) -> Result<(), StorageError> {
         if self.unless_damaged(|worker| worker.apply_entries(out))?.is_none() {
             self.entries.clear();
@@ -298,7 +313,8 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
             assert_eq!(applied, synced, "the state machine returns one item for each entry");
         }
 
-        // Before more is applied ahead, for which a prepared snapshot would have to wait.
+        // Advance the snapshot before applying unsynced entries. Otherwise the snapshot would have
+        // to wait for those entries to be synced too.
         self.advance_snapshot(out);
 
         if !self.entries.is_empty() && !self.awaits_sync {
@@ -347,7 +363,8 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
         Ok(applied)
     }
 
-    /// Responds to the client waiting for this entry, and to those whose entries it replaced.
+    /// Responds to the client that waits for this entry. Also fails any clients whose own entries
+    /// were overwritten and can never be applied.
     fn respond_for_entry(
         &mut self,
         entry: &Entry,
@@ -404,8 +421,8 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
         }
     }
 
-    /// Captures the state between two batches, and passes it on to the snapshot worker, as far as
-    /// the log allows.
+    /// Advances the snapshot that is on hold, if the log is synced far enough. The snapshot is
+    /// first prepared, between two batches of entries, and then passed to the snapshot worker.
     fn advance_snapshot(&mut self, out: &mut Output<S::Reply>) {
         while let Some((_, snapshot)) = self.snapshot.take_if(|(index, _)| *index <= self.synced) {
             match snapshot {
@@ -429,8 +446,8 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
         }
     }
 
-    /// Reports a completed snapshot, after flushing the state up to the end of the snapshot so that
-    /// the log may be purged that far.
+    /// Reports a completed snapshot to the core. The state is flushed up to the end of the snapshot
+    /// first, so that the log may be purged that far.
     fn announce_snapshot(
         &mut self,
         meta: SnapshotMeta,
@@ -448,9 +465,12 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
         Ok(())
     }
 
-    /// Flushes the state because the log has grown, so that a restart need not replay these
-    /// entries. Clients wait meanwhile, so a state that has been flushed since the last request is
-    /// left alone. RocksDB does that in the background whenever its write buffers are full.
+    /// Flushes the state because the log has grown, so that a restart need not replay those
+    /// entries.
+    ///
+    /// A flush blocks clients, so it is skipped if the state machine has flushed by itself since
+    /// the previous request. RocksDB, for example, flushes in the background whenever its write
+    /// buffers are full.
     fn flush_for_the_log(&mut self, out: &mut Output<S::Reply>) -> Result<(), StorageError> {
         let mut durable = self.machine.durable()?;
         if durable <= self.applied_at_flush_request {
@@ -462,8 +482,8 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
         Ok(())
     }
 
-    /// Replaces the state by the newest snapshot. If the node crashes before this is complete, the
-    /// next start finds that the state is older than that snapshot, and repeats this.
+    /// Replaces the state with the newest snapshot. If the node crashes midway, recovery finds that
+    /// the state is older than the snapshot, and installs the snapshot again.
     fn install_snapshot(
         &mut self,
         index: Index,
@@ -512,7 +532,8 @@ impl<S: RawStateMachine + ?Sized> fmt::Debug for ApplyWorker<S> {
     }
 }
 
-/// The ticket of the client's write, if this node forwarded the write that became this entry.
+/// If this entry is a write that this node forwarded to the leader, returns the ticket of the
+/// client that made the write.
 fn forwarded_ticket(entry: &Entry, own: (NodeId, Incarnation)) -> Option<Ticket> {
     let request = entry.request.filter(|request| (request.node, request.incarnation) == own)?;
     Some(Ticket(request.counter))
@@ -576,8 +597,9 @@ impl Waiters {
         Some((waiter, awaited))
     }
 
-    /// Whether a client waits for the entry at this position. `forwarded` is the client's ticket,
-    /// if this node forwarded the write to the leader.
+    /// Whether a client waits for the entry at this position. If the entry is a write that this
+    /// node forwarded to the leader, `forwarded` is the write's ticket, and the client is looked up
+    /// by that ticket instead.
     fn is_awaited(&self, at: LogId, forwarded: Option<Ticket>) -> bool {
         match forwarded {
             Some(ticket) => self.forwarded.contains(&ticket),
@@ -634,15 +656,15 @@ impl Waiters {
         self.take_each(tickets)
     }
 
-    /// Removes the clients waiting for an entry of an older term. Terms never decrease along the
-    /// log, so no such entry can follow one of this term.
+    /// Removes the clients that wait for an entry of a term before `term`. Once an entry of `term`
+    /// is applied, their entries can never be applied, since terms never decrease along the log.
     fn take_older_terms(&mut self, term: Term) -> Vec<Waiter> {
         let older = self.by_position.iter().filter(|((_, awaited), _)| *awaited < term);
         let tickets: Vec<Ticket> = older.map(|(_, ticket)| *ticket).collect();
         self.take_each(tickets)
     }
 
-    /// Removes the clients waiting for an entry that a snapshot up to `covered` may include.
+    /// Removes the clients whose entries may be included in a snapshot that ends at `covered`.
     fn take_covered(&mut self, covered: LogId) -> Vec<Waiter> {
         let may_hold =
             |(index, term): &(Index, Term)| *index <= covered.index && *term <= covered.term;

@@ -18,9 +18,10 @@ pub struct DriverConfig {
     /// Removes all other members at startup, without their votes, to recover a cluster that has
     /// permanently lost quorum. The other members must be stopped first.
     pub force_new_cluster: bool,
-    /// What the node starts without, because the caller has found it damaged and will repair it.
+    /// Which part of the node's data is damaged, if the caller has found damage. The node starts
+    /// without that part, and the caller repairs it later.
     pub loss: Option<Loss>,
-    /// Limits.
+    /// The limits on pending requests, snapshot transfers and unflushed state.
     pub limits: DriverLimits,
 }
 
@@ -36,7 +37,7 @@ impl DriverConfig {
         }
     }
 
-    /// Checks the limits that could make messages too large for other nodes.
+    /// Checks that no limit allows messages that are too large for other nodes to accept.
     ///
     /// # Errors
     ///
@@ -58,7 +59,8 @@ impl DriverConfig {
     }
 }
 
-/// A limit that would make messages too large for other nodes.
+/// The error for a configured limit that is out of range. Too high a value would allow messages
+/// that other nodes cannot accept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid configuration: {name} must be from 1 to {max}, not {value}")]
 pub struct InvalidLimit {
@@ -70,28 +72,32 @@ pub struct InvalidLimit {
     pub max: u64,
 }
 
-/// The driver's limits. The workers' inboxes need none, since these and [`balsa_raft_core::Limits`] bound
-/// their contents.
+/// The driver's limits. The workers' inboxes have no limits of their own, since these limits and
+/// [`balsa_raft_core::Limits`] already bound their contents.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DriverLimits {
-    /// Concurrently pending client requests.
+    /// The maximum number of pending client requests.
     pub admitted_requests: u64,
-    /// Bytes of the commands in all pending requests. A single request is admitted whatever its
-    /// size.
+    /// The maximum bytes of the commands in all pending requests. If no request is pending, a
+    /// request of any size is admitted.
     pub admitted_bytes: u64,
     /// Bytes in one chunk of a snapshot, from 1 to [`MAX_CHUNK_BYTES`].
     pub snapshot_chunk_bytes: usize,
-    /// Unacknowledged chunks in flight to one receiver, at least 1.
+    /// The maximum number of unacknowledged chunks in flight to one receiver, at least 1.
     pub snapshot_window: usize,
-    /// If the connection breaks during a snapshot transfer, the sender polls the receiver's
-    /// progress at this interval until it has reconnected.
+    /// The retry interval of a snapshot transfer whose connection has broken. Each retry asks the
+    /// receiver how many chunks have arrived, so that the sender can resume from there.
     pub snapshot_retry: Duration,
-    /// If a receiver reports no progress for this long, the sender polls it.
+    /// If the receiver of a snapshot reports no progress for this long, the sender asks it how many
+    /// chunks have arrived.
     pub snapshot_stall: Duration,
-    /// The number of consecutive polls after which the transfer fails.
+    /// How many consecutive stalls a snapshot transfer tolerates. One more stall fails the
+    /// transfer. See [`DriverLimits::snapshot_stall`].
     pub snapshot_stalls: u32,
-    /// Each time this many bytes of entries have been written to the log, the state is flushed, unless
-    /// that has happened since the last time. So a restart replays at most about twice as much.
+    /// How many bytes of entries may be written to the log before the state is flushed.
+    ///
+    /// The flush is skipped if the state machine has flushed by itself in the meantime. A restart
+    /// therefore replays at most about twice this many bytes.
     pub unflushed_bytes: u64,
 }
 

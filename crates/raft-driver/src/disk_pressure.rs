@@ -1,16 +1,21 @@
 //! Decides whether a cluster has room for more data (docs/adr/0008-degraded-members.md).
 //!
-//! A member whose disk fills up is no worse than a dead one, so writes go on for as long as a
-//! majority has room. They stop before the next member fails, which would cost the quorum.
+//! Raft tolerates a member with a full disk just as it tolerates a dead member. Writes therefore
+//! continue as long as a majority of the voters has free space. Once fewer than a majority have
+//! free space, writes are rejected, because the cluster would lose its quorum if their disks filled
+//! up completely.
 
 use balsa_raft_core::{Membership, NodeId, Status, planted};
 use balsa_raft_net::{DiskPressure, HealthReport};
 
-/// Returns the disk pressure that the leader with this status must announce, if there is one. `health`
-/// is the last report of a member, and `None` for one that is not connected.
+/// Decides whether the leader must reject writes because too few voters have free disk space. If
+/// so, returns the voters that are low on disk.
 ///
-/// A voter that is down has no room, but silence alone is not disk pressure: some voter that is up must
-/// report one. Learners never count.
+/// `status` is the leader's status. `health` returns a member's last report, or `None` if the
+/// member is not connected.
+///
+/// A voter that is down counts as having no free space. However, writes are rejected only if at
+/// least one running voter reports that it is low on disk. Learners are ignored.
 pub fn find_disk_pressure<'a>(
     status: &Status,
     health: impl Fn(NodeId) -> Option<&'a HealthReport>,
@@ -32,9 +37,12 @@ pub fn find_disk_pressure<'a>(
     (!voters.is_empty()).then_some(DiskPressure { voters })
 }
 
-/// How much the states of a majority may still write, in bytes; `u64::MAX` if there is no limit.
-/// `spare_bytes` is that figure for each voter that reports. Without a quorum of those, the result is
-/// `own`, since silence says nothing about space.
+/// How many bytes the state can grow while it still fits on the disks of a majority of the voters;
+/// `u64::MAX` if there is no limit.
+///
+/// `spare_bytes` returns how much one voter's state can grow, or `None` if the voter has not
+/// reported that. `own` is the same figure for this node. It is used as the result if fewer than a
+/// quorum of the voters have reported.
 pub fn spare_bytes_of_majority(
     membership: &Membership,
     own: u64,

@@ -20,7 +20,7 @@ pub struct Driver<S: RawStateMachine> {
     inboxes: Inboxes,
     calls: PendingCalls<()>,
     output: Output<S::Reply>,
-    /// The outputs of runs that have begun and not ended, by worker.
+    /// For each worker, the output that is withheld between [`Driver::begin`] and [`Driver::end`].
     begun: [Option<Output<S::Reply>>; Worker::ALL.len()],
     /// A worker failed or the driver was closed, so no worker runs again.
     has_ended: bool,
@@ -52,8 +52,8 @@ impl<S: RawStateMachine> Driver<S> {
         Ok((driver, found))
     }
 
-    /// Accepts a client request. It gets exactly one response, at the latest a timeout error at
-    /// `deadline`.
+    /// Accepts a client request. The request gets exactly one response. If it has not completed by
+    /// `deadline`, the response is a timeout error.
     ///
     /// # Errors
     ///
@@ -178,8 +178,8 @@ impl<S: RawStateMachine> Driver<S> {
         !self.output.outgoing.is_empty()
     }
 
-    /// Returns the output for peers, clients and operators since the last call. Requests with a
-    /// response are no longer pending.
+    /// Returns the output for peers, clients and operators since the last call. A request stops
+    /// counting as pending when its response is returned here.
     pub fn take_outgoing(&mut self) -> Outgoing<S::Reply> {
         let outgoing = std::mem::take(&mut self.output.outgoing);
         for response in &outgoing.responses {
@@ -209,7 +209,8 @@ impl<S: RawStateMachine> Driver<S> {
         self.workers.apply.machine()
     }
 
-    /// Whether the log worker's inbox has a write that replaces entries up to `last`.
+    /// Whether a write that is queued for the log worker will overwrite any entry at or below index
+    /// `last`.
     pub fn is_replacement_waiting(&self, last: Index) -> bool {
         self.inboxes.log.writes.iter().any(|write| match &write.op {
             WriteOp::Append(entries) => entries.first().is_some_and(|first| first.index <= last),
@@ -242,8 +243,8 @@ impl<S: RawStateMachine> Driver<S> {
         result
     }
 
-    /// Fails all waiting clients because the node is stopping. Nothing is acknowledged from now on:
-    /// the output of the last run never reaches the other workers.
+    /// Fails all waiting clients because the node is stopping. The output of the last run is not
+    /// routed to the other workers, so nothing more is acknowledged.
     fn abandon(&mut self) {
         self.has_ended = true;
         self.begun = Default::default();

@@ -5,16 +5,18 @@ use balsa_raft_storage::StorageError;
 
 use crate::config::InvalidLimit;
 
-/// A write failed, or the state machine needs entries that cannot be read. After a failed write the
-/// disk's contents are unknown, so nothing more may be acknowledged. The process exits, and waiting
-/// clients are told that the outcome is unknown.
+/// An error after which the node must stop: a write failed, or the state machine needs entries that
+/// cannot be read.
+///
+/// After a failed write the disk's contents are unknown, so nothing more may be acknowledged. The
+/// process exits, and waiting clients are told that the outcome is unknown.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FatalError {
     /// The log cannot be written.
     #[error("the log cannot be written: {0}; repair the disk and restart the node")]
     Log(#[source] StorageError),
-    /// Entries that the state lacks cannot be read from the log.
+    /// The state machine needs entries that cannot be read from the log.
     #[error("the log cannot be read, and the state machine needs it: {0}")]
     Unreadable(#[source] StorageError),
     /// The state cannot be written.
@@ -23,13 +25,14 @@ pub enum FatalError {
     /// An entry or a snapshot was written by a newer version, in an unknown format.
     #[error("{0}")]
     Outdated(#[source] StorageError),
-    /// A received snapshot cannot become this node's newest one, so it cannot be installed.
-    #[error("the received snapshot cannot be kept: {0}; repair the disk and restart the node")]
+    /// A received snapshot cannot be saved as this node's current snapshot, so it cannot be
+    /// installed.
+    #[error("the received snapshot cannot be saved: {0}; repair the disk and restart the node")]
     Snapshots(#[source] StorageError),
 }
 
 impl FatalError {
-    /// What is damaged, if that is the reason.
+    /// Describes the damage if this error was caused by damaged data, and otherwise returns `None`.
     pub fn damage(&self) -> Option<String> {
         let (Self::Log(error) | Self::Unreadable(error) | Self::State(error)) = self else {
             return None;
@@ -42,7 +45,7 @@ impl FatalError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// A limit would make messages too large for other nodes.
+    /// A configured limit is out of range.
     #[error(transparent)]
     Limit(#[from] InvalidLimit),
     /// A disk operation failed, or data is corrupt.
@@ -56,7 +59,7 @@ pub enum OpenError {
     Thread(#[source] std::io::Error),
     /// The state was built from different entries than those in the log.
     #[error(
-        "the state has applied entry {applied}, but the log holds another one there: \
+        "the state has applied entry {applied}, but the log has a different entry at that index: \
          state and log belong to different members; \
          if the other members have a quorum, remove this member and add it again"
     )]
@@ -64,16 +67,18 @@ pub enum OpenError {
         /// The last entry that the state has applied.
         applied: LogId,
     },
-    /// A node that was removed, or has not joined yet, cannot seed a new cluster.
+    /// A new cluster cannot be forced from this node, because the node was removed or has not
+    /// finished joining.
     #[error(
-        "cannot force a new cluster from member {0:x}: its log does not list it, since it was \
-         removed or has not caught up since it was added; use another member's data directory"
+        "cannot force a new cluster from member {0:x}: its own log does not list it as a member, \
+         because it was removed, or was added and has not caught up yet; use another member's data \
+         directory"
     )]
     NotAMember(NodeId),
 }
 
 impl OpenError {
-    /// What is damaged, if that is the reason.
+    /// Describes the damage if this error was caused by damaged data, and otherwise returns `None`.
     pub fn damage(&self) -> Option<String> {
         match self {
             Self::Storage(error) => error.damage(),

@@ -33,15 +33,16 @@ pub struct FetchWorker {
     validator: Arc<dyn Validator>,
     limits: DriverLimits,
     sending: BTreeMap<NodeId, OutgoingSnapshot>,
-    /// The peers whose last transfer failed, and when their backoff ends. A peer whose disk is full
-    /// will still be full a moment later.
+    /// The peers whose last snapshot transfer failed, and when their backoff ends. An immediate
+    /// retry would usually fail again, for example because the peer's disk is still full.
     failed_peers: BTreeMap<NodeId, (Backoff, Time)>,
     received: ReceivedSnapshots,
     failed: bool,
 }
 
 impl FetchWorker {
-    /// A worker without transfers. `validator` checks the snapshots that it receives.
+    /// Creates the worker. It uses `validator` to check that the state machine can open a received
+    /// snapshot.
     pub fn new(
         reader: Arc<dyn LogReader>,
         snapshots: Arc<dyn SnapshotStore>,
@@ -143,7 +144,7 @@ impl FetchWorker {
             }
             FetchItem::Progress(from, progress) => self.on_progress(now, from, progress, out),
             FetchItem::PeerLost(peer) => {
-                // The peer may have more disk space when it comes back.
+                // Forget the backoff, since the peer may have more disk space when it comes back.
                 self.failed_peers.remove(&peer);
                 if let Some(sending) = self.sending.get_mut(&peer) {
                     sending.on_lost(now, &self.limits);
@@ -301,20 +302,22 @@ struct OutgoingSnapshot {
     header: SnapshotHeader,
     source: Box<dyn SnapshotSource>,
     kept: VecDeque<SnapshotChunk>,
-    /// How many of the kept chunks were sent since the receiver last reported its progress.
+    /// How many of the chunks in `kept` have been sent. The remaining chunks in `kept` are sent
+    /// next.
     sent: usize,
     /// The number of the next chunk to read.
     next: u64,
     /// The last chunk was read.
     has_ended: bool,
-    /// The receiver's progress is unknown. The header, which polls it, was sent or will be sent at
-    /// `ask_at`. No chunk is sent until the receiver responds.
+    /// Whether the sender needs to learn how many chunks have arrived. The sender asks by sending
+    /// the snapshot's header again, and sends no chunks until the receiver responds.
     is_asking: bool,
     /// The connection broke since the receiver last reported its progress.
     is_broken: bool,
-    /// When to ask again because the connection broke.
+    /// When to ask for the receiver's progress after the connection broke.
     ask_at: Time,
-    /// When the receiver has been silent for too long.
+    /// The time at which the transfer counts as stalled, unless the receiver reports progress
+    /// before then.
     stalls_at: Time,
     /// The number of consecutive stalls.
     stalls: u32,
@@ -331,7 +334,8 @@ enum TransferState {
 const FAILED: TransferState = TransferState::Ended(Delivery::Failed);
 
 impl OutgoingSnapshot {
-    /// A transfer. Its header is to be sent next; see [`OutgoingSnapshot::ask`].
+    /// Creates a transfer. The caller starts it by sending the header that
+    /// [`OutgoingSnapshot::ask`] returns.
     fn new(
         to: NodeId,
         term: Term,
@@ -357,27 +361,33 @@ impl OutgoingSnapshot {
         }
     }
 
-    /// When to poll the receiver's progress, unless it reports first.
+    /// When the sender will next ask the receiver for its progress. A report from the receiver
+    /// postpones this time.
     fn wakes_at(&self) -> Time {
         self.ask_at.min(self.stalls_at)
     }
 
-    /// Asks the receiver for its progress: at the beginning, and when chunks may be lost.
+    /// Returns the frame that asks the receiver how many chunks it has. It is sent at the start of
+    /// the transfer, and whenever chunks may have been lost.
     fn ask(&mut self) -> (NodeId, Frame) {
         self.is_asking = true;
         self.ask_at = Time::NEVER;
         (self.to, Frame::new(FrameBody::SnapshotHeader(self.header.clone().into())))
     }
 
-    /// Handles a broken connection. Chunks may be lost, so the receiver's progress is polled, after
-    /// a backoff since it may be unreachable now. A broken connection does not count as a stall.
+    /// Handles a broken connection.
+    ///
+    /// Chunks may have been lost, so the sender must ask for the receiver's progress. It does so
+    /// after a backoff, since the receiver may be unreachable now. A broken connection does not
+    /// count as a stall.
     fn on_lost(&mut self, now: Time, limits: &DriverLimits) {
         self.is_asking = true;
         self.is_broken = true;
         self.ask_at = self.ask_at.min(now.after(limits.snapshot_retry));
     }
 
-    /// Handles a receiver that was silent for too long.
+    /// Counts a stall: the receiver has reported no progress for too long. Too many consecutive
+    /// stalls fail the transfer.
     fn on_stall(&mut self, now: Time, limits: &DriverLimits) -> TransferState {
         self.stalls += 1;
         self.stalls_at = now.after(limits.snapshot_stall);
@@ -402,8 +412,9 @@ impl OutgoingSnapshot {
             return FAILED;
         }
         if progress.chunks < acknowledged {
-            // A delayed report is ignored. But in response to a header, it means that the receiver
-            // has lost acknowledged chunks, and a new transfer is needed.
+            // The receiver reports fewer chunks than it has already acknowledged. Usually that is
+            // just a delayed report. But if it responds to a header, the receiver has lost those
+            // chunks, and a new transfer is needed.
             return if self.is_asking { FAILED } else { TransferState::Running };
         }
 
@@ -451,14 +462,15 @@ impl OutgoingSnapshot {
     }
 }
 
-/// The snapshot being received, and those that the core ([`balsa_raft_core::Raft`]) has not yet decided
-/// to install or discard.
+/// The snapshots that arrive from peers. This includes the snapshot that is being received, and
+/// complete snapshots that wait for the core ([`balsa_raft_core::Raft`]) to install or discard
+/// them.
 #[derive(Default)]
 struct ReceivedSnapshots {
     current: Option<IncomingSnapshot>,
-    /// Complete snapshots, by sender, with their number of chunks. Each waits until the protocol
-    /// has decided to install or discard it. Until then no other snapshot is received from the same
-    /// sender, since that would delete the first one.
+    /// For each sender, the complete snapshot that waits for the core to install or discard it,
+    /// with its number of chunks. Meanwhile no other snapshot is accepted from that sender, because
+    /// receiving it would delete the waiting snapshot.
     complete: BTreeMap<NodeId, (TransferId, u64)>,
 }
 
@@ -527,8 +539,9 @@ impl ReceivedSnapshots {
         }
     }
 
-    /// Handles a chunk. Chunks are accepted in order only. After a loss the sender asks for the
-    /// progress and continues from there. Returns whether the snapshot has now ended.
+    /// Handles a chunk of a snapshot, and returns whether the transfer has ended. A chunk that
+    /// arrives out of order is ignored. The sender then asks how many chunks have arrived, and
+    /// resumes from there.
     fn on_chunk<R>(
         &mut self,
         from: NodeId,
@@ -562,15 +575,18 @@ impl ReceivedSnapshots {
         chunk.chunk.ends_snapshot
     }
 
-    /// Removes a complete snapshot that is not needed, or that has become this node's newest one.
+    /// Stops tracking a complete snapshot, after the core has decided to install or discard it.
     fn forget(&mut self, from: NodeId, id: TransferId) {
         if self.complete.get(&from).is_some_and(|(complete, _)| *complete == id) {
             self.complete.remove(&from);
         }
     }
 
-    /// Offers a complete snapshot to the core, if the state machine can open it. The core may reset
-    /// the log for it, after which the node could neither start nor return to its old state.
+    /// Offers a complete snapshot to the core, after checking that the state machine can open it.
+    ///
+    /// The check must come first, because the core may reset the log to install the snapshot. If
+    /// the snapshot then turned out to be unusable, the node could neither start from it nor return
+    /// to its old state.
     fn finish<R>(
         &mut self,
         store: &dyn SnapshotStore,
@@ -615,10 +631,10 @@ fn unreadable_snapshot(what: &'static str, error: StorageError) -> Notice {
     }
 }
 
-/// Removes what a failed transfer has written.
+/// Deletes the partial snapshot that a failed transfer has left on disk.
 fn discard_part<R>(from: NodeId, id: TransferId, store: &dyn SnapshotStore, out: &mut Output<R>) {
     if let Err(error) = store.discard(from, id) {
-        out.outgoing.notices.push(Notice::Failed { what: "drop a part of a snapshot", error });
+        out.outgoing.notices.push(Notice::Failed { what: "delete a partial snapshot", error });
     }
 }
 

@@ -1,7 +1,7 @@
 //! Disaster recovery: turns one member into a new cluster after quorum is permanently lost.
 //!
-//! The member appends one entry to its log, as if it had been elected in the next term: a
-//! membership in which it is the only voter and all others are removed.
+//! The member appends one membership entry to its log, as if it had been elected in the next term.
+//! That entry makes the member the only voter, and removes all other members.
 //!
 //! ```text
 //!   before   1 2 3 4 5 │ 6 7       known to be committed up to 5
@@ -10,21 +10,22 @@
 //!
 //! From then on the node elects itself, and commits all of its log.
 //!
-//! - **Entries 6 and 7 are kept.** The lost majority may have acknowledged them. If it did
-//!   not, their clients got the error that the outcome is unknown.
-//! - **The cluster id and the member's id are kept.** The caller must have made a new
-//!   [`Epoch`](balsa_raft_net::Epoch) durable, which keeps out all nodes of the old history, including
-//!   those that this member has never heard of.
-//! - **The change is atomic.** After a crash the log either has the entry or not. Without it, the
-//!   start can be repeated.
+//! - **Entries 6 and 7 are kept.** The lost majority may have acknowledged them to clients. If it
+//!   did not, those clients were told that the outcome is unknown, so committing the entries is
+//!   correct too.
+//! - **The cluster id and the member's id are kept.** The caller must first store a new
+//!   [`Epoch`](balsa_raft_net::Epoch) durably. The new epoch keeps out all nodes of the old
+//!   cluster, including nodes that this member has never heard of.
+//! - **The change is atomic.** After a crash, the log either has the new entry or does not. If it
+//!   does not, the forced start can simply be repeated.
 
 use balsa_raft_core::{Entry, EntryKind, HardState, Membership, NodeId, PersistentState};
 use balsa_raft_storage::{LogStore, LogWrite};
 
 use crate::error::OpenError;
 
-/// Makes `own` the only member, unless it already is. Updates `saved`, the recovered state, to
-/// match.
+/// Makes `own` the only member of the cluster, unless it already is. Also updates `saved`, the
+/// state that was recovered from disk, to include the change.
 pub(crate) fn force_new_cluster(
     log: &mut dyn LogStore,
     saved: &mut PersistentState,

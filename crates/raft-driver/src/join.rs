@@ -1,5 +1,8 @@
-//! The decisions with which a node joins a cluster, replaces its former self after losing or damaging
-//! its data, or moves to a new address (docs/adr/0009-joining.md). The caller does the I/O.
+//! The decisions that let a node join a cluster, or move to a new address
+//! (docs/adr/0009-joining.md).
+//!
+//! A node that has lost its data, or whose data is damaged, takes the same steps: it joins as a new
+//! member, which replaces its old member. All functions here are pure: the caller does the I/O.
 //!
 //! ```text
 //!   empty directory ── find_cluster ──▶ a directory with a new, random member id
@@ -15,7 +18,9 @@
 //! compares it with the membership and makes the next change that is missing. So a crash on either
 //! side, or a lost response, only means that the request is repeated.
 //!
-//! A sole voter needs no leader's consent, so [`find_conflict`] compares it with the other nodes.
+//! A cluster's only voter elects itself, so there is no other leader that could notice if its data
+//! is outdated. The voter therefore checks itself, by comparing its data with the reports of other
+//! nodes ([`find_conflict`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,15 +37,15 @@ use bytes::Bytes;
 /// A member counts as gone after this many election timeouts without a response to the leader.
 pub const GONE_TIMEOUTS: u32 = 5;
 
-/// What a node finds at one of the addresses that it was given. `None` without a response; a member
-/// may be there all the same.
+/// The result of probing one of the configured addresses. `None` means that there was no response.
+/// A member may still exist at that address, and be down or unreachable.
 pub type Probe = Option<NodeReport>;
 
 /// What a node with an empty directory does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Discovery<'a> {
-    /// Create a directory for this member of this cluster. Then ask to join, unless the cluster was
-    /// bootstrapped with the member.
+    /// Create a data directory for this member of this cluster. Then ask the leader to add the
+    /// member, unless it is one of the cluster's initial members.
     Join {
         /// The cluster.
         cluster: &'a ClusterView,
@@ -53,27 +58,31 @@ pub enum Discovery<'a> {
     NotFound,
     /// The addresses lead to more than one cluster: probe again.
     Ambiguous,
-    /// The settings are wrong: give up.
+    /// The configured addresses are wrong, so the node gives up.
     Mistake(AddressError),
 }
 
 /// What is wrong with the addresses that a node with an empty directory was given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AddressError {
-    /// They lead to nodes of this other application.
+    /// The nodes at the addresses run a different application, which is given here.
     OtherApplication(Application),
-    /// They lead to nodes with another cluster token.
+    /// The addresses lead to nodes with another cluster token.
     OtherToken,
-    /// They do not lead to one node each, with distinct names and URLs, and with the node itself
-    /// among them.
+    /// The addresses do not list every node exactly once. Either two of them lead to nodes with the
+    /// same id, name or URLs, or none of them leads to this node.
     NotOneUrlEach,
 }
 
-/// Decides from the probes of all given addresses whether to join a cluster. `may_bootstrap` says
-/// that the operator chose this node to bootstrap it.
+/// Decides whether a node with an empty directory joins a cluster, bootstraps one, or keeps
+/// probing.
 ///
-/// A node bootstraps only if every address has reported that it has no data, or is a read replica.
-/// Silence proves nothing: the cluster may be down or cut off, and there would be two once it returns.
+/// `probes` has the responses from all configured addresses. `may_bootstrap` says that the operator
+/// chose this node to bootstrap the cluster.
+///
+/// A node bootstraps only if the node at every address has reported that it is empty or a read
+/// replica. A missing response proves nothing: an existing cluster may be down or cut off, and
+/// there would be two clusters once it returns.
 pub fn find_cluster<'a>(
     node: &EmptyNode,
     may_bootstrap: bool,
@@ -96,8 +105,9 @@ pub fn find_cluster<'a>(
         }
     }
 
-    // A member that has received nothing does not show that its cluster still exists. This node must
-    // keep reporting that it is empty, or that member could not find out; see `is_cluster_lost`.
+    // Ignore members that have not received a membership yet, since they do not prove that their
+    // cluster still exists. If this node joined such a member, it would stop reporting that it is
+    // empty. That member could then never detect that the cluster is lost; see `is_cluster_lost`.
     let informed = views.iter().copied().filter(|view| !view.membership.members.is_empty());
     let lists_node = |view: &&ClusterView| view.membership.members.contains_key(&node.id);
     if let Some(cluster) = informed.max_by_key(lists_node) {
@@ -118,11 +128,15 @@ pub fn find_cluster<'a>(
     if may_bootstrap && are_empty { bootstrap(node, newcomers) } else { Discovery::NotFound }
 }
 
-/// Whether a member that has received nothing would wait forever, because no node has data. That
-/// happens if the bootstrap member loses its disk before it has sent its initial state.
+/// Whether the cluster's data is lost: `member` is waiting for its initial data, but no node has
+/// any data to send.
 ///
-/// As for a bootstrap, every address must respond, and the member must be among them. A list without
-/// it may lack other members too.
+/// That happens if the node that bootstrapped the cluster loses its disk before it has sent its
+/// initial state to the other members.
+///
+/// The result is `true` only if the nodes at all addresses have responded. One of the addresses
+/// must also lead to `member` itself. Otherwise the list of addresses is incomplete, and a node
+/// that is missing from it may have the data.
 pub fn is_cluster_lost(member: NodeId, probes: &[Probe]) -> bool {
     let mut is_listed = false;
     let mut has_empty_node = false;
@@ -139,9 +153,11 @@ pub fn is_cluster_lost(member: NodeId, probes: &[Probe]) -> bool {
     is_listed && has_empty_node
 }
 
-/// All nodes but the read replicas vote from the start. If the first one began alone, it would
-/// acknowledge writes that are on a single disk, and after losing that disk it would find only empty
-/// nodes again.
+/// Chooses the initial voters of a new cluster: all nodes except the read replicas.
+///
+/// The first node must not start as the only voter. It would acknowledge writes that are on a
+/// single disk. If it then lost that disk, it would find only empty nodes again, and bootstrap a
+/// second time without those writes.
 fn bootstrap<'a>(node: &EmptyNode, nodes: Vec<&'a EmptyNode>) -> Discovery<'a> {
     let mut ids = BTreeSet::new();
     let mut names = BTreeSet::new();
@@ -168,35 +184,39 @@ fn compare(node: &EmptyNode, application: Application, token: &str) -> Option<Ad
     (token != node.token).then_some(AddressError::OtherToken)
 }
 
-/// What has become of the voters of a read replica that no leader knows.
+/// Explains why a read replica finds no leader that recognizes it as a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VotersFate {
-    /// They may only be down or cut off.
+    /// There is no evidence of a change. The voters may just be down or cut off.
     Unknown,
-    /// They were restored, rebuilt, forced or rolled back. The replica follows them.
+    /// The voters went through a disaster recovery: they were restored, rebuilt, forced into a new
+    /// cluster, or rolled back. The replica should join the cluster again.
     Recovered,
-    /// They run a cluster that has begun without any data. The replica may have the last copy.
+    /// The voters run a new cluster that started without any data. The replica may have the last
+    /// copy of the old data.
     BegunEmpty,
-    /// They have another application or cluster token.
+    /// The voters run another application, or have another cluster token.
     Foreign,
 }
 
 /// What a read replica knows when it looks for its voters.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplicaView<'a> {
-    /// Its member id.
+    /// The replica's member id.
     pub member: NodeId,
-    /// The history of its log.
+    /// The lineage of the replica's log.
     pub lineage: Lineage,
-    /// The cluster token with which it would join.
+    /// The cluster token with which the replica would join.
     pub token: &'a str,
-    /// The last membership in its log.
+    /// The last membership in the replica's log.
     pub membership: &'a Membership,
-    /// Whether a leader with its lineage has responded with [`JoinStatus::UnknownMember`].
+    /// Whether a leader of the replica's own cluster has answered its join request with
+    /// [`JoinStatus::UnknownMember`].
     pub is_unknown: bool,
 }
 
-/// Judges the probes of the addresses through which a read replica would join again.
+/// Decides what has happened to a read replica's voters. `probes` has the responses from the
+/// addresses through which the replica would join again.
 pub fn find_voters_fate(own: ReplicaView<'_>, probes: &[Probe]) -> VotersFate {
     let views = probes.iter().filter_map(|probe| match probe {
         Some(NodeReport::Running(view)) => Some(view),
@@ -216,7 +236,9 @@ pub fn find_voters_fate(own: ReplicaView<'_>, probes: &[Probe]) -> VotersFate {
         return VotersFate::Foreign;
     }
 
-    // Empty voters with the same initial members get the same ids again, but other storage ids.
+    // Check whether the voters still use a data directory that the replica knows. Member ids would
+    // not prove that: voters that bootstrap again with the same initial members get the same member
+    // ids, but new storage ids.
     let shares_directory = voters.membership.members.iter().any(|(id, voter)| {
         let known = own.membership.members.get(id).and_then(|member| member.storage_id);
         known.is_some() && known == voter.storage_id
@@ -224,13 +246,15 @@ pub fn find_voters_fate(own: ReplicaView<'_>, probes: &[Probe]) -> VotersFate {
     let has_had = |membership: &Membership| {
         membership.members.contains_key(&own.member) || membership.removed.contains(&own.member)
     };
-    // After a rebuild was undone, the voters know the replica under its earlier id.
+    // The voters may know this replica under an earlier id, if the cluster was rebuilt and the
+    // rebuild was then undone. Recognize the replica by its name and URLs.
     let context = |membership: &Membership, id| Some(membership.members.get(id)?.context.clone());
     let mut replicas = voters.membership.read_replicas.iter();
     let has_former_self =
         replicas.any(|id| context(&voters.membership, id) == context(own.membership, &own.member));
     let is_related = shares_directory || has_former_self || has_had(&voters.membership);
-    // A replica that has not reached the entry that added it has never served.
+    // If the replica's log ends before the entry that added it, the replica has never served
+    // clients, so it may follow even a new, empty cluster.
     if voters.is_restored || is_related || !has_had(own.membership) {
         VotersFate::Recovered
     } else {
@@ -238,23 +262,28 @@ pub fn find_voters_fate(own: ReplicaView<'_>, probes: &[Probe]) -> VotersFate {
     }
 }
 
-/// Why a sole voter must not serve.
+/// Why a cluster's only voter must not serve clients, judging by the report of another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Conflict {
     /// The other node belongs to another cluster.
     OtherCluster,
-    /// The other node belongs to a cluster that was forced later, without this one.
+    /// An operator has forced a new cluster without this node, and the other node belongs to that
+    /// new cluster.
     Superseded,
-    /// Both nodes were forced, independently.
+    /// A new cluster was forced on both nodes, independently of each other.
     ForcedTwice,
-    /// The other node is the same member, and its only voter too.
+    /// The other node is a second process of the same member, so two copies of the sole voter are
+    /// running.
     SameMember,
-    /// The other node knows a later state of the same cluster.
+    /// The other node has newer data of the same cluster, so this node's data is outdated.
     Outdated,
 }
 
-/// Compares a sole voter, whose log ends at `log_end`, with a node that is meant to be in its
-/// cluster. `own` and `log_end` must not be older than `other`.
+/// Checks whether the report of another node shows that a sole voter must not serve.
+///
+/// `own` is the sole voter's view of the cluster, and `log_end` is the last index of its log.
+/// `other` is the view of a node that should be in the same cluster. Read `own` and `log_end` only
+/// after receiving `other`. If they are read earlier, the other node may wrongly seem to be ahead.
 pub fn find_conflict(own: &ClusterView, log_end: Index, other: &ClusterView) -> Option<Conflict> {
     match own.lineage.check(&other.lineage) {
         Ok(()) => {}
@@ -263,7 +292,8 @@ pub fn find_conflict(own: &ClusterView, log_end: Index, other: &ClusterView) -> 
         Err(HandshakeError::Epoch { expected, found }) if !expected.supersedes(found) => {
             return Some(Conflict::ForcedTwice);
         }
-        // Another application cannot serve this one's clients, and an earlier epoch was abandoned.
+        // The remaining mismatches are harmless. A node of another application cannot serve this
+        // application's clients, and a node in an earlier epoch belongs to an abandoned cluster.
         Err(_) => return None,
     }
 
@@ -272,8 +302,9 @@ pub fn find_conflict(own: &ClusterView, log_end: Index, other: &ClusterView) -> 
         return None;
     }
 
-    // A leader sends an entry before it is on its own disk. So after a crash, a learner may well
-    // have a change that the sole voter lacks. Only a committed change proves anything.
+    // A leader sends an entry before the entry is on its own disk. After a crash, a learner may
+    // therefore have a membership change that the sole voter lacks. Only a committed change proves
+    // that the sole voter is outdated.
     let is_committed = other.commit >= other.membership_index;
     let is_unknown = |id: &NodeId| !own.membership.voters.contains(id) && !removed.contains(id);
     let has_other_voters = is_committed && other.membership.voters.iter().any(is_unknown);
@@ -284,20 +315,22 @@ pub fn find_conflict(own: &ClusterView, log_end: Index, other: &ClusterView) -> 
     (has_other_voters || other.commit > log_end).then_some(Conflict::Outdated)
 }
 
-/// What the leader knows.
+/// What the leader knows when it decides about a join request.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaderView<'a> {
-    /// Its status.
+    /// The leader's status.
     pub status: &'a Status,
     /// The cluster token.
     pub token: &'a str,
-    /// The members of its membership, with their names and URLs.
+    /// The members in the leader's membership, with their names and URLs.
     pub members: &'a [MemberStatus],
-    /// Whether the context of the member that asks has no name, as after an operator has added it.
+    /// Whether the membership has no name yet for the member that sent the request. A member that
+    /// an operator has added has no name until its node joins.
     pub is_unnamed: bool,
-    /// How many learners may receive a snapshot at the same time.
+    /// How many learners may be catching up at the same time. Further nodes must wait before they
+    /// are added as learners.
     pub max_learners: u64,
-    /// Its own health, and that of the members whose reports arrive.
+    /// The leader's own health, and the health of each member from which it receives reports.
     pub reports: &'a BTreeMap<NodeId, HealthReport>,
 }
 
@@ -306,19 +339,21 @@ pub struct LeaderView<'a> {
 pub enum Decision {
     /// Respond without a change.
     Respond(JoinStatus),
-    /// Commit a change with these steps, then decide again. At most one vote changes.
+    /// Commit a membership change with these steps, then call [`decide`] again. The change adds or
+    /// removes at most one voter.
     Change(Vec<Step>),
 }
 
-/// Decides what a request needs next. `context` is the node's name and URLs, encoded for the
-/// membership.
+/// Decides on the next step for a join request: a response, or a membership change. `context` is
+/// the node's name and URLs, encoded for the membership.
 pub fn decide(request: &JoinRequest, context: Bytes, cluster: LeaderView<'_>) -> Decision {
     let LeaderView { status, members, .. } = cluster;
     if status.role != RoleName::Leader {
         return Decision::Respond(JoinStatus::NotLeader);
     }
 
-    // The node acts on the response, so the response must not rest on an entry that may be lost.
+    // The node acts on the response, so the response must not depend on an uncommitted membership,
+    // which may still be lost.
     if status.commit < status.membership_index || status.membership.is_joint() {
         return Decision::Respond(JoinStatus::Busy);
     }
@@ -341,8 +376,12 @@ pub fn decide(request: &JoinRequest, context: Bytes, cluster: LeaderView<'_>) ->
     steps.map_or_else(Decision::Respond, Decision::Change)
 }
 
-/// Decides about a read replica that must copy the data again. The leader must have confirmed its
-/// leadership since the request arrived, so that it has every entry that the replica may have.
+/// Checks whether a read replica has been evicted, or must be evicted now. An evicted replica
+/// rejoins with a fresh copy of the data. Returns `None` if the request can be handled normally.
+///
+/// The leader must have confirmed its leadership since the request arrived. A deposed leader could
+/// lack committed entries that the replica has, and would wrongly conclude that the replica has
+/// diverged.
 fn check_read_replica(request: &JoinRequest, status: &Status) -> Option<Decision> {
     let membership = &status.membership;
     let id = request.replaces.unwrap_or(request.member);
@@ -360,17 +399,20 @@ fn check_read_replica(request: &JoinRequest, status: &Status) -> Option<Decision
     } else if has_diverged {
         Some(Decision::Change(vec![Step::EvictDiverged(id)]))
     } else {
-        // With a term from an election that was undone, it would ignore this leader.
+        // The replica's term is above the leader's, for example because the voters were rolled back
+        // to before an election. The replica would ignore this leader, so evict it.
         (request.progress.term > status.hard_state.term)
             .then(|| Decision::Change(vec![Step::Evict(id)]))
     }
 }
 
 impl LeaderView<'_> {
-    /// Adds a node without a vote, in place of its former self if there is one.
+    /// Adds a new node as a learner or a read replica. If the node replaces an existing member,
+    /// that member is removed.
     fn add(&self, request: &JoinRequest, context: Bytes) -> Result<Vec<Step>, JoinStatus> {
-        // No leader of this cluster has sent the node its entries, but they would pass for the
-        // cluster's own wherever index and term agree.
+        // A new member must have an empty log. Any entries that it has came from a leader of
+        // another history, but they would be mistaken for this cluster's entries wherever index and
+        // term agree.
         if request.log_end != Some(Index::ZERO) {
             return Err(JoinStatus::UnknownMember);
         }
@@ -378,9 +420,13 @@ impl LeaderView<'_> {
         self.check_spares_voters(request)?;
         self.check_urls_are_free(request)?;
 
-        // A node with a known name replaces that member, and another member at its address may be
-        // about to move. With a new name, it is the machine at that address, rebuilt. A member
-        // without a name was added by an operator, and has never started.
+        // Find the member that this node replaces. If a member has the node's name, the node
+        // replaces that member. Another named member at the node's address is left alone, since it
+        // may be about to move.
+        //
+        // If the name is new, the node is taken for a rebuilt machine, and replaces the member at
+        // its address. A member without a name is always matched by its address: an operator has
+        // added it, and it has never started.
         let has_namesake = self.members.iter().any(|member| member.name == request.name);
         let is_former = |member: &&MemberStatus| {
             if has_namesake && !member.name.is_empty() {
@@ -424,8 +470,11 @@ impl LeaderView<'_> {
         Ok(steps)
     }
 
-    /// Removes a damaged member and adds its successor, in one change. The successor proves to the
-    /// node that it was this request which has removed it, and not an operator.
+    /// Replaces a damaged member: removes it and adds the new member, its successor, in one change.
+    ///
+    /// Because both happen in one change, the damaged node can tell whether it was removed for a
+    /// repair or by an operator. If the membership lists the successor, the removal was part of the
+    /// repair.
     fn repair(
         &self,
         damaged: NodeId,
@@ -450,7 +499,8 @@ impl LeaderView<'_> {
         self.check_is_gone(damaged)?;
         self.check_urls_are_free(request)?;
 
-        // The successor gets the leader's data.
+        // The successor will copy the leader's data, so the leader itself must be healthy. So must
+        // a quorum of the voters.
         let is_healthy = |id| id != damaged && self.is_healthy(id);
         let can_repair = is_healthy(self.status.id) && membership.has_quorum(is_healthy);
         planted!(RepairsWithoutQuorum, let can_repair = true);
@@ -458,7 +508,8 @@ impl LeaderView<'_> {
             return Err(JoinStatus::NoQuorum);
         }
 
-        // A successor is silent until its node has restarted.
+        // Repair one member at a time. A learner that sends no reports may be the successor from
+        // another repair, since a successor is silent until its node has restarted.
         let may_be_repairing = |id| match self.reports.get(&id) {
             Some(health) => health.is_repairing,
             None => self.check_is_gone(id).is_err(),
@@ -477,7 +528,8 @@ impl LeaderView<'_> {
                 .is_none_or(|peer| peer.silent_timeouts == 0 && peer.state == PeerState::Replicate)
     }
 
-    /// Moves, names or promotes a member.
+    /// Handles a join request from an existing member. Depending on the request, this changes the
+    /// member's URLs, records its name, or promotes it.
     fn update(
         &self,
         known: &MemberStatus,
@@ -494,8 +546,9 @@ impl LeaderView<'_> {
         if known.peer_urls != request.peer_urls {
             self.check_token(request)?;
             self.check_spares_voters(request)?;
-            // A copy of a directory looks like the original, and the two could vote in the same
-            // term. So the original must be gone, unless the operator vouches for that.
+            // A copy of a data directory looks like the original, and the two could vote
+            // differently in the same term. So the member must be gone from its old address, unless
+            // the operator has asserted that no copy runs there.
             if !request.is_relocated {
                 self.check_is_gone(id)?;
                 self.check_urls_are_free(request)?;
@@ -508,8 +561,9 @@ impl LeaderView<'_> {
             return Ok(vec![Step::SetContext { id, context }]);
         }
 
-        // A member that has a name keeps it. Otherwise a copy of its directory could rename it, and
-        // a new node with that name would replace it.
+        // The name is recorded only if the member has none yet. Otherwise a node that runs on a
+        // copy of the directory could rename the member, and a new node with that name would then
+        // replace it.
         if self.is_unnamed {
             return Ok(vec![Step::SetContext { id, context }]);
         }
@@ -529,8 +583,9 @@ impl LeaderView<'_> {
         if request.token == self.token { Ok(()) } else { Err(JoinStatus::OtherToken) }
     }
 
-    /// A read replica must not take the name or the address of a voter, even of one that is gone. The
-    /// cluster would lose a vote, or the voter could not return.
+    /// Rejects a read replica that has the same name or address as a voter or a learner, even if
+    /// that member is down. The replica would either replace the member, which costs the cluster a
+    /// vote, or occupy the address that the member needs when it returns.
     fn check_spares_voters(&self, request: &JoinRequest) -> Result<(), JoinStatus> {
         if !request.is_read_replica {
             return Ok(());
@@ -540,7 +595,8 @@ impl LeaderView<'_> {
         self.members.iter().filter(collides).try_for_each(|member| check_role(member, request))
     }
 
-    /// The address of a member that is gone is free, since members may swap addresses.
+    /// Checks that no other running member has one of the requested URLs. The URLs of members that
+    /// have stopped responding may be taken, so that two members can swap addresses.
     fn check_urls_are_free(&self, request: &JoinRequest) -> Result<(), JoinStatus> {
         let others = self.members.iter().filter(|member| member.id != request.member);
         let mut sharing = others.filter(|member| shares_url(member, request));
@@ -583,11 +639,12 @@ fn shares_url(member: &MemberStatus, request: &JoinRequest) -> bool {
     member.peer_urls.iter().any(|url| request.peer_urls.contains(url))
 }
 
-/// The side of the node that asks.
+/// The joining node's side of the protocol: decides what to do after each response to a join
+/// request.
 #[derive(Clone, Copy, Debug)]
 pub struct Joiner {
     election_timeout: Duration,
-    /// Since when every response has been [`JoinStatus::InUse`].
+    /// When the current unbroken series of [`JoinStatus::InUse`] responses began.
     in_use_since: Option<Time>,
     /// See [`Joiner::new`].
     may_run_unconfirmed: bool,
@@ -596,39 +653,46 @@ pub struct Joiner {
 /// What a [`Joiner`] does after a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JoinAction {
-    /// Ask again, and do not start the replica yet.
+    /// Repeat the join request, and do not start Raft on this node yet.
     Wait,
-    /// Start the replica if it is not running, and keep asking.
+    /// Start Raft on this node if it is not running, and keep repeating the join request.
     Run,
-    /// Start the replica if it is not running. There is nothing more to ask for.
+    /// Start Raft on this node if it is not running. The node has joined, so no more requests are
+    /// needed.
     Done,
-    /// Give up for this reason, and stop the replica if it is running.
+    /// Give up for this reason, and stop Raft on this node if it is running.
     Fail(JoinStatus),
 }
 
 impl Joiner {
-    /// `may_run_unconfirmed` is for a node whose own log has it at its current address. It starts
-    /// even if no leader responds, since the election may need its vote.
+    /// Creates a joiner that has received no response yet.
+    ///
+    /// Set `may_run_unconfirmed` if the node's own log already lists it as a member at its current
+    /// address. Such a node starts even if no leader responds, since the election may need its
+    /// vote.
     pub fn new(election_timeout: Duration, may_run_unconfirmed: bool) -> Joiner {
         Joiner { election_timeout, in_use_since: None, may_run_unconfirmed }
     }
 
-    /// Handles the outcome of one request. Without any response, pass [`JoinStatus::NotLeader`].
+    /// Decides what the node does next, given the response to its join request. If there was no
+    /// response, pass [`JoinStatus::NotLeader`].
     pub fn on_response(&mut self, now: Time, status: JoinStatus) -> JoinAction {
         let in_use_since = self.in_use_since.take().unwrap_or(now);
         match status {
             JoinStatus::Voter | JoinStatus::ReadReplica => JoinAction::Done,
             JoinStatus::Learner => JoinAction::Run,
             JoinStatus::NotLeader | JoinStatus::Busy if self.may_run_unconfirmed => JoinAction::Run,
-            // Within one lineage, a leader that has never heard of a member has lost entries. It
-            // stops once the other members have elected their own leader.
+            // A leader of the same lineage that has never heard of this member must have lost
+            // entries. Keep running, so that the other members can elect a leader with the complete
+            // log. The outdated leader then stops.
             JoinStatus::UnknownMember if self.may_run_unconfirmed => JoinAction::Run,
             JoinStatus::NotLeader
             | JoinStatus::Busy
             | JoinStatus::NoQuorum
             | JoinStatus::OtherLearners => JoinAction::Wait,
-            // A member that has just died looks alive for one election timeout, and for another
-            // one if a new leader is elected meanwhile.
+            // Give up only after three election timeouts. A member that has just died still looks
+            // alive for one election timeout, and for a second one if a new leader is elected in
+            // the meantime.
             JoinStatus::InUse if now.since(in_use_since) > 3 * self.election_timeout => {
                 JoinAction::Fail(status)
             }

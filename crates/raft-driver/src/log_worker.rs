@@ -1,14 +1,17 @@
 //! The log worker: performs the writes to the log, in order.
 //!
 //! A run performs all writes in the inbox as one group with one fsync (group commit), and reports
-//! the last sequence number as persisted. Installing a snapshot ends the group (docs/rules.md, rule
-//! 9): the earlier writes are synced, the snapshot becomes the newest one, and the log is reset to
-//! begin after it. That is quick, since the apply worker replaces the state later. If the node
-//! crashes in between, [`recovery`](crate::recovery) completes the installation.
+//! the last sequence number as persisted.
 //!
-//! The worker also counts the bytes of entries that it writes. Each time they exceed a limit,
-//! it asks the apply worker for a flush, and gets back a new purge bound: the index up to which
-//! entries may be deleted from the log.
+//! A write that installs a snapshot is always the last write of its group (docs/rules.md, rule 9).
+//! The worker syncs the earlier writes, saves the received snapshot as the node's newest snapshot,
+//! and resets the log to begin after it. These steps are quick. The slow part, replacing the state,
+//! is done later by the apply worker. If the node crashes in between, [`recovery`](crate::recovery)
+//! completes the installation.
+//!
+//! The worker also counts the bytes of entries that it writes. Each time they exceed a limit, it
+//! asks the apply worker to flush the state. The apply worker responds with a new purge bound: the
+//! index up to which entries may be deleted from the log.
 
 use std::fmt;
 use std::sync::Arc;
@@ -30,24 +33,26 @@ pub struct LogWorker {
     /// The last write that was performed.
     last: WriteSeq,
     purge_bound: PurgeBound,
-    /// Bytes of entries written since the last request for a flush was completed.
+    /// The bytes of entries that were written since the apply worker last completed a flush
+    /// request.
     unflushed_bytes: u64,
-    /// Above this many bytes, the next flush is requested.
+    /// The worker requests a flush of the state when `unflushed_bytes` exceeds this limit.
     unflushed_limit: u64,
     /// A flush was requested from the apply worker and has not completed.
     is_flush_requested: bool,
-    /// The log store has not yet recorded where the log ends; see [`LogStore::idle`]. Without that
-    /// record, corruption at the end of the log would go undetected. True at startup, since the
-    /// previous process may have exited without writing the record.
+    /// Whether the log store still has to record where the log ends; see [`LogStore::idle`].
+    /// Without that record, corruption at the end of the log would go undetected. The flag starts
+    /// as `true`, since the previous process may have exited without writing the record.
     is_end_unrecorded: bool,
     /// The last commit index that was passed to [`LogStore::note_committed`].
     noted_commit: Index,
 }
 
 impl LogWorker {
-    /// A worker for a freshly opened store. `purge_bound` is the initial purge bound, and
-    /// `unflushed_limit` is
-    /// [`DriverLimits::unflushed_bytes`](crate::DriverLimits::unflushed_bytes).
+    /// Creates the worker for a log store that was just opened. `purge_bound` says how far the log
+    /// may be purged at first. The worker requests a flush of the state whenever it has written
+    /// more than `unflushed_limit` bytes
+    /// ([`DriverLimits::unflushed_bytes`](crate::DriverLimits::unflushed_bytes)).
     pub fn new(
         store: Box<dyn LogStore>,
         snapshots: Arc<dyn SnapshotStore>,
@@ -80,13 +85,13 @@ impl LogWorker {
         is_needed && !self.has_failed && !self.has_work(inbox)
     }
 
-    /// Performs the writes in the inbox as one group. Writes after an installation wait for the
-    /// next run.
+    /// Performs the writes in the inbox as one group. If one of them installs a snapshot, the
+    /// writes after it are left for the next run.
     ///
     /// # Errors
     ///
     /// [`FatalError::Log`] if a write fails, and [`FatalError::Snapshots`] if a received snapshot
-    /// cannot be kept. The worker does no further work.
+    /// cannot be saved. The worker does no further work.
     ///
     /// # Panics
     ///
@@ -97,7 +102,8 @@ impl LogWorker {
         }
         while let Some(bound) = inbox.purge_bounds.pop_front() {
             self.purge_bound.raise(bound);
-            // A snapshot raises the bound too, but the state may not have been flushed for it.
+            // A new bound also arrives after each snapshot, possibly without a flush of the state.
+            // So reset the count only if a flush was requested.
             if std::mem::take(&mut self.is_flush_requested) {
                 self.unflushed_bytes = 0;
             }
@@ -186,8 +192,8 @@ impl LogWorker {
         Ok(())
     }
 
-    /// Resets the log to begin after a received snapshot. The snapshot is promoted first, so that a
-    /// snapshot always covers everything before the log.
+    /// Resets the log to begin after a received snapshot. The snapshot is saved as the node's
+    /// newest snapshot first, so that a crash cannot leave a gap between the snapshot and the log.
     fn install(
         &mut self,
         from: NodeId,
@@ -206,8 +212,8 @@ impl LogWorker {
         promoted.map(drop).map_err(FatalError::Snapshots)
     }
 
-    /// Passes the commit index to the log store, so that it is known after a restart even before
-    /// there is a leader.
+    /// Passes the commit index to the log store. After a restart, the node then knows which entries
+    /// are committed without waiting for a leader.
     fn note_committed(&mut self, inbox: &LogInbox) -> Result<(), FatalError> {
         if inbox.committed <= self.noted_commit {
             return Ok(());
@@ -227,8 +233,9 @@ impl LogWorker {
         FatalError::Log(error)
     }
 
-    /// Asserts that the purged entries are durable in the state and covered by a complete snapshot.
-    /// Otherwise the log could not bring the state up to date after a crash.
+    /// Asserts that the entries to be purged are covered by both the durable state and a complete
+    /// snapshot. Otherwise a crash could leave a state that needs entries which the log has
+    /// deleted.
     fn assert_purgeable(&self, meta: &SnapshotMeta) {
         let index = meta.position.index;
         let bound = self.purge_bound;

@@ -8,12 +8,13 @@ use balsa_raft_storage::LogWrite;
 use crate::error::FatalError;
 use crate::log_worker::LogWorker;
 
-/// A bug in the writes to the disks, in joining, in forwarding or about disk space. Each copies a
-/// failure of a real system, or of a design for one; see `docs/known-failures.md`.
+/// A bug that can be planted in the driver. Each bug reproduces a failure of a real system or of a
+/// published design; see `docs/known-failures.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bug {
-    /// Hard states (term and vote) are written after the entries that came with them. A crash in
-    /// between leaves entries of a term that the node does not know (openraft, `io_ordering.md`).
+    /// Entries are written before the hard state (term and vote) of the same write group. A crash
+    /// in between leaves entries whose term is above the node's stored term (openraft,
+    /// `io_ordering.md`).
     LogBeforeHardState,
     /// A hard state is written without its vote. After a restart, the node may vote again in the
     /// same term.
@@ -23,15 +24,16 @@ pub enum Bug {
     ResetsLogFirst,
     /// Puts are rejected as soon as one voter is low on disk.
     OneFullDiskStopsPuts,
-    /// A node with an empty directory takes the silence of the other nodes for proof that there is
-    /// no cluster yet.
+    /// A node with an empty directory bootstraps a new cluster although some of the other nodes
+    /// have not responded.
     BootstrapsWhenAlone,
-    /// A node with an empty directory takes the id of the member that has its name.
+    /// A node with an empty directory reuses the id of an existing member with the same name.
     WipedKeepsId,
-    /// When a peer is reported gone, the leader forgets which of its forwarded writes it has
-    /// accepted, and then accepts a duplicate.
+    /// When a peer's process is reported to have exited, the leader forgets which writes it has
+    /// accepted from that peer. It then accepts a duplicate of such a write.
     ForgetsForwardsOfGonePeer,
-    /// The leader lets a damaged member replace itself, although the intact voters are no quorum.
+    /// The leader lets a damaged member replace itself, although the intact voters do not form a
+    /// quorum.
     RepairsWithoutQuorum,
 }
 
@@ -62,7 +64,7 @@ impl Bug {
         }
     }
 
-    /// Its row in the table in `docs/known-failures.md`.
+    /// The bug's row in the table in `docs/known-failures.md`.
     pub fn row(self) -> u8 {
         match self {
             Bug::LogBeforeHardState => 20,
@@ -77,18 +79,18 @@ impl Bug {
     }
 }
 
-/// [`Bug::KeepsVoteInMemory`].
+/// Implements [`Bug::KeepsVoteInMemory`].
 pub(crate) fn without_vote(hard_state: HardState) -> HardState {
     HardState { vote: None, ..hard_state }
 }
 
-/// [`Bug::WipedKeepsId`].
+/// Implements [`Bug::WipedKeepsId`].
 pub(crate) fn id_by_name(name: &str, views: &[&ClusterView]) -> Option<NodeId> {
     views.iter().find_map(|view| Some(view.members.iter().find(|member| member.name == name)?.id))
 }
 
 impl LogWorker {
-    /// [`Bug::LogBeforeHardState`].
+    /// Implements [`Bug::LogBeforeHardState`].
     pub(crate) fn write_hard_states_last(&mut self, group: &[LogWrite]) -> Result<(), FatalError> {
         let is_hard_state = |write: &LogWrite| matches!(write, LogWrite::HardState(_));
         let (hard_states, others): (Vec<_>, Vec<_>) =
@@ -99,7 +101,7 @@ impl LogWorker {
         Ok(())
     }
 
-    /// [`Bug::ResetsLogFirst`].
+    /// Implements [`Bug::ResetsLogFirst`].
     pub(crate) fn reset_log_first(
         &mut self,
         from: NodeId,

@@ -60,8 +60,8 @@ pub struct RaftInbox {
 }
 
 impl RaftInbox {
-    /// The input at startup: one wake-up, since the core may have effects immediately, such as
-    /// applying entries that are known to be committed.
+    /// The inbox at startup. It holds one wake-up event, because the core may have work to do at
+    /// once, such as applying entries that are known to be committed.
     pub fn at_start() -> RaftInbox {
         RaftInbox { completions: [Event::Wakeup].into(), ..RaftInbox::default() }
     }
@@ -87,10 +87,10 @@ pub struct LogInbox {
     pub committed: Index,
 }
 
-/// How far the log may be purged: up to the lower of the two indexes.
+/// How far the log may be purged. The limit is the lower of `durable` and `snapshot`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PurgeBound {
-    /// The last entry that is durable in the state.
+    /// The last entry whose effects the state machine has made durable.
     pub durable: Index,
     /// The last entry that the newest complete snapshot covers.
     pub snapshot: Index,
@@ -102,7 +102,8 @@ impl PurgeBound {
         self.durable.min(self.snapshot)
     }
 
-    /// Raises the bound to a later one. Bounds never decrease.
+    /// Raises each index of this bound to the corresponding index of `later`. Neither index ever
+    /// decreases.
     pub fn raise(&mut self, later: PurgeBound) {
         self.durable = self.durable.max(later.durable);
         self.snapshot = self.snapshot.max(later.snapshot);
@@ -112,7 +113,7 @@ impl PurgeBound {
 /// The input of the apply worker.
 #[derive(Debug, Default)]
 pub struct ApplyInbox {
-    /// Its tasks, in order.
+    /// The apply worker's tasks, in order.
     pub items: VecDeque<ApplyItem>,
 }
 
@@ -121,10 +122,14 @@ pub struct ApplyInbox {
 pub enum WaitTarget {
     /// The entry at this position.
     LogId(LogId),
-    /// The entry with the client's ticket, whose index is unknown. It can only have this term, in
-    /// which the write was forwarded, so an entry from a later term ends the wait too.
+    /// The entry of a write that this node forwarded to the leader. The field is that leader's
+    /// term.
+    ///
+    /// This node does not know the entry's index, so it recognizes the entry by the client's
+    /// ticket. Only the leader of this term can append the entry. If an entry of a later term is
+    /// applied first, the write has therefore failed.
     Forwarded(Term),
-    /// Any state that includes this index.
+    /// A linearizable read, which may be served once this index is applied.
     Read(Index),
 }
 
@@ -137,13 +142,13 @@ pub enum ApplyItem {
     EntriesAhead(Vec<Entry>),
     /// The entries up to this index are on this node's disk.
     Synced(Index),
-    /// Respond to this client once what it waits for is applied.
+    /// Register a waiting client, and respond to it once the target has been applied.
     Await(Waiter, WaitTarget),
     /// The leader rejected a forwarded write.
     ForwardRejected {
         /// The write.
         ticket: Ticket,
-        /// Why.
+        /// Why the leader rejected the write.
         reason: Rejection,
     },
     /// A client's deadline has passed.
@@ -154,15 +159,16 @@ pub enum ApplyItem {
     SnapshotWritten(Box<SnapshotMeta>),
     /// Replace the state by the newest snapshot, which ends at this index.
     InstallSnapshot(Index),
-    /// Flush the state, unless that has happened while the log has grown by
-    /// [`DriverLimits::unflushed_bytes`](crate::DriverLimits::unflushed_bytes).
+    /// Flush the state, because the log has grown by
+    /// [`DriverLimits::unflushed_bytes`](crate::DriverLimits::unflushed_bytes). The flush is
+    /// skipped if the state machine has flushed by itself in the meantime.
     Flush,
 }
 
 /// The input of the fetch worker.
 #[derive(Debug, Default)]
 pub struct FetchInbox {
-    /// Its tasks, in order.
+    /// The fetch worker's tasks, in order.
     pub items: VecDeque<FetchItem>,
 }
 
@@ -172,7 +178,8 @@ pub enum FetchItem {
     Read {
         /// The id of this read, echoed in the result.
         id: u64,
-        /// The log's epoch, echoed in the result. It increases when entries are replaced.
+        /// A counter with which the core detects that entries were replaced during the read. It is
+        /// copied into the result.
         epoch: u64,
         /// The first index.
         first: Index,
@@ -180,7 +187,8 @@ pub enum FetchItem {
         last: Index,
         /// The maximum number of bytes to read. The first entry is read even if it is larger.
         max_bytes: u64,
-        /// Whether this node's state machine needs them. It cannot continue without them.
+        /// Whether the entries are for this node's state machine, which cannot continue without
+        /// them.
         for_state: bool,
     },
     /// Send the newest snapshot.
@@ -192,9 +200,10 @@ pub enum FetchItem {
         /// The id of the transfer.
         id: TransferId,
     },
-    /// End the transfer to this peer if it keeps a snapshot on the disk that is no longer the newest.
+    /// Abort the snapshot transfer to this peer if a newer snapshot exists. An old snapshot cannot
+    /// be deleted while it is being sent, so aborting the transfer frees disk space.
     AbortIfOutdated(NodeId),
-    /// A peer begins or resumes a snapshot.
+    /// A peer begins or resumes sending a snapshot to this node.
     Header(NodeId, SnapshotHeader),
     /// A peer sent a chunk of a snapshot.
     Chunk(NodeId, SnapshotChunk),
@@ -202,7 +211,8 @@ pub enum FetchItem {
     Progress(NodeId, SnapshotProgress),
     /// The connection to a peer broke. Sent chunks may be lost.
     PeerLost(NodeId),
-    /// A received snapshot is not needed, or has become this node's newest snapshot.
+    /// Stop tracking a received snapshot, and delete it unless it has become this node's newest
+    /// snapshot. Sent once the snapshot was either rejected or saved.
     Discard {
         /// The sender.
         from: NodeId,
@@ -262,7 +272,7 @@ pub struct Inboxes {
 }
 
 impl Inboxes {
-    /// Moves a worker's input from other inboxes to these.
+    /// Moves the pending input of `worker` out of `from` and into `self`.
     pub fn take_input(&mut self, worker: Worker, from: &mut Inboxes) {
         match worker {
             Worker::Raft => {
@@ -283,33 +293,34 @@ impl Inboxes {
     }
 }
 
-/// Moves all items. Other threads are blocked meanwhile, so the queues are swapped if `to` is
-/// empty.
+/// Moves all items from `from` to the end of `to`. If `to` is empty, the two queues are swapped
+/// instead of copied, which keeps other threads blocked for less time.
 fn append<T>(to: &mut VecDeque<T>, from: &mut VecDeque<T>) {
     if to.is_empty() { std::mem::swap(to, from) } else { to.append(from) }
 }
 
-/// The output of a worker's run. [`Output::route`] moves all fields except the last one to the
-/// other workers.
+/// The output of a worker's run. [`Output::route`] moves everything except `outgoing` to the
+/// inboxes of the other workers.
 #[derive(Debug)]
 pub struct Output<R> {
-    /// For [`RaftInbox::responded`].
+    /// Routed to [`RaftInbox::responded`].
     pub responded: Vec<Ticket>,
-    /// For [`RaftInbox::completions`].
+    /// Routed to [`RaftInbox::completions`].
     pub completions: Vec<Event>,
-    /// For [`LogInbox::purge_bounds`].
+    /// Routed to [`LogInbox::purge_bounds`].
     pub purge_bounds: Vec<PurgeBound>,
-    /// For [`LogInbox::writes`].
+    /// Routed to [`LogInbox::writes`].
     pub writes: Vec<Write>,
-    /// For [`LogInbox::committed`], if it advanced.
+    /// The commit index, if it has advanced. Routed to [`LogInbox::committed`].
     pub committed: Option<Index>,
-    /// For [`ApplyInbox::items`].
+    /// Routed to [`ApplyInbox::items`].
     pub apply: Vec<ApplyItem>,
-    /// For [`FetchInbox::items`].
+    /// Routed to [`FetchInbox::items`].
     pub fetch: Vec<FetchItem>,
-    /// For [`SnapshotInbox::prepared`].
+    /// Routed to [`SnapshotInbox::prepared`].
     pub snapshots: Vec<PreparedSnapshot>,
-    /// For peers, clients and operators.
+    /// The output that leaves the node: messages to peers, responses to clients, and events for
+    /// logs and metrics.
     pub outgoing: Outgoing<R>,
 }
 
@@ -342,9 +353,10 @@ impl<R> Output<R> {
         move_all(&mut self.snapshots, &mut snapshot.prepared);
     }
 
-    /// Whether a worker must be woken for its part of this output.
+    /// Whether this output has input for `worker` that justifies waking its thread.
     pub fn is_urgent_for(&self, worker: Worker) -> bool {
-        // Clients that wait for an entry can be registered when the entry arrives.
+        // A client that waits for an entry does not need a wake-up of its own. The apply worker
+        // registers the client when it is woken for the entry.
         let can_wait = |item: &ApplyItem| {
             matches!(item, ApplyItem::Await(_, WaitTarget::LogId(_) | WaitTarget::Forwarded(_)))
         };
@@ -358,7 +370,7 @@ impl<R> Output<R> {
     }
 }
 
-/// Moves all items. Most lists are empty, so that case is fast.
+/// Moves all items from `from` to `to`. Optimized for the common case that `from` is empty.
 fn move_all<T>(from: &mut Vec<T>, to: &mut VecDeque<T>) {
     if !from.is_empty() {
         to.extend(from.drain(..));
@@ -376,15 +388,18 @@ impl<R> Default for Output<R> {
 pub struct Outgoing<R> {
     /// Frames for the transport, with their receivers.
     pub frames: Vec<(NodeId, Frame)>,
-    /// Peers for which the transport must check whether their processes still exist.
+    /// The peers to probe. The transport must check whether each of them still has a running
+    /// process.
     pub probes: Vec<NodeId>,
     /// Responses to clients.
     pub responses: Vec<Response<R>>,
-    /// Errors for clients that must not wait for their responses.
+    /// Requests whose deadline has passed while they wait for the state machine. Their clients must
+    /// be given a timeout error now; see [`Timeout`].
     pub timeouts: Vec<Timeout>,
     /// Events for logs and metrics.
     pub notices: Vec<Notice>,
-    /// The node must stop and not restart. It first applies and sends what is already queued.
+    /// Set if the node must stop for this reason. The node first applies and sends what is already
+    /// queued.
     pub stop: Option<StopReason>,
 }
 
@@ -439,35 +454,36 @@ pub enum Notice {
     },
     /// See [`balsa_raft_core::Effect::SteppedDown`].
     SteppedDown {
-        /// Why.
+        /// Why the leader stepped down.
         reason: StepDownReason,
-        /// The node to which leadership was transferred, or which has a higher term.
+        /// The other node involved, if any: the target of a leadership transfer, or the node that
+        /// has a higher term.
         other: Option<NodeId>,
     },
     /// See [`balsa_raft_core::Effect::MembershipChanged`].
     MembershipChanged {
-        /// The index of the entry that holds it.
+        /// The index of the entry that holds the membership.
         index: Index,
         /// The current membership.
         membership: Membership,
     },
     /// See [`balsa_raft_core::Effect::Ignored`].
     Ignored {
-        /// The sender, if a peer sent it.
+        /// The peer that sent the ignored input, if any.
         from: Option<NodeId>,
-        /// Why.
+        /// Why the input was ignored.
         reason: IgnoreReason,
     },
     /// This leader began a heartbeat round: to confirm reads, or to inform a removed peer of its
     /// removal. In a cluster of one member there are no rounds.
     RoundBegun(Round),
-    /// A peer and this node rejected each other.
+    /// The handshake with a peer failed, because one side rejected the other.
     PeerRejected {
         /// The peer.
         peer: NodeId,
-        /// Whether it was the peer that rejected.
+        /// Whether the peer rejected this node. If `false`, this node rejected the peer.
         by_peer: bool,
-        /// Why.
+        /// Why the handshake was rejected.
         error: HandshakeError,
     },
     /// A snapshot of this node's state is complete.
@@ -476,17 +492,17 @@ pub enum Notice {
     SnapshotInstalled(SnapshotMeta),
     /// The leader offers a snapshot, because this node is far behind or has a damaged state.
     SnapshotOffered {
-        /// Whether the disk has enough space for it. If not, the snapshot is rejected, and offered
-        /// again later.
+        /// Whether the disk has enough space for the snapshot. If not, the snapshot is rejected,
+        /// and the leader offers it again later.
         fits: bool,
     },
     /// The next part of the leader's snapshot is on the disk.
     SnapshotChunkStored,
-    /// A transfer that this leader started by itself has timed out.
+    /// An automatic leadership transfer, which this leader started by itself, has timed out.
     TransferFailed {
-        /// Its target.
+        /// The voter that was to take over.
         to: NodeId,
-        /// Why the leader wanted to leave.
+        /// Why the leader wanted to give up leadership.
         reason: StepDownReason,
     },
     /// The transfer of a snapshot to this read replica was aborted to free disk space.
@@ -495,14 +511,15 @@ pub enum Notice {
     NeedsAnotherSnapshot(NodeId),
     /// Taking a snapshot failed. The core tries again later.
     SnapshotFailed(StorageError),
-    /// The state machine has met damage, and applies nothing until a snapshot replaces its state.
-    /// The caller must request one with [`Event::RepairState`], or stop the node.
+    /// The state machine has found damaged data, and applies nothing until a snapshot replaces its
+    /// state. The caller must request a snapshot with [`Event::RepairState`], or stop the node.
     StateFailed(StorageError),
     /// Entries that a peer needs are corrupt in this node's log.
     LogDamaged(StorageError),
     /// The snapshot that a peer needs is corrupt.
     SnapshotDamaged(StorageError),
-    /// Another disk operation failed, and can be retried.
+    /// A disk operation failed, and no other variant describes the failure. The operation can be
+    /// retried.
     Failed {
         /// What was attempted.
         what: &'static str,

@@ -5,16 +5,18 @@
 //! [`Ticket`], which the core returns with the response.
 //!
 //! A run handles all input in this order: completions from other workers, messages from peers,
-//! client requests, and finally timers. After a process pause all timers are due at once, but a
-//! message in the inbox may show that there is still a leader (docs/rules.md, rule 14). The worker
-//! does no I/O and never blocks.
+//! client requests, and finally timers. Timers come last because of process pauses. After a pause
+//! the election timer has expired, but a queued heartbeat may show that the leader is still alive
+//! (docs/rules.md, rule 14). The worker does no I/O and never blocks.
 //!
 //! # Writes
 //!
 //! A leader proposes a client's write. The core returns the entry's position in the log, and the
-//! apply worker responds to the client once that entry is applied. Any other node forwards the
-//! write to the leader with an id, and responds once it has applied the entry with that id itself.
-//! This gives the client read-your-writes on this node (docs/rules.md, rule 11).
+//! apply worker responds to the client once that entry is applied.
+//!
+//! A follower gives the write an id and forwards it to the leader, which stores the id in the
+//! entry. The follower responds to the client when its own state machine applies that entry. The
+//! client can therefore read its own write on the follower (docs/rules.md, rule 11).
 //!
 //! A write is forwarded only once, since the leader may have accepted a write that seems lost. The
 //! write names a term, and only that term's leader accepts it. If an entry of a later term is
@@ -62,7 +64,8 @@ pub struct RaftWorker {
     /// The last entry that the apply worker has reported as applied.
     applied: Index,
     requests: PendingRequests,
-    /// The [`PendingRequest::Commit`]s that are in the log, in its order.
+    /// The [`PendingRequest::Commit`] requests whose entries are appended and wait to be committed,
+    /// in log order.
     committing: VecDeque<(LogId, Ticket)>,
     forwards: ReceivedForwards,
     storage_ids: StorageIds,
@@ -76,7 +79,7 @@ pub struct RaftWorker {
 
 impl RaftWorker {
     /// A worker for a freshly restored core. `storage_id` identifies this node's data directory, if
-    /// it has one. `validator` is that of its state machine.
+    /// it has one. `validator` checks whether the state machine can decode a command.
     pub fn new(
         raft: Raft,
         config: &balsa_raft_core::Config,
@@ -180,8 +183,8 @@ impl RaftWorker {
         self.respond_to_committed(out);
     }
 
-    /// Fails all clients waiting here, because the node is stopping. The apply worker fails its
-    /// own.
+    /// Fails all clients that wait at this worker, because the node is stopping. The apply worker
+    /// fails the clients that wait there.
     pub fn abandon<R>(&mut self, inbox: &mut RaftInbox, out: &mut Output<R>) {
         let stopping = RequestError::Rejected(RejectReason::Stopping);
         for Request { call, .. } in inbox.requests.drain(..) {
@@ -253,7 +256,8 @@ impl RaftWorker {
                 self.step(now, Event::PeerGone { peer, incarnation }, out);
             }
             TransportEvent::Rejected { peer, by_peer, error } => {
-                // The peer has committed this node's removal, so it is final.
+                // The peer has committed this node's removal, so the removal is final and this node
+                // must stop.
                 if by_peer && matches!(error, HandshakeError::Removed { .. }) {
                     self.is_stopping = true;
                     out.outgoing.stop = Some(StopReason::Removed);
@@ -263,8 +267,11 @@ impl RaftWorker {
         }
     }
 
-    /// Rejects forwarded writes that are for another term or history or cannot be decoded, and returns
-    /// the rest. Call this after all messages of a run, since they can change the term.
+    /// Rejects the forwarded writes that this node must not propose, and returns the rest.
+    ///
+    /// A write is rejected if it was meant for the leader of another term, if its sender is a read
+    /// replica whose log may have diverged, or if it cannot be decoded. Call this after handling
+    /// all messages of a run, since they can change the term.
     fn check_forwarded<R>(
         &mut self,
         now: Time,
@@ -309,8 +316,8 @@ impl RaftWorker {
         out.apply.push(ApplyItem::ForwardRejected { ticket, reason });
     }
 
-    /// Handles all requests. Local and forwarded commands are proposed as one batch, so that they
-    /// share one log write and one fsync. All reads are one event too.
+    /// Handles all queued requests. Local and forwarded commands are proposed as one batch, so that
+    /// they share one log write and one fsync. The reads are passed to the core as one batch too.
     fn handle_requests<R>(
         &mut self,
         now: Time,
@@ -370,7 +377,8 @@ impl RaftWorker {
                     reads.push(ticket);
                 }
                 RequestBody::Commit { format, payloads } => {
-                    // The core accepts a prefix of the batch, so only the last reply matters.
+                    // The core accepts a prefix of the batch. If it accepts the last command, it
+                    // has accepted them all, so only the last command gets the client's ticket.
                     let last = payloads.len().saturating_sub(1);
                     let proposal = |(number, payload)| {
                         let ticket =
@@ -407,11 +415,12 @@ impl RaftWorker {
         }
     }
 
-    /// Forwards a write to the leader, once (docs/rules.md, rule 11). The client is registered
-    /// before the frame is sent, and thus before the entry is applied.
+    /// Forwards a write to the leader. The write is never resent (docs/rules.md, rule 11). The
+    /// client is registered with the apply worker before the write is sent, so the entry cannot be
+    /// applied before the client waits for it.
     fn forward<R>(&mut self, client: Waiter, format: u8, payload: Bytes, out: &mut Output<R>) {
-        // While apply is paused, this node would not learn the outcome. The client can safely
-        // retry.
+        // While this node applies no entries, it would never learn the outcome of the write. So
+        // reject the write, which lets the client retry safely.
         let Some(leader) = self.leader.filter(|_| !self.raft.is_apply_paused()) else {
             let error = RequestError::Rejected(RejectReason::NoLeader);
             self.requests.remove_deadline(client.ticket);
@@ -425,8 +434,10 @@ impl RaftWorker {
         out.outgoing.frames.push((leader, Frame::new(body)));
     }
 
-    /// Responds to the commit requests whose entries are committed. If the term has ended, another
-    /// leader may have replaced them, so the request is left to its deadline.
+    /// Responds to the [`RequestBody::Commit`] requests whose entries are committed.
+    ///
+    /// If the term has changed, another leader may have replaced the entries. The outcome is then
+    /// unknown, and the request times out at its deadline.
     fn respond_to_committed<R>(&mut self, out: &mut Output<R>) {
         while let Some(&(position, ticket)) = self.committing.front() {
             let is_same_term = position.term == self.term;
@@ -456,7 +467,8 @@ impl RaftWorker {
         }
     }
 
-    /// On a leader, proposes to record the storage ids that the membership lacks.
+    /// If this node is the leader, proposes a membership change that records the ids of members'
+    /// data directories, where they are still missing.
     fn record_storage_ids<R>(&mut self, now: Time, out: &mut Output<R>) {
         if self.role != RoleName::Leader || self.is_stopping {
             return;
@@ -525,7 +537,8 @@ impl RaftWorker {
             }
             Effect::MembershipChanged { index, membership } => {
                 self.storage_ids.update_unrecorded(&membership);
-                // The start of a term is no news to the caller.
+                // Do not notify the caller if only `term_starts` has changed. A new leader adds to
+                // that list without changing any member.
                 self.membership.term_starts.clone_from(&membership.term_starts);
                 if self.membership != membership {
                     self.membership = membership.clone();
@@ -543,8 +556,8 @@ impl RaftWorker {
         }
     }
 
-    /// Reports the start of a heartbeat round. Later heartbeats carry the same round number until
-    /// the core starts another round.
+    /// Emits a notice if this message is the first heartbeat of a new round. Repeated heartbeats of
+    /// the same round produce no notice.
     fn notice_round<R>(&mut self, message: &Message, out: &mut Output<R>) {
         let Body::Heartbeat { round, .. } = message.body else { return };
         let (term, newest) = self.newest_round;
@@ -646,7 +659,7 @@ fn respond_to_peer<R>(peer: NodeId, request: RequestId, reply: &Reply, out: &mut
     out.outgoing.frames.push((peer, Frame::new(FrameBody::ForwardRejected { request, reason })));
 }
 
-/// The reason for the client, when the leader rejected a forwarded write.
+/// Converts the leader's rejection of a forwarded write into the reason that the client is given.
 fn rejection_of(rejection: ForwardRejection) -> Rejection {
     match rejection {
         ForwardRejection::NotLeader => Rejection::NotLeader,
@@ -660,8 +673,8 @@ fn rejection_of(rejection: ForwardRejection) -> Rejection {
 /// The requests awaiting the core's reply, and the deadlines of all client requests, including
 /// those that wait at the apply worker.
 ///
-/// Tickets increase while the process runs, so a ticket can identify the request in an entry
-/// too ([`RequestId::counter`]).
+/// A ticket is never reused while the process runs. The ticket of a forwarded write can therefore
+/// also serve as the write's id in the log entry ([`RequestId::counter`]).
 #[derive(Debug, Default)]
 struct PendingRequests {
     last_ticket: u64,
@@ -670,16 +683,17 @@ struct PendingRequests {
     by_deadline: BTreeSet<(Time, Ticket)>,
 }
 
-/// A request to the core, by its origin.
+/// A request that waits for the core's reply. The variant says who made the request and why.
 #[derive(Debug)]
 enum PendingRequest {
-    /// A client's write or membership change, which becomes an entry.
+    /// A client's write or membership change, which waits to be appended to the log.
     Entry(Waiter),
-    /// A client's read, which needs an index.
+    /// A client's read, which waits for its read index.
     Read(Waiter),
-    /// A client's read of the committed entries after an index.
+    /// A client's [`RequestBody::ReadLog`], which asks for the committed entries that follow the
+    /// given index.
     ReadLog(Waiter, Index),
-    /// A client's commands, until they are committed.
+    /// A client's batch of commands, which is answered as soon as it is committed.
     Commit(Waiter),
     /// A client's leadership transfer.
     Transfer(Waiter),
@@ -744,17 +758,18 @@ impl PendingRequests {
     }
 }
 
-/// For how many incarnations of each peer duplicates are recognized.
+/// How many past processes (incarnations) of each peer the leader keeps track of, to recognize
+/// duplicates of forwarded writes.
 const REMEMBERED_INCARNATIONS: usize = 16;
 
 /// Deduplicates forwarded writes.
 ///
-/// Holds the number of the last forwarded write from each peer incarnation. A peer numbers its
-/// forwarded writes and sends each once, in order. A number at or below the last one is therefore a
-/// duplicate, and accepting it would apply the write twice.
+/// Each peer process numbers the writes that it forwards, and sends them in order. This type
+/// remembers the last number received from each process. A write with that number or a lower one is
+/// a duplicate, and accepting it would apply the write twice.
 ///
-/// The number is kept when a peer is reported gone, since the report may be false or may overtake
-/// the peer's last frames.
+/// The number is kept even if the transport reports that the process has exited. The report may be
+/// wrong, or may arrive before the last frames from that process.
 #[derive(Debug, Default)]
 struct ReceivedForwards {
     /// For each peer, the newest incarnation comes first.
@@ -790,26 +805,31 @@ impl ReceivedForwards {
 #[derive(Debug, Default)]
 struct StorageIds {
     known: BTreeMap<NodeId, u64>,
-    /// The steps that record the known ids that the membership lacks.
+    /// One membership change step for each storage id that this node knows and that is not in the
+    /// membership yet.
     unrecorded: Vec<Step>,
     /// A change was proposed, and the core has not replied yet.
     is_proposed: bool,
-    /// After a rejection, the next change waits for this time or for a later commit.
+    /// When to retry after the core has rejected the change. The retry happens earlier if the
+    /// commit index advances.
     retry_at: Time,
-    /// The commit index when the last change was proposed.
+    /// The commit index when the last change was proposed. Once the commit index exceeds this
+    /// index, a rejected change is retried without waiting for `retry_at`.
     proposed_at: Index,
 }
 
 impl StorageIds {
-    /// Adds the storage id of a member, which may be this node. If a different id is already known,
-    /// the directory was wiped before the first id was recorded. The first id is kept, and the
-    /// member is rejected once that id is recorded.
+    /// Adds the storage id of a member, which may be this node.
+    ///
+    /// If a different id is already known for the member, the member's directory was wiped in the
+    /// meantime. The first id is kept. Once it is recorded in the membership, handshakes with the
+    /// wiped member fail.
     fn learn(&mut self, node: NodeId, id: u64, membership: &Membership) {
         self.known.entry(node).or_insert(id);
         self.update_unrecorded(membership);
     }
 
-    /// Updates the list of known ids that the membership lacks.
+    /// Recomputes `unrecorded`, the storage ids that are known but not in the membership yet.
     fn update_unrecorded(&mut self, membership: &Membership) {
         let missing = |node: &NodeId| {
             membership.members.get(node).is_some_and(|member| member.storage_id.is_none())
@@ -826,9 +846,10 @@ impl StorageIds {
     /// Returns the change that a leader must propose now, if any. The caller proposes it
     /// immediately.
     ///
-    /// A new leader's first attempt is rejected until it has committed an entry. The second must
-    /// follow that commit at once: until the ids are recorded, a member with acknowledged writes
-    /// cannot tell its peers from wiped ones that have bootstrapped again.
+    /// The core rejects a new leader's first attempt, because the leader has not committed an entry
+    /// yet. The change is retried right after that commit, without a backoff, because recording the
+    /// ids is urgent. Without them, a member cannot tell its real peers from peers that were wiped
+    /// and have bootstrapped a new cluster.
     fn take_change(&mut self, now: Time, commit: Index) -> Option<Change> {
         let is_due = now >= self.retry_at || commit > self.proposed_at;
         if self.unrecorded.is_empty() || self.is_proposed || !is_due {
@@ -840,7 +861,8 @@ impl StorageIds {
         Some(Change::Steps { steps: self.unrecorded.clone(), leave: LeaveMode::Auto })
     }
 
-    /// Handles the core's reply to the change, accepted or rejected.
+    /// Records that the core has accepted or rejected the proposed change. Storage ids that are
+    /// still missing are proposed again at `retry_at`, or earlier if the commit index advances.
     fn on_reply(&mut self, retry_at: Time) {
         self.is_proposed = false;
         self.retry_at = retry_at;

@@ -1,7 +1,8 @@
 //! Crash recovery at startup: compares log, state and snapshots, and completes interrupted work
 //! (docs/rules.md, rule 9).
 //!
-//! Each of the three is consistent after a crash, but they may disagree with each other:
+//! After a crash, the log, the state and the snapshots are each consistent, but they may disagree
+//! with each other:
 //!
 //! | found | meaning | action |
 //! |---|---|---|
@@ -11,9 +12,9 @@
 //! | gap between state and log, and no snapshot closes it | durable parts of the state are lost | rejected |
 //! | gap between the newest snapshot and the log | a snapshot is lost | rejected |
 //!
-//! After the first of these rejections, the member must be removed and added again, since it may
-//! have acknowledged entries that it no longer has. In the other two the log is intact, so the
-//! caller may declare a [`Loss`], and start the node for a repair.
+//! If synced entries are lost, the member must be removed and added again, since it may have
+//! acknowledged entries that it no longer has. If only the state or a snapshot is lost, the log is
+//! intact. The caller may then declare a [`Loss`], and start the node in order to repair it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -42,32 +43,34 @@ impl<S: ?Sized> fmt::Debug for Stores<S> {
     }
 }
 
-/// A damaged part that a node can start without.
+/// Which part of a node's data is damaged. The node can still start without that part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// The newest snapshot. The state continues with the log, and a new snapshot repairs the node.
+    /// The newest snapshot is damaged. The node keeps applying the log to its state, and repairs
+    /// itself by taking a new snapshot.
     Snapshot,
-    /// The state, and any snapshot from which it could be rebuilt. The node votes and stores
-    /// entries, but applies none until the leader has sent a snapshot.
+    /// The state is damaged, and no local snapshot can rebuild it. The node votes and stores
+    /// entries, but applies no entries until the leader has sent a snapshot.
     State,
 }
 
 /// The result of [`recover`].
 #[derive(Debug)]
 pub struct RecoveredState {
-    /// For [`balsa_raft_core::Raft::restore`].
+    /// The state to pass to [`balsa_raft_core::Raft::restore`].
     pub saved: PersistentState,
     /// How far the log may be purged now.
     pub purge_bound: PurgeBound,
     /// Whether the log was reset, since a crash had interrupted the installation of a snapshot.
     pub finished_install: bool,
-    /// The size of an incomplete last write group that the log store truncated. Such a group was
-    /// never synced.
+    /// How many bytes the log store cut from the end of the log, because a crash had left the last
+    /// write incomplete. That write was never synced, so no acknowledged data is lost.
     pub cut_off_bytes: u64,
 }
 
-/// Compares the stores with each other, and completes what a crash interrupted. Entries are not
-/// read here. The core later requests those that the state lacks, in batches.
+/// Compares the stores with each other, and completes any work that a crash interrupted. This
+/// function reads no log entries. The core later fetches the entries that the state machine still
+/// has to apply.
 ///
 /// # Errors
 ///
@@ -80,7 +83,8 @@ pub fn recover<S: RawStateMachine + ?Sized>(
     compare_stores(stores)
 }
 
-/// Like [`recover`], but installs no snapshot, and accepts that the lost part does not fit the log.
+/// Like [`recover`], for a node whose state or newest snapshot is damaged. It installs no snapshot,
+/// and does not check the damaged part against the log.
 pub(crate) fn recover_despite<S: RawStateMachine + ?Sized>(
     loss: Loss,
     stores: &mut Stores<S>,
@@ -109,8 +113,8 @@ pub(crate) fn recover_despite<S: RawStateMachine + ?Sized>(
         }
     };
 
-    // The store keeps the snapshot with the highest index, so the core must know even a damaged
-    // one.
+    // Tell the core about the newest snapshot even if it is damaged. The store keeps only the
+    // snapshot with the highest index, so a replacement must not have a lower index.
     let newest = stores.snapshots.newest().map_or(Index::ZERO, |meta| meta.position.index);
     recovered.saved.snapshot = newest.max(recovered.saved.log.base().index);
     Ok(recovered)
@@ -154,10 +158,13 @@ fn compare_stores<S: RawStateMachine + ?Sized>(
 /// If the state is older than the newest snapshot, replaces it with that snapshot and returns what
 /// the snapshot covers. Idempotent.
 ///
-/// A node flushes its state up to the end of a snapshot before completing the snapshot. That leaves
-/// three reasons for an older state: a crash interrupted the installation of a leader's snapshot;
-/// the state is kept in memory; or it was kept in memory in the last run, and this is an older
-/// state on disk.
+/// A node's own snapshot is never ahead of its state on disk, because the state is flushed before
+/// the snapshot is completed. The state can still be older than the newest snapshot in three cases:
+///
+/// - A crash interrupted the installation of a snapshot from the leader.
+/// - The state is kept in memory, so it starts empty.
+/// - The previous run kept the state in memory, so the state on disk is left over from an earlier
+///   run.
 ///
 /// # Errors
 ///
@@ -175,7 +182,8 @@ pub fn install_newest_snapshot<S: RawStateMachine + ?Sized>(
     Ok(newest)
 }
 
-/// If the log has to be reset, the installation stays unfinished until [`recover`] has done that.
+/// Marks an interrupted snapshot installation as finished, unless the log still has to be reset. In
+/// that case [`recover`] resets the log and then finishes the installation.
 fn finish_install_unless_log_differs<S: RawStateMachine + ?Sized>(
     stores: &mut Stores<S>,
 ) -> Result<(), StorageError> {
@@ -186,8 +194,8 @@ fn finish_install_unless_log_differs<S: RawStateMachine + ?Sized>(
     Ok(())
 }
 
-/// Resets the log to begin after the state. The snapshot up to there is already the newest one. If
-/// the node crashes during the reset, the next start repeats it.
+/// Resets the log to begin after the last entry that the state has applied. The newest snapshot
+/// already ends at that entry. If the node crashes during the reset, the next start repeats it.
 fn reset_log<S: RawStateMachine + ?Sized>(stores: &mut Stores<S>) -> Result<LogSummary, OpenError> {
     let covered = stores.machine.applied();
     stores.log.write(&[LogWrite::Reset(covered.clone())])?;
@@ -195,9 +203,11 @@ fn reset_log<S: RawStateMachine + ?Sized>(stores: &mut Stores<S>) -> Result<LogS
     Ok(LogSummary::new(covered))
 }
 
-/// Whether a log has to be reset to begin after an installed snapshot. A log that holds the last
-/// position of the snapshot must stay as it is: either it was reset before the crash, or the node
-/// has since run with its state in memory, and the log's new entries must not be lost.
+/// Whether the log must be reset to begin after an installed snapshot that ends at `covered`.
+///
+/// A log that contains `covered` must not be reset, because it may have newer entries that must not
+/// be lost. Such a log was either reset before the crash, or has grown since in a run that kept the
+/// state in memory.
 // Shared with Balsa's other crates, and not part of the API.
 #[doc(hidden)]
 pub fn must_be_reset(log: &LogSummary, covered: LogId) -> bool {

@@ -42,18 +42,21 @@ pub enum RequestBody {
     /// A linearizable read: respond once the state machine has applied all writes acknowledged
     /// before this request. The caller then reads the state machine directly.
     Read,
-    /// Like [`RequestBody::Read`], but does not wait for the state machine. Responds with the
-    /// committed entries that the caller must take into account in addition to the state.
+    /// Like [`RequestBody::Read`], but does not wait for the state machine. The response contains
+    /// the most recently committed entries, which the state machine may not have applied yet. The
+    /// caller combines them with what it reads from the state.
     ReadLog {
-        /// The caller already knows the entries up to this index.
+        /// The response leaves out the entries up to this index, because the caller already knows
+        /// them.
         after: Index,
     },
-    /// Replicate small commands, and respond as soon as all are committed, without waiting for the
-    /// state machine. Only the leader accepts this. After an error, some of them may be committed.
+    /// Replicate small commands, and respond as soon as all of them are committed, without waiting
+    /// for the state machine. Only the leader accepts this request. If it fails, some of the
+    /// commands may still be committed.
     Commit {
         /// The version of the payloads' encoding.
         format: u8,
-        /// The commands. With none, the request times out.
+        /// The commands. If the list is empty, the request times out.
         payloads: Vec<Bytes>,
     },
     /// Change the membership. Only the leader accepts this.
@@ -64,7 +67,8 @@ pub enum RequestBody {
 }
 
 impl RequestBody {
-    /// The size of the command, if it has one.
+    /// The bytes that count towards the admission limit: the size of the command for a `Write`, and
+    /// 0 for all other requests.
     fn bytes(&self) -> u64 {
         match self {
             RequestBody::Write { payload, .. } => payload.len() as u64,
@@ -76,8 +80,9 @@ impl RequestBody {
         }
     }
 
-    /// Whether the request must work while the state machine is stalled and the queues are full.
-    /// The caller limits the number of such requests.
+    /// Whether the request is exempt from admission control, so that it works even while the state
+    /// machine is stalled and the queues are full. The caller must limit the number of such
+    /// requests itself.
     fn is_urgent(&self) -> bool {
         matches!(self, RequestBody::ReadLog { .. } | RequestBody::Commit { .. })
     }
@@ -92,10 +97,11 @@ pub struct Response<R> {
     pub result: Result<Completion<R>, RequestError>,
 }
 
-/// A request whose deadline has passed while it waits for the state machine, which may hang.
+/// A request whose deadline has passed while it waits for the state machine, which may be hung.
 ///
-/// Give its client this error now. The request still gets its [`Response`] and is pending until then,
-/// so that the limits on pending requests keep bounding the queue of the apply worker.
+/// Give the client this error immediately. The request still gets its [`Response`] later, and
+/// counts as pending until then. If it stopped counting now, new requests would be admitted, and
+/// the queue of a hung state machine would grow without limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeout {
     /// The request's id.
@@ -109,7 +115,7 @@ pub struct Timeout {
 pub enum Completion<R> {
     /// The command is durable on a majority and applied here.
     Written {
-        /// Its entry.
+        /// The position of the command's entry in the log.
         position: LogId,
         /// The state machine's reply.
         reply: R,
@@ -118,21 +124,21 @@ pub enum Completion<R> {
     Readable(Index),
     /// The response to [`RequestBody::ReadLog`].
     Log(LogTail),
-    /// The commands are durable on a majority. This is the entry of the last one.
+    /// The commands are durable on a majority. This is the log position of the last command.
     Committed(LogId),
     /// The membership change is committed.
     Changed(LogId),
-    /// Leadership was transferred. This is the new leader.
+    /// Leadership was transferred to the node with this id.
     Transferred(NodeId),
 }
 
-/// The end of the committed log, which the state machine may not have applied yet.
+/// The most recently committed entries. The state machine may not have applied them yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogTail {
     /// Every write that was acknowledged before the request has at most this index.
     pub read_index: Index,
-    /// Consecutive committed entries. Those that are no longer in memory are missing at the front,
-    /// and on a follower the last ones may be missing too.
+    /// Consecutive committed entries. The list lacks older entries that are no longer in memory. On
+    /// a follower, it may also end before `read_index`.
     pub entries: Vec<Entry>,
 }
 
@@ -142,9 +148,11 @@ pub enum RequestError {
     /// The request was not performed and never will be. The client may safely retry.
     #[error("rejected: {0}")]
     Rejected(RejectReason),
-    /// The request may have been performed, or may still be. A read cannot tell, since the request
-    /// can still commit after it. Retry only a request that is safe to repeat, such as a write that
-    /// the state machine deduplicates, or one that is conditional on the state that it changes.
+    /// The request may have been performed, or may still be performed later.
+    ///
+    /// Reading the state does not settle the question, since the request can still commit after the
+    /// read. Retry only a request that is safe to repeat. Examples are a write that the state
+    /// machine deduplicates, and a write that is conditional on the state that it changes.
     #[error("the outcome is unknown: {0}")]
     Unknown(IndeterminateReason),
 }
@@ -159,10 +167,11 @@ pub enum RejectReason {
     /// No leader is known.
     #[error("there is no leader; try again later")]
     NoLeader,
-    /// The core rejected it, on this node or on the leader.
+    /// The core rejected the request, on this node or on the leader.
     #[error("{0}")]
     Core(Rejection),
-    /// A later leader has committed an entry, and the log before it does not contain this request.
+    /// Leadership changed before the request was committed, and the new leader's log does not
+    /// contain it.
     #[error("its log entry was replaced by a later leader; try again")]
     Replaced,
     /// The command exceeds [`MAX_COMMAND_BYTES`].
@@ -183,7 +192,7 @@ pub enum IndeterminateReason {
     #[error("request timed out")]
     TimedOut,
     /// This node's state was replaced by a snapshot, which may or may not include the write.
-    #[error("this node was brought up to date by a snapshot")]
+    #[error("this node has installed a snapshot, which may or may not include the write")]
     SnapshotInstalled,
     /// The node is stopping.
     #[error("the node is stopping")]
@@ -206,10 +215,12 @@ impl Waiter {
     }
 }
 
-/// The requests without a response yet, each with its caller.
+/// The requests that have no response yet. Each is stored with a `C`, which identifies the caller
+/// that waits for the response.
 ///
-/// It limits the number of this node's requests and the size of their commands. The core has
-/// separate limits, so an admitted request may still fail with [`Rejection::Overloaded`].
+/// This type performs admission control: it limits the number of pending requests and the total
+/// size of their commands. The core has separate limits, so an admitted request may still fail with
+/// [`Rejection::Overloaded`].
 #[derive(Debug)]
 pub struct PendingCalls<C> {
     max_requests: u64,
@@ -221,7 +232,7 @@ pub struct PendingCalls<C> {
 
 /// Too many requests are pending. Retry once some have completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("too many requests: {requests} with {bytes} bytes are being served; try again later")]
+#[error("too many requests: {requests} with a total of {bytes} bytes are pending; try again later")]
 pub struct TooManyRequests {
     /// The number of pending requests.
     pub requests: u64,
@@ -240,9 +251,9 @@ impl<C> PendingCalls<C> {
         }
     }
 
-    /// Admits a request. A command larger than the limit is admitted if nothing else is pending,
-    /// since otherwise it never would be. [`RequestBody::ReadLog`] and [`RequestBody::Commit`] are
-    /// always admitted.
+    /// Admits a request if it fits within the limits. If no other request is pending, a command of
+    /// any size is admitted, so that a large command is not rejected forever.
+    /// [`RequestBody::ReadLog`] and [`RequestBody::Commit`] are always admitted.
     ///
     /// # Errors
     ///

@@ -1,7 +1,7 @@
 //! The snapshot worker: writes snapshots of this node's state.
 //!
-//! This may take minutes. A separate worker does it, so that the fetch worker can send old entries
-//! and the previous snapshot to peers at the same time.
+//! Writing a snapshot may take minutes. It has a worker of its own, so that the fetch worker can
+//! keep sending old entries and the previous snapshot to peers.
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,7 +27,8 @@ impl SnapshotWorker {
         !inbox.prepared.is_empty()
     }
 
-    /// Writes the next snapshot. If this fails, the protocol requests another one later.
+    /// Writes the next snapshot in the inbox. If the write fails, the Raft core requests a new
+    /// snapshot later.
     pub fn run<R>(&mut self, inbox: &mut SnapshotInbox, out: &mut Output<R>) {
         let Some(PreparedSnapshot(job)) = inbox.prepared.pop_front() else { return };
         match self.write(job) {
@@ -40,9 +41,11 @@ impl SnapshotWorker {
         }
     }
 
-    /// Writes a snapshot. Returns `None` if a newer snapshot was installed since this one was
-    /// prepared. Then this one is not needed. If a newer one is installed during the call of
-    /// `finish`, the newer one stays the newest.
+    /// Writes a prepared snapshot. If a newer snapshot from the leader was installed in the
+    /// meantime, the prepared snapshot is dropped and the result is `None`.
+    ///
+    /// A newer snapshot may also be installed after that check. That is harmless, since the store
+    /// keeps the newer of the two as its newest snapshot.
     fn write(&self, job: Box<dyn SnapshotJob>) -> Result<Option<SnapshotMeta>, StorageError> {
         let mut sink = self.snapshots.create()?;
         let meta = job.run(sink.as_mut())?;

@@ -35,8 +35,8 @@ pub struct Workers<S: RawStateMachine + ?Sized> {
 pub struct RecoveryReport {
     /// Whether a crash had interrupted the installation of a snapshot. It is complete now.
     pub finished_install: bool,
-    /// The size of an incomplete last write group that the log store truncated. Such a group was
-    /// never synced.
+    /// How many bytes the log store cut from the end of the log, because a crash had left the last
+    /// write incomplete. That write was never synced, so no acknowledged data is lost.
     pub cut_off_bytes: u64,
     /// The log begins after this position.
     pub base: LogId,
@@ -130,8 +130,8 @@ impl<S: RawStateMachine + ?Sized> fmt::Debug for Workers<S> {
     }
 }
 
-/// The interface of all workers, so that the `Driver` and threads run them the same way. Each
-/// worker uses only its own inbox.
+/// The common interface of all workers. It lets the single-threaded `Driver` and a threaded node
+/// run them in the same way. Each worker uses only its own inbox.
 pub trait AnyWorker<R>: Send {
     /// Whether a run would do something now.
     fn has_work(&self, inboxes: &Inboxes, now: Time) -> bool;

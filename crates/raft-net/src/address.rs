@@ -6,9 +6,11 @@ use std::str::FromStr;
 
 use crate::endpoint::{Address, EndpointParts};
 
-/// Host and port of a peer, or the path of its socket. Written as `host:port`, `http://host:port`
-/// or `unix://path`, and with TLS as `https://host:port` or `unixs://path`. The host is a name, an
-/// IPv4 address, or an IPv6 address in brackets.
+/// The address of a peer: a host and a port, or the path of a Unix socket.
+///
+/// Plaintext addresses are written `host:port`, `http://host:port` or `unix://path`. TLS addresses
+/// are written `https://host:port` or `unixs://path`. The host is a name, an IPv4 address, or an
+/// IPv6 address in brackets.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerAddress {
     pub(crate) address: Address,
@@ -35,13 +37,14 @@ impl PeerAddress {
         }
     }
 
-    /// Whether connections to it use TLS.
+    /// Whether connections to this address use TLS.
     pub fn is_tls(&self) -> bool {
         self.is_tls
     }
 }
 
-/// Whether a node with these addresses must never be reached without TLS.
+/// Whether all of these addresses use TLS, in which case the node must never be contacted in
+/// plaintext.
 #[cfg(feature = "grpc")]
 pub(crate) fn need_tls(addresses: &[PeerAddress]) -> bool {
     !addresses.is_empty() && addresses.iter().all(PeerAddress::is_tls)
@@ -55,7 +58,8 @@ impl FromStr for PeerAddress {
         let parts = EndpointParts::split(text).map_err(invalid)?;
         let address = parts.address(None).map_err(invalid)?;
 
-        // All members must be able to dial it, which also rules out the zone of an IPv6 address.
+        // Every member must be able to dial this address. That also rules out an IPv6 zone such as
+        // `%eth0`, which is meaningful only on one machine.
         let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
         if !parts.host.chars().all(is_plain) && address.host().parse::<Ipv6Addr>().is_err() {
             return Err(invalid(

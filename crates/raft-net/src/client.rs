@@ -1,4 +1,4 @@
-//! The calling side of the methods that a [`PeerService`](crate::PeerService) serves.
+//! The client for the RPCs that a [`PeerService`](crate::PeerService) serves.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,7 +20,8 @@ use crate::members::{
 use crate::service::{CHANGE_MEMBERS, INQUIRE, JOIN, MEMBERS};
 use crate::transport::{Peer, PeerError, Target, Transport};
 
-/// The caller waits this much longer for the outcome of a change than the leader.
+/// Extra time for the leader's response to a membership change to arrive. The caller waits for the
+/// timeout that it gave the leader, plus this margin.
 const EXTRA_WAIT: Duration = Duration::from_millis(500);
 
 /// Calls other nodes through any transport. Its methods need a tokio runtime.
@@ -72,12 +73,12 @@ impl PeerClient {
         Ok(calls::report_from_wire(decode(reply)?)?)
     }
 
-    /// Asks a peer what it knows of a member of `cluster`. Tries its addresses in order.
+    /// Asks a peer what it has recorded about `member`. The peer's addresses are tried in order.
     ///
     /// # Errors
     ///
-    /// If the peer does not respond, or belongs to another cluster. [`PeerError::Rejected`] if
-    /// another member responds.
+    /// If the peer does not respond, or does not belong to `cluster`. The error is
+    /// [`PeerError::Rejected`] if a different member responds at the peer's address.
     pub async fn inquire(
         &self,
         peer: &Peer,
@@ -102,7 +103,7 @@ impl PeerClient {
         Err(failure.unwrap_or_else(no_address))
     }
 
-    /// Sends a join request to a node. Returns its response, with the members that it knows.
+    /// Sends a join request to a node. Returns that node's response and its list of members.
     ///
     /// # Errors
     ///
@@ -126,12 +127,13 @@ impl PeerClient {
         Ok((status, calls::members_from_wire(reply.members)?))
     }
 
-    /// Sends a membership change to the leader, which has `timeout` to make it.
+    /// Asks the leader to make a membership change within `timeout`.
     ///
     /// # Errors
     ///
-    /// The leader's [`ChangeFailure`]. If it does not respond, [`ChangeFailure::NotMade`] or
-    /// [`ChangeFailure::Unknown`].
+    /// The [`ChangeFailure`] that the leader reports. If the leader does not respond, the error is
+    /// [`ChangeFailure::NotMade`] if the request certainly did not reach it, and
+    /// [`ChangeFailure::Unknown`] otherwise.
     pub async fn change(
         &self,
         leader: &Peer,
@@ -167,7 +169,8 @@ impl PeerClient {
         }
     }
 
-    /// Calls the application of a peer that the transport is connected to.
+    /// Calls a method of a peer's [`ApplicationService`](crate::ApplicationService), over the
+    /// transport's existing connection to that peer.
     ///
     /// # Errors
     ///
@@ -177,8 +180,8 @@ impl PeerClient {
         self.send(Target::Member(member), call.method, call.encode(), call.timeout).await
     }
 
-    /// Like [`PeerClient::call`], but dials the peer's addresses if there is no connection. So this
-    /// also works before the node runs.
+    /// Like [`PeerClient::call`], but dials the peer's addresses if there is no connection. It can
+    /// therefore be used before this node has started.
     ///
     /// # Errors
     ///
@@ -209,8 +212,9 @@ impl PeerClient {
         Ok(MemberRecord { storage_id: reply.storage_id, is_removed: reply.removed })
     }
 
-    /// Tries the open connection and then the addresses, until one gets the request. From then on it
-    /// may have been executed.
+    /// Sends a request on the open connection to the peer, or else to each of its addresses in
+    /// turn. Stops at the first attempt that may have delivered the request, since the request may
+    /// then have been executed.
     async fn send_or_dial(
         &self,
         peer: &Peer,

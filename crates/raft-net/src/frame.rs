@@ -20,18 +20,19 @@ use crate::health::HealthReport;
 /// One message between two nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// The id of the Raft group, for nodes that belong to several groups. Always 0 today.
+    /// The id of the Raft group, reserved for nodes that belong to several groups. Always 0.
     pub group: u64,
     /// The content.
     pub body: FrameBody,
-    /// The writes in it that belong to a trace. The receiver may ignore them.
+    /// The tracing contexts of the client writes in this frame, for writes that are being traced.
+    /// The receiver may ignore them.
     pub traces: Vec<TracedWrite>,
 }
 
-/// A write in a frame that belongs to a trace.
+/// The tracing context of one client write that a frame carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TracedWrite {
-    /// The index of its entry; 0 for a forwarded write.
+    /// The index of the write's entry; 0 for a forwarded write.
     pub index: Index,
     /// The span of the client's call.
     pub context: TraceContext,
@@ -51,7 +52,7 @@ pub struct TraceContext {
 pub enum FrameBody {
     /// A message of the protocol's core.
     Raft(Message),
-    /// A client's write, from the node that received it to the leader. Sent once.
+    /// A client's write, which a follower forwards to the leader. It is never resent.
     Forward {
         /// Only the leader of this term may accept the write.
         term: Term,
@@ -66,7 +67,7 @@ pub enum FrameBody {
     ForwardRejected {
         /// The write.
         request: RequestId,
-        /// Why.
+        /// Why the leader rejected the write.
         reason: ForwardRejection,
     },
     /// Begins or resumes a snapshot.
@@ -75,7 +76,7 @@ pub enum FrameBody {
     SnapshotChunk(SnapshotChunk),
     /// The receiver's progress with a snapshot.
     SnapshotProgress(SnapshotProgress),
-    /// The sender's health. The next report makes up for one that is lost.
+    /// A report of the sender's health. Reports are periodic, so a lost report is not resent.
     Health(HealthReport),
 }
 
@@ -121,7 +122,7 @@ pub struct SnapshotHeader {
     pub term: Term,
     /// What the snapshot covers.
     pub meta: SnapshotMeta,
-    /// The size of its files in bytes; 0 if unknown.
+    /// The size of the snapshot's files in bytes; 0 if unknown.
     pub bytes: u64,
 }
 
@@ -130,8 +131,8 @@ pub struct SnapshotHeader {
 pub struct SnapshotChunk {
     /// The transfer.
     pub id: TransferId,
-    /// The number of the chunk in the whole snapshot, from 0. A receiver accepts them in order
-    /// only.
+    /// The chunk's sequence number within the snapshot, starting at 0. The receiver accepts chunks
+    /// only in order.
     pub number: u64,
     /// The data.
     pub chunk: Chunk,
@@ -142,7 +143,8 @@ pub struct SnapshotChunk {
 pub struct SnapshotProgress {
     /// The transfer.
     pub id: TransferId,
-    /// How many chunks the receiver has. This is also the number of the next one.
+    /// How many chunks the receiver has. This is also the sequence number of the chunk that it
+    /// expects next.
     pub chunks: u64,
     /// The state of the transfer.
     pub progress: TransferStatus,
@@ -165,7 +167,8 @@ pub enum TransferStatus {
 pub enum Lane {
     /// Heartbeats, elections, reads and health reports: small and latency-sensitive.
     Urgent,
-    /// Appends, forwarded writes, the responses to both, and the progress of received snapshots.
+    /// Carries appends, pings and forwarded writes, and the responses to all three. It also carries
+    /// the progress reports of a node that is receiving a snapshot.
     Bulk,
     /// Snapshots: their headers and chunks.
     Snapshot,

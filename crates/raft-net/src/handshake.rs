@@ -5,75 +5,79 @@
 //! both sides first identify themselves, and close the connection if the other side is not the
 //! expected one.
 //!
-//! The [`Lineage`] separates most histories. But two restores of one backup have the same lineage
-//! and the same member ids, and so have two bootstraps with the same settings. They differ only in
-//! the storage ids that their leaders record, so a node also says what it knows of those.
+//! Comparing the [`Lineage`] tells most unrelated clusters apart. But two clusters that were
+//! restored from the same backup have the same lineage and the same member ids. So do two clusters
+//! that were bootstrapped with the same settings. Such clusters differ only in their storage ids,
+//! the random ids of the members' data directories. The handshake therefore also carries the
+//! storage ids that the connecting node has on record.
 
 use balsa_raft_core::{Incarnation, NodeId};
 
 use crate::frame::Lane;
 use crate::lineage::{Application, Epoch, Lineage};
 
-/// The version of the messages between nodes. Two nodes connect if their versions are equal or
-/// adjacent. A release raises it only when it stops understanding an older one's messages. It is
-/// independent of the application's format versions.
+/// The version of the protocol between nodes. Two nodes can connect if their versions differ by at
+/// most one. A release raises the version only when it drops support for the messages of an older
+/// release. The protocol version is independent of the application's format versions.
 pub const PROTOCOL_VERSION: u32 = 1;
 
 /// The identity of a node's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The history that its log belongs to.
+    /// The history that the node's log belongs to.
     pub lineage: Lineage,
     /// The node.
     pub node: NodeId,
-    /// The incarnation: the id of this run of its process.
+    /// The incarnation: the id of this run of the node's process.
     pub incarnation: Incarnation,
-    /// The random id of its data directory.
+    /// The random id of the node's data directory.
     pub storage_id: u64,
-    /// Whether it is a read replica.
+    /// Whether the node is a read replica.
     pub is_read_replica: bool,
 }
 
 /// The first message of the node that connects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// Its [`PROTOCOL_VERSION`].
+    /// The sender's [`PROTOCOL_VERSION`].
     pub protocol_version: u32,
     /// The sender.
     pub sender: Identity,
-    /// The node that it expects.
+    /// The node that the sender expects to reach.
     pub receiver: NodeId,
-    /// The lane that it opens: which kinds of frames it will send on this connection.
+    /// The lane that the sender opens: which kinds of frames it will send on this connection.
     pub lane: Lane,
-    /// What its membership records about the two nodes.
+    /// What the sender's membership records about the data directories of the two nodes.
     pub records: StorageRecords,
 }
 
-/// What the membership of a connecting node records about data directories.
+/// The storage ids (ids of data directories) that the connecting node has in its membership.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StorageRecords {
     /// The receiver's [`Peer::storage_id`](crate::Peer::storage_id).
     pub receiver: Option<u64>,
-    /// Whether there is one for the connecting node itself.
+    /// Whether the membership has a storage id for the connecting node itself.
     pub has_sender: bool,
 }
 
 /// The response to [`Hello`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HandshakeResponse {
-    /// Its [`PROTOCOL_VERSION`].
+    /// The responding node's [`PROTOCOL_VERSION`].
     pub protocol_version: u32,
-    /// The newest format version of the application that the cluster may use with it: that of its
-    /// release, or an older one that its operator has set.
+    /// The newest format version of the application's data that the responding node allows the
+    /// cluster to use. This is the newest version that the node's release supports, unless the
+    /// operator has configured a lower limit.
     pub format_version: u32,
-    /// The leader hands over to the member with the highest priority.
+    /// The responding node's priority as a leader. The leader hands over to the member with the
+    /// highest priority.
     pub leader_priority: u32,
     /// The sender.
     pub sender: Identity,
 }
 
-/// Why a handshake is rejected, from this node's view: `expected` is this node's value, `found` the
-/// other side's.
+/// Why a handshake is rejected. Unless a variant says otherwise, `expected` is this node's value
+/// and `found` is the peer's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HandshakeError {
@@ -113,7 +117,8 @@ pub enum HandshakeError {
     /// A new cluster was forced on one side, or on both.
     #[error(
         "the peer is in epoch {found}, this node in epoch {expected}, because a new cluster was \
-         forced: keep one side, and let the other join it with empty data directories"
+         forced: choose which cluster to keep, and let the nodes of the other cluster join it \
+         with empty data directories"
     )]
     Epoch {
         /// This node's epoch.
@@ -121,19 +126,21 @@ pub enum HandshakeError {
         /// The peer's epoch.
         found: Epoch,
     },
-    /// Another member has this address.
+    /// The node at the dialled address is not the member that the connecting node was looking for.
     #[error(
-        "members {expected:x} and {found:x} are confused with each other: unless one has just \
-         replaced the other, look for a wrong or swapped peer address"
+        "a peer address leads to the wrong member (mix-up of members {expected:x} and {found:x}). \
+         This is harmless if one of them has just taken over the address of the other. If it \
+         persists, check the peer URLs of both members"
     )]
     Receiver {
-        /// The member that was reached, or that this node looked for.
+        /// The id that the rejecting node expected: its own id if it accepted the connection, or
+        /// the peer's id if it dialled.
         expected: u64,
-        /// The member that the other side looked for, or that it is.
+        /// The id that the rejecting node found in the handshake instead.
         found: u64,
     },
-    /// The peer has another data directory than before. Its votes and entries are lost, so it
-    /// must not take part (docs/rules.md, rule 13).
+    /// The peer's data directory is not the one that the membership records for it. The peer has
+    /// lost its votes and entries, so it must not take part (docs/rules.md, rule 13).
     #[error(
         "the peer has the data directory {found:016x}, but {expected:016x} is recorded for it: \
          put its old directory back, or remove the member and add it again. If the cluster was \
@@ -142,29 +149,37 @@ pub enum HandshakeError {
     Storage {
         /// The recorded storage id.
         expected: u64,
-        /// The one it has now.
+        /// The storage id that the peer has now.
         found: u64,
     },
-    /// The peer has recorded another data directory for this node.
+    /// This node's data directory is not the one that the peer's membership records for it.
     #[error(
         "this node has the data directory {found:016x}, but the peer has recorded {expected:016x} \
-         for it: one of the two has lost its directory, or was left out of a restore"
+         for it: either this node or the peer has lost its original data directory, or was left \
+         out when the cluster was restored"
     )]
     OwnStorage {
         /// The recorded storage id.
         expected: u64,
-        /// The one that this node has now.
+        /// The storage id that this node has now.
         found: u64,
     },
-    /// The connecting node is not in the other one's membership, and has no record of its data
-    /// directory. A node that was added later has that record once it has caught up.
+    /// The two nodes may come from different restores of one backup.
+    ///
+    /// Neither node knows the other: the connecting node is not in the accepting node's membership,
+    /// and has no record of the accepting node's data directory. If the connecting node was only
+    /// just added to the cluster, the error goes away once it has caught up.
     #[error(
-        "neither node has recorded the other's data directory: unless one is catching up, they are \
-         from two restores of one backup. Keep one side, and empty the directories of the other"
+        "neither node has recorded the other's data directory. This is harmless while a node is \
+         catching up. If it persists, the nodes are from two restores of one backup: keep the \
+         nodes of one restore, and empty the data directories of the others"
     )]
     UnrelatedLogs,
-    /// One of the two nodes is a read replica, and they disagree about the epoch or the members. This
-    /// replaces the reasons for which a node would stop.
+    /// One of the two nodes is a read replica, and they disagree about the epoch or the members.
+    ///
+    /// This error replaces a more specific error, such as [`HandshakeError::Removed`], that could
+    /// make a node stop. No node should stop because of a read replica, whose view may be outdated.
+    /// Only the leader can settle the disagreement.
     #[error("a read replica disagrees with a voter about the cluster, and must ask the leader")]
     ReplicaDisagrees,
     /// The removal of the member is committed. Its id is never used again.
@@ -179,8 +194,8 @@ pub enum HandshakeError {
 }
 
 impl HandshakeError {
-    /// Whether the cause may be only that a node lacks entries. For example, a new member can have
-    /// the address of a removed one, and some nodes may not know that yet.
+    /// Whether the error may go away by itself once a lagging node has caught up. For example, a
+    /// new member can have the address of a removed member, and some nodes may not know that yet.
     pub fn may_be_transient(&self) -> bool {
         matches!(
             self,
@@ -190,7 +205,7 @@ impl HandshakeError {
         )
     }
 
-    /// The same reason, as the other side sees it.
+    /// The same error from the peer's point of view, with the roles of the two nodes swapped.
     pub fn reversed(self) -> HandshakeError {
         use HandshakeError::{Application, Cluster, Epoch, OwnStorage, ProtocolVersion, Storage};
         match self {
@@ -209,7 +224,8 @@ impl HandshakeError {
         }
     }
 
-    /// The reason that is reported if one of the two nodes is a read replica.
+    /// Replaces an error that could make a node stop with [`HandshakeError::ReplicaDisagrees`].
+    /// Call this if one of the two nodes is a read replica.
     pub(crate) fn for_read_replica(self) -> HandshakeError {
         match self {
             HandshakeError::Epoch { .. }
@@ -221,30 +237,31 @@ impl HandshakeError {
         }
     }
 
-    /// Whether the peer's cluster was forced, and has left this node's history behind.
+    /// Whether a new cluster was forced on the peer's side, which makes this node's cluster
+    /// obsolete.
     pub fn is_superseded(&self) -> bool {
         matches!(self, HandshakeError::Epoch { expected, found } if found.supersedes(*expected))
     }
 }
 
 impl Identity {
-    /// The first message on a lane to a peer.
+    /// Builds the first message that this node sends when it opens a lane to `receiver`.
     pub fn hello(&self, receiver: NodeId, lane: Lane, records: StorageRecords) -> Hello {
         Hello { protocol_version: PROTOCOL_VERSION, sender: *self, receiver, lane, records }
     }
 
-    /// The response to a [`Hello`], for an application that has only its first format version.
+    /// The default response to a [`Hello`], with format version 1 and leader priority 0.
     pub fn handshake(&self) -> HandshakeResponse {
         let protocol_version = PROTOCOL_VERSION;
         HandshakeResponse { protocol_version, format_version: 1, leader_priority: 0, sender: *self }
     }
 
-    /// Checks a node that connects. `recorded` is its storage id in the membership, if there is
-    /// one.
+    /// Checks the hello message of a node that connects. If this node's membership has a storage id
+    /// for the connecting node, pass it as `recorded`; the connecting node must then have that id.
     ///
     /// # Errors
     ///
-    /// The [`HandshakeError`] for the first reason to reject it.
+    /// The [`HandshakeError`] of the first check that fails.
     pub fn check_hello(&self, hello: &Hello, recorded: Option<u64>) -> Result<(), HandshakeError> {
         check_version(hello.protocol_version)?;
         self.lineage.check(&hello.sender.lineage)?;
@@ -254,18 +271,21 @@ impl Identity {
             return Err(HandshakeError::Receiver { expected, found });
         }
 
-        // The sender would notice this in the reply. But this node may have no other way to find
-        // out: all the members that it knows may be gone.
+        // Check the storage id that the sender has recorded for this node. The sender would notice
+        // a mismatch in the reply anyway. But this node may have no other way to learn of the
+        // mismatch, since all the members that it knows may be gone.
         check_storage_id(hello.records.receiver, self.storage_id)
             .map_err(HandshakeError::reversed)?;
         check_storage_id(recorded, hello.sender.storage_id)
     }
 
-    /// Checks the node that responded at the address of `peer`.
+    /// Checks that a handshake response comes from the member `peer` of this node's cluster. If
+    /// this node's membership has a storage id for `peer`, pass it as `recorded`; the responding
+    /// node must then have that id.
     ///
     /// # Errors
     ///
-    /// The [`HandshakeError`] for the first reason to reject it.
+    /// The [`HandshakeError`] of the first check that fails.
     pub fn check_response(
         &self,
         handshake: &HandshakeResponse,

@@ -1,4 +1,4 @@
-//! What members tell each other about their health, several times a second
+//! The health reports that members send each other several times a second
 //! (docs/adr/0008-degraded-members.md).
 
 use std::time::Duration;
@@ -8,47 +8,53 @@ use balsa_raft_core::{Incarnation, NodeId};
 
 use crate::codec::micros;
 
-/// A disk hangs if a write to the log has been pending for this long. Calls time out by then.
+/// A disk counts as hung if a write to the log has been pending for this long. Clients' calls have
+/// timed out by then.
 const HUNG_AFTER: Duration = Duration::from_secs(5);
 
-/// What a member has measured about itself. The default stands for a member that has not reported yet.
+/// A member's measurements of its own health. The default value is used for a member that has not
+/// reported yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HealthReport {
-    /// Whether it has found damage in its data.
+    /// Whether the member has found damage in its data.
     pub is_damaged: bool,
-    /// Whether that damage may affect the snapshots that it sends.
+    /// Whether the member has found damage that may affect the snapshots that it sends.
     pub is_state_damaged: bool,
-    /// Whether it has replaced a damaged member, and is not a voter yet.
+    /// Whether the member has replaced a damaged member, and is not a voter yet.
     pub is_repairing: bool,
-    /// Whether its disk is too full for more data.
+    /// Whether the member's disk is too full for more data.
     pub is_low_on_disk: bool,
-    /// How much its state may still write, in bytes; `None` if there is no limit.
+    /// How many more bytes the member's state may write to disk; `None` if there is no limit.
     pub spare_bytes: Option<u64>,
-    /// The disk pressure that it has found, if it leads.
+    /// Set only by the leader, when fewer than a majority of the voters have free disk space.
     pub disk_pressure: Option<DiskPressure>,
-    /// How long a write to its log typically takes; `None` until it has measured that.
+    /// How long a write to the member's log typically takes; `None` until that was measured.
     pub sync_delay: Option<Duration>,
-    /// A high percentile of the time that it needs to hear from a majority, including its own
-    /// delays; `None` until it has measured that.
+    /// How long the member takes to get responses from a majority, as a high percentile. This
+    /// includes delays within the member's own process. `None` until it has been measured.
     pub quorum_delay: Option<Duration>,
-    /// With how many other voters it exchanges reports.
+    /// The number of other voters with which the member exchanges reports.
     pub reached_voters: u32,
-    /// For how long a write to its log has been pending.
+    /// How long the oldest unfinished write to the member's log has been pending.
     pub pending_sync: Duration,
-    /// When the report was due, on the sender's clock.
+    /// When the report was scheduled to be sent, on the sender's clock.
     pub sent_at: Duration,
-    /// `sent_at` of the receiver's last report, plus the time since that has arrived. The receiver's
-    /// clock is ahead of this by one round trip, as in NTP. `None` if no report has arrived lately.
+    /// Lets the receiver measure the round trip, as in NTP.
+    ///
+    /// Suppose that A sends this report to B. A takes the `sent_at` of B's last report, and adds
+    /// the time that has passed since that report arrived. B subtracts the sum from its own clock,
+    /// which leaves the round-trip time. The value is `None` if A has no recent report from B.
     pub echo: Option<Duration>,
-    /// The URLs that its process was started with.
+    /// The peer URLs that the member's process was started with.
     pub peer_urls: Vec<String>,
-    /// The processes whose reports it receives, except for read replicas.
+    /// The peers from which the member receives health reports, each with the id of its process.
+    /// Read replicas are left out.
     pub heard: Vec<(NodeId, Incarnation)>,
-    /// The newest format version that it and its peers allow.
+    /// The newest format version that the member and its peers all allow.
     pub common_version: u32,
 }
 
-/// No majority of the voters has room for more data.
+/// The leader's finding that fewer than a majority of the voters have free disk space.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskPressure {
     /// The voters that are up and low on disk. There is at least one.
@@ -56,12 +62,13 @@ pub struct DiskPressure {
 }
 
 impl HealthReport {
-    /// Whether a write to its log has been pending for five seconds.
+    /// Whether a write to the member's log has been pending for five seconds.
     pub fn has_hung_disk(&self) -> bool {
         self.pending_sync >= HUNG_AFTER
     }
 
-    /// Whether the member can stand in for a damaged one.
+    /// Whether the member has neither damaged data nor a hung disk, so that the cluster can rely on
+    /// it while a damaged member is replaced.
     pub fn is_sound(&self) -> bool {
         !self.is_damaged && !self.has_hung_disk()
     }

@@ -12,10 +12,10 @@
 //!   PeerClient ─ call ──▶     "     ◀═▶           "          ── call, handshake ─▶ PeerService
 //! ```
 //!
-//! The module `grpc` has the transport that nodes use by default. It has three connections to each
-//! peer, its [`Lane`]s, so that a heartbeat never waits behind an append, and an append never behind
-//! a snapshot. The module `local` connects nodes in one process, and is the model for a transport of
-//! your own, such as one for QUIC.
+//! The module `grpc` has the transport that nodes use by default. It opens three connections to
+//! each peer, called [`Lane`]s, so that a heartbeat never waits behind an append, and an append
+//! never waits behind a snapshot. The module `local` connects nodes within one process. Use it as
+//! the model for a transport of your own, such as one for QUIC.
 //!
 //! # Example
 //!

@@ -1,8 +1,9 @@
 //! Which history a log belongs to (docs/adr/0010-identity.md).
 //!
-//! Raft takes two entries with the same index and term to be the same entry (Log Matching, Raft
-//! paper, section 5.3). That holds only within one history. Two clusters both have an entry 7 of
-//! term 2, and so may a forced cluster and the cluster that it has left behind:
+//! Raft assumes that two entries with the same index and term are the same entry (Log Matching,
+//! Raft paper, section 5.3). That holds only within one history. Two unrelated clusters can both
+//! have an entry 7 of term 2. The same can happen when an operator forces a new cluster from one
+//! member of an old cluster:
 //!
 //! ```text
 //!   epoch 0      1 2 3 4 5 6 7 8      the lost majority
@@ -18,7 +19,7 @@ use crate::handshake::HandshakeError;
 /// Identifies one history of one cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lineage {
-    /// What the entries mean.
+    /// The application, which defines what the entries mean.
     pub application: Application,
     /// The cluster id, which clients see too.
     pub cluster: u64,
@@ -27,7 +28,7 @@ pub struct Lineage {
 }
 
 impl Lineage {
-    /// The lineage of a cluster that was never forced.
+    /// The lineage of a newly bootstrapped cluster, which is in the first epoch.
     pub fn new(application: &str, cluster: u64) -> Lineage {
         Lineage { application: Application::new(application), cluster, epoch: Epoch::FIRST }
     }
@@ -55,7 +56,7 @@ impl Lineage {
 pub struct Application([u8; Application::MAX_BYTES]);
 
 impl Application {
-    /// How much of a name is significant.
+    /// The maximum length of a name, in bytes. Longer names are truncated.
     pub const MAX_BYTES: usize = 32;
 
     /// Truncates the name to [`Application::MAX_BYTES`], and replaces every byte that is not
@@ -83,8 +84,9 @@ impl fmt::Debug for Application {
 
 /// Distinguishes the histories that share a cluster id.
 ///
-/// The upper 16 bits count the forces, which shows which of two histories was abandoned. The rest
-/// is random, so that two members that were forced independently reject each other.
+/// The upper 16 bits count how often a new cluster was forced. Of two histories, the one with the
+/// lower count is the abandoned one. The remaining bits are random. If an operator forces a new
+/// cluster on two members independently, the two get different epochs and reject each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Epoch(pub u64);
 
@@ -95,13 +97,14 @@ impl Epoch {
     const RANDOM_BITS: u32 = 48;
     const RANDOM_MASK: u64 = (1 << Epoch::RANDOM_BITS) - 1;
 
-    /// The epoch of a cluster that is forced from this one.
+    /// The epoch that follows this one when an operator forces a new cluster.
     pub fn next(self, random: u64) -> Epoch {
         let forces = u64::from(self.forces().saturating_add(1));
         Epoch((forces << Epoch::RANDOM_BITS) | (random & Epoch::RANDOM_MASK))
     }
 
-    /// Whether this epoch is the result of more forces than `other`.
+    /// Whether this epoch is later than `other`, judging by how many times a new cluster was
+    /// forced.
     pub fn supersedes(self, other: Epoch) -> bool {
         self.forces() > other.forces()
     }
@@ -120,7 +123,7 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// The error of parsing a text that no [`Epoch`] is displayed as.
+/// The error returned when a string is not a valid [`Epoch`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("an epoch looks like 0 or 1-5b0e7c41d29a")]
 pub struct InvalidEpoch;

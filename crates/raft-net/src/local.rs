@@ -39,13 +39,14 @@ use crate::transport::{
     EventSink, ListenError, Peer, PeerError, Target, Transport, TransportEvent, Trust,
 };
 
-/// The longest time between two attempts to connect. A change of the network ends the wait.
+/// The longest time between two attempts to connect. Any change to the network ends the wait early.
 const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// When a frame that did not get through is sent again.
+/// The delay before a lost frame is sent again.
 const RETRANSMISSION_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Connects nodes in one process. Clones are the same network.
+/// A simulated network that connects nodes within one process. All clones refer to the same
+/// network.
 #[derive(Clone, Default)]
 pub struct LocalNetwork(Arc<Network>);
 
@@ -55,7 +56,8 @@ struct Network {
     latency: RwLock<Option<Latency>>,
     transmission: RwLock<Option<Transmission>>,
     observer: RwLock<Option<FrameObserver>>,
-    /// Notified when a process starts or stops listening, a route changes, or a node's peers do.
+    /// Notified when a process starts or stops listening, when a route changes, and when a node's
+    /// peers change.
     changed: Notify,
 }
 
@@ -67,11 +69,13 @@ type FrameObserver = Box<dyn Fn(&str, &str, &Frame) + Send + Sync>;
 struct Hosts {
     /// The processes that have not ended.
     processes: Vec<Arc<Process>>,
-    /// The process that has bound each URL, with its service once it listens.
+    /// For each bound URL, the process that bound it. The service is `None` until the process
+    /// listens.
     ports: BTreeMap<String, (Arc<Process>, Option<Arc<PeerService>>)>,
-    /// The sending and the receiving host of each route that is cut.
+    /// The routes that drop all traffic, as pairs of sending host and receiving host.
     cut: BTreeSet<(String, String)>,
-    /// The dialling and the listening host of each route on which a firewall refuses connections.
+    /// The routes on which a firewall refuses connections, as pairs of dialling host and listening
+    /// host.
     refused: BTreeSet<(String, String)>,
 }
 
@@ -93,7 +97,7 @@ impl LocalNetwork {
     }
 
     /// Ends the processes on a host immediately. Their frames in flight are lost. Peers that can
-    /// reach the host notice it.
+    /// reach the host notice that the processes have exited.
     pub fn kill(&self, url: &str) {
         let host = canonical(url);
         let processes = self.hosts().processes.clone();
@@ -102,8 +106,9 @@ impl LocalNetwork {
         }
     }
 
-    /// Holds back the handshakes and calls for the processes on a host until this time, as the
-    /// sockets of a paused process do. If there is a latency, frames wait too.
+    /// Pauses the processes on a host until this time. Handshakes and calls to these processes wait
+    /// until the pause ends. Frames wait too, but only if the network has a
+    /// [latency](Self::set_latency); without one, frames are delivered at once.
     pub fn pause(&self, url: &str, until: Instant) {
         let host = canonical(url);
         for process in self.hosts().processes.iter().filter(|process| process.host == host) {
@@ -111,15 +116,15 @@ impl LocalNetwork {
         }
     }
 
-    /// Drops everything from one host to another. Frames still pass in the other direction, but
-    /// calls do not.
+    /// Drops all traffic from one host to another. Frames still pass in the opposite direction.
+    /// Calls fail in both directions, since a call needs a response.
     pub fn cut(&self, from: &str, to: &str) {
         self.hosts().cut.insert((canonical(from), canonical(to)));
         self.0.changed.notify_waiters();
     }
 
-    /// Ends and refuses the connections that one host opens to another, as a firewall does. Those
-    /// that the other opens still work in both directions.
+    /// Closes and refuses the connections that `from` opens to `to`, as a firewall does.
+    /// Connections that `to` opens to `from` still work in both directions.
     pub fn refuse(&self, from: &str, to: &str) {
         self.hosts().refused.insert((canonical(from), canonical(to)));
         self.0.changed.notify_waiters();
@@ -138,16 +143,21 @@ impl LocalNetwork {
         self.0.changed.notify_waiters();
     }
 
-    /// Sets the time that a message takes from one host to another. It is asked for each message,
-    /// and the frames of a lane stay in order. Without it, sending a frame is a function call.
-    /// Call this before the nodes start.
+    /// Sets the time that a message takes from one host to another. Call this before the nodes
+    /// start.
+    ///
+    /// The function is called for each message, with the sending and the receiving host. The frames
+    /// of a lane stay in order even if their latencies differ. If no latency is set, a frame is
+    /// delivered synchronously, within the call that sends it.
     pub fn set_latency(&self, latency: impl Fn(&str, &str) -> Duration + Send + Sync + 'static) {
         *self.0.latency.write().unwrap_or_else(recover) = Some(Box::new(latency));
     }
 
-    /// Sets for how long a frame occupies its lane, in addition to a [latency](Self::set_latency),
-    /// which must be set too. With `None` the frame is lost. As with TCP, it is then sent again, and
-    /// holds up the frames behind it.
+    /// Sets how long a frame occupies its lane, in addition to the [latency](Self::set_latency).
+    /// This has no effect unless a latency is set too.
+    ///
+    /// If the function returns `None`, the frame is lost. As with TCP, a lost frame is sent again,
+    /// and holds up the frames behind it.
     pub fn set_transmission_time(
         &self,
         time: impl Fn(&str, &str, &Frame) -> Option<Duration> + Send + Sync + 'static,
@@ -177,7 +187,7 @@ impl LocalNetwork {
         latency.as_ref().map(|latency| latency(from, to))
     }
 
-    /// Waits until a frame has got through.
+    /// Waits for the time that it takes to transmit a frame, including retransmissions.
     async fn transmit(&self, from: &str, to: &str, frame: &Frame) {
         let attempt = || {
             let time = self.0.transmission.read().unwrap_or_else(recover);
@@ -205,7 +215,8 @@ impl LocalNetwork {
         if self.is_refused(from, to) { Err(PeerError::ConnectionRefused) } else { Ok(listener) }
     }
 
-    /// Reaches that process on a connection that is open.
+    /// Reaches the process that listens at `to` over a connection that is already open, so a
+    /// firewall rule from [`LocalNetwork::refuse`] does not apply.
     async fn reach(&self, from: &str, to: &str) -> Result<Listener, PeerError> {
         self.travel(from, to).await;
         let owner = self.hosts().ports.get(to).map(|(owner, _)| Arc::clone(owner));
@@ -326,7 +337,7 @@ impl Transport for LocalTransport {
         match network.latency(&self.0.host, &connection.remote.host) {
             None => self.0.deliver(&connection.remote, frame),
             Some(latency) => {
-                // This fails if the connection has broken, which its task reports.
+                // The send below fails if the connection has broken. The link's task reports that.
                 let lane = &connection.lanes[frame.lane() as usize];
                 let _ = lane.send((Instant::now() + latency, frame));
             }
@@ -378,7 +389,8 @@ type Listener = (Arc<Process>, Arc<PeerService>);
 
 struct LocalNode {
     identity: Identity,
-    /// Never called with a lock held, since it may send.
+    /// Receives the transport's events. It is never called with a lock held, since it may call back
+    /// into the transport to send a frame.
     events: EventSink,
     runtime: Handle,
 }
@@ -390,22 +402,26 @@ struct Link {
     hosts: Vec<String>,
     /// The host from which the peer has last connected.
     reported_host: Option<String>,
-    /// The id of its data directory in the membership.
+    /// The id of the peer's data directory, as recorded in the membership.
     storage_id: Option<u64>,
     connection: Option<Arc<Connection>>,
-    /// Why the last dial has failed. While this is set, a connection is a tunnel.
+    /// Why the last dial failed. If this is set while there is a connection, that connection is a
+    /// tunnel.
     dial_error: Option<PeerError>,
-    /// The process of the peer that was last reported as connected, and not yet as gone.
+    /// The peer's process that was last reported to the node as connected; `None` once its exit has
+    /// been reported.
     incarnation: Option<Incarnation>,
-    /// The last reported rejection by this node, and by the peer.
+    /// The last handshake errors that were reported to the node. The first is this node's rejection
+    /// of the peer, and the second is the peer's rejection of this node.
     rejections: [Option<HandshakeError>; 2],
-    /// Whether the peer is a member, or a frame was sent to it since the peers were set.
+    /// Whether the link should stay connected. This is the case if the peer is a member, or if a
+    /// frame was sent to it since the last call to `set_peers`.
     is_wanted: bool,
     has_task: bool,
     has_lost_frames: bool,
 }
 
-/// Carries frames in one direction.
+/// A connection that carries frames in one direction, from the local process to `remote`.
 struct Connection {
     remote: Arc<Process>,
     handshake: HandshakeResponse,
@@ -462,7 +478,8 @@ impl Process {
         let mut hosts = self.network.hosts();
         let is_own = hosts.ports.get(&self.host).is_some_and(|(owner, _)| Arc::ptr_eq(owner, self));
         let released = is_own.then(|| hosts.ports.remove(&self.host));
-        // A service may own a transport, whose end needs the lock.
+        // Release the lock first. The service may own a transport, and dropping a transport takes
+        // the same lock.
         drop(hosts);
         drop(released);
         self.network.0.changed.notify_waiters();
@@ -498,7 +515,8 @@ impl Process {
         }
     }
 
-    /// Connects to a peer again and again, until it is no longer wanted.
+    /// Keeps a connection to a peer open, reconnecting as needed, until the link's `is_wanted` is
+    /// cleared.
     async fn run_link(self: Arc<Process>, peer: NodeId) {
         loop {
             let changed = self.network.0.changed.notified();
@@ -522,7 +540,7 @@ impl Process {
                 self.emit(TransportEvent::PeerUnreachable(peer));
             }
 
-            // The next attempt follows in either case.
+            // Retry when the network changes or the interval is over, whichever comes first.
             let _ = timeout(REDIAL_INTERVAL, changed).await;
 
             let goes_on = |link: &mut Link| {
@@ -570,7 +588,8 @@ impl Process {
         self.handshake(peer, self.network.reach(&self.host, host).await?).await
     }
 
-    /// Whether the node allows a tunnel to this process, which has dialled this one.
+    /// Whether a tunnel to `remote` is possible. The node must trust `remote` as the peer's only
+    /// process, and `remote` must have a direct connection to this process.
     fn may_tunnel(&self, peer: NodeId, remote: &Process) -> bool {
         let Some(LocalNode { identity, .. }) = remote.node.get() else { return false };
         let has_dialled = |link: &Link| {
@@ -584,7 +603,7 @@ impl Process {
             && lock(&remote.links).get(&self.node().identity.node).is_some_and(has_dialled)
     }
 
-    /// Ends when a dial succeeds, so that it can replace a tunnel.
+    /// Dials the peer until a dial succeeds. A direct connection can then replace the tunnel.
     async fn wait_until_dialled(&self, peer: NodeId) {
         while self.dial(peer).await.is_err() {
             let _ = timeout(REDIAL_INTERVAL, self.network.0.changed.notified()).await;
@@ -661,8 +680,9 @@ impl Process {
         }
     }
 
-    /// Waits until the route is cut, one side has ended, or the membership has another data
-    /// directory for one of them.
+    /// Waits until the connection must be closed. That happens if the route is cut, if either
+    /// process exits, or if either node's data directory turns out to differ from the one in the
+    /// membership.
     async fn wait_until_broken(&self, remote: &Process, is_tunnel: bool) {
         let peer = remote.node().identity.node;
         let disowns = |judge: &Process, other: &Process| {
@@ -707,7 +727,8 @@ impl Process {
             return;
         }
 
-        // The earlier process may still run, as a copy on another host.
+        // Report the earlier process as gone only if it has really ended. It may still be running
+        // on another host, from a copy of the same directory.
         let is_running = |incarnation| {
             let hosts = self.network.hosts();
             let mut nodes = hosts.processes.iter().filter_map(|process| process.node.get());

@@ -1,8 +1,8 @@
 //! Members of the cluster, and changes of the membership, as requested on the peer port.
 //!
-//! Only the leader makes a change, since only it knows the others' progress. Other members forward
-//! a client's request to the leader as one call. The call is never retried once sent, since it may
-//! have been executed.
+//! Only the leader makes a change, since only the leader knows how far the other members have
+//! caught up. Other members forward a client's request to the leader as one call. The call is never
+//! retried once sent, since it may have been executed.
 
 use std::fmt;
 
@@ -13,75 +13,80 @@ use crate::lineage::{Application, Lineage};
 /// A member of the cluster, as shown to clients and joining nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// Its id.
+    /// The member's id.
     pub id: NodeId,
-    /// Its name; empty until its first start.
+    /// The member's name; empty until its first start.
     pub name: String,
-    /// Its URLs for peers.
+    /// The member's URLs for peers.
     pub peer_urls: Vec<String>,
-    /// Its URLs for clients; empty until its first start.
+    /// The member's URLs for clients; empty until its first start.
     pub client_urls: Vec<String>,
-    /// Whether it is a non-voting member. etcd's API has no other word for a read replica.
+    /// Whether the member has no vote. This is also set for a read replica, since etcd's API can
+    /// describe a read replica only as a learner.
     pub is_learner: bool,
-    /// Whether it is a read replica.
+    /// Whether the member is a read replica.
     pub is_read_replica: bool,
 }
 
 /// How a node describes itself to any caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeReport {
-    /// It has no data, and is looking for its cluster.
+    /// The node has no data, and is looking for its cluster.
     Empty(EmptyNode),
-    /// It has data, and is checking whether it may start.
+    /// The node has data, and is checking whether it may start.
     Waiting(ClusterView),
-    /// It runs as a voter or a learner.
+    /// The node runs as a voter or a learner.
     Running(ClusterView),
-    /// It runs as a read replica. Its view may be of a history that the voters have left, so no voter
-    /// may stop or wait because of it.
+    /// The node runs as a read replica. Its view of the cluster may be obsolete, for example if the
+    /// voters were restored from a backup. A voter must therefore never stop or delay its start
+    /// because of this report.
     ReadReplica(ClusterView),
 }
 
 /// A node with an empty data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EmptyNode {
-    /// What it replicates.
+    /// The application that the node runs.
     pub application: Application,
-    /// Its cluster token.
+    /// The node's cluster token.
     pub token: String,
-    /// The random member id that it will have. Even a node that replaces its former self takes a new
-    /// one, since it has forgotten the votes and entries of the old one (docs/rules.md, rule 13).
+    /// The random member id that the node will have. Even a node that replaces an earlier member
+    /// takes a new id, since it lacks that member's votes and entries (docs/rules.md, rule 13).
     pub id: NodeId,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Its URLs for peers.
+    /// The node's URLs for peers.
     pub peer_urls: Vec<String>,
-    /// Whether it is to be a read replica, and so takes no part in a bootstrap.
+    /// Whether the node will be a read replica, and so takes no part in a bootstrap.
     pub is_read_replica: bool,
 }
 
 /// What one member knows of its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterView {
-    /// The history of its log.
+    /// The history that the member's log belongs to.
     pub lineage: Lineage,
     /// The cluster token.
     pub token: String,
-    /// The member itself.
+    /// The id of the member whose view this is.
     pub responder: NodeId,
-    /// Its process, which distinguishes it from a copy.
+    /// The id of the member's process. If a second process runs on a copy of the member's data
+    /// directory, this id tells the two apart.
     pub incarnation: Incarnation,
-    /// Its commit index.
+    /// The member's commit index.
     pub commit: Index,
-    /// The last membership in its log, committed or not: the change that adds a second voter commits
-    /// only after that voter has joined.
+    /// The last membership in the member's log, committed or not. A joining node must be able to
+    /// find itself in an uncommitted membership: when a second voter is added, the change cannot
+    /// commit until that voter has joined.
     pub membership: Membership,
-    /// The index of that membership; 0 for the initial one.
+    /// The index of the entry that holds `membership`; 0 for the initial membership.
     pub membership_index: Index,
-    /// The same members with their published names and URLs; empty if the state cannot be read.
+    /// The members in `membership`, with their published names and URLs; empty if the state cannot
+    /// be read.
     pub members: Vec<MemberStatus>,
-    /// Whether the cluster has begun with a backup.
+    /// Whether the cluster was restored from a backup.
     pub is_restored: bool,
-    /// Whether it knows a leader.
+    /// Whether the member knows a leader.
     pub has_leader: bool,
 }
 
@@ -92,21 +97,21 @@ impl ClusterView {
     }
 }
 
-/// The member for log messages: its id as in the list of members, with its name if known.
+/// Formats a member for log messages: its id in hexadecimal, and its name if known.
 // Shared with Balsa's other crates, and not part of the API.
 #[doc(hidden)]
 pub fn member_label(id: NodeId, name: &str) -> String {
     if name.is_empty() { format!("{id:x}") } else { format!("{id:x} ({name})") }
 }
 
-/// A change to one member. At most one vote changes, so it never needs joint consensus.
+/// A change to one member. It adds or removes at most one voter, so it never needs joint consensus.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberChange {
     /// Adds a member. The leader chooses its id.
     Add {
-        /// Its URLs for peers.
+        /// The new member's URLs for peers.
         peer_urls: Vec<String>,
-        /// Whether it starts without a vote.
+        /// Whether the new member starts without a vote.
         is_learner: bool,
     },
     /// Removes a member permanently.
@@ -117,12 +122,12 @@ pub enum MemberChange {
     Update {
         /// The member.
         id: NodeId,
-        /// Its URLs for peers.
+        /// The member's new URLs for peers.
         peer_urls: Vec<String>,
     },
 }
 
-/// For log messages.
+/// Describes the change for log messages.
 impl fmt::Display for MemberChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -158,8 +163,8 @@ pub enum ChangeRejection {
     /// Another member has one of the URLs.
     #[error("another member has one of the peer URLs")]
     PeerUrlExists,
-    /// A member or a removed member has the id. The id depends on the URLs and the time, so a retry
-    /// a second later gets another one.
+    /// The id chosen for the new member belongs to a current or removed member. The id is derived
+    /// from the URLs and the time, so a retry a second later gets a different id.
     #[error("the member id is taken")]
     MemberExists,
     /// There is no such member.
@@ -174,8 +179,9 @@ pub enum ChangeRejection {
     /// There are already as many learners as allowed.
     #[error("the cluster has too many learners")]
     TooManyLearners,
-    /// After the change, too few members would have started to form a quorum.
-    #[error("too few members have started to form a quorum after the change")]
+    /// The change would leave too few running members for a quorum. Members that were added but
+    /// have never started do not count.
+    #[error("the change would leave too few started members for a quorum")]
     NotEnoughStarted,
     /// No voter would be left.
     #[error("the last voter cannot be removed")]
@@ -188,68 +194,75 @@ pub enum ChangeRejection {
 /// Why a leader did not make a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeFailure {
-    /// It is invalid, or too dangerous now.
+    /// The change is invalid, or too dangerous at the moment.
     #[error(transparent)]
     Rejected(#[from] ChangeRejection),
-    /// It was certainly not made: this node is not the leader, or another change is in progress.
+    /// The change was certainly not made: this node is not the leader, or another change is in
+    /// progress.
     #[error("the change was not made: send it again to the current leader")]
     NotMade,
     /// The change may have been made, or may be made later.
-    #[error("the outcome is unknown: the change may have been made, or may still be")]
+    #[error("the outcome is unknown: the change may have been made, or may still be made")]
     Unknown,
 }
 
 /// The outcome of a change.
 pub type ChangeOutcome = Result<CommittedChange, ChangeFailure>;
 
-/// A node's request to be a member at its current address. `balsa_raft_driver::join` describes how the
-/// leader decides.
+/// A node's request to join the cluster, or to have its current address recorded if it is already a
+/// member. `balsa_raft_driver::join` describes how the leader decides.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinRequest {
-    /// The history that the node's data directory belongs to.
+    /// The lineage (application, cluster id and epoch) of the node's data directory.
     pub lineage: Lineage,
     /// The node's cluster token. It guards against mistakes, and is no secret.
     pub token: String,
-    /// The last index of its log; `None` while its replica is running, and the log may grow.
+    /// The last index of the node's log. `None` if the node is already running Raft, since its log
+    /// may then grow at any time.
     pub log_end: Option<Index>,
-    /// The member that the directory belongs to.
+    /// The member that the node's data directory belongs to.
     pub member: NodeId,
-    /// The id of the directory.
+    /// The id of the node's data directory.
     pub storage_id: u64,
     /// The node's name.
     pub name: String,
-    /// Its URLs for peers, sorted.
+    /// The node's URLs for peers, sorted.
     pub peer_urls: Vec<String>,
     /// The node is configured as a read replica.
     pub is_read_replica: bool,
     /// The node has caught up, and asks to be promoted.
     pub wants_vote: bool,
-    /// The operator has asserted that no copy of the directory runs at the member's old address.
+    /// Whether the operator has confirmed that the member was moved, and that no copy of it still
+    /// runs at the old address.
     pub is_relocated: bool,
-    /// The node is this damaged member, and asks to be replaced by `member`, which has no directory
-    /// yet.
+    /// The id of the damaged member that this node currently runs as, if the node asks for a
+    /// repair. The leader then removes the damaged member and adds `member` in its place. The new
+    /// member has no data directory yet.
     pub replaces: Option<NodeId>,
-    /// How far a read replica has come. Other nodes send the default.
+    /// What the node has received so far, if it is a read replica. Other nodes send
+    /// `ReplicaProgress::default()`.
     pub progress: ReplicaProgress,
 }
 
 /// What a read replica has received from its voters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaProgress {
-    /// Its last entry; see [`Membership::history_mark`].
+    /// Identifies the replica's last entry; see [`Membership::history_mark`].
     pub history: Option<HistoryMark>,
-    /// Its term.
+    /// The replica's term.
     pub term: Term,
-    /// The application's version of its state, if it has one and the state is open.
+    /// A number that grows with each write to the replica's state. `None` if the application has no
+    /// such number, or the state is not open.
     pub state_version: Option<i64>,
 }
 
-/// A member of some cluster that has called a node which is waiting to start.
+/// A member that has tried to contact this node before this node has started. The member may belong
+/// to any cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
-    /// Its cluster.
+    /// The id of the caller's cluster.
     pub cluster: u64,
-    /// Its member id.
+    /// The caller's member id.
     pub member: NodeId,
     /// The name and the progress of a read replica; `None` for a voter or a learner.
     pub read_replica: Option<(String, ReplicaProgress)>,
@@ -258,21 +271,22 @@ pub struct Caller {
 /// The response to a [`JoinRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JoinStatus {
-    /// The node is a voter at its address.
+    /// The node is a voter, and the membership has its current address.
     Voter,
-    /// The node is a learner at its address.
+    /// The node is a learner, and the membership has its current address.
     Learner,
-    /// The node is a read replica at its address.
+    /// The node is a read replica, and the membership has its current address.
     ReadReplica,
     /// The responder is not the leader.
     NotLeader,
     /// Another change is in progress, or the leader cannot commit.
     Busy,
-    /// Other learners must catch up first.
+    /// The node cannot be added until other learners have caught up.
     OtherLearners,
-    /// A member with the node's name, id or URL is silent, but not for long enough.
+    /// A member with the node's name, id or URL has stopped responding, but only recently. The
+    /// leader waits longer before it lets the node take that member's place.
     RecentlyInUse,
-    /// Without the member that the node replaces, the responsive voters would be no quorum.
+    /// The node would replace a member, but the remaining voters that respond do not form a quorum.
     NoQuorum,
     /// A member with the node's name, id or URL is responding to the leader.
     InUse,
@@ -280,23 +294,27 @@ pub enum JoinStatus {
     Removed,
     /// The leader has evicted the read replica. The node may discard its data and join again.
     Evicted,
-    /// The read replica's data differs from the voters'. The node may set it aside and join again.
+    /// The read replica's data differs from the voters'. The node may set its data aside and join
+    /// again.
     Diverged,
-    /// Of the node and the member with its name, id or URL, only one is a read replica.
+    /// The node and the member with its name, id or URL have different roles: one is a read
+    /// replica, and the other is not.
     OtherRole,
-    /// Another directory is recorded for the member.
+    /// The membership records a different data directory for this member.
     OtherDirectory,
     /// The name or a URL is invalid.
     Invalid,
     /// The cluster has another token.
     OtherToken,
-    /// The node has log entries, but the cluster has never had its member.
+    /// The node has log entries, but the leader knows its member id neither as a current member nor
+    /// as a removed member.
     UnknownMember,
-    /// The node's log lacks entries that its member has acknowledged.
+    /// The node's log lacks entries that this member has already acknowledged, so its data
+    /// directory is an outdated copy.
     RolledBack,
 }
 
-/// For the log of the node that asks.
+/// Describes the status for the log of the joining node.
 impl fmt::Display for JoinStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -312,11 +330,14 @@ impl fmt::Display for JoinStatus {
             }
             JoinStatus::NotLeader => "no leader responds",
             JoinStatus::Busy => "the leader is busy with another change, or has no quorum",
-            JoinStatus::OtherLearners => "another learner is catching up first",
+            JoinStatus::OtherLearners => "another learner must catch up first",
             JoinStatus::RecentlyInUse => {
                 "a member with this node's name, address or data directory was running recently"
             }
-            JoinStatus::NoQuorum => "too few other members are running and intact to replace this one",
+            JoinStatus::NoQuorum => {
+                "this member cannot be replaced, because too few other members are running and \
+                 intact"
+            }
             JoinStatus::InUse => {
                 "a member with this node's name, address or data directory is running; give this node \
                  its own name and address, and an empty directory instead of a copy"
@@ -327,7 +348,7 @@ impl fmt::Display for JoinStatus {
             }
             JoinStatus::OtherDirectory => {
                 "another data directory is recorded for this member; to replace the member, empty \
-                 this one"
+                 this node's data directory"
             }
             JoinStatus::Invalid => "the name or a peer URL is invalid",
             JoinStatus::OtherToken => {
@@ -335,20 +356,23 @@ impl fmt::Display for JoinStatus {
                  this is the wrong cluster"
             }
             JoinStatus::UnknownMember => {
-                "the data directory holds entries of a member that the leader has never had; \
-                 unless the leader runs on an outdated copy, empty it to join as a new member"
+                "the data directory holds entries of a member that the leader does not know; \
+                 check that the leader does not run on an outdated copy of its own directory, \
+                 then empty this node's directory to join as a new member"
             }
             JoinStatus::RolledBack => {
                 "the data directory is an outdated copy, which lacks entries that its member has \
-                 acknowledged; use the original, or empty this one to replace the member"
+                 acknowledged; use the original directory, or empty the copy to replace the member"
             }
         })
     }
 }
 
-/// What a member knows of another one. A node with an empty data directory asks for its own record
-/// before it starts: if it had another directory, its votes and entries are lost, and it must not
-/// start (docs/rules.md, rule 13).
+/// What a node has recorded about another member.
+///
+/// Before a node with an empty data directory starts, it asks its peers what they have recorded
+/// about it. If they have recorded a different directory, the node has lost its votes and entries,
+/// and must not start (docs/rules.md, rule 13).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberRecord {
     /// The id of the member's data directory; `None` if it has never started.

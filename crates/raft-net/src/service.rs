@@ -38,7 +38,7 @@ pub(crate) const CHANGE_MEMBERS: &str = "ChangeMembers";
 /// The maximum timeout of a membership change.
 const MAX_CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A node, as its [`Transport`](crate::Transport) sees it.
+/// Handles the handshakes and calls that a node's [`Transport`](crate::Transport) receives.
 pub struct PeerService(State);
 
 enum State {
@@ -52,7 +52,8 @@ struct RunningNode {
     application: Option<Arc<dyn ApplicationService>>,
 }
 
-/// What a running node knows about the members of its cluster, and the changes to them.
+/// Gives the [`PeerService`] access to a running node's membership, to read it and to request
+/// changes.
 #[async_trait]
 pub trait MemberService: Send + Sync {
     /// What this node knows of its cluster; `None` once it has shut down.
@@ -61,23 +62,29 @@ pub trait MemberService: Send + Sync {
     /// What this node knows of a member, or of a former one.
     fn record(&self, member: NodeId) -> MemberRecord;
 
-    /// Whether a node is not in the membership, which is committed and has this node's storage id.
-    /// Within this history, only an entry after that record can have added such a node.
+    /// Whether `node`, if it is a member at all, must have been added after this node's storage id
+    /// was recorded in the membership.
+    ///
+    /// That is the case if this node's membership is committed, has this node's storage id, and
+    /// does not list `node`. A real member that was added later learns this node's storage id from
+    /// the log. If `node` does not know the id, it is either still catching up, or belongs to
+    /// another cluster.
     fn is_newer_than_own_record(&self, node: NodeId) -> bool;
 
     /// Makes a change within the timeout, if this node is the leader.
     async fn change(&self, change: MemberChange, timeout: Duration) -> ChangeOutcome;
 
-    /// Makes the changes that a node asks for, if this node is the leader.
+    /// Handles a node's join request. Only the leader makes the membership changes that the request
+    /// needs.
     async fn join(&self, request: JoinRequest) -> JoinStatus;
 }
 
-/// The methods that an application adds, to talk to another member outside the log. For example,
-/// it may ask the leader for something that only the leader tracks.
+/// The application's own RPCs between members, which bypass the Raft log. For example, a follower
+/// may ask the leader for information that only the leader has.
 #[async_trait]
 pub trait ApplicationService: Send + Sync {
     /// Handles a call from a node of this cluster, and returns the encoded response. The `sender`
-    /// need not be in this node's membership, which may be behind.
+    /// may be missing from this node's membership, since that membership may be out of date.
     ///
     /// # Errors
     ///
@@ -85,8 +92,10 @@ pub trait ApplicationService: Send + Sync {
     /// the caller gets.
     async fn call(&self, sender: NodeId, method: &str, request: Bytes) -> Result<Bytes, PeerError>;
 
-    /// The page at this path, for a transport that speaks HTTP. It must not block. Anyone who can
-    /// connect may get it, without a check of the cluster or the protocol version.
+    /// The HTTP page at this path of the peer port, if the transport speaks HTTP.
+    ///
+    /// This method must not block. Anyone who can connect may request a page: neither the cluster
+    /// nor the protocol version is checked.
     fn page(&self, _path: &str) -> Option<Page> {
         None
     }
@@ -96,9 +105,14 @@ pub trait ApplicationService: Send + Sync {
 pub type Page = http::Response<String>;
 
 impl PeerService {
-    /// The service of a node that is waiting to start. It only describes the node, so that nodes
-    /// that start together can tell that none of them has data, or that their data conflicts.
-    /// `on_call` learns of the members that look for a peer at this address. It must not block.
+    /// The service of a node that is waiting to start.
+    ///
+    /// This service answers only requests for a description of the node. Nodes that start together
+    /// use these descriptions to find out whether they are all empty, and whether their data
+    /// conflicts.
+    ///
+    /// `on_call` is called for each member that contacts this address to open a connection or to
+    /// join. It must not block.
     pub fn waiting(
         report: NodeReport,
         on_call: impl Fn(Caller) + Send + Sync + 'static,
@@ -119,14 +133,15 @@ impl PeerService {
     ///
     /// # Errors
     ///
-    /// [`PeerError::NotStarted`], or [`PeerError::Rejected`] with the reason as this node sees it.
-    /// The other side reports its [reverse](HandshakeError::reversed).
+    /// [`PeerError::NotStarted`], or [`PeerError::Rejected`] with the reason from this node's point
+    /// of view. The rejected node converts the reason with [`HandshakeError::reversed`].
     pub fn accept(&self, hello: &Hello) -> Result<HandshakeResponse, PeerError> {
         let sender = hello.sender.node;
         let node = match &self.0 {
             State::Running(node) => node,
             State::Waiting(_, on_call) => {
-                // A read replica says more about itself when it asks to join.
+                // Do not report a read replica here. It is reported when it asks to join, since
+                // that request has more details.
                 if !hello.sender.is_read_replica {
                     let cluster = hello.sender.lineage.cluster;
                     on_call(Caller { cluster, member: sender, read_replica: None });
@@ -144,14 +159,16 @@ impl PeerService {
         let record = node.members.record(sender);
         node.handshake.sender.check_hello(hello, record.storage_id).map_err(rejected)?;
 
-        // Suppose that a backup was restored twice, and this node is left over from the first time.
-        // The members of both restores differ in their storage ids, which was checked above. But
-        // this node knows nothing of a member that the second restore has added. If that member
-        // led, its entries would pass for this node's own wherever index and term agree.
+        // Suppose that a backup was restored twice, and this node is left over from the first
+        // restore. Members that exist in both restores have different storage ids, so the check
+        // above rejects them. But this node has no record of a member that was added after the
+        // second restore. If that member became the leader, this node would mistake its own entries
+        // for that leader's wherever index and term agree. So an unknown sender must know this
+        // node's storage id.
         let knows_this_node = hello.records.receiver.is_some();
         if record.is_removed {
-            // Nor must this node dismiss a member of the second restore, for an id that the first
-            // one has removed.
+            // The sender may belong to the second restore, where its id was never removed. In that
+            // case do not tell it that it was removed, since that would make it stop.
             let may_be_unrelated = !knows_this_node && hello.records.has_sender;
             return Err(rejected(if may_be_unrelated {
                 HandshakeError::UnrelatedLogs
@@ -172,7 +189,8 @@ impl PeerService {
     /// [`PeerError::NotStarted`], [`PeerError::UnknownMethod`], [`PeerError::InvalidRequest`] or
     /// [`PeerError::Failed`], for the caller.
     pub async fn call(&self, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
-        // All requests begin with the version. Those of another version may not decode.
+        // Check the protocol version before decoding the rest, since a request of another version
+        // may not decode. Every request has the version as its first field.
         let wire::MembersRequest { protocol_version } = decode(request.clone())?;
         check_version(protocol_version).map_err(invalid)?;
 
@@ -252,7 +270,8 @@ impl RunningNode {
 
     async fn join(&self, request: wire::JoinRequest) -> Result<wire::JoinReply, PeerError> {
         let request = calls::join_from_wire(request).map_err(invalid)?;
-        // The caller needs the reason, since a later epoch means that it must stop.
+        // Send the exact reason in the reply. If this node is in a later epoch, the caller must
+        // stop.
         if let Err(error) = self.handshake.sender.lineage.check(&request.lineage) {
             let error = if self.is_read_replica() { error.for_read_replica() } else { error };
             let rejection = Some(calls::rejection_to_wire(&error));

@@ -43,11 +43,12 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// report [`TransportEvent::PeerConnected`] or [`TransportEvent::Rejected`].
 #[async_trait]
 pub trait Transport: Send + Sync {
-    /// Reserves the node's addresses, and returns them for the log. Callers are still refused. If
-    /// there are none, the node has no peers.
+    /// Binds the node's listen addresses, and returns them for use in log messages. Connections are
+    /// refused until [`Transport::listen`] is called. The result is empty if nothing was bound,
+    /// which means that the node runs without peers.
     ///
-    /// `own` has the node's peer URLs if it needs to be reachable, for a transport that was given
-    /// no listen addresses.
+    /// `own` holds the node's peer URLs, or is empty if no peer needs to reach the node. A
+    /// transport that was not configured with listen addresses binds these URLs.
     ///
     /// # Errors
     ///
@@ -61,8 +62,8 @@ pub trait Transport: Send + Sync {
     /// [`ListenError`] if the transport cannot listen.
     async fn listen(&self, service: Arc<PeerService>) -> Result<(), ListenError>;
 
-    /// Releases the addresses. After [`Transport::connect`], it first tries briefly to send the
-    /// queued frames, and the transport is not used again.
+    /// Releases the addresses. If [`Transport::connect`] was called, this first tries briefly to
+    /// send the queued frames, and the transport is not used again afterwards.
     async fn close(&self);
 
     /// Passes a request to another node's [`PeerService::call`], at most once, and returns the
@@ -71,51 +72,63 @@ pub trait Transport: Send + Sync {
     ///
     /// # Errors
     ///
-    /// The error of the service, or why it was not reached. [`PeerError::Failed`] is right for any
-    /// error that the transport cannot describe better.
+    /// The error that the remote service returned, or the reason why it could not be reached. Use
+    /// [`PeerError::Failed`] if no other variant fits.
     async fn call(&self, to: Target<'_>, method: &str, request: Bytes) -> Result<Bytes, PeerError>;
 
-    /// Gives the transport the node's identity, once. From now on it reports to `events`.
+    /// Gives the transport the node's identity, and the sink for its events. This method is called
+    /// at most once.
     async fn connect(&self, identity: Identity, events: EventSink);
 
-    /// Sets the peers. This node itself may be among them, with the addresses that it tells others
-    /// in the handshake. The transport connects to new peers. A peer that was removed must still
-    /// learn about its removal, so the transport keeps sending to it.
+    /// Sets the peers, and connects to those that are new.
+    ///
+    /// The list may include this node itself. That entry has the addresses that this node announces
+    /// in its handshakes.
+    ///
+    /// A peer that was removed from the list must still learn about its removal, so the transport
+    /// keeps sending frames to it.
     fn set_peers(&self, peers: Vec<Peer>);
 
     /// Sends a frame to a peer. The frames of one [`Lane`](crate::Lane) arrive in order. A frame that
     /// cannot be sent is dropped, and the node gets [`TransportEvent::PeerUnreachable`].
     ///
     /// If the receiver is not among the peers, the frame goes to the address that the receiver gave
-    /// when it connected to this node. A joining node has no peers yet, but must respond.
+    /// when it connected to this node. A joining node needs this to respond to the leader before it
+    /// knows any peers.
     fn send(&self, to: NodeId, frame: Frame);
 
     /// A peer's reply to the handshake; `None` while there is no connection to it.
     fn handshake(&self, peer: NodeId) -> Option<HandshakeResponse>;
 
-    /// Sets what the members' reports show about each peer. A transport that ignores this must use
-    /// only connections to the current addresses, so two members talk only if each can dial the other.
+    /// Tells the transport which peers are known to have only one process, and which may be running
+    /// twice; see [`Trust`].
+    ///
+    /// A transport that ignores this must use only direct connections to the peers' current
+    /// addresses. Two members can then communicate only if each can dial the other.
     fn set_trust(&self, _peers: BTreeMap<NodeId, Trust>) {}
 
-    /// Why the last attempt to dial a peer has failed, if it has. A tunnel or an older connection may
-    /// still work.
+    /// Why the last attempt to dial a peer failed; `None` if it succeeded. Even after a failed
+    /// dial, a tunnel or an older connection may still work.
     fn dial_error(&self, _peer: NodeId) -> Option<PeerError> {
         None
     }
 
-    /// How long a peer may take for a handshake, or for another response that needs no third node.
-    /// 2 s by default.
+    /// How long a peer may take for a handshake, or for any other response that it can give without
+    /// contacting another node. The default is 2 s.
     fn handshake_timeout(&self) -> Duration {
         HANDSHAKE_TIMEOUT
     }
 
     /// Checks immediately whether a peer's process still exists, whatever the state of the
-    /// connection. If not, [`TransportEvent::PeerGone`] follows. Without this, followers notice a
-    /// dead leader at their election timeout.
+    /// connection.
+    ///
+    /// If the process has exited, the transport reports [`TransportEvent::PeerGone`]. If a
+    /// transport does not implement this, followers may notice a dead leader only at their election
+    /// timeout.
     fn probe(&self, _peer: NodeId) {}
 
-    /// Resolves a host name, so that a node can tell whether two URLs name the same member. By
-    /// default, different URLs never do.
+    /// Resolves a host name, so that a node can tell whether two URLs name the same member. The
+    /// default returns no addresses, so different URLs always count as different members.
     ///
     /// # Errors
     ///
@@ -130,25 +143,31 @@ pub trait Transport: Send + Sync {
     }
 }
 
-/// Receives a transport's events. Many threads may call it concurrently, and it does not block. It
-/// may call the transport's synchronous methods, so the transport must not hold a lock that they
-/// need.
+/// The callback that receives a transport's events. It does not block, and many threads may call it
+/// concurrently.
+///
+/// The callback may call the transport's synchronous methods. To avoid a deadlock, the transport
+/// must not hold a lock that those methods need while it calls the callback.
 pub type EventSink = Box<dyn Fn(TransportEvent) + Send + Sync>;
 
 /// Whether a transport may reach a peer in other ways than by dialling its current addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trust {
-    /// This is its only process. While dials fail, it may be reached through its own connections to
-    /// this node. Such a *tunnel* needs the usual handshake, and ends with this trust.
+    /// The peer is known to be running as a single process, with this incarnation.
+    ///
+    /// While dials to the peer fail, the transport may reach that process through a *tunnel*, which
+    /// runs inside a connection that the peer has opened to this node. A tunnel needs the usual
+    /// handshake. It must be closed when the peer's `Trust` value changes.
     Only(Incarnation),
-    /// It may run twice. An older connection must end if a new one cannot be dialled.
+    /// The peer may be running twice, for example from a copy of its data directory. If its current
+    /// addresses cannot be dialled, the transport must close any connection to an older address.
     Disputed,
 }
 
 /// The receiver of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target<'a> {
-    /// A peer, on the connection that the transport has to it.
+    /// A peer, which is called over the transport's existing connection to it.
     Member(NodeId),
     /// Whichever node listens at this address. The caller needs no identity.
     Address(&'a PeerAddress),
@@ -167,8 +186,8 @@ pub enum PeerError {
     /// The node is still looking for its cluster.
     #[error("the node is waiting to start")]
     NotStarted,
-    /// The receiver has no such method. It may not be a node's peer port.
-    #[error("the method is not served there")]
+    /// The receiver has no such method. Possibly the address is not a node's peer port.
+    #[error("the peer does not serve this method")]
     UnknownMethod,
     /// The request is malformed, or from another cluster or protocol version. It was not executed.
     #[error("{0}")]
@@ -182,20 +201,24 @@ pub enum PeerError {
     /// The response cannot be decoded.
     #[error("invalid response: {0}")]
     InvalidResponse(#[from] DecodeError),
-    /// The two nodes must not work together.
+    /// The handshake was rejected, because the two nodes must not be in one cluster or an address
+    /// is wrong.
     #[error("{error}")]
     Rejected {
         /// Whether the peer rejected this node.
         by_peer: bool,
-        /// Why.
+        /// Why the handshake was rejected.
         #[source]
         error: HandshakeError,
     },
 }
 
 impl PeerError {
-    /// Chooses the error for a peer whose addresses have failed with `self` and then with `later`.
-    /// A rejection has priority, and [`PeerError::ConnectionRefused`] must hold for all addresses.
+    /// Combines the errors from two addresses of a peer, `self` from the earlier attempt and
+    /// `later` from the next.
+    ///
+    /// A rejection takes priority over other errors. The result is [`PeerError::ConnectionRefused`]
+    /// only if both addresses refused the connection.
     pub fn or(self, later: PeerError) -> PeerError {
         match (self, later) {
             (earlier @ PeerError::Rejected { .. }, _) => earlier,
@@ -211,7 +234,7 @@ impl PeerError {
 pub struct ListenError {
     /// The address.
     pub address: String,
-    /// Why.
+    /// Why the transport cannot listen there.
     #[source]
     pub error: io::Error,
 }
@@ -227,17 +250,18 @@ pub struct TransportStats {
 
 /// The counts of one peer since the transport was started.
 ///
-/// A lane is one of this node's connections to the peer. Each lane has one stream of frames. The
-/// lanes of the peer are streams from the peer to this node.
+/// A lane is a connection that carries one stream of frames in one direction. The counters of lanes
+/// refer to those that this node opens to the peer. The counters of streams also cover those that
+/// the peer opens to this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerCounts {
     /// Frames passed to a connection.
     pub frames_sent: u64,
-    /// Their bytes.
+    /// The bytes of the frames that were passed to a connection.
     pub bytes_sent: u64,
     /// Valid frames received.
     pub frames_received: u64,
-    /// Their bytes.
+    /// The bytes of the valid frames that were received.
     pub bytes_received: u64,
     /// Frames dropped because a queue was full or the peer could not be reached.
     pub frames_dropped: u64,
@@ -255,9 +279,10 @@ pub struct PeerCounts {
     pub streams_rejected: u64,
     /// Corrupt messages. Each one ends its stream.
     pub messages_damaged: u64,
-    /// Processes of the peer that ended.
+    /// How many times a process of the peer was found to have exited.
     pub processes_gone: u64,
-    /// Streams open now, from the peer and to it. Only this value can decrease.
+    /// The number of open streams in both directions. Unlike the other fields, this is a gauge and
+    /// can decrease.
     pub streams_open: u64,
 }
 
@@ -266,12 +291,12 @@ pub struct PeerCounts {
 pub struct Peer {
     /// The peer.
     pub id: NodeId,
-    /// Its name, for log messages; empty if unknown.
+    /// The peer's name, for log messages; empty if unknown.
     pub name: String,
-    /// Its addresses, tried in this order.
+    /// The peer's addresses, tried in this order.
     pub addresses: Vec<PeerAddress>,
-    /// The id of its data directory, if the membership has it. A process with another data
-    /// directory is rejected.
+    /// The id of the peer's data directory, if the membership has recorded it. A process with
+    /// another data directory is rejected.
     pub storage_id: Option<u64>,
 }
 
@@ -287,14 +312,14 @@ pub enum TransportEvent {
         /// The frame.
         frame: Frame,
     },
-    /// A process of the peer connected for the first time. If the membership has no storage id for
-    /// this peer, the node records this `storage_id` there.
+    /// A new process of the peer has connected. If the membership has no storage id for the peer
+    /// yet, the node adds `storage_id` to the membership.
     PeerConnected {
         /// The peer.
         peer: NodeId,
-        /// Its incarnation.
+        /// The incarnation of the process that connected.
         incarnation: Incarnation,
-        /// The id of its data directory.
+        /// The id of the peer's data directory.
         storage_id: u64,
     },
     /// Something that was sent to the peer may be lost: its stream broke, or its queue is full.
@@ -311,9 +336,9 @@ pub enum TransportEvent {
     Rejected {
         /// The peer.
         peer: NodeId,
-        /// Whether the peer rejected this node, or this node the peer.
+        /// Whether the peer rejected this node. If `false`, this node rejected the peer.
         by_peer: bool,
-        /// Why.
+        /// Why the handshake was rejected.
         error: HandshakeError,
     },
 }

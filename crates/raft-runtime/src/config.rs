@@ -1,5 +1,7 @@
-//! The settings that all kinds of nodes share, in five groups. The builders of `balsa-raft` and
-//! `balsa-node` have a method for each group, which changes some fields and keeps the others.
+//! The settings that all kinds of nodes share, in five groups.
+//!
+//! The builders of `balsa-raft` and `balsa-node` have one method for each group. The method lets
+//! you change some fields of its group, and leaves the remaining fields as they are.
 
 use std::fmt;
 use std::sync::Arc;
@@ -31,101 +33,138 @@ pub use crate::membership::{ChangePolicy, InitialMember};
 pub use crate::space::DiskReserve;
 pub use crate::workers::Observer;
 
-/// The token of a cluster that was given none, as in etcd.
+/// The default cluster token, the same as etcd's.
 pub(crate) const DEFAULT_TOKEN: &str = "etcd-cluster";
 
-/// How a node finds its cluster, and how a cluster is repaired. An address is a URL such as
-/// `https://10.0.0.1:2380`; without a scheme it is `http`.
+/// How a node finds its cluster, and how a cluster is repaired.
+///
+/// An address is a URL such as `https://10.0.0.1:2380`. If the scheme is omitted, it is `http`.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ClusterConfig {
-    /// Distinguishes clusters of the same application, such as staging and production. A node can
-    /// join or move only with its cluster's token. It guards against mistakes, and is not a secret.
+    /// The cluster token, which distinguishes clusters of the same application, such as staging and
+    /// production.
+    ///
+    /// A node must present its cluster's token to join or to change its address. The token guards
+    /// against mistakes, and is not a secret.
     pub token: String,
 
-    /// The addresses at which the other members reach this node. If the initial members are listed
-    /// too, this node's entry must resolve to the same addresses.
+    /// The addresses at which the other members reach this node. If `initial_members` is also set,
+    /// the addresses in this node's entry there must resolve to the same addresses.
     pub addresses: Vec<String>,
 
-    /// The members of a new cluster. This node must be one of them, and all need the same list. A
-    /// node that already has data ignores it. By default the node bootstraps a cluster of one.
+    /// The members of a new cluster, including this node. By default the node bootstraps a cluster
+    /// of one.
+    ///
+    /// Every initial member must be given the same list. A node that already has data ignores the
+    /// list.
     pub initial_members: Vec<InitialMember>,
 
-    /// Omits the names from the initial membership, for members that know only each other's
-    /// addresses, as after discovery. All initial members must set this. The names in the list then
-    /// only identify this node's entry, and each node publishes its name once the cluster runs.
+    /// Leaves the members' names out of the initial membership. All initial members must agree on
+    /// this setting.
+    ///
+    /// Use it when the members know only each other's addresses, as after service discovery. The
+    /// names in `initial_members` then serve only to find this node's own entry, and each node
+    /// publishes its name once the cluster is running.
     pub omit_initial_names: bool,
 
-    /// Makes the node manage its own membership, in the cluster that has a member at one of these
-    /// addresses. It needs a unique name and its own address, and ignores the initial members.
+    /// Addresses of existing members, through which the node joins the cluster and manages its own
+    /// membership.
+    ///
+    /// The node needs a unique name and an address of its own. It ignores the initial members.
     ///
     /// - With an empty directory, the node is added as a learner, catches up and is promoted.
-    /// - If a member has its name, or else its address, but has been silent for five election
-    ///   timeouts, the node replaces that member. If the member is running, the start fails.
-    /// - With data and a new address, the node changes its member's address on the same conditions.
+    /// - If an existing member has the node's name (or, failing that, its address), the node
+    ///   replaces that member, provided that the member has been silent for five election timeouts.
+    ///   If the member is still running, the start fails.
+    /// - If the node has data but a new address, it updates its address in the membership, provided
+    ///   that the member has been silent at its old address.
     ///
-    /// The start waits for as long as there is no such cluster, or it has no quorum.
+    /// The start waits until it finds a cluster that has a quorum.
     pub join: Vec<String>,
     /// Makes a node that [joins](Self::join) a read replica. It serves reads and forwards writes as
     /// a follower does, but never votes, so no write waits for it.
     ///
-    /// The leader evicts a replica that [has long been silent](ChangePolicy::read_replica_timeout).
-    /// If its node still runs, that ends as a removed member does. Its next start deletes its data and
-    /// joins again. That does not happen after a removal by an operator, or with a custom snapshot
-    /// store, which the node cannot empty.
+    /// The leader evicts a replica that [has been silent for too
+    /// long](ChangePolicy::read_replica_timeout). If the replica is in fact still running, it stops
+    /// like a removed member. At its next start it deletes its data and joins again.
+    ///
+    /// A replica does not join again by itself if an operator has removed it, or if it uses a
+    /// custom snapshot store, which the node cannot empty.
     pub read_replica: bool,
 
-    /// Lets a removed member [join](Self::join) again once it is deployed anew. The id must stay the
-    /// same when a supervisor restarts the node, and change with each new deployment, as the UID of
-    /// a Kubernetes pod does.
+    /// Identifies this deployment of the node, so that a removed member can [join](Self::join)
+    /// again when it is redeployed.
     ///
-    /// With the id under which it was a member, a removed node refuses to start. With another id, it
-    /// waits until the cluster has a leader, renames its directory `member` to `member.removed-N`,
-    /// and joins as a new member. The setting has no effect on a read replica, or with a custom
-    /// snapshot store.
+    /// The id must stay the same when a supervisor restarts the node, and change with each new
+    /// deployment. The UID of a Kubernetes pod is a good choice.
+    ///
+    /// A removed node refuses to start as long as it has the same id as when it was a member. With
+    /// a new id, it waits until the cluster has a leader, renames its directory `member` to
+    /// `member.removed-N`, and joins as a new member. The setting has no effect on a read replica,
+    /// or with a custom snapshot store.
     pub instance_id: Option<String>,
 
-    /// Lets a member that [joins](Self::join) by itself be replaced when its log or its identity is
-    /// damaged. Its node then ends, so set this only if the program calls
-    /// [`Settings::replace_member`](crate::Settings::replace_member), as `balsa-node`'s builder
-    /// can, and starts the node again. All data must be in the data directory. A damaged state or
-    /// snapshot is repaired in place, without this setting.
+    /// Lets a member that uses [`join`](Self::join) be replaced automatically when its log or its
+    /// identity files are damaged.
+    ///
+    /// A node with such damage stops, and relies on the program to call
+    /// [`Settings::replace_member`](crate::Settings::replace_member) and then to start the node
+    /// again. `balsa-node`'s builder can do both for you. Do not set this if your program does
+    /// neither, or if it keeps data outside the data directory.
+    ///
+    /// A damaged state or snapshot is repaired in place, and does not need this setting.
     pub replace_if_damaged: bool,
 
-    /// Lets the node with this name bootstrap the cluster if the nodes at all addresses of
-    /// [`join`](Self::join) report an empty directory. All of them are voters from the start, so
-    /// that list needs one address for each node, including this one, and all nodes can share one
-    /// configuration. The list must include a node with data for as long as the cluster exists.
+    /// The name of the node that may bootstrap the cluster. That node bootstraps only if the nodes
+    /// at all addresses in [`join`](Self::join) report an empty directory.
+    ///
+    /// All those nodes become voters at once, so `join` needs one address for each node, including
+    /// this one. Every node can then use the same configuration.
+    ///
+    /// For as long as the cluster exists, `join` must include at least one node that has its data.
+    /// Otherwise the listed nodes would bootstrap a second, empty cluster.
     pub bootstrap_member: Option<String>,
 
-    /// Joins a running cluster to which an operator has added this node. The
-    /// [initial members](Self::initial_members) must be that cluster's current members. A node that
-    /// already has data ignores this, and so does one that [joins by itself](Self::join).
+    /// Joins a running cluster to which an operator has already added this node.
+    ///
+    /// The [initial members](Self::initial_members) must be that cluster's current members. The
+    /// setting is ignored if the node already has data, or if [`join`](Self::join) is set.
     pub join_existing: bool,
 
-    /// The new addresses of members, after so many have moved that the rest have no quorum. Give
-    /// every member all new addresses. This asserts that no copy of a member's directory runs at an
-    /// old address; otherwise two leaders could be elected.
+    /// The new addresses of the members. Use this if so many members have changed their address
+    /// that the cluster has lost its quorum.
+    ///
+    /// Give every member the complete list of new addresses. You must make sure that no copy of a
+    /// member's directory still runs at an old address; otherwise two leaders could be elected.
     pub relocate: Vec<InitialMember>,
 
     /// Forces a new cluster with only this member and its data, after a permanent loss of quorum.
-    /// The other members are removed and must have been stopped. Acknowledged writes that this
-    /// member lacks are lost. This happens once: the setting has no effect on later starts, unless
-    /// the node was started without it in between.
+    ///
+    /// The other members are removed, and must have been stopped. Acknowledged writes that this
+    /// member lacks are lost.
+    ///
+    /// The setting takes effect only once, and is ignored if it is still set at later starts. To
+    /// use it again, first start the node without it.
     pub force_new_cluster: bool,
 
-    /// Like [`force_new_cluster`](Self::force_new_cluster), but takes effect if the member is in
-    /// this epoch, even if its last start was forced too. A force begins a new epoch, so this
-    /// happens once.
+    /// Like [`force_new_cluster`](Self::force_new_cluster), but takes effect only if the member is
+    /// currently in this epoch.
+    ///
+    /// Unlike `force_new_cluster`, this setting works even if the previous start has also forced a
+    /// new cluster. It is safe to leave in the configuration: forcing begins a new epoch, so the
+    /// epoch given here does not match a second time.
     pub force_from_epoch: Option<Epoch>,
 
     /// Which membership changes this node accepts while it is the leader.
     pub change_policy: ChangePolicy,
 
-    /// Keeps the cluster from using a higher version of the data, so that an upgrade can be rolled
-    /// back. By default there is no limit. One member with the limit is enough, and it has no effect
-    /// on a version that is already in use. A new cluster begins with the version that its first
-    /// nodes allow, so they need the same limit.
+    /// The highest format version that the cluster may use. Set it during an upgrade to keep a
+    /// rollback possible. By default there is no limit.
+    ///
+    /// If any member sets a limit, the whole cluster stays at or below that version. A limit cannot
+    /// undo a version that is already in use. A new cluster begins with the version that its
+    /// initial members allow, so give them all the same limit.
     pub max_format_version: u32,
 }
 
@@ -152,7 +191,8 @@ impl Default for ClusterConfig {
 }
 
 impl ClusterConfig {
-    /// Calls `change`, then turns all addresses into URLs and fills in what the fields imply.
+    /// Applies `change`, and then normalizes the configuration: addresses become URLs, and
+    /// `force_from_epoch` turns on `force_new_cluster`.
     pub fn change(&mut self, change: impl FnOnce(&mut ClusterConfig)) {
         change(self);
 
@@ -165,7 +205,8 @@ impl ClusterConfig {
         self.max_format_version = self.max_format_version.max(1);
     }
 
-    /// Whether the node manages its own membership.
+    /// Whether `join` or `bootstrap_member` is set, so that the node manages its own membership
+    /// instead of relying on an operator to add it.
     pub(crate) fn joins_by_itself(&self) -> bool {
         !self.join.is_empty() || self.bootstrap_member.is_some()
     }
@@ -182,20 +223,25 @@ pub struct RaftConfig {
     /// The interval of the leader's heartbeats; 100 ms by default.
     pub heartbeat_interval: Duration,
 
-    /// Whether the node asks if it could win before it starts an election, so that it does not
-    /// depose a healthy leader; on by default.
+    /// Whether the node checks that it could win before it starts an election, so that it does not
+    /// depose a healthy leader. On by default.
     pub pre_vote: bool,
 
-    /// The leader hands over to the member with the highest priority, once that member has been
-    /// healthy and caught up for five seconds. The default is 0.
+    /// This member's priority for leadership; 0 by default. The leader hands over to the member
+    /// with the highest priority, once that member has been healthy and caught up for five seconds.
     pub leader_priority: u32,
 
-    /// Whether this node, as the leader, hands over to a member of the same priority that hears from
-    /// a majority several times sooner, as when its own CPU or network is slow; on by default.
+    /// Whether this node gives up the leadership when its own CPU or network is slow. On by
+    /// default.
+    ///
+    /// The leader hands over to a member of the same priority that can reach a majority several
+    /// times faster than the leader can.
     pub transfer_slow_leader: bool,
 
-    /// The sizes of messages and of the log. By default there are 100,000 entries between two
-    /// snapshots. The limits on the log's size are lowered to fit its disk.
+    /// The limits on the sizes of messages and of the log.
+    ///
+    /// By default the node takes a snapshot every 100,000 entries. On a small disk, it lowers the
+    /// limits on the log's size to fit.
     pub limits: Limits,
 
     /// The sizes of the queues between the node's workers.
@@ -221,20 +267,23 @@ impl Default for RaftConfig {
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct StorageConfig {
-    /// The store of the log: [segments](SegmentLogFactory), RocksDB or your own. The members of a
-    /// cluster may differ. The data directory records the store, and a start with another one fails.
-    /// By default an existing directory keeps its built-in store, and a new one gets segments.
+    /// The storage engine for the log: [segments](SegmentLogFactory), RocksDB or your own.
+    ///
+    /// By default an existing directory keeps the built-in store that created it, and a new
+    /// directory uses segments. The directory records its store, and starting it with a different
+    /// store fails. Members of one cluster may use different stores.
     pub log_store: Option<Arc<dyn LogFactory>>,
 
     /// Keeps the snapshots in a custom store instead of the data directory.
     pub snapshot_store: Option<Arc<dyn SnapshotStore>>,
 
-    /// How much disk space stays free beyond what the state needs. With less on a majority of the
-    /// voters, writes that need space are rejected.
+    /// How much disk space to keep free beyond what the state needs. When no majority of the voters
+    /// has this much free, writes that need space are rejected.
     pub disk_reserve: DiskReserve,
 
-    /// How fast the node reads its data in the background, to find damage early; 0 turns that off.
-    /// The default, 64 KiB a second, covers over 30 GB in a week.
+    /// The rate of the scrub, which reads the node's data in the background to find damage early.
+    ///
+    /// The default of 64 KiB per second covers over 30 GB in a week. 0 turns the scrub off.
     pub scrub_bytes_per_second: u64,
 }
 
@@ -266,9 +315,10 @@ pub struct NetworkConfig {
     /// any transport.
     pub transport: Option<Arc<dyn Transport>>,
 
-    /// The listen addresses, the certificates and the limits of the gRPC transport. The peer port
-    /// has no authentication without [TLS](GrpcConfig::tls), with which all addresses begin with
-    /// `https://`.
+    /// The listen addresses, the certificates and the limits of the gRPC transport.
+    ///
+    /// The peer port has no authentication unless you configure [TLS](GrpcConfig::tls). With TLS,
+    /// all peer addresses begin with `https://`.
     #[cfg(feature = "grpc")]
     pub grpc: GrpcConfig,
 }
@@ -286,8 +336,10 @@ impl NetworkConfig {
         self.grpc.listen.push((address.into(), None));
     }
 
-    /// Whether the peer port rejects plaintext. If an address has its own [`Encryption`], the
-    /// cluster may be migrating to TLS.
+    /// Whether the peer port rejects plaintext connections.
+    ///
+    /// This is false if any listen address has its own [`Encryption`] setting, because the cluster
+    /// may then be migrating to TLS.
     pub fn requires_tls(&self) -> bool {
         self.transport.is_none()
             && self.grpc.tls.is_some()
@@ -309,7 +361,8 @@ impl NetworkConfig {
 
 #[cfg(not(feature = "grpc"))]
 impl NetworkConfig {
-    /// Whether the peer port rejects plaintext, which only gRPC does.
+    /// Whether the peer port rejects plaintext connections. Always false without the `grpc`
+    /// feature.
     pub fn requires_tls(&self) -> bool {
         false
     }
@@ -322,13 +375,15 @@ impl NetworkConfig {
         false
     }
 
-    /// A network without other hosts, for a cluster of one.
+    /// Returns an in-process transport that reaches no other node, which suffices for a cluster of
+    /// one.
     pub(crate) fn default_transport(&self) -> Arc<dyn Transport> {
         LocalNetwork::default().transport(crate::settings::DEFAULT_PEER_URL)
     }
 }
 
-/// How a node relates to the program around it.
+/// What the host program provides to a node: its clock and threads, an observer for its events, and
+/// a way to cancel its start.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct RuntimeConfig {
@@ -339,7 +394,8 @@ pub struct RuntimeConfig {
     /// Receives the node's events, such as elections and snapshots.
     pub observer: Arc<dyn Observer>,
 
-    /// Cancelling this token fails a start that is waiting for the cluster or replaying the log.
+    /// Cancel this token to abort the node's start while it is waiting for the cluster or replaying
+    /// the log.
     pub cancel_start: CancellationToken,
 }
 

@@ -6,27 +6,28 @@
 //!       log/         the log and the hard state, and the name of the store that holds them
 //!       snapshots/   complete snapshots, local and received
 //!       state/       the state machine, if it is on disk
-//!       record       how far the directory has come, and its place in a cluster
+//!       record       whether the directory is complete, and which cluster it belongs to
 //!       …            other metadata
 //!     member.damaged/  the previous member, until its repair is complete
-//!     member.diverged-N/  data of a read replica that its voters lack, until the operator deletes it
-//!     member.removed-N/   the same for a member that was removed, and has joined again
+//!     member.diverged-N/  old data of a read replica, which differed from the voters' data
+//!     member.removed-N/   old data of a member that was removed and has joined again
 //! ```
 //!
-//! Everything that a node remembers is below `member`, so moving, deleting or replacing that one
-//! directory does the same to the member.
+//! All of a node's persistent data is below `member`. To move, delete or replace a member's data,
+//! you need to touch only that directory.
 //!
-//! The log directory is created first. It records which node and cluster own the data; see
-//! [`DirectoryId`].
+//! The log directory is created before the other directories. It records which node and cluster own
+//! the data; see [`DirectoryId`].
 //!
-//! An in-memory state machine has no `state/`. On startup the node then loads the newest snapshot
-//! and replays the log after it. It does the same if `state/` is empty or older than the snapshot.
+//! An in-memory state machine has no `state/`. On startup, the node rebuilds its state by loading
+//! the newest snapshot and replaying the log after it. An on-disk state is rebuilt in the same way
+//! if `state/` is empty or older than the snapshot.
 //!
 //! A metadata file holds one value: a line of JSON, and a line with its checksum. It is replaced
 //! atomically.
 //!
-//! All of this goes through the trait [`Files`], so a node runs the same way on a real directory, in
-//! memory and on a simulated disk.
+//! All file access goes through the trait [`Files`], so a node runs the same way on a real
+//! directory, in memory and on a simulated disk.
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -53,24 +54,28 @@ use crate::space::DiskReserve;
 
 pub(crate) const MEMBER: &str = "member";
 pub(crate) const SET_ASIDE: &str = "member.damaged";
-/// The name of a read replica's directory that is set aside, before its number.
+/// A read replica whose data differs from the voters' data moves it to a directory whose name is
+/// this prefix and a number.
 pub(crate) const DIVERGED: &str = "member.diverged-";
-/// The same for a removed member.
+/// A removed member that joins again moves its old data to a directory whose name is this prefix
+/// and a number.
 pub(crate) const REMOVED: &str = "member.removed-";
 pub(crate) const LOG: &str = "log";
 pub(crate) const SNAPSHOTS: &str = "snapshots";
 pub(crate) const STATE: &str = "state";
 /// The parts of a member's data. Each may be a symlink or a mount point.
 const PARTS: [&str; 3] = [LOG, SNAPSHOTS, STATE];
-/// This file in [`LOG`] has the name of the log's store, and its checksum. The name is not JSON,
-/// since a known name is accepted even if the rest of the file is damaged.
+/// A file in [`LOG`] that holds the name of the log's storage engine, followed by a checksum.
+///
+/// The name is plain text instead of JSON, so that it can be recognized even if the rest of the
+/// file is damaged.
 const STORE: &str = "store";
-/// If [`LOG`] is a symlink, this file in it has the path of the directory `member` that uses the
-/// log.
+/// A file in [`LOG`] that exists if the log is reached through a symlink. It holds the path of the
+/// `member` directory that owns the log.
 const LINKED_FROM: &str = "linked-from";
 /// This directory holds the temporary files of a [`Restore`].
 const TEMPORARY: &str = "temporary";
-/// The root of a file system has this directory.
+/// A directory that exists at the root of many file systems, and is not part of the member's data.
 const LOST_AND_FOUND: &str = "lost+found";
 
 /// The directory that holds all of a member's data.
@@ -78,7 +83,8 @@ pub fn member_dir(data_dir: &Path) -> PathBuf {
     data_dir.join(MEMBER)
 }
 
-/// Whether this name in a data directory is that of an earlier member, which the node has set aside.
+/// Whether `name` is a directory in which the node keeps the data of an earlier member, such as
+/// `member.damaged`.
 pub fn is_set_aside(name: &str) -> bool {
     name == SET_ASIDE || name.starts_with(DIVERGED) || name.starts_with(REMOVED)
 }
@@ -117,14 +123,15 @@ pub struct Owner {
     pub bootstrap: SnapshotMeta,
 }
 
-/// An operation on a data directory that takes many writes. It is recorded first, so that no node
-/// starts on half of the data.
+/// An operation on a data directory that takes many writes, and so is not atomic.
+///
+/// The operation is recorded before it begins, so that no node starts on half-written data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PendingOperation {
-    /// A member without entries is deleted.
+    /// The member's data is being deleted, so that the node can start afresh.
     Clearing,
-    /// The state that a state machine already has is written as the first snapshot.
+    /// The existing data of a state machine is being written as the first snapshot.
     Import,
     /// A backup is [restored](Restore::begin).
     Restore,
@@ -133,10 +140,11 @@ pub enum PendingOperation {
 }
 
 impl PendingOperation {
-    /// The parts that it writes, and that are deleted if it does not finish.
+    /// The subdirectories that the operation writes. They are emptied if it does not finish.
     fn parts(self) -> &'static [&'static str] {
         match self {
-            // The state machine's files may be the only copy.
+            // Never delete the state here: it may be the only copy of the data that is being
+            // imported.
             PendingOperation::Import => &[LOG, SNAPSHOTS],
             PendingOperation::Clearing
             | PendingOperation::Restore
@@ -151,12 +159,13 @@ impl DataDir {
         DataDir { files: Arc::new(files) }
     }
 
-    /// An empty directory in memory, which lasts until its last clone is dropped.
+    /// Creates an empty directory in memory. Its files exist until the last clone of the `DataDir`
+    /// is dropped.
     pub fn in_memory() -> DataDir {
         DataDir::new(MemoryFiles::new())
     }
 
-    /// The files, of which the node uses only those whose names begin with `member`.
+    /// The files of the directory. The node touches only those whose names begin with `member`.
     pub fn files(&self) -> &dyn Files {
         &*self.files
     }
@@ -166,13 +175,15 @@ impl DataDir {
         self.files.real_path("")
     }
 
-    /// The directory's name in messages.
+    /// Formats the directory's name for log and error messages.
     pub fn display(&self) -> impl fmt::Display + use<> {
         self.files.describe("")
     }
 
-    /// Returns the node and cluster that own the directory; `None` if it is new, or if the next start
-    /// makes it so. Opens and creates nothing.
+    /// Returns the node and the cluster that own the directory, without creating anything.
+    ///
+    /// Returns `None` if the directory is new, or holds only unfinished work that the next start
+    /// will discard.
     ///
     /// # Errors
     ///
@@ -190,8 +201,11 @@ impl DataDir {
         }
     }
 
-    /// Whether a node has run with this directory, so that the settings for bootstrapping no longer
-    /// matter. The first start after a restore still compares them with the restored members.
+    /// Whether a node has already run with this directory. If so, the settings for bootstrapping a
+    /// cluster are ignored.
+    ///
+    /// This is false for a freshly restored directory, because its first start still compares those
+    /// settings with the restored members.
     ///
     /// # Errors
     ///
@@ -200,7 +214,7 @@ impl DataDir {
         Ok(self.identify()?.is_some() && Record::read(self)?.stage != Stage::Restored)
     }
 
-    /// The operation on this directory that has begun and not finished.
+    /// Returns the operation that was begun on this directory but has not finished, if any.
     ///
     /// # Errors
     ///
@@ -212,9 +226,10 @@ impl DataDir {
         })
     }
 
-    /// Opens or creates the log, and returns it with its storage id, which a new log derives from
-    /// the random `seed`. Without a `chosen` store, an existing log is opened by the built-in store
-    /// that has created it, and a new one is kept in segments.
+    /// Opens or creates the log, and returns it with its storage id.
+    ///
+    /// A new log derives its storage id from the random `seed`. If `chosen` is `None`, an existing
+    /// log is opened with the built-in store that created it, and a new log uses segments.
     ///
     /// # Errors
     ///
@@ -231,7 +246,7 @@ impl DataDir {
         Ok((factory.open(directory)?, storage_id))
     }
 
-    /// Locks the directory of the log, and creates a log if it has none.
+    /// Locks the log's directory, and creates a log if the directory is new.
     pub(crate) fn lock_log(
         &self,
         chosen: Option<Arc<dyn LogFactory>>,
@@ -244,12 +259,14 @@ impl DataDir {
             write_line(&*directory.files, STORE, factory.name())?;
             factory.create(directory, &owner.bootstrap)
         })?;
-        // A process may have been killed before it had synced the name of the identity file.
+        // An earlier process may have been killed after it created the identity file, but before it
+        // synced the directory.
         self.sync(&member(LOG))?;
         Ok((factory, directory))
     }
 
-    /// What the newest snapshot covers, in the `custom` store or else in this directory.
+    /// Returns the metadata of the newest snapshot. It looks in the `custom` store if one is given,
+    /// and in this directory otherwise.
     pub(crate) fn newest_snapshot(
         &self,
         custom: Option<&dyn SnapshotStore>,
@@ -270,7 +287,8 @@ impl DataDir {
         FileSnapshots::read_newest(ReadOnlyFiles::protect(self.part(SNAPSHOTS)?))
     }
 
-    /// Opens the snapshots. A new snapshot must leave half of the reserve free, for the log.
+    /// Opens the snapshot store. The store leaves half of `reserve` free when it writes a snapshot,
+    /// so that the log still has room.
     ///
     /// # Errors
     ///
@@ -282,7 +300,7 @@ impl DataDir {
         Ok(self.with_reserve(FileSnapshots::open(self.part(SNAPSHOTS)?)?, reserve))
     }
 
-    /// Like [`DataDir::open_snapshots`], if the newest snapshot is damaged.
+    /// Like [`DataDir::open_snapshots`], but succeeds even if the newest snapshot is damaged.
     pub(crate) fn open_snapshots_for_repair(
         &self,
         reserve: DiskReserve,
@@ -295,7 +313,7 @@ impl DataDir {
         snapshots: FileSnapshots,
         reserve: DiskReserve,
     ) -> Arc<dyn SnapshotStore> {
-        // If the size of the disk is unknown, its free space is unknown too.
+        // If the disk's size is unknown, so is its free space, and a reserve could not be enforced.
         let disk_space = self.files.disk_space(&member(SNAPSHOTS)).unwrap_or_default();
         let reserve = disk_space.map_or(0, |disk_space| reserve.bytes(disk_space.total_bytes) / 2);
         Arc::new(snapshots.with_reserve(reserve))
@@ -329,7 +347,8 @@ impl DataDir {
         write_value(&*self.member_files()?, name, value)
     }
 
-    /// Reads the value of [`DataDir::write_metadata`]; `None` if there is no such file.
+    /// Reads a metadata file written by [`DataDir::write_metadata`]; `None` if there is no such
+    /// file.
     ///
     /// # Errors
     ///
@@ -342,7 +361,7 @@ impl DataDir {
         read_value(&*ReadOnlyFiles::protect(Arc::clone(&self.files)), &member(name))
     }
 
-    /// Durably deletes the file of [`DataDir::write_metadata`], if it exists.
+    /// Durably deletes a metadata file written by [`DataDir::write_metadata`], if it exists.
     ///
     /// # Errors
     ///
@@ -361,24 +380,30 @@ impl DataDir {
         self.files.describe(&member(name)).into()
     }
 
-    /// Makes the metadata files durable as they are now. Call it before a start relies on them:
-    /// a process that was killed may have left a change unsynced, which a power loss would undo.
+    /// Syncs the directory that holds the metadata files. Call this at startup, before relying on
+    /// those files.
+    ///
+    /// A process that was killed may have left a change unsynced, which a power loss would then
+    /// undo.
     pub(crate) fn sync_metadata(&self) -> Result<(), StorageError> {
         if self.exists(MEMBER)? { self.sync(MEMBER) } else { Ok(()) }
     }
 
-    /// Rejects the subdirectory `member` of a data directory, which would be taken for a new one.
+    /// Fails if the path is the `member` subdirectory instead of the data directory above it.
+    /// Without this check, the node would mistake it for a new, empty data directory.
     pub(crate) fn check_is_no_member_dir(&self) -> Result<(), StorageError> {
         if self.exists("log/identity").unwrap_or(false) && !self.has(LOG)? {
             return Err(self.rejected(
                 "it holds a member's files, which belong in the subdirectory `member` of a data \
-                 directory: name its parent if this is that subdirectory, or else move them there",
+                 directory: if this is that subdirectory, use its parent; otherwise move them \
+                 there",
             ));
         }
         Ok(())
     }
 
-    /// Rejects a symlink to a log that is missing, with which the member would be taken for a new one.
+    /// Fails if `member/log` is a dangling symlink, as when the log's disk is not mounted. Without
+    /// this check, the node would mistake itself for a new member.
     pub(crate) fn check_log_is_mounted(&self) -> Result<(), StorageError> {
         let target = self.files.real_path(&member(LOG)).and_then(|link| link.read_link().ok());
         match target {
@@ -390,11 +415,14 @@ impl DataDir {
         }
     }
 
-    /// Rejects a directory without a log that still has a member's data. A new log would not fit
-    /// that data, and an export would then take the two for files of different members.
+    /// Fails if a directory that has no log still has a member's state or snapshots.
+    ///
+    /// The node must not create a new log there. That log would not match the old data, and an
+    /// export would then reject the directory as a mix of two members' files.
     pub(crate) fn check_has_lost_no_log(&self) -> Result<(), StorageError> {
         let has_state = self.has(STATE)? && DirectoryId::read(&*self.part(STATE)?)?.is_some();
-        // The state of a new member may be an application's existing data.
+        // A state alone does not prove that a log was lost: a new member may start from an
+        // application's existing data. It counts only if the member has run before.
         let has_run = ClusterRecord::read(self)?.is_some();
         if (has_state && has_run) || self.read_newest_snapshot()?.is_some() {
             let what = "the log or its identity is missing, although the member has data";
@@ -403,7 +431,8 @@ impl DataDir {
         Ok(())
     }
 
-    /// Records in a log on another disk that this directory uses it.
+    /// If `member/log` is a symlink, writes this member's path to a file in the link's target, to
+    /// mark the log as belonging to this data directory.
     pub(crate) fn claim_log(&self) -> Result<(), StorageError> {
         let Some(owner) = self.linking_member() else { return Ok(()) };
         let log = self.part(LOG)?;
@@ -414,8 +443,10 @@ impl DataDir {
         write_value(&*log, LINKED_FROM, &owner)
     }
 
-    /// Rejects a copy of a directory whose symlink still leads to the log of the original. A
-    /// directory that was moved is accepted, since nothing at its old path links to the log.
+    /// Fails if this data directory is a copy, and its `member/log` symlink still points to the log
+    /// of the original directory.
+    ///
+    /// A directory that was moved is accepted, because nothing at its old path links to the log.
     pub(crate) fn check_log_is_own(&self) -> Result<(), StorageError> {
         let Some(own) = self.linking_member() else { return Ok(()) };
         let Ok(Some(owner)) = self.read_metadata::<String>(&format!("{LOG}/{LINKED_FROM}")) else {
@@ -433,13 +464,14 @@ impl DataDir {
         Ok(())
     }
 
-    /// The real path of `member`, if its log is a symlink.
+    /// Returns the canonical path of the `member` directory if its log is a symlink, and `None`
+    /// otherwise.
     fn linking_member(&self) -> Option<PathBuf> {
         let member = self.files.real_path(MEMBER)?;
         member.join(LOG).is_symlink().then(|| member.canonicalize().ok())?
     }
 
-    /// The error for using a directory with unfinished work.
+    /// Builds the error for a directory that cannot be used because `operation` has not finished.
     pub(crate) fn unfinished_error(&self, operation: PendingOperation) -> StorageError {
         self.rejected(match operation {
             PendingOperation::Clearing => "its data is being deleted; use another member",
@@ -455,13 +487,14 @@ impl DataDir {
         })
     }
 
-    /// Gives up the directory's member. [`DataDir::discard_unfinished`] then deletes its files.
+    /// Marks the member's data for deletion. [`DataDir::discard_unfinished`] then deletes the
+    /// files.
     pub(crate) fn begin_clearing(&self) -> Result<(), StorageError> {
         Record { stage: Stage::Unfinished(PendingOperation::Clearing), ..Record::default() }
             .write(self)
     }
 
-    /// Deletes what unfinished work has left, so that the directory is new.
+    /// Deletes the files of an unfinished operation, so that the directory counts as new again.
     pub(crate) fn discard_unfinished(&self) -> Result<(), StorageError> {
         let _lock = self.lock_member()?;
         let record = Record::read(self)?;
@@ -471,7 +504,8 @@ impl DataDir {
         Record { announced: record.announced, ..Record::default() }.write(self)
     }
 
-    /// Locks a directory in which no other process has begun a member since the start has read it.
+    /// Locks a directory that was empty when the node examined it at startup. Fails if another
+    /// process has begun to create a member there in the meantime.
     pub(crate) fn lock_empty(&self) -> Result<Box<dyn Lock>, StorageError> {
         let lock = self.lock_member()?;
         if self.identify()?.is_some() || self.pending_operation()?.is_some() {
@@ -489,7 +523,10 @@ impl DataDir {
         self.remove_metadata(TEMPORARY)
     }
 
-    /// The store of the log in `log`. Another one would not find the log, or would misread it.
+    /// Returns the storage engine with which to open the log in `log`.
+    ///
+    /// Fails if `chosen` is not the engine that created the log. A different engine would not find
+    /// the log, or would misread it.
     pub(crate) fn log_factory(
         &self,
         log: &dyn Files,
@@ -498,7 +535,8 @@ impl DataDir {
         let text = read_text(log, STORE)?;
         let recorded = match &text {
             Some(text) => text.lines().next().unwrap_or_default().to_owned(),
-            // A program that uses the log without a node does not write the file.
+            // A log without the `store` file was created by a program that uses the segment log
+            // directly, without a node.
             None if DirectoryId::read(log)?.is_some() => SegmentLogFactory::NAME.to_owned(),
             None => return Ok(chosen.unwrap_or_else(|| Arc::new(SegmentLogFactory::default()))),
         };
@@ -532,13 +570,14 @@ impl DataDir {
         self.exists(&member(name))
     }
 
-    /// The numbers of the directories that are set aside under [`DIVERGED`] or [`REMOVED`].
+    /// Returns the numbers of the set-aside directories whose names begin with `prefix`, which is
+    /// [`DIVERGED`] or [`REMOVED`].
     pub(crate) fn set_aside_numbers(&self, prefix: &str) -> Result<Vec<u32>, StorageError> {
         let names = self.files.list("").map_err(self.failed("list", ""))?;
         Ok(names.iter().filter_map(|name| name.strip_prefix(prefix)?.parse().ok()).collect())
     }
 
-    /// The name for the next of those directories.
+    /// Returns an unused name for a set-aside directory: `prefix`, followed by the next number.
     pub(crate) fn next_set_aside_name(&self, prefix: &str) -> Result<String, StorageError> {
         let last = self.set_aside_numbers(prefix)?.into_iter().max().unwrap_or(0);
         Ok(format!("{prefix}{}", u64::from(last) + 1))
@@ -557,7 +596,8 @@ impl DataDir {
         StorageError::Rejected { directory: self.files.describe(""), why: why.to_owned() }
     }
 
-    /// Locks the directory `member` against restores, and creates it if necessary.
+    /// Locks the directory `member`, so that no other restore or start can write to it. Creates the
+    /// directory if necessary.
     pub(crate) fn lock_member(&self) -> Result<Box<dyn Lock>, StorageError> {
         self.member_files()?;
         self.files.lock(MEMBER).map_err(|error| match error.kind() {
@@ -581,8 +621,8 @@ impl DataDir {
         self.files.exists(path).map_err(self.failed("look into", path))
     }
 
-    /// Whether `path` is anything but a tree of empty directories, which may be symlinks or mount
-    /// points.
+    /// Whether `path` is or contains a file. Empty directories do not count, even if they are
+    /// symlinks or mount points.
     fn has_files(&self, path: &str) -> Result<bool, StorageError> {
         let names = match self.files.list(path) {
             Err(error)
@@ -592,7 +632,8 @@ impl DataDir {
             }
             names => names.map_err(self.failed("list", path))?,
         };
-        // A node that waits for its cluster has only a record, which holds no data.
+        // A node that is waiting for its cluster has written only the `record` file, which holds no
+        // user data.
         let ignored = [LOST_AND_FOUND, identity::RECORD, &unfinished_metadata(identity::RECORD)];
         for name in names.iter().filter(|name| !ignored.contains(&name.as_str())) {
             if self.has_files(&format!("{path}/{name}"))? {
@@ -602,8 +643,8 @@ impl DataDir {
         Ok(false)
     }
 
-    /// Durably deletes the contents of a directory. The directory itself stays, since it may be a
-    /// symlink or a mount point, and so does `lost+found`.
+    /// Durably deletes the contents of a directory, except for `lost+found`. The directory itself
+    /// is kept, because it may be a symlink or a mount point.
     fn empty(&self, path: &str) -> Result<(), StorageError> {
         let names = self.files.list(path).map_err(self.failed("list", path))?;
         for name in names.iter().filter(|name| *name != LOST_AND_FOUND) {
@@ -625,10 +666,11 @@ impl DataDir {
     }
 }
 
-/// Where the state with which a new cluster begins comes from.
+/// The source of a new cluster's initial state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// The state machine has it. Its files may be the only copy, and are never deleted.
+    /// The state machine's existing data. Its files may be the only copy, so they are never
+    /// deleted.
     StateMachine,
     /// A backup, which replaces the state machine's files.
     Backup,
@@ -663,12 +705,13 @@ fn write_line(files: &dyn Files, name: &str, line: &str) -> Result<(), StorageEr
     replace_file(files, name, &unfinished_metadata(name), with_checksum(line).as_bytes())
 }
 
-/// One line of text, and a second one with its checksum.
+/// Formats the contents of a metadata file: `line`, followed by a second line with its checksum.
 fn with_checksum(line: &str) -> String {
     format!("{line}\n{:016x}\n", short_hash([line.as_bytes()].into_iter()))
 }
 
-/// The line of [`with_checksum`], unless the text is damaged.
+/// Parses the output of [`with_checksum`], and returns its first line; `None` if the text is
+/// damaged.
 fn checked_text(text: &str) -> Option<&str> {
     text.lines().next().filter(|line| with_checksum(line) == text)
 }
@@ -689,12 +732,12 @@ fn read_text(files: &dyn Files, path: &str) -> Result<Option<String>, StorageErr
 ///   finish           create the log, then record the member
 /// ```
 ///
-/// No node starts on the directory in between, since it would begin with an empty state. The
-/// methods block.
+/// A node refuses to start on an unfinished restore or conversion, because it would begin with an
+/// empty state. The methods block.
 pub struct Restore {
     data_dir: DataDir,
     operation: PendingOperation,
-    /// What the record says once the work is finished.
+    /// The [`Stage`] that is written to the directory's record when the restore finishes.
     final_stage: Stage,
     log_store: Option<Arc<dyn LogFactory>>,
     snapshot_store: Option<Arc<dyn SnapshotStore>>,
@@ -711,9 +754,10 @@ impl fmt::Debug for Restore {
 }
 
 impl Restore {
-    /// Begins to restore a backup before the start, which will compare its settings with the
-    /// restored members. The directory `member` must have no files, or only those of an unfinished
-    /// restore.
+    /// Begins to restore a backup, before the node is started.
+    ///
+    /// The directory `member` must have no files, or only those of an unfinished restore. The first
+    /// start afterwards checks that its settings match the restored members.
     ///
     /// # Errors
     ///
@@ -724,18 +768,22 @@ impl Restore {
         Ok(Restore { final_stage: Stage::Restored, ..restore })
     }
 
-    /// Like [`Restore::begin`], for a conversion that the application makes by itself at startup.
-    /// The directory may hold the files of another program, which are left alone. The first start
-    /// does not compare the members with the settings.
+    /// Like [`Restore::begin`], but for an application that converts another program's data at
+    /// startup.
+    ///
+    /// The directory may hold that program's files, which are left alone. The first start does not
+    /// compare the members with the settings.
     ///
     /// # Errors
     ///
-    /// As [`Restore::begin`], if other files are where a node keeps its own.
+    /// Those of [`Restore::begin`]. Existing files are an error only if they are in `member/log`,
+    /// `member/snapshots` or `member/state`.
     pub fn convert(settings: &Settings) -> Result<Restore, StorageError> {
         Restore::before_start(settings, PendingOperation::Conversion, &PARTS.map(member))
     }
 
-    /// Begins to write the initial state of a member that a start has found to be new.
+    /// Begins to write a new member's initial state. The node calls this at startup, after it has
+    /// found its directory empty.
     pub(crate) fn during_start(
         settings: &Settings,
         origin: Origin,
@@ -747,7 +795,8 @@ impl Restore {
             Origin::Backup => PendingOperation::Restore,
         };
 
-        // What a crash has left of a new log holds no data.
+        // The log directory need not be empty. A crash may have left a half-created log there,
+        // which holds no data.
         let parts = operation.parts().iter().filter(|part| **part != LOG);
         let paths: Vec<String> = parts.map(|part| member(part)).collect();
         let why = "it is not empty, but the member has no log: put the log back, or start with a \
@@ -756,8 +805,10 @@ impl Restore {
         Ok(Restore { record, ..Restore::new(settings, operation, lock) })
     }
 
-    /// Unless this repeats unfinished work, the directories `unused` must have no files. A later
-    /// attempt would delete them.
+    /// Locks the directory for `operation`, and deletes what an interrupted attempt has left.
+    ///
+    /// On a first attempt, this fails if any directory in `unused` has files. Otherwise a retry
+    /// would mistake those files for leftovers and delete them.
     fn before_start(
         settings: &Settings,
         operation: PendingOperation,
@@ -768,7 +819,7 @@ impl Restore {
         if data_dir.pending_operation()? == Some(operation) {
             data_dir.delete_parts(operation)?;
         } else {
-            // This fails if the other kind of restore is unfinished.
+            // This fails if a conversion is unfinished and this is a restore, or the reverse.
             data_dir.identify()?;
             data_dir.check_unused(unused, "it is not empty; restore into a new directory")?;
         }
@@ -788,8 +839,8 @@ impl Restore {
         }
     }
 
-    /// Lets `write` create the first snapshot. It also gets a directory for temporary files, which
-    /// is deleted when it returns.
+    /// Calls `write` to create the first snapshot. `write` gets the snapshot store and a temporary
+    /// directory, which is deleted when it returns.
     ///
     /// # Errors
     ///
@@ -814,8 +865,10 @@ impl Restore {
         Ok(written)
     }
 
-    /// Creates the log of `owner` after the snapshot that covers `covered`. The log derives its
-    /// storage id from the random `seed`. From now on a node can start.
+    /// Completes the restore by creating an empty log for `owner`, after which a node can start.
+    ///
+    /// `covered` is the metadata of the snapshot that the log follows. The log derives its storage
+    /// id from the random `seed`.
     ///
     /// # Errors
     ///
@@ -925,7 +978,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         begin_log(&DataDir::from(home.path()));
         let error = DataDir::from(member_dir(home.path())).identify().unwrap_err();
-        assert!(error.to_string().contains("name its parent"), "{error}");
+        assert!(error.to_string().contains("use its parent"), "{error}");
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! What a data directory records besides its log and its snapshots (docs/adr/0010-identity.md).
 //!
-//! The metadata file `record` is replaced atomically. It holds how far the directory has come, and the
-//! [`ClusterRecord`] of its member:
+//! The metadata file `record` holds the [`ClusterRecord`] of the directory's member, and the stage
+//! that the directory has reached. The file is replaced atomically at each of these transitions:
 //!
 //! ```text
 //!   no file ──▶ an announced id ──▶ a member ◀── restored
@@ -11,8 +11,8 @@
 //!      └────── discard ─────┘    └ clear ┘
 //! ```
 //!
-//! The file `dismissed` says why the member must not run again. It is separate, since an operator may
-//! have to delete it.
+//! The file `dismissed` says why the member must not run again, for example because it was removed.
+//! It is a separate file, because an operator may have to delete it.
 
 use std::path::PathBuf;
 
@@ -30,7 +30,8 @@ use crate::settings::Settings;
 pub(crate) const RECORD: &str = "record";
 const DISMISSED: &str = "dismissed";
 
-/// The reasons for which a member must not run again, as they are written in [`DISMISSED`].
+/// Each reason for which a member must not run again, with the text that stands for it in the file
+/// [`DISMISSED`].
 const DISMISSALS: [(StopReason, &str); 5] = [
     (StopReason::Removed, "removed"),
     (StopReason::Superseded, "superseded"),
@@ -44,22 +45,24 @@ const DISMISSALS: [(StopReason, &str); 5] = [
 #[serde(deny_unknown_fields)]
 pub(crate) struct Record {
     pub stage: Stage,
-    /// The member id and the name that an empty node has announced. It is kept until the log exists.
+    /// The member id and name that this node announced to its peers while its directory was empty.
+    /// They are kept here until the log exists.
     pub announced: Option<(u64, String)>,
-    /// It is written before the log, and has no meaning without one.
+    /// The member's cluster. This is written before the log is created, and is meaningless until
+    /// then.
     pub cluster: Option<ClusterRecord>,
 }
 
-/// Whether the other files of a data directory can be used.
+/// Whether a data directory's log, snapshots and state are complete, so that a node can use them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Stage {
-    /// They are those of a member, or there is no log yet.
+    /// The files are complete: they belong to a member, or there is no log yet.
     #[default]
     Settled,
-    /// They are those of a restored member, with which no node has run yet.
+    /// The files were restored from a backup, and no node has run with them yet.
     Restored,
-    /// They are incomplete.
+    /// The files are incomplete, because this operation has not finished.
     Unfinished(PendingOperation),
 }
 
@@ -67,26 +70,29 @@ pub(crate) enum Stage {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterRecord {
-    /// What the cluster replicates.
+    /// The application whose state the cluster replicates.
     #[serde(with = "ApplicationName")]
     pub application: Application,
     /// The epoch of the member's log.
     #[serde(with = "EpochNumber")]
     pub epoch: Epoch,
-    /// The token that a node must present to join or move. As in etcd, a member needs the setting
-    /// only at its first start.
+    /// The cluster token, which a node must present to join or to change its address. Because it is
+    /// recorded here, a member needs the setting only at its first start, as in etcd.
     pub token: String,
-    /// Whether another node has bootstrapped the cluster with this one as a voter. An election may
-    /// then need its vote before it has received any entry.
+    /// Whether another node has bootstrapped the cluster with this member as a voter. If so, an
+    /// election may need this member's vote even though its log is still empty.
     pub(crate) is_initial_voter: bool,
     pub(crate) force: Force,
-    /// The peer URLs of the members that a force of this member has removed.
+    /// The peer URLs of the members that were removed when a new cluster was forced from this
+    /// member.
     pub(crate) abandoned_urls: Vec<String>,
-    /// The epoch of a cluster that was forced although this member kept its quorum, or else
-    /// [`Epoch::FIRST`].
+    /// The epoch of a rival cluster, which another member forced by mistake while this member's
+    /// cluster still had a quorum; [`Epoch::FIRST`] if there is none.
+    ///
+    /// A member normally stops when it learns of a later epoch, but it ignores this one.
     #[serde(with = "EpochNumber")]
     pub(crate) outlived: Epoch,
-    /// Whether the cluster has begun with a backup.
+    /// Whether the cluster was restored from a backup.
     pub(crate) is_restored: bool,
 }
 
@@ -94,11 +100,12 @@ pub struct ClusterRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Force {
-    /// The last start did not have the setting.
+    /// `force_new_cluster` was off at the last start.
     Off,
-    /// The epoch is new, but the log may still have the other members.
+    /// A new epoch has been recorded, but the other members may not have been removed from the log
+    /// yet.
     Begun,
-    /// The setting has taken effect.
+    /// The new cluster has been forced.
     Done,
 }
 
@@ -165,7 +172,7 @@ impl ClusterRecord {
         }
     }
 
-    /// The record of a node that joins this cluster.
+    /// Creates the record for a node that joins `cluster`.
     pub(crate) fn joining(cluster: &ClusterView) -> ClusterRecord {
         ClusterRecord {
             application: cluster.lineage.application,
@@ -179,15 +186,17 @@ impl ClusterRecord {
         }
     }
 
-    /// The record with which the member of a directory starts; `None` if it belongs to another
-    /// application.
+    /// Returns the record with which an existing member starts; `None` if the directory belongs to
+    /// another application.
     ///
-    /// A log without a record is damage. Its member would forget its epoch, and that it was forced.
+    /// A directory that has a log but no record is reported as corrupt. Without the record, the
+    /// member would not know its epoch, or whether it has forced a new cluster.
     pub(crate) fn for_start(
         found: &Record,
         settings: &Settings,
     ) -> Result<Option<ClusterRecord>, StorageError> {
-        let missing = || corrupt(&settings.data_dir, RECORD, "it is missing or not this log's");
+        let missing =
+            || corrupt(&settings.data_dir, RECORD, "it is missing, or does not belong to this log");
         let mut record = found.cluster.clone().ok_or_else(missing)?;
         if found.stage == Stage::Restored {
             record.token = record.presented_token(settings);
@@ -198,12 +207,13 @@ impl ClusterRecord {
         Ok((record.application == settings.application).then_some(record))
     }
 
-    /// Durably records this for a member that has a log.
+    /// Durably writes this record. The member must already have a log.
     pub(crate) fn save(&self, data_dir: &DataDir) -> Result<(), StorageError> {
         Record { cluster: Some(self.clone()), ..Record::default() }.write(data_dir)
     }
 
-    /// The token in the settings, or the recorded one if they have none.
+    /// The cluster token to present to the leader. This is the configured token, unless that is the
+    /// default, in which case it is the token in this record.
     pub(crate) fn presented_token(&self, settings: &Settings) -> String {
         if settings.cluster.token == DEFAULT_TOKEN {
             self.token.clone()
@@ -217,7 +227,7 @@ impl ClusterRecord {
     }
 }
 
-/// Why the member of a data directory must not run again; `None` if it may.
+/// Returns why the member that owns `data_dir` must not run again; `None` if it may run.
 ///
 /// # Errors
 ///
@@ -235,8 +245,10 @@ pub(crate) fn dismissal_path(data_dir: &DataDir) -> PathBuf {
     data_dir.metadata_path(DISMISSED)
 }
 
-/// Keeps the member from starting again, if the reason is permanent. A supervisor would otherwise
-/// restart it until the node that knows better happens to be unreachable.
+/// Records that the member must not start again, if `reason` is permanent.
+///
+/// A supervisor keeps restarting a node that has stopped. Without this record, one of those starts
+/// would eventually succeed, because the peer that rejects the node happens to be unreachable.
 pub(crate) fn record_dismissal(
     data_dir: &DataDir,
     reason: &StopReason,
@@ -247,8 +259,11 @@ pub(crate) fn record_dismissal(
     }
 }
 
-/// The member id of a node with an empty directory. It survives a restart, since another node may
-/// already have made it a voter. A copy of the directory under another name gets its own id.
+/// Chooses and records a member id for a node with an empty directory.
+///
+/// The node reuses the id after a restart, because the bootstrap member may already have created a
+/// cluster with that id as a voter. If the directory is copied to a node with a different name, the
+/// copy gets a new id.
 pub(crate) fn announce_id(settings: &Settings) -> Result<NodeId, StartError> {
     let Settings { data_dir, name, .. } = settings;
     let _lock = data_dir.lock_empty()?;
@@ -268,13 +283,13 @@ pub(crate) fn begin_member(data_dir: &DataDir, record: &ClusterRecord) -> Result
     Record { cluster: Some(record.clone()), ..Record::read(data_dir)? }.write(data_dir)
 }
 
-/// Deletes the dismissal and the damage report of the directory's previous member.
+/// Deletes the files that mark the directory's previous member as dismissed or as damaged.
 pub(crate) fn forget_previous_member(data_dir: &DataDir) -> Result<(), StorageError> {
     data_dir.remove_metadata(DAMAGED)?;
     data_dir.remove_metadata(DISMISSED)
 }
 
-/// Lets the directory's member start again.
+/// Deletes the `dismissed` file, so that the directory's member may start again.
 pub(crate) fn forget_dismissal(data_dir: &DataDir) -> Result<(), StorageError> {
     data_dir.remove_metadata(DISMISSED)
 }

@@ -4,9 +4,10 @@
 //! This is the runtime under the crates `balsa-raft` and `balsa-node`; begin with one of those. Its
 //! API is internal, and may change in any release.
 //!
-//! A start has three steps, between which the application does its part: [`Settings::open`],
-//! [`OpenedNode::run`] and [`StartedNode::listen`]. It ends in a [`Replica`], which owns the
-//! threads, and its [`ReplicaHandle`], through which all requests pass.
+//! A node starts in three steps: [`Settings::open`], [`OpenedNode::run`] and
+//! [`StartedNode::listen`]. Between the steps, the application opens its state machine and builds
+//! its services. The result is a [`Replica`], which owns the threads, and a [`ReplicaHandle`],
+//! through which all requests pass.
 //!
 //! ```
 //! # #[tokio::main]
@@ -55,7 +56,7 @@ pub use health::{Cause, ClusterHealth, Condition, Diagnosis};
 pub use planted::Bug;
 pub use replica::{FormatVersions, MemberRecords, NotReady, RETRY_BACKOFF, Replica, ReplicaHandle};
 pub use runtime::{NodeRuntime, READ_THREADS};
-// For the API server, which has a dedicated runtime.
+// Exported for the API server, which runs on a tokio runtime of its own.
 #[doc(hidden)]
 pub use runtime::OwnedRuntime;
 pub use settings::{SettingNames, Settings};

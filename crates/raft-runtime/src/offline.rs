@@ -7,11 +7,13 @@
 //!                 each of these indexes
 //! ```
 //!
-//! The newest snapshot and the log determine the state, so a [`StoppedMember`] does not open the
-//! member's own state. It may be unflushed, damaged, or beyond the index that is wanted.
+//! The newest snapshot and the log are enough to rebuild the state, so a [`StoppedMember`] does not
+//! open the state machine's own files. Those may be unflushed, damaged, or already past the
+//! requested index.
 //!
-//! In a damaged directory, or in a copy of a running member, those two may not fit together. A
-//! [`Rescue`] therefore continues every state that it finds with the log, as far as that goes:
+//! In a damaged directory, or in a copy of a running member, the snapshot and the log may not fit
+//! together. A [`Rescue`] therefore takes every state that it can find, and extends it with as many
+//! log entries as are readable. Each such pair of a state and its entries is called a *history*:
 //!
 //! ```text
 //!   the log           ├───────▒▒▒──────────────────▒▒▒────┤
@@ -20,8 +22,9 @@
 //!   the member's state                      ╞══════╡            tried if the snapshot is damaged
 //! ```
 //!
-//! A history that does not reach the end of the log may end with uncommitted entries that the log
-//! has since replaced. Only the entries that provably cannot have been replaced are kept of it.
+//! If damage cuts a history short, its last entries may be uncommitted, and a later leader may have
+//! overwritten them in the unreadable part of the log. Such a history is truncated to the entries
+//! that provably were not overwritten.
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -48,7 +51,8 @@ const READ_BYTES: u64 = 4 * 1024 * 1024;
 
 const NO_LOG: &str = "it has no log in member/log; name the data directory of a Balsa member";
 
-/// A member's data as its next start would find it. The member cannot start while this value exists.
+/// A read-only view of a stopped member's data. The data directory is locked, so the member cannot
+/// start while this value exists.
 pub struct StoppedMember {
     data_dir: DataDir,
     log_store: Arc<dyn LogFactory>,
@@ -66,10 +70,11 @@ impl fmt::Debug for StoppedMember {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReplayError {
-    /// The directory does not have the state at this index.
+    /// The state at the requested index cannot be rebuilt, because the index lies before the
+    /// snapshot or after the end of the log.
     #[error(
-        "this member has the states from index {oldest} to {newest}, but not that at {wanted}: \
-         choose one of those, another member or a backup"
+        "this member has the states from index {oldest} to {newest}, but not the state at \
+         {wanted}: choose an index in that range, or use another member or a backup"
     )]
     OutOfRange {
         /// The index that was asked for.
@@ -79,7 +84,7 @@ pub enum ReplayError {
         /// The last index in the log.
         newest: Index,
     },
-    /// The state machine rejects an entry, or panics. All earlier entries can be applied.
+    /// The state machine rejects an entry, or panics on it. All earlier entries can be applied.
     #[error("cannot apply entry {index}: {why}")]
     Entry {
         /// The index of the entry.
@@ -87,7 +92,7 @@ pub enum ReplayError {
         /// The reason.
         why: String,
     },
-    /// The result of an entry depends on a damaged part of the state. All earlier entries can be
+    /// Applying an entry would need a part of the state that is damaged. All earlier entries can be
     /// applied.
     #[error("cannot apply entry {index}: {}", source.without_advice())]
     NeedsDamagedData {
@@ -138,11 +143,12 @@ impl StoppedMember {
         Ok(StoppedMember { data_dir, log_store, history, log_directory })
     }
 
-    /// Keeps the member from starting; `None` if the directory has no log.
+    /// Locks the log's directory, so that the member cannot start. Returns `None` if there is no
+    /// log.
     fn lock_log(data_dir: &DataDir) -> Result<Option<LogDirectory>, StorageError> {
         data_dir.check_is_no_member_dir()?;
         data_dir.check_log_is_own()?;
-        // The data may be intact although the record is not.
+        // Ignore an unreadable record here, because the member's data may still be intact.
         if let Ok(Some(work)) = data_dir.pending_operation() {
             return Err(data_dir.unfinished_error(work));
         }
@@ -169,16 +175,16 @@ impl StoppedMember {
         self.log_store.name()
     }
 
-    /// The application, the epoch and the token of its cluster.
+    /// Reads the application, the epoch and the token of the member's cluster.
     ///
     /// # Errors
     ///
-    /// If their file is corrupt or cannot be read. The data may still be intact.
+    /// If the file `record` is corrupt or cannot be read. The member's data may still be intact.
     pub fn cluster(&self) -> Result<Option<ClusterRecord>, StorageError> {
         ClusterRecord::read(&self.data_dir)
     }
 
-    /// Why the member must not run again; `None` if it may.
+    /// Returns why the member must not run again; `None` if it may run.
     ///
     /// # Errors
     ///
@@ -229,7 +235,8 @@ impl StoppedMember {
         Ok(())
     }
 
-    /// Runs `read` on the snapshot and the log. The member cannot start until it returns.
+    /// Passes the member's snapshot and log to `read`. The member cannot start until `read`
+    /// returns.
     pub fn with_history<T>(self, read: impl FnOnce(ReplaySource) -> T) -> T {
         read(self.history)
     }
@@ -248,14 +255,17 @@ impl StoppedMember {
     }
 }
 
-/// The histories in a directory that may be damaged. The member cannot start while this value
-/// exists.
+/// Recovers as much as possible from a data directory that may be damaged.
+///
+/// It finds the directory's *histories*: each is a snapshot or another state, together with the log
+/// entries that follow it. The member cannot start while this value exists.
 pub struct Rescue {
     histories: Vec<ReplaySource>,
     damage: Vec<String>,
-    /// The whole log, unless it has a hole, and whether it still has its end.
+    /// The log, and whether its end is intact; `None` if the log is missing or has a hole in it.
     log: Option<(ReadOnlyLog, bool)>,
-    /// `None` if the log or its identity is lost.
+    /// The log's storage engine and its locked directory; `None` if the log or its identity is
+    /// lost.
     store: Option<(Arc<dyn LogFactory>, LogDirectory)>,
 }
 
@@ -264,8 +274,8 @@ impl Rescue {
     ///
     /// # Errors
     ///
-    /// Those of [`StoppedMember::open`], but none for damage. [`StorageError::Rejected`] if the
-    /// log or the snapshots have files of another member.
+    /// Those of [`StoppedMember::open`], except that damage is not an error.
+    /// [`StorageError::Rejected`] if the log or the snapshots have files of another member.
     pub fn open(data_dir: &DataDir) -> Result<Rescue, StorageError> {
         let mut rescue =
             Rescue { histories: Vec::new(), damage: Vec::new(), log: None, store: None };
@@ -308,9 +318,11 @@ impl Rescue {
         Ok(rescue)
     }
 
-    /// Adds the history that begins with the member's own state, which only the application can
-    /// read. `owner` is the identity of its directory. The state of another member is skipped, and
-    /// reported as damage. This call blocks.
+    /// Adds a history that begins with the state machine's own files, which only the application
+    /// can read. This call blocks.
+    ///
+    /// `owner` is the identity recorded in the state's directory. If it differs from the log's
+    /// owner, the state is skipped and reported as damage.
     ///
     /// # Errors
     ///
@@ -334,7 +346,8 @@ impl Rescue {
         let applied = state.meta().position;
         let mut history = self.continue_from(Some(state))?;
 
-        // The log is outdated, unless the member crashed while it installed a snapshot.
+        // A state that does not match the log means that the log has lost entries. The exception is
+        // a state that equals one of the snapshots: the member then crashed while installing it.
         if let Some((log, true)) = &self.log
             && must_be_reset(&log.recovered.log, applied)
             && self.histories.iter().all(|other| other.start() != applied)
@@ -346,7 +359,8 @@ impl Rescue {
         Ok(())
     }
 
-    /// What was found to be damaged or missing. It need not affect the best history.
+    /// Descriptions of everything that was found damaged or missing. The best history may be
+    /// complete in spite of this damage.
     pub fn damage(&self) -> &[String] {
         &self.damage
     }
@@ -357,19 +371,25 @@ impl Rescue {
         Some(longest.log.recovered.log.membership().clone())
     }
 
-    /// Removes the histories and returns them, the best first. Damage within a snapshot shows only
-    /// when its history is replayed; then try the next one. Each is a prefix of those before it.
+    /// Removes and returns the histories that were found. Complete histories come first, and then
+    /// the incomplete ones from longest to shortest. Each history is a prefix of those before it in
+    /// the list.
+    ///
+    /// Damage inside a snapshot is detected only when its history is replayed. If that happens, try
+    /// the next history.
     pub fn take_histories(&mut self) -> Vec<ReplaySource> {
         let mut histories = std::mem::take(&mut self.histories);
 
-        // Every state is committed, and so is what the log has purged.
+        // Collect the positions that are known to be committed: the last entry of every state, and
+        // the last entry that was purged from the log.
         let base = self.log.as_ref().map(|(log, _)| log.recovered.log.base());
         let committed: Vec<LogId> = histories.iter().map(ReplaySource::start).chain(base).collect();
         let newest = committed.iter().copied().max_by_key(|position| position.index);
         let member = self.id().map(|id| id.node);
 
         for history in &mut histories {
-            // A log that lacks the newest state is outdated, even if it is intact.
+            // A history whose log does not reach the newest state is incomplete, even if that log
+            // is intact.
             history.is_complete &= history.log.recovered.log.holds(newest.unwrap_or_default());
             if !history.is_complete {
                 history.drop_replaceable_entries(&committed, member);
@@ -381,13 +401,14 @@ impl Rescue {
         histories
     }
 
-    /// The owner of the log, unless its identity is lost.
+    /// The member and the cluster that own the log; `None` if the log or its identity file is lost.
     fn id(&self) -> Option<DirectoryId> {
         self.store.as_ref().map(|(_, directory)| directory.id)
     }
 
-    /// Whether the members of a state show that it belongs to another cluster than the log. Terms
-    /// and indexes cannot tell, since all clusters count from the same start.
+    /// Whether a state belongs to a different cluster than the log, judging by the state's
+    /// membership. Comparing terms and indexes would not help, because unrelated clusters use the
+    /// same numbers.
     fn is_foreign(&self, state: &SnapshotMeta) -> bool {
         let Some(id) = self.id() else { return false };
         let theirs = &state.membership;
@@ -396,7 +417,8 @@ impl Rescue {
             return member.storage_id.is_some_and(|storage_id| storage_id != id.storage_id);
         }
 
-        // The state may be from before this member was added, or after it was removed.
+        // The state does not list this member, so it may date from before the member was added or
+        // after it was removed. Check whether the two memberships share any other member.
         let Some((log, _)) = &self.log else { return false };
         let ours = log.recovered.log.membership();
         let is_known = |node| ours.members.contains_key(node) || ours.removed.contains(node);
@@ -421,7 +443,8 @@ impl Rescue {
         Ok(())
     }
 
-    /// The longest history that begins with a snapshot, or with the empty state.
+    /// Builds the longest history that begins with `snapshot`, or with the empty state if
+    /// `snapshot` is `None`.
     fn continue_from(
         &self,
         snapshot: Option<Box<dyn SnapshotSource>>,
@@ -452,7 +475,8 @@ impl Rescue {
         ))
     }
 
-    /// Records damage and returns `None` for it. Other errors are passed on.
+    /// If `result` is an error about damage, records it and returns `None`. Other errors are
+    /// returned.
     fn tolerate<T>(&mut self, result: Result<T, StorageError>) -> Result<Option<T>, StorageError> {
         match result {
             Err(error) if error.is_damage() => {
@@ -470,9 +494,10 @@ impl fmt::Debug for Rescue {
     }
 }
 
-/// A state, and the entries that follow it.
+/// A history from which a state can be rebuilt: a starting state, and the log entries that follow
+/// it.
 pub struct ReplaySource {
-    /// `None` for the empty state.
+    /// The starting state; `None` if the history starts from the empty state.
     snapshot: Option<Box<dyn SnapshotSource>>,
     log: ReadOnlyLog,
     is_complete: bool,
@@ -486,8 +511,9 @@ impl ReplaySource {
     ) -> ReplaySource {
         if let Some(covered) = snapshot.as_ref().map(|snapshot| snapshot.meta()) {
             let recovered = &mut log.recovered;
-            // The member has received this snapshot, and crashed before it reset its log. Or the
-            // log was copied before the snapshot was taken.
+            // The snapshot may not match the log. Either the member crashed after it received the
+            // snapshot but before it reset its log, or the log was copied before the snapshot was
+            // taken.
             if must_be_reset(&recovered.log, covered.position) {
                 recovered.log = LogSummary::new(covered.clone());
             }
@@ -496,22 +522,30 @@ impl ReplaySource {
         ReplaySource { snapshot, log, is_complete }
     }
 
-    /// Removes the entries that the log of `member` may have replaced in writes that this history
-    /// lacks. The recorded commit index is no proof: it has no term, so it may refer to the
-    /// replacements.
+    /// Truncates an incomplete history, so that it keeps only entries that cannot have been
+    /// overwritten in the lost part of the log.
+    ///
+    /// `member` is the log's owner. Its entries are safe if it was one of at most two voters,
+    /// because no leader could then be elected without its vote.
+    ///
+    /// `committed` holds positions that are known to be committed. The commit index recorded in the
+    /// log proves nothing here: it has no term, so it may refer to newer entries that replaced
+    /// those in this history.
     fn drop_replaceable_entries(&mut self, committed: &[LogId], member: Option<NodeId>) {
         let recovered = &mut self.log.recovered;
         let log = &mut recovered.log;
 
-        // One leader has written all entries of a term. So a committed entry commits the earlier
-        // ones of its term, and all before those (the Log Matching Property).
+        // All entries of a term come from one leader. So if an entry is committed, the earlier
+        // entries of its term are committed too, as is everything before them (the Log Matching
+        // Property).
         let proven = committed.iter().filter_map(|known| {
             log.last_at_most(known.index, known.term).filter(|found| found.term == known.term)
         });
         let proven = proven.map(|position| position.index).fold(log.base().index, Index::max);
 
-        // While no leader can be elected without this member's vote, every leader has all of this
-        // member's entries (the election restriction, section 5.4.1 of the Raft paper).
+        // With one or two voters, no leader can be elected without this member's vote. Every leader
+        // then has all of this member's entries, so they are never overwritten (the election
+        // restriction, section 5.4.1 of the Raft paper).
         let needs_member = |meta: SnapshotMeta| {
             let Membership { voters, outgoing, .. } = meta.membership;
             let is_voter = member.is_some_and(|member| voters.contains(&member));
@@ -526,7 +560,7 @@ impl ReplaySource {
         recovered.committed = recovered.committed.clamp(proven, last);
     }
 
-    /// The last entry in the state that the history begins with.
+    /// The last entry that is included in the history's starting state.
     pub fn start(&self) -> LogId {
         self.snapshot.as_ref().map_or_else(LogId::default, |snapshot| snapshot.meta().position)
     }
@@ -541,18 +575,23 @@ impl ReplaySource {
         self.log.recovered.committed
     }
 
-    /// False if the member may have acknowledged writes after [`ReplaySource::last`].
+    /// Whether this history has all of the member's entries. If not, the member may have
+    /// acknowledged writes after [`ReplaySource::last`].
     pub fn is_complete(&self) -> bool {
         self.is_complete
     }
 
-    /// Rebuilds the state after the entry at `last`. `create` returns an empty state machine with
-    /// the given position and membership. This call blocks.
+    /// Rebuilds the state as it was after the entry at `last` was applied. This call blocks.
+    ///
+    /// `create` must return an empty state machine with the position and the membership that are
+    /// passed to it.
     ///
     /// # Errors
     ///
-    /// [`ReplayError::OutOfRange`] if the directory does not have that state, and
-    /// [`ReplayError::Storage`] if it cannot be read or the state machine fails.
+    /// - [`ReplayError::OutOfRange`] if `last` is outside this history.
+    /// - [`ReplayError::Entry`] or [`ReplayError::NeedsDamagedData`] if an entry cannot be applied.
+    /// - [`ReplayError::Storage`] if the history cannot be read, or the new state cannot be
+    ///   written.
     pub fn replay<S: RawStateMachine>(
         mut self,
         last: Index,
@@ -605,10 +644,12 @@ impl LogReader for NoEntries {
     }
 }
 
-/// Applies a single entry. With a batch, a panic would not tell which entry caused it.
+/// Applies a single entry. Entries are not batched here, so that a panic can be attributed to the
+/// entry that caused it.
 fn apply(machine: &mut impl RawStateMachine, entry: &Entry) -> Result<(), ReplayError> {
     let apply = || machine.apply(slice::from_ref(entry), &|_| false, &mut Vec::new());
-    // After a panic the machine is only dropped.
+    // Catching the panic is safe, because the state machine is dropped afterwards without further
+    // use.
     let why = match catch_unwind(AssertUnwindSafe(apply)) {
         Ok(Err(StorageError::Rejected { why, .. })) => why,
         Ok(Err(source)) if source.is_damage() => {

@@ -1,5 +1,5 @@
-//! The bugs that can be planted in the life of a node. Compiled only with the feature
-//! `planted-bugs`; see [`balsa_raft_core::plant`].
+//! Deliberate bugs in a node's lifecycle, which tests switch on to prove that they detect them.
+//! Compiled only with the feature `planted-bugs`; see [`balsa_raft_core::plant`].
 
 use balsa_raft_core::NodeId;
 use balsa_raft_net::EmptyNode;
@@ -9,17 +9,18 @@ use crate::ReplicaHandle;
 /// A bug that only the simulation of whole nodes can find; see `docs/known-failures.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// A node is ready as soon as it has started.
+    /// A node reports that it is ready as soon as it has started, without catching up first.
     ServesBeforeReady,
-    /// A forced cluster keeps the epoch of the one that it leaves behind.
+    /// Forcing a new cluster keeps the old cluster's epoch, instead of beginning a new one.
     ForceKeepsEpoch,
     /// The bootstrap member begins as the only voter, and the others join it later.
     BootstrapsAsOnlyVoter,
-    /// A node uses the connections of a process although its member has a second one.
+    /// A node sends messages through a peer's incoming connections, although a second process
+    /// claims to be the same member.
     TunnelsToClone,
-    /// A read replica that knows a leader serves linearizable reads without asking it.
+    /// A read replica serves linearizable reads from its local state, without asking the leader.
     ReplicaReadsLocally,
-    /// A removed member takes every restart for a new deployment.
+    /// A removed member mistakes every restart for a new deployment, and joins again.
     RejoinsAfterRestart,
 }
 
@@ -36,7 +37,7 @@ impl Bug {
         }
     }
 
-    /// Its row in the table in `docs/known-failures.md`.
+    /// The number of the bug's row in the table in `docs/known-failures.md`.
     pub fn row(self) -> u8 {
         match self {
             Bug::ServesBeforeReady => 68,
@@ -49,12 +50,12 @@ impl Bug {
     }
 }
 
-/// [`Bug::BootstrapsAsOnlyVoter`].
+/// Implements [`Bug::BootstrapsAsOnlyVoter`]: reduces the initial voters to `node` alone.
 pub(crate) fn only<'a>(node: NodeId, voters: &'a [&'a EmptyNode]) -> &'a [&'a EmptyNode] {
     voters.iter().find(|voter| voter.id == node).map_or(voters, std::slice::from_ref)
 }
 
-/// [`Bug::ReplicaReadsLocally`].
+/// Implements [`Bug::ReplicaReadsLocally`]: returns whether the read skips the leader.
 pub(crate) fn seems_current<R: Send + 'static>(node: &ReplicaHandle<R>) -> bool {
     node.is_read_replica() && node.check_ready().is_ok() && node.status().leader.is_some()
 }

@@ -17,9 +17,10 @@ use crate::error::StartError;
 /// How long [`OwnedRuntime::end`] waits for threads that are busy.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A tokio runtime that is owned by one part of a node. Dropping it stops its threads in the
-/// background, since a drop must not block. [`OwnedRuntime::end`] waits until they have exited and
-/// released their resources.
+/// A tokio runtime that is owned by one part of a node.
+///
+/// Dropping it stops its threads in the background, because a drop must not block. Use
+/// [`OwnedRuntime::end`] to wait until the threads have exited and released their resources.
 #[derive(Debug)]
 pub struct OwnedRuntime(Option<Runtime>);
 
@@ -34,8 +35,10 @@ impl OwnedRuntime {
         self.0.as_ref().expect("only `end` and `drop` take the runtime").handle()
     }
 
-    /// Cancels the tasks and waits up to five seconds for the threads. A process aborts if it exits
-    /// while one of its threads is closing a database.
+    /// Cancels the tasks and waits up to five seconds for the threads to exit.
+    ///
+    /// Call this before the process exits. Exiting while a thread is still closing a database
+    /// aborts the process.
     pub async fn end(mut self) {
         let (sender, ended) = oneshot::channel::<()>();
         let wait = move || {
@@ -68,14 +71,16 @@ impl Drop for OwnedRuntime {
     }
 }
 
-/// The number of cores for which the transport has one thread. The transport has little to do, and
-/// waking a second thread would cost more time than that thread would save.
+/// The number of cores per transport thread. The transport has little work, so more threads would
+/// cost more time in wakeups than they would save.
 const CORES_PER_NET_THREAD: usize = 4;
-/// The maximum number of the transport's threads. The allocator keeps freed memory for each, so a
-/// large host would otherwise take a node beyond its memory limit.
+/// The maximum number of transport threads. The allocator caches freed memory for each thread, so
+/// without this cap a node on a host with many cores could exceed its memory limit.
 const MAX_NET_THREADS: usize = 8;
-/// The number of threads for slow reads. Large reads may use only some of them, so that small reads
-/// find a free thread. The application may occupy two permanently.
+/// The number of threads for reads that may block.
+///
+/// Large reads may use only some of the threads, so that small reads always find a free one. The
+/// application may occupy two of the threads permanently with background loops.
 pub const READ_THREADS: usize = 32;
 
 /// A node's threads other than its workers: one pool for the transport and background tasks, and
@@ -84,12 +89,13 @@ pub const READ_THREADS: usize = 32;
 /// The transport resolves peer host names on its pool. If the DNS server does not respond, each
 /// lookup blocks a thread for ten seconds or more, so reads have a separate pool.
 ///
-/// In a simulation, both are one group of tasks on the simulation's runtime.
+/// In a simulation, both pools are replaced by one group of tasks on the simulation's runtime.
 pub struct NodeRuntime {
     net: Executor,
-    /// Only its blocking threads are used.
+    /// The pool for slow reads. Only the blocking threads of this runtime are used.
     read_threads: Executor,
-    /// What the executors run on. Dropping it cancels their tasks.
+    /// The runtimes that the executors use, or the task group in a simulation. Dropping this field
+    /// cancels their tasks.
     owned: Owned,
 }
 
@@ -104,7 +110,10 @@ enum Owned {
     Tasks(CancelOnDrop),
 }
 
-/// Must be dropped before the executor's runtime: callers on other runtimes may be sleeping on it.
+/// A guard that marks an executor as shut down when it is dropped.
+///
+/// The guard must be dropped before the executor's runtime. Callers on other runtimes may still be
+/// polling the executor's timers, and polling a timer panics once its runtime has shut down.
 struct EndTimersOnDrop(Executor);
 
 impl Drop for EndTimersOnDrop {
@@ -188,11 +197,12 @@ impl NodeRuntime {
         E: Send + 'static,
         StartError: From<E>,
     {
-        // With the result in a channel, all callers share one type of task.
+        // Pass the result through a channel, so that the task's type does not depend on `T` and
+        // tokio's task code is compiled only once.
         let (sender, mut result) = oneshot::channel();
         let done = self.net.spawn_blocking(move || drop(sender.send(work()))).await;
         let failed =
-            |error| StartError::System { what: "opening panicked", error: io::Error::other(error) };
+            |error| StartError::System { what: "startup panicked", error: io::Error::other(error) };
         done.map_err(failed)?;
         Ok(result.try_recv().expect("the work has finished")?)
     }

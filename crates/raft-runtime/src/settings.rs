@@ -17,15 +17,20 @@ use crate::membership::{self, InitialMember};
 use crate::runtime::NodeRuntime;
 use crate::start::{self, InitialState, OpenedNode};
 
-/// A node applies entries ahead of its log while a write to the log takes this long. Otherwise its
-/// clients wait for two writes at most (docs/adr/0008-degraded-members.md).
+/// When a log write takes at least this long, the node applies committed entries without waiting
+/// for its own log (docs/adr/0008-degraded-members.md).
+///
+/// While its writes are faster than this, the node applies only entries that are durable in its own
+/// log. That delays its clients by at most two log writes.
 const SLOW_WRITE: Duration = Duration::from_millis(10);
 
 /// The peer URL of a node that was given none, as in etcd.
 pub(crate) const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
-/// The settings of a node: the [configuration](crate::config) that its user gives, and what the
-/// application adds. The defaults are etcd's: a single node `default` of the cluster `etcd-cluster`.
+/// The settings of a node: the user's [configuration](crate::config), and the values that the
+/// application supplies.
+///
+/// The defaults are etcd's: a single node named `default`, with the cluster token `etcd-cluster`.
 pub struct Settings {
     /// The member's name, unique in its cluster.
     pub name: String,
@@ -42,26 +47,31 @@ pub struct Settings {
     /// The environment and the observer.
     pub runtime: RuntimeConfig,
 
-    /// What is replicated. A node rejects the peers and the data directories of other applications,
-    /// whose commands it could not apply.
+    /// The application whose state is replicated. A node rejects the peers and the data directories
+    /// of other applications, because it could not apply their commands.
     pub application: Application,
-    /// An application whose data directories this one can read, and takes over.
+    /// Another application whose data directories this one can read. Such a directory is relabelled
+    /// with the current application when the node starts.
     pub former_application: Option<Application>,
-    /// The application's format versions: from the oldest that another member may have, to this
-    /// node's own. By default there is only version 1.
+    /// The format versions that this node can work with. The range starts at the oldest version
+    /// that another member may run, and ends at this node's own version. By default there is only
+    /// version 1.
     pub known_versions: RangeInclusive<u32>,
-    /// Writes the snapshot with which a new cluster begins. Without it, the log begins at index 0.
+    /// The source of the snapshot with which a new cluster begins. If this is `None`, a new
+    /// cluster's log begins at index 0.
     pub initial_state: Option<Arc<dyn InitialState>>,
-    /// Whether a node without peers listens at its own address too, so that others can join it.
+    /// Whether the node listens at its own address even if it has no peers yet, so that others can
+    /// join it.
     pub listens_at_own_urls: bool,
     /// How long a write, a read or a membership change may take, including retries.
     pub request_timeout: Duration,
-    /// How log messages refer to settings. Pass the same names to [`StartError::explain`].
+    /// The names by which log messages refer to settings. Pass the same names to
+    /// [`StartError::explain`].
     pub names: &'static SettingNames,
 
     /// Where the node listens if its transport has no listen addresses.
     pub(crate) default_listen: Vec<PeerAddress>,
-    /// Set when the start first needs the network.
+    /// The node's transport, which is created when the start first needs the network.
     transport: OnceLock<Arc<dyn Transport>>,
 }
 
@@ -75,9 +85,11 @@ impl fmt::Debug for Settings {
     }
 }
 
-/// How messages refer to settings. A message that tells an operator what to change must use the
-/// names that the operator knows, such as the keys of the application's configuration file. Each
-/// field stands for the [setting](crate::config) of the same name.
+/// The names by which error and log messages refer to settings.
+///
+/// A message that tells an operator what to change must use the names that the operator knows, such
+/// as the keys of the application's configuration file. Each field holds the name to print for the
+/// [setting](crate::config) that it is named after.
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the fields are named after the settings that document them")]
 pub struct SettingNames {
@@ -93,12 +105,13 @@ pub struct SettingNames {
     pub force_from_epoch: &'static str,
     pub peer_tls: &'static str,
     pub catch_up_log_bytes: &'static str,
-    /// Describes how to add a member to a running cluster.
+    /// Returns the instructions for adding the given member to a running cluster, for use in an
+    /// error message.
     pub add_member: fn(&InitialMember) -> String,
 }
 
 impl SettingNames {
-    /// The default: the methods of the builders, and the fields of their configuration.
+    /// The default names, which are those of the builders' methods and of the configuration fields.
     pub const BUILDER_METHODS: SettingNames = SettingNames {
         name: "`Builder::name`",
         cluster_token: "`ClusterConfig::token`",
@@ -140,7 +153,8 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// How long a request may take by default. It outlasts an election during a write.
+    /// The default request timeout: five seconds plus two election timeouts, so that a write can
+    /// survive an election.
     pub fn default_request_timeout(raft: &RaftConfig) -> Duration {
         const REQUEST_TIME: Duration = Duration::from_secs(5);
         REQUEST_TIME + 2 * raft.election_timeout
@@ -170,7 +184,8 @@ impl Settings {
         })
     }
 
-    /// A node's address and a list of members with only that node say the same.
+    /// For a cluster of one, fills in `addresses` from `initial_members` or the other way round, if
+    /// only one of the two is set.
     fn complete_own_address(&mut self) {
         let ClusterConfig { addresses, initial_members, .. } = &mut self.cluster;
         match &initial_members[..] {
@@ -184,17 +199,20 @@ impl Settings {
         }
     }
 
-    /// The newest format version that the cluster may use with this node.
+    /// The newest format version that this node allows its cluster to use.
     pub fn allowed_format_version(&self) -> u32 {
         self.cluster.max_format_version.min(*self.known_versions.end())
     }
 
-    /// Validates the initial members, and fills in their defaults. A node that `has_started` before
-    /// knows its members from its log, so it discards an invalid list instead of failing.
+    /// Validates the initial members, and fills in their defaults.
+    ///
+    /// If `has_started` is true, the node already knows its members from its log. An invalid list
+    /// is then discarded, and is not an error.
     pub(crate) fn complete_members(&mut self, has_started: bool) -> Result<(), StartError> {
         self.check_joining()?;
         if !self.cluster.join.is_empty() {
-            // A node that joins by itself is its only initial member.
+            // With `join`, the configured initial members are ignored and the list holds only this
+            // node.
             let own = InitialMember {
                 name: self.name.clone(),
                 peer_urls: self.cluster.addresses.clone(),
@@ -253,7 +271,7 @@ impl Settings {
         self.cluster.bootstrap_member.as_ref() == Some(&self.name)
     }
 
-    /// The URLs for joining, without those that this node advertises itself.
+    /// The URLs in `join`, except those that this node advertises as its own.
     pub(crate) fn other_join_urls(&self) -> Vec<String> {
         self.cluster
             .join
@@ -263,7 +281,7 @@ impl Settings {
             .collect()
     }
 
-    /// The configuration of the protocol.
+    /// Builds the configuration of the Raft core from these settings.
     pub fn raft_config(&self, node: NodeId, incarnation: Incarnation) -> Config {
         let mut config = Config::new(node, incarnation);
         config.election_timeout = self.raft.election_timeout;
@@ -275,7 +293,7 @@ impl Settings {
         config
     }
 
-    /// Calls other nodes through the node's transport.
+    /// Returns a client for calls to other nodes. The first call creates the node's transport.
     pub fn peer_client(&self) -> PeerClient {
         let transport = self.transport.get_or_init(|| {
             self.network.transport.clone().unwrap_or_else(|| self.network.default_transport())
@@ -283,7 +301,7 @@ impl Settings {
         PeerClient::new(Arc::clone(transport))
     }
 
-    /// Makes the node listen at these URLs, unless it has other addresses.
+    /// Makes the node listen at `urls`, unless it already has listen addresses.
     pub(crate) fn listen_by_default(&mut self, urls: &[String]) -> Result<(), StartError> {
         if self.default_listen.is_empty() && !self.network.has_listen_addresses() {
             urls.iter().try_for_each(|url| self.check_tls_for(url))?;
@@ -292,12 +310,13 @@ impl Settings {
         Ok(())
     }
 
-    /// Whether the node needs a peer port from the start.
+    /// Whether the settings name other nodes, so that this node needs a peer port as soon as it
+    /// starts.
     pub(crate) fn expects_peers(&self) -> bool {
         self.cluster.initial_members.len() > 1 || !self.cluster.join.is_empty()
     }
 
-    /// Sleeps, unless the start is cancelled.
+    /// Sleeps for `time`, or returns an error as soon as the node's start is cancelled.
     pub(crate) async fn wait(&self, runtime: &Executor, time: Duration) -> Result<(), StartError> {
         self.runtime
             .cancel_start
@@ -316,7 +335,7 @@ impl Settings {
         self.runtime.environment.random().map_err(|error| StartError::System { what, error })
     }
 
-    /// The initial members. By default the node itself is the only one.
+    /// The configured initial members, or a list with only this node if none are configured.
     pub(crate) fn all_initial_members(&self) -> Vec<InitialMember> {
         if !self.cluster.initial_members.is_empty() {
             return self.cluster.initial_members.clone();

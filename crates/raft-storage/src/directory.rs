@@ -11,9 +11,9 @@
 //!   36  checksum  u32      CRC-32C of all bytes before it; later formats must end with it too
 //! ```
 //!
-//! The identity is the last file written when a directory is created. Once everything else is
-//! durable, it is written under a temporary name, synced and renamed. A directory that has an
-//! identity is therefore complete.
+//! The identity file is the last file written when a directory is created. Once all other files are
+//! durable, the identity is written under a temporary name, synced and renamed. A directory that
+//! has an identity file is therefore complete.
 
 use std::io::ErrorKind;
 
@@ -66,11 +66,11 @@ impl DirectoryId {
         decode(&bytes, files.describe(""), name).map(Some)
     }
 
-    /// Checks that a directory in use still has an intact identity.
+    /// Checks that the identity file of an open directory still exists and is intact.
     ///
     /// # Errors
     ///
-    /// Those of [`DirectoryId::read`], and [`StorageError::Corrupt`] if it has none.
+    /// The errors of [`DirectoryId::read`], and [`StorageError::Corrupt`] if the file is missing.
     pub fn verify(files: &dyn Files) -> Result<(), StorageError> {
         match DirectoryId::read(files)? {
             Some(_) => Ok(()),

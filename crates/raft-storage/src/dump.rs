@@ -10,9 +10,11 @@
 //!   end        u8       255
 //! ```
 //!
-//! Records are sorted by keyspace and key, so equal states produce identical files. The RocksDB
-//! store reads this format too. The in-memory store reads RocksDB snapshots only with the feature
-//! `rocksdb`, so the members of a cluster may use different stores if all have that feature.
+//! Records are sorted by keyspace and key, so equal states produce identical files.
+//!
+//! The RocksDB store can read a dump, and the in-memory store can read a RocksDB snapshot if it is
+//! built with the feature `rocksdb`. So the members of a cluster may use different stores, provided
+//! that all members are built with that feature.
 
 use std::io;
 
@@ -22,14 +24,15 @@ use crate::error::StorageError;
 use crate::snapshot_store::{Chunk, SnapshotSink, SnapshotSource};
 use crate::state_store::{Keyspace, Mutation};
 
-/// The file name. RocksDB has no file of this name, so it identifies the format.
+/// The name of the dump's file. A RocksDB snapshot never has a file of this name, so the name tells
+/// the two kinds of snapshots apart.
 pub(crate) const FILE: &str = "state";
 const MAGIC: &[u8; 8] = b"BALSAMEM";
 const FORMAT: u32 = 1;
 const END: u8 = 255;
 /// How many bytes are written to the sink, or read from the source, at a time.
 pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
-/// The minimum size of a batch of keys and values, in bytes.
+/// [`read_records`] ends a batch once its keys and values take this many bytes.
 const BATCH_BYTES: usize = 1024 * 1024;
 
 /// Writes a dump of `rows`, which must be sorted by keyspace and key.
@@ -125,7 +128,7 @@ pub(crate) fn read_records(
     Ok(())
 }
 
-/// The bytes of a dump.
+/// Reads a dump from a snapshot, and buffers the bytes that have not been decoded yet.
 struct DumpStream<'a> {
     bytes: BytesMut,
     snapshot: &'a mut dyn SnapshotSource,

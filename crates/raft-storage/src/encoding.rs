@@ -16,7 +16,7 @@ pub(crate) fn put_position(out: &mut Vec<u8>, position: &LogId) {
     out.put_u64_le(position.index.0);
 }
 
-/// Term u64, has-vote u8, vote u64.
+/// Encodes a hard state as: term u64, has-vote u8, vote u64.
 pub(crate) fn put_hard_state(out: &mut Vec<u8>, hard_state: &HardState) {
     out.put_u64_le(hard_state.term.0);
     out.put_u8(u8::from(hard_state.vote.is_some()));

@@ -24,8 +24,10 @@ pub enum StorageError {
         /// The underlying error.
         source: io::Error,
     },
-    /// A file does not contain what was written to it. The member counts as damaged from then on,
-    /// and may be replaced, so a store must not return this for an unknown format.
+    /// A file does not contain what was written to it.
+    ///
+    /// A node that gets this error considers its member damaged, and the member may then be
+    /// replaced. So a store must not return this error for an intact file in an unknown format.
     #[error("{}; {advice}", fmt_damage(.file, .offset, .index, .what))]
     Corrupt {
         /// The file.
@@ -71,8 +73,8 @@ impl StorageError {
         other members have a quorum, remove this member from the cluster and add it again with an \
         empty directory; otherwise restore its data from an export or a backup";
 
-    /// Whether stored data is damaged or lost, as opposed to a disk or a directory that cannot be
-    /// used.
+    /// Whether stored data is corrupt or lost. Returns false for I/O errors, and for data that is
+    /// intact but that this process cannot use.
     pub fn is_damage(&self) -> bool {
         match self {
             Self::BrokenLog { broken, .. } => !matches!(broken, BrokenLog::UnknownKind(_)),
@@ -81,7 +83,8 @@ impl StorageError {
         }
     }
 
-    /// What is damaged, if this error [is damage](Self::is_damage).
+    /// Describes the corrupt or lost data. Returns `None` unless [`is_damage`](Self::is_damage) is
+    /// true.
     pub fn damage(&self) -> Option<String> {
         self.is_damage().then(|| self.without_advice())
     }
@@ -101,7 +104,8 @@ impl StorageError {
         StorageError::corrupt(file, "the file does not match its checksum")
     }
 
-    /// The error for reading bytes that are known to have been written.
+    /// Converts an error from reading data that is known to have been written. A missing or
+    /// truncated file is reported as corruption.
     pub(crate) fn unreadable(file: String, error: io::Error) -> StorageError {
         match error.kind() {
             io::ErrorKind::NotFound => StorageError::corrupt(file, "it is missing"),
@@ -110,7 +114,8 @@ impl StorageError {
         }
     }
 
-    /// The message without the advice of [`StorageError::Corrupt`], for a caller that knows better.
+    /// The error message without the advice of [`StorageError::Corrupt`], for a caller that gives
+    /// its own advice.
     pub fn without_advice(&self) -> String {
         match self {
             StorageError::Corrupt { file, offset, index, what, .. } => {
@@ -120,8 +125,8 @@ impl StorageError {
         }
     }
 
-    /// Wraps an I/O error with the operation and the file. A bad sector that
-    /// [`OsFiles`](crate::files::OsFiles) has confirmed becomes [`StorageError::Corrupt`].
+    /// Wraps an I/O error with the operation and the file. If [`OsFiles`](crate::files::OsFiles)
+    /// has traced the error to a bad sector, the result is [`StorageError::Corrupt`].
     pub fn io(operation: &'static str, file: impl Into<String>, source: io::Error) -> StorageError {
         if is_bad_sector(&source) {
             return StorageError::corrupt(file, &source.to_string());

@@ -1,7 +1,7 @@
-//! How a node opens its log, whichever store holds it.
+//! The steps by which a node opens its log, for any kind of log store.
 //!
-//! A store only creates and opens logs ([`LogFactory`]). What makes a log safe to use in a cluster
-//! is the same for all stores, and is done by [`LogDirectory`]:
+//! A store only has to create and open logs ([`LogFactory`]). The steps that make a log safe to use
+//! in a cluster are the same for all stores, and [`LogDirectory`] performs them:
 //!
 //! ```text
 //!   lock the directory
@@ -10,9 +10,9 @@
 //!   LogFactory::open
 //! ```
 //!
-//! So a log is created once for each storage id. A member whose log is gone either fails to open
-//! it, or has a new storage id, by which the other members notice that its votes are lost
-//! (docs/rules.md, rule 13).
+//! A log is thus created exactly once for each storage id. A member that has lost its log either
+//! fails to open it, or comes back with a new storage id. The new id tells the other members that
+//! it has forgotten its votes (docs/rules.md, rule 13).
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -31,21 +31,21 @@ pub trait LogFactory: Send + Sync {
     /// open that log with a factory of another name.
     fn name(&self) -> &str;
 
-    /// Durably creates an empty log that starts after `bootstrap`. The directory may hold what an
-    /// interrupted call has left behind.
+    /// Durably creates an empty log that starts after `bootstrap`. The directory may contain
+    /// leftovers of an earlier call that was interrupted.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Corrupt`] if there is a log that has been written to: its identity is lost.
-    /// [`StorageError::Io`] if an I/O operation fails.
+    /// [`StorageError::Corrupt`] if the directory already has a log with data, which means that its
+    /// identity file was lost. [`StorageError::Io`] if an I/O operation fails.
     fn create(
         &self,
         directory: &mut LogDirectory,
         bootstrap: &SnapshotMeta,
     ) -> Result<(), StorageError>;
 
-    /// Opens the log that [`LogFactory::create`] has created. The store must keep `directory`,
-    /// which holds the lock.
+    /// Opens the log that [`LogFactory::create`] has created. The store must keep `directory` for
+    /// as long as it is open, because dropping `directory` releases the lock.
     ///
     /// # Errors
     ///
@@ -65,8 +65,10 @@ pub trait LogFactory: Send + Sync {
         Ok(ReadOnlyLog { recovered: log.recovered().clone(), reader: log.reader() })
     }
 
-    /// Like [`LogFactory::open_read_only`], but also accepts a log that has lost its end, and tells
-    /// so. The default does not.
+    /// Like [`LogFactory::open_read_only`], but also accepts a log that has lost its last writes,
+    /// and reports the loss.
+    ///
+    /// The default implementation only calls `open_read_only`, so it fails if writes were lost.
     ///
     /// # Errors
     ///
@@ -78,8 +80,10 @@ pub trait LogFactory: Send + Sync {
         Ok((self.open_read_only(directory)?, None))
     }
 
-    /// Reads the entries that follow the state at `start`, from a log that is damaged or that has
-    /// purged them, and changes nothing. The default returns `None`: the store cannot do that.
+    /// Reads the entries after `start` that can still be found on disk, without changing anything.
+    ///
+    /// This works even if the log is damaged or has purged those entries. The default returns
+    /// `None`, which means that the store does not support salvaging.
     ///
     /// # Errors
     ///
@@ -93,9 +97,11 @@ pub trait LogFactory: Send + Sync {
         Ok(None)
     }
 
-    /// Durably forgets that the log was once longer, so that it opens again. This is called only
-    /// after [`LogFactory::rescue`] has reported [`LogLoss::Tail`], and is safe only if no other
-    /// member relies on what this one has stored.
+    /// Durably erases the record of how long the log once was, so that a log that has lost its last
+    /// writes can be opened again.
+    ///
+    /// This is called only after [`LogFactory::rescue`] has reported [`LogLoss::Tail`]. It is safe
+    /// only if no other member relies on what this member has stored.
     ///
     /// # Errors
     ///
@@ -108,19 +114,21 @@ pub trait LogFactory: Send + Sync {
 /// Why a rescued log lacks writes that were durable.
 #[derive(Debug, thiserror::Error)]
 pub enum LogLoss {
-    /// The log is intact, but was once longer, as in a copy that was taken during writes.
+    /// The remaining log is intact, but its last writes are missing. This happens, for example, if
+    /// the directory was copied while the node was writing to it.
     #[error("the log ends earlier than it once did, when it was committed up to index {committed}")]
     Tail {
-        /// The recorded commit index. Later entries may have been acknowledged too.
+        /// The commit index that was recorded before the loss. Entries after this index may have
+        /// been acknowledged too.
         committed: Index,
     },
-    /// The log ends early, and damage may be the reason.
+    /// The last writes of the log are missing, possibly because of corruption.
     #[error(transparent)]
     Damage(StorageError),
 }
 
-/// The factory of this crate's log store with that name, with its default settings: `segments`, or
-/// `rocksdb` if the feature is enabled.
+/// Returns the factory of the built-in log store with this name, with default settings. The names
+/// are `segments`, and `rocksdb` if that feature is enabled.
 pub fn built_in_log_store(name: &str) -> Option<Arc<dyn LogFactory>> {
     let factories: &[Arc<dyn LogFactory>] = &[
         Arc::new(crate::segments::SegmentLogFactory::default()),
@@ -133,17 +141,20 @@ pub fn built_in_log_store(name: &str) -> Option<Arc<dyn LogFactory>> {
 /// What [`LogFactory::salvage`] has found.
 #[derive(Debug)]
 pub struct SalvagedLog {
-    /// The entries after the state, if any. The hard state is not recovered.
+    /// The salvaged entries, which may be none. The hard state is not recovered.
     pub log: ReadOnlyLog,
-    /// Whether they reach the end of the log, so that nothing is lost. Otherwise the log may have
-    /// replaced any of them since, and the commit index may refer to the replacements.
+    /// Whether the salvaged entries reach the end of the log, so that nothing is lost.
+    ///
+    /// If this is false, the lost writes may have overwritten some of the salvaged entries with
+    /// others. So a salvaged entry below the commit index is not necessarily the entry that was
+    /// committed.
     pub is_complete: bool,
 }
 
 /// A log that is open for reading only.
 #[derive(Clone)]
 pub struct ReadOnlyLog {
-    /// The hard state, the shape of the log and the recorded commit index.
+    /// The hard state, the positions and terms of the entries, and the recorded commit index.
     pub recovered: RecoveredLog,
     /// Reads the entries.
     pub reader: Arc<dyn LogReader>,
@@ -163,15 +174,15 @@ pub struct LogDirectory {
     pub files: Arc<dyn Files>,
     /// The node and the cluster that own the log, and its storage id.
     pub id: DirectoryId,
-    /// Random numbers that differ at each start.
+    /// A random number generator with a different seed at each start.
     pub random: Random,
     path: Option<PathBuf>,
     _lock: Arc<dyn Lock>,
 }
 
 impl LogDirectory {
-    /// Locks a directory for this node of this cluster. If it has no identity, calls `create` and
-    /// then writes one. `seed` must be a fresh random number.
+    /// Locks a directory for this node of this cluster. If the directory has no identity file yet,
+    /// this calls `create` and then writes that file. `seed` must be a fresh random number.
     ///
     /// # Errors
     ///
@@ -200,8 +211,8 @@ impl LogDirectory {
         Ok(directory)
     }
 
-    /// Locks a directory against writers; `None` if it has no log. A real directory may be on a
-    /// read-only file system.
+    /// Opens a directory for reading, and locks it against writers. Returns `None` if it has no
+    /// log. The directory may be on a read-only file system.
     ///
     /// # Errors
     ///

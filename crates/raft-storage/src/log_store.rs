@@ -31,12 +31,12 @@ pub struct RecoveredLog {
     pub hard_state: HardState,
     /// The positions, terms and memberships of the log, without its entries.
     pub log: LogSummary,
-    /// A lower bound for the commit index: the last index passed to [`LogStore::note_committed`],
-    /// or an earlier one. It is between the base of the log (the position before its first entry)
-    /// and its last index.
+    /// A lower bound for the commit index. It is at most the last index that was passed to
+    /// [`LogStore::note_committed`], unless the log was purged further. It always lies between the
+    /// base of the log (the position before its first entry) and the last index.
     pub committed: Index,
-    /// The number of bytes of a torn final write group that recovery truncated. Such a group was
-    /// never synced. Zero after a clean shutdown.
+    /// How many bytes recovery cut off the end of the log because a crash interrupted the last
+    /// write. These bytes were never synced. Zero after a clean shutdown.
     pub cut_off_bytes: u64,
 }
 
@@ -66,9 +66,9 @@ pub trait LogStore: Send {
     /// [`StorageError::Io`] if the disk fails. The error is fatal, as for [`LogStore::write`].
     fn idle(&mut self) -> Result<(), StorageError>;
 
-    /// Hints that all entries up to `index` are committed, as far as the log holds them. The store
-    /// may record this with the next write or in [`LogStore::idle`]. The hint costs no fsync, and a
-    /// crash may lose it.
+    /// Hints that all entries up to `index` are committed. `index` may be beyond the end of the
+    /// log. The store may record the hint with the next write or in [`LogStore::idle`]. The hint
+    /// costs no fsync, and a crash may lose it.
     ///
     /// After a restart, the node applies the entries up to this index immediately instead of
     /// waiting for a leader.
@@ -101,29 +101,36 @@ pub trait LogReader: Send + Sync {
     /// [`StorageError::Missing`] if `first` is purged or beyond the end.
     fn read(&self, first: Index, last: Index, max_bytes: u64) -> Result<Vec<Entry>, StorageError>;
 
-    /// Checks that the open files still have their names and headers, so that a write to them lasts. A
-    /// scrub calls this. The default checks nothing.
+    /// Checks that the log's open files still exist under their names and have intact headers.
+    /// Writes to a file that was deleted or replaced would be lost at the next start.
+    ///
+    /// The background check for disk corruption (the *scrub*) calls this. The default checks
+    /// nothing.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Corrupt`] if they do not.
+    /// [`StorageError::Corrupt`] if a file is missing or its header is damaged.
     fn verify_files(&self) -> Result<(), StorageError> {
         Ok(())
     }
 
-    /// Begins a check of all data that the next start would read. A store needs this if damage
-    /// outside its entries, such as in purged ones, fails a start. With the default of `None`, a
-    /// scrub reads the entries instead.
+    /// Returns an iterator that verifies all data that the log would read at the next startup.
+    ///
+    /// Implement this if the log can fail to open because of damage outside its live entries, for
+    /// example in purged entries that are still on disk. The default returns `None`, in which case
+    /// the background check for corruption reads only the live entries.
     fn verify_contents(&self) -> Option<LogVerifier> {
         None
     }
 }
 
-/// Checks a small part of a log in each step, and yields its size in bytes. It ends at what was
-/// durable when it was created, or after an error.
+/// An iterator that verifies a small part of a log in each step, and yields the size of that part
+/// in bytes.
+///
+/// It covers the data that was durable when it was created, and ends after the first error.
 pub type LogVerifier = Box<dyn Iterator<Item = Result<u64, StorageError>> + Send>;
 
-/// Fails with the reason if an entry of the group exceeds [`MAX_ENTRY_BYTES`].
+/// Checks that no entry of the group exceeds [`MAX_ENTRY_BYTES`].
 pub(crate) fn check_entry_sizes(group: &[LogWrite]) -> Result<(), String> {
     for write in group {
         if let LogWrite::Append(entries) = write

@@ -13,8 +13,9 @@ pub enum Bug {
     /// The keyspaces are flushed one at a time, so the applied index may be durable while the data
     /// is not (measured on RocksDB without `atomic_flush`).
     FlushesByParts,
-    /// After a start, the end of the log is not recorded until the next write. Corruption of the
-    /// last frame then looks like a torn write, and synced entries are truncated.
+    /// After a restart, the log does not record that its last frame is synced until the next write.
+    /// If that frame is corrupted, recovery mistakes it for a torn write and truncates synced
+    /// entries.
     MarksEndOnlyAfterWrite,
 }
 
@@ -22,7 +23,7 @@ impl Bug {
     /// All bugs, in the order of their rows in `docs/known-failures.md`.
     pub const ALL: &[Bug] = &[Bug::SkipsSync, Bug::FlushesByParts, Bug::MarksEndOnlyAfterWrite];
 
-    /// The name on a command line.
+    /// The name that selects this bug on a command line.
     pub fn name(self) -> &'static str {
         match self {
             Bug::SkipsSync => "skips-sync",

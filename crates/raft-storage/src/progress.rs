@@ -4,10 +4,13 @@
 //!   synced u64   committed u64   checksum u32
 //! ```
 //!
-//! `synced` is the number of a frame or a group of writes, and `committed` is a log index. The checksum is the
-//! CRC-32C of the directory's storage id and these two numbers. All integers are little-endian. The
-//! file is written after the fsync that it records, and is never synced itself. After a crash it
-//! may be stale, but it is still a valid lower bound. It is ignored if its checksum does not match.
+//! `synced` is the sequence number of the last group of writes (or frame) that is known to be
+//! synced. `committed` is a log index. The checksum is the CRC-32C of the directory's storage id
+//! and these two numbers. All integers are little-endian.
+//!
+//! The file is written after each fsync of the log, but is never synced itself. After a crash its
+//! numbers may be stale, but they are still valid lower bounds. The file is ignored if its checksum
+//! does not match.
 //!
 //! The file is separate from the log's data, so that corruption of the log's tail cannot also destroy
 //! the evidence that the tail existed.
@@ -29,7 +32,8 @@ pub(crate) struct ProgressFile {
     file: Option<Arc<dyn File>>,
     storage_id: u64,
     current: LogProgress,
-    /// The file has a bad sector, which would fail a partial write too. So it is replaced.
+    /// Whether the file has a bad sector. Overwriting part of that sector would fail too, so the
+    /// next update replaces the file.
     is_unreadable: bool,
 }
 
@@ -61,7 +65,7 @@ impl ProgressFile {
         Ok(ProgressFile { file, storage_id, current: current.unwrap_or_default(), is_unreadable })
     }
 
-    /// Durably removes the file, which makes both bounds 0.
+    /// Durably removes the file. A missing file counts as no progress: both numbers are 0.
     pub(crate) fn remove(files: &dyn Files) -> Result<(), StorageError> {
         let removed = files.remove(FILE_NAME).and_then(|()| files.sync_dir(""));
         removed.map_err(|error| StorageError::io("remove", files.describe(FILE_NAME), error))

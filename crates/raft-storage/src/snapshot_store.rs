@@ -15,16 +15,15 @@ use crate::files::ChecksummedFile;
 /// The maximum length of a file name in a snapshot, in bytes. Common file systems allow no more.
 pub const MAX_FILE_NAME_BYTES: usize = 255;
 
-/// Whether a file of a snapshot may have this name. It becomes a file in a directory, so the name must
-/// not be a path.
+/// Whether `name` is valid for a file in a snapshot. It must be a plain file name, not a path.
 pub fn is_file_name(name: &str) -> bool {
     (1..=MAX_FILE_NAME_BYTES).contains(&name.len())
         && !matches!(name, "." | "..")
         && !name.contains(['/', '\\', '\0'])
 }
 
-/// Stores snapshots. Of the local snapshots, only the newest complete one and the one being written
-/// are kept.
+/// Stores the snapshots that a node takes or receives. Once a new snapshot of its own is complete,
+/// the older ones are removed.
 pub trait SnapshotStore: Send + Sync {
     /// The metadata of the newest complete snapshot.
     fn newest(&self) -> Option<SnapshotMeta>;
@@ -44,8 +43,8 @@ pub trait SnapshotStore: Send + Sync {
     /// [`StorageError::Missing`] if there is none.
     fn open_newest(&self) -> Result<Box<dyn SnapshotSource>, StorageError>;
 
-    /// Verifies the metadata of the newest snapshot, and returns the files that a scrub must read to verify
-    /// the rest. The default has nothing to verify.
+    /// Verifies the metadata of the newest snapshot, and returns its files so that the background
+    /// check for corruption (the *scrub*) can verify their contents. The default returns no files.
     ///
     /// # Errors
     ///
@@ -93,9 +92,11 @@ pub trait SnapshotStore: Send + Sync {
     /// Durably makes a received snapshot this node's newest snapshot. Open sources of the snapshot
     /// stay readable.
     ///
-    /// Called before the log is reset to start after the snapshot, so that a snapshot always covers
-    /// everything before the log. This call is fast: removing the previous snapshot's files is
-    /// deferred to the next call of another method.
+    /// The node calls this before it resets its log to start after the snapshot. So even after a
+    /// crash, there is no gap between the newest snapshot and the log.
+    ///
+    /// This call is fast, because the previous snapshot's files are removed only in the next call
+    /// of another method.
     ///
     /// # Errors
     ///
@@ -103,7 +104,8 @@ pub trait SnapshotStore: Send + Sync {
     /// operation fails.
     fn promote(&self, from: NodeId, id: TransferId) -> Result<(), StorageError>;
 
-    /// Removes a received snapshot, if it exists, and any files that no longer have readers.
+    /// Removes a received snapshot, if it exists. Also removes the obsolete snapshots that no
+    /// longer have readers.
     ///
     /// # Errors
     ///
@@ -117,8 +119,7 @@ pub trait SnapshotSink: Send {
     ///
     /// # Errors
     ///
-    /// [`StorageError::Rejected`] if the name is invalid, and [`StorageError::Io`] if an I/O
-    /// operation fails.
+    /// [`StorageError::Io`] if the name is invalid or an I/O operation fails.
     fn begin_file(&mut self, name: &str) -> Result<(), StorageError>;
 
     /// Appends to the current file.
@@ -128,17 +129,18 @@ pub trait SnapshotSink: Send {
     /// [`StorageError::Io`] if an I/O operation fails.
     fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError>;
 
-    /// Announces that this many bytes will be copied to the sink's file system.
+    /// Checks that the sink's file system has room for this many more bytes. Call this before
+    /// copying files into [`directory`](Self::directory).
     ///
     /// # Errors
     ///
-    /// [`StorageError::Io`] if they would leave too little space for the log.
+    /// [`StorageError::Io`] if writing that many bytes would leave too little space for the log.
     fn check_space(&mut self, _bytes: u64) -> Result<(), StorageError> {
         Ok(())
     }
 
-    /// An empty directory on the same file system. Files that the state machine puts there, such as
-    /// a checkpoint's hard links, become part of the snapshot. Returns `None` if snapshots are not
+    /// Returns an empty directory in which the state machine can place files, such as hard links to
+    /// its own files. Those files become part of the snapshot. Returns `None` if snapshots are not
     /// stored in real directories.
     fn directory(&self) -> Option<PathBuf>;
 
@@ -147,8 +149,9 @@ pub trait SnapshotSink: Send {
     fn mark_synced(&mut self, _name: &str) {}
 
     /// Declares the CRC-32C that a file in [`directory`](Self::directory) had when it was written.
-    /// Without it, a file that is already damaged would get a valid checksum, and travel to other
-    /// members.
+    ///
+    /// Without this, the sink would compute a valid checksum even for a file that is already
+    /// damaged, and the damage would spread to other members.
     fn expect_checksum(&mut self, _name: &str, _checksum: u32) {}
 
     /// Computes checksums, syncs the files and the directory, and makes this the newest snapshot.
@@ -156,8 +159,8 @@ pub trait SnapshotSink: Send {
     ///
     /// # Errors
     ///
-    /// [`StorageError::Corrupt`] if a file lacks its expected checksum, and [`StorageError::Io`] if
-    /// an I/O operation fails. The snapshot is then not valid.
+    /// [`StorageError::Corrupt`] if a file does not match its expected checksum, and
+    /// [`StorageError::Io`] if an I/O operation fails. The snapshot is then not valid.
     fn finish(self: Box<Self>, meta: SnapshotMeta) -> Result<(), StorageError>;
 }
 
@@ -184,15 +187,17 @@ pub trait SnapshotSource: Send {
 }
 
 /// Receives the chunks of a snapshot, and detects corrupt, duplicate and missing chunks within a
-/// file. It cannot detect that a whole file is missing. The transport does, because it numbers the
-/// chunks.
+/// file.
+///
+/// The sink cannot detect that a whole file is missing. The transport detects that, because it
+/// numbers the chunks.
 pub trait ChunkSink: Send {
     /// Writes the next chunk.
     ///
     /// # Errors
     ///
     /// [`StorageError::Corrupt`] if the checksum does not match or the chunk does not follow the
-    /// previous one; otherwise if an I/O operation fails.
+    /// previous one, and [`StorageError::Io`] if an I/O operation fails.
     fn write(&mut self, chunk: &Chunk) -> Result<(), StorageError>;
 
     /// Completes the transfer: checks that all files are complete, and syncs them. The snapshot can

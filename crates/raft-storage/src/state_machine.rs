@@ -17,15 +17,15 @@ use crate::snapshot_store::{SnapshotSink, SnapshotSource};
 /// the exact state after some applied entry: the data and [`RawStateMachine::applied`] change
 /// atomically.
 ///
-/// One error is not fatal: [`StorageError::Corrupt`] from any method except `install` means that
-/// the state is damaged. The node then stops using the machine until it can install a snapshot,
-/// which must succeed however damaged the old state is.
+/// Corruption does not stop the node. If any method except `install` returns
+/// [`StorageError::Corrupt`], the node stops using the machine until it can install a snapshot.
+/// `install` must therefore succeed however damaged the old state is.
 pub trait RawStateMachine: Send + 'static {
     /// The result of a command, for the client that proposed it.
     type Reply: Send + 'static;
 
-    /// The checks for commands and snapshots before they reach this machine. The default accepts
-    /// everything.
+    /// Returns the validator that checks commands and snapshots before they reach this machine. The
+    /// default accepts everything.
     fn validator(&self) -> Arc<dyn Validator> {
         Arc::new(AcceptAll)
     }
@@ -33,7 +33,8 @@ pub trait RawStateMachine: Send + 'static {
     /// The position of the last applied entry, and the membership at that position.
     fn applied(&self) -> SnapshotMeta;
 
-    /// The last applied index that would survive a crash now. Read from disk, not from memory.
+    /// The applied index that the machine would have if the node crashed now. It must be read from
+    /// disk, not from memory.
     ///
     /// # Errors
     ///
@@ -62,16 +63,17 @@ pub trait RawStateMachine: Send + 'static {
         replies: &mut Vec<Option<Self::Reply>>,
     ) -> Result<(), StorageError>;
 
-    /// Like [`RawStateMachine::apply`], for entries that a quorum has synced while this node's own
-    /// disk is slow. They include no membership change.
+    /// Like [`RawStateMachine::apply`], for committed entries that this node has not yet synced to
+    /// its own log because its disk is slow. The entries never include a membership change.
     ///
-    /// Readers may see the result, but no crash may leave it in the state before
-    /// [`RawStateMachine::log_synced`] has covered it: a state that is ahead of its log is taken for
-    /// a lost log. The node takes care that no snapshot is written before then.
+    /// Readers may see the effects of these entries, but the effects must not become durable until
+    /// [`RawStateMachine::log_synced`] has covered the entries. Otherwise a crash could leave the
+    /// state ahead of the log, which the node would mistake for a lost log. The node itself makes
+    /// sure that no snapshot is written too early.
     ///
-    /// The machine may apply only the first entries, and pushes one item for each of those. The
-    /// rest are passed again after the next sync. The default applies none, which suits a machine
-    /// that commits to its own database.
+    /// The machine may apply just a prefix of the entries, and pushes one item onto `replies` for
+    /// each entry that it applies. The rest are passed again after the next sync. The default
+    /// applies no entries, which suits a machine that commits to its own database.
     ///
     /// # Errors
     ///
@@ -85,9 +87,11 @@ pub trait RawStateMachine: Send + 'static {
         Ok(())
     }
 
-    /// The entries up to `index` are in the log on this node's disk, so what
-    /// [`RawStateMachine::apply_ahead`] has made of them may become durable. The node calls this for
-    /// all such entries before it calls `apply` or `install` again.
+    /// Reports that this node has synced its log up to `index`.
+    ///
+    /// If entries up to `index` were applied with [`RawStateMachine::apply_ahead`], their effects
+    /// may now become durable. Before the node calls `apply` or `install` again, it reports every
+    /// entry that was applied ahead as synced.
     ///
     /// # Errors
     ///
@@ -104,10 +108,11 @@ pub trait RawStateMachine: Send + 'static {
     /// [`StorageError::Io`] if an I/O operation fails. The error is fatal.
     fn flush(&mut self) -> Result<(), StorageError>;
 
-    /// Does a small amount of background work while there are no entries to apply, and returns
-    /// whether more can be done before the next entries or the next
-    /// [sync](RawStateMachine::log_synced). It must return quickly and must not change the visible state. The
-    /// default does nothing.
+    /// Does a small amount of background work while there are no entries to apply.
+    ///
+    /// Returns true if more work can be done right away, and false if the rest must wait for new
+    /// entries or the next [sync](RawStateMachine::log_synced). This method must return quickly and
+    /// must not change the visible state. The default does nothing.
     ///
     /// # Errors
     ///
@@ -147,23 +152,25 @@ pub trait RawStateMachine: Send + 'static {
     fn finish_install(&mut self) -> Result<(), StorageError>;
 }
 
-/// Rejects input that a state machine would fail on, while that is still harmless.
+/// Rejects commands and snapshots that a state machine would fail on, before they can do harm.
 ///
-/// Such a failure is fatal. After a command is committed, it would stop every member, again at every
-/// start. After a node has reset its log for a snapshot, it has nothing to return to.
+/// It would be too late to detect these problems in the state machine itself. A committed command
+/// that cannot be applied stops every member, and stops it again at every restart. A node that has
+/// reset its log for a snapshot that it cannot install has no state to fall back on.
 ///
 /// A validator runs on other threads than its machine, and may outlive it. Its verdicts are not
 /// replicated, and must not depend on the state.
 pub trait Validator: Send + Sync {
-    /// Whether the machine knows this value of [`Entry::format`]. A leader asks for every command.
+    /// Whether the machine knows this value of [`Entry::format`]. The leader calls this for every
+    /// command.
     fn knows_format(&self, format: u8) -> bool;
 
-    /// Whether the machine can decode a command of a known format. A leader asks for each one that
-    /// another node forwards, and waits for the result, so this must not block.
+    /// Whether the machine can decode a command of a known format. The leader calls this for each
+    /// command that another node forwards, and waits for the result, so it must not block.
     fn can_decode(&self, format: u8, payload: &Bytes) -> bool;
 
-    /// Checks that the machine can open a received snapshot, and that it covers what its
-    /// [metadata](SnapshotSource::meta) says.
+    /// Checks that the machine can open a received snapshot, and that the snapshot's contents match
+    /// its [metadata](SnapshotSource::meta).
     ///
     /// # Errors
     ///
@@ -193,8 +200,11 @@ impl Validator for AcceptAll {
 
 /// Writes a prepared snapshot.
 pub trait SnapshotJob: Send {
-    /// Writes all files to the sink and returns what they cover, read back from the written files
-    /// rather than from memory. On return, the machine's own state at that index is durable too.
+    /// Writes all files to the sink, and returns the log position and the membership that they
+    /// cover.
+    ///
+    /// The returned position and membership must be read back from the written files, not taken
+    /// from memory. On return, the machine's own state at that index must be durable too.
     ///
     /// # Errors
     ///

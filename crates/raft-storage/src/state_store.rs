@@ -8,7 +8,7 @@ use crate::error::StorageError;
 use crate::files::ChecksummedFile;
 use crate::snapshot_store::{SnapshotSink, SnapshotSource};
 
-/// How many files a state on disk keeps open at most, by default.
+/// The default limit on the number of open files of an on-disk state.
 pub const STATE_OPEN_FILES: usize = 512;
 
 /// A keyspace of a store, identified by its index in the list of names that the store was opened
@@ -17,8 +17,10 @@ pub const STATE_OPEN_FILES: usize = 512;
 pub struct Keyspace(pub u8);
 
 impl Keyspace {
-    /// The uncompressed size of a row whose key and value have this length together, for
-    /// [`StateStore::bytes_in_use`]. It includes the 8 bytes with which RocksDB versions a row.
+    /// The uncompressed size of a row, as [`StateStore::bytes_in_use`] expects it.
+    ///
+    /// `length` is the length of the key plus the length of the value. The result includes the 8
+    /// bytes that RocksDB adds to each row to version it.
     pub fn row_bytes(length: usize) -> u64 {
         length as u64 + 8
     }
@@ -36,7 +38,7 @@ pub enum Order {
 /// An iterator over keys and values.
 pub type Scan<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StorageError>> + 'a>;
 
-/// See [`StateStore::observe_damage`]. It does not block.
+/// The callback for [`StateStore::observe_damage`]. It must not block.
 pub type DamageObserver = Box<dyn Fn(&StorageError) + Send>;
 
 /// A read-only, point-in-time view of the state. Later commits do not affect it.
@@ -104,8 +106,8 @@ pub trait StateStore: Send + Sync {
     /// [`StorageError::Io`] if an I/O operation fails. The error is fatal.
     fn commit(&self, batch: Vec<Mutation>) -> Result<(), StorageError>;
 
-    /// Like [`StateStore::commit`], when another commit follows at once. The store may leave its
-    /// housekeeping to that one.
+    /// Like [`StateStore::commit`], for use when the caller will commit another batch right away.
+    /// The store may defer its housekeeping to that later commit.
     ///
     /// # Errors
     ///
@@ -114,10 +116,12 @@ pub trait StateStore: Send + Sync {
         self.commit(batch)
     }
 
-    /// Starts to remove what deleted rows have left behind, so that later scans need not skip it.
-    /// This does not wait for the work, which may need further calls of
-    /// [`StateStore::keep_compactions_within`]. A tombstone stays until all views have a later
-    /// mutation too. The default does nothing.
+    /// Starts removing the tombstones of deleted rows, so that later scans need not skip them.
+    ///
+    /// This returns before the tombstones are gone. Keep calling
+    /// [`StateStore::keep_compactions_within`], which continues the work. A tombstone can be
+    /// removed only once every open view includes a mutation that is newer than the tombstone. The
+    /// default does nothing.
     ///
     /// # Errors
     ///
@@ -147,12 +151,14 @@ pub trait StateStore: Send + Sync {
     /// [`StorageError::Io`] if an I/O operation fails. The caller may retry.
     fn checkpoint(&self) -> Result<Box<dyn Checkpoint>, StorageError>;
 
-    /// Opens a snapshot without installing it, and returns a view of one of its keyspaces. That must
-    /// be small, since it may be read into memory. The others may seem empty.
+    /// Opens a snapshot without installing it, and returns a view of one of its keyspaces.
+    ///
+    /// That keyspace must be small, since it may be read into memory. The other keyspaces may
+    /// appear empty in the view.
     ///
     /// # Errors
     ///
-    /// If [`StateStore::install`] could not open it. The store is unchanged.
+    /// If [`StateStore::install`] could not open the snapshot. The store is unchanged.
     fn preview(
         &self,
         snapshot: &mut dyn SnapshotSource,
@@ -183,8 +189,9 @@ pub trait StateStore: Send + Sync {
     /// and checkpoints continue. A no-op for stores that free this space immediately.
     ///
     /// Each step writes new files before it removes the old ones. Before each step, `has_room` is
-    /// called with an upper bound on the bytes that the step needs, and the work stops if it
-    /// returns false. Returns whether all steps completed.
+    /// called with an upper bound on the bytes that the step needs. If it returns false, the store
+    /// skips that step, and may either stop or continue with another keyspace. Returns whether all
+    /// steps completed.
     ///
     /// # Errors
     ///
@@ -192,8 +199,8 @@ pub trait StateStore: Send + Sync {
     /// reports corruption.
     fn reclaim(&self, has_room: &mut dyn FnMut(u64) -> bool) -> Result<bool, StorageError>;
 
-    /// Verifies the metadata of the state, and returns the files that a scrub must read to verify
-    /// the rest. The default has nothing to verify.
+    /// Verifies the metadata of the state, and returns its files so that the background check for
+    /// corruption (the *scrub*) can verify their contents. The default returns no files.
     ///
     /// # Errors
     ///
@@ -203,7 +210,8 @@ pub trait StateStore: Send + Sync {
     }
 
     /// Sets the function to call whenever the store or one of its views finds a damaged file. The
-    /// operation fails all the same. The default never calls it.
+    /// operation that found the damage still returns its error. The default never calls the
+    /// function.
     fn observe_damage(&self, _observer: DamageObserver) {}
 
     /// The size of the state's files, or its estimated size if it is in memory, in bytes. It does
@@ -217,14 +225,17 @@ pub trait StateStore: Send + Sync {
     }
 
     /// How much disk space the store may need on top of [`StateStore::size_bytes`]. The default
-    /// suits a store in memory, whose snapshots are copies.
+    /// leaves room for one full copy of the state, which is what a snapshot of an in-memory store
+    /// takes.
     fn space_needs(&self) -> SpaceNeeds {
         let headroom_bytes = self.size_bytes();
         SpaceNeeds { flush_bytes: 0, headroom_bytes, reclaim_bytes: headroom_bytes / 2 }
     }
 
-    /// Pauses background compactions if they might need more than `free_bytes`, or else resumes
-    /// them. Call this regularly: it also continues a [purge](StateStore::purge_tombstones).
+    /// Pauses background compactions if they might need more than `free_bytes` of disk space, and
+    /// resumes them otherwise.
+    ///
+    /// Call this regularly, because it also continues the work of [`StateStore::purge_tombstones`].
     ///
     /// # Errors
     ///
@@ -235,8 +246,10 @@ pub trait StateStore: Send + Sync {
     }
 
     /// Estimates how much of [`StateStore::size_bytes`] is live data. [`StateStore::reclaim`] frees
-    /// the rest. `live` has the sum of [`Keyspace::row_bytes`] over the rows that exist in each
-    /// keyspace. One that is missing from it counts as entirely live.
+    /// the rest.
+    ///
+    /// For each keyspace, `live` gives the sum of [`Keyspace::row_bytes`] over its current rows. A
+    /// keyspace that is not listed counts as entirely live.
     ///
     /// # Errors
     ///
@@ -247,22 +260,25 @@ pub trait StateStore: Send + Sync {
     }
 }
 
-/// Upper bounds on what a state writes to its disk before it frees anything, in bytes.
+/// Upper bounds on the temporary disk space that a state needs on top of its current size, in
+/// bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SpaceNeeds {
-    /// A flush of the write buffers, with which every snapshot begins.
+    /// The space for flushing the write buffers, which is the first step of every snapshot.
     pub flush_bytes: u64,
-    /// Everything that may be written at the same time, such as a snapshot and compactions.
+    /// The space for everything that may be written at the same time, such as a snapshot and
+    /// compactions.
     pub headroom_bytes: u64,
-    /// The part of the headroom that even deletes must leave, so that their space can be reclaimed.
+    /// The part of `headroom_bytes` that is needed to reclaim the space of deleted rows. Reclaiming
+    /// writes new files before it removes old ones, so even deletes must not use up this space.
     pub reclaim_bytes: u64,
 }
 
 /// A point-in-time state that is retained until it is written to a snapshot.
 pub trait Checkpoint: Send {
     /// Writes the state to the sink. The returned view reads the written files, and is valid until
-    /// the sink is finished or dropped. On return, the store's own state at this point is durable
-    /// too.
+    /// the sink is finished or dropped. On return, the commits that the checkpoint includes are
+    /// also durable in the store itself.
     ///
     /// # Errors
     ///

@@ -1,6 +1,8 @@
-//! Replicates your own state machine with Raft. You write the function that applies a command; the
-//! node brings the log on disk, the network, joining, forwarding, retries and snapshots. A write is
-//! acknowledged only after a majority has synced it to disk, and is applied exactly once.
+//! Replicates your own state machine with Raft. You write the function that applies a command.
+//!
+//! The library provides the on-disk log, networking, joining a cluster, forwarding to the leader,
+//! retries and snapshots. A write is acknowledged only after a majority has synced it to disk, and
+//! is applied exactly once.
 //!
 //! ```
 //! use balsa_raft::{Replicated, ReplicatedNode};
@@ -40,9 +42,9 @@
 //!
 //! The example also needs `serde` with the feature `derive`, and an async runtime such as `tokio`.
 //!
-//! Every node runs `apply`, so it must be deterministic. The node checks that commands and snapshots
-//! survive their encoding, which is why the types need `PartialEq`; [`Replicated`] says what those
-//! checks cannot see.
+//! Every node runs `apply`, so it must be deterministic. The types need `PartialEq` because the
+//! node decodes each command and each snapshot that it encodes, and compares the result with the
+//! original. [`Replicated`] lists the mistakes that this check cannot detect.
 //!
 //! | To | Use |
 //! |---|---|
@@ -83,15 +85,18 @@
 //! # }
 //! ```
 //!
-//! A node that has lost its disk replaces itself when it is started with [`Builder::join`]. So once
-//! the cluster runs, let the first node join too: with an empty directory and no `join`, it would
-//! bootstrap a second cluster. With a [bootstrap member](config::ClusterConfig::bootstrap_member),
-//! all nodes can use the same settings from the start. The peer port has no authentication without
-//! [TLS](config::NetworkConfig).
+//! A node that has lost its disk can rejoin the cluster and replace its old member, but only if it
+//! is started with [`Builder::join`]. Without `join`, a node with an empty data directory would
+//! bootstrap a second cluster. So once the cluster is running, configure `join` on the first node
+//! too. Alternatively, name a [bootstrap member](config::ClusterConfig::bootstrap_member), which
+//! lets all nodes use the same settings from the start.
+//!
+//! The peer port has no authentication unless you configure [TLS](config::NetworkConfig).
 //!
 //! # Backups
 //!
-//! Any node writes a backup while the cluster runs. A restore makes a new cluster from it:
+//! Any node can write a backup while the cluster is running. Restoring a backup creates a new
+//! cluster:
 //!
 //! ```no_run
 //! # use balsa_raft::{BoxError, ReplicatedNode, StateMachine};
@@ -118,15 +123,16 @@
 //! | Metric | Meaning |
 //! |---|---|
 //! | `raft_commands_total`, `raft_commands_failed_total` | commands written through this node |
-//! | `raft_write_retries_total`, `raft_write_duplicates_total` | repeated attempts; those that had already been applied |
-//! | `raft_write_duration_seconds`, `raft_read_duration_seconds` | latency; concurrent writes may share an entry, and count once |
-//! | `raft_replicas_diverged` | 1 from a [comparison](ReplicatedNode::compare_replicas) by this node that finds a difference, until one finds all replicas equal |
-//! | `raft_snapshot_invalid` | 1 while the state [does not survive a snapshot](Replicated#snapshots), so that the log grows |
+//! | `raft_write_retries_total`, `raft_write_duplicates_total` | retries of writes; retries that found their write already applied |
+//! | `raft_write_duration_seconds`, `raft_read_duration_seconds` | latency of writes and reads; concurrent writes that share a log entry count as one |
+//! | `raft_replicas_diverged` | set to 1 when a [comparison](ReplicatedNode::compare_replicas) by this node finds a difference, and to 0 when a later one finds all replicas equal |
+//! | `raft_snapshot_invalid` | 1 while the state [does not survive a snapshot](Replicated#snapshots), which makes the log grow |
 //! | `raft_reply_table_bytes` | see [`Builder::reply_table_bytes`] |
 //!
-//! The node logs through [`tracing`]. At the level `debug` it has the spans `write` and `read`, as
-//! children of the caller's span, and `apply`, `prepare_snapshot` and `restore_snapshot`. To follow
-//! a write through all members, run it in a [`Trace`] and collect its [`Span`]s with an [`Observer`](config::Observer).
+//! The node logs through [`tracing`]. At the level `debug` it creates the spans `write`, `read`,
+//! `apply`, `prepare_snapshot` and `restore_snapshot`. The first two are children of the caller's
+//! span. To follow a write through all members, run the write in a [`Trace`] and collect its
+//! [`Span`]s with an [`Observer`](config::Observer).
 //!
 //! # Features
 //!
@@ -158,7 +164,7 @@ pub use node::{BackupError, Builder, CompareError, ErrorSource, ReplicatedNode, 
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
 
-/// The causes within a [`StartError`] or a [`ReplicationError`].
+/// The detailed errors that a [`StartError`] or a [`ReplicationError`] can contain.
 pub mod error {
     pub use balsa_raft_driver::request::RejectReason;
     pub use balsa_raft_net::ChangeRejection;
@@ -170,15 +176,15 @@ pub mod error {
 #[doc = include_str!("../README.md")]
 struct Readme;
 
-// For a transport or a store of your own.
+// These crates are re-exported for users who implement their own transport or store.
 pub use {
     balsa_raft_core as raft_core, balsa_raft_net as raft_net, balsa_raft_storage as raft_storage,
 };
 
 #[cfg(feature = "testing")]
 pub mod testing {
-    //! Tests for your own state machine, with the feature `testing`: a [`TestCluster`] in one process,
-    //! and [`Samples`] of a release.
+    //! Tools for testing your own state machine, with the feature `testing`. [`TestCluster`] runs a
+    //! cluster in one process, and [`Samples`] checks a release against data from the previous one.
     //!
     //! ```
     //! use balsa_raft::testing::TestCluster;
@@ -210,7 +216,8 @@ pub mod testing {
     //!
     //! # Two versions of a program
     //!
-    //! Keep the state machine of the previous release as a second type. Any node can run either:
+    //! To test an upgrade, keep the state machine of the previous release as a second type. Each
+    //! node can then run either version:
     //!
     //! ```no_run
     //! # use balsa_raft::testing::TestCluster;

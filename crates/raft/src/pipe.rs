@@ -1,7 +1,8 @@
 //! Connects code that writes a stream with code that reads it, in bounded memory.
 //!
-//! Both sides block, so one of them needs its own thread. That thread uses no clock and no
-//! simulated disk, and the caller waits for its output, so a simulation stays deterministic.
+//! Both sides block, so one of them needs its own thread. Simulations stay deterministic despite
+//! that thread, because it uses neither a clock nor a simulated disk, and the caller waits for its
+//! output.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "see above")]
 
@@ -20,11 +21,13 @@ use bytes::{Buf, Bytes};
 const CHUNKS: usize = 16;
 pub(crate) const CHUNK_BYTES: usize = 64 << 10;
 
-/// Runs `write` into `out`, and `read` on the same bytes.
+/// Calls `write` with a stream that goes to `out`, while `read` consumes a copy of the same bytes
+/// on another thread.
 ///
 /// # Errors
 ///
-/// The error of `out`, which also ends the stream for both.
+/// Fails if `out` fails. In that case `write` gets an error too, and `read` sees the end of the
+/// stream.
 pub(crate) fn tee(
     out: &mut dyn Write,
     write: &mut dyn FnMut(&mut dyn Write),
@@ -39,7 +42,7 @@ pub(crate) fn tee(
         write(&mut writer(|bytes| {
             for chunk in bytes.chunks(CHUNK_BYTES) {
                 out.write_all(chunk).map_err(|failure| error.get_or_insert(failure).kind())?;
-                // A reader that has ended early has its own error.
+                // If the reader has stopped early, it reports its own error.
                 let _ = sender.send(Bytes::copy_from_slice(chunk));
             }
             Ok(())
@@ -88,12 +91,13 @@ impl Read for PipeReader {
 
 /// A piece of a snapshot.
 pub(crate) struct Piece {
-    /// The name of the file that begins here, if one does.
+    /// If this piece starts a new file, the name of that file.
     pub(crate) file: Option<String>,
     pub(crate) bytes: Bytes,
 }
 
-/// A snapshot that is read while it is written, and never stored. Dropping it ends the job.
+/// Streams a snapshot from the job that writes it to a reader, without storing it. Dropping the
+/// pipe ends the job.
 pub(crate) struct SnapshotPipe {
     receiver: Receiver<Piece>,
     job: Option<JoinHandle<Result<SnapshotMeta, StorageError>>>,

@@ -8,7 +8,8 @@ pub enum Bug {
     SnapshotOmitsReplies,
     /// A write that is not in the reply table is applied, however old it is.
     AppliesExpiredRetry,
-    /// A retry states its own age instead of that of the first attempt.
+    /// A retry carries the current applied index instead of the index of the first attempt, so the
+    /// write looks newer than it is.
     RetryLooksNew,
 }
 

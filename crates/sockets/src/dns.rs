@@ -1,8 +1,12 @@
-//! Name lookups that may take longer than the handshake that needs them.
+//! DNS lookups that keep running when the connection attempt that started them times out.
 //!
-//! If the first name server is dead, each lookup takes the resolver's timeout: 5 s by default. So a
-//! lookup runs to its end even if its caller gives up, and the next attempt can use its result.
-//! Every attempt still asks the resolver, so a working one is never hidden by an old result.
+//! If the first name server is down, each lookup takes the resolver's timeout, which is 5 s by
+//! default. A connection attempt may give up before that. The lookup then still runs to completion,
+//! so that the next attempt can use its result.
+//!
+//! Each connection attempt starts a new lookup, or waits for the lookup that is already running. It
+//! uses the previous result only if the new lookup is slow. A cached result therefore never hides
+//! the answer of a working resolver.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -14,20 +18,22 @@ use balsa_panics::lock;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// After this time, a caller takes the result of the previous lookup, if that has succeeded.
+/// How long a caller waits for a lookup before it falls back to the previous successful result.
 const SLOW_LOOKUP: Duration = Duration::from_millis(250);
-/// An older result is not used, since it also decides from where a certificate is accepted.
+/// The maximum age of a result that is reused. Stale results are a security risk, because lookups
+/// are also used to check that a peer connects from a host that its certificate names.
 const MAX_AGE: Duration = Duration::from_secs(60);
-/// How many queries of one kind are remembered. Each has at most one thread.
+/// The maximum number of cached queries. Forward and reverse lookups have separate caches. At most
+/// one thread runs for each cached query.
 const MAX_QUERIES: usize = 256;
 
-/// The addresses of a host name, with port 0.
+/// Resolves a host name to its addresses. The port of each returned address is 0.
 pub async fn addresses(host: String) -> io::Result<Vec<SocketAddr>> {
     static LOOKUPS: Lookups<String, Vec<SocketAddr>> = Lookups::new();
     LOOKUPS.run(host.clone(), move || Ok((host, 0).to_socket_addrs()?.collect())).await
 }
 
-/// The first reverse name of an address.
+/// Returns the first host name that a reverse lookup finds for an address.
 pub(crate) async fn reverse_name(ip: IpAddr) -> io::Result<String> {
     static LOOKUPS: Lookups<IpAddr, String> = Lookups::new();
     LOOKUPS.run(ip, move || Ok(dns_lookup::lookup_addr(&ip)?)).await
@@ -37,7 +43,7 @@ struct Lookups<Q, T>(Mutex<BTreeMap<Q, watch::Sender<Lookup<T>>>>);
 
 struct Lookup<T> {
     is_running: bool,
-    /// Of the last lookup that has ended.
+    /// The result of the last lookup that has finished.
     result: Result<T, String>,
     ended_at: Instant,
 }
@@ -55,7 +61,8 @@ impl<Q: Ord, T: Clone + Send + Sync + 'static> Lookups<Q, T> {
         let mut lookup = self.start(query, resolve)?;
         let _ = timeout(SLOW_LOOKUP, lookup.wait_for(|lookup| !lookup.is_running)).await;
         if lookup.borrow_and_update().is_awaited() {
-            // The thread has a sender until it has stored its result.
+            // This cannot fail, because the lookup thread holds a sender until it has stored its
+            // result.
             let _ = lookup.changed().await;
         }
         lookup.borrow().result.clone().map_err(io::Error::other)
@@ -79,7 +86,7 @@ impl<Q: Ord, T: Clone + Send + Sync + 'static> Lookups<Q, T> {
         let lookup = lookups.entry(query).or_insert_with(|| watch::Sender::new(unused));
         if lookup.send_if_modified(|lookup| !std::mem::replace(&mut lookup.is_running, true)) {
             let sender = lookup.clone();
-            // Not on a runtime, whose shutdown would wait for it.
+            // Use a plain thread, because a runtime's shutdown would wait for a blocking task.
             let thread = thread::Builder::new().name("balsa-dns".to_owned());
             if let Err(error) = thread.spawn(move || sender.send_replace(Lookup::ended(resolve())))
             {
@@ -99,7 +106,8 @@ impl<T> Lookup<T> {
         }
     }
 
-    /// Whether a caller has nothing to use until this lookup ends.
+    /// Whether a caller must wait for the running lookup, because there is no recent successful
+    /// result to use instead.
     fn is_awaited(&self) -> bool {
         self.is_running && (self.result.is_err() || self.ended_at.elapsed() > MAX_AGE)
     }

@@ -1,8 +1,8 @@
-//! The syntax of endpoints, for peers, servers and collectors alike.
+//! Parses the endpoints of peers, servers and OpenTelemetry collectors.
 //!
-//! [`EndpointParts`] splits a text, and [`EndpointParts::address`] validates the parts. In between,
-//! the caller decides what a missing scheme or port means. Errors say what is wrong, without
-//! repeating the text.
+//! Parsing has two steps: [`EndpointParts`] splits the text, and [`EndpointParts::address`]
+//! validates the parts. Between the steps, the caller decides what a missing scheme or port means.
+//! Error messages do not include the input, so the caller should add it.
 
 use std::net::Ipv6Addr;
 
@@ -11,13 +11,13 @@ use std::net::Ipv6Addr;
 pub struct EndpointParts<'a> {
     /// Whether the scheme asks for TLS; `None` if there is no scheme.
     pub uses_tls: Option<bool>,
-    /// The path of a Unix socket. As in etcd, a relative one may look like a host and a port.
+    /// The path of a Unix socket. As in etcd, a relative path may have the form `host:port`.
     pub socket: Option<&'a str>,
-    /// What precedes an `@`.
+    /// The user information before an `@`.
     pub user: Option<&'a str>,
     /// A name, an IPv4 address, or an IPv6 address in brackets.
     pub host: &'a str,
-    /// The port, which may not be a number.
+    /// The port as written. It has not been checked to be a number.
     pub port: Option<&'a str>,
     /// The path, with the query and the fragment.
     pub path: &'a str,
@@ -33,8 +33,10 @@ impl<'a> EndpointParts<'a> {
         }
     }
 
-    /// Splits a member's URL, with etcd's rules and messages. It needs a scheme, in either case,
-    /// and a port. A Unix socket may also be written as `unix:PATH`.
+    /// Splits a member's URL, with etcd's rules and error messages.
+    ///
+    /// The URL must have a scheme and a port. The scheme is case-insensitive. A Unix socket needs
+    /// no port, and may also be written as `unix:PATH`.
     pub fn split_url(text: &'a str) -> Result<Self, &'static str> {
         let (scheme, rest) = text.split_once(':').unwrap_or_default();
         let scheme = scheme.to_ascii_lowercase();
@@ -48,11 +50,11 @@ impl<'a> EndpointParts<'a> {
         Ok(parts)
     }
 
-    /// The address to dial or to listen on. Fails if a part is missing or malformed, or if there
-    /// is a user or a path other than `/`.
+    /// Returns the address to dial or to listen on. Fails if a part is missing or malformed, if the
+    /// endpoint contains a user name, or if it has a path other than `/`.
     pub fn address(&self, default_port: Option<u16>) -> Result<Address, &'static str> {
         match self.socket {
-            Some("") => return Err("the path is missing"),
+            Some("") => return Err("the socket path is missing"),
             Some(path) => return Ok(Address::Unix(path.to_owned())),
             None => {}
         }
@@ -94,12 +96,12 @@ impl<'a> EndpointParts<'a> {
     }
 }
 
-/// Where a server is.
+/// The address of a server: a TCP host and port, or a Unix socket.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Address {
     /// A TCP port.
     Tcp {
-        /// As in a URL, so an IPv6 address is in brackets.
+        /// The host as written in a URL, so an IPv6 address is in brackets.
         host: String,
         /// The port.
         port: u16,
@@ -109,8 +111,10 @@ pub enum Address {
 }
 
 impl Address {
-    /// The host name or the IP address, as in the server's certificate. As in etcd, a Unix socket
-    /// named `host:port` has that host, and any other has `localhost`.
+    /// The host name or IP address that the server's certificate must contain.
+    ///
+    /// For a Unix socket this is `localhost`. The exception, as in etcd, is a socket whose file
+    /// name has the form `host:port`, for which it is the `host` part.
     pub fn host(&self) -> &str {
         match self {
             Address::Tcp { host, .. } => host.trim_matches(['[', ']']),

@@ -6,7 +6,7 @@
 //! | `socket`, `listener` | binding TCP and Unix sockets, and accepting connections fairly |
 //! | `tls` | certificates, their verification, and reloading them |
 //! | `dns`, `srv` | name lookups, and discovery through SRV records |
-//! | `turns` | sharing a thread between the addresses of clients |
+//! | `turns` | sharing a thread fairly between client IP addresses |
 //!
 //! # Example
 //!
@@ -21,7 +21,7 @@
 //!
 //! # Features
 //!
-//! - `tokio` (default): all modules but `srv`. Without it, there is only [`endpoint`].
+//! - `tokio` (default): all modules except `srv`. Without it, only [`endpoint`] is available.
 //! - `srv`: a DNS resolver, for SRV records and for all reverse names of an address.
 //! - `tls-aws-lc`: aws-lc-rs as the crypto provider, unless the program has installed another one.
 

@@ -4,9 +4,9 @@
 //!   accept ─▶ a task, with an entry in the Backlog ─▶ the port admits it ─▶ it is served
 //! ```
 //!
-//! The loop never waits for a client, nor for the port to have room. Otherwise a health probe would
-//! queue in the kernel behind everybody else's connections. So connections wait in a [`Backlog`]
-//! instead, which knows their addresses.
+//! The accept loop never waits for a client, or for the port to have room. If it did, a health
+//! probe would queue in the kernel behind everybody else's connections. Accepted connections wait
+//! in a [`Backlog`] instead, which knows their addresses and can treat them fairly.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -36,15 +36,15 @@ use crate::tls::{ServerStream, Tls};
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// The minimum time between two log messages about the same repeated event.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// The log interval for failed handshakes, which operators need to see while they set up
-/// certificates.
+/// The minimum time between two log messages about failed handshakes. It is short, because
+/// operators need these messages while they set up certificates.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first byte of a TLS handshake (RFC 8446, 5.1). No HTTP request begins with it.
 pub const TLS_HANDSHAKE: u8 = 22;
 
-/// A connection that was accepted, without or with TLS.
+/// An accepted connection, either plaintext or TLS.
 pub type Connection = Either<Socket, Box<ServerStream>>;
 
 /// Whether the connections to a socket use TLS.
@@ -52,13 +52,14 @@ pub type Connection = Either<Socket, Box<ServerStream>>;
 pub enum Encryption {
     /// Plaintext only.
     Off,
-    /// Each client chooses, so anyone can connect. This is for a cluster that is migrating to TLS.
+    /// Both TLS and plaintext are accepted, so anyone can connect without a certificate. Use this
+    /// while a cluster is migrating to TLS.
     Optional,
     /// TLS only.
     Required,
 }
 
-/// A socket that listens, and accepts nothing yet.
+/// A listening socket. It accepts no connections until [`Listener::serve`] is called.
 #[derive(Debug)]
 pub struct Listener {
     socket: StdListener,
@@ -66,7 +67,7 @@ pub struct Listener {
     serves_http2: Option<watch::Receiver<bool>>,
 }
 
-/// A listener that is not on a runtime yet.
+/// A listening socket that is not registered with a tokio runtime yet.
 type StdListener = Either<net::TcpListener, (SocketFile, unix::UnixListener)>;
 
 impl From<net::TcpListener> for Listener {
@@ -114,8 +115,8 @@ impl Listener {
         Ok(Listener { tls, ..self })
     }
 
-    /// While `serves_http2` is false, a TLS client that offers both HTTP/2 and HTTP/1.1 gets
-    /// HTTP/1.1.
+    /// Makes the listener prefer HTTP/1.1 whenever `serves_http2` is false. This affects TLS
+    /// clients that offer both HTTP/2 and HTTP/1.1.
     pub fn prefer_http1_unless(self, serves_http2: watch::Receiver<bool>) -> Listener {
         Listener { serves_http2: Some(serves_http2), ..self }
     }
@@ -125,7 +126,7 @@ impl Listener {
         matches!(self.tls, Some((_, Encryption::Required)))
     }
 
-    /// Its address.
+    /// The local address of the listener.
     ///
     /// # Errors
     ///
@@ -137,8 +138,10 @@ impl Listener {
         }
     }
 
-    /// Accepts connections until `stop`, and runs `handler` for each. The loop and the connections
-    /// are tasks in `tasks` on the runtime. A panic in a handler ends only its connection.
+    /// Accepts connections until `stop` is cancelled, and runs `handler` for each connection.
+    ///
+    /// The accept loop and the handlers are spawned on the runtime, and tracked in `tasks`. A panic
+    /// in a handler ends only that handler's connection.
     ///
     /// # Errors
     ///
@@ -202,10 +205,11 @@ impl Listener {
     }
 }
 
-/// A listener on a runtime.
+/// A listening socket that is registered with a tokio runtime.
 type OpenListener = Either<TcpListener, (SocketFile, UnixListener)>;
 
-/// Also returns the address of the other side, which a socket forgets when it is reset.
+/// Accepts a connection, and returns it with the remote address. The address is taken here because
+/// it is no longer available once the connection has been reset.
 async fn accept(listener: &OpenListener) -> io::Result<(Socket, Option<SocketAddr>)> {
     match listener {
         Either::Left(listener) => {
@@ -228,21 +232,22 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    /// The address of the other side. A Unix socket has none.
+    /// The address of the other side, or `None` for a Unix socket.
     pub fn address(&self) -> Option<SocketAddr> {
         self.address
     }
 
-    /// Whether its socket accepts TLS.
+    /// Whether the listener that accepted this connection allows TLS.
     pub fn may_use_tls(&self) -> bool {
         self.tls.is_some()
     }
 
-    /// Performs the TLS handshake, if the connection uses TLS. Returns `None` if that fails or takes
-    /// more than 5 s, which is logged.
+    /// Performs the TLS handshake, if the connection uses TLS. If the handshake fails or takes more
+    /// than 5 s, this logs the failure and returns `None`.
     ///
-    /// `reserve` gets the number of bytes that the handshake has received so far, and ends it by
-    /// returning `false`. The future is boxed, so that open connections do not pay for its size.
+    /// `reserve` is called with the number of bytes that the handshake has received so far, and can
+    /// abort the handshake by returning `false`. The future is boxed, so that its memory is freed
+    /// when the handshake ends.
     pub fn handshake(
         self,
         reserve: impl FnMut(usize) -> bool + Send + 'static,
@@ -252,7 +257,8 @@ impl Incoming {
             let Some((tls, encryption)) = tls else { return Some(Either::Left(socket)) };
             let handshake = async {
                 match first_byte(&socket).await {
-                    // Load balancers health-check a port this way.
+                    // The client closed without sending anything, as load balancers do in a health
+                    // check.
                     None => Ok(None),
                     Some(byte) if byte != TLS_HANDSHAKE && encryption == Encryption::Optional => {
                         Ok(Some(Either::Left(socket)))
@@ -283,7 +289,8 @@ pub fn open_files_limit() -> usize {
     limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX)
 }
 
-/// The size of the [`Backlog`] of a socket for peers, which has all connections but the lanes.
+/// The size of the peer port's [`Backlog`], which holds connections until the other side has
+/// identified itself as a node.
 pub fn max_peer_handshakes() -> usize {
     (open_files_limit() / 64).clamp(8, 64)
 }
@@ -304,13 +311,14 @@ pub fn socket_of(connection: &Connection) -> &Socket {
     }
 }
 
-/// The address of the other side. A Unix socket has none.
+/// The address of the other side, or `None` for a Unix socket.
 pub fn remote_address(socket: &Socket) -> Option<SocketAddr> {
     let Either::Left(stream) = socket else { return None };
     stream.peer_addr().ok().map(canonical)
 }
 
-/// A dual-stack socket reports an IPv4 client as `::ffff:a.b.c.d`.
+/// Converts an IPv4-mapped address to plain IPv4. A dual-stack socket reports an IPv4 client as
+/// `::ffff:a.b.c.d`.
 fn canonical(mut address: SocketAddr) -> SocketAddr {
     address.set_ip(address.ip().to_canonical());
     address
@@ -329,17 +337,22 @@ async fn first_byte(socket: &Socket) -> Option<u8> {
     matches!(peeked, Ok(1)).then_some(byte[0])
 }
 
-/// The connections of a port that are accepted, but not admitted yet. Anybody can open them, so
-/// their number is limited. At the limit, the address with the most loses its oldest one, and a flood
-/// keeps no other address out.
+/// The connections of a port that have been accepted, but not admitted yet.
+///
+/// Anybody can open such connections, so their number is limited. At the limit, a new connection
+/// displaces another: the oldest connection from the IP address with the most waiting connections.
+/// A flood from one address therefore cannot lock out other addresses.
 #[derive(Debug)]
 pub struct Backlog {
-    /// The other side in log messages: `client` or `peer`.
+    /// What log messages call the other side: `client` or `peer`.
     remote: &'static str,
     /// How many connections may wait.
     max_waiting: usize,
-    /// For those, and for as many that are displaced and have not closed yet. Without the latter,
-    /// each `accept` would wait for a task to be scheduled, and a flood would queue in the kernel.
+    /// Limits the number of open sockets to twice `max_waiting`.
+    ///
+    /// The extra permits are for displaced connections that have not closed yet. Without them, each
+    /// `accept` would have to wait until a displaced connection has closed, and a flood would fill
+    /// the kernel's accept queue.
     permits: Arc<Semaphore>,
     entries: Mutex<Entries>,
     failed: LogLimit,
@@ -350,7 +363,8 @@ pub struct Backlog {
 struct Entries {
     last_number: u64,
     count: usize,
-    /// The tokens that displace the entries of each address, by their numbers.
+    /// The waiting connections, by IP address and then in order of arrival. Cancelling a
+    /// connection's token displaces that connection.
     by_address: BTreeMap<Option<IpAddr>, BTreeMap<u64, CancellationToken>>,
 }
 
@@ -365,11 +379,14 @@ pub struct BacklogEntry {
 }
 
 impl BacklogEntry {
-    /// Waits for whatever admits the connection, and then leaves the backlog. Returns `None` if a
-    /// newer connection displaces it first, or the listener stops. It must then be closed.
+    /// Waits for the future `admission`, and then removes the connection from the backlog.
+    ///
+    /// Returns `None` if a newer connection displaces this connection first, or if the listener
+    /// stops. The caller must then close the connection.
     pub async fn wait_for<F: Future>(self, admission: F) -> Option<F::Output> {
         tokio::select! {
-            // In a burst, a connection may be displaced before its task has run.
+            // Try the admission first. In a burst, a connection may be displaced before its task
+            // has even run, although the port has room for it.
             biased;
             admitted = admission => Some(admitted),
             () = self.displaced.cancelled() => None,
@@ -394,7 +411,7 @@ impl Entries {
         Some(token)
     }
 
-    /// Removes the oldest entry of the address with the most.
+    /// Removes the oldest entry of the IP address that has the most entries.
     fn displace(&mut self) -> Option<CancellationToken> {
         let oldest = self.by_address.iter().filter_map(|(address, tokens)| {
             Some((Reverse(tokens.len()), *tokens.first_key_value()?.0, *address))
@@ -405,8 +422,10 @@ impl Entries {
 }
 
 impl Backlog {
-    /// A backlog in which `limit` connections wait, at least one. It holds up to twice as many
-    /// sockets. `remote` names the other side in log messages: `client` or `peer`.
+    /// Creates a backlog in which up to `limit` connections may wait. A limit of 0 counts as 1.
+    ///
+    /// Including displaced connections that are still closing, the backlog holds up to twice as
+    /// many sockets. `remote` names the other side in log messages: `client` or `peer`.
     pub fn new(remote: &'static str, limit: usize) -> Arc<Backlog> {
         let max_waiting = limit.max(1);
         Arc::new(Backlog {
@@ -419,7 +438,8 @@ impl Backlog {
         })
     }
 
-    /// Adds a connection. This waits only if many displaced ones have not closed yet.
+    /// Adds a connection, and displaces another if the backlog is full. This waits only if too many
+    /// displaced connections have not closed yet.
     async fn enter(
         self: &Arc<Self>,
         address: Option<SocketAddr>,
@@ -459,8 +479,8 @@ impl Backlog {
     }
 }
 
-/// Counts an event that may repeat often. It is logged immediately, and then at most once per
-/// interval.
+/// Rate-limits the log messages for an event that may repeat often. The event is logged
+/// immediately, and then at most once per interval.
 // Shared with Balsa's other crates, and not part of the API.
 #[doc(hidden)]
 #[derive(Debug)]
@@ -471,7 +491,7 @@ pub struct LogLimit {
 }
 
 impl Default for LogLimit {
-    /// An interval of one minute.
+    /// Logs at most once per minute.
     fn default() -> LogLimit {
         LogLimit::new(LOG_INTERVAL)
     }

@@ -28,11 +28,13 @@ pub enum ListenAddress {
 /// Whether other sockets may listen on the same TCP port.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PortSharing {
-    /// Not on the same address, and not if either socket has the wildcard address.
+    /// No other socket may listen on the same address and port. A wildcard address conflicts with
+    /// every address.
     #[default]
     Exclusive,
-    /// If they allow it too (`SO_REUSEPORT`). A connection goes to the socket with the most
-    /// specific address, or to any of several with the same one.
+    /// Other sockets may share the port if they also set `SO_REUSEPORT`. A new connection goes to
+    /// the socket with the most specific address. If several sockets have that address, the system
+    /// picks one.
     Shared,
 }
 
@@ -81,7 +83,8 @@ impl ListenAddress {
     }
 }
 
-/// Creates a socket for `ip`, and returns it with the address to bind.
+/// Creates a socket for `ip`, and returns it with the address to bind. That address is `ip`, except
+/// that `[::]` becomes `0.0.0.0` on a system without IPv6.
 fn tcp_socket(
     ip: IpAddr,
     new_v6: fn() -> io::Result<TcpSocket>,
@@ -90,7 +93,8 @@ fn tcp_socket(
         IpAddr::V4(_) => Ok((TcpSocket::new_v4()?, ip)),
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) => match new_v6() {
             Ok(socket) => {
-                // The default depends on the system's settings.
+                // Set dual-stack mode explicitly, because the default depends on the system's
+                // settings.
                 sockopt::set_ipv6_v6only(&socket, false)?;
                 Ok((socket, ip))
             }
@@ -101,12 +105,12 @@ fn tcp_socket(
     }
 }
 
-/// Removes the socket of a process that ended without removing it.
+/// Removes a socket file that a previous process has left behind.
 fn remove_stale_socket(path: &Path) -> io::Result<()> {
     let is_socket = fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket());
     let is_refused = |error: io::Error| error.kind() == ErrorKind::ConnectionRefused;
-    // A socket that is not listening yet also refuses stream connections. A datagram connection is
-    // refused only if no process owns the socket; otherwise it fails with a wrong socket type.
+    // Probe with a datagram socket, which is refused only if no process owns the file. A stream
+    // connection would also be refused by a live socket that is not listening yet.
     if is_socket && unix::UnixDatagram::unbound()?.connect(path).is_err_and(is_refused) {
         fs::remove_file(path)?;
     }
@@ -125,7 +129,7 @@ impl SocketFile {
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
-        // If this fails, the next process that listens there removes it.
+        // If this fails, the next process that listens on this path removes the file.
         let _ = fs::remove_file(&self.0);
     }
 }
@@ -135,7 +139,8 @@ impl Drop for SocketFile {
 pub struct BoundSocket(pub(crate) Either<TcpSocket, (SocketFile, UnixSocket)>);
 
 impl BoundSocket {
-    /// Its address, with the port that the system chose.
+    /// The socket's local address. If it was bound to port 0, this has the port that the system
+    /// chose.
     ///
     /// # Errors
     ///

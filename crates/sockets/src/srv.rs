@@ -14,36 +14,41 @@ use hickory_resolver::TokioResolver;
 use hickory_resolver::proto::rr::{RData, Record};
 use tokio::time::timeout;
 
-/// The service whose records name the peer ports.
+/// The SRV service name under which the members' peer ports are published.
 pub const PEERS: &str = "etcd-server";
-/// The service whose records name the client ports.
+/// The SRV service name under which the members' client ports are published.
 pub const CLIENTS: &str = "etcd-client";
 
-/// The timeout for the records of one name, across all name servers and retries.
+/// The total timeout for looking up one name, including all name servers and retries.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Where the records of a cluster are.
+/// The DNS domain in which the SRV records of a cluster are looked up.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Domain {
     /// The domain, such as `example.com`.
     pub name: String,
-    /// Distinguishes the clusters of one domain. It is appended to the service, unless it is empty.
+    /// Distinguishes several clusters in one domain. Unless it is empty, it is appended to the
+    /// service name, as in `_etcd-server-SUFFIX._tcp.example.com`.
     pub suffix: String,
 }
 
-/// No records were found. The text has each name that was looked up, with the reason.
+/// The SRV lookup failed or found no records. The message lists the names that were looked up, each
+/// with its error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("dns lookup errors: {0}")]
 pub struct LookupError(String);
 
 impl Domain {
-    /// The URLs that the records of a service name: first those with TLS, then the others, each by
-    /// their priority. Host names are in lower case and have no final dot.
+    /// Looks up the SRV records of a service, and returns their targets as URLs.
+    ///
+    /// The `https` URLs come before the `http` URLs, and each group is sorted by priority. Host
+    /// names are in lower case and have no trailing dot.
     ///
     /// # Errors
     ///
-    /// [`LookupError`] if there is no URL. For [`PEERS`], also if either lookup fails: with only
-    /// some of the members, a node would bootstrap a separate cluster.
+    /// [`LookupError`] if no URL is found. For [`PEERS`], a failure of either the `https` or the
+    /// `http` lookup is also an error. The list of members would be incomplete, and a node that
+    /// used it would bootstrap a separate cluster.
     pub async fn look_up(&self, service: &str) -> Result<Vec<String>, LookupError> {
         let resolver = TokioResolver::builder_tokio()
             .and_then(|builder| builder.build())
@@ -73,7 +78,7 @@ impl Domain {
         Ok(urls)
     }
 
-    /// The names of the records with TLS and without.
+    /// The names of the SRV records for a service: first with TLS, then without.
     fn record_names(&self, service: &str) -> [String; 2] {
         let Domain { name, suffix } = self;
         let dash = if suffix.is_empty() { "" } else { "-" };
@@ -81,7 +86,8 @@ impl Domain {
     }
 }
 
-/// All names of an address, from `/etc/hosts` or else its PTR records. Empty if the lookup fails.
+/// Returns all host names of an address, from `/etc/hosts` or from its PTR records. The list is
+/// empty if the lookup fails.
 pub(crate) async fn reverse_names(ip: IpAddr) -> Vec<String> {
     let lookup = async { TokioResolver::builder_tokio()?.build()?.reverse_lookup(ip).await };
     let name = |record: &Record| match &record.data {
@@ -111,7 +117,8 @@ fn urls(records: &[Record], scheme: &str) -> Vec<String> {
         if let RData::SRV(srv) = &record.data
             && !srv.target.is_root()
         {
-            // Ids are computed from the URLs, and name servers may change the case of letters.
+            // Normalize the case, because member ids are computed from the URLs and name servers
+            // may change the case of letters.
             let host = srv.target.to_ascii().to_ascii_lowercase();
             let url = format!("{scheme}://{}:{}", host.trim_end_matches('.'), srv.port);
             found.push((srv.priority, url));

@@ -1,8 +1,9 @@
-//! Shares a thread between addresses, for work that anybody can cause.
+//! Shares a thread fairly between client IP addresses. It is used for work that unauthenticated
+//! clients can trigger.
 //!
-//! A runtime is fair to tasks, so an address with 10,000 tasks would get 10,000 turns for each one
-//! of another address. Here the tasks of an address queue up behind each other instead, and only the
-//! first ones compete for the thread.
+//! A tokio runtime is fair to tasks, not to clients. An address with 10,000 tasks would get 10,000
+//! times as much time as an address with one task. Here each address has a queue, and only the
+//! tasks at the front of each queue compete for the thread.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -14,7 +15,7 @@ use std::task::Poll;
 use balsa_panics::lock;
 use tokio::sync::Semaphore;
 
-/// The queue of each address that has work. `None` stands for Unix sockets.
+/// A fair scheduler with one queue per IP address. All Unix sockets share the address `None`.
 #[derive(Debug)]
 pub struct Turns {
     queues: Mutex<BTreeMap<Option<IpAddr>, Weak<Semaphore>>>,
@@ -22,14 +23,18 @@ pub struct Turns {
 }
 
 impl Turns {
-    /// Lets this many tasks of an address compete for the thread. Each of the others waits until
-    /// all ready tasks have run, so cheap work needs more than one to get through on a busy thread.
+    /// Creates a scheduler in which up to `tasks` tasks per address compete for the thread.
+    ///
+    /// A task that reaches the front of its queue first yields to all other ready tasks. With
+    /// `tasks` set to 1, an address therefore gets only one poll per round of the scheduler. Use a
+    /// higher value for cheap work, or throughput will be low on a busy thread.
     pub fn new(tasks: usize) -> Turns {
         Turns { queues: Mutex::default(), tasks }
     }
 
-    /// Completes `work`, which takes a turn of its address for each poll. It holds none while it
-    /// waits.
+    /// Runs `work` to completion. Before each poll of `work`, the task waits in the queue for
+    /// `address`. The task leaves the queue while `work` is pending, so it does not block other
+    /// tasks from that address.
     pub async fn run<F: Future>(&self, address: Option<IpAddr>, work: F) -> F::Output {
         let queue = self.queue(address);
         let mut work = pin!(work);
@@ -57,7 +62,7 @@ impl Turns {
     }
 }
 
-/// Returns when the task is polled again.
+/// Returns `Pending` once without waking the task, and completes on the next poll.
 async fn until_woken() {
     let mut has_waited = false;
     poll_fn(

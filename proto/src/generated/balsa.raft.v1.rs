@@ -27,8 +27,9 @@ pub mod lane_reply {
         Handshake(super::HandshakeResponse),
         #[prost(message, tag = "2")]
         Rejection(super::Rejection),
-        /// The accepting node cannot dial the other, and asks it to POST to `/tunnel/ID` on this
-        /// connection. The two bodies then stand for a connection to the other's peer port.
+        /// Asks the dialling node to open a tunnel with this id, because the accepting node cannot dial
+        /// it. The dialling node sends a POST to `/tunnel/ID` on this connection. The accepting node
+        /// then uses the request and response bodies like a connection to the dialling node's peer port.
         #[prost(fixed64, tag = "3")]
         OpenTunnel(u64),
     }
@@ -41,11 +42,12 @@ pub struct Lineage {
     pub application: ::prost::alloc::string::String,
     #[prost(fixed64, tag = "2")]
     pub cluster: u64,
-    /// 0 until a new cluster is forced.
+    /// Changes whenever an operator forces a new cluster from one member's data. 0 until then.
     #[prost(fixed64, tag = "3")]
     pub epoch: u64,
 }
-/// The dialling node, and the node that it wants to reach.
+/// The first message of a connection. It identifies the dialling node, and the node that it wants to
+/// reach.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Hello {
     #[prost(uint32, tag = "1")]
@@ -68,14 +70,14 @@ pub struct Hello {
     /// The storage id that the sender's membership has for the receiver.
     #[prost(fixed64, optional, tag = "14")]
     pub receiver_storage_id: ::core::option::Option<u64>,
-    /// Whether that membership has one for the sender.
+    /// Whether the sender's membership has a storage id for the sender itself.
     #[prost(bool, tag = "15")]
     pub is_sender_recorded: bool,
     /// Whether the sender is a read replica.
     #[prost(bool, tag = "16")]
     pub read_replica: bool,
 }
-/// The node that accepted the connection.
+/// The response to an accepted `Hello`. It identifies the node that accepted the connection.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HandshakeResponse {
     #[prost(uint32, tag = "1")]
@@ -108,7 +110,7 @@ pub struct Rejection {
     /// The value in the Hello.
     #[prost(fixed64, tag = "3")]
     pub found: u64,
-    /// The same two values for REASON_APPLICATION.
+    /// The expected and the found application name, if the reason is REASON_APPLICATION.
     #[prost(string, tag = "4")]
     pub expected_application: ::prost::alloc::string::String,
     #[prost(string, tag = "5")]
@@ -222,7 +224,7 @@ pub mod members_reply {
         pub application: ::prost::alloc::string::String,
         #[prost(string, tag = "2")]
         pub token: ::prost::alloc::string::String,
-        /// The member id that it will have.
+        /// The member id that the node will have.
         #[prost(fixed64, tag = "3")]
         pub id: u64,
         #[prost(string, tag = "4")]
@@ -244,19 +246,19 @@ pub mod members_reply {
         pub sender: u64,
         #[prost(uint64, tag = "4")]
         pub commit: u64,
-        /// The last membership in its log.
+        /// The last membership in the node's log: the index of its entry, its format and its encoding.
         #[prost(uint64, tag = "5")]
         pub membership_index: u64,
         #[prost(uint32, tag = "6")]
         pub membership_format: u32,
         #[prost(bytes = "bytes", tag = "7")]
         pub membership: ::prost::bytes::Bytes,
-        /// The same members, with what they have published.
+        /// The members of that membership, with the names and URLs that they have published.
         #[prost(message, repeated, tag = "8")]
         pub members: ::prost::alloc::vec::Vec<super::Member>,
         #[prost(fixed64, tag = "9")]
         pub incarnation: u64,
-        /// Whether the cluster has begun with a backup.
+        /// Whether the cluster was restored from a backup.
         #[prost(bool, tag = "10")]
         pub restored: bool,
         #[prost(bool, tag = "11")]
@@ -366,7 +368,8 @@ pub mod change_members_reply {
         TooManyLearners = 7,
         NotEnoughStarted = 8,
         Unhealthy = 9,
-        /// The change was certainly not made. Another node leads, or the cluster is not ready: retry.
+        /// The change was definitely not made, because another node leads or the cluster is not ready.
+        /// The caller can retry.
         NotMade = 10,
         /// The change may have been made.
         UnknownOutcome = 11,
@@ -445,16 +448,20 @@ pub struct JoinRequest {
     /// The caller's cluster token. It guards against mistakes, and is no secret.
     #[prost(string, tag = "9")]
     pub token: ::prost::alloc::string::String,
-    /// The last index of the caller's log; absent while its replica is running.
+    /// The last index of the caller's log. Absent while the caller runs Raft, since its log may then
+    /// grow.
     #[prost(uint64, optional, tag = "10")]
     pub log_end: ::core::option::Option<u64>,
-    /// The caller is this damaged member, and asks to be replaced by `member`.
+    /// Set if the caller's data is damaged. This is the caller's current member id, which the leader
+    /// should replace with the new id in `member`.
     #[prost(fixed64, optional, tag = "11")]
     pub replaces: ::core::option::Option<u64>,
     /// The caller is configured as a read replica.
     #[prost(bool, tag = "12")]
     pub read_replica: bool,
-    /// The last entry of a read replica, its term, and the application's version of its state if that is known.
+    /// This field and the next two describe what a read replica has received: its last entry, its
+    /// term, and a number that grows with each write to its state, if the application has such a
+    /// number.
     #[prost(message, optional, tag = "13")]
     pub history: ::core::option::Option<HistoryMark>,
     #[prost(uint64, tag = "14")]
@@ -469,7 +476,7 @@ pub struct JoinReply {
     /// The members that the replying node knows. One of them may be the leader.
     #[prost(message, repeated, tag = "2")]
     pub members: ::prost::alloc::vec::Vec<Member>,
-    /// Set instead of the other fields if the caller is of another lineage.
+    /// Set instead of the other fields if the caller has a different application, cluster id or epoch.
     #[prost(message, optional, tag = "3")]
     pub rejection: ::core::option::Option<Rejection>,
 }
@@ -579,46 +586,47 @@ pub struct ApplicationRequest {
 /// The condition of a member, which it sends to every other member several times a second.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HealthReport {
-    /// Whether its disk is too full for more data.
+    /// Whether the sender's disk is too full for more data.
     #[prost(bool, tag = "1")]
     pub is_low_on_disk: bool,
-    /// How much its state may still write; absent if there is no limit.
+    /// How many more bytes the sender's state may write to disk; absent if there is no limit.
     #[prost(uint64, optional, tag = "2")]
     pub spare_bytes: ::core::option::Option<u64>,
-    /// Only a leader sets this.
+    /// Set if the sender is the leader, and has found that no majority of the voters has disk space.
     #[prost(message, optional, tag = "3")]
     pub disk_pressure: ::core::option::Option<health_report::DiskPressure>,
-    /// The typical time of a write to its log.
+    /// How long a write to the sender's log typically takes.
     #[prost(uint64, optional, tag = "4")]
     pub sync_delay_us: ::core::option::Option<u64>,
-    /// A high percentile of the time that it needs to hear from a majority.
+    /// A high percentile of the round-trip time within which the sender hears from a majority.
     #[prost(uint64, optional, tag = "5")]
     pub quorum_delay_us: ::core::option::Option<u64>,
-    /// With how many other voters it exchanges reports.
+    /// The number of other voters with which the sender exchanges reports.
     #[prost(uint32, tag = "6")]
     pub reached_voters: u32,
-    /// For how long a write to its log has been pending.
+    /// How long the oldest unfinished write to the sender's log has been pending.
     #[prost(uint64, tag = "7")]
     pub pending_sync_us: u64,
     /// When the report was due, on the sender's clock.
     #[prost(uint64, tag = "8")]
     pub sent_at_us: u64,
-    /// `sent_at_us` of the receiver's last report, plus the time since that has arrived.
+    /// Lets the receiver measure the round-trip time. The value is the `sent_at_us` of the receiver's
+    /// last report, plus the time since that report arrived at the sender.
     #[prost(uint64, optional, tag = "9")]
     pub echo_us: ::core::option::Option<u64>,
-    /// The URLs that its process was started with.
+    /// The peer URLs that the sender's process was started with.
     #[prost(string, repeated, tag = "10")]
     pub peer_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The processes whose reports it receives, except for read replicas.
+    /// The processes from which the sender receives reports, except for read replicas.
     #[prost(message, repeated, tag = "11")]
     pub heard: ::prost::alloc::vec::Vec<health_report::Process>,
-    /// Whether it has found damage in its data.
+    /// Whether the sender has found damage in its data.
     #[prost(bool, tag = "12")]
     pub is_damaged: bool,
-    /// Whether it has replaced a damaged member, and is not a voter yet.
+    /// Whether the sender has replaced a damaged member, and is not a voter yet.
     #[prost(bool, tag = "13")]
     pub is_repairing: bool,
-    /// The newest format version that it and its peers allow.
+    /// The newest format version that the sender and all its peers allow.
     #[prost(uint32, tag = "14")]
     pub common_version: u32,
     /// Whether the damage may affect the snapshots that the sender would send.
@@ -645,11 +653,12 @@ pub mod health_report {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Frame {
-    /// The replicated group that the frame is for. Always 0 today.
+    /// The id of the Raft group. Always 0; reserved for nodes that belong to several groups.
     #[prost(uint64, tag = "1")]
     pub group: u64,
-    /// The traced writes in a forward or an append. Each has 32 bytes: the
-    /// index of its entry (8; 0 in a forward), the trace id (16) and the span id (8), big-endian.
+    /// The writes in this frame that belong to a distributed trace. Each takes 32 bytes, in big-endian
+    /// order: 8 for the index of its entry (0 in a `Forward`), 16 for the trace id, and 8 for the span
+    /// id.
     #[prost(bytes = "bytes", tag = "8")]
     pub traces: ::prost::bytes::Bytes,
     #[prost(oneof = "frame::Body", tags = "2, 3, 4, 5, 6, 7, 9")]
@@ -705,7 +714,7 @@ pub struct TransferId {
     #[prost(uint64, tag = "2")]
     pub counter: u64,
 }
-/// Identifies one request of one incarnation of a node.
+/// Identifies a request by the node that sent it, that node's process, and a counter.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RequestId {
     #[prost(fixed64, tag = "1")]
@@ -800,13 +809,15 @@ pub struct HeartbeatAck {
     /// The applied index of the sender.
     #[prost(uint64, tag = "4")]
     pub applied: u64,
-    /// How long the last write to its log took, or the current one if that is longer.
+    /// How long the last write to the sender's log took, or the age of the write in progress if that
+    /// is longer.
     #[prost(uint64, tag = "5")]
     pub write_time_us: u64,
-    /// Set by a read replica.
+    /// Identifies the sender's last entry, if the sender is a read replica.
     #[prost(message, optional, tag = "6")]
     pub history: ::core::option::Option<HistoryMark>,
-    /// Set if the sender's state is damaged: the index that a snapshot must reach to replace it.
+    /// Set if the sender's state is damaged. The sender asks for a snapshot that covers at least this
+    /// index.
     #[prost(uint64, optional, tag = "7")]
     pub needs_snapshot: ::core::option::Option<u64>,
 }
@@ -857,16 +868,17 @@ pub mod heartbeat_ack {
         }
     }
 }
-/// The last entry of a read replica.
+/// Identifies the last entry of a read replica, so that the leader can check that they share a
+/// history.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HistoryMark {
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// The incarnation of the leader that has appended it.
+    /// The incarnation (random process id) of the leader that appended the entry.
     #[prost(fixed64, tag = "2")]
     pub leader: u64,
 }
-/// Travels behind the appends.
+/// Measures the delay of the connection that carries appends. A ping queues behind the appends.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Ping {
     #[prost(uint64, tag = "1")]
@@ -874,7 +886,8 @@ pub struct Ping {
     /// The last entry that was sent to the receiver.
     #[prost(uint64, tag = "2")]
     pub sent: u64,
-    /// Empty, or more than fits in one packet.
+    /// Usually empty. To test whether the link carries large messages, the leader pads the ping to
+    /// more than one packet.
     #[prost(bytes = "bytes", tag = "3")]
     pub padding: ::prost::bytes::Bytes,
 }
@@ -913,7 +926,8 @@ pub struct VoteReply {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HigherTerm {}
-/// Counts the automatic transfers since the last quiet period, by their reason.
+/// Asks the receiver to campaign immediately, to complete a leadership transfer. The fields count
+/// the recent automatic transfers by their reason, so that the next leader can back off.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TimeoutNow {
     #[prost(uint32, tag = "1")]
@@ -957,7 +971,8 @@ pub struct Forward {
     #[prost(uint64, tag = "4")]
     pub term: u64,
 }
-/// An accepted write gets no response, since its sender applies the entry itself.
+/// Tells a follower that its forwarded write was rejected. An accepted write gets no response,
+/// because the follower sees the entry when it applies the log.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ForwardRejected {
     #[prost(message, optional, tag = "1")]
@@ -1016,7 +1031,7 @@ pub mod forward_rejected {
         }
     }
 }
-/// Begins or resumes a snapshot.
+/// Begins or resumes the transfer of a snapshot.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotHeader {
     #[prost(message, optional, tag = "1")]
@@ -1108,7 +1123,7 @@ pub mod snapshot_progress {
         }
     }
 }
-/// The lanes to one peer. Frames in one lane do not delay frames in another one.
+/// One of the separate connections to a peer. Frames in one lane do not delay frames in another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Lane {
@@ -1235,8 +1250,8 @@ pub mod peer_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Carries the frames of one lane. The response stream has the outcome of the handshake and then
-        /// stays open. When it ends, the dialling node knows that the process has ended.
+        /// Carries the frames of one lane. The response stream delivers the outcome of the handshake and
+        /// then stays open, so that the dialling node notices at once when the connection ends.
         pub async fn open_lane(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::LaneRequest>,
@@ -1261,8 +1276,9 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("balsa.raft.v1.Peer", "OpenLane"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Returns what this member knows of another one. A node with an empty data directory calls this
-        /// before it starts, so that a wiped disk does not return as a new member.
+        /// Returns what this node has recorded about a given member. A node with an empty data directory
+        /// calls this before it starts. If its member has run before, the node has lost its disk, and must
+        /// not start as that member.
         pub async fn inquire(
             &mut self,
             request: impl tonic::IntoRequest<super::InquireRequest>,
@@ -1284,8 +1300,8 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("balsa.raft.v1.Peer", "Inquire"));
             self.inner.unary(req, path, codec).await
         }
-        /// Describes this node and its cluster, to a caller of any lineage. It is the only method that a
-        /// node serves while it waits to start.
+        /// Describes this node and its cluster. The caller may belong to any cluster. This is the only
+        /// method that a node serves while it waits to start.
         pub async fn members(
             &mut self,
             request: impl tonic::IntoRequest<super::MembersRequest>,
@@ -1333,7 +1349,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("balsa.raft.v1.Peer", "ChangeMembers"));
             self.inner.unary(req, path, codec).await
         }
-        /// Asks the leader to make the caller a member at its current address. It can be repeated.
+        /// Asks the leader to make the caller a member at its current address. The call is safe to repeat.
         pub async fn join(
             &mut self,
             request: impl tonic::IntoRequest<super::JoinRequest>,
@@ -1374,20 +1390,21 @@ pub mod peer_server {
             >
             + std::marker::Send
             + 'static;
-        /// Carries the frames of one lane. The response stream has the outcome of the handshake and then
-        /// stays open. When it ends, the dialling node knows that the process has ended.
+        /// Carries the frames of one lane. The response stream delivers the outcome of the handshake and
+        /// then stays open, so that the dialling node notices at once when the connection ends.
         async fn open_lane(
             &self,
             request: tonic::Request<tonic::Streaming<super::LaneRequest>>,
         ) -> std::result::Result<tonic::Response<Self::OpenLaneStream>, tonic::Status>;
-        /// Returns what this member knows of another one. A node with an empty data directory calls this
-        /// before it starts, so that a wiped disk does not return as a new member.
+        /// Returns what this node has recorded about a given member. A node with an empty data directory
+        /// calls this before it starts. If its member has run before, the node has lost its disk, and must
+        /// not start as that member.
         async fn inquire(
             &self,
             request: tonic::Request<super::InquireRequest>,
         ) -> std::result::Result<tonic::Response<super::InquireReply>, tonic::Status>;
-        /// Describes this node and its cluster, to a caller of any lineage. It is the only method that a
-        /// node serves while it waits to start.
+        /// Describes this node and its cluster. The caller may belong to any cluster. This is the only
+        /// method that a node serves while it waits to start.
         async fn members(
             &self,
             request: tonic::Request<super::MembersRequest>,
@@ -1401,7 +1418,7 @@ pub mod peer_server {
             tonic::Response<super::ChangeMembersReply>,
             tonic::Status,
         >;
-        /// Asks the leader to make the caller a member at its current address. It can be repeated.
+        /// Asks the leader to make the caller a member at its current address. The call is safe to repeat.
         async fn join(
             &self,
             request: tonic::Request<super::JoinRequest>,

@@ -9,7 +9,7 @@ pub struct StatusResponse {
     #[prost(message, optional, tag = "2")]
     pub standby: ::core::option::Option<StandbyState>,
 }
-/// Also a row of the replicated state.
+/// The progress of a standby. This message is also stored as a row of the replicated state.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StandbyState {
     /// The SHA-256 of the snapshot that the standby was restored from.
@@ -18,7 +18,7 @@ pub struct StandbyState {
     /// Unset before the first replay.
     #[prost(message, optional, tag = "2")]
     pub position: ::core::option::Option<ArchivePosition>,
-    /// The last hash that was equal to the source's.
+    /// The last comparison in which the standby's hash matched the source's hash.
     #[prost(message, optional, tag = "3")]
     pub verified: ::core::option::Option<Verification>,
     /// How the standby differs from its source. If this is not empty, replay has stopped for good.
@@ -26,11 +26,13 @@ pub struct StandbyState {
     pub divergence: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "5")]
     pub cutover: ::core::option::Option<Cutover>,
-    /// Where the last follower has found the archive: a directory, or s3://BUCKET/PREFIX.
+    /// The location of the archive that was last replayed into this standby: a directory, or
+    /// s3://BUCKET/PREFIX.
     #[prost(string, tag = "6")]
     pub archive: ::prost::alloc::string::String,
-    /// The revision of the row without a key that `etcdutl snapshot restore --bump-revision` has left in
-    /// the source, or 0. etcd hashes that row, so the standby does too.
+    /// `etcdutl snapshot restore --bump-revision` leaves a row without a key in an etcd store. This is
+    /// the revision of that row in the source, or 0 if there is none. etcd includes the row in its
+    /// hash, so the standby must include it too.
     #[prost(int64, tag = "7")]
     pub keyless_revision: i64,
 }
@@ -45,7 +47,8 @@ pub struct ArchivePosition {
     /// The segment at which replay resumes.
     #[prost(uint64, tag = "3")]
     pub segment: u64,
-    /// The standby has all that the source had at this time, in milliseconds since 1970; 0 if unknown.
+    /// The standby has every write that the source had at this time, in milliseconds since 1970; 0 if
+    /// unknown.
     #[prost(uint64, tag = "4")]
     pub time_ms: u64,
 }
@@ -57,7 +60,8 @@ pub struct Verification {
     #[prost(uint64, tag = "2")]
     pub time_ms: u64,
 }
-/// The source is fenced, and the standby has all of its keys and leases.
+/// A cutover that is prepared: the source rejects all writes, and the standby has all of the
+/// source's keys and leases.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Cutover {
     /// The source's last revision.
@@ -67,7 +71,7 @@ pub struct Cutover {
     #[prost(string, repeated, tag = "2")]
     pub source_endpoints: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// Also a command in the log.
+/// A change to a standby. This message is also stored as a command in the log.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StandbyCommand {
     #[prost(oneof = "standby_command::Command", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
@@ -79,7 +83,7 @@ pub mod standby_command {
     pub enum Command {
         #[prost(message, tag = "1")]
         Replay(super::Replay),
-        /// Makes these the standby's leases. A lease that still has keys is not removed.
+        /// Replaces the standby's leases with this list. A lease that still has keys is not removed.
         #[prost(message, tag = "2")]
         SetLeases(super::LeaseList),
         /// Compacts to this revision, unless the history is compacted that far already.
@@ -92,18 +96,21 @@ pub mod standby_command {
         MarkDiverged(::prost::alloc::string::String),
         #[prost(message, tag = "6")]
         PrepareCutover(super::PrepareCutover),
-        /// Always true.
+        /// Cancels a prepared cutover. The value is always true.
         #[prost(bool, tag = "7")]
         CancelCutover(bool),
-        /// Ends the standby after `prepare_cutover` at this revision.
+        /// Turns the standby into an ordinary cluster. `prepare_cutover` must have been executed at this
+        /// revision.
         #[prost(int64, tag = "8")]
         Promote(i64),
-        /// Ends the standby in any state, adds this much to the revision, and compacts all history.
+        /// Turns the standby into an ordinary cluster even without a prepared cutover, adds this value
+        /// to the revision, and compacts all history.
         #[prost(uint64, tag = "9")]
         ForcePromote(u64),
     }
 }
-/// Writes consecutive revisions. Those that the standby has already are skipped.
+/// Writes consecutive revisions of the source to the standby. Revisions that the standby already has
+/// are skipped.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Replay {
     #[prost(message, optional, tag = "1")]
@@ -124,7 +131,8 @@ pub struct RevisionChanges {
     pub revision: i64,
     #[prost(message, repeated, tag = "2")]
     pub changes: ::prost::alloc::vec::Vec<KeyChange>,
-    /// When the recorder received them, in milliseconds since 1970. Not set in the log.
+    /// When the recorder received the changes, in milliseconds since 1970. Not set in the standby's
+    /// log.
     #[prost(uint64, tag = "3")]
     pub time_ms: u64,
 }
@@ -537,7 +545,7 @@ pub struct Generation {
     /// Counts from 1 in each archive.
     #[prost(uint64, tag = "1")]
     pub number: u64,
-    /// Random, so that a segment of another archive is recognized.
+    /// A random id, which lets a reader detect a segment that belongs to another archive.
     #[prost(uint64, tag = "2")]
     pub id: u64,
     /// The id of the generation before this one; 0 if there is none.
@@ -550,11 +558,12 @@ pub struct Generation {
     pub reason: ::prost::alloc::string::String,
     #[prost(uint64, tag = "6")]
     pub source_cluster: u64,
-    /// Counts from 1 in each archive. It increases when the operator accepts another history.
+    /// Numbers the source's histories, from 1 in each archive. The number increases when the operator
+    /// accepts a source whose data does not continue the recorded history.
     #[prost(uint64, tag = "7")]
     pub history: u64,
-    /// If not 0, no write is missing before this generation: its source was rebuilt from the end of the
-    /// previous one, and began with this revision.
+    /// The first revision of the source, if the source was rebuilt from the end of the previous
+    /// generation. In that case no write is missing between the two generations. Otherwise 0.
     #[prost(int64, tag = "8")]
     pub rebuilt_at: i64,
 }
@@ -565,8 +574,8 @@ pub struct Segment {
     pub number: u64,
     #[prost(message, optional, tag = "2")]
     pub generation: ::core::option::Option<Generation>,
-    /// Random for each run of a recorder, which thus recognizes its own segments. 0 in a segment that
-    /// only changes a claim, reports a lockout or accepts a halt.
+    /// A random id for each run of a recorder, so that the recorder can recognize its own segments. 0
+    /// in a segment that only changes `claim`, reports a `lockout` or accepts a `halt`.
     #[prost(uint64, tag = "3")]
     pub recorder: u64,
     /// The revisions that follow those of the previous segment. There may be none.
@@ -575,10 +584,10 @@ pub struct Segment {
     /// The last revision in this or an earlier segment, or the one at which the generation began.
     #[prost(int64, tag = "5")]
     pub last_revision: i64,
-    /// The source at that revision.
+    /// The fingerprint of the source at `last_revision`.
     #[prost(message, optional, tag = "6")]
     pub fingerprint: ::core::option::Option<Fingerprint>,
-    /// All that the source had at this time is in this or an earlier segment.
+    /// Every write that the source had at this time is in this segment or an earlier one.
     #[prost(uint64, tag = "7")]
     pub time_ms: u64,
     /// The leases that the revisions refer to, except those that ended before they were looked up.
@@ -589,22 +598,26 @@ pub struct Segment {
     pub all_leases: ::core::option::Option<LeaseList>,
     #[prost(message, repeated, tag = "10")]
     pub compactions: ::prost::alloc::vec::Vec<Compaction>,
-    /// The recorder had received no later revision at this time.
+    /// When the segment was closed. At that time, the recorder had received no revision after
+    /// `last_revision`.
     #[prost(uint64, tag = "11")]
     pub closed_ms: u64,
-    /// For how long the archive has been recorded, without interruptions, by a monotonic clock.
+    /// The total time for which the archive has been recorded, on a monotonic clock. Interruptions of
+    /// the recording do not count.
     #[prost(uint64, tag = "12")]
     pub recorded_ms: u64,
-    /// As of the last poll.
+    /// The version of the source's users and roles when the recorder last polled it.
     #[prost(message, optional, tag = "13")]
     pub users: ::core::option::Option<UsersVersion>,
-    /// Set while the source has another history. The segment then has no contents.
+    /// Set while the recorder has halted because the source's data does not continue the recorded
+    /// history. The segment then has no contents.
     #[prost(message, optional, tag = "14")]
     pub halt: ::core::option::Option<Halt>,
-    /// Set from the claim until the next revision or generation.
+    /// Set if another cluster has taken the place of the source. It stays set until the next revision
+    /// is recorded or the next generation begins.
     #[prost(message, optional, tag = "15")]
     pub claim: ::core::option::Option<Claim>,
-    /// Why the source rejects the recorder, if it does. Later writes are not recorded.
+    /// The reason, if the source denies the recorder access. Writes after that point are not recorded.
     #[prost(string, tag = "16")]
     pub lockout: ::prost::alloc::string::String,
     /// While its source responds, the recorder stores a segment at least this often.
@@ -614,27 +627,30 @@ pub struct Segment {
     #[prost(int64, tag = "18")]
     pub highest_revision: i64,
 }
-/// Another cluster takes the place of the source.
+/// Records that another cluster has taken the place of the source, after a rebuild or the promotion
+/// of a standby.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Claim {
     #[prost(uint64, tag = "1")]
     pub cluster: u64,
-    /// Its first revision.
+    /// The first revision of the new cluster.
     #[prost(int64, tag = "2")]
     pub revision: i64,
-    /// Whether it is a promoted standby. Otherwise it is rebuilt from the archive.
+    /// True if the new cluster is a promoted standby, and false if it was rebuilt from the archive.
     #[prost(bool, tag = "3")]
     pub is_promotion: bool,
-    /// The id of the member that may still repeat this rebuild; 0 once its approval is spent.
+    /// The id of the member that the operator has approved for this rebuild. That member may repeat
+    /// the rebuild after a crash. 0 once the rebuild has finished.
     #[prost(uint64, tag = "4")]
     pub approval: u64,
 }
-/// By this a source's history is recognized; see crates/backup/src/history.rs.
+/// The number of keys and a sample of them. The recorder uses this to check that a source still has
+/// the recorded history; see crates/backup/src/history.rs.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Fingerprint {
     #[prost(int64, tag = "1")]
     pub key_count: i64,
-    /// Some keys that exist.
+    /// Keys that are expected to live long. They reveal a source that has restarted empty.
     #[prost(message, repeated, tag = "2")]
     pub anchors: ::prost::alloc::vec::Vec<KeyVersion>,
     /// The keys that were changed last, the latest first.
@@ -656,7 +672,7 @@ pub struct KeyVersion {
     #[prost(uint64, tag = "5")]
     pub value_hash: u64,
 }
-/// It differs after every change of users or roles.
+/// Identifies the state of the source's users and roles. It changes whenever they do.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UsersVersion {
     #[prost(bool, tag = "1")]
@@ -669,20 +685,22 @@ pub struct Halt {
     /// How the source differs from the recorded history.
     #[prost(string, tag = "1")]
     pub reason: ::prost::alloc::string::String,
-    /// The operator agrees that the archive goes on with the history below, and with no other.
+    /// Whether the operator has agreed to continue the archive with the source that the fields below
+    /// describe. The agreement covers no other source.
     #[prost(bool, tag = "2")]
     pub is_accepted: bool,
-    /// Why the old history would need a new generation, such as a damaged segment; usually empty.
+    /// Set if the archive also had a gap when the recorder halted, such as a damaged segment. Even if
+    /// the old history returns, recording must then begin a new generation. Usually empty.
     #[prost(string, tag = "3")]
     pub gap: ::prost::alloc::string::String,
-    /// The source when the recorder halted.
+    /// This field and the next two describe the source at the time when the recorder halted.
     #[prost(uint64, tag = "4")]
     pub source_cluster: u64,
     #[prost(int64, tag = "5")]
     pub revision: i64,
     #[prost(message, optional, tag = "6")]
     pub fingerprint: ::core::option::Option<Fingerprint>,
-    /// Random. The operator names it to accept this source.
+    /// A random id of this halt. The operator passes it to the command that accepts the source.
     #[prost(uint64, tag = "7")]
     pub id: u64,
 }
@@ -692,7 +710,8 @@ pub struct Compaction {
     /// -1 stands for the time before the first compaction.
     #[prost(int64, tag = "1")]
     pub revision: i64,
-    /// A result of `HashKV` while exactly this much was compacted, if there is one.
+    /// A result of `HashKV` that the source returned while it was compacted to exactly this revision,
+    /// if the recorder has one.
     #[prost(message, optional, tag = "2")]
     pub hash: ::core::option::Option<compaction::Hash>,
 }
@@ -706,7 +725,8 @@ pub mod compaction {
         pub hash: u32,
     }
 }
-/// Written once all parts of a snapshot are stored, and the segments have reached its revision.
+/// Describes a snapshot. The recorder writes the manifest only after it has stored all parts of the
+/// snapshot, and the segments have reached the snapshot's revision.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotManifest {
     /// The last segment that was stored before the snapshot began. It identifies the snapshot.
@@ -719,23 +739,25 @@ pub struct SnapshotManifest {
     pub revision: i64,
     #[prost(uint64, tag = "4")]
     pub time_ms: u64,
-    /// Random; a part of the parts' names.
+    /// A random id, which appears in the names of the snapshot's parts.
     #[prost(uint64, tag = "5")]
     pub id: u64,
     #[prost(uint64, tag = "6")]
     pub parts: u64,
-    /// Uncompressed.
+    /// The size of the snapshot before compression.
     #[prost(uint64, tag = "7")]
     pub bytes: u64,
-    /// The last 32 bytes of the snapshot, which are the SHA-256 of the others.
+    /// The last 32 bytes of the snapshot, which are the SHA-256 of all bytes before them.
     #[prost(bytes = "bytes", tag = "8")]
     pub sha256: ::prost::bytes::Bytes,
-    /// Those of the segment. The snapshot may have later users.
+    /// This field and `users` are copied from the segment that `segment` names. The snapshot itself
+    /// may contain later changes of users.
     #[prost(uint64, tag = "9")]
     pub recorded_ms: u64,
     #[prost(message, optional, tag = "10")]
     pub users: ::core::option::Option<UsersVersion>,
-    /// It was taken only because the users had changed. The next such snapshot replaces it.
+    /// Whether the snapshot was taken only because users or roles had changed. The next such snapshot
+    /// replaces it.
     #[prost(bool, tag = "11")]
     pub is_interim: bool,
 }

@@ -24,8 +24,8 @@ impl std::fmt::Display for Directory {
 
 #[async_trait]
 impl Storage for Directory {
-    // Nothing else creates directories. If the volume is unmounted later, writes fail instead of
-    // filling the disk below it.
+    // Only this method creates directories. If the volume is unmounted later, writes fail instead
+    // of filling the disk that holds the mount point.
     async fn create_directories(&self, directories: &[&str]) -> io::Result<()> {
         let root = self.root.clone();
         let directories: Vec<PathBuf> =
@@ -44,7 +44,8 @@ impl Storage for Directory {
         blocking(move || {
             let directory = path.parent().expect("the path is below the root");
             let mut file = NamedTempFile::new_in(directory)?;
-            // The recorder must be able to read what root adds. Other users have no need for this.
+            // Give the file to the directory's owner, so that the recorder can read a file that
+            // root has added. The call may fail for other users, who do not need it.
             let _ = fchown(file.as_file(), Some(fs::metadata(directory)?.uid()), None);
             file.write_all(&contents)?;
             file.as_file().sync_all()?;
@@ -54,7 +55,8 @@ impl Storage for Directory {
                 Err(failure) if failure.error.kind() == ErrorKind::AlreadyExists => false,
                 Err(failure) => return Err(failure.error),
             };
-            // An earlier attempt may have failed just here.
+            // Sync even if the file existed: an earlier attempt may have created it and then failed
+            // to sync the directory.
             File::open(directory)?.sync_all()?;
             Ok(is_created)
         })

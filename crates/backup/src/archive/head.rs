@@ -1,4 +1,8 @@
-//! The end of an archive, and what others than the recorder add to it: consent and claims.
+//! The *head* of an archive: the state that its last segment describes.
+//!
+//! Most segments are appended by the recorder. Three other operations append a segment that has no
+//! revisions and only changes the head: accepting another history, rebuilding the cluster, and
+//! promoting a standby.
 
 use std::time::Duration;
 
@@ -10,20 +14,23 @@ use super::{Archive, seal};
 use crate::error::Error;
 use crate::time::Timestamp;
 
-/// A recorder that has stored nothing for this many polls is taken for stopped.
+/// A recorder is considered stopped if it has stored nothing for this many poll intervals.
 pub(crate) const MISSED_POLLS: u32 = 3;
 
-/// Stands for the recorder's id in a segment that no recorder has written.
+/// The recorder id that is stored in a segment if no recorder has written it, but an operator's
+/// command or a rebuild.
 pub(crate) const NO_RECORDER: u64 = 0;
 
-/// What every segment says about the archive up to itself. `archive.proto` describes the fields.
+/// The state of the archive as of one segment. Every segment stores it, and `archive.proto`
+/// describes the fields.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Head {
     pub number: u64,
     pub generation: Generation,
     pub recorder: u64,
     pub revision: i64,
-    /// `None` if the segments after the newest snapshot are lost.
+    /// The source's key count and a sample of its keys at `revision`. It is `None` if the segments
+    /// after the newest snapshot are lost.
     pub fingerprint: Option<Fingerprint>,
     pub users: Option<UsersVersion>,
     pub time: Timestamp,
@@ -33,28 +40,32 @@ pub(crate) struct Head {
     pub claim: Option<Claim>,
     pub lockout: String,
     pub poll_interval: Duration,
-    /// The [`Head::highest_revision`] of the segment that this head was read from.
+    /// The result of [`Head::highest_revision`] at the time this head's segment was written. It is
+    /// carried from segment to segment, so that the highest revision is remembered even if the
+    /// source goes back to a lower revision.
     pub earlier_highest: i64,
-    /// Differs for each connection of a recorder to its source. It is not stored.
+    /// A random id of the recorder's current connection to its source. It is not stored.
     pub session: u64,
 }
 
 impl Head {
-    /// The history that the source had when the recorder halted, as if it had been recorded.
+    /// If the recorder has halted, returns a head with the cluster id, revision and fingerprint
+    /// that the source had at that moment.
     pub(crate) fn halted_at(&self) -> Option<Head> {
         let Halt { source_cluster, revision, fingerprint, .. } = self.halt.clone()?;
         let generation = Generation { source_cluster, ..Generation::default() };
         Some(Head { generation, revision, fingerprint, ..Head::default() })
     }
 
-    /// The highest revision that any source of the archive is known to have had.
+    /// The highest revision that any cluster recorded in this archive is known to have reached.
     pub(crate) fn highest_revision(&self) -> i64 {
         let halted = self.halt.as_ref().map_or(0, |halt| halt.revision);
         let claimed = self.claim.map_or(0, |claim| claim.revision);
         self.earlier_highest.max(self.revision).max(halted).max(claimed)
     }
 
-    /// The cluster that was recorded, rebuilt or accepted last.
+    /// The id of the cluster that the archive belongs to: the one that was most recently recorded,
+    /// rebuilt, or accepted by the operator.
     pub(crate) fn current_cluster(&self) -> u64 {
         if let Some(halt) = self.halt.as_ref().filter(|halt| halt.is_accepted) {
             return halt.source_cluster;
@@ -64,30 +75,35 @@ impl Head {
         rebuilt.map_or(self.generation.source_cluster, |claim| claim.cluster)
     }
 
-    /// The cluster whose place a rebuild takes. That of an unfinished rebuild has never served.
+    /// The id of the cluster that a new rebuild would replace. If an earlier rebuild is unfinished,
+    /// its cluster is skipped, because that cluster has never served clients.
     pub(crate) fn replaced_cluster(&self) -> u64 {
         let is_unfinished = self.claim.is_some_and(|claim| claim.approval != 0);
         if is_unfinished { self.generation.source_cluster } else { self.current_cluster() }
     }
 
-    /// The time without a segment after which the recorder or its source is taken for stopped. A
-    /// recorder notices only at its next tick that a segment is due, so one interval is too short.
+    /// How long the archive must go without a new segment before the recorder or its source is
+    /// considered stopped.
+    ///
+    /// This is several poll intervals. One would be too short, because the recorder checks only
+    /// periodically whether a segment is due, and so may store it a little late.
     pub(crate) fn silence(&self) -> Duration {
         self.poll_interval.saturating_mul(MISSED_POLLS)
     }
 
-    /// Withdraws the approval of the claim, so that the rebuild is not repeated.
+    /// Removes the operator's approval from the record of a rebuild, so that the approval cannot be
+    /// used for a second rebuild.
     pub(crate) fn spend_approval(&mut self) {
         self.claim = self.claim.map(|claim| Claim { approval: 0, ..claim });
     }
 
-    /// The revision and the number of keys, for an operator.
+    /// Describes the revision and the number of keys, for a message to an operator.
     pub(crate) fn describe(&self) -> String {
         let keys = self.fingerprint.as_ref().map(|known| format!(" with {} keys", known.key_count));
         format!("revision {}{}", self.revision, keys.unwrap_or_default())
     }
 
-    /// The segment with this head, and without contents.
+    /// Builds a segment that has this head and no revisions.
     pub(crate) fn to_segment(&self) -> Segment {
         Segment {
             number: self.number,
@@ -131,35 +147,39 @@ impl From<Segment> for Head {
     }
 }
 
-/// The end of an archive.
+/// What was found at the end of an archive.
 #[derive(Debug, Default)]
 pub(crate) struct End {
-    /// The head of the last readable segment, with the number of the last one. `None` in a new
-    /// archive.
+    /// The head of the last readable segment; `None` in a new archive. Its `number` is that of the
+    /// very last segment, even if that segment is unreadable.
     pub head: Option<Head>,
-    /// What is wrong with the segments after it.
+    /// Describes the damage, if the last segments are missing or unreadable.
     pub damage: Option<String>,
 }
 
-/// Whether a segment or a snapshot with these users has authentication enabled.
+/// Whether `users`, from a segment or a snapshot, says that authentication is enabled.
 pub(crate) fn has_auth(users: Option<UsersVersion>) -> bool {
     users.is_some_and(|users| users.is_auth_enabled)
 }
 
 impl Archive {
-    /// Lets a recorder that has halted go on with the source that it has reported under the id `seen`.
-    /// If the source has yet another history by now, the recorder halts again. The earlier history
-    /// expires like everything else. Returns a description of both.
+    /// Lets a halted recorder resume, although its source has a different history than the archive.
+    /// Returns a description of the two histories.
+    ///
+    /// `seen` is the id that the recorder logged when it halted. If the source's history has
+    /// changed again since then, the recorder halts again. The earlier history stays in the archive
+    /// until the retention period has passed.
     ///
     /// # Errors
     ///
-    /// [`Error::Storage`], or [`Error::Rejected`] if no recorder has halted or the id is not that of
-    /// its source. The text then describes the source, and ends with its id.
+    /// [`Error::Storage`], or [`Error::Rejected`] if no recorder has halted or `seen` is not the
+    /// logged id. For a wrong or missing id, the message describes the source and ends with the
+    /// correct id.
     pub async fn accept_history(&self, seen: Option<&str>) -> Result<String, Error> {
         self.check_format().await?;
         let head = self.end().await?.head.unwrap_or_default();
         let Some(halt) = head.halt.clone() else {
-            let why = "there is nothing to accept: no recorder has halted at another history";
+            let why = "there is nothing to accept: no recorder has halted";
             return Err(Error::Rejected(why.to_owned()));
         };
 
@@ -170,8 +190,8 @@ impl Archive {
         let id = format!("{:x}", halt.id);
         if seen != Some(&id) {
             return Err(Error::Rejected(format!(
-                "nothing is accepted. The recorder has last found {description}. If that is the right \
-                 source, name it with --source {id}"
+                "nothing is accepted yet. When the recorder halted, it found {description}. If \
+                 that is the right source, repeat the command with --source {id}"
             )));
         }
 
@@ -184,8 +204,10 @@ impl Archive {
         Ok(description)
     }
 
-    /// Stores a changed copy of the last head as the next segment. This is safe to repeat, and fails
-    /// with [`Error::SecondRecorder`] if the archive has gone on since that head was read.
+    /// Stores a changed copy of the last head as the next segment.
+    ///
+    /// The call is safe to repeat. It fails with [`Error::SecondRecorder`] if another segment was
+    /// appended after the head was read.
     pub(crate) async fn append(&self, changed: Head) -> Result<(), Error> {
         let next = Head { number: changed.number + 1, recorder: NO_RECORDER, ..changed };
         self.write_segment(next.number, seal(&next.to_segment())).await

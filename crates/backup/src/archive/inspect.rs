@@ -1,4 +1,5 @@
-//! What an archive can restore: quickly from its names, or thoroughly from all of its bytes.
+//! Finds out what an archive can restore. Listing is quick and mostly uses the names of the
+//! objects, while verifying reads their contents.
 
 use std::{env, io};
 
@@ -14,11 +15,13 @@ use crate::time::Timestamp;
 pub struct RestorableRange {
     /// The number of the snapshot.
     pub snapshot: u64,
-    /// The number of its generation.
+    /// The number of the snapshot's generation.
     pub generation: u64,
-    /// The number of its history. Ranges with different numbers may disagree about a revision.
+    /// The number of the history that the snapshot belongs to. It increases when the operator
+    /// accepts a source with different data. In two histories, the same revision may stand for
+    /// different data.
     pub history: u64,
-    /// Why the generation before it ended; empty if there is none.
+    /// Why the previous generation ended; empty for the first generation.
     pub reason: String,
     /// The size of the snapshot, uncompressed.
     pub bytes: u64,
@@ -42,18 +45,21 @@ pub struct VerifyReport {
     pub segments: u64,
     /// The last revision that can be restored from the newest intact snapshot.
     pub last_revision: Option<i64>,
-    /// The archive has all that the source had at this time, by the recorder's clock.
+    /// The time up to which the archive has every write of the source, by the recorder's clock.
     pub recorded_at: Timestamp,
-    /// Whether that is several of the recorder's polls ago, by this machine's clock.
+    /// Whether `recorded_at` is more than a few poll intervals ago, by this machine's clock. The
+    /// recorder has then probably stopped.
     pub is_stale: bool,
-    /// An [`Error::Broken`] for each damaged snapshot, and for the first broken segment after each
-    /// snapshot. If there is none, why the latest writes cannot be restored.
+    /// What was found to be wrong.
+    ///
+    /// There is an [`Error::Broken`] for each damaged snapshot, and for the first broken segment
+    /// after each snapshot. Other errors say why the latest writes cannot be restored.
     pub problems: Vec<Error>,
 }
 
 impl Archive {
-    /// Lists the snapshots, oldest first, with what can be restored from each. This reads only a few
-    /// segments, so it notices missing ones but may overlook damaged ones.
+    /// Lists the snapshots, oldest first, with the revisions that can be restored from each. Only a
+    /// few segments are read, so a missing segment is noticed but a damaged one may not be.
     ///
     /// # Errors
     ///
@@ -82,14 +88,19 @@ impl Archive {
         Ok(ranges)
     }
 
-    /// Reads every snapshot, and every segment that a restore may need. Then it replays the newest
-    /// snapshot and the segments after it as a restore does, which needs room for that snapshot in the
-    /// temporary directory. So without problems and with a last revision, the latest recorded write can
-    /// be restored now.
+    /// Checks that the archive can be restored.
+    ///
+    /// This reads every snapshot, and every segment that a restore may need. It then replays the
+    /// newest snapshot and the segments after it, as a restore does. The replay needs room for that
+    /// snapshot in the temporary directory.
+    ///
+    /// If the report lists no problems and has a last revision, the latest recorded write can be
+    /// restored.
     ///
     /// # Errors
     ///
-    /// Those of [`Archive::list`], and [`Error::File`]. Damage is not an error, but a part of the report.
+    /// The errors of [`Archive::list`], and [`Error::File`]. Damage is listed in the report, and is
+    /// not an error.
     pub async fn verify(&self) -> Result<VerifyReport, Error> {
         self.check_format().await?;
         let snapshots = self.snapshots().await?;
@@ -136,15 +147,15 @@ impl Archive {
                 head.lockout
             )));
         } else if has_auth(head.users) && intact.last().is_some_and(|last| !has_auth(last.users)) {
-            let why =
-                "authentication was enabled after the last snapshot, so a restore would lack it";
+            let why = "authentication was enabled after the last snapshot, so a restore would have \
+                 authentication disabled";
             report.problems.push(Error::Rejected(why.to_owned()));
         }
         Ok(report)
     }
 
-    /// Reads a snapshot and the segments that follow it now. Fails with [`Error::Broken`] if a restore
-    /// would miss one of these objects, or find it damaged.
+    /// Reads back a snapshot and the segments after it. Fails with [`Error::Broken`] if one of
+    /// these objects is missing or damaged.
     pub(crate) async fn audit(&self, snapshot: &SnapshotManifest) -> Result<(), Error> {
         if !self.snapshots().await?.complete.contains(snapshot) {
             return Err(Error::broken(format!(
@@ -161,7 +172,7 @@ impl Archive {
         Ok(())
     }
 
-    /// Reads the segments after a snapshot, up to the number `last`.
+    /// Reads and checks the segments that follow a snapshot, up to segment number `last`.
     async fn verify_segments(
         &self,
         snapshot: &SnapshotManifest,
@@ -188,7 +199,8 @@ impl Archive {
         Ok(())
     }
 
-    /// A reader of the segments after a snapshot whose revision is `revision`.
+    /// Opens a reader of the segments after a snapshot. `revision` is the revision of the
+    /// snapshot's data.
     pub(crate) async fn segments_after(
         &self,
         snapshot: &SnapshotManifest,
@@ -198,7 +210,8 @@ impl Archive {
         SegmentReader::open(self, generation, snapshot.segment + 1, revision).await
     }
 
-    /// Bisects the segments that follow a snapshot without a hole, for the last one of its generation.
+    /// Finds the last segment of a snapshot's generation. This is a binary search over the segments
+    /// that follow the snapshot, up to the first segment that is missing.
     async fn last_segment(
         &self,
         snapshot: &SnapshotManifest,

@@ -10,13 +10,17 @@
 //!   rebuilds/superseded-CLUSTER      another cluster has taken this one's place, at least for a time
 //! ```
 //!
-//! `proto/balsa/standby/v1/archive.proto` has their contents. Segments have consecutive numbers
-//! throughout the archive. An object is written only if its name is free, so two recorders cannot
-//! both continue the sequence.
+//! `proto/balsa/standby/v1/archive.proto` defines the contents of the objects. Segments have
+//! consecutive numbers throughout the archive. An object is written only if its name is unused, so
+//! two recorders cannot both append the next segment.
 //!
-//! A *generation* is a run of segments without a gap in the history. A revision can be restored if
-//! its generation has a snapshot before it. After a gap, the next generation has the same *history*.
-//! One with another history begins only once the operator has accepted that.
+//! A *generation* is a run of segments in which no revision is missing. A revision can be restored
+//! if its generation has a snapshot at or before that revision.
+//!
+//! A *history* is a sequence of generations that recorded the same data as it evolved. If the
+//! recorder merely misses some revisions, the next generation belongs to the same history. If the
+//! source comes back with different data, for example from an old backup, a new history begins, but
+//! only after the operator has accepted it.
 
 mod directory;
 mod head;
@@ -58,20 +62,22 @@ const PARTS: &str = "parts";
 const RESERVATIONS: &str = "reservations";
 const REBUILDS: &str = "rebuilds";
 
-/// Zstandard's fastest ordinary level, so that a snapshot does not delay the segments.
+/// The Zstandard compression level. It is the fastest of the regular levels, so that compressing a
+/// snapshot does not delay the recording of segments.
 const COMPRESSION_LEVEL: i32 = 1;
 
-/// An object that is larger when it is decompressed is taken for damaged. A recorder writes none.
+/// The maximum decompressed size of an object. A recorder never writes a larger object, so a larger
+/// one is treated as damaged.
 pub(crate) const MAX_OBJECT_BYTES: usize = 1 << 30;
 
 /// How many objects are deleted at a time.
 const CONCURRENT_DELETES: usize = 16;
 
-/// Where an archive's objects are kept. A name is `FILE` or `DIRECTORY/FILE`. It is displayed as its
-/// location.
+/// Stores the objects of an archive. The name of an object is `FILE` or `DIRECTORY/FILE`. The
+/// `Display` implementation must print the archive's location.
 #[async_trait]
 pub trait Storage: fmt::Debug + fmt::Display + Send + Sync {
-    /// Creates the archive's directories, if the storage has such a thing.
+    /// Creates the archive's directories. A storage without directories does nothing.
     async fn create_directories(&self, directories: &[&str]) -> io::Result<()>;
 
     /// Writes an object atomically and durably, unless it exists. Returns whether it was written.
@@ -93,7 +99,7 @@ pub struct Archive {
     storage: Arc<dyn Storage>,
 }
 
-/// An object that says something about a rebuild by its presence.
+/// An object whose existence records a fact about a rebuild. Its contents do not matter.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum RebuildMarker {
     Approved { id: u64, segment: u64 },
@@ -113,7 +119,7 @@ impl RebuildMarker {
 
 /// The manifests of an archive.
 pub(crate) struct Snapshots {
-    /// Oldest first.
+    /// The readable manifests, oldest first.
     pub complete: Vec<SnapshotManifest>,
     /// The numbers of the manifests that cannot be read, each with a description.
     pub damaged: Vec<(u64, String)>,
@@ -133,7 +139,8 @@ impl Archive {
             Some(("s3", path)) => Ok(Archive::new(Arc::new(s3::Bucket::from_environment(path)?))),
             #[cfg(not(feature = "s3"))]
             Some(("s3", _)) => Err(Error::Rejected(
-                "this build has no support for buckets: use that of `make build`".to_owned(),
+                "this build has no support for buckets: use the binary from `make build`"
+                    .to_owned(),
             )),
             Some(_) => Err(Error::Rejected(format!(
                 "{location} is not an archive: name a directory, or s3://BUCKET/PREFIX"
@@ -141,25 +148,26 @@ impl Archive {
         }
     }
 
-    /// The archive in a directory. Only their owner can read its files.
+    /// Returns the archive in a directory. Its files can be read only by their owner.
     pub fn in_directory(path: impl Into<PathBuf>) -> Archive {
         let path = path.into();
-        // A standby passes the location on to other processes.
+        // The path must be absolute, because a standby stores it for other processes to use.
         let root = path::absolute(&path).unwrap_or(path);
         Archive::new(Arc::new(directory::Directory { root }))
     }
 
-    /// The archive in any storage.
+    /// Returns the archive in a custom storage.
     pub fn new(storage: Arc<dyn Storage>) -> Archive {
         Archive { storage }
     }
 
-    /// The location, as [`Archive::at`] takes it.
+    /// The archive's location, in the form that [`Archive::at`] accepts.
     pub fn location(&self) -> String {
         self.storage.to_string()
     }
 
-    /// Creates the archive unless it exists, and checks that the storage refuses to overwrite.
+    /// Creates the archive unless it exists, and checks that the storage refuses to overwrite an
+    /// existing object.
     ///
     /// # Errors
     ///
@@ -177,7 +185,8 @@ impl Archive {
         }
         self.check_format().await?;
 
-        // The marker may expire just now, so one successful write proves nothing.
+        // Writing the marker again must be refused. Try twice, because a bucket's lifecycle rule
+        // may delete the marker just before the first attempt.
         for _ in 0..2 {
             if !create().await.map_err(failed("write", MARKER))? {
                 return Ok(());
@@ -197,8 +206,10 @@ impl Archive {
         Err(Error::Rejected(format!("{} {why}", self.storage)))
     }
 
-    /// Whether there is an archive. The marker is its oldest object, which a bucket's lifecycle rule
-    /// deletes first, so nothing depends on its presence.
+    /// Whether an archive exists at this location.
+    ///
+    /// If the marker file is missing, this also looks for snapshots and segments. The marker is the
+    /// oldest object, so a bucket's lifecycle rule may have deleted it while the rest remains.
     pub(crate) async fn exists(&self) -> Result<bool, Error> {
         match self.get(MARKER).await? {
             Some(text) if text == MARKER_TEXT => Ok(true),
@@ -218,7 +229,8 @@ impl Archive {
         }
     }
 
-    /// Whether there are objects that only an archive in use can have left.
+    /// Whether the archive has any snapshots, snapshot parts or reserved revisions. If so, it has
+    /// been used before.
     pub(crate) async fn has_leftovers(&self) -> Result<bool, Error> {
         for directory in [SNAPSHOTS, PARTS, RESERVATIONS] {
             if !self.files_if_present(directory).await?.is_empty() {
@@ -228,7 +240,8 @@ impl Archive {
         Ok(false)
     }
 
-    /// Writes a segment that [`seal`] has encoded. This and the other writes are safe to repeat.
+    /// Writes a segment that [`seal`] has encoded. Like all writes to the archive, this is safe to
+    /// repeat.
     pub(crate) async fn write_segment(&self, number: u64, sealed: Bytes) -> Result<(), Error> {
         self.create(&numbered(SEGMENTS, number), sealed).await
     }
@@ -237,9 +250,10 @@ impl Archive {
         self.create(&marker.name(), "yes\n".into()).await
     }
 
-    /// Voids the approvals of rebuilds that have not claimed the archive. A member that starts with data
-    /// calls this, or an old approval could rebuild its cluster the next time that the volumes
-    /// are missing.
+    /// Deletes the approvals of rebuilds that have not taken place.
+    ///
+    /// A member calls this when it starts with data. Otherwise a leftover approval could trigger a
+    /// rebuild the next time that the cluster's volumes are missing.
     ///
     /// # Errors
     ///
@@ -254,7 +268,7 @@ impl Archive {
         Ok(self.get(&marker.name()).await?.is_some())
     }
 
-    /// Returns `None` if the segment does not exist.
+    /// Reads a segment. Returns `None` if it does not exist.
     pub(crate) async fn read_segment(&self, number: u64) -> Result<Option<Segment>, Error> {
         let name = numbered(SEGMENTS, number);
         let Some(segment) = self.read::<Segment>(&name).await? else { return Ok(None) };
@@ -269,7 +283,7 @@ impl Archive {
         self.numbers(SEGMENTS, first).await
     }
 
-    /// Returns the size of the stored part.
+    /// Compresses and writes one part of a snapshot. Returns its compressed size.
     pub(crate) async fn write_part(
         &self,
         snapshot: &SnapshotManifest,
@@ -289,7 +303,7 @@ impl Archive {
     pub(crate) async fn snapshots(&self) -> Result<Snapshots, Error> {
         let mut snapshots = Snapshots { complete: Vec::new(), damaged: Vec::new() };
         for number in self.numbers(SNAPSHOTS, 0).await? {
-            // It is missing if it has just expired.
+            // A manifest that was pruned after the listing is skipped.
             let name = numbered(SNAPSHOTS, number);
             match self.read::<SnapshotManifest>(&name).await {
                 Ok(Some(SnapshotManifest { segment, .. })) if segment != number => {
@@ -305,7 +319,8 @@ impl Archive {
         Ok(snapshots)
     }
 
-    /// Passes the parts of a snapshot to `receive`, and then checks its SHA-256.
+    /// Reads the parts of a snapshot in order, passes each to `receive`, and finally checks the
+    /// snapshot's SHA-256.
     pub(crate) async fn read_snapshot(
         &self,
         snapshot: &SnapshotManifest,
@@ -332,8 +347,8 @@ impl Archive {
         Ok(())
     }
 
-    /// Deletes the parts of expired and interrupted snapshots. Those after the newest snapshot
-    /// stay, since they may be in progress.
+    /// Deletes the parts of expired and interrupted snapshots. Parts that are newer than the newest
+    /// complete snapshot are kept, because their upload may still be in progress.
     async fn delete_unused_parts(&self) -> Result<(), Error> {
         let Snapshots { complete, damaged } = self.snapshots().await?;
         let Some(newest) = complete.last() else { return Ok(()) };
@@ -358,7 +373,7 @@ impl Archive {
             return Ok(());
         }
         match self.get(name).await? {
-            // An earlier attempt has succeeded after all.
+            // An earlier attempt wrote the object, although it reported a failure.
             Some(existing) if existing == contents => Ok(()),
             Some(_) => Err(Error::SecondRecorder(name.to_owned())),
             None => Err(failed("write", name)(io::Error::other("another write is in progress"))),
@@ -369,7 +384,7 @@ impl Archive {
         self.storage.get(name).await.map_err(failed("read", name))
     }
 
-    /// Reads what [`seal`] has encoded.
+    /// Reads an object, and decodes it as a message that [`seal`] has encoded.
     async fn read<M: Message + Default>(&self, name: &str) -> Result<Option<M>, Error> {
         let Some(mut contents) = self.get(name).await? else { return Ok(None) };
         let hash = contents.split_off(contents.len().saturating_sub(SHA256_OUTPUT_LEN));
@@ -404,7 +419,7 @@ impl Archive {
     }
 }
 
-/// Encodes and compresses a message, and appends the SHA-256 of that.
+/// Encodes and compresses a message, and appends the SHA-256 of the compressed bytes.
 pub(crate) fn seal(message: &impl Message) -> Bytes {
     let mut sealed = compress(&message.encode_to_vec());
     let hash = digest(&SHA256, &sealed);
@@ -418,7 +433,7 @@ fn compress(bytes: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Returns `None` if the frame is damaged.
+/// Decompresses a Zstandard frame. Returns `None` if the frame is damaged.
 fn decompress(frame: &[u8]) -> Option<Bytes> {
     let mut bytes = Vec::new();
     let mut decoder = zstd::Decoder::with_buffer(frame).ok()?.take(MAX_OBJECT_BYTES as u64);
@@ -429,7 +444,8 @@ fn decompress(frame: &[u8]) -> Option<Bytes> {
 /// Checks a stream in etcd's snapshot format against the SHA-256 at its end.
 pub struct SnapshotHash {
     context: Context,
-    /// The last bytes so far, which may turn out to be the SHA-256.
+    /// The last 32 bytes received. They are not hashed yet, because they may be the trailing
+    /// SHA-256.
     held_back: Vec<u8>,
 }
 
@@ -463,12 +479,12 @@ fn failed(action: &'static str, name: &str) -> impl FnOnce(io::Error) -> Error {
     move |source| Error::Storage { action, name: name.to_owned(), source }
 }
 
-/// Pads a number, so that names sort as their numbers do.
+/// Pads a number with leading zeros, so that object names sort in numeric order.
 fn padded(number: u64) -> String {
     format!("{number:012}")
 }
 
-/// The number in a name, unless somebody else has put that file there.
+/// Parses a name that [`padded`] has produced. Returns `None` for a file that is not the archive's.
 fn unpadded(file: &str) -> Option<u64> {
     let is_padded = file.len() == padded(0).len() && file.bytes().all(|byte| byte.is_ascii_digit());
     file.parse().ok().filter(|_| is_padded)

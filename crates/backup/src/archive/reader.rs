@@ -1,4 +1,5 @@
-//! Reads the segments of one generation in order, and checks that they continue each other.
+//! Reads the segments of one generation in order, and checks that each continues where the previous
+//! one ends.
 
 use std::collections::VecDeque;
 
@@ -8,15 +9,16 @@ use tokio::task::JoinHandle;
 use super::{Archive, SEGMENTS, numbered};
 use crate::error::Error;
 
-/// How many segments are fetched at a time. A bucket takes long for each, however small it is.
+/// How many segments are fetched concurrently. A request to a bucket has a high latency, even for a
+/// small segment.
 const READ_AHEAD: usize = 8;
 
-/// What follows the segments that were read.
+/// The result of reading the next segment.
 pub(crate) enum Next {
     Segment(Box<Segment>),
-    /// Nothing so far.
+    /// There is no further segment yet.
     End,
-    /// This generation, which has a gap before it.
+    /// The reader's generation has ended. The value is the generation that follows it.
     NewGeneration(Generation),
 }
 
@@ -25,16 +27,18 @@ pub(crate) struct SegmentReader {
     /// The id of the generation.
     generation: u64,
     next: u64,
-    /// The history is complete up to this revision.
+    /// The last revision that has been read. No revision before it is missing.
     revision: i64,
-    /// The number after the last segment that was listed. One before it that is absent is lost.
+    /// One more than the highest segment number seen in a listing of the archive. A missing segment
+    /// with a lower number has been lost, and is not merely unwritten.
     listed_end: u64,
-    /// The fetches of `next` and the segments after it.
+    /// The running downloads of the segment `next` and of the segments after it.
     ahead: VecDeque<JoinHandle<Result<Option<Segment>, Error>>>,
 }
 
 impl SegmentReader {
-    /// Begins at the segment `first`, for a caller that has the history up to `revision`.
+    /// Opens a reader that starts at the segment `first`. `revision` is the last revision that the
+    /// caller already has. The reader uses it to detect missing revisions before the first segment.
     pub(crate) async fn open(
         archive: &Archive,
         generation: u64,
@@ -53,7 +57,8 @@ impl SegmentReader {
         Ok(reader)
     }
 
-    /// Looks for later segments. Only these tell a lost segment from one that is not written yet.
+    /// Lists the segments after the reader's position. The listing tells a lost segment from one
+    /// that is not written yet: a missing segment is lost if a later segment exists.
     pub(crate) async fn list(&mut self) -> Result<(), Error> {
         if let Some(last) = self.archive.segment_numbers(self.next).await?.last() {
             self.listed_end = last + 1;
@@ -66,7 +71,7 @@ impl SegmentReader {
         self.next
     }
 
-    /// The number after the last segment that was listed.
+    /// One more than the highest segment number seen in a listing of the archive.
     pub(crate) fn listed_end(&self) -> u64 {
         self.listed_end
     }

@@ -1,8 +1,8 @@
-//! Deletes what has expired.
+//! Deletes the snapshots and segments that are older than the retention period.
 //!
-//! Ages are measured in *recorded time*, which the recorder counts with its monotonic clock while it
-//! stores segments. So neither a wrong date, nor an outage, nor a halted recorder makes anything
-//! expire.
+//! Ages are measured in *recorded time*: a counter that the recorder advances with its monotonic
+//! clock, and only while it stores segments. So nothing expires because of a wrong date, during an
+//! outage, or while the recorder is halted.
 
 use std::time::Duration;
 
@@ -22,9 +22,12 @@ pub struct PruneReport {
 }
 
 impl Archive {
-    /// Deletes all that is not needed to restore the last `retention` of recorded time. It first reads
-    /// the oldest snapshot that stays, and keeps an earlier one if that is damaged. This writes
-    /// nothing, so it works on a full disk, and beside a recorder.
+    /// Deletes everything that is not needed to restore the last `retention` of recorded time.
+    ///
+    /// The oldest snapshot to be kept is verified first. If it is damaged, an earlier snapshot is
+    /// kept too.
+    ///
+    /// Pruning writes nothing, so it works on a full disk and while a recorder is running.
     ///
     /// # Errors
     ///
@@ -47,7 +50,7 @@ impl Archive {
                 Err(error) => return Err(error),
             }
 
-            // No manifest must outlive what it needs.
+            // Delete the manifests first, so that a crash leaves no manifest without its segments.
             self.delete(manifests.iter().map(|number| numbered(SNAPSHOTS, *number))).await?;
             self.delete(segments.iter().map(|number| numbered(SEGMENTS, *number))).await?;
             report =
@@ -61,12 +64,13 @@ impl Archive {
         Ok(report)
     }
 
-    /// Keeps only the last of consecutive snapshots that were taken for changed users. Returns how
-    /// many were deleted.
+    /// Thins out the interim snapshots, which are taken when users or roles change. Of several
+    /// consecutive ones, only the last is kept. Returns how many were deleted.
     async fn delete_replaced_snapshots(&self) -> Result<u64, Error> {
         let snapshots = self.snapshots().await?.complete;
         let mut deleted = 0;
-        // The first snapshot of each run stays, and restores the revisions of those that go.
+        // A run is a snapshot and the interim snapshots after it. The run's first snapshot is kept,
+        // so the revisions of the deleted ones can still be restored from it.
         for run in
             snapshots.chunk_by(|one, next| next.is_interim && next.generation == one.generation)
         {
@@ -96,8 +100,8 @@ impl Archive {
     }
 }
 
-/// The snapshots from before the retention period, which ends at the recorded time `now`. The last one
-/// is needed to restore the beginning of that period.
+/// Returns the snapshots that are at least `retention` old at the recorded time `now`. The caller
+/// must keep the newest of them, which is needed to restore the beginning of the retention period.
 fn older_than(
     snapshots: &[SnapshotManifest],
     now: Duration,

@@ -12,8 +12,8 @@ use object_store::{ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
 use super::Storage;
 use crate::error::Error;
 
-/// How often a request is repeated before its error is reported. The recorder and the standby go on
-/// trying after that.
+/// How many times a request is retried before its error is reported. The recorder and the standby
+/// have their own retry loops on top of this.
 const MAX_RETRIES: usize = 3;
 
 #[derive(Debug)]
@@ -24,7 +24,7 @@ pub(crate) struct Bucket {
 }
 
 impl Bucket {
-    /// `path` is `BUCKET` or `BUCKET/PREFIX`.
+    /// Configures a client from the `AWS_*` variables. `path` is `BUCKET` or `BUCKET/PREFIX`.
     pub(crate) fn from_environment(path: &str) -> Result<Bucket, Error> {
         let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
         let retry = RetryConfig { max_retries: MAX_RETRIES, ..RetryConfig::default() };
@@ -75,7 +75,7 @@ impl Storage for Bucket {
                 .list_with_offset(Some(&prefix), &self.path(&format!("{directory}/{after}"))),
         };
         let files = objects.map_ok(|object| object.location.filename().unwrap_or("").to_owned());
-        // A missing bucket must not pass for a missing directory.
+        // Never return `NotFound`: callers would treat a missing bucket as an empty directory.
         files.try_collect().await.map_err(io::Error::other)
     }
 

@@ -1,16 +1,18 @@
-//! Finds the revision of a time, although the recorder's clock may have been wrong for a while.
+//! Finds the revision that was current at a given time, even if the recorder's clock was wrong for
+//! a while.
 //!
-//! Every revision and every segment is labelled with a reading of that clock. Two consecutive labels
-//! on either side of a time are a *crossing*. With a correct clock there is exactly one. A clock that
-//! was wrong adds others, where it jumped:
+//! The recorder *labels* every revision and every segment with its wall-clock time. A *crossing* is
+//! a pair of consecutive labels, one before and one after the requested time. With a correct clock
+//! there is exactly one crossing, but a clock that jumps can add false ones. For example, in a
+//! search for 10:05:30, the jump from 10:01 to tomorrow is a false crossing:
 //!
 //! ```text
 //!   labels    10:00  10:01 │ tomorrow  tomorrow │ 10:04  10:05 │ 10:06
 //!   10:05:30               a jump                              the crossing
 //! ```
 //!
-//! So a crossing is trusted only if its labels are close together. An outage of the recorder looks like
-//! a jump, and a time within it is rejected too.
+//! So a crossing is trusted only if its two labels are at most a minute apart. An outage of the
+//! recorder looks like a jump of the clock, so a time within a longer outage is rejected.
 
 use std::ops::Range;
 
@@ -20,10 +22,10 @@ use super::{Archive, Next, SegmentReader};
 use crate::error::Error;
 use crate::time::Timestamp;
 
-/// Labels that are at most this far apart show no jump of the clock, in milliseconds.
+/// The maximum distance between the labels of a trusted crossing, in milliseconds.
 const CLOSE_MS: u64 = 60_000;
 
-/// The recorder had received the revisions up to this one at this time.
+/// A timestamp in the archive: by `time`, the recorder had received all revisions up to `revision`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Label {
     pub time: Timestamp,
@@ -33,7 +35,8 @@ pub(crate) struct Label {
 }
 
 impl Archive {
-    /// The last revision that the recorder had received by a time. `snapshots` must not be empty.
+    /// Finds the last revision that the recorder had received by `time`. `snapshots` must not be
+    /// empty.
     pub(crate) async fn find_time(
         &self,
         snapshots: &[SnapshotManifest],
@@ -73,7 +76,8 @@ impl Archive {
             history_ends(first.segment, last.revision, last.time, reason.map(String::as_str))
         };
         match search.finish() {
-            // The recorder may receive the snapshot's own revision only after it has labelled that.
+            // The watch may deliver the snapshot's revision after the snapshot was labelled. A time
+            // after the snapshot must still yield at least that revision.
             Outcome::Found(label) if first.time_ms <= time.0 && later_generations.is_empty() => {
                 Ok(Label { revision: label.revision.max(first.revision), ..label })
             }
@@ -81,15 +85,15 @@ impl Archive {
             Outcome::TooEarly => Err(too_early(first)),
             Outcome::EndsAt(last) => Err(ends_at(last)),
             Outcome::Jump(before, after) => Err(Error::Rejected(format!(
-                "the recorder was down at that time, or its clock was wrong: it has labelled revision \
-                 {} with {}, and went on at {}",
+                "the recorder was down at that time, or its clock was wrong: it recorded revision \
+                 {} at {}, and its next record is from {}",
                 before.revision, before.time, after.time
             ))),
         }
     }
 }
 
-/// The error for a moment before a snapshot.
+/// The error for a requested time or revision that precedes the snapshot `first`.
 pub(crate) fn too_early(first: &SnapshotManifest) -> Error {
     Error::Rejected(format!(
         "that is too early: snapshot {} begins at revision {}, {}",
@@ -99,7 +103,8 @@ pub(crate) fn too_early(first: &SnapshotManifest) -> Error {
     ))
 }
 
-/// The error for a moment after the end of a generation.
+/// Builds the error for a requested time or revision that lies after the end of a generation.
+/// `reason` says why the generation has ended, and is `None` if it is still being recorded.
 pub(crate) fn history_ends(
     snapshot: u64,
     revision: i64,
@@ -113,8 +118,11 @@ pub(crate) fn history_ends(
     })
 }
 
-/// The snapshots whose segments may have the crossing. `times` has the labels of the snapshots, and
-/// then that of the last segment. Only a label that is in order with all others narrows the search.
+/// Narrows the search for `time` to the segments that follow a range of snapshots, and returns that
+/// range.
+///
+/// `times` has the time of each snapshot, followed by the time of the last segment. A time that is
+/// out of order may come from a wrong clock, so it is not used to narrow the range.
 fn window(times: &[u64], time: u64) -> Range<usize> {
     let is_in_order = |at: &usize| {
         times[..*at].iter().all(|earlier| *earlier <= times[*at])
@@ -133,11 +141,13 @@ fn labels(segment: &Segment) -> impl Iterator<Item = Label> {
     all.map(move |(time, revision)| Label { time: Timestamp(time), generation, revision })
 }
 
-/// Looks for the crossing of a time in a sequence of labels.
+/// Scans a sequence of labels for a crossing: two consecutive labels with the requested time
+/// between them.
 struct Search {
     time: Timestamp,
     last: Option<Label>,
-    /// The first crossing with close labels, or else the first of all.
+    /// The best crossing so far. This is the first crossing whose labels are close enough to be
+    /// trusted or, if there is none yet, the first crossing of all.
     crossing: Option<(Label, Label)>,
 }
 
@@ -147,7 +157,7 @@ enum Outcome {
     TooEarly,
     /// The time is after the last label of a generation.
     EndsAt(Label),
-    /// The time is between these labels, which are far apart.
+    /// The time is between these two labels, but they are too far apart to be trusted.
     Jump(Label, Label),
 }
 
@@ -164,7 +174,7 @@ impl Search {
         }
     }
 
-    /// Whether later labels cannot change the outcome.
+    /// Whether the outcome is final, so that the remaining labels need not be read.
     fn is_certain(&self) -> bool {
         self.crossing.is_some_and(|(before, after)| is_close(before, after))
     }

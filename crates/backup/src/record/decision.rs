@@ -7,7 +7,8 @@ use balsa_proto::balsa::standby::v1::SnapshotManifest;
 use crate::archive::{Head, has_auth};
 use crate::history::SourceHistory;
 
-/// While the users keep changing, their snapshots take at most this many bytes per second.
+/// Limits how often a change to the users may trigger a snapshot, in snapshot bytes per second. For
+/// example, after such a snapshot of 200 MiB, the next one is delayed by 100 seconds.
 const INTERIM_BYTES_PER_SECOND: u64 = 2 << 20;
 
 /// How a session continues the archive.
@@ -15,24 +16,30 @@ const INTERIM_BYTES_PER_SECOND: u64 = 2 << 20;
 pub(super) enum Start {
     /// The archive is new.
     First,
-    /// With the next revision.
+    /// The current generation continues with the next revision.
     Resume,
-    /// With a new generation, since revisions of the same history are missing.
+    /// A new generation begins, because the recorder has missed some revisions. The source still
+    /// has the same history.
     AfterGap(String),
-    /// With a new generation, since the source was rebuilt from the archive, at this revision.
+    /// A new generation begins at this revision, because the source was rebuilt from the archive.
     AfterRebuild(i64),
-    /// With a new generation, since the operator has accepted another history.
+    /// A new generation begins, because the operator has accepted another history.
     NewHistory(String),
-    /// Not at all: the source has another history, and the archive may be the last copy of the old
-    /// one.
+    /// The recorder halts, because the source's history differs from the recorded one. Recording
+    /// the new history would eventually expire the old one, of which the archive may be the last
+    /// copy.
     Halt(String),
-    /// Not yet: the archive already says that, about this very history.
+    /// The recorder stays halted. The archive already records a halt for this history of the
+    /// source.
     StayHalted,
 }
 
-/// `is_known_halt` says that the source still has the history at which the recorder has halted.
-/// `known_gap` is why the archive cannot be continued whatever the source shows, and `max_backlog` is
-/// how many revisions the source may be asked to send again.
+/// Decides how a session continues the archive.
+///
+/// - `is_known_halt`: the recorder has halted, and the source still has the history that caused the
+///   halt.
+/// - `known_gap`: a reason, found earlier, why the current generation cannot be continued.
+/// - `max_backlog`: how many missed revisions the source may be asked to send.
 pub(super) fn start(
     head: Option<&Head>,
     source: &SourceHistory,
@@ -43,7 +50,7 @@ pub(super) fn start(
     let Some(head) = head else { return Start::First };
     let last = head.revision;
 
-    // The id of a rebuilt cluster is random, so unlike other ids it stands for one history.
+    // A rebuilt cluster has a random id, so in this case a matching id does identify the history.
     if let Some(claim) = head.claim
         && !claim.is_promotion
         && claim.cluster == source.cluster
@@ -55,10 +62,16 @@ pub(super) fn start(
         return gap.map_or(Start::AfterRebuild(claim.revision), Start::AfterGap);
     }
 
-    // A restored source may overwrite the sampled keys, and then looks like one that has merely gone
-    // on. So only the recorded revision itself ends a halt.
+    // The clients of a restored source may overwrite the sampled keys. After a compaction, it then
+    // looks like the recorded source with more writes. So a halt ends only if the source can be
+    // compared at the recorded revision itself.
     let is_unproven = head.halt.is_some() && source.compact_revision > last;
-    let unproven = || format!("it had one before, and has now compacted revision {last}");
+    let unproven = || {
+        format!(
+            "it differed earlier, and cannot be compared again because it has compacted revision \
+             {last}"
+        )
+    };
     if let Some(difference) = source.difference(head).or_else(|| is_unproven.then(unproven)) {
         let reason = format!("the source has another history: {difference}");
         return match head.halt.as_ref().filter(|_| is_known_halt) {
@@ -83,9 +96,10 @@ pub(super) fn start(
 /// Why a snapshot is taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SnapshotKind {
-    /// The generation has no intact one, or the interval has passed.
+    /// The generation has no intact snapshot, or the snapshot interval has passed.
     Regular,
-    /// The users have changed. The API hides password hashes, so only a snapshot can carry that.
+    /// Users or roles have changed. Only a snapshot can record that, because the API does not
+    /// expose password hashes.
     Interim,
 }
 

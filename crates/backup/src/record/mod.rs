@@ -1,4 +1,4 @@
-//! The recorder: fills an archive from a source.
+//! The recorder, which copies the revisions and snapshots of a source into an archive.
 //!
 //! ```text
 //!   watch of all keys ─────────────────┐
@@ -6,9 +6,9 @@
 //!   snapshots, on another connection ───────────────────────────────────────▶ archive
 //! ```
 //!
-//! A *session* lasts as long as its connection. Each begins by reading the last stored segment, so a
-//! broken connection, a full queue and a restart of the recorder are all the same case. What follows is
-//! decided by what the source has:
+//! A *session* is the recording over one connection to the source. Each session begins by reading
+//! the last stored segment, so the recorder recovers in the same way from a broken connection, a
+//! full queue and its own restart. It then compares the source with that segment:
 //!
 //! | The source | The recorder |
 //! |---|---|
@@ -45,10 +45,13 @@ pub struct RecorderConfig {
     pub snapshot_interval: Duration,
     /// How far back revisions stay restorable; see [`Archive::prune`].
     pub retention: Duration,
-    /// How many revisions an etcd source is asked to send again after an interruption. Beyond that,
-    /// a new generation begins, since a large backlog stalls etcd's writes. Balsa has no such limit.
+    /// How many missed revisions an etcd source is asked to send after an interruption.
+    ///
+    /// A large backlog stalls etcd's writes, so beyond this limit a new generation begins instead.
+    /// The limit does not apply to a Balsa source.
     pub max_backlog: u64,
-    /// How often leases, users and compactions are checked, and an idle source gets a segment.
+    /// How often to check the source's leases, users and compactions. If the source is idle, an
+    /// empty segment is stored at this interval.
     pub poll_interval: Duration,
 }
 
@@ -60,12 +63,12 @@ pub struct RecorderStatus {
     pub generation: u64,
     /// The last stored revision.
     pub revision: i64,
-    /// The archive has all that the source had at this time.
+    /// The time up to which the archive has every write of the source.
     pub recorded_at: Timestamp,
     /// When the newest snapshot of the current generation was taken; 0 if it has none.
     pub snapshot_at: Timestamp,
-    /// Whether nothing is recorded because the source has another history; see
-    /// [`Archive::accept_history`].
+    /// Whether the recorder has halted because the source's history differs from the recorded one.
+    /// See [`Archive::accept_history`].
     pub is_halted: bool,
     /// Whether the last attempt to read the source and to store a segment has succeeded.
     pub is_recording: bool,
@@ -81,14 +84,15 @@ pub struct Recorder<'a> {
     archive: Archive,
     settings: RecorderConfig,
     log: Log<'a>,
-    /// Labels revisions, segments and snapshots.
+    /// The wall clock for the timestamps of revisions, segments and snapshots.
     clock: &'a (dyn Fn() -> Timestamp + Sync),
-    /// Makes this recorder's segments differ from those of any other.
+    /// A random id, which is stored in each segment that this recorder writes.
     id: u64,
     /// The last segment that this recorder has stored.
     stored: watch::Sender<Option<Head>>,
     status: Mutex<RecorderStatus>,
-    /// Notified when something may have expired, or the archive may be full.
+    /// Wakes the task that prunes the archive. It is notified when snapshots or segments may have
+    /// expired, or when the archive may be full.
     prune_due: Notify,
 }
 
@@ -126,8 +130,8 @@ impl<'a> Recorder<'a> {
         Recorder { clock, ..self }
     }
 
-    /// Records until the future is dropped, which is safe at any time. Outages of the source or the
-    /// archive are logged and outlasted.
+    /// Records until the future is dropped, which is safe at any time. During an outage of the
+    /// source or the archive, the recorder logs the error and keeps retrying.
     ///
     /// # Errors
     ///
@@ -172,10 +176,14 @@ impl<'a> Recorder<'a> {
         }
     }
 
-    /// Enabling authentication locks out a recorder without the role `root`. The archive must learn of
-    /// that, or a rebuild would bring the data back without any protection.
+    /// Records in the archive that the source rejects the recorder's credentials.
+    ///
+    /// This happens when somebody enables authentication and the recorder lacks the role `root`.
+    /// The recorder then cannot record the change itself. Without this note in the archive, a
+    /// rebuild would restore the data with authentication disabled.
     async fn record_lockout(&self, error: &Error) -> Result<(), Error> {
-        // A segment after damage would hide it, and a rebuild refuses such an archive anyway.
+        // Do not append to a damaged end, because the new segment would hide the damage. A rebuild
+        // rejects a damaged archive anyway.
         let End { head: Some(mut head), damage: None } = self.archive.end().await? else {
             return Ok(());
         };
@@ -189,12 +197,12 @@ impl<'a> Recorder<'a> {
         self.archive.append(head).await
     }
 
-    /// Deletes what has expired. This depends on no write, since only it can make room in a full
-    /// archive.
+    /// Prunes the archive whenever that is requested. This runs independently of the writes,
+    /// because in a full archive no write succeeds until pruning has made room.
     async fn prune_when_due(&self) -> Infallible {
         loop {
             self.prune_due.notified().await;
-            // A bucket that forbids deletes must still get its segments and snapshots.
+            // Only log the error: recording must continue in a bucket that forbids deletes.
             if let Err(error) = self.archive.prune(self.settings.retention).await {
                 self.status_mut().errors += 1;
                 (self.log)(&format!("cannot delete what has expired: {error}"));
@@ -203,8 +211,8 @@ impl<'a> Recorder<'a> {
         }
     }
 
-    /// Counts an error, and waits for the next attempt. A recorder that has never worked gives up on
-    /// a wrong setting.
+    /// Counts an error, and waits for the next attempt. If the error suggests a wrong setting and
+    /// the recorder has not stored anything yet, it gives up instead.
     async fn retry(&self, retries: &mut Retries<'_>, error: Error) -> Result<(), Error> {
         self.status_mut().errors += 1;
         let error = match error.advice() {

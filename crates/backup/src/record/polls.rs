@@ -1,11 +1,17 @@
-//! What a watch does not report: the source's progress, leases, users and compactions.
+//! Polls the source for what a watch does not report: its current revision, leases, users and
+//! compactions.
 //!
 //! # Hashes
 //!
-//! A fresh `HashKV` blocks the writes of an etcd member. But etcd hashes the history during each
-//! compaction, and caches the result. So the hash of a compaction is requested once the *next* one has
-//! happened: then etcd responds from its cache or refuses, and never scans. Balsa hashes without
-//! blocking, so it is asked for a fresh hash after each compaction.
+//! The recorder stores hashes of the source, so that a standby can verify its data.
+//!
+//! Computing a fresh `HashKV` blocks the writes of an etcd member, so the recorder avoids that. It
+//! uses the hashes that etcd computes and caches during each compaction. For example, once etcd has
+//! compacted to revision 100 and later to 200, the recorder asks for the hash at revision 100. That
+//! revision is gone by then, so etcd cannot scan its data. It either responds from its cache or
+//! rejects the call.
+//!
+//! Balsa hashes without blocking writes, so it is asked for a fresh hash after each compaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -23,9 +29,9 @@ use crate::cluster::Connection;
 use crate::error::Error;
 use crate::time::Timestamp;
 
-/// Something that the source has shown. It is recorded once the watch has reached `revision`.
+/// The result of a poll. It is recorded once the watch has reached `revision`.
 pub(super) struct Observation {
-    /// The source had no revision after `revision` at this time.
+    /// The time of the poll. `revision` was the source's latest revision at this time.
     pub time: Timestamp,
     pub revision: i64,
     /// All leases, ordered by id.
@@ -68,13 +74,14 @@ impl<'a> Polls<'a> {
         }
     }
 
-    /// Looks up the leases that were not looked up lately. A lease's id may be used again.
+    /// Looks up the TTLs of these leases, unless they were looked up within the poll interval. A
+    /// TTL cannot be cached forever, because a lease id may be reused.
     pub(crate) async fn refresh_ttls(&self, mut ids: BTreeSet<i64>) -> Result<(), Error> {
         ids.retain(|id| self.ttls().get(id).is_none_or(|(_, at)| at.elapsed() > self.interval));
         self.look_up(ids.into_iter().collect()).await
     }
 
-    /// Those of these leases whose TTLs are known.
+    /// Returns the cached TTLs of these leases. Leases without one are left out.
     pub(crate) fn known_ttls(&self, ids: impl IntoIterator<Item = i64>) -> Vec<LeaseGrant> {
         let ttls = self.ttls();
         let known = |id| ttls.get(&id).map(|&(ttl_seconds, _)| LeaseGrant { id, ttl_seconds });
@@ -83,8 +90,9 @@ impl<'a> Polls<'a> {
 
     async fn poll_revision(&self, send: &impl Fn(Observation)) -> Result<Infallible, Error> {
         loop {
-            // A rebuild must know of authentication as soon as of the writes. In etcd this call
-            // costs a write, so it waits for the slower poll.
+            // The archive should learn that authentication is enabled as quickly as it learns of
+            // writes, or a rebuild could restore them unprotected. In etcd this call costs a Raft
+            // write, so etcd is asked only in the slower `poll_state`.
             let users = self.users_if(self.is_balsa).await?;
             send(Observation { users, ..self.observe().await? });
             sleep(SEGMENT_INTERVAL.min(self.interval) / 2).await;
@@ -123,7 +131,12 @@ impl<'a> Polls<'a> {
         Ok(Observation { time, revision, leases: None, users: None, compaction: None })
     }
 
-    /// What to record after a compaction. `previous` is the compact revision before it, or 1.
+    /// Builds the record to store in the archive after a poll has noticed a compaction. The record
+    /// has a hash if the source can supply one.
+    ///
+    /// `previous` is the source's compact revision before this compaction, or 1 if there was none.
+    /// etcd is asked for its cached hash at that revision, so the first compaction of an etcd
+    /// source yields no record.
     async fn describe_compaction(&self, previous: i64) -> Result<Option<Compaction>, Error> {
         if self.is_balsa {
             return Ok(Some(with_hash(&self.connection.hash_kv(0).await?, None)));
@@ -134,7 +147,8 @@ impl<'a> Polls<'a> {
 
         match self.connection.hash_kv(previous).await {
             Ok(hash) => Ok(Some(with_hash(&hash, Some(previous)))),
-            // The member has restarted since, or is older than 3.5.5.
+            // The hash is not cached: the member has restarted since the compaction, or is older
+            // than etcd 3.5.5.
             Err(error) if error.is_compacted() => {
                 Ok(Some(Compaction { revision: previous, hash: None }))
             }
@@ -145,7 +159,8 @@ impl<'a> Polls<'a> {
     async fn list_leases(&self) -> Result<Vec<LeaseGrant>, Error> {
         let ids = self.connection.lease_ids().await?;
 
-        // A lease that has just ended may still be needed for the open segment.
+        // Keep the TTL of a lease that has just ended, since the open segment may still refer to
+        // it.
         let is_needed = |id: &i64, at: Instant| {
             ids.binary_search(id).is_ok() || at.elapsed() < 2 * self.interval.max(SEGMENT_INTERVAL)
         };
@@ -168,7 +183,8 @@ impl<'a> Polls<'a> {
     }
 }
 
-/// Describes the response to `HashKV` for a revision, or for the latest one.
+/// Converts a `HashKV` response into the record of a compaction. `revision` is the revision that
+/// was hashed, or `None` for the latest one.
 pub(crate) fn with_hash(response: &HashKvResponse, revision: Option<i64>) -> Compaction {
     // etcd 3.5 does not set `hash_revision`.
     let revision = revision.unwrap_or(response.header.unwrap_or_default().revision);

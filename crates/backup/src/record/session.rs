@@ -1,4 +1,5 @@
-//! One connection's worth of recording: where to begin, from events to segments, and storing them.
+//! A session: the recording over one connection. It finds where to resume, turns watch events into
+//! segments, and stores them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -30,28 +31,30 @@ use crate::error::{Error, RETRY_BACKOFF, Retries};
 use crate::history::{self, SAMPLED_KEYS, SourceHistory, advance, take_fingerprint};
 use crate::time::Timestamp;
 
-/// A segment is closed after this time if the earlier ones are stored, or once it has this size.
+/// A segment is closed after this time, provided that all earlier segments are stored. It is closed
+/// earlier if it reaches `SEGMENT_BYTES`.
 pub(crate) const SEGMENT_INTERVAL: Duration = Duration::from_secs(1);
 const SEGMENT_BYTES: usize = 8 << 20;
 
-/// A revision must fit into one entry of a standby's log, which has up to 32 MiB.
+/// The size limit of one revision. It must fit into one entry of a standby's log, which holds up to
+/// 32 MiB.
 const MAX_REVISION_BYTES: usize = 30 << 20;
 const _: () =
     assert!(SEGMENT_BYTES + MAX_REVISION_BYTES < MAX_OBJECT_BYTES, "a segment can be read");
 
-/// The compressed size of the segments that may wait for the archive.
+/// The capacity of the queue of segments that wait to be stored, in compressed bytes.
 const QUEUE_BYTES: usize = 64 << 20;
-/// If the queue stays full this long, the watch is closed. etcd would otherwise keep rereading the
-/// backlog for it.
+/// If the queue of segments stays full for this long, the recorder closes its watch. While a watch
+/// is not being read, etcd keeps rereading the undelivered events from its database.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A watch that is behind and sends nothing for this long is given up.
+/// The session ends if the watch is behind the source and delivers nothing for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How many responses of the watch share one round of lookups for their leases.
+/// The maximum number of watch responses whose leases are looked up together.
 const RESPONSES_PER_BATCH: usize = 256;
 
-/// Why the history cannot be continued.
+/// The reason why revisions are missing, so that a new generation must begin.
 pub(super) type Gap = String;
 
 struct QueuedSegment {
@@ -61,9 +64,12 @@ struct QueuedSegment {
 }
 
 impl Recorder<'_> {
-    /// Records until the connection fails or the history has a gap, and stores all closed segments.
-    /// `gap` is what an earlier session has found. It is taken once the new generation has begun.
-    /// Returns the gap that this session has found, or `None` if it has halted.
+    /// Records until the connection fails or revisions are missing, and then stores all closed
+    /// segments.
+    ///
+    /// `gap` holds the reason for missing revisions, if an earlier session has found any. It is
+    /// cleared once this session has begun a new generation. Returns the reason if this session
+    /// finds revisions missing, or `None` if the recorder has halted.
     pub(super) async fn run_session(
         &self,
         gap: &mut Option<Gap>,
@@ -72,7 +78,8 @@ impl Recorder<'_> {
         let connection = self.source.connect().await?;
         let is_balsa = is_balsa(&connection).await?;
         let users = connection.users_version().await?;
-        // In this order, since a rebuilt source writes its claim before it responds.
+        // Read the archive after the source has responded. A rebuilt source writes its claim before
+        // it serves, so the claim cannot be missed.
         let End { head: last, damage } = self.archive.end().await?;
         let source = self.read_source(&connection, last.as_ref()).await?;
 
@@ -119,7 +126,8 @@ impl Recorder<'_> {
             Start::NewHistory(reason) => Some((history + 1, reason)),
         };
 
-        // The first segment must not wait if it changes the state of the archive.
+        // If the session begins a generation, or ends a halt or a lockout, store its first segment
+        // at once.
         let is_due = next.is_some() || last.halt.is_some() || !last.lockout.is_empty();
         let session = random_id();
         let mut head = Head {
@@ -137,8 +145,9 @@ impl Recorder<'_> {
             let is_accepted = history != head.generation.history;
             head.claim.take_if(|claim| is_accepted || !claim.is_promotion);
             head.generation = next_generation(&head, history, reason, source.cluster);
-            // The watch then gives the fingerprint its recent keys. But one of those revisions may be
-            // the very reason for the gap.
+            // Start a few revisions back, so that the watch fills the fingerprint's recent keys. Do
+            // not go back after a gap that the watch has hit, because one of those revisions may
+            // have caused it.
             let overlap = if gap.is_some() { 0 } else { SAMPLED_KEYS as i64 };
             head.revision = source.compact_revision.max(source.revision - overlap);
             if rebuilt_at > 0 {
@@ -186,10 +195,11 @@ impl Recorder<'_> {
         Ok(source)
     }
 
-    /// Marks the archive as halted, so that its readers learn of it, and waits for one poll.
+    /// Records the halt in the archive, so that its readers learn of it, and waits for one poll
+    /// interval.
     async fn halt(&self, last: Head, halt: Halt) -> Result<(), Error> {
         if last.halt.is_none() && last.recorder != self.id {
-            (self.log)(&format!("{}. Checking that no other recorder is at work", halt.reason));
+            (self.log)(&format!("{}. Checking that no other recorder is running", halt.reason));
             self.check_abandoned(&last).await?;
         }
 
@@ -203,9 +213,9 @@ impl Recorder<'_> {
     fn report_halt(&self, head: &Head) {
         self.status_mut().is_halted = true;
         (self.log)(&format!(
-            "halted, because {}. It is at {}, and the archive ends at {}. Nothing is recorded, and \
-             nothing expires. If the source has lost its data, restore it from this archive. To record \
-             it as it is now, run `kvctl backup accept {} --source {:x}`",
+            "halted, because {}. The source is at {}, and the archive ends at {}. Nothing is \
+             recorded, and nothing expires. If the source has lost its data, restore it from this \
+             archive. To record it as it is now, run `kvctl backup accept {} --source {:x}`",
             head.halt.clone().unwrap_or_default().reason,
             head.halted_at().unwrap_or_default().describe(),
             head.describe(),
@@ -214,15 +224,20 @@ impl Recorder<'_> {
         ));
     }
 
-    /// Fails if another recorder is still at work. This one would otherwise drive it out, although its
-    /// own source is the wrong one.
+    /// Checks that no other recorder is active, before this recorder writes a halt into the
+    /// archive. It waits for a few poll intervals, and fails if a segment is appended meanwhile.
+    ///
+    /// Without this check, a recorder that was started with the wrong source would append its halt.
+    /// The correct recorder would then find a segment that it did not write, and exit.
     async fn check_abandoned(&self, last: &Head) -> Result<(), Error> {
         let silence = MISSED_POLLS * self.settings.poll_interval.max(SEGMENT_INTERVAL);
         let deadline = Instant::now() + silence;
         loop {
             if let Some(next) = self.archive.segment_numbers(last.number + 1).await?.first() {
                 self.check_is_of_recorder(*next).await?;
-                return Err(Error::SecondRecorder(format!("segment {next}, of another source")));
+                return Err(Error::SecondRecorder(format!(
+                    "segment {next}, as a recording of another source"
+                )));
             }
             if Instant::now() >= deadline {
                 return Ok(());
@@ -231,8 +246,9 @@ impl Recorder<'_> {
         }
     }
 
-    /// Ends the session if an unexpected segment has a claim or the operator's consent. The next session
-    /// takes that into account.
+    /// Checks that the unexpected segment `number` was written by a recorder. If a rebuild or an
+    /// operator's command wrote it, this returns a transient error, so that a new session starts
+    /// from that segment.
     async fn check_is_of_recorder(&self, number: u64) -> Result<(), Error> {
         match self.archive.read_segment(number).await? {
             Some(segment) if segment.recorder == NO_RECORDER => Err(Error::Unavailable(format!(
@@ -257,7 +273,7 @@ impl Recorder<'_> {
         Ok(())
     }
 
-    /// Stores a segment, however long that takes.
+    /// Stores a segment, and retries transient errors indefinitely.
     async fn store(&self, head: &Head, sealed: &Bytes) -> Result<(), Error> {
         let mut retries = Retries::new(self.log, "store a segment", RETRY_BACKOFF);
         while let Err(error) = self.archive.write_segment(head.number, sealed.clone()).await {
@@ -285,9 +301,9 @@ impl Recorder<'_> {
 
 async fn is_balsa(connection: &Connection) -> Result<bool, Error> {
     match connection.standby_status().await {
-        Ok(status) if status.standby.is_some() => {
-            Err(Error::Unavailable("the member belongs to a standby".to_owned()))
-        }
+        Ok(status) if status.standby.is_some() => Err(Error::Unavailable(
+            "the member belongs to a standby, which cannot be recorded".to_owned(),
+        )),
         Ok(_) => Ok(true),
         Err(Error::Call(status)) if status.code() == Code::Unimplemented => Ok(false),
         Err(error) => Err(error),
@@ -328,27 +344,32 @@ async fn open_watch(
     call(connection.watch().watch(stream::iter([request]).chain(stream::pending()))).await
 }
 
-/// Turns events and observations into segments.
+/// Turns watch events and poll results into segments.
 struct Segmenter<'a> {
     recorder: &'a Recorder<'a>,
     polls: &'a Polls<'a>,
-    /// The last closed segment's number, with all that was received since.
+    /// The head as of the last received revision. Its `number` is still that of the last closed
+    /// segment.
     head: Head,
     /// The contents of the next segment.
     open: Segment,
     open_bytes: usize,
-    /// The leases that its revisions refer to.
+    /// The leases that the revisions of the open segment refer to.
     attached: BTreeSet<i64>,
-    /// Their TTLs. The polls forget those of ended leases, and the segment may stay open for long.
+    /// The TTLs of the leases in `attached`. They are copied from the poller's cache, because the
+    /// cache drops a lease when it ends, possibly before the segment is closed.
     ttls: BTreeMap<i64, LeaseGrant>,
-    /// What the polls have seen at revisions that have not arrived yet.
+    /// Poll results that are held back until the watch has delivered the revision at which they
+    /// were taken.
     observations: VecDeque<Observation>,
-    /// The last recorded list of leases, unless other leases have been recorded since.
+    /// The last list of all leases that was put into a segment. A poll's list is stored only if it
+    /// differs from this list. The field is reset to `None` when a segment refers to a lease that
+    /// the list lacks, so that the next list is stored in any case.
     listed: Option<Vec<LeaseGrant>>,
     closed_at: Instant,
     /// Whether the users have changed since the last segment.
     has_new_users: bool,
-    /// When the watch last sent a revision, or was not behind.
+    /// When the watch last delivered a revision, or was last known to be up to date.
     progressed_at: Instant,
     queue: mpsc::UnboundedSender<QueuedSegment>,
     queue_space: Arc<Semaphore>,
@@ -411,7 +432,7 @@ impl<'a> Segmenter<'a> {
             }
         };
 
-        // The source may be gone for good, and then these are its last writes.
+        // Store what was received. If the source is lost for good, these are its last writes.
         drop(responses);
         while let Ok(observation) = observations.try_recv() {
             self.observe(observation);
@@ -422,7 +443,8 @@ impl<'a> Segmenter<'a> {
         ended
     }
 
-    /// Adds the revisions of some responses. `None` is the end of the watch.
+    /// Adds the revisions in a batch of watch responses. A `batch` of `None` means that the watch
+    /// has ended.
     async fn receive(
         &mut self,
         batch: Option<Vec<Result<WatchResponse, Status>>>,
@@ -441,7 +463,7 @@ impl<'a> Segmenter<'a> {
                 return cancellation(&response);
             }
 
-            // Without fragments, a response has whole revisions.
+            // The watch does not ask for fragments, so no revision is split across responses.
             let revision_of = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             for events in response.events.chunk_by(|a, b| revision_of(a) == revision_of(b)) {
                 let revision = revision_of(&events[0]);
@@ -474,8 +496,9 @@ impl<'a> Segmenter<'a> {
         let leases: Vec<i64> = leases.filter(|id| *id != 0).collect();
         self.attached.extend(&leases);
         self.ttls.extend(self.polls.known_ttls(leases).into_iter().map(|grant| (grant.id, grant)));
-        // The recorded source is alive, so a rebuilt cluster does not continue its history. A promoted
-        // standby still runs, and the source must never be rebuilt beside it.
+        // The recorded source is alive, so drop the claim of a rebuild: that cluster no longer
+        // continues this history. Keep the claim of a promotion, because the source must never be
+        // rebuilt next to the promoted standby.
         self.head.claim.take_if(|claim| !claim.is_promotion);
         self.head.revision = revision;
         self.open_bytes += bytes;
@@ -483,7 +506,8 @@ impl<'a> Segmenter<'a> {
         None
     }
 
-    /// Closes the segment if it has any contents, or to show that the source is idle.
+    /// Closes the segment if it has any contents. Once per poll interval, closes even an empty
+    /// segment, to show that the source is alive.
     async fn tick(&mut self) -> Result<(), Error> {
         self.take_observations();
         if self.observations.is_empty() {
@@ -492,7 +516,7 @@ impl<'a> Segmenter<'a> {
             return Err(Error::Unavailable("the watch has stalled".to_owned()));
         }
 
-        // The next session begins a new generation.
+        // If the backlog is too large, end the session. The next session begins a new generation.
         let latest = self.observations.back().map_or(0, |latest| latest.revision);
         let backlog = u64::try_from(latest - self.head.revision).unwrap_or(0);
         if backlog > self.recorder.max_backlog(self.polls.is_balsa) {
@@ -502,7 +526,8 @@ impl<'a> Segmenter<'a> {
         let is_due = self.open != Segment::default()
             || self.has_new_users
             || self.closed_at.elapsed() >= self.recorder.settings.poll_interval;
-        // A slow archive gets fewer and larger segments. At a fixed rate they would pile up.
+        // Wait until the queue is empty, so that a slow archive gets fewer and larger segments. At
+        // a fixed rate they would pile up.
         let is_queue_empty = self.queue_space.available_permits() == QUEUE_BYTES;
         if is_due && is_queue_empty {
             self.close_segment().await?;
@@ -510,8 +535,11 @@ impl<'a> Segmenter<'a> {
         Ok(())
     }
 
-    /// The users do not wait for the watch, or writes could be stored without the authentication that
-    /// protects them.
+    /// Holds back the result of a poll until the watch has reached the poll's revision.
+    ///
+    /// A change to the users is the exception, and is recorded at once. Otherwise the archive could
+    /// contain writes that were made under authentication, without showing that authentication is
+    /// enabled.
     fn observe(&mut self, observation: Observation) {
         if observation.users.is_some() && observation.users != self.head.users {
             self.head.users = observation.users;
@@ -520,7 +548,8 @@ impl<'a> Segmenter<'a> {
         self.observations.push_back(observation);
     }
 
-    /// Moves the observations whose revisions have arrived into the segment.
+    /// Adds the held-back poll results to the open segment, once the watch has reached their
+    /// revisions.
     fn take_observations(&mut self) {
         while self.observations.front().is_some_and(|first| first.revision <= self.head.revision) {
             let observation = self.observations.pop_front().expect("there is a first one");
@@ -536,7 +565,8 @@ impl<'a> Segmenter<'a> {
         }
     }
 
-    /// Queues the segment. After an error, the session must end without another one.
+    /// Closes the open segment and queues it. After an error, the session must end without closing
+    /// another segment.
     async fn close_segment(&mut self) -> Result<(), Error> {
         self.take_observations();
         let open = std::mem::take(&mut self.open);
@@ -546,7 +576,9 @@ impl<'a> Segmenter<'a> {
         self.head.recorded += self.closed_at.elapsed();
         self.closed_at = Instant::now();
 
-        // Only a list removes a lease from a standby, so the next one is needed even if it is equal.
+        // A standby removes a lease only when it gets a list without that lease. So if this segment
+        // adds a lease that the last list lacks, the next list must be recorded even if it is
+        // unchanged.
         let is_listed =
             |list: &[LeaseGrant], id| list.binary_search_by_key(id, |grant| grant.id).is_ok();
         self.listed.take_if(|list| !attached.iter().all(|id| is_listed(list, id)));
@@ -565,16 +597,20 @@ impl<'a> Segmenter<'a> {
         let bytes = sealed.len().min(QUEUE_BYTES) as u32;
         let space = timeout(QUEUE_TIMEOUT, Arc::clone(&self.queue_space).acquire_many_owned(bytes));
         let Ok(Ok(space)) = space.await else {
-            return Err(Error::Unavailable("the archive does not keep up".to_owned()));
+            return Err(Error::Unavailable(
+                "writing to the archive does not keep up with the source".to_owned(),
+            ));
         };
 
-        // If storing has failed, the session is being dropped.
+        // Sending fails only if storing has failed, and then the session is ending anyway.
         let _ = self.queue.send(QueuedSegment { head: self.head.clone(), sealed, _space: space });
         Ok(())
     }
 }
 
-/// What follows from a cancelled watch. The next session notices a compaction by itself.
+/// Handles a watch that the source has cancelled. Returns a gap if a revision is too large to be
+/// sent, and a transient error otherwise. If the cause was a compaction, the next session detects
+/// that.
 fn cancellation(response: &WatchResponse) -> Result<Option<Gap>, Error> {
     let reason = &response.cancel_reason;
     if reason.contains(REVISION_TOO_LARGE) {

@@ -1,4 +1,5 @@
-//! Takes snapshots: when one is due, and when damage keeps the latest writes from being restored.
+//! Takes snapshots of the source: on schedule, and whenever damage in the archive would prevent
+//! restoring the latest writes.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -20,13 +21,16 @@ use crate::time::Timestamp;
 const PART_BYTES: usize = 8 << 20;
 const _: () = assert!(PART_BYTES < MAX_OBJECT_BYTES, "a part can be read");
 
-/// The pause after a failed snapshot, which may have cost the source much.
+/// The backoff after a failed snapshot. It is long, because each attempt is expensive for the
+/// source.
 const SNAPSHOT_BACKOFF: Duration = Duration::from_secs(10);
 
-/// How long the source keeps a snapshot open while the segments catch up with it.
+/// How long to wait for the stored segments to reach the revision of a new snapshot. The source
+/// must keep the snapshot open meanwhile.
 const SEGMENTS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often the newest snapshot and its segments are read back in each snapshot interval.
+/// How many times per snapshot interval the newest snapshot and its segments are read back to
+/// detect damage.
 const AUDITS_PER_INTERVAL: u32 = 6;
 
 impl Recorder<'_> {
@@ -43,9 +47,11 @@ impl Recorder<'_> {
         }
     }
 
-    /// Takes a snapshot once one is due, unless the generation ends first.
+    /// Waits until a snapshot is due, and takes it. Returns without a snapshot if the current
+    /// generation ends first.
     async fn next_snapshot(&self, has_taken_one: bool) -> Result<(), Error> {
-        // So the watch is open before the snapshot begins, and has no backlog to catch up with.
+        // Wait for the first stored segment. The watch is then open before the snapshot begins, and
+        // will have no backlog to catch up with.
         let generation = self.stored_head(|_| true).await.generation;
         let has_ended = |head: &Head| head.generation != generation;
 
@@ -56,7 +62,8 @@ impl Recorder<'_> {
         }
 
         let interval = self.settings.snapshot_interval;
-        // A damaged manifest keeps its name.
+        // A damaged manifest still occupies its name, so the next snapshot needs a higher segment
+        // number.
         let mut after = damaged.last().map_or(0, |(number, _)| *number);
         let (head, kind) = loop {
             let due = |head: &Head| {
@@ -97,7 +104,7 @@ impl Recorder<'_> {
             uploaded = self.upload(&mut snapshot, &head) => uploaded.map(|()| true),
         };
         if !matches!(uploaded, Ok(true)) {
-            // If this fails too, the parts are deleted after the next snapshot.
+            // If this fails too, pruning deletes the parts after the next snapshot.
             let _ = self.archive.delete_parts(&snapshot).await;
             return uploaded.map(drop);
         }
@@ -112,11 +119,13 @@ impl Recorder<'_> {
         Ok(())
     }
 
-    /// Reads a snapshot and its segments at intervals, and at once unless it `is_new`. Returns when they
-    /// are damaged.
+    /// Periodically verifies a snapshot and the segments after it. Returns only when it finds
+    /// damage, and describes that damage. `is_new` means that the snapshot was just taken, which
+    /// delays the first check by one period.
     async fn find_damage(&self, snapshot: Option<&SnapshotManifest>, is_new: bool) -> String {
         let Some(snapshot) = snapshot else { return pending().await };
-        // A storage that loses every object must not cost the source one snapshot after another.
+        // Delay the check of a new snapshot. Otherwise a storage that loses every object would make
+        // the source send one snapshot after another.
         let pause = self.settings.snapshot_interval / AUDITS_PER_INTERVAL;
         if is_new {
             sleep(pause).await;
@@ -134,7 +143,8 @@ impl Recorder<'_> {
     /// Stores the parts of a snapshot, and fills in its manifest. `head` is the last stored segment.
     async fn upload(&self, snapshot: &mut SnapshotManifest, head: &Head) -> Result<(), Error> {
         let connection = self.source.connect().await?;
-        // After this, the member has all revisions of the stored segments.
+        // This makes a linearizable read, so afterwards the member has every revision of the stored
+        // segments.
         check_history(&connection, head).await?;
 
         let mut maintenance = connection.maintenance();
@@ -147,7 +157,8 @@ impl Recorder<'_> {
             let stalled = |_| Error::Unavailable("the snapshot has stalled".to_owned());
             let chunk = timeout(SCAN_TIMEOUT, chunks.message()).await.map_err(stalled)??;
 
-            // With the first chunk, the member has decided what the snapshot contains.
+            // Once the first chunk has arrived, the snapshot's contents are fixed, so the current
+            // revision is an upper bound for it.
             if snapshot.revision == 0 {
                 snapshot.revision = connection.header().await?.revision;
                 snapshot.time_ms = (self.clock)().0;
@@ -175,11 +186,12 @@ impl Recorder<'_> {
         Ok(())
     }
 
-    /// Waits until the segments have reached the revision of a snapshot that has begun after `start`.
-    /// Only then can it be restored to that revision.
+    /// Waits until the stored segments have reached `revision`, because the snapshot can be used
+    /// only then. `start` is the head at the time the snapshot began.
     ///
-    /// Fails unless both are of one history: the source may be restored at any time, and a snapshot of
-    /// another history would make the real ones expire.
+    /// Fails unless the snapshot and the segments belong to the same history. They might not,
+    /// because somebody may restore the source from a backup at any time. A snapshot of another
+    /// history must not be kept, since it would make the valid snapshots expire.
     async fn wait_for_segments(
         &self,
         connection: &Connection,

@@ -66,7 +66,7 @@ fn consent_holds_only_for_the_history_that_was_accepted() {
         world.wipe_source();
         world.start_recorder();
         sleep(MINUTE).await;
-        assert!(world.journal.has_logged("It is at revision 1 with 0 keys"));
+        assert!(world.journal.has_logged("The source is at revision 1 with 0 keys"));
         let (report, _) = restore(&world.archive(), RestorePoint::Latest, None).await.unwrap();
         assert_eq!(report.keys, 20);
     });

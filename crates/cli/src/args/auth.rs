@@ -26,7 +26,7 @@ pub(crate) enum AuthCommand {
         #[arg(hide = true)]
         words: Vec<OsString>,
     },
-    /// Any other word.
+    /// An unknown subcommand, which prints the help.
     #[command(external_subcommand)]
     Other(Vec<OsString>),
 }
@@ -91,7 +91,7 @@ pub(crate) enum UserCommand {
         #[arg(value_name = "USER ROLE")]
         words: Vec<OsString>,
     },
-    /// Any other word.
+    /// An unknown subcommand, which prints the help.
     #[command(external_subcommand)]
     Other(Vec<OsString>),
 }
@@ -137,7 +137,7 @@ pub(crate) enum RoleCommand {
     },
     /// Revokes a permission from a role.
     RevokePermission {
-        /// The role, and the keys as they were granted.
+        /// The role, followed by the key and the optional range end exactly as they were granted.
         #[arg(value_name = "ROLE KEY RANGE_END")]
         words: Vec<OsString>,
         /// Match all keys with this prefix.
@@ -147,7 +147,7 @@ pub(crate) enum RoleCommand {
         #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
         from_key: bool,
     },
-    /// Any other word.
+    /// An unknown subcommand, which prints the help.
     #[command(external_subcommand)]
     Other(Vec<OsString>),
 }

@@ -15,32 +15,36 @@ pub(crate) enum BackupCommand {
     Record(RecordArgs),
     /// Lists the revisions and times that can be restored.
     List(ArchiveArg),
-    /// Reads the whole archive, and checks by a replay that its latest write can be restored.
+    /// Reads the whole archive, and replays it to check that the latest write can be restored.
     Verify(ArchiveArg),
-    /// Deletes what a shorter retention does not need. This also works on a full disk.
+    /// Deletes the snapshots and segments that are older than --retention. This also works on a
+    /// full disk.
     Prune {
         /// The archive.
         #[command(flatten)]
         archive: ArchiveArg,
-        /// How much of the recording stays restorable, back from the end of the archive.
+        /// How far back revisions stay restorable, measured from the end of the archive.
         #[arg(long, value_parser = positive_duration)]
         retention: Duration,
     },
-    /// Lets a recorder that has halted go on with the source that it has reported.
+    /// Lets a recorder resume after it has halted because the cluster's history differs from the
+    /// archived history.
     Accept {
         /// The archive.
         #[command(flatten)]
         archive: ArchiveArg,
-        /// The id under which the source was reported. Without it, this command only reports it.
+        /// The id that the recorder logged when it halted. Without this flag, the command only
+        /// shows the source and its id.
         #[arg(long, value_name = "ID")]
         source: Option<String>,
     },
-    /// Shows what a cluster that has lost all its disks would come back with, and approves that.
+    /// Shows or approves the rebuild of a cluster that has lost all its disks.
     Rebuild {
         /// The archive.
         #[command(flatten)]
         archive: ArchiveArg,
-        /// The id that the waiting bootstrap member has logged. Without it, nothing is changed.
+        /// Approve the rebuild with this id, which the waiting bootstrap member has logged. Without
+        /// this flag, the command changes nothing.
         #[arg(long, value_name = "ID", value_parser = rebuild_id)]
         approve: Option<u64>,
     },
@@ -79,8 +83,8 @@ pub(crate) struct RecordArgs {
     #[arg(long, default_value = "72h", value_parser = positive_duration)]
     pub retention: Duration,
 
-    /// How many revisions to fetch from etcd after an interruption, before starting over with a new
-    /// snapshot instead. A large backlog stalls etcd's writes.
+    /// The maximum number of missed revisions to fetch from etcd after an interruption. A larger
+    /// backlog would stall etcd's writes, so the recorder takes a new snapshot instead.
     #[arg(long, default_value = "20000", value_name = "REVISIONS")]
     pub max_backlog: u64,
 
@@ -107,16 +111,17 @@ pub(crate) struct RestoreArgs {
     #[arg(long, conflicts_with = "time")]
     pub revision: Option<i64>,
 
-    /// Restore what was recorded by this time: 2027-01-31T14:05:00Z, or with an offset.
+    /// Restore the state at this time, such as 2027-01-31T14:05:00Z or 2027-01-31T15:05:00+01:00.
     #[arg(long)]
     pub time: Option<Timestamp>,
 
-    /// Begin with this snapshot from `backup list`, instead of the newest one that fits.
+    /// Begin with this snapshot from `backup list`, instead of the newest one before the restored
+    /// moment.
     #[arg(long, value_name = "NUMBER")]
     pub snapshot: Option<u64>,
 
-    /// Amount to add to the highest recorded or restored revision, so that clients drop what they have
-    /// cached; 0 keeps the restored revision.
+    /// Give the restored file a revision this far above the highest one that the archive knows, so
+    /// that clients drop their caches; 0 keeps the restored revision.
     #[arg(long, default_value_t = REVISION_BUMP, value_name = "AMOUNT")]
     pub bump_revision: u64,
 }
@@ -124,22 +129,24 @@ pub(crate) struct RestoreArgs {
 /// `standby …`
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum StandbyCommand {
-    /// Replays an archive on the standby, until that is promoted.
+    /// Replays an archive on the standby, until the standby is promoted.
     Follow(ArchiveArg),
     /// Shows the standby's revision, lag and last verified revision.
     Status,
-    /// Compares fresh hashes of the source and the standby. An etcd member blocks its writes meanwhile.
+    /// Hashes the data of the source and of the standby, and compares the hashes. An etcd member
+    /// blocks writes while it hashes.
     Verify(ComparisonArgs),
     /// Fences and stops the source, and promotes the standby. No acknowledged write is lost.
     Cutover(CutoverArgs),
-    /// Gives up an interrupted cutover, and unfences the source.
+    /// Aborts an interrupted cutover, and unfences the source.
     Abort(SourceArgs),
-    /// Replays the archive, and promotes the standby of a lost source. Unrecorded writes are lost.
+    /// Promotes the standby after its source is lost. Replays the rest of the archive first; writes
+    /// that were not archived are lost.
     Promote {
         /// The source, which must be down, and the archive.
         #[command(flatten)]
         comparison: ComparisonArgs,
-        /// Go on if the archive is lost, or has writes that the standby cannot replay.
+        /// Promote even if the archive is lost, or has writes that the standby cannot replay.
         #[arg(long)]
         ignore_archive: bool,
         /// Confirm that writes may be lost, and that clients must reload their caches.
@@ -148,14 +155,16 @@ pub(crate) enum StandbyCommand {
     },
 }
 
-/// The source of a standby. The global flags are for the standby, and --user is for both.
+/// The flags for connecting to the source of a standby. The global flags are for the standby
+/// itself, except that --user applies to both clusters.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct SourceArgs {
-    /// Comma-separated addresses of the source's members. --endpoints are those of the standby.
+    /// Comma-separated addresses of the source's members. --endpoints names the standby's members.
     #[arg(long, required = true, value_name = "ADDRESSES")]
     pub source_endpoints: Vec<String>,
 
-    /// CA bundle for the source. Without this flag and the next two, the global TLS flags apply.
+    /// CA bundle for the source. If none of --source-cacert, --source-cert and --source-key is set,
+    /// the global TLS flags apply.
     #[arg(long, value_name = "FILE")]
     pub source_cacert: Option<String>,
 
@@ -167,20 +176,22 @@ pub(crate) struct SourceArgs {
     #[arg(long, value_name = "FILE")]
     pub source_key: Option<String>,
 
-    /// How long to wait for the standby to catch up, and for the source's ports to close after
-    /// --stop-source has ended. A forced promotion waits twice as long for news of the source.
+    /// How long to wait for the standby to catch up, and for the source's ports to close after the
+    /// --stop-source command has finished. `standby promote` spends twice this time checking that
+    /// the source is down.
     #[arg(long, default_value = "10s", value_parser = positive_duration)]
     pub timeout: Duration,
 }
 
-/// The source of a standby, and the archive by which its history is recognized.
+/// The flags for the source of a standby, and for the archive that is used to check the source's
+/// history.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ComparisonArgs {
     /// The source.
     #[command(flatten)]
     pub source: SourceArgs,
 
-    /// The standby's archive, if it is not where `standby follow` has found it.
+    /// The standby's archive. The default is the location that `standby follow` last used.
     #[arg(long)]
     pub archive: Option<String>,
 }
@@ -202,17 +213,18 @@ pub(crate) struct CutoverArgs {
     pub dry_run: bool,
 }
 
-/// Without an IP, all addresses are used.
+/// Parses `IP:PORT`, or `:PORT` for all IPv4 addresses.
 fn listen_address(text: &str) -> Result<SocketAddr, std::net::AddrParseError> {
     if text.starts_with(':') { format!("0.0.0.0{text}").parse() } else { text.parse() }
 }
 
-/// Go's syntax, or a number of days.
+/// Parses the id of a rebuild, which has 16 hexadecimal digits.
 fn rebuild_id(text: &str) -> Result<u64, &'static str> {
     let id = u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16);
     id.ok_or("expected the 16 hexadecimal digits from the bootstrap member's log")
 }
 
+/// Parses a duration in Go's syntax, or a number of days such as `7d`.
 fn positive_duration(text: &str) -> Result<Duration, String> {
     let days = text.strip_suffix('d').and_then(|days| days.parse::<u16>().ok());
     let parsed = match days {

@@ -1,4 +1,5 @@
-//! The arguments of `ls`, `find`, `history` and `console`, which only Balsa serves.
+//! The arguments of `ls`, `find`, `history` and `console`. These commands work only with a Balsa
+//! cluster, not with etcd.
 
 use std::ffi::OsString;
 

@@ -193,13 +193,15 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: Option<StandbyCommand>,
     },
-    /// Makes the cluster reject all writes, so that a snapshot misses none.
+    /// Makes the cluster reject all writes to keys, so that a snapshot taken afterwards misses none
+    /// of them.
     Fence,
     /// Lets a fenced cluster accept writes again.
     Unfence,
     /// Shows the health of the cluster and of each member; fails if the cluster cannot serve.
     ///
-    /// LAG counts the committed entries that a member has not applied, and SIZE is its state.
+    /// LAG is the number of committed entries that a member has not applied. SIZE is the size of
+    /// its state.
     Status,
     /// Queries each endpoint's health, status or hash.
     Endpoint(EndpointArgs),
@@ -233,7 +235,8 @@ pub(crate) enum Command {
     Check(CheckArgs),
     /// Shows member activity, and which key prefixes take the most space and writes.
     Top(TopArgs),
-    /// Serves the web console on this machine, with the certificates and the user of kvctl.
+    /// Serves the web console on this machine. It connects to the cluster with kvctl's certificates
+    /// and user.
     Console(ConsoleArgs),
     /// Prints the client and API versions.
     Version(VersionArgs),
@@ -356,11 +359,12 @@ pub(crate) struct DelArgs {
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub from_key: bool,
 
-    /// Delete a range immediately, without the delay for canceling.
+    /// Delete a range immediately, without the two seconds in which it can be canceled.
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub range: bool,
 
-    /// Free a full store: delete in batches that fit on the disks, and compact the whole history after each. This is not atomic.
+    /// Free space in a full store: delete in batches, and compact the whole history after each
+    /// batch. The deletion is not atomic.
     #[arg(long, conflicts_with = "prev_kv")]
     pub compact: bool,
 }
@@ -428,7 +432,7 @@ pub(crate) struct LeaseArgs {
 pub(crate) enum LeaseCommand {
     /// Creates a lease, and prints its ID.
     Grant {
-        /// Seconds until it expires unless it is renewed.
+        /// The TTL: seconds until the lease expires unless it is renewed.
         #[arg(value_name = "TTL")]
         words: Vec<OsString>,
     },
@@ -604,7 +608,11 @@ pub(crate) struct CheckLoad {
 /// `top`
 #[derive(Clone, Debug, Parser)]
 #[command(
-    after_help = "Any member of a Balsa cluster reports on all members; etcd has no such service. A prefix ends with / or :. One with more than half of the total is split at the next level. Space counts only the latest versions, and writes are the last 10,000. Keys: q quits, s sorts the members, + and - change the prefix depth. Without a terminal, or with --write-out=json, the view is printed once."
+    after_help = "Any member of a Balsa cluster reports on all members; etcd has no such service. \
+        A prefix ends with / or :. A prefix with more than half of the total is split at the next \
+        level. The space table counts only the latest version of each key. The writes table \
+        counts the last 10,000 changes. Keys: q quits, s sorts the members, + and - change the \
+        prefix depth. Without a terminal, or with --write-out=json, the view is printed once."
 )]
 pub(crate) struct TopArgs {
     /// Print the view once, after one interval.
@@ -656,7 +664,7 @@ pub(crate) enum AlarmCommand {
         #[arg(hide = true)]
         words: Vec<OsString>,
     },
-    /// Any other word.
+    /// An unknown subcommand, which prints the help.
     #[command(external_subcommand)]
     Other(Vec<OsString>),
 }
@@ -675,7 +683,7 @@ pub(crate) enum SnapshotCommand {
         /// The file.
         file: PathBuf,
     },
-    /// Any other word.
+    /// An unknown subcommand, which is an error.
     #[command(external_subcommand)]
     Other(Vec<OsString>),
 }
@@ -760,7 +768,7 @@ pub(crate) enum MemberCommand {
         /// The member's name.
         #[arg(value_name = "NAME")]
         words: Vec<OsString>,
-        /// Comma-separated URLs at which the other members reach it.
+        /// Comma-separated URLs at which the other members reach the new member.
         #[arg(long, default_value = "", allow_hyphen_values = true)]
         peer_urls: String,
         /// Add it as a learner, which does not vote until it is promoted.
@@ -773,7 +781,8 @@ pub(crate) enum MemberCommand {
         #[arg(value_name = "MEMBER")]
         words: Vec<OsString>,
     },
-    /// Removes the members of the pods that a StatefulSet is about to lose, if the rest keep a quorum.
+    /// Removes the members whose pods a StatefulSet is about to delete, if the remaining members
+    /// keep a quorum.
     #[command(
         after_help = "This is the hook of the Helm chart, and is safe to repeat. If it cannot list the members, it fails only if --from is greater than --to."
     )]
@@ -787,7 +796,7 @@ pub(crate) enum MemberCommand {
         #[arg(long, default_value = "", allow_hyphen_values = true)]
         peer_urls: String,
     },
-    /// Promotes a learner that has caught up to a voter.
+    /// Promotes a learner to a voter. The learner must have caught up with the leader.
     Promote {
         /// The member's name, or its ID in hexadecimal.
         #[arg(value_name = "MEMBER")]
@@ -801,7 +810,8 @@ pub(crate) enum MemberCommand {
 /// `member scale-down STATEFULSET --to COUNT`
 #[derive(Clone, Debug, Parser)]
 pub(crate) struct ScaleDownArgs {
-    /// The members are named STATEFULSET-0, STATEFULSET-1 and so on. Other members are kept.
+    /// The name of the StatefulSet. Its members are named STATEFULSET-0, STATEFULSET-1 and so on.
+    /// Other members are kept.
     pub statefulset: String,
     /// How many pods will remain.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]

@@ -51,7 +51,8 @@ pub(crate) async fn run_auth(
     }
 }
 
-/// As in etcdctl, grants the role `root` to the user `root` if it is missing.
+/// Enables authentication. As in etcdctl, the role `root` is granted to the user `root` if the user
+/// does not have it yet.
 async fn enable(calls: &mut AuthCalls) -> Result<(), Failure> {
     match calls.call(AuthApi::auth_enable, wire::AuthEnableRequest {}).await {
         Err(failure) if failure.message() == "etcdserver: root user does not have root role" => {}
@@ -248,7 +249,7 @@ fn keys(
     })
 }
 
-/// Exactly `N` arguments, or an error with this message.
+/// Returns the arguments as strings. Fails with `message` unless there are exactly `N`.
 fn names<const N: usize>(words: &[OsString], message: &str) -> Result<[String; N], Failure> {
     words.iter().map(text).collect::<Vec<_>>().try_into().map_err(|_| bad_arguments(message))
 }
@@ -317,7 +318,8 @@ impl AuthCalls {
 
     fn print(&self, response: &impl Message, content: AuthContent) -> Result<(), Failure> {
         let protobuf = response.encode_to_vec();
-        // Every response has the header as its first field, and this type has no other fields.
+        // Extract the header. Every response has it as its first field, so any response can be
+        // decoded as this type, which has no other fields.
         let first = wire::AuthEnableResponse::decode(&protobuf[..]).unwrap_or_default();
         let response = AuthResponse { header: first.header, content, protobuf };
         print_response(&Response::Auth(response), self.output)

@@ -90,7 +90,7 @@ pub(crate) async fn run_find(globals: &GlobalFlags, args: &FindArgs) -> Result<(
         let step = step.await?;
 
         for found in step.matches {
-            // This erases the bar.
+            // Dropping the old bar erases it before the match is printed.
             progress = ProgressBar::new();
             let mut fields = version_fields(found.version.unwrap_or_default());
             fields["key"] = base64(&found.key);
@@ -218,8 +218,8 @@ impl Paginator {
         }
     }
 
-    /// The bytes as they are if they are printable, or else quoted. So a result takes one line, and
-    /// cannot send escape sequences to the terminal.
+    /// Formats bytes for the terminal. Anything but printable text is quoted and escaped, so that a
+    /// result takes one line and cannot contain terminal control sequences.
     fn display(&self, bytes: &[u8]) -> String {
         match str::from_utf8(bytes) {
             _ if self.is_hex => bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect(),

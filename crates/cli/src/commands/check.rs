@@ -30,7 +30,7 @@ use crate::terminal;
 struct Load {
     /// The number of clients, each with a separate connection.
     clients: usize,
-    /// The keys: per second for `perf`, in total for `datascale`.
+    /// How many keys to write: per second for `perf`, and in total for `datascale`.
     keys: u64,
 }
 
@@ -88,7 +88,7 @@ async fn check_perf(globals: &GlobalFlags, args: &CheckLoad, prefix: &str) -> Re
 
     tokio::select! {
         () = writers.write_for(PERF_DURATION, per_second) => {}
-        // The verdict then covers the time up to the signal.
+        // After a signal, the check is judged on the requests so far.
         _ = signals.next() => {}
     }
 
@@ -167,8 +167,8 @@ fn find<'a>(loads: &'a [Load; 4], name: &str) -> Result<&'a Load, Failure> {
     })
 }
 
-/// Rejects a prefix that has keys, since they would be deleted. As in etcdctl, `mark` surrounds the
-/// suggested command.
+/// Fails if keys with this prefix exist, since the check would delete them. `mark` is the quotation
+/// mark that etcdctl puts around the suggested command.
 async fn reject_existing(settings: &Settings, prefix: &str, mark: &str) -> Result<(), Failure> {
     let found = run_request(settings, &settings.endpoints, RequestKind::Read, async |connection| {
         let request = RangeRequest { limit: 1, keys_only: true, ..get_prefix(prefix.as_bytes()) };
@@ -187,7 +187,8 @@ async fn reject_existing(settings: &Settings, prefix: &str, mark: &str) -> Resul
     ))
 }
 
-/// Deletes a check's keys in batches. Returns the last revision.
+/// Deletes the keys that a check has written, in batches. Returns the store's revision after the
+/// last batch.
 async fn delete_keys(settings: &Settings, prefix: &str) -> Result<i64, Failure> {
     let settings = Settings { command_timeout: CLEANUP_TIMEOUT, ..settings.clone() };
     let RangeRequest { key, range_end, .. } = get_prefix(prefix.as_bytes());
@@ -225,7 +226,8 @@ async fn defragment(settings: &Settings) -> Result<(), Failure> {
 /// The metric for a process's resident memory.
 const MEMORY_METRIC: &str = "process_resident_memory_bytes";
 
-/// The memory of the first endpoint's process, in bytes.
+/// Reads the resident memory of the first endpoint's process from its metrics, in bytes. `when` is
+/// "before" or "after" the puts, and is used only in the failure message.
 async fn resident_memory(settings: &Settings, when: &str) -> Result<f64, Failure> {
     let endpoint = settings.endpoints.first().map_or("", String::as_str);
     let page = fetch_page(settings, endpoint, "/metrics").await;
@@ -265,7 +267,8 @@ struct WriteSample {
     outcome: Result<(), Failure>,
 }
 
-/// How far [`Writers::write_for`] may fall behind schedule. Older requests are skipped.
+/// How far [`Writers::write_for`] may fall behind its schedule. Requests that are overdue by more
+/// than this are skipped.
 const MAX_DELAY: Duration = Duration::from_millis(100);
 
 impl Writers {
@@ -348,8 +351,8 @@ impl Writers {
         });
     }
 
-    /// The next key. Multiplying by an odd number spreads the keys over the range without
-    /// collisions.
+    /// Generates the next key from the number of keys sent. Multiplying that number by an odd
+    /// constant scatters the keys over the range, and never gives the same key twice.
     fn key(&self) -> Vec<u8> {
         const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
         let mut key = self.prefix.clone().into_bytes();
@@ -423,7 +426,8 @@ impl Statistics {
         text
     }
 
-    /// The report of `perf` for a target rate in keys per second, and whether the check passed.
+    /// Compares the results of `perf` with the target rate of `wanted` keys per second. Returns the
+    /// report, and whether the check passed.
     fn judge(&self, wanted: u64) -> (String, bool) {
         let mut text = String::new();
         let mut passed = self.errors.is_empty();

@@ -4,16 +4,20 @@
 //!   browser ── JSON over HTTP, with the key ──▶ kvctl ── gRPC, with its certificate ──▶ a member
 //! ```
 //!
-//! The calls become gRPC here, because a member's JSON gateway ignores the user in a certificate.
-//! So the console also works with members that have no gateway or no console.
+//! kvctl converts the calls to gRPC itself, because a member's JSON gateway ignores the user in a
+//! client certificate. As a result, the console also works with members that have no gateway or no
+//! console.
 //!
 //! Every web page and every local user can connect to the port, and kvctl's certificate may allow
 //! everything. So each call must carry a random key in a header. The key is printed once, in the
-//! fragment of the URL. It is no cookie, which browsers would send to all ports of this host, and
-//! kvctl starts no browser, whose command line other users could read.
+//! fragment of the URL.
 //!
-//! The browser never gets a token, or asks for a password. A tab that stays open would send them to
-//! the next process that listens on the port.
+//! The key is not a cookie, because browsers send cookies to all ports of a host. kvctl does not
+//! open the browser itself, because other users could read the key from the browser's command line.
+//!
+//! The browser never gets an auth token, and the console never asks for a password. Otherwise a tab
+//! that stays open after kvctl exits would send the token or the password to the next process that
+//! listens on the port.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -57,7 +61,7 @@ use crate::failure::{ExitKind, Failure};
 use crate::settings::Settings;
 use crate::terminal;
 
-/// The header that carries the key.
+/// The HTTP header in which the browser sends the random access key that authorizes each call.
 const KEY_HEADER: &str = "balsa-console-key";
 
 /// The methods that change no data. They are retried on another member, and `--read-only` allows
@@ -157,7 +161,8 @@ impl Proxy {
         })
     }
 
-    /// Serves a browser's connection. It gets its own connection to the cluster at its first call.
+    /// Serves one connection from a browser. Each browser connection has its own connection to the
+    /// cluster, which is opened at the first call.
     async fn serve(self: Rc<Proxy>, socket: TcpStream) {
         let servers = Servers::new(&self.settings, &self.settings.endpoints);
         let servers = Mutex::new(servers.expect("the endpoints were parsed at the start"));
@@ -172,13 +177,14 @@ impl Proxy {
         });
 
         let _ = socket.set_nodelay(true);
-        // The timer closes connections that send no request. Browsers cause errors all the time.
+        // The timer closes connections that send no request. Errors are ignored, because browsers
+        // routinely drop connections.
         let mut server = http1::Builder::new();
         let _ =
             server.timer(TokioTimer::new()).serve_connection(TokioIo::new(socket), service).await;
     }
 
-    /// The console's files. They are no secret, so they need no key.
+    /// Serves the console's static files. They are not secret, so the request needs no key.
     fn page(&self, request: &Request<Incoming>) -> Option<Response<Bytes>> {
         let path = request.uri().path();
         (path == "/" || path.starts_with(balsa_console::PATH))
@@ -208,7 +214,7 @@ impl Proxy {
             return Err(Status::failed_precondition("kvctl console runs with --read-only"));
         };
 
-        // JSON is longer than the message that it encodes.
+        // Allow twice the request limit, because JSON is longer than the message that it encodes.
         let body = Limited::new(body, self.settings.max_request_bytes.saturating_mul(2));
         let json = body.collect().await.map_err(invalid)?.to_bytes();
         let mut json = serde_json::Deserializer::from_slice(&json);
@@ -246,7 +252,8 @@ impl Proxy {
     }
 }
 
-/// Calls a method with one request, and waits for the first response. Returns it with the rest.
+/// Calls a method with one request. Returns the first response, and the stream of the remaining
+/// ones.
 async fn call(
     servers: &mut Servers,
     kind: RequestKind,
@@ -277,7 +284,8 @@ async fn call(
     };
 
     let response = match method.name() {
-        // A backup begins after a pass over all keys, so the command timeout must not apply.
+        // A member reads all keys before it sends the first chunk of a backup, so the command
+        // timeout must not apply.
         "Snapshot" => match servers.request(kind, async |server| Ok(server)).await {
             Ok(server) => send(server).await,
             Err(failure) => Err(failure),

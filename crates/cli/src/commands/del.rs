@@ -20,9 +20,10 @@ use crate::terminal;
 /// How long the user has to cancel a range deletion.
 const CANCEL_DELAY: Duration = Duration::from_secs(2);
 
-/// With `--compact`, the number of keys in a batch doubles up to this, and halves if it is rejected.
+/// The maximum number of keys in a batch. The batch size doubles after each success, and halves
+/// after the server rejects a batch as too large.
 const MAX_BATCH_KEYS: i64 = 1 << 14;
-/// For how long the members may take to compact a batch, or to reclaim its space.
+/// How long the members may take to compact a batch, or to reclaim its space.
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(120);
 const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -63,15 +64,16 @@ pub(crate) fn request(args: &DelArgs) -> Result<DeleteRangeRequest, Failure> {
     Ok(DeleteRangeRequest { key, range_end, prev_kv: args.prev_kv })
 }
 
-/// What happens to the history that a deletion in batches writes.
+/// Whether a deletion in batches also compacts the history.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum History {
     Keep,
-    /// It is compacted around each batch, which frees the space for the next one.
+    /// Compact after each batch, which frees the space for the next batch.
     Compact,
 }
 
-/// Deletes a range from its first key on. After a failure, the same command continues the work.
+/// Deletes a range in batches, in key order. After a failure, repeating the command continues with
+/// the remaining keys.
 pub(super) async fn delete_in_batches(
     settings: &Settings,
     mut rest: DeleteRangeRequest,
@@ -97,7 +99,8 @@ pub(super) async fn delete_in_batches(
         });
         let page = page.await?;
 
-        // The first time, this frees what earlier deletes have left.
+        // Compact away the previous batch. Before the first batch, this frees the space of earlier
+        // deletes.
         if history == History::Compact {
             compact(&mut servers, page.header.map_or(0, |header| header.revision)).await?;
         }
@@ -130,7 +133,10 @@ pub(super) async fn delete_in_batches(
                 sleep(RECLAIM_POLL_INTERVAL).await
             }
             Err(failure) => {
-                return Err(failure.with_hint("no majority has room for a delete: free some disk space, and repeat the command"));
+                return Err(failure.with_hint(
+                    "too few members have enough disk space to apply a delete: free some disk \
+                     space, and repeat the command",
+                ));
             }
         }
     }
@@ -139,7 +145,7 @@ pub(super) async fn delete_in_batches(
 async fn compact(servers: &mut Servers, revision: i64) -> Result<(), Failure> {
     let compacted = servers.request(RequestKind::Idempotent, async |connection| {
         match connection.kv().compact(CompactionRequest { revision, physical: true }).await {
-            // That code means that the revision is compacted already.
+            // `OutOfRange` means that the revision is compacted already.
             Err(status) if status.code() != Code::OutOfRange => Err(status.into()),
             _ => Ok(()),
         }

@@ -39,7 +39,8 @@ pub(crate) async fn run(globals: &GlobalFlags, args: EndpointArgs) -> Result<(),
     }
 }
 
-/// The given endpoints, or with `--cluster` those of all voters and learners.
+/// Returns the endpoints to query. With `--cluster`, these are the client URLs of all voters and
+/// learners. Otherwise they are the configured endpoints.
 pub(crate) async fn endpoints(settings: &Settings) -> Result<Vec<String>, Failure> {
     find_endpoints(settings, false).await
 }
@@ -215,8 +216,8 @@ async fn check_health(settings: &Settings, endpoint: &[String]) -> Health {
     }
 }
 
-/// Reads an arbitrary key. "Permission denied" counts as success, since that check also needs a
-/// quorum.
+/// Makes a linearizable read of an arbitrary key. "Permission denied" counts as success, since the
+/// permission check also needs a quorum.
 pub(crate) async fn read(connection: &Connection) -> Result<(), Failure> {
     let request = RangeRequest { key: "health".into(), ..Default::default() };
     match connection.kv().range(request).await.map_err(Failure::from) {

@@ -63,8 +63,8 @@ pub(crate) fn request(args: &GetArgs) -> Result<RangeRequest, Failure> {
 
     let (key, range_end) = parse_range(&args.words, args.prefix, args.from_key, missing)?;
     let (target, order) = match (target(args)?, order(args)?) {
-        // Keys come in this order anyway. With an explicit order, etcd reads the whole range before
-        // it applies the limit.
+        // Omit the default order. With an explicit order, etcd reads the whole range before it
+        // applies the limit.
         (SortTarget::Key, SortOrder::Ascend) => (SortTarget::Key, SortOrder::None),
         sort => sort,
     };

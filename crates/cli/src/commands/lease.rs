@@ -40,7 +40,7 @@ async fn grant(globals: &GlobalFlags, words: &[OsString]) -> Result<(), Failure>
     let ttl = only(words, "lease grant command needs TTL argument")?;
     let ttl = parse_int(&ttl, 10).map_err(|error| bad_arguments(&format!("bad TTL ({error})")))?;
     let settings = resolve(globals)?;
-    // If the first response is lost, its lease is never renewed, and expires.
+    // Retrying is safe. If the first response was lost, that lease is never renewed, and expires.
     let granted = request(&settings, RequestKind::Idempotent, async |connection| {
         Ok(connection.lease().lease_grant(LeaseGrantRequest { ttl, id: 0 }).await?.into_inner())
     });
@@ -117,7 +117,7 @@ async fn request<T>(
     run_request(settings, &settings.endpoints, kind, send).await
 }
 
-/// The only argument, or an error with this message.
+/// Returns the single argument. Fails with `message` unless there is exactly one.
 fn only(words: &[OsString], message: &str) -> Result<String, Failure> {
     match words {
         [word] => Ok(word.to_string_lossy().into_owned()),
@@ -130,7 +130,8 @@ fn lease_id(word: &str) -> Result<i64, Failure> {
         .map_err(|error| bad_arguments(&format!("bad lease ID arg ({error}), expecting ID in Hex")))
 }
 
-/// As in etcdctl, some subcommands use this exit code for all server errors.
+/// Changes the exit code of a general error to that of a connection failure. etcdctl uses this code
+/// for all server errors of some `lease` subcommands.
 fn as_connection_failure(failure: Failure) -> Failure {
     match failure.exit {
         ExitKind::Error => Failure { exit: ExitKind::BadConnection, ..failure },

@@ -35,7 +35,7 @@ use crate::terminal;
 /// The number of keys per page.
 const PAGE_KEYS: i64 = 1000;
 
-/// Larger transactions are split. Servers accept 1.5 MiB by default.
+/// The size in bytes at which a transaction is split. Servers accept 1.5 MiB by default.
 const TXN_BYTES: usize = 1_500_000;
 
 /// An upper bound on an operation's size in bytes, excluding its key and value.
@@ -122,7 +122,7 @@ async fn report(total: &Cell<u64>) -> Result<(), Failure> {
 
 struct Mirror<'a> {
     source: Settings,
-    /// The source, for reads.
+    /// The servers of the source cluster, from which the keys are read.
     reader: Servers,
     prefix: Bytes,
     destination: Destination<'a>,
@@ -203,7 +203,8 @@ impl Mirror<'_> {
         Ok(request.revision)
     }
 
-    /// Copies the changes starting at `revision`. Returns when the next ones have been compacted.
+    /// Watches the source from `revision` on, and copies each change. Returns `Ok` only if the
+    /// source has compacted changes that were not copied yet.
     async fn follow(&mut self, revision: i64) -> Result<(), Failure> {
         let request = WatchCreateRequest {
             key: range_start(&self.prefix),
@@ -263,26 +264,27 @@ impl Mirror<'_> {
 
 /// The destination cluster, and its pending transaction.
 ///
-/// A transaction that gets no response is retried. The first attempt could still commit much later
-/// and restore old values, so each transaction is fenced by a comparison on one key:
+/// A transaction that gets no response is retried. The first attempt could still commit much later,
+/// and overwrite newer values. So each transaction is guarded by a comparison on one key:
 ///
 /// 1. It commits only if the key has not changed since the last response.
 /// 2. Before a retry, the key is rewritten with its current value. This changes its revision, so
 ///    earlier attempts can no longer commit.
 ///
-/// If the destination has no keys, the comparison checks that there are none. This is weaker: a
-/// late transaction can commit if all keys were deleted in the meantime.
+/// If the destination has no keys, the comparison checks that there are still none. This guard is
+/// weaker: a late transaction can commit if all keys were deleted in the meantime.
 struct Destination<'a> {
     servers: Servers,
     /// The start and end of the mirrored range.
     range: [Bytes; 2],
-    /// The compared key and its mod revision; `None` if there are no keys.
+    /// The key that guards the next transaction, and its expected mod revision. It is `None` if the
+    /// destination has no keys in the range.
     compared: Option<(Bytes, i64)>,
     max_operations: usize,
     operations: Vec<RequestOp>,
-    /// The size of the operations.
+    /// The size of `operations` in bytes.
     bytes: usize,
-    /// The last key that the operations put.
+    /// The key of the last put in `operations`.
     last_put: Option<Bytes>,
     /// The number of copied changes.
     total: &'a Cell<u64>,
@@ -361,7 +363,8 @@ impl Destination<'_> {
         TxnRequest { compare: vec![guard], success, failure: Vec::new() }
     }
 
-    /// Fences off earlier transactions, and picks the key to compare.
+    /// Makes sure that earlier attempts of the transaction can no longer commit, and picks the key
+    /// that guards the next attempt.
     async fn fence(&mut self) -> Result<(), Failure> {
         if let Some((key, _)) = &self.compared {
             let touch = PutRequest {

@@ -78,7 +78,7 @@ pub(crate) async fn list(
     Ok(client.member_list(MemberListRequest { linearizable }).await?.into_inner())
 }
 
-/// Like [`list`], with the read replicas.
+/// Like [`list`], but includes the read replicas.
 pub(crate) async fn list_all(
     connection: Connection,
     linearizable: bool,
@@ -87,12 +87,12 @@ pub(crate) async fn list_all(
     Ok(client.member_list(balsa_proto::all_members_request(linearizable)).await?.into_inner())
 }
 
-/// Returns the ID of the member that `word` names, with its name or with its ID in hexadecimal.
+/// Returns the ID of a member. `word` is the member's name, or its ID in hexadecimal.
 ///
 /// # Errors
-/// The word is not an ID, and the members cannot be listed or not exactly one has that name.
+/// No member has the name, several members have it, or the members cannot be listed to look it up.
 pub(super) async fn resolve(connection: &Connection, word: &str) -> Result<u64, Failure> {
-    // An outdated list does no harm, since IDs are never reused.
+    // A serializable read is enough. An outdated list does no harm, since IDs are never reused.
     match list_all(connection.clone(), false).await {
         Ok(response) => select(word, &response.members),
         // As in etcdctl, an ID works without the list.
@@ -100,8 +100,11 @@ pub(super) async fn resolve(connection: &Connection, word: &str) -> Result<u64, 
     }
 }
 
-/// A name such as `db1` is a valid ID too. It counts as an ID if a member has that ID, as in
-/// etcdctl, or if none has that name, so that the server reports the error.
+/// Finds the member that `word` names.
+///
+/// A word such as `db1` could be a name or a hexadecimal ID. If a member has that ID, the word is
+/// taken as an ID, as in etcdctl. Otherwise it is taken as a name. If no member has that name
+/// either, the word is returned as an ID, so that the server reports the error.
 fn select(word: &str, members: &[Member]) -> Result<u64, Failure> {
     let is_named = |member: &&Member| !word.is_empty() && member.name == word;
     let named: Vec<_> = members.iter().filter(is_named).collect();
@@ -228,7 +231,8 @@ fn check_url(url: &str) -> Result<(), Failure> {
     }
 }
 
-/// The server's error, with a hint if there is one.
+/// Converts a server's error into a `Failure`. For well-known errors, adds a hint that tells the
+/// user what to do.
 pub(super) fn failed(status: Status) -> Failure {
     let hint = hint(status.code(), status.message());
     let failure = Failure::from(status);
@@ -257,7 +261,8 @@ fn hint(code: Code, message: &str) -> Option<&'static str> {
             "promote or remove the existing learner, or raise --max-learners on the nodes"
         }
         _ if message == "request timed out" || code == Code::Unavailable => {
-            "the change may have been made, or may still be: repeat the same command, which cannot take effect twice"
+            "the change may have been made, or may still be made later: repeat the same command, \
+             which cannot take effect twice"
         }
         _ => return None,
     })

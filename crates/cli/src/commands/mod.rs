@@ -158,7 +158,8 @@ fn run_completion(args: &CompletionArgs) -> Result<(), Failure> {
 
 const COMPLETION_HINT: &str = "pass one shell: bash, zsh, fish or powershell";
 
-/// Prints the help of the command at `path`, when its subcommand is missing or `unknown`.
+/// Prints the help of the command at `path`, whose subcommand is missing or unknown. `unknown` has
+/// the words that were given in place of a subcommand.
 fn print_help(path: &[&str], unknown: &[OsString]) -> Result<(), Failure> {
     if let Some(word) = unknown.first() {
         let command = path.join(" ");
@@ -182,7 +183,8 @@ fn print_response(response: &Response, output: Output) -> Result<(), Failure> {
     terminal::print(&response.render(output)?)
 }
 
-/// The failure of a call to Balsa's own service.
+/// Converts an error from Balsa's Monitor service into a `Failure`. If the server does not
+/// implement the service, the message says that the server is not Balsa or is too old.
 fn monitor_failure(status: Status) -> Failure {
     match status.code() {
         Code::Unimplemented => {

@@ -65,7 +65,7 @@ const SIGNALS: [(i32, &str); 7] = [
     (15, "terminated"),
 ];
 
-/// Handlers for SIGINT and SIGTERM, which then no longer kill the process.
+/// Handlers for SIGINT and SIGTERM. Once they are installed, these signals do not kill the process.
 pub(crate) struct ShutdownSignals {
     interrupt: Signal,
     terminate: Signal,

@@ -63,8 +63,8 @@ impl ContenderLease {
 }
 
 impl Contender {
-    /// Joins the queue with a value. The key is deleted `ttl` seconds after the session's last
-    /// renewal.
+    /// Joins the queue `name` by obtaining a lease and putting a key with `value` under that lease.
+    /// The key is deleted `ttl` seconds after the last renewal of the lease.
     ///
     /// # Errors
     /// A request was rejected, or no server responded.
@@ -160,7 +160,8 @@ impl Contender {
             .await
     }
 
-    /// Waits until a key is deleted, at this revision or later.
+    /// Waits until `key` is deleted at `start_revision` or later. Also returns if that revision has
+    /// been compacted, so the caller must read the queue again.
     async fn until_deleted(&self, key: Bytes, start_revision: i64) -> Result<(), Failure> {
         let request = WatchCreateRequest { key, start_revision, ..Default::default() };
         let mut watcher = Watcher::new(&self.settings, request)?;

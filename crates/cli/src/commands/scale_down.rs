@@ -1,12 +1,14 @@
 //! `member scale-down`: removes the members whose pods a StatefulSet is about to delete
 //! (docs/adr/0028-chart.md).
 //!
-//! The command lists the members, removes one, and begins again, so it can be interrupted and
+//! The command lists the members, removes one, and starts over, so it can be interrupted and
 //! repeated at any point. The leader checks only that each single removal leaves a quorum. This
-//! command also checks the final membership, so that it does not start what it cannot finish.
+//! command also checks up front that the final membership has a quorum, so that it does not get
+//! stuck halfway.
 //!
-//! The chart runs it for every upgrade, including one that is meant to repair a broken cluster. So
-//! it needs the cluster only if the number of pods goes down.
+//! The Helm chart runs this command for every upgrade, including an upgrade that is meant to repair
+//! a broken cluster. To let such an upgrade proceed, an unreachable cluster is an error only if the
+//! number of pods goes down.
 
 use balsa_proto::balsa::monitor::v1::diagnosis::Cause;
 use balsa_proto::balsa::monitor::v1::member_status::Role;
@@ -62,8 +64,9 @@ fn current_pods(args: &ScaleDownArgs) -> Result<u32, Failure> {
     }
 }
 
-/// Lists the members for the first time. A member that is cut off uses up the whole timeout, so with
-/// `tries_all` each endpoint gets its own attempt.
+/// Connects and lists the members. If `tries_all` is set, makes up to as many attempts as there are
+/// endpoints, each with a fresh timeout. A single attempt may not be enough, because one
+/// partitioned member can use up the whole timeout.
 async fn connect(
     globals: &GlobalFlags,
     tries_all: bool,
@@ -89,16 +92,16 @@ async fn list(connection: Connection) -> Result<Vec<Member>, Failure> {
 
 async fn remove(connection: Connection, id: u64) -> Result<(), Failure> {
     match ClusterClient::new(connection).member_remove(MemberRemoveRequest { id }).await {
-        // An earlier attempt has removed it.
+        // An earlier attempt has removed the member.
         Err(status) if status.code() == Code::NotFound => Ok(()),
         response => response.map(drop).map_err(member::failed),
     }
 }
 
-/// Chooses the next member to remove; `None` if there is no surplus.
+/// Chooses the next member to remove. Returns `None` if all remaining members are to be kept.
 ///
-/// Unhealthy members go first, so that every membership on the way has a healthy majority too. The
-/// leader goes last, so that the leadership moves only once.
+/// Unhealthy members are removed first, so that every intermediate membership has a healthy
+/// majority. The leader is removed last, so that leadership moves only once.
 fn next_removal<'a>(
     members: &'a [Member],
     args: &ScaleDownArgs,

@@ -18,7 +18,7 @@ use crate::failure::{ExitKind, Failure};
 use crate::settings::Settings;
 use crate::terminal;
 
-/// The name of `-` in messages.
+/// How messages refer to the file name `-`.
 const STDOUT: &str = "standard output";
 
 /// Saves a snapshot. The file gets its final name only after it is complete, verified and synced.
@@ -71,12 +71,14 @@ pub(crate) async fn run(
     terminal::print(text.as_bytes())
 }
 
-/// Fails instead of printing help: a script that calls `snapshot restore` must not continue.
+/// Builds the failure for an unknown subcommand of `snapshot`. Other commands only print their help
+/// in this case. Here that would be dangerous, because a script that calls `snapshot restore` would
+/// continue as if it had restored the data.
 fn unknown_subcommand(words: &[OsString]) -> Failure {
     let word = words.first().map(|word| word.to_string_lossy()).unwrap_or_default();
     bad_arguments(&format!("snapshot has no subcommand {word}")).with_hint(
-        "`balsa restore` restores a snapshot, `balsa export` takes one of a stopped member, and \
-         `etcdutl snapshot status` describes it",
+        "`balsa restore` restores a snapshot, `balsa export` takes a snapshot of a stopped \
+         member, and `etcdutl snapshot status` describes a snapshot",
     )
 }
 
@@ -140,7 +142,7 @@ fn receive(path: &Path) -> Result<(), Failure> {
     if hash.finish().is_none() {
         return Err(hash_failure().with_hint(format_args!(
             "standard input ended after {received_bytes} bytes. It must be a whole file from \
-             `snapshot save`; `kubectl exec` passes it on only with -i"
+             `snapshot save`; `kubectl exec` forwards standard input only with -i"
         )));
     }
     file.persist().map_err(write_failure(path))?;

@@ -86,7 +86,7 @@ pub(crate) async fn run(globals: &GlobalFlags, command: StandbyCommand) -> Resul
     }
 }
 
-/// The archive that the flag names, or else the one that the standby was last fed from.
+/// Returns the archive in `--archive`, or else the one that the standby last replayed.
 async fn archive_of(standby: &Standby<'_>, args: &ComparisonArgs) -> Result<Archive, Failure> {
     let location = match &args.archive {
         Some(location) => location.clone(),
@@ -102,7 +102,9 @@ async fn cut_over(
 ) -> Result<(), Failure> {
     if args.dry_run {
         let members = cutover.check(archive).await?.join(", ");
-        return print_line(&format!("A cutover is possible. --stop-source must close {members}"));
+        return print_line(&format!(
+            "A cutover is possible. --stop-source must stop the members at {members}"
+        ));
     }
 
     let missing = || super::bad_arguments("a cutover needs --stop-source");

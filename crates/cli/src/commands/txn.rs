@@ -143,7 +143,7 @@ fn operation(line: &str) -> Result<RequestOp, Failure> {
     match OPERATIONS.iter().find(|operation| !name.is_empty() && operation.starts_with(&name)) {
         Some(&"put") => {
             let args = PutArgs::try_parse_from(&words).map_err(|error| invalid(Some(error)))?;
-            // Standard input has the script, not a value.
+            // Do not read a missing value from standard input, which holds the script.
             Ok(txn_op(Request::RequestPut(put::request(&args, &mut std::io::empty(), 0)?)))
         }
         Some(&"get") => {
@@ -223,7 +223,7 @@ fn scan(text: &str) -> ComparisonParts<'_> {
     let Some((key, rest)) = unquote(text.trim_start()) else { return scanned };
     scanned.key = key;
     let Some(rest) = rest.strip_prefix(')') else { return scanned };
-    // The operator must be separated by a space: `"key")= "value"` has none.
+    // A space must precede the operator, so `"key")= "value"` is rejected.
     let Some(rest) = rest.strip_prefix(char::is_whitespace) else { return scanned };
     let rest = rest.trim_start();
     let end = rest.find(char::is_whitespace).unwrap_or(rest.len());
@@ -242,8 +242,11 @@ fn operator(text: &str) -> Option<CompareResult> {
     }
 }
 
-/// Splits a line into words, which are bare, in single quotes, or in double quotes with escapes. An
-/// unclosed quote is ignored, and a quote within a bare word is part of it.
+/// Splits a line into words. A word is unquoted, in single quotes, or in double quotes with
+/// escapes.
+///
+/// An opening quote that is never closed is skipped. A quote in the middle of an unquoted word is
+/// an ordinary character.
 ///
 /// # Errors
 /// An escape between double quotes is unknown.

@@ -128,7 +128,8 @@ impl Request {
             [key] if self.prefix => (range_start(&bytes(key)), prefix_end(&bytes(key))),
             [key] => (bytes(key), Bytes::new()),
             [key, end] => (bytes(key), bytes(end)),
-            // etcdctl would watch only the first key then.
+            // With more arguments, etcdctl would watch only the first key. kvctl rejects them
+            // instead.
             _ => return Err(bad_arguments(BAD_ARGUMENT_COUNT)),
         };
 
@@ -144,8 +145,8 @@ impl Request {
     }
 }
 
-/// Prints changes until the server cancels the watch. Each message on `requests` triggers a
-/// progress request.
+/// Prints changes until the server cancels the watch. For each message on the channel `requests`,
+/// asks the server for a progress notification.
 ///
 /// # Errors
 /// No connection is possible with these settings, or a command failed.

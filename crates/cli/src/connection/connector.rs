@@ -8,7 +8,7 @@ use super::target::Target;
 use crate::failure::Failure;
 use crate::settings::Settings;
 
-/// The cluster at the endpoints of some settings.
+/// Connects to the cluster whose endpoints are in `settings`.
 pub(crate) struct ClusterConnector {
     settings: Settings,
 }
@@ -43,7 +43,7 @@ impl Connector for ClusterConnector {
     async fn is_listening(&self, endpoint: &str) -> bool {
         match Target::new(endpoint, &self.settings) {
             Ok(target) => target.is_listening().await,
-            // Nothing shows that this member is down.
+            // The endpoint cannot be probed, so assume that the member is still running.
             Err(_) => true,
         }
     }

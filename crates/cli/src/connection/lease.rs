@@ -1,9 +1,10 @@
 //! Renews a lease until it is lost.
 //!
 //! A renewal is sent after a third of the TTL. If a server does not respond, the others are tried.
-//! The lease is considered lost when no renewal succeeds within the TTL, measured from before the
-//! last successful renewal was sent. This process therefore learns of the loss before the cluster
-//! releases the lease's keys.
+//!
+//! The lease is considered lost once a whole TTL has passed since the last successful renewal was
+//! sent. The server starts its own countdown later, when the renewal arrives. This process
+//! therefore learns of the loss before the cluster deletes the lease's keys.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use super::{Servers, request_stream};
 use crate::failure::{ExitKind, Failure, RetryPolicy};
 use crate::settings::Settings;
 
-/// A lease is renewed after this fraction (1/n) of its TTL.
+/// The interval between renewals of a lease is its TTL divided by this number.
 const RENEWAL_DIVISOR: u32 = 3;
 
 /// Keeps one lease alive.
@@ -78,7 +79,8 @@ impl KeepAlive {
         }
     }
 
-    /// Tries the servers in turn. Stops retrying at `give_up`.
+    /// Renews the lease, and tries the next server after each retryable failure. No further attempt
+    /// is made after the deadline `give_up`.
     async fn renew_with_failover(
         &mut self,
         give_up: Option<Instant>,
@@ -131,8 +133,8 @@ impl KeepAlive {
         Ok(Some(response))
     }
 
-    /// Schedules the next renewal and the expiry. The server starts counting `ttl` some time after
-    /// `sent`.
+    /// Schedules the next renewal and the expiry. Both are counted from `sent`, the time of the
+    /// request, which is earlier than the start of the server's own countdown.
     fn schedule(&mut self, sent: Instant, ttl: i64) {
         let ttl = Duration::from_secs(ttl.max(0).unsigned_abs());
         self.expires = Some(sent + ttl);

@@ -49,7 +49,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(25);
 /// The backoff before a long-running command reconnects.
 const LONG_RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// The metadata with which a request fails at once on a server that knows no leader.
+/// The gRPC metadata that makes a request fail at once on a server that knows no leader.
 const REQUIRE_LEADER: &str = "hasleader";
 
 /// The response to a login when authentication is disabled.
@@ -62,11 +62,13 @@ const LOGIN_ERRORS: [&str; 3] = [
     "etcdserver: user name is empty",
 ];
 
-/// How many times a request is retried with a new token. Every change to users invalidates a JWT.
+/// How many times a request is retried with a new token. One retry may not be enough, because every
+/// change to the users invalidates all JWTs.
 const MAX_LOGINS: usize = 10;
 
-/// The services that kvctl may use on a standby. Its keys and leases are stale, so calls for those
-/// are sent away like any client's.
+/// The services that kvctl may call on a standby. Calls to them carry `STANDBY_METADATA`, which
+/// tells a standby to serve the call. The KV and Lease services are left out, because a standby's
+/// data is stale.
 const ADMINISTRATION: [&str; 3] =
     ["/etcdserverpb.Auth/", "/etcdserverpb.Cluster/", "/etcdserverpb.Maintenance/"];
 
@@ -125,12 +127,14 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Connects to a given or an advertised endpoint, with one attempt and without a login.
+    /// Makes one attempt to connect to an endpoint, without logging in. The endpoint may come from
+    /// the user or from the member list.
     ///
     /// # Errors
     /// The endpoint is malformed or unreachable, or it would expose the credentials.
     pub(crate) async fn open(settings: &Settings, endpoint: &str) -> Result<Connection, Failure> {
-        // A member may advertise a URL without TLS, which must not get the password.
+        // A member may advertise a URL without TLS. If the user's endpoints all use TLS, do not
+        // send credentials to such a URL.
         let Settings { endpoints, tls, user, token, .. } = settings;
         let is_insecure = |endpoint: &str| endpoint.starts_with("http://");
         let uses_tls = |endpoint: &String| {
@@ -140,7 +144,10 @@ impl Connection {
             && (user.is_some() || token.is_some())
             && endpoints.iter().all(uses_tls)
         {
-            return Err(Failure::new(ExitKind::BadConnection, "it has no TLS"));
+            return Err(Failure::new(
+                ExitKind::BadConnection,
+                "credentials are not sent to a URL without TLS",
+            ));
         }
 
         let failed =
@@ -167,7 +174,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Logs in without waiting for an election.
+    /// Logs in. If the server knows no leader, this fails at once instead of waiting for an
+    /// election.
     ///
     /// # Errors
     /// The server knows no leader, or rejects the login.
@@ -178,7 +186,8 @@ impl Connection {
         self.metadata.insert(REQUIRE_LEADER, HeaderValue::from_static("true"));
         let login = match timeout(settings.dial_timeout, self.log_in(settings)).await {
             Ok(login) => login,
-            // If the leader had only just failed, the server has noticed that by now.
+            // The leader may have failed just before the first attempt. By now the server has
+            // noticed, and fails the second attempt at once.
             Err(_) => self.log_in(settings).await,
         };
         self.metadata.remove(REQUIRE_LEADER);
@@ -304,7 +313,7 @@ pub(crate) fn is_login_error(message: &str) -> bool {
     LOGIN_ERRORS.iter().any(|known| message.ends_with(known))
 }
 
-/// Adds the previous failure as a hint.
+/// Adds `last`, the error of the previous attempt, to `failure` as a hint.
 fn with_last_error(failure: Failure, last: &Option<String>) -> Failure {
     match last {
         Some(last) => failure.with_hint(format_args!("the last attempt failed: {last}")),
@@ -312,10 +321,11 @@ fn with_last_error(failure: Failure, last: &Option<String>) -> Failure {
     }
 }
 
-/// The advice for a write without a response. A read cannot settle its outcome, since the write can
-/// still commit after the read.
-const UNKNOWN_OUTCOME: &str = "the write may have been applied, or may still be: retry only a \
-    write that is safe to repeat, such as a `kvctl txn` that compares the key's revision";
+/// The hint for a write that got no response. It deliberately does not advise reading the key to
+/// find out the outcome, because the write could still commit after that read.
+const UNKNOWN_OUTCOME: &str = "the write may have been applied, or may still be applied later: \
+     retry only a write that is safe to repeat, such as a `kvctl txn` that compares the key's \
+     revision";
 
 /// The failure for a request that got no response before the deadline.
 fn timed_out(server: &str, kind: RequestKind) -> Failure {
@@ -336,7 +346,8 @@ fn timed_out(server: &str, kind: RequestKind) -> Failure {
     ))
 }
 
-/// Adds a hint if a write may have been executed.
+/// If a failed write may have been executed nevertheless, adds a hint that warns the user of this.
+/// An existing hint is kept instead.
 fn with_outcome_hint(failure: Failure, kind: RequestKind) -> Failure {
     if failure.hint.is_none() && failure.retry == RetryPolicy::Reads && kind == RequestKind::Write {
         return failure.with_hint(UNKNOWN_OUTCOME);
@@ -403,8 +414,8 @@ impl Servers {
         })
     }
 
-    /// Like [`Servers::new`], for long-lived streams. A server that loses its leader closes them,
-    /// so that they can fail over.
+    /// Like [`Servers::new`], but for long-lived streams. A server that loses its leader is asked
+    /// to close the streams, so that the caller can reopen them on another server.
     ///
     /// # Errors
     /// As for [`Servers::new`].
@@ -525,7 +536,7 @@ impl Servers {
         self.settings.user.is_some() && is_login_error(error)
     }
 
-    /// Drops the connection. The next one goes to another server if possible.
+    /// Drops the connection. The next connection goes to another server if possible.
     fn disconnect(&mut self) {
         self.open = None;
         self.first = (self.current + 1) % self.targets.len();

@@ -22,8 +22,10 @@ use tower_service::Service;
 use crate::failure::{ExitKind, Failure, root_cause};
 use crate::settings::{Settings, TlsFlags};
 
+/// The minimum interval between pings.
+///
 /// Servers close an idle connection that is pinged more often than every five seconds. etcdctl has
-/// the same minimum: grpc-go raises its default of two seconds to ten.
+/// the same minimum, because grpc-go raises any shorter interval to ten seconds.
 const MIN_PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A parsed endpoint.
@@ -49,7 +51,8 @@ impl Target {
                 .with_hint("endpoints look like 127.0.0.1:2379, https://host:2379 or unix:///path")
         };
 
-        // As in etcdctl, a user and a path are ignored, and a port alone is on this machine.
+        // As in etcdctl, a user or a path in the endpoint is ignored, and a port without a host
+        // means localhost.
         let parts = EndpointParts::split(name).map_err(malformed)?;
         let is_local = parts.host.is_empty() && parts.port.is_some();
         let host = if is_local { "localhost" } else { parts.host };
@@ -70,7 +73,8 @@ impl Target {
             Address::Tcp { host, .. } => host.clone(),
             Address::Unix(_) => "localhost".to_owned(),
         };
-        // With `https`, tonic would run a second TLS handshake. The server sees only the origin.
+        // Always give tonic an `http` URL, or it would run a second TLS handshake. The origin sets
+        // the scheme that the server sees.
         let endpoint = Endpoint::from_shared(format!("http://{authority}"));
         let mut endpoint = endpoint.map_err(|error| malformed(&root_cause(&error)))?;
         if is_tls && let Ok(origin) = format!("https://{authority}").parse() {
@@ -96,7 +100,7 @@ impl Target {
         let resolved = self.resolve().await?;
         match timeout(self.dial_timeout, self.open(&resolved)).await {
             Ok(opened) => opened,
-            Err(_) => Err("no response within the dial timeout; check its /readyz".to_owned()),
+            Err(_) => Err("no response within the dial timeout; see the member's log".to_owned()),
         }
     }
 
@@ -121,8 +125,11 @@ impl Target {
         page.map_err(|error| root_cause(&error))
     }
 
-    /// Looks up the host, if the endpoint has one. This is no part of the dial timeout: with one dead
-    /// name server, every lookup takes longer than that, and succeeds. The resolver has its own timeouts.
+    /// Resolves the endpoint's host, if it has one.
+    ///
+    /// The dial timeout does not cover this step, because the resolver has its own timeouts. If one
+    /// of several name servers is down, lookups still succeed, but each takes longer than the dial
+    /// timeout.
     async fn resolve(&self) -> Result<Vec<SocketAddr>, String> {
         let Address::Tcp { port, .. } = &self.address else { return Ok(Vec::new()) };
         let found = lookup_host((self.address.host(), *port)).await;
@@ -205,8 +212,9 @@ trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Io for S {}
 
-/// A connector that yields one already open connection. If it breaks, the channel must not
-/// reconnect, because the channel cannot know whether the request is safe to retry.
+/// A connector that hands out a single connection, which is already open. This keeps the channel
+/// from reconnecting by itself when the connection breaks, since the channel cannot know whether
+/// the request is safe to retry.
 struct SingleConnector(Option<DetectingStream>);
 
 impl Service<Uri> for SingleConnector {

@@ -26,7 +26,8 @@ use crate::settings::Settings;
 pub(crate) struct Watcher {
     servers: Servers,
     request: WatchCreateRequest,
-    /// The first revision not yet delivered. 0 means the first one after the watch is created.
+    /// The first revision that has not been delivered yet. 0 means that the watch starts with the
+    /// first change after its creation.
     next_revision: i64,
     stream: Option<(mpsc::Sender<WatchRequest>, Streaming<WatchResponse>)>,
 }

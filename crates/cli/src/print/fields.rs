@@ -63,7 +63,8 @@ impl Fields {
         }
     }
 
-    /// `None` for the responses that etcdctl cannot print in this format.
+    /// Formats a response about users or roles. Returns `None` for the responses that etcdctl
+    /// cannot print in this format.
     fn auth(&mut self, response: &AuthResponse) -> Option<()> {
         self.header(response.header.as_ref());
         match &response.content {

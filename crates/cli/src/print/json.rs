@@ -1,8 +1,10 @@
 //! The `json` format: one value per line, byte for byte as etcdctl prints it.
 //!
-//! Each [`GoStruct`] lists the fields of the Go struct that etcdctl encodes, with the same names and
-//! in the same order. Most omit fields with a zero value, and bytes are base64. The lease and watch
-//! responses are structs of Go's client rather than messages of the API, and omit nothing.
+//! Each [`GoStruct`] lists the fields of the Go struct that etcdctl encodes, with the same names
+//! and in the same order. Bytes are encoded in base64.
+//!
+//! Most structs omit fields with a zero value. The lease and watch responses omit nothing, because
+//! etcdctl encodes the Go client's own structs for them, and not the protobuf messages.
 
 use std::io;
 
@@ -43,7 +45,8 @@ pub(crate) fn render(response: &Response, hex: bool) -> Vec<u8> {
     }
 }
 
-/// Formats a list of members, with the added member if there is one.
+/// Formats a response that lists the members. For `member add`, `added` is the new member, which is
+/// also printed in a field of its own.
 fn members(
     header: &Option<pb::ResponseHeader>,
     added: &Option<pb::Member>,
@@ -204,7 +207,8 @@ impl GoStruct for pb::Member {
     }
 }
 
-/// The form for `--hex`: the ids are hexadecimal strings, followed by the other fields.
+/// Wraps a value for the output of `--hex`, in which the ids come first and are hexadecimal
+/// strings.
 struct Hex<'a, T>(&'a T);
 
 impl GoStruct for Hex<'_, pb::ResponseHeader> {
@@ -319,7 +323,7 @@ impl GoStruct for pb::HashKvResponse {
     }
 }
 
-/// A struct whose fields this function writes.
+/// Creates an anonymous struct, whose fields are written by `write_fields`.
 fn anonymous(write_fields: impl Fn(&mut Object<'_>)) -> impl GoStruct {
     struct Anonymous<F>(F);
 
@@ -332,7 +336,7 @@ fn anonymous(write_fields: impl Fn(&mut Object<'_>)) -> impl GoStruct {
     Anonymous(write_fields)
 }
 
-/// The output, while it ends in an open object.
+/// Appends fields to a JSON object whose opening brace has been written.
 struct Object<'a>(&'a mut Vec<u8>);
 
 impl Object<'_> {
@@ -345,14 +349,14 @@ impl Object<'_> {
         value.write(self.0);
     }
 
-    /// A field with Go's tag `omitempty`.
+    /// Writes a field unless it has its zero value, like Go's tag `omitempty`.
     fn unless_zero(&mut self, name: &str, value: &impl GoValue) {
         if !value.is_zero() {
             self.field(name, value);
         }
     }
 
-    /// An embedded struct, whose fields Go writes as those of the outer one.
+    /// Writes the fields of an embedded struct directly into this object, as Go does.
     fn embed(&mut self, embedded: &Option<impl GoStruct>) {
         if let Some(embedded) = embedded {
             embedded.write_fields(self);
@@ -364,7 +368,7 @@ impl Object<'_> {
 trait GoValue {
     fn write(&self, out: &mut Vec<u8>);
 
-    /// Whether `omitempty` omits it.
+    /// Whether this is a zero value, which Go's tag `omitempty` leaves out.
     fn is_zero(&self) -> bool;
 }
 
@@ -380,7 +384,7 @@ impl<T: GoStruct> GoValue for T {
     }
 }
 
-/// A pointer.
+/// Encodes an `Option` like a Go pointer.
 impl<T: GoValue> GoValue for Option<T> {
     fn write(&self, out: &mut Vec<u8>) {
         match self {
@@ -394,7 +398,8 @@ impl<T: GoValue> GoValue for Option<T> {
     }
 }
 
-/// A slice that is nil, and so `null`, if nothing was appended to it.
+/// Encodes a `Vec` like a Go slice. An empty `Vec` becomes `null`, because a Go slice that nothing
+/// was appended to is nil.
 impl<T: GoValue> GoValue for Vec<T> {
     fn write(&self, out: &mut Vec<u8>) {
         (!self.is_empty()).then_some(Array(self)).write(out);
@@ -405,7 +410,7 @@ impl<T: GoValue> GoValue for Vec<T> {
     }
 }
 
-/// A slice that is never nil.
+/// A Go slice that is never nil, so an empty one becomes `[]`.
 struct Array<'a, T>(&'a [T]);
 
 impl<T: GoValue> GoValue for Array<'_, T> {

@@ -63,9 +63,10 @@ impl Format {
 pub(crate) struct Output {
     /// The format.
     pub format: Format,
-    /// Keys and values (simple) or ids (json, fields) in hexadecimal.
+    /// Whether to use hexadecimal: for keys and values in the `simple` format, and for ids in the
+    /// `json` and `fields` formats.
     pub hex: bool,
-    /// Values without their keys (simple).
+    /// Whether the `simple` format prints values without their keys.
     pub value_only: bool,
 }
 
@@ -100,18 +101,18 @@ pub(crate) struct MemberChange {
 /// The kind of a membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum MemberAction {
-    /// It was added, with the name and the URLs that the user gave.
+    /// The member was added, with the name and the URLs that the user gave.
     Added {
         /// The name.
         name: String,
         /// The URLs, separated by commas.
         peer_urls: String,
     },
-    /// It was removed.
+    /// The member was removed.
     Removed,
-    /// Its URLs were replaced.
+    /// The member's URLs were replaced.
     Updated,
-    /// It was promoted from learner to voter.
+    /// The member was promoted from learner to voter.
     Promoted,
 }
 

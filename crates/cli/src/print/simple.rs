@@ -14,8 +14,8 @@ use super::{
 };
 use crate::request::prefix_end;
 
-/// Formats a response. Unhealthy endpoints are omitted. The command prints them to standard error,
-/// with the text from [`unhealthy`].
+/// Formats a response. Unhealthy endpoints are left out, because the command prints them to
+/// standard error, using [`unhealthy`].
 pub(crate) fn render(response: &Response, output: Output) -> Vec<u8> {
     let mut text = Vec::new();
     match response {
@@ -69,7 +69,7 @@ pub(crate) fn unhealthy(endpoint: &str, error: &str) -> String {
     format!("{endpoint} is unhealthy: failed to commit proposal: {error}")
 }
 
-/// The keys of a permission.
+/// Describes the key or the range of keys that a permission covers.
 pub(crate) fn permitted_keys(key: &[u8], range_end: &[u8]) -> String {
     let key = String::from_utf8_lossy(key);
     match range_end {
@@ -79,7 +79,7 @@ pub(crate) fn permitted_keys(key: &[u8], range_end: &[u8]) -> String {
     }
 }
 
-/// The lines about users or roles.
+/// Formats a response about users or roles as lines of text.
 fn auth(content: &AuthContent) -> Vec<String> {
     match content {
         AuthContent::Done(words) => vec![words.clone()],
@@ -178,7 +178,8 @@ fn lease_time(text: &mut Vec<u8>, time: &LeaseTime) {
     line(text, &words);
 }
 
-/// Prints the change. For a new member, also prints the variables to start it with.
+/// Prints a membership change. For a new member, also prints the environment variables that it must
+/// be started with.
 fn change(text: &mut Vec<u8>, changed: &MemberChange) {
     let id = changed.id;
     let cluster = changed.header.as_ref().map_or(0, |header| header.cluster_id);

@@ -146,7 +146,7 @@ pub(crate) fn hashes(list: &[(String, HashKvResponse)]) -> Vec<Vec<String>> {
     list.iter().map(row).collect()
 }
 
-/// Sizes are signed in the API, but never negative.
+/// Formats a size. The API uses signed integers for sizes, but they are never negative.
 fn bytes(size: i64) -> String {
     format_size(u64::try_from(size).unwrap_or(0))
 }

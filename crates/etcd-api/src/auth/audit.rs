@@ -27,21 +27,22 @@ use crate::status;
 
 /// How often buffered lines are written.
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
-/// How long dropping the log waits for the last lines to be written.
+/// The timeout for flushing the last lines when the [`AuditLog`] is dropped.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
-/// The maximum size of the buffer.
+/// The maximum size of the lines that wait to be written. Further lines are dropped.
 const MAX_WAITING_BYTES: usize = 32 << 20;
 /// The maximum number of keys logged for a rejected request.
 const MAX_REJECTED_KEYS: usize = 16;
-/// A longer key or user name is cut off, in bytes. This is more than other logs quote, because an
-/// audit must tell keys apart that share a long prefix.
+/// The length in bytes at which a key or a user name is truncated. It is larger than in other logs,
+/// because an audit must distinguish keys that share a long prefix.
 const MAX_NAME_BYTES: usize = 1024;
 
 /// An open audit log. Dropping it flushes the buffered lines.
 pub(crate) struct AuditLog {
     waiting: Arc<Mutex<LineBuffer>>,
     metrics: Arc<Metrics>,
-    /// Tells the thread to end, and gives it a sender to drop when it has written the last lines.
+    /// Tells the writer thread to stop. The stop message contains a second sender. The thread drops
+    /// that sender after writing its last lines, so the caller can wait for the flush.
     stop: mpsc::Sender<mpsc::Sender<()>>,
 }
 
@@ -71,7 +72,7 @@ impl AuditLog {
         Ok(AuditLog { waiting, metrics: Arc::clone(metrics), stop })
     }
 
-    /// Starts recording a call.
+    /// Returns the [`Auditor`] that writes one call's permission checks to this log.
     pub(crate) fn begin(
         self: &Arc<Self>,
         method: &str,
@@ -105,14 +106,15 @@ impl Drop for AuditLog {
     }
 }
 
-/// The lines of one gRPC call.
+/// Writes the audit log lines of one gRPC call.
 struct CallAuditor {
     log: Arc<AuditLog>,
     /// The fields common to all lines of the call.
     head: String,
-    /// The remaining fields of the last line, so that a repeated check is logged once.
+    /// The previous line of this call, without the common fields. A permission check that would
+    /// produce the same line again is not logged.
     last: Mutex<String>,
-    /// See [`Auditor::allow`].
+    /// Whether [`Auditor::allow`] has marked the call as allowed.
     is_allowed: AtomicBool,
 }
 
@@ -154,14 +156,14 @@ impl CallAuditor {
             waiting.lines.push_str(&line);
         } else {
             waiting.lost += 1;
-            // The thread may be blocked, so it cannot be left to count this.
+            // Count the lost line here, because the writer thread may be blocked.
             self.log.metrics.count_lost_audit_lines(1);
         }
     }
 }
 
 impl Drop for CallAuditor {
-    /// Each call gets at least one line.
+    /// Writes a line if the call has not logged any, so that every call appears in the audit log.
     fn drop(&mut self) {
         if lock(&self.last).is_empty() {
             let fields = if *self.is_allowed.get_mut() {
@@ -178,7 +180,7 @@ struct AuditWriter {
     path: PathBuf,
     waiting: Arc<Mutex<LineBuffer>>,
     metrics: Arc<Metrics>,
-    /// The number of lost lines that the file does not mention yet.
+    /// The number of lines that were dropped and have not been reported in the audit log yet.
     unnoted: u64,
 }
 
@@ -216,7 +218,8 @@ impl AuditWriter {
     }
 }
 
-/// Reopens the file on every write, so that it can be rotated by renaming.
+/// Appends text to the file. The file is reopened for every write, so that it can be rotated by
+/// renaming it.
 fn append(path: &Path, text: &str) -> io::Result<()> {
     let file = File::options().append(true).create(true).mode(0o600).open(path);
     let written = file.and_then(|mut file| file.write_all(text.as_bytes()));

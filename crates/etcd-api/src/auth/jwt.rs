@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 
 /// The size of the cache of verified tokens. Checking a signature costs more than a whole request.
 const MAX_VERIFIED: usize = 10_000;
-/// How far the issuer's clock may be ahead.
+/// How far the clock of a token's issuer may be ahead of this node's clock.
 const CLOCK_SKEW_SECONDS: u64 = 60;
 
 /// Signs and verifies tokens. All members need the same key.
@@ -36,9 +36,9 @@ struct JwtState {
 
 /// A signing method with its keys.
 enum SigningKeys {
-    /// A method of `jsonwebtoken`.
+    /// A signing method that the `jsonwebtoken` crate implements.
     Common { algorithm: Algorithm, private: Option<EncodingKey>, public: DecodingKey },
-    /// The one method of etcd that `jsonwebtoken` lacks.
+    /// ES512, the only signing method that etcd supports and `jsonwebtoken` does not.
     Es512 { private: Option<Box<EcdsaKeyPair>>, public: ParsedPublicKey },
 }
 
@@ -50,7 +50,7 @@ struct Claims {
     valid: std::ops::Range<u64>,
 }
 
-/// Why keys cannot be used for tokens.
+/// Why the configured signing method or keys cannot be used for tokens.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum JwtError {
@@ -69,14 +69,18 @@ pub enum JwtError {
 }
 
 impl Jwt {
+    /// Creates a signer and verifier whose new tokens are valid for `ttl`.
+    ///
     /// `method` is a name such as `RS256`. Keys are PEM-encoded, and the public key may be a
-    /// certificate. For the `HS…` methods, `private` is the secret. Without a private key, logins
-    /// fail and only tokens issued elsewhere are accepted. New tokens are valid for `ttl`.
+    /// certificate. For the `HS…` methods, `private` is the shared secret. Without a private key,
+    /// logins fail and only tokens issued elsewhere are accepted.
     ///
     /// # Errors
     ///
-    /// [`JwtError::Method`], [`JwtError::NoKey`] without any key, [`JwtError::Key`] if one does not
-    /// suit the method, or [`JwtError::Mismatch`].
+    /// - [`JwtError::Method`] if the method is not supported.
+    /// - [`JwtError::NoKey`] if no key is given.
+    /// - [`JwtError::Key`] if a key does not suit the method.
+    /// - [`JwtError::Mismatch`] if the keys are not a pair.
     pub fn new(
         method: &str,
         private: Option<&[u8]>,
@@ -113,12 +117,13 @@ impl Jwt {
         self.0.keys.sign(&claims)
     }
 
-    /// Whether [`Jwt::verify`] can do without checking the token's signature.
+    /// Whether the token's signature has been verified before, so that [`Jwt::verify`] is cheap.
     pub(super) fn is_cached(&self, token: &str) -> bool {
         lock(&self.0.verified).contains_key(token)
     }
 
-    /// The user and the auth revision in a token, if it is valid now.
+    /// Returns the user name and the auth revision from a token, or `None` if the token is invalid
+    /// or has expired.
     pub fn verify(&self, token: &str) -> Option<(String, u64)> {
         let known = lock(&self.0.verified).get(token).cloned();
 
@@ -135,7 +140,8 @@ impl Jwt {
         claims.valid.contains(&get_current_timestamp()).then_some((claims.user, claims.revision))
     }
 
-    /// Checks the method and the signature, but not the validity period.
+    /// Returns a token's claims after checking its signing method and its signature. Does not check
+    /// whether the token has expired.
     fn decode(&self, token: &str) -> Option<Claims> {
         let claims = self.0.keys.verify(token)?;
         let number =
@@ -150,14 +156,14 @@ impl Jwt {
     }
 }
 
-/// Omits the keys.
+/// The `Debug` output omits the keys.
 impl fmt::Debug for Jwt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Jwt").field("ttl", &self.0.ttl).finish_non_exhaustive()
     }
 }
 
-/// Only clones are equal.
+/// Two `Jwt`s are equal only if one is a clone of the other. Their keys are not compared.
 impl PartialEq for Jwt {
     fn eq(&self, other: &Jwt) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
@@ -215,7 +221,7 @@ impl SigningKeys {
         }
     }
 
-    /// The claims of a token that has the right method and signature.
+    /// Returns a token's claims, or `None` if its signing method or its signature is wrong.
     fn verify(&self, token: &str) -> Option<Value> {
         match self {
             SigningKeys::Common { algorithm, public, .. } => {

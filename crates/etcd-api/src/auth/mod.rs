@@ -6,11 +6,13 @@
 //!                     a Backend that acts as this caller, and checks the keys ◀───┘
 //! ```
 //!
-//! This happens before the message is read. A client could delay its message until after it has
-//! lost a permission, so every method that needs one checks it again.
+//! The caller is checked before the request message is read. A client could delay its message until
+//! after it has lost a permission, so every method that needs a permission checks it again when it
+//! executes.
 //!
-//! The gateway calls the same services, so the same rules apply. The HTTP endpoints `/health`,
-//! `/livez`, `/readyz`, `/version` and `/metrics` are open to all, as are the console's files.
+//! The JSON gateway calls the same gRPC services, so the same rules apply to it. The HTTP endpoints
+//! `/health`, `/livez`, `/readyz`, `/version` and `/metrics` need no authentication, and neither do
+//! the console's files.
 
 mod audit;
 mod jwt;
@@ -38,62 +40,62 @@ pub use jwt::{Jwt, JwtError};
 /// What a method requires of its caller while authentication is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Rule {
-    /// Nothing. Tokens are ignored.
+    /// Anyone may call the method, and tokens are ignored.
     Open,
-    /// No token, or a valid one.
+    /// Anyone may call the method, but a token that is sent must be valid.
     Anybody,
-    /// A token or a certificate.
+    /// The caller must be a user, identified by a token or a certificate.
     User,
-    /// A user with the described permission. The [`Backend`] checks it, since it depends on the
-    /// message.
+    /// The caller must be a user with a certain permission, which the string describes in words.
+    /// The required permission depends on the request message, so the [`Backend`] checks it later.
     UserWith(&'static str),
     /// Like [`Rule::UserWith`], but each message of the stream is checked separately.
     EachMessage(&'static str),
-    /// The role `root`.
+    /// The caller must have the role `root`.
     Root,
 }
 
 use Rule::{Anybody, EachMessage, Open, Root, User, UserWith};
 
-const BELOW_NAME: Rule = UserWith("read on `NAME/…`, write on its own key and the lease's keys");
+const BELOW_NAME: Rule = UserWith("read on `NAME/…`; write on the new key and the lease's keys");
 
 /// The rule for every method, as in etcd 3.7. An unlisted method requires the role `root`. A test
-/// compares this with the table in `docs/security.md`.
+/// checks that this list matches the table in `docs/security.md`.
 #[rustfmt::skip]
 const RULES: &[(&str, &[&str], Rule)] = &[
     ("etcdserverpb.KV", &["Range", "RangeStream"], UserWith("read on the whole range")),
-    ("etcdserverpb.KV", &["Put"], UserWith("write on the key and the lease's keys; read for `prev_kv`")),
-    ("etcdserverpb.KV", &["DeleteRange"], UserWith("write on the whole range; read for `prev_kv`")),
-    ("etcdserverpb.KV", &["Txn"], UserWith("read for comparisons; what the steps of all branches need")),
+    ("etcdserverpb.KV", &["Put"], UserWith("write on the key and the lease's keys; with `prev_kv`, also read on the key")),
+    ("etcdserverpb.KV", &["DeleteRange"], UserWith("write on the whole range; with `prev_kv`, also read on it")),
+    ("etcdserverpb.KV", &["Txn"], UserWith("read on the compared keys, and the permissions for every operation in every branch")),
     ("etcdserverpb.KV", &["Compact"], Root),
-    ("etcdserverpb.Watch", &["Watch"], EachMessage("read on the whole range, as long as it is open")),
+    ("etcdserverpb.Watch", &["Watch"], EachMessage("read on the whole range, for as long as the watch is open")),
     ("etcdserverpb.Lease", &["LeaseGrant"], User),
     ("etcdserverpb.Lease", &["LeaseRevoke", "LeaseKeepAlive"], UserWith("write on the lease's keys")),
-    ("etcdserverpb.Lease", &["LeaseTimeToLive"], UserWith("read on the lease's keys, to list them")),
+    ("etcdserverpb.Lease", &["LeaseTimeToLive"], UserWith("read on the lease's keys, if the request lists them")),
     ("etcdserverpb.Lease", &["LeaseLeases"], UserWith("read on the keys of all leases")),
     ("v3lockpb.Lock", &["Lock"], BELOW_NAME),
     ("v3lockpb.Lock", &["Unlock"], UserWith("write on the key")),
     ("v3electionpb.Election", &["Campaign"], BELOW_NAME),
-    ("v3electionpb.Election", &["Proclaim"], UserWith("read on the key, and what a put needs")),
+    ("v3electionpb.Election", &["Proclaim"], UserWith("read on the key, and the permissions for a put")),
     ("v3electionpb.Election", &["Resign"], UserWith("read and write on the key")),
     ("v3electionpb.Election", &["Leader", "Observe"], UserWith("read on `NAME/…`")),
     ("etcdserverpb.Cluster", &["MemberList"], User),
     ("etcdserverpb.Cluster", &["MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote"], Root),
     ("etcdserverpb.Maintenance", &["Status"], User),
-    ("etcdserverpb.Maintenance", &["Alarm"], UserWith("the role `root`, to raise or clear one")),
+    ("etcdserverpb.Maintenance", &["Alarm"], UserWith("the role `root`, to raise or clear an alarm")),
     ("etcdserverpb.Maintenance", &["Defragment", "Hash", "HashKV"], Root),
     ("etcdserverpb.Maintenance", &["Snapshot", "MoveLeader", "Downgrade"], Root),
     ("etcdserverpb.Auth", &["Authenticate"], Open),
     ("etcdserverpb.Auth", &["AuthStatus"], Anybody),
-    ("etcdserverpb.Auth", &["UserGet", "RoleGet"], UserWith("the role `root`, except for its own")),
+    ("etcdserverpb.Auth", &["UserGet", "RoleGet"], UserWith("the role `root`, unless users ask about themselves or their own roles")),
     ("etcdserverpb.Auth", &["AuthEnable", "AuthDisable", "UserList", "RoleList"], Root),
     ("etcdserverpb.Auth", &["UserAdd", "UserDelete", "UserChangePassword"], Root),
     ("etcdserverpb.Auth", &["UserGrantRole", "UserRevokeRole", "RoleAdd", "RoleDelete"], Root),
     ("etcdserverpb.Auth", &["RoleGrantPermission", "RoleRevokePermission"], Root),
     ("balsa.monitor.v1.Monitor", &["Members"], User),
-    ("balsa.monitor.v1.Monitor", &["Timeline"], UserWith("a user; the role `root` for slow requests")),
+    ("balsa.monitor.v1.Monitor", &["Timeline"], UserWith("a user; the role `root` to see the slow requests")),
     ("balsa.monitor.v1.Monitor", &["Prefixes", "TransferLeadership"], Root),
-    ("balsa.monitor.v1.Monitor", &["List", "Search"], UserWith("read on a part of the prefix; the rest is omitted")),
+    ("balsa.monitor.v1.Monitor", &["List", "Search"], UserWith("read on a part of the prefix; the response omits the other keys")),
     ("balsa.monitor.v1.Monitor", &["History"], UserWith("read on the key")),
     ("balsa.standby.v1.Standby", &["Inspect", "Execute"], Root),
     ("grpc.health.v1.Health", &["Check", "Watch"], Open),
@@ -108,17 +110,18 @@ fn rule_of(method: &str) -> Option<Rule> {
     row.map(|(.., rule)| *rule)
 }
 
-/// The remote end of a connection.
+/// The client's address, and the user that its certificate identifies.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RemoteInfo {
-    /// `None` for a Unix socket.
+    /// The client's address, or `None` for a Unix socket.
     pub address: Option<SocketAddr>,
-    /// The common name in the client certificate, if common names identify users.
+    /// The common name in the client's certificate. It is set only if the server is configured to
+    /// use common names as user names.
     pub user: Option<Arc<str>>,
 }
 
 impl RemoteInfo {
-    /// Where a request came from.
+    /// Returns the address and the certificate user of the client that sent a request.
     pub(crate) fn from_extensions(extensions: &Extensions) -> RemoteInfo {
         let call = Call::from_extensions(extensions);
         // The gateway ignores certificates: a browser would present one on behalf of any web page.
@@ -135,8 +138,11 @@ const MAX_ANONYMOUS_CALLS: usize = 1000;
 /// The number of open anonymous calls, by address.
 type AnonymousCounts = Arc<Mutex<HashMap<Option<IpAddr>, usize>>>;
 
-/// An open call without a user, such as a login, while authentication is enabled. Anybody can make
-/// such calls, so they have separate, small limits and cannot starve authenticated users.
+/// An open call from an unauthenticated client while authentication is enabled. A login is an
+/// example.
+///
+/// Anybody can make such calls. Their number and size are tightly limited, so that they cannot
+/// starve authenticated users.
 pub(crate) struct AnonymousCall {
     counts: AnonymousCounts,
     address: Option<IpAddr>,
@@ -169,7 +175,7 @@ struct AuthOutcome(Option<Arc<AnonymousCall>>);
 /// Issues and verifies tokens, and checks which methods a caller may use.
 pub(crate) struct Authenticator {
     backend: Backend,
-    /// `None` for simple tokens.
+    /// The keys for JSON Web Tokens, or `None` if logins get etcd's `simple` tokens.
     jwt: Option<Jwt>,
     audit: Option<Arc<AuditLog>>,
     metrics: Arc<Metrics>,
@@ -177,6 +183,8 @@ pub(crate) struct Authenticator {
 }
 
 impl Authenticator {
+    /// Creates an authenticator, and opens the audit log if a path is given.
+    ///
     /// # Errors
     ///
     /// If the audit log cannot be opened.
@@ -192,7 +200,8 @@ impl Authenticator {
         Ok(Authenticator { backend, jwt, audit, metrics, anonymous: Arc::default() })
     }
 
-    /// Whether the call needs no authentication, check or audit record. Such a call is anonymous.
+    /// Whether the call can skip [`Authenticator::admit`]. That is the case if authentication and
+    /// the audit log are both disabled, and the call carries no credentials.
     pub(crate) fn ignores<B>(&self, request: &Request<B>) -> bool {
         self.audit.is_none()
             && token_in(request).is_none()
@@ -200,8 +209,11 @@ impl Authenticator {
             && !self.backend.auth().status().is_enabled
     }
 
-    /// Checks a call, and puts a [`Backend`] that acts as its caller into the extensions. The
-    /// gateway does this before it reads any JSON; a second call returns the same result.
+    /// Authenticates a call, and adds a [`Backend`] with the caller's identity to the request's
+    /// extensions.
+    ///
+    /// A successful result is cached in the request, because a JSON request is admitted twice: by
+    /// the gateway before it reads any JSON, and then by the gRPC service.
     pub(crate) async fn admit<B>(
         &self,
         request: &mut Request<B>,
@@ -223,7 +235,8 @@ impl Authenticator {
         Ok(anonymous)
     }
 
-    /// Applies the method's rule. Returns whether the call has a user.
+    /// Checks the caller against the [`Rule`] of the method. Returns whether the caller is an
+    /// authenticated user.
     async fn check<B>(&self, request: &mut Request<B>) -> Result<bool, Status> {
         let uri = request.uri().clone();
         let method = uri.path().trim_start_matches('/');
@@ -270,14 +283,15 @@ impl Authenticator {
 
         checked.map_err(status)?;
 
-        // Some rules admit a JWT whose login has ended. It must not get a user's limits.
+        // Some rules admit a call whose JWT is outdated. If that token no longer identifies a user,
+        // the call must get the small limits of anonymous calls.
         let has_user = has_name && (!is_outdated || backend.check(&[]).await.is_ok());
         request.extensions_mut().insert(backend);
         Ok(has_user)
     }
 
-    /// A token takes precedence over a certificate. While authentication is disabled, an invalid
-    /// token is ignored.
+    /// Identifies the caller by its token or, if it sent no token, by its certificate. While
+    /// authentication is disabled, an invalid token is ignored.
     async fn identify(
         &self,
         call: &Call,
@@ -302,7 +316,8 @@ impl Authenticator {
         let claims = if jwt.is_cached(token) {
             jwt.verify(token)
         } else {
-            // Checking a signature can take a millisecond, and anybody can send a forged one.
+            // Verify on a blocking thread: checking a signature can take a millisecond, and anybody
+            // can send a forged token.
             let jwt = jwt.clone();
             let token = token.to_owned();
             offload::run(call, move || jwt.verify(&token)).await.map_err(|_| Error::Stopped)?
@@ -315,7 +330,8 @@ impl Authenticator {
         }
 
         let current = self.backend.auth().status().revision;
-        // A token with a future revision would survive password changes.
+        // Reject a token with a future auth revision, which would stay valid after a password
+        // change.
         if revision > current {
             return Err(AuthError::InvalidToken.into());
         }

@@ -20,10 +20,12 @@ use tonic::Status;
 use crate::messages::STEP_BYTES;
 use crate::status;
 
-/// How many copies of a request's JSON exist while it is converted, apart from its fields.
+/// Converting a message to or from JSON is assumed to take this many times the size of the input in
+/// memory. A request reserves that amount, plus the memory for its decoded fields.
 const COPIES: u64 = 3;
 
-/// Converting even an empty object is as much work as converting this many bytes.
+/// The fixed cost of parsing one JSON object, expressed as the number of bytes that could be parsed
+/// in the same time. It counts towards the bytes after which a call yields to other tasks.
 const PARSER_COST_BYTES: usize = 64;
 
 /// Reads consecutive JSON objects from a request body, ignoring whitespace between them.
@@ -40,7 +42,7 @@ pub(crate) struct JsonMessages {
 }
 
 impl JsonMessages {
-    /// Reads messages of type `kind`.
+    /// Creates a reader for messages of the protobuf type `kind`.
     pub(crate) fn new(
         incoming: BodyReader,
         kind: MessageDescriptor,
@@ -69,7 +71,8 @@ impl JsonMessages {
                 break length;
             }
             if !self.end.has_begun() {
-                // Only whitespace has arrived, so a stream may stay idle.
+                // Only whitespace has arrived. Discard it, so that an idle stream neither times out
+                // nor reaches the size limit.
                 self.received = BytesMut::new();
                 self.end = ObjectScanner::default();
             }
@@ -102,8 +105,10 @@ impl JsonMessages {
             .map(Some)
     }
 
-    /// Adds bytes once there is memory for them. A short call reserves its whole request, if it has
-    /// declared its length.
+    /// Appends received bytes to the buffer, after reserving memory for them.
+    ///
+    /// If the call is not a long-lived stream and the client has declared the length of the body,
+    /// the memory for the whole request is reserved at once.
     async fn add(&mut self, data: Bytes) -> Result<(), Status> {
         let length = (self.received.len() + data.len()) as u64;
 
@@ -123,14 +128,15 @@ impl JsonMessages {
             self.incoming.restart();
         }
 
-        // Scanning is work too, and a megabyte may arrive before any message is complete.
+        // Yield to other tasks here too. Scanning takes time, and a megabyte may arrive before any
+        // message is complete.
         self.incoming.take_turns(data.len()).await;
         self.received.extend_from_slice(&data);
         Ok(())
     }
 
-    /// Drains an oversized message. Otherwise the connection would close before the client has read
-    /// the error.
+    /// Discards the rest of an oversized request, and returns the error for it. If the body were
+    /// left unread, the connection would close before the client has read the error.
     async fn reject_large(&mut self) -> Status {
         self.received = BytesMut::new();
         self.incoming.call.end_request();
@@ -147,7 +153,7 @@ fn incomplete() -> Status {
 /// Finds the end of a JSON object that arrives in chunks, scanning each byte once.
 #[derive(Debug, Default)]
 struct ObjectScanner {
-    /// How many bytes were read.
+    /// How many bytes have been scanned.
     read: usize,
     /// The nesting depth.
     depth: usize,
@@ -158,8 +164,9 @@ struct ObjectScanner {
 }
 
 impl ObjectScanner {
-    /// The length of the first object, including leading whitespace, or `None` if it is incomplete.
-    /// `bytes` must start with the bytes of the previous call.
+    /// Returns the length of the first object, including leading whitespace, or `None` if the
+    /// object is incomplete. `bytes` must start with the bytes that were passed in the previous
+    /// call.
     fn find(&mut self, bytes: &[u8]) -> Result<Option<usize>, Status> {
         while let Some(byte) = self.next_byte(bytes) {
             match byte {
@@ -208,7 +215,8 @@ fn to_message(kind: &MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
     Ok(message.map_err(invalid_json)?.encode_to_vec().into())
 }
 
-/// The status for a parser's error, which may quote a whole string of the input.
+/// Converts a JSON parser error to a status. The message is truncated, because it may quote a whole
+/// string from the input.
 fn invalid_json(error: serde_json::Error) -> Status {
     let position = format!(" at line {} column {}", error.line(), error.column());
     let text = error.to_string();
@@ -218,9 +226,10 @@ fn invalid_json(error: serde_json::Error) -> Status {
     })
 }
 
-/// Walks the JSON of a message or a list of messages, and rejects duplicate fields, as etcd does.
-/// [`DynamicMessage`] would use the last value, which makes `{"compare":[…],"compare":[]}` an
-/// unconditional transaction.
+/// Rejects JSON in which a message has the same field twice, as etcd does.
+///
+/// Without this check, [`DynamicMessage`] would use the field's last value. For example,
+/// `{"compare":[…],"compare":[]}` would become an unconditional transaction.
 struct DuplicateFieldCheck(MessageDescriptor);
 
 impl<'de> DeserializeSeed<'de> for DuplicateFieldCheck {
@@ -275,8 +284,8 @@ impl<'de> Visitor<'de> for DuplicateFieldCheck {
 
 /// Converts an encoded message to JSON.
 ///
-/// This avoids [`DynamicMessage`], which needs about 600 bytes per key: one range over the whole
-/// store could exhaust memory.
+/// The conversion avoids [`DynamicMessage`], which needs about 600 bytes of memory for each key in
+/// a response. At that cost, a single range request over the whole store could exhaust memory.
 ///
 /// # Errors
 ///
@@ -369,7 +378,7 @@ fn write_value(kind: &Kind, message: &mut Bytes, json: &mut String) -> Result<()
     Ok(())
 }
 
-/// The content of a length-delimited field.
+/// Reads a length-delimited protobuf field, and returns its content.
 fn content(message: &mut Bytes) -> Result<Bytes, DecodeError> {
     let mut field = Bytes::new();
     let context = DecodeContext::default();

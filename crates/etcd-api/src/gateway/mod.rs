@@ -6,12 +6,14 @@
 //!   JSON ◀──────────── message ◀───────────────────────┘
 //! ```
 //!
-//! So a call has the same limits, errors and metrics as over gRPC, and there is no per-method code
-//! here. A new method only needs a row in [`GATEWAY_ROUTES`].
+//! Because the gateway calls the gRPC services, a JSON request has the same limits, errors and
+//! metrics as a gRPC call. The gateway has no per-method code: a new method only needs a row in
+//! [`GATEWAY_ROUTES`].
 //!
-//! A streaming response has one line per message: `{"result":…}`, or `{"error":…}` on failure.
-//! Streaming requests are concatenated in the body. Most clients send the whole body before they
-//! read the response; a WebSocket lets them do both at once.
+//! A streaming response has one line per message: `{"result":…}`, or `{"error":…}` on failure. A
+//! streaming request is a sequence of JSON objects in the body. Most HTTP clients send the whole
+//! body before they read the response. A client that must send and receive at the same time can use
+//! a WebSocket.
 //!
 //! Status codes and bodies match the Go library `grpc-gateway`, which etcd uses.
 
@@ -55,15 +57,16 @@ use crate::readiness::ReadinessGate;
 use crate::status;
 use json::JsonMessages;
 
-/// JSON is longer than the message it encodes: base64 alone adds a third.
+/// A JSON message may be this many times as large as the limit for protobuf messages. JSON needs
+/// more bytes for the same content: base64 alone adds a third.
 const JSON_BYTES_PER_BYTE: usize = 2;
 /// How long to drain the body of a rejected request.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 /// The prefix of headers that are forwarded as gRPC metadata.
 const METADATA_PREFIX: &str = "grpc-metadata-";
 
-/// The routes under `/v3/` and `/balsa/`, which call the gRPC `services`. With an authenticator,
-/// callers are checked before their JSON is read.
+/// Builds the routes under `/v3/` and `/balsa/`, which call the gRPC `services`. If an
+/// authenticator is given, each caller is checked before its JSON is read.
 pub(crate) fn router(
     services: Router,
     authenticator: Option<Arc<Authenticator>>,
@@ -161,7 +164,8 @@ impl Gateway {
         }
     }
 
-    /// Calls the method and waits for its first message. The rest is read as the client reads.
+    /// Calls the gRPC method and waits for its first response message. Later messages are produced
+    /// only as the client reads them.
     async fn call(
         &self,
         method: &MethodDescriptor,
@@ -215,7 +219,8 @@ impl Gateway {
         Ok(MethodResponse { first, rest })
     }
 
-    /// Checks the caller, and returns the size limit for its JSON.
+    /// Authenticates and authorizes the caller. Returns the maximum size of a JSON message that
+    /// this caller may send.
     async fn admit(&self, head: &mut Request<()>) -> Result<usize, Status> {
         if !self.metrics.methods().is_short(head.uri().path()) {
             Call::from_extensions(head.extensions())
@@ -230,7 +235,8 @@ impl Gateway {
     }
 }
 
-/// Holds a request back until the node is ready, before a WebSocket is accepted or a user checked.
+/// Middleware that delays a request until the node is ready. It runs before a WebSocket is accepted
+/// and before the caller is authenticated.
 pub(crate) async fn when_ready(
     State(gate): State<ReadinessGate>,
     request: Request<Body>,
@@ -246,8 +252,8 @@ pub(crate) async fn when_ready(
     }
 }
 
-/// Reads the body of a rejected request. An unread body resets the connection, which may lose the
-/// response.
+/// Reads and discards the body of a rejected request. Leaving the body unread would reset the
+/// connection, and the client might not receive the response.
 async fn discard(body: Body) {
     let read = body.into_data_stream().all(async |chunk| chunk.is_ok());
     let _ = tokio::time::timeout(DISCARD_TIMEOUT, read).await;
@@ -274,8 +280,11 @@ fn with_prefix(message: &[u8]) -> Bytes {
     [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat().into()
 }
 
-/// The messages of a gRPC response, and its status if that is an error. tonic's client would keep a
-/// buffer as large as the largest message. In this process, each frame has whole messages.
+/// Converts a gRPC response into a stream of its messages. If the call fails, the stream ends with
+/// the error status.
+///
+/// This does not use tonic's client, which would keep a buffer as large as the largest message. The
+/// response comes from this process, so no message is split across body frames.
 fn messages_of(response: Response<Body>) -> BoxStream<Bytes> {
     let check = |headers: &HeaderMap| {
         Status::from_header_map(headers)
@@ -307,7 +316,8 @@ fn messages_of(response: Response<Body>) -> BoxStream<Bytes> {
     stream::try_unfold((body, Bytes::new()), next).boxed()
 }
 
-/// If a stream fails before its first message, the response has the HTTP status of the error.
+/// Builds a streaming HTTP response with one line of JSON per message. If the stream fails before
+/// its first message, the response has the HTTP status of that error.
 fn stream_response(
     reply: Result<MethodResponse, Status>,
     kind: MessageDescriptor,
@@ -356,8 +366,10 @@ fn response(status: StatusCode, body: Body) -> Response<Body> {
     response
 }
 
-/// The metadata for the gRPC service: `Authorization`, `Grpc-Timeout`, the trace headers, and
-/// `Grpc-Metadata-NAME` as `NAME`. No service reads the other headers that etcd forwards.
+/// Selects the HTTP headers that are passed to the gRPC service as metadata.
+///
+/// These are `Authorization`, `Grpc-Timeout` and the trace headers. In addition,
+/// `Grpc-Metadata-NAME` is passed as `NAME`. etcd forwards more headers, but no service reads them.
 fn metadata(headers: &HeaderMap) -> Result<HeaderMap, Status> {
     let mut metadata = HeaderMap::new();
     for (name, value) in headers {

@@ -1,9 +1,9 @@
-//! Streams over WebSockets: each client message is a JSON request, and each line of the response is
-//! a message to the client.
+//! Serves the gateway's streaming methods over WebSockets. Each WebSocket message carries one JSON
+//! request or one JSON response.
 //!
 //! A WebSocket is the only way for browser JavaScript to read a response while it is still sending
-//! requests. It cannot set headers on one, so it passes the token as a subprotocol: `new
-//! WebSocket("ws://HOST:2379/v3/watch", ["Bearer", token])`.
+//! requests. JavaScript cannot set headers on a WebSocket, so it passes the auth token as a
+//! subprotocol: `new WebSocket("ws://HOST:2379/v3/watch", ["Bearer", token])`.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -27,9 +27,10 @@ use crate::status;
 
 /// The maximum size of a client message. Streaming requests are small.
 const MESSAGE_BYTES: usize = 64 * 1024;
-/// The memory that a client can fill, with a frame and the earlier fragments of its message.
+/// The memory reserved for a WebSocket's read buffers, which hold the current frame and the earlier
+/// fragments of the same message.
 const READ_BUFFER_BYTES: u64 = 2 * MESSAGE_BYTES as u64;
-/// How many messages may be queued for the service.
+/// How many of the client's messages may wait for the gRPC service to read them.
 const WAITING_MESSAGES: usize = 1;
 /// How long a client may take to complete the close handshake.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -78,7 +79,8 @@ fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("Bearer {}", token.trim())).ok()
 }
 
-/// Runs until the response is complete or the client ends the connection.
+/// Relays messages between the WebSocket and the gRPC method, until the response is complete or the
+/// client disconnects.
 async fn run(
     gateway: Arc<Gateway>,
     request: Request<Body>,
@@ -90,10 +92,11 @@ async fn run(
     let receive = async {
         while let Some(Ok(message)) = messages.next().await {
             if let Message::Text(_) | Message::Binary(_) = message {
-                // A method that reads one request ignores the others.
+                // Sending fails if the method reads only one request. Its further requests are
+                // ignored.
                 let _ = requests.send(message.into_data()).await;
             }
-            // Nothing else limits how many ignored messages are read before other tasks run.
+            // Yield regularly, or a flood of ignored messages would starve other tasks.
             consume_budget().await;
         }
     };

@@ -1,4 +1,4 @@
-//! Metrics that are sampled from the server and its process.
+//! Metrics that are read periodically from the state of the server and its process.
 
 use balsa_http_server::ClientRegistry;
 use balsa_kv_statemachine::standby::StandbyState;
@@ -22,7 +22,8 @@ pub(crate) fn set_versions(registry: &Registry) {
     registry.gauge("balsa_build_info", "The running Balsa version.", &[own]).set(1);
 }
 
-/// Sets the gauges of a standby. They are all 0 in any other cluster.
+/// Sets the gauges that describe a standby cluster. They are all 0 if this cluster is not a
+/// standby.
 pub(crate) fn set_standby(registry: &Registry, standby: Option<&StandbyState>) {
     let set = |name, help, value: f64| registry.gauge(name, help, &[]).set(value);
     set("balsa_standby", "1 while the cluster is a standby.", standby.is_some().into());
@@ -60,7 +61,7 @@ pub(crate) fn set_tls(registry: &Registry, port: &str, status: TlsStatus) {
     registry.counter("balsa_tls_handshakes_failed_total", help, &labels).absolute(status.rejected);
 }
 
-/// Sets the metrics of open requests.
+/// Sets the metrics about client requests and connections, and the counts of contained panics.
 pub(crate) fn set_clients(registry: &Registry, clients: &ClientRegistry, slow_log: &SlowLog) {
     let set = |name, help, value: u64| registry.gauge(name, help, &[]).set(value as f64);
 
@@ -102,8 +103,10 @@ pub(crate) fn set_client_bytes(registry: &Registry, bytes: &ClientBytes) {
     set("etcd_network_client_grpc_sent_bytes_total", help, sent);
 }
 
-/// The metrics of the process, without those that the system does not report. They are in no
-/// registry: a program reports on its process itself, and a registry's counters are integers.
+/// Samples the metrics of the process, omitting any that the operating system does not report.
+///
+/// They are kept out of the registry for two reasons: a program that embeds Balsa reports its own
+/// process metrics, and a registry's counters are integers, while CPU time is fractional.
 pub(crate) fn process() -> Vec<Family> {
     let family = |kind, name: &str, help, value: Option<f64>| {
         let series = vec![Series { labels: Vec::new(), value: value?, buckets: Vec::new() }];
@@ -112,7 +115,7 @@ pub(crate) fn process() -> Vec<Family> {
     let gauge = |name, help, value: Option<u64>| {
         family(Kind::Gauge, name, help, value.map(|value| value as f64))
     };
-    // The library reports no limit as 0, and etcd as the largest number.
+    // The `metrics_process` crate reports "unlimited" as 0, while etcd reports the largest number.
     let limit = |limit: Option<u64>| limit.map(|limit| if limit == 0 { u64::MAX } else { limit });
 
     let process = metrics_process::collector::collect();

@@ -1,5 +1,8 @@
-//! Counts gRPC calls when they start, and by status code when they end. If the client disconnects,
-//! the code is `Canceled`. A traced call's span covers the same time.
+//! Metrics and trace spans for gRPC calls.
+//!
+//! A call is counted when it starts, and again by status code when it ends. If the client
+//! disconnects, the code is `Canceled`. If the call is traced, its span lasts from the start of the
+//! call to its end.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -56,7 +59,7 @@ where
 }
 
 impl Metrics {
-    /// Counts the call that `serve` starts.
+    /// Starts a call by running `serve`, and records the call in the metrics.
     pub(crate) fn count_call<R, F>(
         &self,
         request: Request<R>,
@@ -136,7 +139,8 @@ impl<B: Body<Data = Bytes> + Unpin> Body for CountedBody<B> {
     }
 }
 
-/// A call in progress. If it is dropped before it ends, the client has disconnected.
+/// Tracks a call in progress, and counts its end when dropped. If no status code has been set by
+/// then, the client has disconnected, and the call counts as `Canceled`.
 struct CallRecord {
     method: Arc<MethodMetrics>,
     start: Instant,
@@ -170,19 +174,19 @@ fn code_in(headers: &HeaderMap) -> Option<Code> {
     headers.get(&GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()))
 }
 
-/// The packages with client-facing services.
+/// The protobuf packages that contain client-facing services.
 const PACKAGES: [&str; 5] =
     ["etcdserverpb", "v3lockpb", "v3electionpb", "balsa.monitor.v1", "balsa.standby.v1"];
 
-/// The methods whose durations are always measured.
+/// The read methods and the write methods. Their latency is measured at every metrics level.
 const READS: [&str; 2] = ["/etcdserverpb.KV/Range", "/etcdserverpb.KV/RangeStream"];
 const WRITES: [&str; 3] =
     ["/etcdserverpb.KV/Put", "/etcdserverpb.KV/DeleteRange", "/etcdserverpb.KV/Txn"];
 
-/// The unary methods that may wait for any time.
+/// The unary methods that may block indefinitely.
 const WAITING: [&str; 2] = ["Lock", "Campaign"];
 
-/// The names of the gRPC codes in the metrics, by number.
+/// The label value for each gRPC status code, indexed by the code's number.
 const CODES: [&str; 17] = [
     "OK",
     "Canceled",
@@ -206,7 +210,7 @@ const CODES: [&str; 17] = [
 /// The client-facing gRPC methods, by request path.
 pub(crate) struct MethodRegistry {
     by_path: HashMap<String, Arc<MethodMetrics>>,
-    /// The latency of ranges.
+    /// The latency of range requests.
     pub reads: Arc<LatencyHistogram>,
     /// The latency of puts, deletes and transactions.
     pub writes: Arc<LatencyHistogram>,
@@ -218,7 +222,8 @@ pub(crate) struct MethodMetrics {
     started: Counter,
     handled: [Counter; CODES.len()],
     took: Option<Histogram>,
-    /// The same durations under another of etcd's names: failed calls, then successful ones.
+    /// The call durations for `etcd_server_request_duration_seconds`: one histogram for failed
+    /// calls, then one for successful calls.
     took_by_success: Option<[Histogram; 2]>,
     durations: Option<Arc<LatencyHistogram>>,
 }
@@ -254,17 +259,18 @@ impl MethodRegistry {
         MethodRegistry { by_path, reads, writes }
     }
 
-    /// The method for a path, if etcd has it.
+    /// The metrics of the method at this path, if it is a client-facing method.
     pub(crate) fn get(&self, path: &str) -> Option<Arc<MethodMetrics>> {
         self.by_path.get(path).cloned()
     }
 
-    /// Whether a path is that of a method that is known to end soon.
+    /// Whether the path names a short-lived method: a unary method that does not wait for a lock or
+    /// an election.
     pub(crate) fn is_short(&self, path: &str) -> bool {
         self.by_path.get(path).is_some_and(|method| method.is_short)
     }
 
-    /// Whether etcd has a service with this name.
+    /// Whether there is a client-facing service with this name.
     pub(crate) fn has_service(&self, name: &str) -> bool {
         let of_service = |path: &String| {
             path.strip_prefix('/')

@@ -1,8 +1,15 @@
-//! What `/metrics` serves. The names are etcd's, so that etcd's dashboards and alerts work.
+//! The metrics that `/metrics` serves. They have etcd's names, so that etcd's dashboards and alerts
+//! work.
 //!
-//! The node's registry has Raft's metrics, which are [renamed](raft_names) here, and those of the
-//! store. The server adds its own and those of the process. All but the last also reach the recorder
-//! that the program has installed for the [`metrics`] facade.
+//! The metrics come from three sources:
+//!
+//! - The node's registry has the metrics of the store and of Raft. Raft's metrics are
+//!   [renamed](raft_names) here.
+//! - The server's registry has the metrics of the API.
+//! - The metrics of the process are sampled from the operating system.
+//!
+//! If the program has installed a global recorder for the [`metrics`] crate, both registries also
+//! report their metrics to that recorder.
 
 mod gauges;
 mod grpc;
@@ -66,7 +73,7 @@ impl LatencyHistogram {
         self.0.increment(micros.min((1 << 40) - 1)).expect("the value is in the range");
     }
 
-    /// The upper bound, in microseconds, and the count of each non-empty bucket.
+    /// Returns one pair for each non-empty bucket: its upper bound in microseconds, and its count.
     pub(crate) fn read(&self) -> Vec<(u64, u64)> {
         let buckets = self.0.load();
         let filled = buckets.iter().filter(|bucket| bucket.count() > 0);
@@ -77,16 +84,19 @@ impl LatencyHistogram {
 /// Which metrics are kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MetricsLevel {
-    /// Those that etcd keeps by default.
+    /// The metrics that etcd keeps by default.
     #[default]
     Basic,
-    /// Also a latency histogram for each gRPC method, which adds work to every call.
+    /// The basic metrics, plus a latency histogram for each gRPC method. This adds work to every
+    /// call.
     Extensive,
 }
 
-/// The metrics of one node's [`Server`](crate::Server). As the node's
-/// [observer](balsa_raft_runtime::config::RuntimeConfig::observer), they also give its elections and syncs to the
-/// console, and its spans to the collector.
+/// The metrics of one node's [`Server`](crate::Server).
+///
+/// Also register this `Metrics` as the node's
+/// [observer](balsa_raft_runtime::config::RuntimeConfig::observer). The console then shows the
+/// node's elections and log syncs, and the node's spans are sent to the trace collector.
 pub struct Metrics {
     registry: Registry,
     methods: MethodRegistry,
@@ -123,8 +133,8 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// Creates the metrics for the node with this name, which is their label `member` in the installed
-    /// [`metrics`] recorder.
+    /// Creates the metrics for the node named `member`. If the program has installed a global
+    /// [`metrics`] recorder, the metrics sent to it carry this name in the label `member`.
     pub fn new(member: &str, level: MetricsLevel) -> Metrics {
         let extensive = level == MetricsLevel::Extensive;
         let registry = Registry::new(member);
@@ -184,12 +194,14 @@ impl Metrics {
         Metrics { traces, ..self }
     }
 
-    /// Adds a metric for the lines that the program's log has lost, as `count` returns them.
+    /// Adds a metric for the number of log lines that the program has dropped. `count` must return
+    /// that number.
     pub fn with_lost_log_lines(self, count: fn() -> u64) -> Metrics {
         Metrics { lost_log_lines: Some(count), ..self }
     }
 
-    /// Renders all metrics in the Prometheus text format, with the node's current status.
+    /// Renders the current values of all metrics in the Prometheus text format. The node's own
+    /// metrics are read through `backend`.
     pub fn render(&self, backend: &Backend) -> String {
         self.gather(backend).iter().map(Family::to_string).collect()
     }
@@ -211,7 +223,8 @@ impl Metrics {
         families
     }
 
-    /// Updates the server's metrics that are not recorded when something happens.
+    /// Refreshes the metrics that are read from the server's current state. The other metrics are
+    /// updated as events happen.
     fn sample(&self, backend: &Backend) {
         for (port, tls) in &self.tls {
             gauges::set_tls(&self.registry, port, tls.status());
@@ -237,7 +250,9 @@ impl Metrics {
         gauges::set_client_bytes(&self.registry, &self.client_bytes);
     }
 
-    /// Samples the activity of the clients, and updates the recorder. Call it every few seconds.
+    /// Measures the clients' request rates, and refreshes the metrics that are read from the
+    /// server's state. Call it every few seconds, so that a global [`metrics`] recorder sees
+    /// current values.
     pub(crate) fn upkeep(&self, backend: &Backend) {
         self.clients.sample();
         self.sample(backend);
@@ -258,7 +273,7 @@ impl Metrics {
         &self.clients
     }
 
-    /// What the cluster has done recently.
+    /// The timeline of the cluster's recent load, events and slow requests.
     pub(crate) fn timeline(&self) -> &Arc<Timeline> {
         &self.timeline
     }
@@ -273,7 +288,7 @@ impl Metrics {
         &self.log_syncs
     }
 
-    /// How long these metrics have existed.
+    /// The time since these metrics were created.
     pub(crate) fn age(&self) -> Duration {
         self.created.elapsed()
     }
@@ -283,7 +298,7 @@ impl Metrics {
         self.failed_proposals.increment(1);
     }
 
-    /// Counts a range.
+    /// Counts a range request.
     pub(crate) fn count_range(&self) {
         self.ranges.increment(1);
     }
@@ -308,7 +323,7 @@ impl Metrics {
         if is_healthy { &self.health_ok } else { &self.health_failed }.increment(1);
     }
 
-    /// Counts one check of the probe `livez` or `readyz`.
+    /// Counts the result of one of the checks that make up `/livez` or `/readyz`.
     pub(crate) fn count_check(&self, probe: &str, check: &str, has_passed: bool) {
         let name = ("name", check.to_owned());
         let kind = ("type", probe.to_owned());

@@ -6,7 +6,7 @@ use balsa_kv_service::server::Backend;
 use balsa_raft_runtime::telemetry::{Registry, doubling};
 use metrics::{Gauge, Histogram};
 
-/// A request of the KV service that reads or changes the state.
+/// The kind of a KV request, which selects the histogram for its execution time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum KvMethod {
     Range,
@@ -23,7 +23,8 @@ pub(crate) struct OperationMetrics {
     pub backups: Histogram,
     compactions: Histogram,
     last_compaction: Gauge,
-    /// By [`KvMethod`]. Only extensive metrics have them, since they add work to every request.
+    /// The execution times of requests, indexed by [`KvMethod`]. They are recorded only at the
+    /// metrics level `Extensive`, because recording adds work to every request.
     executions: Option<[Histogram; 4]>,
 }
 
@@ -58,7 +59,7 @@ impl OperationMetrics {
             ),
             compactions: registry.histogram(
                 "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
-                "The time to remove the history of a compaction, in milliseconds.",
+                "The time that a compaction takes to delete old revisions, in milliseconds.",
                 &[],
                 // As in etcd, from 100 ms to 14 minutes.
                 &doubling(100.0, 14),
@@ -73,7 +74,7 @@ impl OperationMetrics {
         }
     }
 
-    /// Records the compactions of this client's node from now on.
+    /// Starts recording the history compactions of the backend's node.
     pub(crate) fn observe_compactions(&self, backend: &Backend) {
         let durations = self.compactions.clone();
         let last = self.last_compaction.clone();

@@ -1,7 +1,7 @@
 //! Pushes the metrics to a collector.
 //!
-//! They come from the same registries as `/metrics`, so both have the same names, labels and values.
-//! A counter becomes a cumulative sum; gauges and histograms keep their type.
+//! The pushed metrics come from the same registries as `/metrics`, so they have the same names,
+//! labels and values. A counter becomes a cumulative sum; gauges and histograms keep their type.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -71,7 +71,7 @@ async fn export(
     }
 }
 
-/// Reads the metrics off the threads of connections, since it may wait for the disk.
+/// Gathers the metrics on a blocking thread, because gathering may wait for the disk.
 async fn gather(metrics: Arc<Metrics>, backend: Backend) -> Option<Vec<Family>> {
     tokio::task::spawn_blocking(move || metrics.gather(&backend)).await.ok()
 }
@@ -83,7 +83,7 @@ struct Period {
     end: u64,
 }
 
-/// Converts a metric with all its series.
+/// Converts a metric and all its time series to the OTLP format.
 fn convert(family: &Family, period: Period) -> Metric {
     let aggregation_temporality = AggregationTemporality::Cumulative.into();
     let series = family.series.iter();

@@ -1,11 +1,13 @@
-//! The names under which the server reports [Raft's metrics](balsa_raft_runtime::telemetry): those of
-//! etcd, where it has the same metric.
+//! Renames [Raft's metrics](balsa_raft_runtime::telemetry) for `/metrics`. A metric that etcd also
+//! has gets etcd's name.
 
 use balsa_raft_core::NodeId;
 use balsa_raft_runtime::telemetry::Family;
 
-/// Renames a metric of the node `own`, if it is one of Raft's. Unless a table lists it, its prefix
-/// becomes `balsa_`.
+/// Renames a metric whose name starts with `raft_`. `own` is the id of this node.
+///
+/// The new name comes from the tables below. For a metric that is not in the tables, the prefix
+/// `raft_` is replaced with `balsa_`.
 pub(super) fn rename(family: &mut Family, own: NodeId) {
     let Some(name) = family.name.strip_prefix("raft_") else { return };
     if let Some((_, served)) = NAMES.iter().find(|(raft, _)| *raft == name) {
@@ -23,7 +25,7 @@ pub(super) fn rename(family: &mut Family, own: NodeId) {
     }
 }
 
-/// Raft's name without its prefix, and the server's.
+/// Maps the name of a Raft metric, without the prefix `raft_`, to its name on `/metrics`.
 const NAMES: &[(&str, &str)] = &[
     ("applied_index", "etcd_server_proposals_applied_total"),
     ("apply_duration_seconds", "etcd_disk_backend_commit_duration_seconds"),
@@ -40,7 +42,8 @@ const NAMES: &[(&str, &str)] = &[
     ("term", "balsa_raft_term"),
 ];
 
-/// The same for the metrics whose only label is `peer`, with the server's name for that label.
+/// The Raft metrics whose only label is `peer`. Each row has the original name, the name on
+/// `/metrics`, and the new name of the `peer` label.
 const PEER_NAMES: &[(&str, &str, &str)] = &[
     ("peer_connected", "etcd_network_active_peers", "Remote"),
     ("peer_dials_failed_total", "balsa_peer_dials_failed_total", "To"),

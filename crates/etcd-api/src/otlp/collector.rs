@@ -1,4 +1,4 @@
-//! The settings of a collector, and the connection to it.
+//! The settings for an OpenTelemetry collector, and the connection to it.
 
 use std::io;
 use std::str::FromStr;
@@ -35,23 +35,23 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// not acknowledged.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A collector, and how this member identifies itself to it.
+/// An OpenTelemetry collector, and how this member identifies itself to the collector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Collector {
     /// The collector's OTLP/gRPC endpoint.
     pub address: CollectorAddress,
-    /// `None` for a connection without TLS. The files are first read when there is something to
-    /// export, and again when they change.
+    /// The TLS settings, or `None` for plaintext. The certificate files are read at the first
+    /// export, and again whenever they change.
     pub tls: Option<TlsConfig>,
     /// The headers of each export, such as an API key.
     pub headers: ExportHeaders,
     /// The timeout for a whole export, including retries.
     pub timeout: Duration,
-    /// The attribute `service.name`, the same for all members. Without it, that of
-    /// `OTEL_RESOURCE_ATTRIBUTES` applies, or else `etcd`.
+    /// The attribute `service.name`, which is the same for all members. With `None`, it is taken
+    /// from `OTEL_RESOURCE_ATTRIBUTES`, and defaults to `etcd`.
     pub service: Option<String>,
-    /// The attribute `service.instance.id`, which differs between members. Without it, that of
-    /// `OTEL_RESOURCE_ATTRIBUTES` applies, or else `member`.
+    /// The attribute `service.instance.id`, which differs between members. With `None`, it is taken
+    /// from `OTEL_RESOURCE_ATTRIBUTES`, and defaults to the member's name.
     pub instance: Option<String>,
     /// The name of this member.
     pub member: String,
@@ -61,9 +61,11 @@ impl Collector {
     /// OpenTelemetry's default for [`Collector::timeout`].
     pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-    /// A channel that connects lazily, and reconnects after failures.
+    /// Creates a channel to the collector. The channel connects on first use, and reconnects after
+    /// failures.
     pub(super) fn connect(&self, connector: Connector) -> Channel {
-        // The connector ignores this URL. The collector sees the origin.
+        // This URL is a placeholder that the connector ignores. Requests carry the URL that is
+        // passed to `origin`.
         Endpoint::from_static("http://collector")
             .origin(self.url())
             .http2_keep_alive_interval(PING_INTERVAL)
@@ -73,7 +75,7 @@ impl Collector {
             .into()
     }
 
-    /// The address, with the scheme that is in effect.
+    /// The collector's URL. Its scheme is `https` if TLS is configured, and `http` otherwise.
     pub(crate) fn url(&self) -> Uri {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         let authority = self.address.authority.clone();
@@ -81,12 +83,13 @@ impl Collector {
         url.expect("a scheme and a valid authority form a URL")
     }
 
-    /// The headers, for gRPC.
+    /// The configured export headers, as gRPC metadata.
     pub(crate) fn metadata(&self) -> MetadataMap {
         MetadataMap::from_headers(self.headers.0.clone())
     }
 
-    /// This member's attributes, plus those in `OTEL_RESOURCE_ATTRIBUTES`.
+    /// The OpenTelemetry resource that identifies this member. It includes the attributes from
+    /// `OTEL_RESOURCE_ATTRIBUTES`.
     pub(crate) fn resource(&self) -> Resource {
         let service = |name: &str| KeyValue::new("service.name", name.to_owned());
         let instance = |id: &str| KeyValue::new("service.instance.id", id.to_owned());
@@ -157,13 +160,16 @@ impl FromStr for ExportHeaders {
     }
 }
 
-/// Opens connections for tonic. It uses the TLS of the other ports instead of tonic's, which would
-/// never see a renewed certificate.
+/// Opens connections to the collector for tonic.
+///
+/// It uses Balsa's own TLS support, because tonic does not reload a certificate that has been
+/// renewed.
 #[derive(Clone, Debug)]
 pub(super) struct Connector {
     address: CollectorAddress,
     config: Option<TlsConfig>,
-    /// Empty until the files could be loaded. So a missing file fails exports, not the node.
+    /// The TLS state, which is loaded when a connection first needs it. A missing file therefore
+    /// makes exports fail, but does not stop the node.
     tls: Arc<OnceCell<Tls>>,
 }
 

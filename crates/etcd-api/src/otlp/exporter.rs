@@ -14,19 +14,21 @@ use tonic::{Code, Request, Status};
 use super::Collector;
 use super::collector::Connector;
 
-/// How often an export is retried, and the first backoff, which then doubles.
+/// How many times a failed export is retried. The backoff starts at [`FIRST_BACKOFF`], and doubles
+/// with each retry.
 const RETRIES: usize = 3;
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Exports one signal.
+/// Exports one kind of telemetry, either traces or metrics, to a collector.
 #[derive(Debug)]
 pub(crate) struct Exporter {
-    /// `traces` or `metrics`.
+    /// The kind of telemetry: `traces` or `metrics`.
     signal: &'static str,
     collector: Collector,
     connector: Connector,
-    /// `None` before the first export, and after the connection has failed. A channel would
-    /// reconnect by itself, but not after a panic in its task.
+    /// The channel to the collector, or `None` before the first export and after a connection
+    /// failure. A new channel is created after each such failure, because the old channel's
+    /// background task may have panicked, in which case it would never reconnect.
     channel: Mutex<Option<Channel>>,
     is_failing: AtomicBool,
 }
@@ -42,8 +44,8 @@ impl Exporter {
         }
     }
 
-    /// Sends a message with `call`, within the collector's timeout. Returns whether the collector
-    /// has accepted it.
+    /// Sends a message by running `call`, within the export timeout. Returns whether the collector
+    /// has accepted the message.
     pub(crate) async fn export<M: Clone, F: Future<Output = Result<(), Status>>>(
         &self,
         message: M,
@@ -106,12 +108,13 @@ impl Exporter {
     }
 }
 
-/// Whether the failure may be that of the connection, instead of the collector's response.
+/// Whether the error may be a connection failure, and not an error that the collector has returned.
 fn is_local(status: &Status) -> bool {
     status.code() == Code::Unknown || status.source().is_some()
 }
 
-/// The codes are those of the OTLP specification, section "Failures".
+/// Whether a failed export should be retried. The status codes are those that the OTLP
+/// specification lists in its section "Failures".
 fn is_retryable(status: &Status) -> bool {
     use Code::{Aborted, Cancelled, DataLoss, DeadlineExceeded, OutOfRange, Unavailable};
     is_local(status)

@@ -1,8 +1,10 @@
 //! Tracing of client calls.
 //!
-//! As in etcd, a sampled call has one span named after its method. All other spans are its
-//! children: `admission` until the first request to the replica, the [steps in the replicas](Span)
-//! of all members, and `respond` after the last request.
+//! As in etcd, a sampled call has one span named after its method. Balsa adds child spans to it:
+//!
+//! - `admission` lasts until the call first sends a request to this node's Raft replica.
+//! - The Raft replicas of all members add a span for each [step](Span) of processing that request.
+//! - `respond` begins when the call's last request to the Raft replica has completed.
 
 use std::env;
 use std::sync::Arc;
@@ -54,9 +56,11 @@ pub struct Traces {
 }
 
 impl Traces {
-    /// A call with a `traceparent` header follows that header's sampling decision. Of the others,
-    /// `per_million` are sampled. With `None`, `OTEL_TRACES_SAMPLER` decides about all calls. The
-    /// connection to the collector runs on the current tokio runtime.
+    /// Starts tracing. The connection to the collector runs on the current tokio runtime.
+    ///
+    /// A call with a `traceparent` header follows that header's sampling decision. Other calls are
+    /// sampled at a rate of `per_million` per million calls. If `per_million` is `None`,
+    /// `OTEL_TRACES_SAMPLER` decides for all calls.
     ///
     /// # Panics
     ///
@@ -70,7 +74,8 @@ impl Traces {
             sent: Arc::clone(&sent),
         };
 
-        // The builder begins with the values of these variables.
+        // The builder reads these environment variables itself, so apply Balsa's defaults only if
+        // they are unset.
         let is_unset = |name| env::var_os(name).is_none_or(|value| value.is_empty());
         let mut batches = BatchConfigBuilder::default();
         if is_unset("OTEL_BSP_MAX_QUEUE_SIZE") {
@@ -181,7 +186,8 @@ pub(crate) struct CallSpan {
     span: opentelemetry_sdk::trace::Span,
     context: TraceContext,
     start: SystemTime,
-    /// The call's requests to the replica must be made in this trace.
+    /// The trace of the call. The call must make its requests to the Raft replica within this
+    /// trace.
     pub trace: Arc<Trace>,
 }
 
@@ -214,12 +220,14 @@ impl CallSpan {
     }
 }
 
-/// The headers of a call, for the propagator.
+/// Lets OpenTelemetry read the trace context from the headers of a call.
 struct HeaderExtractor<'a>(&'a HeaderMap);
 
 impl Extractor for HeaderExtractor<'_> {
-    /// Ignores values over 512 bytes, the limit for `tracestate` (W3C Trace Context, 3.3.1.5). A
-    /// longer one would be stored with every queued span.
+    /// Returns a header's value, or `None` if it exceeds 512 bytes.
+    ///
+    /// Every queued span stores the `tracestate` header, so its size must be limited. The number is
+    /// from W3C Trace Context, section 3.3.1.5.
     fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).filter(|value| value.len() <= 512)?.to_str().ok()
     }
@@ -229,13 +237,16 @@ impl Extractor for HeaderExtractor<'_> {
     }
 }
 
-/// Sends the batches of the library's span processor. The library's own exporter accepts only
-/// tonic's channel, on which a malformed reply causes a panic.
+/// Sends batches of spans to the collector.
+///
+/// This replaces OpenTelemetry's own exporter. That exporter works only with tonic's channel, which
+/// panics on a malformed response.
 #[derive(Debug)]
 struct BatchExporter {
     exporter: Arc<Exporter>,
     resource: ResourceAttributesWithSchema,
-    /// Runs the exports. The processor's thread has neither timers nor sockets.
+    /// The runtime on which exports run. The span processor's own thread has no tokio timers or
+    /// I/O.
     runtime: Handle,
     sent: Arc<AtomicU64>,
 }

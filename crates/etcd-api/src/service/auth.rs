@@ -15,7 +15,7 @@ use super::{Context, LearnerPolicy};
 use crate::auth::{Authenticator, RemoteInfo};
 use crate::status;
 
-/// Logins, users and roles.
+/// Handles logins, and manages users and roles.
 pub(crate) struct AuthHandler {
     context: Arc<Context>,
     authenticator: Arc<Authenticator>,
@@ -39,8 +39,10 @@ impl AuthHandler {
         Ok(self.header())
     }
 
-    /// Hashes a new password. A client may send the hash in base64 instead. With neither, the hash
-    /// is empty and matches no password.
+    /// Returns the hash to store for a new password.
+    ///
+    /// A client sends either the password or its hash in base64. If it sends neither, the hash is
+    /// empty and matches no password.
     async fn hash(&self, password: &str, hash: &str) -> Result<Bytes, Error> {
         match password {
             "" => Ok(BASE64_STANDARD.decode(hash).map_err(|_| AuthError::NoPassword)?.into()),

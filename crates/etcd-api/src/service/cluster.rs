@@ -1,9 +1,10 @@
 //! The service `etcdserverpb.Cluster`.
 //!
-//! `peer_ur_ls` is the generated name of the field `peerURLs`. Memberships have no revision, so the
-//! headers of all responses have revision 0.
+//! The members are not part of the key-value history, so the headers of all responses have revision
+//! 0. In the code, `peer_ur_ls` is the generated name of the protobuf field `peerURLs`.
 //!
-//! The responses leave out the read replicas, since etcd's tools expect every listed member to run.
+//! The responses leave out the read replicas. A read replica may be stopped at any time, but etcd's
+//! tools expect every listed member to be running.
 
 use std::sync::Arc;
 
@@ -108,7 +109,8 @@ impl Cluster for ClusterHandler {
 }
 
 impl ClusterHandler {
-    /// The header and the members of a response.
+    /// Converts the outcome of a membership change to the header and the member list of its
+    /// response.
     fn header_and_members(
         &self,
         outcome: Result<Vec<MemberStatus>, Error>,

@@ -41,7 +41,8 @@ impl Kv for KvHandler {
         context.describe(&range.range);
 
         if range.is_list() && !context.call.is_json() {
-            // Boxed, so that gets do not pay for the size of this future.
+            // Box this large future, so that it does not enlarge the future of every single-key
+            // read.
             return Box::pin(list::serve(context, range, consistency)).await;
         }
 
@@ -123,7 +124,8 @@ impl Kv for KvHandler {
     }
 }
 
-/// The keys of a transaction's first comparison, or else of its first step.
+/// Returns the keys that identify a transaction in the log of slow requests. These are the keys of
+/// its first comparison, or of its first operation if it has no comparison.
 fn first_keys(txn: &TxnRequest) -> Option<KeyRange> {
     match (txn.compare.first(), txn.success.first()) {
         (Some(compare), _) => Some(compare.range.clone()),

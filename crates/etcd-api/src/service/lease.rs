@@ -140,25 +140,29 @@ fn seconds(time: Duration) -> i64 {
     i64::try_from(time.as_secs()).unwrap_or(i64::MAX)
 }
 
-/// A stream's permit grows in blocks of this many renewals. The first block is part of its call.
+/// A keep-alive stream reserves [`BLOCK_BYTES`] of memory each time its batch grows by this many
+/// renewals. A smaller batch fits in the memory that every call reserves anyway.
 const BLOCK_RENEWALS: u64 = 32;
-/// The memory for a block's renewals and responses, in bytes.
+/// The memory for [`BLOCK_RENEWALS`] renewals and their responses, in bytes.
 const BLOCK_BYTES: u64 = SMALL_BYTES;
 
-/// A keep-alive stream. It renews all leases whose requests have arrived in one batch.
+/// A keep-alive stream. It collects all requests that have already arrived, and renews their leases
+/// in one batch.
 struct KeepAlive {
     context: CallContext,
     requests: Streaming<wire::LeaseKeepAliveRequest>,
     renewals: RenewalBatch,
-    /// For the largest batch so far.
+    /// The memory reserved for the largest batch so far.
     memory: Permit,
-    /// How the stream ends once the pending renewals are served. No more requests are read.
+    /// The final result of the stream, which is returned after the pending renewals have been
+    /// answered. Once this is set, no more requests are read.
     outcome: Option<Result<(), Status>>,
     end: StreamEnd,
 }
 
 impl KeepAlive {
-    /// The responses of the next batch, which may be empty; `None` at the end of the stream.
+    /// Renews the next batch of leases, and returns the responses. The list may be empty. Returns
+    /// `None` at the end of the stream.
     async fn next(&mut self) -> Result<Option<Vec<wire::LeaseKeepAliveResponse>>, Status> {
         let KeepAlive { context, requests, renewals, memory, outcome, end } = self;
         let mut has_room = |count: usize| {

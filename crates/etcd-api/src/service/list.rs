@@ -1,14 +1,16 @@
-//! Sends the response to a list as one gRPC message that is never in memory as a whole.
+//! Sends the response to a large range request as one gRPC message, without ever holding the whole
+//! message in memory.
 //!
-//! Concatenated protobuf messages decode as one, with their repeated fields joined. So each part is
-//! encoded as a separate `RangeResponse`, and the bytes are those of the whole response:
+//! Protobuf decodes a concatenation of messages as a single message, and joins their repeated
+//! fields. The server therefore encodes the response in parts, each a separate `RangeResponse`. The
+//! client receives their concatenation, which is the whole response:
 //!
 //! ```text
 //!   ├ length of all ┼ header, keys ┤├ keys ┤├ keys ┤ … ├ keys, more, count ┤
 //! ```
 //!
-//! The connection asks for a part only when it has written the previous one. If there is memory to
-//! spare, that part has been read in the meantime.
+//! The connection asks for the next part only after it has written the previous part. If memory is
+//! plentiful, the next part is read from the store in the meantime.
 
 use balsa_kv_service::server::{ListReader, MeteredResponse};
 use balsa_kv_service::{Consistency, Error};
@@ -25,7 +27,7 @@ use crate::messages::{PREFIX_BYTES, response_in_parts};
 use crate::metrics::KvMethod;
 use crate::{convert, status};
 
-/// Serves a request for which [`RangeRequest::is_list`] holds.
+/// Serves a range request that may return many keys; see [`RangeRequest::is_list`].
 pub(crate) async fn serve(
     context: CallContext,
     request: RangeRequest,
@@ -47,7 +49,7 @@ pub(crate) async fn serve(
     let first = encode(Some(length), RangeResponse { more: false, count: 0, ..first });
 
     context.call.set_has_parts().map_err(status::from_call_error)?;
-    // Nothing is read ahead for a client that may not read at all.
+    // Do not read the second part ahead yet, because the client may never read the first.
     let rest = NextPart::Unread(Box::new(rest));
     let others = stream::try_unfold(Some(ResponseTail { context, rest, end }), async |remaining| {
         match remaining {
@@ -59,7 +61,7 @@ pub(crate) async fn serve(
     Ok(response_in_parts(stream::iter([Ok(first)]).chain(others)))
 }
 
-/// What has not been sent of a response.
+/// The parts of a response that have not been sent yet.
 struct ResponseTail {
     context: CallContext,
     rest: NextPart,
@@ -83,7 +85,7 @@ impl ResponseTail {
     }
 }
 
-/// The keys of a part, and the reader of those after it.
+/// The keys of one part, and a reader for the remaining keys if there are any.
 type Part = (MeteredResponse<Vec<KeyValue>>, Option<ListReader>);
 
 enum NextPart {
@@ -108,7 +110,8 @@ impl NextPart {
     }
 }
 
-/// Encodes a part. The first one begins with the `length` of the whole message.
+/// Encodes one part of the response. The first part starts with the gRPC prefix, which contains the
+/// `length` of the whole message.
 fn encode(length: Option<i32>, part: RangeResponse) -> Bytes {
     let bytes = part.encoded_len();
     balsa_http_server::encode_protobuf(bytes, move || {

@@ -18,7 +18,8 @@ use super::{CallContext, Context, LearnerPolicy, StreamEnd};
 use crate::messages::stream_response;
 use crate::status::from_lock_error;
 
-/// The TTL of the lease granted to a client that supplies none. As in etcd, it is never renewed.
+/// The TTL of the lease that the server grants if a request names no lease. As in etcd, the server
+/// never renews that lease.
 const TTL_SECONDS: i64 = 60;
 
 /// Locks and elections for clients that cannot build them from transactions and watches.
@@ -33,7 +34,7 @@ impl LockHandler {
     }
 }
 
-/// The client's lease, or a new one.
+/// Returns the client's lease, or grants a new lease if the client supplied none.
 async fn lease_or_new(backend: &Backend, lease: LeaseId) -> Result<LeaseId, Status> {
     if lease != LeaseId::NONE {
         return Ok(lease);
@@ -77,7 +78,7 @@ impl Lock for LockHandler {
     }
 }
 
-/// Extracts the lock key and its lease from a client's leader key.
+/// Extracts the lock key and the lease from the `leader` field of an election request.
 fn lock_key_of(leader: Option<wire::LeaderKey>) -> Result<(LockKey, LeaseId), Status> {
     let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
     let wire::LeaderKey { key, rev, lease, .. } = leader;

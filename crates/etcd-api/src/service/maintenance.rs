@@ -19,7 +19,8 @@ use wire::alarm_request::AlarmAction;
 use super::{Context, LearnerPolicy};
 use crate::{convert, status};
 
-/// The error in the status of a member that needs a snapshot which does not fit on its disk.
+/// The error that `Maintenance.Status` reports if this member needs a snapshot but has no disk
+/// space for it.
 const NO_SPACE_FOR_SNAPSHOT: &str = "the disk has no room for the snapshot that this member needs";
 
 /// Status, alarms and maintenance, for operators.
@@ -164,7 +165,7 @@ impl Maintenance for MaintenanceHandler {
                 durations.record(start.elapsed());
                 return Ok(None);
             };
-            // As in etcd, there is no header, and the SHA-256 at the end does not count.
+            // As in etcd, there is no header, and `remaining_bytes` excludes the trailing SHA-256.
             let remaining_bytes = backup.remaining_bytes().saturating_sub(32);
             let version = STORAGE_VERSION.to_owned();
             let chunk = wire::SnapshotResponse { header: None, remaining_bytes, blob, version };
@@ -198,7 +199,7 @@ impl Maintenance for MaintenanceHandler {
     }
 }
 
-/// The quota as in etcd: -1 if there is none.
+/// Returns the storage quota in bytes. As in etcd, -1 means that there is no quota.
 fn quota(status: &NodeStatus) -> i64 {
     status.quota_bytes.map_or(-1, |quota| i64::try_from(quota).unwrap_or(i64::MAX))
 }

@@ -47,13 +47,15 @@ pub(crate) use watch::WatchHandler;
 /// The metadata key with which a client asks to fail fast while there is no leader.
 const HAS_LEADER: &str = "hasleader";
 
-/// How many copies of a response exist while it is encoded as protobuf, and as JSON.
+/// How many copies of a response are in memory while it is encoded as protobuf. A call reserves
+/// memory for all of them. [`JSON_COPIES`] is the corresponding number for JSON.
 const GRPC_COPIES: u64 = 2;
 const JSON_COPIES: u64 = 5;
 
 /// What all services share.
 pub(crate) struct Context {
-    /// Acts for an anonymous caller. A call has its own, [`CallContext::backend`].
+    /// A backend with the identity of an anonymous caller. Each call has its own backend with the
+    /// caller's identity, in [`CallContext::backend`].
     pub backend: Backend,
     /// The maximum number of operations in each branch of a transaction.
     pub txn_ops: u64,
@@ -66,7 +68,8 @@ pub(crate) struct Context {
     /// The metrics of the node.
     pub metrics: Arc<Metrics>,
     leadership: Receiver<Leadership>,
-    /// A read replica that is lagging acts as if it had no leader.
+    /// The member's health, which says whether it is a lagging read replica. A lagging replica
+    /// handles requests as if the cluster had no leader.
     health: Receiver<ClusterHealth>,
     identity: Header,
     /// Cancelled when the server stops.
@@ -75,7 +78,7 @@ pub(crate) struct Context {
 
 /// The context of one call.
 pub(crate) struct CallContext {
-    /// Acts as the caller, within the accounts of its connection.
+    /// A backend that has the caller's identity, and charges memory to the caller's connection.
     pub backend: Backend,
     pub call: Arc<Call>,
     shared: Arc<Context>,
@@ -90,26 +93,27 @@ impl Deref for CallContext {
 }
 
 impl CallContext {
-    /// Records the keys of the request, in case it is slow.
+    /// Records the keys of the request, so that they can be logged if the request is slow.
     pub(crate) fn describe(&self, keys: &KeyRange) {
         self.call.describe(|summary| summary.set_subject([&keys.key, &keys.range_end]));
     }
 
-    /// Returns a response, whose permit is kept until the response is sent.
+    /// Unwraps a response, and keeps its memory permit until the response has been sent.
     pub(crate) fn hold<T>(&self, metered: MeteredResponse<T>) -> T {
         self.call.hold(metered.memory);
         self.call.describe(|summary| summary.work = metered.took);
         metered.response
     }
 
-    /// Like [`CallContext::hold`], and records how long the request took in the state machine.
+    /// Like [`CallContext::hold`], but also records the request's execution time in the metrics.
     pub(crate) fn executed<T>(&self, execution: KvMethod, metered: MeteredResponse<T>) -> T {
         self.metrics.operations().record(execution, metered.took);
         self.hold(metered)
     }
 }
 
-/// Resolves, with the reason, when a long-lived stream must end.
+/// A future that resolves when a long-lived stream must end. Its output is the status to send to
+/// the client.
 pub(crate) type StreamEnd = Pin<Box<dyn Future<Output = Status> + Send>>;
 
 /// What a learner does with a request.
@@ -133,7 +137,7 @@ fn consistency(is_serializable: bool) -> Consistency {
 }
 
 impl Context {
-    /// The context for the node of this client.
+    /// Creates the context for the backend's node.
     pub(crate) fn new(
         backend: Backend,
         options: &ServerConfig,
@@ -154,8 +158,10 @@ impl Context {
         }
     }
 
-    /// Rejects a request that a learner does not serve, or that requires a leader while there is
-    /// none.
+    /// Returns the context for a call, or rejects the call.
+    ///
+    /// A call is rejected in two cases: this member is a learner and learners do not serve the
+    /// call, or the client requires a leader and the cluster has no leader.
     pub(crate) fn admit<T>(
         self: &Arc<Context>,
         request: &Request<T>,
@@ -177,10 +183,15 @@ impl Context {
         Ok(CallContext { backend, call, shared: Arc::clone(self) })
     }
 
-    /// Waits until a long-lived stream must end, and returns the status for its client. That
-    /// happens when the server stops or waits for a repair, or when the client requires a leader
-    /// and there has been none for three election timeouts. The status is always an error: some
-    /// clients do not reconnect after a clean end.
+    /// Returns a future that resolves when a long-lived stream must end, with the status to send to
+    /// the client.
+    ///
+    /// All streams end when the server stops, or when the member is damaged and waits to be
+    /// repaired. If the client requires a leader, its stream also ends after three election
+    /// timeouts without a leader, or when this member becomes a lagging read replica.
+    ///
+    /// The status is always an error, because some clients do not reconnect after a stream ends
+    /// cleanly.
     pub(crate) fn end_of_stream(&self, metadata: &MetadataMap) -> StreamEnd {
         let stop = self.stop.clone();
         let leadership = self.leadership.clone();
@@ -204,14 +215,16 @@ impl Context {
         })
     }
 
-    /// The header of a response at a revision.
+    /// Builds a response header with the given revision.
     pub(crate) fn header(&self, revision: Revision) -> ResponseHeader {
         let term = self.leadership.borrow().term;
         convert::header(Header { term, ..self.identity }, revision)
     }
 
-    /// The gRPC status for a failed write. Also counts a failed proposal, unless the write was
-    /// executed or was certainly never proposed.
+    /// Converts the error of a write to a gRPC status, and counts a failed proposal.
+    ///
+    /// The failure is not counted if the error comes from executing the write in the state machine.
+    /// It is also not counted if the write was too large, or the server was overloaded.
     pub(crate) fn write_error(&self, error: Error) -> Status {
         match error {
             Error::Request(_)
@@ -225,7 +238,7 @@ impl Context {
     }
 }
 
-/// Waits until there has been no leader for `timeout`, or forever if that is `None`.
+/// Waits until there has been no leader for `timeout`. Never returns if `timeout` is `None`.
 async fn leader_missing(mut leadership: Receiver<Leadership>, timeout: Option<Duration>) {
     let Some(timeout) = timeout else { return std::future::pending().await };
     // An error means that the node has stopped. The services detect that themselves.

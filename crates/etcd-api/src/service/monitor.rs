@@ -7,8 +7,8 @@
 //!          ─ Prefixes ─▶ this member: reads its own state, once for all clients
 //! ```
 //!
-//! Nothing is computed unless a client asks, apart from the counters that the metrics keep anyway,
-//! and the [timeline](crate::timeline) of their samples.
+//! The service computes its results only when a client asks for them. The only background work is
+//! recording the [timeline](crate::timeline), which is cheap because it samples existing metrics.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -42,12 +42,16 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the summary of recent writes is cached.
 const WRITES_AGE: Duration = Duration::from_millis(500);
 
-/// Space usage is cached for at least this long, and for at least [`SPACE_AGE_FACTOR`] times as
-/// long as counting it took.
+/// The minimum time for which the space usage by prefix is cached.
+///
+/// The result of a slow scan is cached for longer, so that scanning does not keep the node busy. It
+/// is kept for [`SPACE_AGE_FACTOR`] times the scan's duration. For example, the result of a scan
+/// that took 3 s is reused for 60 s.
 const SPACE_AGE: Duration = Duration::from_secs(10);
 const SPACE_AGE_FACTOR: u32 = 20;
 
-/// How long a request waits for a recount.
+/// How long a request waits for a new scan of the space usage before it returns the previous
+/// result.
 const SPACE_WAIT: Duration = Duration::from_millis(500);
 
 /// The maximum number of prefixes in a list.
@@ -57,9 +61,9 @@ const MAX_PREFIXES: usize = 100;
 pub(crate) struct MonitorHandler {
     context: Arc<Context>,
     writes: Mutex<Option<(Instant, Arc<RecentWrites>)>>,
-    /// The last result, which is still served during a recount.
+    /// The result of the last scan of the space usage. It is still served while a new scan runs.
     space: watch::Sender<Option<Arc<SpaceUsage>>>,
-    /// Locked during a recount.
+    /// Locked while the space usage is being scanned, so that only one scan runs at a time.
     counting: Arc<Mutex<()>>,
 }
 
@@ -80,7 +84,7 @@ impl MonitorHandler {
         }
     }
 
-    /// Describes a member. `alarms` are those of all members.
+    /// Builds the description of one member. `alarms` contains the alarms of all members.
     async fn member(&self, call: &Call, member: MemberStatus, alarms: &[Alarm]) -> wire::Member {
         let (status, failure) = match self.ask(call, &member).await {
             Ok(status) => (Some(status), String::new()),
@@ -105,14 +109,15 @@ impl MonitorHandler {
     async fn ask(&self, call: &Call, member: &MemberStatus) -> Result<wire::MemberStatus, String> {
         let backend = &self.context.backend;
         if member.id == backend.header().member {
-            // Finding the busiest clients takes longer with each open connection.
+            // Use a blocking thread, because finding the busiest clients takes longer with each
+            // open connection.
             let backend = backend.clone();
             let metrics = Arc::clone(&self.context.metrics);
             let status = move || member_status(&backend.maintenance().status(), &metrics);
             return offload::run(call, status).await.map_err(|error| error.to_string());
         }
         if member.is_read_replica && backend.cluster().replica().is_read_replica() {
-            return Err("only a voter can report on other read replicas".to_owned());
+            return Err("one read replica cannot query another; connect to a voter".to_owned());
         }
 
         let status = backend.fetch_status(member.id, STATUS_TIMEOUT).await;
@@ -137,7 +142,7 @@ impl MonitorHandler {
         Ok(writes)
     }
 
-    /// The last counted space usage. Starts a recount if it is stale.
+    /// Returns the cached space usage, and starts a new scan if the cache is stale.
     async fn space(&self) -> Option<Arc<SpaceUsage>> {
         let mut result = self.space.subscribe();
         let is_recent = result.borrow().as_ref().is_some_and(|space| {
@@ -152,7 +157,7 @@ impl MonitorHandler {
                     Ok(counted) => {
                         space.send_replace(Some(Arc::new(counted)));
                     }
-                    Err(error) => tracing::warn!(%error, "failed to count space usage"),
+                    Err(error) => tracing::warn!(%error, "failed to scan the space usage"),
                 }
                 drop(counting);
             });
@@ -166,8 +171,10 @@ impl MonitorHandler {
     }
 }
 
-/// Scans all keys in batches. After each batch it sleeps for as long as the batch took, without
-/// holding a view.
+/// Computes the space usage by scanning all keys in batches.
+///
+/// To throttle the scan, the task sleeps after each batch for as long as the batch took. Between
+/// batches, it does not keep a read snapshot of the store open.
 async fn count_space(backend: &Backend) -> Result<SpaceUsage, Error> {
     let start_time = Instant::now();
     let mut counter = PrefixCounter::default();
@@ -255,7 +262,7 @@ impl Monitor for MonitorHandler {
         let context = self.context.admit(&request, LearnerPolicy::Serve)?;
         context.backend.authorize(&[], "").await.map_err(status::from_error)?;
 
-        // Slow requests name keys, users and addresses.
+        // Only root may see slow requests, because they reveal keys, users and addresses.
         let scope = if context.backend.is_root() { Scope::All } else { Scope::WithoutRequests };
         let summary = context.metrics.timeline().summary(request.get_ref().seconds, scope);
         Ok(Response::new(summary))

@@ -1,13 +1,14 @@
 //! Streams a range in chunks, for results too large for one message or for memory.
 //!
-//! All chunks are read at the same revision. The first is small, so that it arrives quickly. Later
-//! ones grow up to the request size limit. The last one carries the header, the count and `more`,
-//! which are only known by then.
+//! All chunks are read at the same revision. The first chunk is small, so that it arrives quickly.
+//! Later chunks grow up to the request size limit. Only the last chunk carries the header, the
+//! count and `more`.
 //!
-//! The only accepted sort orders are `ASCEND` by key and `NONE`. With `NONE`, a request may still
-//! name a sort target other than the key. The keys are then sorted by that field, ascending, and
-//! sent in one chunk, because the first is only known after reading all of them. (etcd sorts each
-//! chunk separately, and so omits keys.)
+//! The sort order must be either `NONE`, or `ASCEND` with the key as the sort target.
+//!
+//! A request with the order `NONE` may name another sort target, such as the value. The results are
+//! then sorted by that field in ascending order. They are sent in a single chunk, because sorting
+//! requires reading all of them. (etcd sorts each chunk separately, and omits keys as a result.)
 
 use balsa_kv_service::{Consistency, Error};
 use balsa_kv_statemachine::codec::requests;
@@ -24,7 +25,7 @@ use crate::{convert, status};
 /// The number of keys in the first chunk.
 const FIRST_KEYS: i64 = 10;
 
-/// Streams a range in chunks. Each is read when the previous one has been sent.
+/// Streams a range in chunks. Each chunk is read after the previous chunk has been sent.
 pub(crate) fn start(
     context: CallContext,
     request: wire::RangeRequest,
@@ -74,7 +75,7 @@ struct RangeChunks {
     left: i64,
     /// How many keys were sent.
     sent: i64,
-    /// The revision of the store at the first chunk; 0 before it.
+    /// The store's revision when the first chunk was read, or 0 if no chunk has been read yet.
     start_revision: Revision,
     /// The number of keys in the whole range.
     count: i64,
@@ -110,7 +111,8 @@ impl RangeChunks {
     async fn next(&mut self) -> Result<(wire::RangeStreamResponse, bool), Status> {
         let response = loop {
             match self.context.backend.serve_range(self.request.clone(), self.consistency).await {
-                // Large values may follow many small ones.
+                // Retry with fewer keys. The limit may have grown on small values, and be too high
+                // for the large values that follow.
                 Err(Error::ReadTooLarge { .. })
                     if self.request.limit > 1 && self.request.sort_target == SortTarget::Key =>
                 {
@@ -150,7 +152,8 @@ impl RangeChunks {
         Ok((wire::RangeStreamResponse { range_response: Some(chunk) }, is_last))
     }
 
-    /// Continues after the last key, with a limit that brings the chunk size closer to the target.
+    /// Prepares the request for the next chunk. The range then starts after the last key that was
+    /// read, and the key limit is adjusted to bring the chunk closer to the target size.
     fn advance(&mut self, response: &RangeResponse) {
         let Some(last) = response.kvs.last() else { return };
         let mut next = last.key.to_vec();
@@ -162,7 +165,8 @@ impl RangeChunks {
     }
 }
 
-/// Doubles or halves the limit if the last chunk was much smaller or larger than the target.
+/// Returns the key limit for the next chunk. The limit doubles if the last chunk was much smaller
+/// than the target size, and halves if it was much larger.
 fn next_limit(limit: i64, bytes: usize, target: usize) -> i64 {
     if bytes < target / 2 {
         limit.saturating_mul(2)

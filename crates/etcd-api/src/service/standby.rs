@@ -1,14 +1,14 @@
-//! The service `balsa.standby.v1.Standby`, and keeping clients away from a standby
-//! (docs/operations/standby.md).
+//! The service `balsa.standby.v1.Standby`, and the checks that keep clients away from a standby
+//! cluster (docs/operations/standby.md).
 //!
-//! Clients may list a standby beside its source, so it must send them away in a way that makes
-//! them try another endpoint:
+//! A client's endpoints may include both a standby and its source cluster. The standby must
+//! therefore reject calls with errors that make the client try another endpoint:
 //!
 //! | A call | On a standby |
 //! |---|---|
-//! | `Maintenance.Status`, Balsa's own services, or any with the metadata `balsa-standby` | is served; writes fail |
-//! | any other short call | etcd's error for a learner, after which Go clients retry even a write |
-//! | any other stream | `Unavailable` |
+//! | `Maintenance.Status`, Balsa's own services, or any call with the metadata `balsa-standby` | is served; writes fail |
+//! | any other short-lived call | gets the error of an etcd learner, on which Go clients retry, even if the call is a write |
+//! | any other stream, or a call that waits for a lock | gets `Unavailable` |
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -63,8 +63,9 @@ impl Standby for StandbyHandler {
     }
 }
 
-/// Sends a client away from a standby. This comes before authentication, since the client has no
-/// token for the standby.
+/// Rejects a client's call if this cluster is a standby. This check must run before authentication.
+/// Otherwise the client would get an authentication error, because its token is not valid on the
+/// standby.
 pub(crate) fn admit<B>(
     backend: &Backend,
     call: &http::Request<B>,
@@ -87,7 +88,8 @@ pub(crate) fn admit<B>(
     }
 }
 
-/// Rejects a standby's command in any other cluster, before its message is read. That may be large.
+/// Rejects a standby command if this cluster is not a standby. This check runs before the command
+/// is read, because the command may be large.
 pub(crate) fn admit_command(backend: &Backend, path: &str) -> Result<(), Status> {
     if path == "/balsa.standby.v1.Standby/Execute" && !backend.maintenance().is_standby() {
         return Err(status::from_error(KvError::from(StandbyError::NotStandby).into()));
@@ -95,7 +97,7 @@ pub(crate) fn admit_command(backend: &Backend, path: &str) -> Result<(), Status>
     Ok(())
 }
 
-/// How far a standby is behind its source. `None` before the first replay.
+/// How far a standby lags behind its source cluster, or `None` if it has not replayed anything yet.
 pub(crate) fn lag(state: &StandbyState) -> Option<Duration> {
     let time_ms = state.position.map(|position| position.time_ms).filter(|time| *time > 0)?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -25,7 +25,7 @@ use super::{CallContext, Context, LearnerPolicy, StreamEnd};
 use crate::messages::stream_response;
 use crate::{convert, status};
 
-/// The id in responses that are not about a single watcher.
+/// The watch id of a response that does not belong to any particular watcher.
 const NO_WATCHER: i64 = -1;
 
 /// Streams changes to keys.
@@ -75,10 +75,11 @@ fn with_jitter(interval: Duration) -> Duration {
     interval + interval.mul_f64(f64::from(part) / f64::from(u32::MAX) / 10.0)
 }
 
-/// The responses on one stream. Polling it also reads the client's requests.
+/// The response side of one watch stream. Polling this stream also reads the client's requests.
 struct WatchResponseStream {
     context: CallContext,
-    /// `None` once the client has closed its side. The watchers continue.
+    /// The client's requests, or `None` once the client has closed its sending side. Existing
+    /// watchers keep running after that.
     requests: Option<Streaming<wire::WatchRequest>>,
     watches: NodeWatchStream,
     /// The watchers whose responses may come in fragments.
@@ -87,9 +88,10 @@ struct WatchResponseStream {
     progress: Interval,
     /// Responses that are not sent yet.
     responses: VecDeque<wire::WatchResponse>,
-    /// The permits for them.
+    /// The memory permits for the unsent responses.
     memory: Vec<Permit>,
-    /// How many watchers are counted for the connection.
+    /// How many watchers this stream has added to its connection's count of watches. They are
+    /// subtracted from that count when the stream is dropped.
     counted: u64,
     end: StreamEnd,
 }
@@ -138,7 +140,8 @@ impl Stream for WatchResponseStream {
                     Ok(StreamItem::Denied { watcher }) => {
                         this.end_watcher(watcher, AuthError::PermissionDenied.into())
                     }
-                    // On this code, clients log in again and resume their watches on a new stream.
+                    // Return `Unavailable`, which makes clients log in again and resume their
+                    // watches on a new stream.
                     Err(error) if error.auth().is_some() => {
                         return Poll::Ready(Some(Err(Status::unavailable(status::message(
                             &error,
@@ -156,7 +159,8 @@ impl Stream for WatchResponseStream {
 }
 
 impl WatchResponseStream {
-    /// Takes the next response, and leaves its permits with the call.
+    /// Dequeues the next response. The memory reserved for the response is handed to the call,
+    /// which releases it after the response has been sent.
     fn take_response(&mut self) -> Option<wire::WatchResponse> {
         let response = self.responses.pop_front()?;
 
@@ -227,7 +231,7 @@ impl WatchResponseStream {
         self.responses.push_back(response);
     }
 
-    /// A response at the latest revision.
+    /// Builds an empty response whose header has the latest revision.
     fn at_latest(&self, watch_id: i64) -> wire::WatchResponse {
         self.at(watch_id, self.context.backend.revision())
     }
@@ -268,7 +272,8 @@ impl WatchResponseStream {
     }
 }
 
-/// As in etcd, auth errors are formatted like a Go gRPC status. Clients compare the text.
+/// Formats the reason for which a watcher is cancelled. As in etcd, an auth error is formatted like
+/// a Go gRPC status, because clients compare the text.
 fn cancel_reason(error: &Error) -> String {
     let message = status::message(error);
     match error.auth() {
@@ -277,7 +282,8 @@ fn cancel_reason(error: &Error) -> String {
     }
 }
 
-/// Splits a response into fragments smaller than `max_bytes`, as far as its events allow.
+/// Splits a response into fragments smaller than `max_bytes`. An event is never split, so a
+/// fragment with one large event may exceed that size.
 fn fragments(mut response: wire::WatchResponse, max_bytes: usize) -> Vec<wire::WatchResponse> {
     if response.encoded_len() < max_bytes {
         return vec![response];

@@ -1,8 +1,9 @@
 //! What the cluster has done recently: an hour of load, the latest events, and the slowest
 //! requests (docs/adr/0023-observability.md).
 //!
-//! The member that failed is the one whose past matters most. So each member sends its records to
-//! the others, and a member that starts asks them for all that they have. The `recorder` does both.
+//! After a failure, the most useful records are those of the member that failed. Each member
+//! therefore sends its records to the other members, and a member that starts asks the others for
+//! all records that they have. The `recorder` module runs this exchange.
 //!
 //! ```text
 //!   counters, every 2 s ─┐
@@ -12,8 +13,9 @@
 //!                                  └─▶ summary: `Monitor.Timeline`
 //! ```
 //!
-//! Members need not agree on the time. A record's time counts from the start of its process, and a
-//! report says how long ago that was.
+//! The members' clocks need not agree. A record's time is relative to the start of the process that
+//! recorded it. When a member sends records, it includes how long that process has been running, so
+//! that the receiver can convert the times to its own clock.
 
 mod summary;
 
@@ -36,36 +38,38 @@ pub(crate) use summary::Scope;
 pub(crate) const SAMPLE_MS: i64 = 2000;
 /// How long samples are kept.
 const RETENTION_MS: i64 = 3_600_000;
-/// How many events and slow requests are kept, of all members together.
+/// How many events and slow requests are kept. Each limit applies to the total from all members.
 const MAX_EVENTS: usize = 300;
 const MAX_SLOW_REQUESTS: usize = 100;
 
-/// The records of this process, and those that it has received. Times are in milliseconds.
+/// The records that this process has made, and the records that it has received from other members.
+/// Times are in milliseconds.
 #[derive(Debug)]
 pub(crate) struct Timeline {
     start: Instant,
     records: Mutex<Records>,
-    /// Notified when the other members should get the new records.
+    /// Notified when new records should be sent to the other members.
     report_due: Notify,
 }
 
 #[derive(Debug)]
 struct Records {
-    /// By id. There is always one with `own_id`.
+    /// The records of each known process, keyed by a random id that the process picks at startup.
+    /// The entry for `own_id` always exists.
     recordings: BTreeMap<u64, Recording>,
     own_id: u64,
-    /// The time of the latest own record.
+    /// The time of this process's latest record.
     latest_ms: i64,
     /// The last leader that this member knew.
     leader: Option<NodeId>,
 }
 
-/// The records of one process, by their time since its start.
+/// The records of one process. They are keyed by the milliseconds since that process started.
 #[derive(Debug, Default)]
 struct Recording {
     member: u64,
     name: String,
-    /// When that process started, counted from the start of this one.
+    /// When the recorded process started, relative to the start of the local process.
     start_ms: i64,
     load: BTreeMap<i64, Load>,
     events: BTreeMap<i64, Event>,
@@ -85,9 +89,9 @@ impl Default for Timeline {
     }
 }
 
-/// Recording.
+/// Methods that add this member's own records.
 impl Timeline {
-    /// Says which member this process is.
+    /// Sets the id and the name of the member that this process runs.
     pub(crate) fn set_member(&self, member: NodeId, name: &str) {
         let mut records = self.records();
         let own = records.own();
@@ -95,7 +99,7 @@ impl Timeline {
         name.clone_into(&mut own.name);
     }
 
-    /// Waits for the end of the current sample's interval.
+    /// Waits until the next sample of the load is due.
     pub(crate) async fn sample_due(&self) {
         let end_ms = (self.now_ms() / SAMPLE_MS + 1) * SAMPLE_MS;
         sleep_until(self.start + Duration::from_millis(end_ms.unsigned_abs())).await;
@@ -115,7 +119,7 @@ impl Timeline {
         self.records().record_slow_request(self.now_ms(), request);
     }
 
-    /// Records this member's elections, and why it stopped leading.
+    /// Records an event if this member has been elected as the leader, or has stepped down.
     pub(crate) fn notice(&self, notice: &Notice) {
         match *notice {
             Notice::RoleChanged { role, term, leader } => {
@@ -133,7 +137,8 @@ impl Timeline {
             _ => return,
         }
 
-        // Nobody else records these, and this member may not last until its next sample.
+        // Report at once. No other member records these events, and this member may crash before
+        // its next sample.
         self.report_due.notify_one();
     }
 
@@ -146,30 +151,32 @@ impl Timeline {
     }
 }
 
-/// The exchange with other members.
+/// Methods for exchanging records with other members.
 impl Timeline {
-    /// Waits for the next sample or change of leadership. Only one task may call this.
+    /// Waits until records should be sent to the other members, which is after each load sample and
+    /// each leadership change. Only one task may call this.
     pub(crate) async fn report_due(&self) {
         self.report_due.notified().await;
     }
 
-    /// The time of the latest own record.
+    /// The time of this process's latest record.
     pub(crate) fn latest_ms(&self) -> i64 {
         self.records().latest_ms
     }
 
-    /// The own records that are later than `after_ms`.
+    /// Builds a report of this process's records that are later than `after_ms`.
     pub(crate) fn report(&self, after_ms: i64) -> wire::TimelineReport {
         self.records().report(self.now_ms(), after_ms)
     }
 
-    /// Adds another member's records, and returns the reply. A repeated report adds nothing.
+    /// Stores the records that another member has sent, and returns the reply to that member.
+    /// Receiving the same records twice has no effect.
     pub(crate) fn receive(&self, report: wire::TimelineReport) -> wire::TimelineReport {
         self.records().receive(self.now_ms(), report)
     }
 }
 
-/// An event, without the fields that the timeline fills in.
+/// Creates an event. The timeline adds the time and the recording member later.
 pub(crate) fn event(kind: Kind, subject: Option<NodeId>, detail: &str) -> Event {
     Event {
         kind: kind.into(),
@@ -189,14 +196,15 @@ impl Records {
         self.recordings.entry(self.own_id).or_default()
     }
 
-    /// The time for a new record. It is unique, so it also identifies the record.
+    /// Returns the timestamp for a new record. Timestamps are unique, so they also identify
+    /// records.
     fn next_time(&mut self, now_ms: i64) -> i64 {
         self.latest_ms = now_ms.max(self.latest_ms + 1);
         self.latest_ms
     }
 
     fn record_load(&mut self, now_ms: i64, load: Load) {
-        // An idle member keeps nothing, and so has nothing to report.
+        // Skip empty samples, so that an idle member has nothing to store or to report.
         if load != Load::default() {
             let time_ms = self.next_time(now_ms);
             self.own().load.insert(time_ms, Load { time_ms, ..load });
@@ -228,8 +236,9 @@ impl Records {
                 continue;
             }
 
-            // Clocks drift apart, so each report of a process sets its start again. What others
-            // relay about it may be older than that.
+            // Clocks drift apart, so update a process's start time from every report that it sends
+            // itself. A relayed copy may be outdated, and is used only for a process that is not
+            // known yet.
             let is_new = !self.recordings.contains_key(&received.id);
             let recording = self.recordings.entry(received.id).or_default();
             if is_new || sender == Some(received.id) {
@@ -255,7 +264,7 @@ impl Records {
         wire::TimelineReport { relayed, ..self.report(now_ms, 0) }
     }
 
-    /// Removes what exceeds the limits.
+    /// Removes samples that are too old, and events and slow requests beyond their limits.
     fn trim(&mut self, now_ms: i64) {
         let oldest_ms = now_ms - RETENTION_MS;
         for recording in self.recordings.values_mut() {
@@ -268,16 +277,19 @@ impl Records {
 
         self.keep_highest(MAX_EVENTS, |recording| &mut recording.events, |time_ms, _| time_ms);
 
-        // If the latest were kept, a steady flow of slightly slow requests would soon replace those
-        // of an outage.
+        // Keep the slowest requests of the last hour, not the latest. Otherwise a steady flow of
+        // slightly slow requests would soon replace the requests of an outage.
         let rank = |time_ms: i64, request: &SlowRequest| (time_ms >= oldest_ms, request.took_us);
         self.keep_highest(MAX_SLOW_REQUESTS, |recording| &mut recording.slow_requests, rank);
 
         self.recordings.retain(|id, recording| *id == self.own_id || !recording.is_empty());
     }
 
-    /// Of the records that `select` returns for all recordings, keeps the `limit` with the highest
-    /// `rank`. That function also gets the record's time since the start of this process.
+    /// Keeps the `limit` records with the highest `rank` across all recordings, and removes the
+    /// rest.
+    ///
+    /// `select` chooses the kind of record. `rank` receives a record and its time relative to the
+    /// start of the local process.
     fn keep_highest<T, R: Ord>(
         &mut self,
         limit: usize,
@@ -312,7 +324,7 @@ impl Recording {
         self.load.is_empty() && self.events.is_empty() && self.slow_requests.is_empty()
     }
 
-    /// The records that are later than `after_ms`.
+    /// Converts the records that are later than `after_ms` to their protobuf form.
     fn to_wire(&self, id: u64, now_ms: i64, after_ms: i64) -> wire::Recording {
         fn later<T: Clone>(records: &BTreeMap<i64, T>, after_ms: i64) -> Vec<T> {
             records.range(after_ms + 1..).map(|(_, record)| record.clone()).collect()

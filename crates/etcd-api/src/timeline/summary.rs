@@ -9,10 +9,11 @@ use super::{RETENTION_MS, Records, SAMPLE_MS, Timeline};
 
 /// The maximum number of intervals in a response.
 const MAX_INTERVALS: i64 = 180;
-/// How long another member's sample may take to arrive. The load is shown only up to that long ago,
-/// or its last interval would often lack a member.
+/// How long another member's load sample may take to arrive. A summary ends at least this long
+/// before the present. Otherwise its last interval would often lack the samples that are still in
+/// transit.
 const DELIVERY_MS: i64 = 500;
-/// Equal events that different members record within this time are one event.
+/// Identical events that different members record within this time are merged into one event.
 const SAME_EVENT_MS: u64 = 10_000;
 
 /// Whether a summary includes the slow requests.
@@ -23,7 +24,8 @@ pub(crate) enum Scope {
 }
 
 impl Timeline {
-    /// What is known, with the load of the last `seconds`, or of the last hour if that is 0.
+    /// Summarizes the timeline of all members. The load covers the last `seconds`, or the last hour
+    /// if `seconds` is 0.
     pub(crate) fn summary(&self, seconds: u32, scope: Scope) -> wire::TimelineResponse {
         let window_ms = match seconds {
             0 => RETENTION_MS,
@@ -38,7 +40,8 @@ impl Timeline {
 }
 
 impl Records {
-    /// `now_ms` and `unix_ms` are the same moment.
+    /// Builds the summary. `now_ms` is the current time since this process started, and `unix_ms`
+    /// is the same moment as a Unix timestamp.
     pub(super) fn summary(
         &self,
         now_ms: i64,
@@ -88,7 +91,8 @@ impl Records {
         }
     }
 
-    /// The load of all members. It begins no earlier than the oldest process that is known.
+    /// Splits the last `window_ms` into intervals, and returns the total load of all members in
+    /// each interval. Time before the oldest known process started is left out.
     fn total_load(&self, now_ms: i64, window_ms: i64) -> Vec<Load> {
         let end_ms = round_down(now_ms - DELIVERY_MS, SAMPLE_MS);
         let known_since_ms =
@@ -128,7 +132,8 @@ impl Records {
     }
 }
 
-/// Adds a sample that covers this `share` of the total's interval.
+/// Adds a sample to the total of an interval. `share` is the fraction of that interval which the
+/// sample covers.
 fn add_sample(total: &mut Load, sample: &Load, share: f32) {
     total.reads_per_second += share * sample.reads_per_second;
     total.writes_per_second += share * sample.writes_per_second;
@@ -141,7 +146,8 @@ fn add_sample(total: &mut Load, sample: &Load, share: f32) {
     total.sync_p99_us = total.sync_p99_us.max(sample.sync_p99_us);
 }
 
-/// Merges the records of one event by several members. `events` are ordered by time.
+/// Merges duplicates, which arise when several members record the same event. `events` must be
+/// sorted by time.
 fn merge_repeats(events: Vec<Event>) -> Vec<Event> {
     let mut merged: Vec<Event> = Vec::new();
     for event in events {

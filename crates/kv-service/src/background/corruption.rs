@@ -14,12 +14,13 @@
 //!
 //! A member can run the same check at startup, and fails to start if its hash differs.
 //!
-//! Read replicas have no say in the majority, and raise no alarm. The leader evicts one that differs.
-//! That replica keeps its old data, since a sole voter may itself be the corrupt one.
+//! Read replicas do not count towards the majority, and never cause an alarm. If a read replica's
+//! hash differs, the leader evicts the replica. The evicted replica keeps its data, because in a
+//! cluster with a single voter, the voter may be the corrupt member.
 //!
 //! The hash also depends on the compact revision, so hashes with different compact revisions are
-//! not compared. A member is skipped if it is compacting, far behind or unreachable; the next check
-//! includes it.
+//! not compared. A member is skipped if it is compacting, far behind or unreachable. The next check
+//! tries that member again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,25 +42,27 @@ use crate::error::Error;
 
 /// How long the other members may take to hash their data.
 const HASH_TIMEOUT: Duration = Duration::from_secs(10 * 60);
-/// The hash timeout at startup, which must not wait long for a hung member.
+/// How long the other members may take to hash their data for the check at startup. It is short so
+/// that a hung member cannot delay the startup for long.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a member waits to reach the applied index in a hash request.
+/// How long a member that is asked for a hash waits to apply the log up to the requested index.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// When to check for corruption. Each check reads all data on all members, so the default is never.
+/// When to check for corruption. Each check reads all data on all members, so all checks are off by
+/// default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CorruptionChecks {
     /// Whether this member compares itself with the others at startup.
     pub at_start: bool,
     /// How often this member compares all members while it is the leader.
     pub interval: Option<Duration>,
-    /// How often this member, while it is the leader, checks whether the history was compacted. If
-    /// so, it compares all members.
+    /// How often the leader looks for a new history compaction. After each new compaction, it
+    /// compares the data of all members.
     pub compaction_check_interval: Option<Duration>,
 }
 
 impl CorruptionChecks {
-    /// Runs the checks of a node that has started.
+    /// Starts the periodic checks on a running node.
     pub(crate) fn run(self, node: &Arc<Inner>) {
         let checks = [(self.interval, false), (self.compaction_check_interval, true)];
         for (interval, is_for_compactions) in checks {
@@ -118,7 +121,8 @@ async fn compare(node: &Arc<Inner>) -> Result<(), Error> {
     let compared = hashes.values().flatten().count();
     tracing::info!(revision, members, compared, "finished peer corruption check");
 
-    // If there are other voters, one of them must confirm this one's data.
+    // Judge the read replicas by this member's hash only if another member has confirmed that hash,
+    // or if there is no other member to ask.
     if (compared > 1 || members == 1) && corrupt(&hashes).is_empty() {
         evict_corrupt_replicas(node, own, replicas).await;
     }
@@ -135,7 +139,8 @@ async fn evict_corrupt_replicas(node: &Inner, own: HashKv, responses: HashRespon
     }
 }
 
-/// The data of a starting member differs from that of the others. The message begins as in etcd.
+/// The error for a starting member whose data differs from that of the other members. The beginning
+/// of the message is the same as in etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{member:x} found data inconsistency with peers at revision {revision}: replace this member \
@@ -148,8 +153,10 @@ pub struct InconsistencyError {
     pub revision: Revision,
 }
 
-/// Compares a member's data with that of the others at startup. Returns `Some` if its data is
-/// corrupt, or if the hashes differ and it is unknown which member is corrupt.
+/// Compares a starting member's data with the other members' data.
+///
+/// Returns `Some` if this member's hash differs from the majority's, or if the hashes differ and no
+/// majority agrees.
 ///
 /// # Errors
 ///
@@ -209,7 +216,7 @@ async fn compare_at_start(
 ///
 /// # Errors
 ///
-/// If this member is far behind the other one, or has compacted the revision.
+/// If this member is far behind the requesting member, or has compacted the revision.
 pub(crate) async fn hash(node: &Inner, request: HashRequest) -> Result<DataHash, Error> {
     let start = Instant::now();
     let view = loop {
@@ -236,7 +243,7 @@ type HashesByMember = BTreeMap<NodeId, Option<u32>>;
 /// The other members' responses to a hash request.
 type HashResponses = JoinSet<(NodeId, Result<DataHash, PeerError>)>;
 
-/// The read replicas and the remaining members, without `member`.
+/// Splits the peers of `member` into read replicas and all others, in that order.
 fn split_peers(membership: &Membership, member: NodeId) -> (Vec<Peer>, Vec<Peer>) {
     let others = peers(membership).into_iter().filter(|peer| peer.id != member);
     others.partition(|peer| membership.is_read_replica(peer.id))
@@ -282,8 +289,8 @@ async fn hashes(member: NodeId, own: HashKv, mut others: HashResponses) -> Hashe
 /// The member id reported when it is unknown which member is corrupt, as in etcd.
 const UNKNOWN: NodeId = NodeId(0);
 
-/// The corrupt members: those that differ from the majority of all members. If the hashes differ
-/// and no majority agrees, this is [`UNKNOWN`].
+/// Returns the members whose hash differs from that of the majority. If the hashes differ and no
+/// majority agrees, the result is just [`UNKNOWN`].
 fn corrupt(hashes: &HashesByMember) -> Vec<NodeId> {
     let mut members: BTreeMap<u32, Vec<NodeId>> = BTreeMap::new();
     for (member, hash) in hashes {

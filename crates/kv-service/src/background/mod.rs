@@ -1,5 +1,5 @@
 //! Background jobs: publishing the member's name, automatic compaction, corruption checks and the
-//! alarm `NOSPACE`. Each one writes through the node's own [`Backend`].
+//! `NOSPACE` alarm. Each job writes through the node's own [`Backend`].
 
 pub(crate) mod corruption;
 pub(crate) mod space;

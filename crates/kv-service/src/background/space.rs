@@ -1,7 +1,7 @@
-//! Follows the checks of the disk with the limits on writes, and defragments the state while space is
-//! short.
+//! Background jobs for disk space. They update the write limits after each check of the free space,
+//! and defragment the state while space is low.
 //!
-//! It also keeps the alarm of the [quota](crate::quota) up to date.
+//! The same jobs raise and clear the `NOSPACE` alarm for the [quota](crate::quota).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,15 +13,19 @@ use tokio::time::{Instant, timeout};
 
 use crate::client::{Backend, Inner};
 
-/// How long to wait for the alarm to change before the next attempt. The command may
-/// still succeed later.
+/// How long to wait for a command that raises or clears the alarm. After this timeout the job tries
+/// again, although the first command may still succeed.
 const ALARM_TIMEOUT: Duration = Duration::from_secs(2);
-/// When a defragmentation is repeated without another history compaction: after a failure, and
-/// after a success, since open views may have pinned some garbage.
+/// How long to wait before repeating a failed defragmentation. A new history compaction ends the
+/// wait early.
+///
+/// A successful defragmentation is repeated too, after [`RETRY_AFTER_SUCCESS`], because open views
+/// may have kept some garbage from being freed.
 const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(10);
 const RETRY_AFTER_SUCCESS: Duration = Duration::from_secs(600);
 
-/// Follows the engine's checks of the disk with the alarm, and the limits on writes and compactions.
+/// After each check of the free disk space, updates the delete budget and the space limit for
+/// RocksDB compactions, and raises or clears the quota alarm.
 pub(crate) async fn keep_limits(backend: Backend) {
     let inner = &backend.inner;
     let mut reports = inner.replica.space_reports();
@@ -32,8 +36,9 @@ pub(crate) async fn keep_limits(backend: Backend) {
         inner.update_delete_budget();
         limit_compactions(inner, report.spare_bytes.unwrap_or(u64::MAX)).await;
 
-        // A proposal may hang while apply is stalled, and the limits must stay current meanwhile.
-        // Look at it first: if it finished after the alarms were read, it would be made twice.
+        // The alarm change runs in its own task, because it may hang while the state machine is
+        // stalled, and the limits must still be updated. Check that task before reading the alarms.
+        // Otherwise it could finish in between, and the same change would be proposed twice.
         proposal.take_if(|proposal| proposal.is_finished());
         if proposal.is_none()
             && let Some((action, member)) = inner.due_alarm_action()
@@ -73,7 +78,7 @@ pub(crate) async fn defragment_when_low_on_disk(backend: Backend) {
             continue;
         }
 
-        // A view would keep the garbage on the disk.
+        // Drop the view first, because it would keep the garbage on disk.
         drop(view);
         let result = backend.maintenance().defragment().await;
         schedule.record(compacted, result.is_ok(), Instant::now());
@@ -83,16 +88,19 @@ pub(crate) async fn defragment_when_low_on_disk(backend: Backend) {
     }
 }
 
-/// Usually only a history compaction leaves garbage, so an attempt follows each one.
+/// Decides when to defragment. Most garbage comes from history compactions, so an attempt follows
+/// each compaction.
 #[derive(Default)]
 struct DefragmentSchedule {
-    /// The compact revision at the last attempt, and when to try again without another compaction.
+    /// The compact revision at the last attempt, and the time of the next attempt if no compaction
+    /// happens before then.
     last: Option<(i64, Instant)>,
 }
 
 impl DefragmentSchedule {
-    /// Whether to defragment now. `has_garbage` is expensive and only an estimate, so it does not
-    /// decide the first attempt after a compaction.
+    /// Whether to defragment now. After each history compaction, the first defragmentation is
+    /// always due. A further defragmentation is due only once the retry delay has passed and
+    /// `has_garbage` returns true. That callback is expensive and only an estimate.
     fn take_due(
         &mut self,
         compacted: i64,
@@ -118,15 +126,20 @@ impl DefragmentSchedule {
 
 async fn change_alarm(inner: &Inner, action: AlarmAction, member: NodeId) {
     if action == AlarmAction::Raise {
-        // There is no put to reject, and a failure is retried after the next check.
+        // Ignore the result: there is no put to reject here, and a failure is retried after the
+        // next check of the disk.
         let _ = inner.enforce_quota(0).await;
     } else {
         inner.change_alarm(action, member).await;
     }
 }
 
-/// If another program has taken the headroom, a compaction would use up the space of the ballast.
-/// And one that meets a damaged block would end a node that can still serve the rest.
+/// Limits RocksDB compactions to the spare disk space. While the state may be damaged, it pauses
+/// them entirely.
+///
+/// Without the limit, a compaction on a full disk would use up the space that the node keeps in
+/// reserve for emergencies (its *ballast file*). Without the pause, a compaction could read a
+/// damaged block and stop a node that can still serve its other keys.
 async fn limit_compactions(inner: &Inner, spare_bytes: u64) {
     let spare_bytes = if inner.replica.is_state_suspect() { 0 } else { spare_bytes };
     let store = Arc::clone(&inner.store);

@@ -29,8 +29,11 @@ use super::tokens::SimpleTokens;
 use super::{Auth, Backend, Client, Consistency, MeteredResponse};
 use crate::error::Error;
 
-/// Anyone can send requests that wait for this node to catch up. So they may be only this fraction
-/// of the requests that the driver admits, and further ones are rejected.
+/// Limits how many requests may wait in [`Backend::catch_up`] at once. The limit is the Raft
+/// driver's limit on requests, divided by this number.
+///
+/// Even unauthenticated clients can cause such waits, and must not be able to crowd out other
+/// requests. Beyond the limit, a request is checked against the local state without waiting.
 const CATCHING_UP_DIVISOR: usize = 10;
 
 /// The settings of passwords and tokens. The defaults are those of etcd.
@@ -54,7 +57,9 @@ pub(crate) struct NodeAuth {
     pub tokens: Arc<SimpleTokens>,
     /// Notified after each change of users or roles.
     pub changed: Arc<Notify>,
-    /// Unset while the node may still have to [create `root`](super::root).
+    /// Set once the node may serve clients as far as authentication is concerned. A node with a
+    /// root password first has to [make sure that the user `root` exists](super::root). For any
+    /// other node, this is set from the start.
     pub initialized: SetOnce<()>,
     /// See [`CATCHING_UP_DIVISOR`].
     catching_up: Semaphore,
@@ -92,9 +97,10 @@ impl NodeAuth {
 pub struct Identity {
     /// The user, or the node itself.
     pub caller: Caller,
-    /// The error for all requests on keys, if the token does not permit them.
+    /// Set if the client's token is invalid or outdated. Every request that accesses keys then
+    /// fails with this error. Other requests may still be accepted with an outdated token.
     pub token_error: Option<AuthError>,
-    /// Records the checks, if there is an audit log.
+    /// Records the permission checks, if there is an audit log.
     pub auditor: Option<Arc<dyn Auditor>>,
 }
 
@@ -108,7 +114,7 @@ impl fmt::Debug for Identity {
 }
 
 impl From<Caller> for Identity {
-    /// A caller whose requests are not audited.
+    /// Creates an identity for `caller`, without an auditor.
     fn from(caller: Caller) -> Identity {
         Identity { caller, ..Identity::default() }
     }
@@ -119,7 +125,8 @@ pub trait Auditor: Send + Sync {
     /// Records one check. `detail` describes a request that is not about keys, or is empty.
     fn record(&self, needs: &[RequiredPermission], detail: &str, rejection: Option<&Error>);
 
-    /// Records that the call is allowed, unless a check follows.
+    /// Marks the call as allowed. The audit log uses this only for a call that involves no
+    /// permission check.
     fn allow(&self);
 }
 
@@ -153,13 +160,15 @@ pub trait Auditor: Send + Sync {
 /// Rejections are [`AuthError`]s, which [`Error::auth`] returns. Without a quorum, calls
 /// fail with [`Error::TimedOut`], and a change [may still take effect](Error::is_outcome_unknown).
 impl Auth<'_> {
-    /// A client with a user's permissions, valid until that user's password changes.
+    /// Logs in, and returns a client that acts with the user's permissions. The client is valid
+    /// until the user's password changes.
     pub async fn login(self, user: &str, password: &str) -> Result<Client, Error> {
         let caller = self.backend.check_password(user, password, None).await?;
         Ok(self.backend.with_identity(Identity::from(caller)).client())
     }
 
-    /// A client with a user's permissions, without a password check. Requires the role `root`.
+    /// Returns a client that acts with a user's permissions, without checking a password. The
+    /// calling client must have the role `root`.
     pub async fn as_user(self, user: &str) -> Result<Client, Error> {
         self.backend.check(&[RequiredPermission::Root]).await?;
         let caller = Caller::User { name: user.to_owned(), auth_revision: None };
@@ -212,7 +221,8 @@ impl Auth<'_> {
         self.backend.write(Operation::Auth(change)).await.map(drop)
     }
 
-    /// Whether authentication is enabled, as far as this node knows. See [`Client::read_barrier`].
+    /// Whether authentication is enabled, according to this node's local state. For an up-to-date
+    /// result, call [`Client::read_barrier`] first.
     pub fn status(self) -> AuthStatus {
         self.backend.inner.reader.auth_status()
     }
@@ -227,7 +237,7 @@ impl Auth<'_> {
         Ok(self.backend.serve_roles().await?.response)
     }
 
-    /// A user's roles, in order. Users may query their own.
+    /// Returns a user's roles, in order. A user without the role `root` may query only themselves.
     pub async fn roles_of(self, user: &str) -> Result<Vec<String>, Error> {
         let view = self.backend.view(Consistency::Linearizable).await?;
         let is_own = self.backend.identity.caller.name() == Some(user);
@@ -236,7 +246,8 @@ impl Auth<'_> {
         Ok(view.auth().user(user)?.roles.iter().cloned().collect())
     }
 
-    /// A role's permissions. Users may query their own roles.
+    /// Returns a role's permissions. A user without the role `root` may query only the roles that
+    /// they have.
     pub async fn permissions_of(self, role: &str) -> Result<Vec<Permission>, Error> {
         let view = self.backend.view(Consistency::Linearizable).await?;
         let user = view.auth().user_of(&self.backend.identity.caller).ok().flatten();
@@ -250,20 +261,23 @@ impl Auth<'_> {
 }
 
 impl Backend {
-    /// The name of this client's user, while authentication is enabled.
+    /// The name of this client's user. `None` if the client is not a user, or if authentication is
+    /// disabled.
     pub fn user(&self) -> Option<&str> {
         self.identity.caller.name().filter(|_| self.is_restricted())
     }
 
-    /// Whether this client has the role `root`, or needs none, as far as this node knows.
+    /// Whether this client has the role `root` or is not restricted at all, according to this
+    /// node's local state.
     pub fn is_root(&self) -> bool {
         self.check_on(&self.inner.reader.view(), &[RequiredPermission::Root]).is_ok()
     }
 }
 
-/// Permission checks. Those named `authorize…` are recorded in the audit log.
+/// Permission checks. The methods whose names start with `authorize` also record their outcome in
+/// the audit log.
 impl Backend {
-    /// A backend of the same node with another identity.
+    /// Returns a backend for the same node that acts as `identity`.
     pub fn with_identity(&self, identity: Identity) -> Backend {
         Backend { identity: Arc::new(identity), ..self.clone() }
     }
@@ -300,11 +314,12 @@ impl Backend {
             return Ok(());
         }
         let needs = balsa_kv_statemachine::auth::needs(operation);
-        // Without the box, the future of every write would have to hold this large one.
+        // Box this large future, so that it does not enlarge the future of every write.
         Box::pin(self.authorize(&needs, &detail(operation))).await
     }
 
-    /// Records that the state machine has rejected a write after all.
+    /// Records in the audit log that the state machine denied a write that had passed the check on
+    /// this node.
     pub(crate) fn record_rejection(&self, operation: &Operation, error: &Error) {
         use AuthError::{EmptyUser, OldRevision, PermissionDenied};
         if let Some(auditor) = &self.identity.auditor
@@ -315,7 +330,8 @@ impl Backend {
         }
     }
 
-    /// Records the outcome of a check, and returns it.
+    /// Records the outcome of a permission check in the audit log, and returns that outcome
+    /// unchanged.
     pub(crate) fn recorded<T>(
         &self,
         needs: &[RequiredPermission],
@@ -328,8 +344,10 @@ impl Backend {
         outcome
     }
 
-    /// Checks a request against the latest state. Before rejecting it, this node catches up: the
-    /// permission may just have been granted through another member.
+    /// Checks a request against this node's latest state.
+    ///
+    /// Before it rejects a request, this node catches up with the leader and checks again, because
+    /// the permission may just have been granted through another member.
     ///
     /// # Errors
     ///
@@ -356,7 +374,11 @@ impl Backend {
         Ok(view.authorize(&self.identity.caller, needs)?)
     }
 
-    /// As in etcd, a lease counts only if it has keys, and not for the role `root`.
+    /// Whether checking `need` counts as an access to keys, which [`Identity::token_error`]
+    /// forbids.
+    ///
+    /// As in etcd, a request about a lease counts only if the lease has keys and the user does not
+    /// have the role `root`.
     fn is_about_keys(&self, view: &KvView, need: &RequiredPermission) -> bool {
         match need {
             RequiredPermission::Root => false,
@@ -373,9 +395,11 @@ impl Backend {
         self.identity.caller != Caller::Node && self.auth().status().is_enabled
     }
 
-    /// Waits until this node has applied everything committed, for a request that would otherwise
-    /// be rejected. Returns immediately if there is no leader, so that operators can still inspect
-    /// a broken cluster, or if too many requests are already waiting.
+    /// Waits until this node has applied all committed entries, so that a request is not rejected
+    /// because of stale permissions.
+    ///
+    /// Returns immediately if there is no leader, so that operators can still inspect a broken
+    /// cluster. Also returns immediately if too many requests are already waiting.
     ///
     /// # Errors
     ///
@@ -386,7 +410,7 @@ impl Backend {
     }
 }
 
-/// Describes an operation for the audit log, apart from its keys.
+/// Describes an operation for the audit log. Its keys are logged separately.
 fn detail(operation: &Operation) -> String {
     match operation {
         Operation::Auth(change) => change.to_string(),
@@ -408,7 +432,7 @@ fn detail(operation: &Operation) -> String {
 }
 
 impl Backend {
-    /// Like [`Auth::users`], for a server.
+    /// Like [`Auth::users`], but also returns the memory permit for the response.
     ///
     /// # Errors
     ///
@@ -421,7 +445,7 @@ impl Backend {
         self.read_authorized(vec![RequiredPermission::Root], read).await
     }
 
-    /// Like [`Auth::roles`], for a server.
+    /// Like [`Auth::roles`], but also returns the memory permit for the response.
     ///
     /// # Errors
     ///

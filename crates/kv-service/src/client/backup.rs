@@ -17,14 +17,15 @@ use tokio::time::timeout;
 use super::Maintenance;
 use crate::error::Error;
 
-/// The maximum number of concurrent backups. Each occupies a thread for reads, and pins old data on
-/// disk.
+/// The maximum number of concurrent backups. Each backup occupies a read thread, and pins old data
+/// on disk.
 pub(crate) const MAX_CONCURRENT_BACKUPS: usize = 2;
 /// A backup is aborted if its reader takes no chunk for this long.
 const READER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The size of a chunk. It is four times etcd's, which saves CPU time in the client.
 const CHUNK_BYTES: usize = 128 * 1024;
-/// The writing thread hands over this many bytes at once, since each handover wakes two threads.
+/// How many bytes the thread that writes the backup passes on at once. Chunks are batched because
+/// each handover wakes two threads.
 const BATCH_BYTES: usize = 4 * CHUNK_BYTES;
 /// How many batches are buffered ahead of the reader.
 const QUEUE_LENGTH: usize = 4;
@@ -36,7 +37,7 @@ type Chunk = Result<Bytes, Error>;
 /// Dropping it cancels the backup.
 pub struct Backup {
     chunks: mpsc::Receiver<Chunk>,
-    /// The rest of the last batch.
+    /// The unread part of the most recently received batch.
     batch: Bytes,
     remaining_bytes: u64,
 }
@@ -70,7 +71,8 @@ impl Backup {
         Ok(Some(chunk))
     }
 
-    /// The size of the chunks that are not read yet. The last 32 bytes are the SHA-256.
+    /// The number of bytes that remain to be read. This includes the 32-byte SHA-256 at the end of
+    /// the backup.
     pub fn remaining_bytes(&self) -> u64 {
         self.remaining_bytes
     }
@@ -113,7 +115,8 @@ impl Maintenance<'_> {
             drop(permit);
         });
 
-        // The thread has no timers. This task ends it by dropping `unsent`.
+        // The writing thread cannot time out on its own. This task enforces the timeout, and stops
+        // the thread by dropping `unsent`.
         let (sender, chunks) = mpsc::channel(2);
         let stopping = self.backend.inner.stopping.clone();
         self.backend.inner.runtime.spawn(async move {
@@ -130,7 +133,8 @@ impl Maintenance<'_> {
     }
 }
 
-/// Sends the size of a backup, then its chunks, until the receiver is dropped.
+/// Writes a backup of `view`. Sends its size to `measured`, and then its content to `chunks`. Stops
+/// early if the receiver of `chunks` is dropped.
 fn write_backup(
     view: KvView,
     measured: oneshot::Sender<Result<u64, Error>>,
@@ -153,7 +157,8 @@ fn write_backup(
     };
 
     let bytes = export.size_bytes() + HASH_BYTES;
-    // If the caller is gone, the first chunk fails.
+    // Ignore the error: if the caller is gone, sending the first chunk fails too, which ends the
+    // backup.
     let _ = measured.send(Ok(bytes));
 
     let batch = Vec::with_capacity(BATCH_BYTES);
@@ -178,7 +183,8 @@ fn send(chunks: &mpsc::Sender<Chunk>, chunk: Chunk) -> io::Result<()> {
     if is_sent { Ok(()) } else { Err(io::ErrorKind::BrokenPipe.into()) }
 }
 
-/// Forwards chunks until the reader is too slow.
+/// Forwards chunks to the reader. Ends with a timeout error if the reader takes no chunk within
+/// `limit`.
 async fn forward(from: &mut mpsc::Receiver<Chunk>, to: &mpsc::Sender<Chunk>, limit: Duration) {
     // Reserve a slot for the error, since the queue is full at a timeout.
     let Ok(room_for_error) = to.reserve().await else { return };

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::{Backend, Consistency, MeteredResponse};
 use crate::error::Error;
 
-/// A page of results, with the revisions that could be read when it was served.
+/// A page of results, together with the range of revisions that the store had at that time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BrowsePage<T> {
     /// The results.
@@ -66,8 +66,8 @@ impl Backend {
         self.browse(needs, move |view, meter| view.history(&key, revision, limit, meter)).await
     }
 
-    /// The keys with a prefix that this client may read now, and the permissions for them. Those are
-    /// checked again on the view that serves the read.
+    /// Returns the ranges under a prefix that this client may read, and the permissions that
+    /// reading them requires. The permissions are checked again on the view that serves the read.
     async fn scope(
         &self,
         prefix: Bytes,

@@ -10,25 +10,33 @@ use crate::error::Error;
 
 use tokio::time::Instant;
 
-/// During a defragmentation, the newest snapshot pins the state's old files. A new snapshot, which
-/// releases them, is taken each time the free space has shrunk by this many bytes.
+/// How much disk space a snapshot may pin during a defragmentation, in bytes.
+///
+/// The newest snapshot keeps the state's old files on disk while they are being rewritten. Each
+/// time the free space has shrunk by this much, the node takes a new snapshot to release them.
 const MAX_KEPT_BYTES: u64 = 1 << 30;
 
-/// How long to wait for the log or for a snapshot. If that takes longer, the space is freed later.
+/// How long a defragmentation waits for the log or for a snapshot. After a timeout it continues
+/// anyway, and some of the space is freed later.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Maintenance<'_> {
     /// Frees the disk space that this node's state uses for overwritten, deleted and compacted
-    /// data. Reads and writes continue meanwhile. This takes several times as long as writing the
-    /// state. It continues if the returned future is dropped; a second call waits for the first. On
-    /// return the space is free, and puts that were rejected for lack of space are accepted again.
+    /// data.
+    ///
+    /// This takes several times as long as writing the state once, and reads and writes continue
+    /// meanwhile. On return the space is free, and puts that were rejected for lack of space are
+    /// accepted again.
+    ///
+    /// The defragmentation continues if the returned future is dropped. A second call waits for the
+    /// first to finish.
     ///
     /// # Errors
     ///
-    /// [`Error::NoSpaceToReclaim`] if the disk has too little space to write the next part of the
-    /// state before the old one is deleted. What was freed until then stays free.
-    /// [`Error::Storage`] if the disk fails, [`Error::Stopped`] if the node stops.
+    /// [`Error::NoSpaceToReclaim`] if the disk has no room to rewrite the next part of the state.
+    /// Space that was freed before the error stays free. [`Error::Storage`] if the disk fails, and
+    /// [`Error::Stopped`] if the node stops.
     pub async fn defragment(self) -> Result<(), Error> {
         self.backend.authorize_root("").await?;
         let lock = Arc::clone(&self.backend.inner.defragmenting).lock_owned().await;
@@ -44,23 +52,26 @@ impl Maintenance<'_> {
 impl Backend {
     async fn defragment_state(&self) -> Result<(), Error> {
         let inner = &self.inner;
-        // A compaction that meets the damage would end the node.
+        // Do not rewrite a damaged state: a RocksDB compaction that reads a damaged block would
+        // stop the node.
         if let Some(what) = inner.replica.damage() {
-            let why = format!("it is not defragmented while it is damaged: {what}");
+            let why = format!("a damaged state cannot be defragmented: {what}");
             return Err(StorageError::Rejected { directory: "the state".to_owned(), why }.into());
         }
 
-        // Deletes that were applied ahead of a slow log are not in the store yet.
+        // Wait until the log is synced. Deletes reach the store only after their entries are
+        // fsynced.
         let applied = inner.replica.status().applied;
         self.wait_until(|| inner.replica.status().durable >= applied).await;
-        // A compaction responds before its rows are removed, and until then they count as in use.
+        // Wait until compacted history is removed. That happens in the background, and the rows
+        // count as in use until then.
         self.wait_until(|| inner.reader.view().is_compaction_finished()).await;
 
         let before_bytes = inner.store.size_bytes();
         let mut free_before = self.free_for_compactions().await;
 
-        // The store asks before it writes the next part. One in memory, as in a simulation, never
-        // does.
+        // The store calls `has_room` before it rewrites each part. An in-memory store never calls
+        // it, so `block_on` cannot block a simulation.
         let backend = self.clone();
         #[expect(clippy::disallowed_methods, reason = "see above")]
         let reclaim = move || {
@@ -86,10 +97,18 @@ impl Backend {
         }
     }
 
-    /// Whether this many bytes are free. `free_before` is the free space after the last snapshot.
+    /// Whether the disk has `bytes` of free space for the next step of a defragmentation.
+    ///
+    /// If space is short, or the current snapshot pins too many old files, this first takes a new
+    /// snapshot to release those files.
+    ///
+    /// The size of the pinned files is estimated from how far the free space has dropped below
+    /// `free_before`. The caller sets `free_before` to the free space at the start of the
+    /// defragmentation, and this function resets it after each snapshot.
     async fn has_room(&self, bytes: u64, free_before: &mut u64) -> bool {
         let free = self.free_for_compactions().await;
-        // On a member that is low on disk, pinned files would use up the space that is kept for deletes.
+        // A member that is low on disk releases pinned files at once. Otherwise they would use up
+        // the space that is reserved for deletes.
         let max_kept = if self.inner.replica.space().needs_space() { 0 } else { MAX_KEPT_BYTES };
         if free < bytes || free.saturating_add(max_kept) < *free_before {
             self.renew_snapshot().await;
@@ -103,8 +122,8 @@ impl Backend {
         self.inner.replica.check_space().await.spare_bytes.unwrap_or(u64::MAX)
     }
 
-    /// Takes a snapshot and waits for it. It replaces the previous snapshot, which pins files that
-    /// the state no longer uses.
+    /// Takes a new snapshot and waits until it is complete. This releases the obsolete files that
+    /// the previous snapshot pinned.
     async fn renew_snapshot(&self) {
         if !self.inner.replica.space().has_room_for_flush() {
             return;

@@ -40,7 +40,8 @@ pub struct LeaseCounts {
 /// The granted and the remaining TTL of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseTime {
-    /// The granted TTL. After a late renewal, it is the part that the lease is still sure to last.
+    /// The granted TTL. If a renewal took longer than an election timeout, this is reduced to the
+    /// time that the lease is still guaranteed to last.
     pub ttl: Duration,
     /// How long the lease has left, unless it is renewed.
     pub remaining: Duration,
@@ -49,22 +50,23 @@ pub struct LeaseTime {
 /// Leases.
 impl Client {
     /// Grants a lease with a new id. Keys are attached with
-    /// [`PutRequest::lease`](balsa_kv_statemachine::PutRequest::lease), and deleted when the lease ends.
-    /// The TTL is raised to a minimum of 1.5 election timeouts.
+    /// [`PutRequest::lease`](balsa_kv_statemachine::PutRequest::lease), and deleted when the lease
+    /// ends. The TTL is raised to a minimum of 1.5 election timeouts.
     ///
     /// To renew the lease automatically, use [`Client::hold_lease`].
     ///
     /// # Errors
     ///
-    /// [`KvError::LeaseTtlTooLarge`], or [`KvError::NoSpace`] if most disks or the quota are full. After
-    /// [`Error::TimedOut`] or [`Error::Stopped`] a lease may exist, which expires unused.
+    /// [`KvError::LeaseTtlTooLarge`], or [`KvError::NoSpace`] if the quota is reached or no
+    /// majority has free disk space. After [`Error::TimedOut`] or [`Error::Stopped`], the lease may
+    /// still have been granted, and then expires unused.
     pub async fn grant_lease(&self, ttl: Duration) -> Result<GrantLeaseResponse, Error> {
         let seconds = ttl.as_secs().saturating_add(u64::from(ttl.subsec_nanos() > 0));
         let ttl_seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
         self.grant_lease_with(GrantLeaseRequest { lease: LeaseId::NONE, ttl_seconds }).await
     }
 
-    /// Grants a lease with this id, or a new one for [`LeaseId::NONE`].
+    /// Grants a lease with the given id. If that id is [`LeaseId::NONE`], the node chooses an id.
     ///
     /// # Errors
     ///
@@ -79,7 +81,8 @@ impl Client {
             lease = LeaseId((random >> 1).cast_signed());
         }
 
-        // As in etcd. A client must be able to renew its lease after an election.
+        // Enforce the same minimum TTL as etcd, so that a client has time to renew its lease after
+        // an election.
         let min_ttl_seconds = (self.backend.election_timeout().as_secs_f64() * 1.5).ceil() as i64;
         let ttl_seconds = ttl_seconds.max(min_ttl_seconds);
         let request = GrantLeaseRequest { lease, ttl_seconds };
@@ -91,12 +94,12 @@ impl Client {
         }
     }
 
-    /// Ends a lease and deletes its keys. Returns the revision after that.
+    /// Revokes a lease and deletes its keys. Returns the revision after the deletion.
     ///
     /// # Errors
     ///
-    /// [`KvError::LeaseNotFound`]. After [`Error::TimedOut`] or [`Error::Stopped`] it may still
-    /// take effect; see [`Error::is_outcome_unknown`].
+    /// [`KvError::LeaseNotFound`]. After [`Error::TimedOut`] or [`Error::Stopped`], the revocation
+    /// may still take effect; see [`Error::is_outcome_unknown`].
     pub async fn revoke_lease(&self, lease: LeaseId) -> Result<Revision, Error> {
         match self.backend.write(Operation::RevokeLease { lease }).await? {
             Response::RevokeLease { revision } => Ok(revision),
@@ -104,13 +107,15 @@ impl Client {
         }
     }
 
-    /// Renews a lease for its full TTL, and returns the TTL; `None` if there is no such lease. While
-    /// renewals take longer than an election timeout, the excess is subtracted from the result.
+    /// Renews a lease for its full TTL, and returns the TTL; `None` if there is no such lease.
+    ///
+    /// If the renewal takes longer than an election timeout, the excess is subtracted from the
+    /// returned TTL.
     ///
     /// # Errors
     ///
-    /// [`Error::TimedOut`] if no leader confirms the renewal, or [`Error::Stopped`]. The lease must
-    /// then count as not renewed.
+    /// [`Error::TimedOut`] if no leader confirms the renewal, or [`Error::Stopped`]. After an
+    /// error, assume that the lease was not renewed.
     pub async fn renew_lease(&self, lease: LeaseId) -> Result<Option<Duration>, Error> {
         self.backend.authorize(&[RequiredPermission::LeaseKeys(Access::Write, lease)], "").await?;
         Ok(self
@@ -151,7 +156,7 @@ impl Client {
 }
 
 impl Backend {
-    /// Like [`Client::leases`], for a server.
+    /// Like [`Client::leases`], but also returns the memory permit for the response.
     ///
     /// # Errors
     ///
@@ -165,7 +170,8 @@ impl Backend {
         self.read_authorized(vec![RequiredPermission::AllLeaseKeys], read).await
     }
 
-    /// Like [`Client::lease_keys`], for a server. This reads the local state, which may be stale.
+    /// Like [`Client::lease_keys`], but also returns the memory permit for the response. This reads
+    /// the local state, which may be stale.
     ///
     /// # Errors
     ///
@@ -261,7 +267,8 @@ impl Client {
 }
 
 impl LeaseGuard {
-    /// The id, for [`PutRequest::lease`](balsa_kv_statemachine::PutRequest::lease).
+    /// The id of the lease. To attach a key to the lease, set
+    /// [`PutRequest::lease`](balsa_kv_statemachine::PutRequest::lease) to this id.
     pub fn id(&self) -> LeaseId {
         self.id
     }
@@ -306,8 +313,11 @@ impl Drop for LeaseGuard {
     }
 }
 
-/// Renews a lease three times per TTL, and returns when it may have ended. `renewed` is when the
-/// last successful renewal was requested.
+/// Renews a lease three times per TTL. Returns once the lease may have ended, because it was
+/// revoked or could not be renewed in time.
+///
+/// `renewed` is the time at which the last successful renewal was sent. The lease counts as lost
+/// once `ttl` has passed since then.
 async fn renew_until_lost(client: &Client, lease: LeaseId, ttl: Duration, mut renewed: Instant) {
     loop {
         let left = ttl.saturating_sub(renewed.elapsed());

@@ -1,9 +1,11 @@
-//! Lists that are read in parts, as fast as their client takes them.
+//! Reads large range responses (*lists*) in parts, at the pace of the client.
 //!
-//! Between two parts, a list holds no thread, and no memory unless there is enough to
-//! [read ahead](ListReader::can_read_ahead). It holds a view of the state, so that a
-//! compaction cannot make it fail. A view pins old data on disk, so a stalled list loses it. If its
-//! client returns, the list continues at the same revision of the latest state.
+//! While a list waits for its client to request the next part, it occupies no thread. It holds no
+//! memory either, unless memory is plentiful enough to [read ahead](ListReader::can_read_ahead).
+//!
+//! A list does hold a view of the state, so that a compaction cannot make it fail. Because a view
+//! pins old data on disk, it is released if the client stalls. If the client then resumes, the list
+//! continues on the latest view, at its original revision.
 
 use std::fmt;
 use std::time::Duration;
@@ -24,20 +26,20 @@ use crate::error::Error;
 /// The size of a part, in bytes. Each part costs a seek and two thread switches.
 const PART_BYTES: u64 = 1 << 20;
 
-/// A list reads one part ahead only while its client could get the memory for this many.
+/// A list reads one part ahead only while its client has enough free memory for this many parts.
 const READ_AHEAD_ROOM_PARTS: u64 = 8;
 
-/// A list loses its view if its client takes no part for this long.
+/// A list releases its view if its client reads no part for this long.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Backend {
-    /// Like [`Backend::serve_range`], but the response to a large [list](RangeRequest::is_list) has
-    /// only its first keys, and comes with a reader of the others.
+    /// Like [`Backend::serve_range`], but returns only the first part of a large
+    /// [list](RangeRequest::is_list), together with a reader for the remaining keys.
     ///
     /// # Errors
     ///
-    /// Those of [`Backend::serve_range`]. [`Error::ReadTooLarge`] does not depend on the length of
-    /// a list.
+    /// Those of [`Backend::serve_range`]. A list never fails with [`Error::ReadTooLarge`] just
+    /// because it has many keys.
     pub async fn serve_list(
         &self,
         request: RangeRequest,
@@ -92,20 +94,21 @@ impl ListReader {
         self.cursor.encoded_bytes()
     }
 
-    /// Whether memory is so plentiful that the next part may be read while the previous one is still
-    /// being sent.
+    /// Whether memory is so plentiful that the next part may be read while the previous one is
+    /// still being sent.
     pub fn can_read_ahead(&self) -> bool {
         let bytes = READ_AHEAD_ROOM_PARTS * PART_BYTES * self.backend.copies;
         self.backend.accounts.responses.try_acquire(bytes).is_some()
     }
 
-    /// Reads the next part, and returns what remains after it. This waits for memory, so drop the
-    /// permit of the previous part first.
+    /// Reads the next part. Also returns a reader for the remaining keys, if there are any.
+    ///
+    /// This waits for memory, so drop the permit of the previous part first.
     ///
     /// # Errors
     ///
-    /// [`KvError::Compacted`](balsa_kv_statemachine::KvError::Compacted) if the previous part was read
-    /// over a minute ago and the list's revision is compacted. Also [`Error::Storage`] and
+    /// [`KvError::Compacted`](balsa_kv_statemachine::KvError::Compacted) if the previous part was
+    /// read over a minute ago and the list's revision is compacted. Also [`Error::Storage`] and
     /// [`Error::Stopped`].
     pub async fn read_part(
         self,
@@ -121,8 +124,8 @@ impl ListReader {
     }
 }
 
-/// A value that is dropped unless it is taken in time. Its owner is not polled while it is stalled,
-/// so a task holds the value.
+/// A value that is dropped unless it is taken within a time limit. A separate task holds the value
+/// and runs the timer, because the owner's future is not polled while its client is stalled.
 struct TtlCell<T> {
     wanted: oneshot::Sender<()>,
     holder: JoinHandle<Option<T>>,

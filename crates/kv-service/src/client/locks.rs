@@ -12,10 +12,16 @@
 //!
 //! # Cancelled calls
 //!
-//! Several calls with the same lease share one key, even on different members. A call that fails or
-//! is cancelled deletes the key only if it created the key, and nobody has written it since. A call
-//! that found the key writes it once before it succeeds. Otherwise this could happen: a call times
-//! out, its retry finds the key and returns the lock, and then the first call deletes the key.
+//! Calls with the same lock name and lease share one key, even on different members. That makes
+//! cleanup dangerous: a call could time out, its retry could find the key and return the lock, and
+//! the first call could then delete the key.
+//!
+//! Two rules prevent this:
+//!
+//! - A call that fails or is cancelled deletes the key only if the call itself created the key, and
+//!   nobody has written the key since.
+//! - A call that finds an existing key rewrites the key before it returns the lock, unless another
+//!   call has already done so. By the first rule, the creator can then no longer delete the key.
 
 use std::fmt;
 use std::time::Duration;
@@ -68,7 +74,8 @@ impl LockGuard {
         self.lease.lost().await;
     }
 
-    /// Changes the value that others see, such as what an elected leader proclaims.
+    /// Changes the value of the lock's key, which observers of an election see. etcd calls this
+    /// `Proclaim`.
     ///
     /// # Errors
     ///
@@ -91,16 +98,20 @@ impl LockGuard {
 /// A key that holds a lock or waits for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockKey {
-    /// The key: the name of the lock, then the lease's id.
+    /// The key, which consists of the lock's name, a `/`, and the lease id in hexadecimal.
     pub key: Bytes,
     /// The revision that created the key, which decides its place in the queue.
     pub create_revision: Revision,
-    /// The revision of the store when the key was created or found.
+    /// The store's revision at the time of the call that created the key, or that found it already
+    /// there.
     pub revision: Revision,
 }
 
-/// Deletes a key that a call has created, so that a client that stops waiting for a lock leaves no
-/// key behind. Does nothing if `lock_key` is `None`, or if the key was written again.
+/// A guard that deletes a lock key when it is dropped, so that a client that stops waiting for a
+/// lock leaves no key behind.
+///
+/// It does nothing if `lock_key` is `None`, or if the key has been written again since it was
+/// created.
 struct DeleteOnDrop {
     backend: Backend,
     lock_key: Option<LockKey>,
@@ -117,7 +128,7 @@ impl Drop for DeleteOnDrop {
             let request = only_if(equals(&lock_key.key, is_unchanged), delete(&lock_key.key));
             balsa_raft_core::planted!(FailedLockCallUnlocks, let request = TxnRequest { compare: vec![], ..request });
             if let Err(error) = backend.client().txn(request, Consistency::Linearizable).await {
-                tracing::debug!(%error, "a key that waited for a lock is not deleted");
+                tracing::debug!(%error, "cannot delete the key of an abandoned lock call");
             }
         });
     }
@@ -125,7 +136,8 @@ impl Drop for DeleteOnDrop {
 
 /// Locks and elections.
 impl Client {
-    /// Acquires a lock. If the node fails, others can acquire it after `ttl`.
+    /// Acquires a lock, and waits if another client holds it. If this node fails while it holds the
+    /// lock, the lock is released after `ttl`.
     ///
     /// ```no_run
     /// # async fn run(client: balsa_kv_service::Client) -> Result<(), balsa_kv_service::Error> {
@@ -146,8 +158,8 @@ impl Client {
         self.campaign(name, Bytes::new(), ttl).await
     }
 
-    /// Waits until this client is elected under a name. Others then see `value` until the guard is
-    /// dropped.
+    /// Joins the election `name`, and waits until this client is elected. Observers then see
+    /// `value` until the guard is dropped.
     ///
     /// # Errors
     ///
@@ -180,9 +192,10 @@ impl Client {
 }
 
 impl Backend {
-    /// Creates a key under the name, and waits until it is the oldest one and so holds the lock.
-    /// Returns the key and the store's revision at that time. Dropping the future deletes the key,
-    /// unless it existed before.
+    /// Acquires a lock: creates a key under the lock's name, and waits until it is the oldest such
+    /// key. Returns the key, and the store's revision at that time.
+    ///
+    /// Dropping the future deletes the key, unless the key existed before this call.
     ///
     /// # Errors
     ///
@@ -204,14 +217,15 @@ impl Backend {
             };
             self.wait_for_older(name, lock_key.create_revision).await?;
 
-            // The lease may have ended in the meantime.
+            // Check that the key still exists, because the lease may have ended during the wait.
             let request = RangeRequest::new(KeyRange::single(lock_key.key.clone()));
             let mut response = self.client().range(request, Consistency::Linearizable).await?;
             let found =
                 response.kvs.pop().filter(|kv| kv.create_revision == lock_key.create_revision);
             match found {
                 None if created.lock_key.is_some() => break,
-                // The call that created the key was cancelled, so this one creates its own.
+                // Another call created the key and deleted it when it was cancelled. Retry, and
+                // create the key again.
                 None => {}
                 Some(kv)
                     if created.lock_key.is_some() || (kv.version > 1 && kv.value == put.value) =>
@@ -230,7 +244,8 @@ impl Backend {
         Err(Error::LockLost)
     }
 
-    /// Creates a key unless it exists.
+    /// Joins the queue for a lock by creating the lock key, unless that key already exists. The
+    /// returned guard deletes the key on drop, but only if this call created the key.
     async fn enqueue(&self, put: PutRequest) -> Result<(LockKey, DeleteOnDrop), Error> {
         let key = put.key.clone();
         let read =
@@ -243,7 +258,8 @@ impl Backend {
         let admitted = self.admit_write(&operation).await?;
 
         let backend = self.clone();
-        // If the caller is gone, the result is dropped, and the key is deleted.
+        // Write in a separate task, so that the write survives a cancelled caller. The task's
+        // result is then dropped, and its `DeleteOnDrop` deletes the key.
         let enqueued = self.inner.runtime.spawn(Trace::continue_in(async move {
             let Response::Txn(response) = backend.replicate(&operation, admitted).await?.response
             else {
@@ -259,10 +275,11 @@ impl Backend {
         enqueued.await.unwrap_or(Err(Error::Stopped))
     }
 
-    /// Waits until all keys under a name that are older than a revision are deleted.
+    /// Waits until the caller is first in line for the lock `name`: all keys of that lock that were
+    /// created before `create_revision` are deleted.
     async fn wait_for_older(&self, name: &Bytes, create_revision: Revision) -> Result<(), Error> {
         loop {
-            // Watch only the newest of them, so that each deletion wakes one client.
+            // Watch only the newest of the older keys, so that each deletion wakes only one client.
             let request = RangeRequest {
                 limit: 1,
                 keys_only: true,
@@ -288,11 +305,12 @@ impl Backend {
         }
     }
 
-    /// Writes a new value, if the key was not deleted since it was created. Returns the revision.
+    /// Sets the value of a lock key, provided that the key has not been deleted since it was
+    /// created. Returns the revision of the write.
     ///
     /// # Errors
     ///
-    /// [`Error::NotElected`] if it was deleted, and the errors of [`Client::put_with`].
+    /// [`Error::NotElected`] if the key was deleted, and the errors of [`Client::put_with`].
     pub async fn set_value(
         &self,
         lock_key: &LockKey,
@@ -304,7 +322,8 @@ impl Backend {
         if response.succeeded { Ok(response.revision) } else { Err(Error::NotElected) }
     }
 
-    /// Executes the operation, if the key was not deleted since it was created.
+    /// Executes an operation in a transaction, provided that the lock key has not been deleted
+    /// since it was created.
     async fn if_not_deleted(
         &self,
         lock_key: &LockKey,
@@ -314,7 +333,8 @@ impl Backend {
         self.client().txn(request, Consistency::Linearizable).await
     }
 
-    /// The store's revision, and the elected key among `keys` if there is one.
+    /// Returns the store's revision and the key of the elected leader, which is the oldest of
+    /// `keys`.
     ///
     /// # Errors
     ///
@@ -335,7 +355,8 @@ impl Backend {
 }
 
 impl Backend {
-    /// Deletes a key, unless it was already deleted. Returns the revision.
+    /// Gives up a lock or a leadership by deleting its key. Does nothing if the key has been
+    /// deleted since `lock_key` was obtained. Returns the store's revision.
     ///
     /// # Errors
     ///
@@ -345,11 +366,11 @@ impl Backend {
     }
 }
 
-/// The result of an election and its changes. [`Client::observe`] returns it.
+/// Follows the leader of an election as it changes. [`Client::observe`] returns it.
 pub struct ElectionObserver {
     backend: Backend,
     keys: KeyRange,
-    /// The changes of the elected key.
+    /// A watch on the current leader's key.
     watch: Option<Watch>,
 }
 
@@ -399,16 +420,16 @@ impl ElectionObserver {
                 Some(Ok(event)) if event.kind == EventKind::Put => {
                     return Ok((event.kv.mod_revision, event.kv));
                 }
-                // The key was deleted, or may have been: find out who is elected now.
-                // After an error, this fails again for as long as the cause lasts.
+                // The leader's key was deleted, or its deletion may have been compacted. Start over
+                // to find out who is elected now.
                 Some(Ok(_) | Err(Error::Request(KvError::Compacted))) | None => self.watch = None,
                 Some(Err(error)) => return Err(error),
             }
         }
     }
 
-    /// Waits for the first key that is created from this revision on. `None` if that change is
-    /// compacted.
+    /// Waits for the first candidate to join the election at or after `start_revision`, and returns
+    /// its key. Returns `None` if that revision has been compacted.
     async fn first_created(&self, start_revision: Revision) -> Result<Option<KeyValue>, Error> {
         let request = WatchRequest { start_revision, no_delete: true, ..self.keys.clone().into() };
         match self.backend.client().watch(request)?.next().await {
@@ -419,13 +440,13 @@ impl ElectionObserver {
     }
 }
 
-/// The keys under a name.
+/// The range of all keys that hold or wait for the lock with this name.
 pub fn keys_below(name: &Bytes) -> KeyRange {
     KeyRange::prefix([name.as_ref(), b"/"].concat())
 }
 
-/// The key for a lease under a name. The id is in hexadecimal, with a minus sign if it is negative,
-/// as in Go.
+/// Builds the lock key `name/LEASE_ID`. The lease id is in hexadecimal, with a minus sign if it is
+/// negative, as in etcd's Go client.
 fn key_of(name: &Bytes, lease: LeaseId) -> Bytes {
     let sign = if lease.0 < 0 { "-" } else { "" };
     let id = format!("/{sign}{:x}", lease.0.unsigned_abs());
@@ -451,7 +472,8 @@ fn delete(key: &Bytes) -> RequestOp {
     })
 }
 
-/// The key that a transaction has read, if it has read one.
+/// Returns the key that the first step of a transaction has read. `None` if that step was not a
+/// read, or found no key.
 fn found(response: TxnResponse) -> Option<KeyValue> {
     match response.responses.into_iter().next() {
         Some(ResponseOp::Range(range)) => range.kvs.into_iter().next(),

@@ -1,7 +1,8 @@
 //! The members of the cluster: listing and changing them, and moving the leader.
 //!
-//! [`ReplicaHandle::change`](balsa_raft_runtime::ReplicaHandle::change) does the work. This module adds
-//! authorization, etcd's errors, and the names and client URLs that members publish in the store.
+//! [`ReplicaHandle::change`](balsa_raft_runtime::ReplicaHandle::change) does the work. This module
+//! adds authorization, etcd's errors, and the names and client URLs that members publish in the
+//! store.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -47,7 +48,7 @@ impl<'a> Cluster<'a> {
     /// # Errors
     ///
     /// [`Error::Members`] with the reason if the change is rejected, or [`Error::TimedOut`] without
-    /// a leader. After [`Error::ChangeUnknown`] it may still take effect.
+    /// a leader. After [`Error::ChangeUnknown`], the change may still take effect.
     pub async fn member_add(
         self,
         peer_urls: impl IntoIterator<Item = impl Display>,
@@ -55,8 +56,9 @@ impl<'a> Cluster<'a> {
         self.add(MemberChange::Add { peer_urls: to_strings(peer_urls), is_learner: false }).await
     }
 
-    /// Like [`Cluster::member_add`], for a learner, which has no vote until it is
-    /// [promoted](Cluster::member_promote). The quorum then does not wait for it to catch up.
+    /// Like [`Cluster::member_add`], but adds a learner, which has no vote until it is
+    /// [promoted](Cluster::member_promote). A learner does not count towards the quorum, so writes
+    /// never wait for it while it catches up.
     ///
     /// # Errors
     ///
@@ -83,7 +85,8 @@ impl<'a> Cluster<'a> {
         Ok(self.change(MemberChange::Remove(id)).await?.members)
     }
 
-    /// Promotes a learner that has caught up to a voter. Returns all members.
+    /// Promotes a learner to a voter. The learner must have caught up with the leader. Returns all
+    /// members.
     ///
     /// # Errors
     ///
@@ -153,7 +156,8 @@ impl<'a> Cluster<'a> {
     ///
     /// Those of [`Cluster::move_leader`].
     pub async fn transfer_leadership(self, to: NodeId) -> Result<(), Error> {
-        // The leader does not check the caller again; see `change`.
+        // Catch up before authorizing, because the leader does not check the caller's permissions
+        // again.
         self.backend.read_barrier().await?;
 
         let status = self.backend.inner.replica.status();
@@ -188,7 +192,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// This node's state, without any check of permissions.
-    // For the simulation, and not part of the API.
+    // This exists for the simulator, and is not part of the API.
     #[doc(hidden)]
     pub fn state(self) -> &'a KvReader {
         &self.backend.inner.reader
@@ -202,8 +206,9 @@ impl<'a> Cluster<'a> {
             }
             MemberChange::Remove(id) | MemberChange::Promote(id) => format!("member {id:x}"),
         };
-        // The leader does not check the caller again, so this node must first apply all changes to
-        // users. Otherwise, before it has a leader, authentication could appear to be disabled.
+        // The leader does not check the caller's permissions again, so this node must first apply
+        // all changes to users. Otherwise a node that has just started could wrongly see
+        // authentication as disabled.
         if self.backend.identity.caller != Caller::Node {
             self.backend.read_barrier().await?;
         }
@@ -224,7 +229,7 @@ fn to_strings(urls: impl IntoIterator<Item = impl Display>) -> Vec<String> {
     urls.into_iter().map(|url| url.to_string()).collect()
 }
 
-/// The members, as the store records them.
+/// Reads the names and client URLs that the members have published in the store.
 pub(crate) struct PublishedMembers(pub KvReader);
 
 impl MemberRecords for PublishedMembers {
@@ -241,7 +246,7 @@ impl MemberRecords for PublishedMembers {
     }
 }
 
-/// The members of a membership, with the names and client URLs that they have published.
+/// Lists the members in `membership`, each with the name and client URLs that it has published.
 fn members(view: &KvView, membership: &Membership) -> Result<Vec<MemberStatus>, StorageError> {
     let published = view.member_attributes()?;
     let status = |(id, initial_member): (NodeId, InitialMember)| {

@@ -1,4 +1,5 @@
-//! A node's in-process client. A file has one feature, with its calls for users and for servers.
+//! A node's in-process client. Each submodule implements one feature, both for embedding
+//! applications and for servers.
 //!
 //! | Type | Calls |
 //! |---|---|
@@ -6,8 +7,8 @@
 //! | [`Auth`], [`Cluster`], [`Maintenance`] | administration, through methods of the client |
 //! | [`Backend`] | the logic below those, which a server calls directly |
 //!
-//! Every client has [accounts](crate::memory) for memory and threads, and waits while it is over
-//! its share.
+//! Every client has [accounts](crate::memory) that track its use of memory and threads. A client
+//! that has used up its share must wait.
 
 mod auth;
 mod backup;
@@ -89,20 +90,21 @@ const COMPACTION_POLL: Duration = Duration::from_millis(10);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Consistency {
-    /// It includes every write that was acknowledged, on any node, before the read began.
+    /// The read includes every write that was acknowledged, on any node, before the read began.
     #[default]
     Linearizable,
-    /// It is this node's local state, which may be stale. After a crash it may even lack the last
-    /// writes that this node had applied, until the node is [ready](Client::wait_until_ready).
+    /// The read returns this node's local state, which may be stale. After a crash, it may even
+    /// miss the last writes that this node had applied, until the node is
+    /// [ready](Client::wait_until_ready).
     Serializable,
 }
 
-/// How many threads for reads may be taken without a permit: by backups, by a hash, and by the two
-/// loops that serve watches.
+/// The number of read threads that are used without a permit from a pool. They serve backups, one
+/// hash computation, and the two loops that deliver watch events.
 pub(crate) const UNPOOLED_READS: usize =
     backup::MAX_CONCURRENT_BACKUPS + reads::MAX_HASH_THREADS + 2;
 
-/// The limits of a client.
+/// The timeout and the size limits that apply to a client's requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientLimits {
     /// How long a request may take.
@@ -152,16 +154,17 @@ pub struct NodeStatus {
     pub applied: Index,
     /// The latest revision of the store.
     pub revision: Revision,
-    /// The size of the state on disk, in bytes: its files and its write buffers. A flush compresses
-    /// the buffers, so the size can fall although nothing was deleted.
+    /// The size of the state in bytes, counting both its files and its write buffers. Data is
+    /// compressed when a buffer is flushed to a file, so this size can decrease even if nothing was
+    /// deleted.
     pub disk_bytes: u64,
     /// etcd's `dbSize`: `db_bytes_in_use`, plus an estimate of what [`Maintenance::defragment`]
     /// would free.
     pub db_bytes: u64,
     /// The logical size of the state, in bytes, which the [`Quota`] counts.
     pub db_bytes_in_use: u64,
-    /// Whether this node needs a snapshot that does not fit on its disk. Until there is space,
-    /// its state does not change.
+    /// Whether this node needs a snapshot from the leader to catch up, but has too little disk
+    /// space to receive it. The node applies no entries until there is space.
     pub lacks_space_for_snapshot: bool,
     /// The number of keys.
     pub keys: u64,
@@ -169,9 +172,9 @@ pub struct NodeStatus {
     pub quota_bytes: Option<u64>,
     /// The free space on the disk at the last check, in bytes; `None` if unknown.
     pub free_bytes: Option<u64>,
-    /// How far the disk is from rejecting puts; `None` if unknown.
+    /// The disk's size, and the space left until puts are rejected; `None` if unknown.
     pub disk_limit: Option<SpaceLimit>,
-    /// How far the quota is from rejecting puts; `None` if there is no quota.
+    /// The quota, and the space left until puts are rejected; `None` if there is no quota.
     pub quota_limit: Option<SpaceLimit>,
     /// Whether this node is degraded, and why.
     pub diagnosis: Diagnosis,
@@ -189,13 +192,14 @@ pub struct NodeStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeActivity {
-    /// The commands that it has applied.
+    /// Counts of the commands that the node has applied.
     pub applied: Activity,
     /// The revision of the last compaction; -1 if there was none.
     pub compact_revision: Revision,
-    /// Linearizable reads that got no read index.
+    /// The number of linearizable reads that failed because the leader did not confirm a read
+    /// index.
     pub failed_read_indexes: u64,
-    /// Linearizable reads that waited more than 500 ms for one.
+    /// Linearizable reads that waited more than 500 ms for a read index.
     pub slow_read_indexes: u64,
     /// Whether a defragmentation is running.
     pub is_defragmenting: bool,
@@ -208,15 +212,17 @@ impl NodeStatus {
     }
 }
 
-/// A client of a node in the same process. Clones share the same node. Calls work in any async
-/// task. Writes go through the leader; reads are served by this node.
+/// A client of a node in the same process.
 ///
-/// A request that was certainly not executed, because there was no leader, is retried until its
-/// timeout. A request that may have been executed is never retried; the error says so. Under
-/// overload, requests wait for their turn.
+/// Clones share the same node, and calls work in any async task. Writes go through the leader;
+/// reads are served by this node.
 ///
-/// Its own methods are for keys, watches, leases and locks. [`Client::auth`], [`Client::cluster`]
-/// and [`Client::maintenance`] have those for administration.
+/// If there is no leader, a request is retried until its timeout, because it cannot have been
+/// executed. A request that may have been executed is never retried, and its error reports that the
+/// outcome is unknown. Under overload, requests wait for their turn.
+///
+/// The client's own methods cover keys, watches, leases and locks. For administration, see
+/// [`Client::auth`], [`Client::cluster`] and [`Client::maintenance`].
 ///
 /// # Errors
 ///
@@ -231,13 +237,15 @@ pub struct Client {
     backend: Backend,
 }
 
-/// The store as a server uses it, on behalf of remote callers. It has the logic of all requests, and
-/// a [`Client`] wraps it.
+/// The interface through which a server, such as the gRPC API, serves remote callers. It implements
+/// all requests, and [`Client`] is a wrapper around it.
 ///
-/// A server gives each call its caller's [identity](Backend::with_identity) and its connection's
-/// [accounts](Backend::with_accounts) for memory and threads. The methods named `serve_…` also
-/// return the permit for their response, which the server keeps until the response is sent. For
-/// calls whose responses are always small, it uses [`Backend::client`].
+/// For each call, a server sets the caller's [identity](Backend::with_identity) and the
+/// connection's [accounts](Backend::with_accounts) for memory and threads.
+///
+/// The methods named `serve_…` return a memory permit along with the response. The server must keep
+/// the permit until the response is sent. For calls whose responses are always small, it can use
+/// [`Backend::client`] instead.
 #[derive(Clone)]
 pub struct Backend {
     pub(crate) inner: Arc<Inner>,
@@ -313,12 +321,13 @@ impl Backend {
         Maintenance { backend: self }
     }
 
-    /// A client that acts as the same caller, within the same accounts.
+    /// Returns a [`Client`] with the same identity and the same memory and thread accounts as this
+    /// backend.
     pub fn client(&self) -> Client {
         Client { backend: self.clone() }
     }
 
-    /// Builds the backend of a node that has just started. [`Backend::start_tasks`] must follow.
+    /// Builds the backend of a node that has just started. Call [`Backend::start_tasks`] next.
     pub(crate) fn new(
         node: &Replica<Reply>,
         reader: KvReader,
@@ -363,15 +372,16 @@ impl Backend {
         runtime.spawn(tokens::track_lag(self.clone()));
     }
 
-    /// The backend of the node itself, which may do everything.
+    /// Returns a backend that acts as the node itself, and is exempt from permission checks.
     pub(crate) fn for_node(inner: Arc<Inner>) -> Backend {
         let identity = Identity::from(Caller::Node);
         let accounts = Arc::clone(&inner.own_accounts);
         Backend { inner, identity: Arc::new(identity), accounts, copies: 1 }
     }
 
-    /// The same backend with other accounts. `copies` is the number of copies of a response that
-    /// exist while the caller sends it.
+    /// Returns a backend that charges its use of memory and threads to `accounts`.
+    ///
+    /// `copies` is how many copies of a response the server holds in memory while sending it.
     pub fn with_accounts(&self, accounts: Arc<Accounts>, copies: u64) -> Backend {
         let inner = Arc::clone(&self.inner);
         let identity = Arc::clone(&self.identity);
@@ -400,7 +410,7 @@ pub(crate) struct Inner {
     pub reader: KvReader,
     pub store: Arc<dyn StateStore>,
     pub limits: ClientLimits,
-    /// What still fits on the disk and into the quota.
+    /// Tracks how much clients may still write, given the free disk space and the quota.
     pub space: WriteLimits,
     /// Tracks the deadlines of leases.
     leases: LeaseTracker,
@@ -415,14 +425,14 @@ pub(crate) struct Inner {
     /// Held while the state is defragmented.
     defragmenting: Arc<Mutex<()>>,
     backups: Arc<Semaphore>,
-    /// Set by [`Backend::serve_peers`].
+    /// The server's handler for requests on the peer port, set by [`Backend::serve_peers`].
     pub peer_handler: OnceLock<Box<dyn PeerHandler>>,
     read_indexes: reads::ReadIndexCounters,
     /// All alarms that the metrics have ever reported.
     known_alarms: std::sync::Mutex<BTreeSet<Alarm>>,
     /// The runtime for background tasks.
     pub runtime: Executor,
-    /// The threads for slow reads.
+    /// The threads for blocking reads: ranges, hashes, backups and the delivery of watch events.
     read_threads: Executor,
     /// Cancelled when the node stops. Then all watches end.
     pub stopping: CancellationToken,
@@ -438,7 +448,7 @@ impl Inner {
         self.environment().random_bytes().map_err(Error::internal)
     }
 
-    /// Calls the other members.
+    /// Returns a handle for making calls to the other members.
     pub(crate) fn peers(&self) -> PeerCaller {
         PeerCaller {
             client: self.replica.peers.clone(),
@@ -454,10 +464,13 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`KvError::EmptyKey`], [`Error::TooLarge`] above [`ClientLimits::request_bytes`], or
-    /// [`KvError::NoSpace`] if most disks or the quota are full, or [`Error::MemoryFull`] if that is
-    /// the default quota of a state in memory. After [`Error::TimedOut`] or
-    /// [`Error::Stopped`] it may still take effect; see [`Error::is_outcome_unknown`].
+    /// [`KvError::EmptyKey`], or [`Error::TooLarge`] above [`ClientLimits::request_bytes`].
+    ///
+    /// [`KvError::NoSpace`] if the quota is reached or no majority has free disk space. A state in
+    /// memory that reaches its default quota returns [`Error::MemoryFull`] instead.
+    ///
+    /// After [`Error::TimedOut`] or [`Error::Stopped`], the write may still take effect; see
+    /// [`Error::is_outcome_unknown`].
     pub async fn put(
         &self,
         key: impl Into<Bytes>,
@@ -471,7 +484,7 @@ impl Client {
     /// # Errors
     ///
     /// Those of [`Client::put`]. Also [`KvError::LeaseNotFound`], and [`KvError::KeyNotFound`] if
-    /// the value or the lease of a missing key is to be kept.
+    /// `ignore_value` or `ignore_lease` is set and the key does not exist.
     pub async fn put_with(&self, request: PutRequest) -> Result<PutResponse, Error> {
         Ok(self.backend.serve_put(request).await?.response)
     }
@@ -480,8 +493,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`KvError::EmptyKey`]. After [`Error::TimedOut`] or [`Error::Stopped`] it may still take
-    /// effect; see [`Error::is_outcome_unknown`].
+    /// [`KvError::EmptyKey`]. After [`Error::TimedOut`] or [`Error::Stopped`], the delete may still
+    /// take effect; see [`Error::is_outcome_unknown`].
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<bool, Error> {
         let request = DeleteRangeRequest { range: KeyRange::single(key), prev_kv: false };
         Ok(self.delete_range(request).await?.deleted > 0)
@@ -499,14 +512,17 @@ impl Client {
         Ok(self.backend.serve_delete_range(request).await?.response)
     }
 
-    /// Executes a transaction. A transaction that only reads does not go through the log, and
-    /// `consistency` applies to it alone.
+    /// Executes a transaction.
+    ///
+    /// A read-only transaction does not go through the log. `consistency` applies only to read-only
+    /// transactions.
     ///
     /// # Errors
     ///
     /// [`KvError::TooManyOps`], [`KvError::DuplicateKey`] if a branch writes a key twice, or the
     /// error of a step, which rejects the whole transaction. After [`Error::TimedOut`] or
-    /// [`Error::Stopped`] it may still take effect; see [`Error::is_outcome_unknown`].
+    /// [`Error::Stopped`], the transaction may still take effect; see
+    /// [`Error::is_outcome_unknown`].
     pub async fn txn(
         &self,
         request: TxnRequest,
@@ -521,7 +537,7 @@ impl Client {
     /// # Errors
     ///
     /// [`KvError::Compacted`] at or below the last compaction, or [`KvError::FutureRevision`].
-    /// After [`Error::TimedOut`] or [`Error::Stopped`] it may still take effect; see
+    /// After [`Error::TimedOut`] or [`Error::Stopped`], the compaction may still take effect; see
     /// [`Error::is_outcome_unknown`].
     pub async fn compact(&self, revision: Revision) -> Result<CompactResponse, Error> {
         let operation = Operation::Compact(CompactRequest { revision });
@@ -552,7 +568,7 @@ impl Client {
 }
 
 impl Backend {
-    /// Like [`Client::put_with`], for a server.
+    /// Like [`Client::put_with`], but also returns the memory permit for the response.
     ///
     /// # Errors
     ///
@@ -568,7 +584,7 @@ impl Backend {
         }))
     }
 
-    /// Like [`Client::delete_range`], for a server.
+    /// Like [`Client::delete_range`], but also returns the memory permit for the response.
     ///
     /// # Errors
     ///
@@ -586,7 +602,7 @@ impl Backend {
         ))
     }
 
-    /// Like [`Client::txn`], for a server.
+    /// Like [`Client::txn`], but also returns the memory permit for the response.
     ///
     /// # Errors
     ///
@@ -628,7 +644,8 @@ impl Backend {
         let request_bytes = self.inner.limits.request_bytes;
         let identity = Arc::clone(&self.identity);
         let read = move |view: &KvView, meter: &mut Meter| {
-            // etcd takes a transaction with a nested one for a write, so it has a write's errors.
+            // etcd treats any transaction that contains a nested transaction as a write. To return
+            // the same errors, apply the size limit and the alarms of writes.
             if request.has_nested_txn() {
                 let operation = Operation::Txn(request.clone());
                 if codec::encode_as(&identity.caller, &operation).len() > request_bytes {
@@ -645,8 +662,8 @@ impl Backend {
 
 /// Readiness.
 impl Client {
-    /// Waits until this node has applied every write that was acknowledged, on any node, before this
-    /// call. Serializable reads then see those writes. Each call needs a leader with a quorum.
+    /// Waits until this node has applied every write that was acknowledged, on any node, before
+    /// this call. Serializable reads then see those writes. Each call needs a leader with a quorum.
     ///
     /// # Errors
     ///
@@ -655,9 +672,11 @@ impl Client {
         self.backend.read_barrier().await
     }
 
-    /// Waits until this node has caught up with a leader once since its start. From then on, its
-    /// keys and users are never older than any that it had before, even before a power failure.
-    /// This needs a quorum, and has no timeout. The node stays ready if it loses the quorum later.
+    /// Waits until this node has caught up with a leader for the first time since it started. This
+    /// needs a quorum, and has no timeout.
+    ///
+    /// A ready node never serves keys or users that are older than those it had before the restart,
+    /// even after a power failure. It stays ready if it loses the quorum later.
     ///
     /// A node with a [`RootPassword`] also waits until the user `root` exists.
     ///
@@ -668,12 +687,12 @@ impl Client {
         self.backend.wait_until_ready().await
     }
 
-    /// Like [`Client::wait_until_ready`], without waiting. A server must serve no data until this
-    /// succeeds.
+    /// Checks whether the node is [ready](Client::wait_until_ready), without waiting. A server must
+    /// not serve any data until this succeeds.
     ///
     /// # Errors
     ///
-    /// What the node is waiting for.
+    /// A [`NotReady`] that says what the node is waiting for.
     pub fn check_ready(&self) -> Result<(), NotReady> {
         self.backend.check_ready()
     }
@@ -748,7 +767,8 @@ impl Backend {
 impl Maintenance<'_> {
     /// The status of the node.
     pub fn status(self) -> NodeStatus {
-        // This comes first, so that it holds for the view.
+        // Check readiness before taking the view, so that a node never reports itself as ready with
+        // a view from before it was ready.
         let is_ready = self.backend.check_ready().is_ok();
         let inner = &self.backend.inner;
         let status = inner.replica.status();
@@ -757,9 +777,9 @@ impl Maintenance<'_> {
 
         let buffered = inner.store.space_needs().flush_bytes;
         let stored = inner.store.size_bytes();
-        // A disk error is reported by the next write. Here all files count as in use instead.
+        // On a disk error, count all files as in use. The next write reports the error.
         let in_use = inner.store.bytes_in_use(&view.keyspace_bytes()).unwrap_or(stored);
-        // A state can be empty, and etcdctl divides by its size.
+        // Report at least 1 byte, because `etcdctl` divides by this size.
         let counted = inner.counted_bytes().max(1);
 
         NodeStatus {
@@ -814,8 +834,8 @@ impl Maintenance<'_> {
     ///
     /// # Errors
     ///
-    /// [`Error::TooManyRequests`] at that limit. After [`Error::TimedOut`] or [`Error::Stopped`] it
-    /// may still take effect; see [`Error::is_outcome_unknown`].
+    /// [`Error::TooManyRequests`] if there are already 1,000 alarms. After [`Error::TimedOut`] or
+    /// [`Error::Stopped`], the alarm may still be raised; see [`Error::is_outcome_unknown`].
     pub async fn raise_alarm(self, alarm: Alarm) -> Result<(), Error> {
         let raised = self.backend.inner.reader.alarms();
         if raised.iter().count() >= MAX_ALARMS && raised.source(alarm).is_none() {
@@ -824,13 +844,15 @@ impl Maintenance<'_> {
         self.change_alarm(AlarmAction::Raise, alarm).await.map(|_| ())
     }
 
-    /// Clears an alarm that any member has raised. Returns whether it was raised. The next put
-    /// that exceeds the quota raises it again. An alarm that stands for full disks cannot be cleared,
-    /// and ends by itself.
+    /// Clears an alarm, whichever member raised it. Returns whether the alarm was active.
+    ///
+    /// A cleared `NOSPACE` alarm is raised again by the next put that exceeds the quota. A
+    /// `NOSPACE` alarm that is caused by full disks cannot be cleared, but ends by itself once
+    /// there is free space.
     ///
     /// # Errors
     ///
-    /// After [`Error::TimedOut`] or [`Error::Stopped`] it may still take effect; see
+    /// After [`Error::TimedOut`] or [`Error::Stopped`], the alarm may still be cleared; see
     /// [`Error::is_outcome_unknown`].
     pub async fn clear_alarm(self, alarm: Alarm) -> Result<bool, Error> {
         Ok(self.change_alarm(AlarmAction::Clear, alarm).await?.is_some())

@@ -1,25 +1,28 @@
-//! Hashes and verifies passwords. Each takes about 50 ms of CPU time, and anyone can attempt a
-//! login.
+//! Hashes and verifies passwords. Logins are throttled, because each check takes about 50 ms of CPU
+//! time and anyone can attempt a login.
 //!
 //! ```text
 //!   login ─▶ queue of its address and user ─▶ queue of its address ─▶ a free thread
 //!            backoff after failed logins      one check at a time     half of the cores
 //! ```
 //!
-//! So logins do not delay other requests, and a flood from one address delays a login from another
-//! address by a single check.
+//! Logins use at most half of the cores, so they do not starve other requests. A flood of logins
+//! from one address delays a login from another address by a single check.
 //!
 //! # Retries are not guesses
 //!
-//! After a password is rotated, some clients keep trying the old one. They must not hold up the
-//! clients behind the same address that have the new one, so a wrong password is recognized twice:
+//! After a password is rotated, some clients keep trying the old password. They must not delay
+//! clients at the same address that have the new password. A repeated wrong password is therefore
+//! recognized in two places:
 //!
-//! - It adds to the backoff only once. For that, [`LoginFailures`] keeps its bcrypt hash, from
-//!   which the password is as hard to recover as from a stored hash.
-//! - The retries that queue up during its check fail without another check. That needs a fast hash,
-//!   which an [`AddressQueue`] keeps only while logins of the address are in progress.
+//! - A wrong password increases the backoff only the first time. To recognize it, [`LoginFailures`]
+//!   keeps its bcrypt hash, which is as hard to reverse as a stored password hash.
+//! - Retries that queue up while a wrong password is being checked fail without another check. This
+//!   needs a fast hash, which an [`AddressQueue`] keeps only while logins from the address are in
+//!   progress.
 //!
-//! Both depend on the user's stored hash, so neither matches after a change of the password.
+//! Both hashes depend on the user's stored password hash, so they stop matching when the password
+//! changes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
@@ -41,16 +44,16 @@ use crate::error::Error;
 
 /// The costs that bcrypt supports.
 const COSTS: RangeInclusive<u32> = 4..=31;
-/// bcrypt ignores the rest of a longer password.
+/// The maximum length of a password, in bytes. bcrypt would ignore any further bytes.
 pub(super) const MAX_PASSWORD_BYTES: usize = 72;
 /// How many logins from one address may be in progress.
 const MAX_LOGINS: usize = 1000;
-/// After this many different wrong passwords in a row, the next login waits for
-/// [`INITIAL_BACKOFF`]. Each further one doubles the backoff, up to [`MAX_BACKOFF`].
+/// How many different wrong passwords may be tried in a row before logins are delayed. The first
+/// delay is [`INITIAL_BACKOFF`], and each further wrong password doubles it, up to [`MAX_BACKOFF`].
 const FREE_FAILURES: u32 = 5;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(3);
-/// Wrong passwords may be forgotten after this time without another one.
+/// A user's failed logins may be forgotten after this long without a new failure.
 const FAILURE_MEMORY: Duration = Duration::from_secs(600);
 /// How many hashes [`WrongPasswords`] keeps.
 const MAX_WRONG_PASSWORDS: usize = 16;
@@ -59,10 +62,11 @@ pub(crate) struct PasswordChecker {
     cost: u32,
     threads: Arc<Semaphore>,
     by_address: std::sync::Mutex<QueueMap<Option<IpAddr>, Weak<AddressQueue>>>,
-    /// By the hash of address and user, since a name may be long.
+    /// The queue of each user at each address. The key is a hash of both, because a user name may
+    /// be long.
     by_user: std::sync::Mutex<QueueMap<u64, Arc<UserQueue>>>,
-    /// Has a random key, so that nobody can construct collisions. Only whether two hashes are equal
-    /// has an effect, so a simulation needs no seed for it.
+    /// A hasher with a random key, so that attackers cannot construct collisions. Hashes are only
+    /// compared for equality, so the randomness does not make a simulation nondeterministic.
     hasher: RandomState,
 }
 
@@ -81,7 +85,8 @@ impl PasswordChecker {
         Arc::clone(&self.threads).acquire_owned().await.expect("the semaphore is never closed")
     }
 
-    /// The queue of an address, which exists until its last login has ended.
+    /// Returns the queue of logins from an address. The queue is kept only while a login from that
+    /// address is in progress.
     fn address_queue(&self, address: Option<IpAddr>) -> Result<Arc<AddressQueue>, Error> {
         let mut queues = lock(&self.by_address);
         queues.prune(|queue| queue.strong_count() > 0);
@@ -95,7 +100,8 @@ impl PasswordChecker {
         Ok(queue)
     }
 
-    /// The queue of a user at an address, which exists while it has logins or recent failures.
+    /// Returns the queue of a user's logins from one address. The queue is kept while such a login
+    /// is in progress or has recently failed.
     fn user_queue(&self, address: Option<IpAddr>, name: &str) -> Arc<UserQueue> {
         let mut queues = lock(&self.by_user);
         queues
@@ -136,8 +142,8 @@ impl Backend {
         hash.map(Bytes::from).map_err(Error::internal)
     }
 
-    /// Verifies the password of a login from an address, and returns the caller. Each check that
-    /// fails is logged.
+    /// Verifies a user's password, and returns the user as a [`Caller`]. `from` is the client's
+    /// address, by which logins are throttled. Each failed check is logged.
     ///
     /// # Errors
     ///
@@ -161,8 +167,8 @@ impl Backend {
         let mut failures = passwords.user_queue(address, name).lock_owned().await;
         let backoff = failures.backoff(self.inner.environment().now());
 
-        // Otherwise the backoffs would add up, and a few guesses would lock the user out for a long
-        // time.
+        // Reject a login that has already waited too long in the queue. Otherwise the backoffs of
+        // queued guesses would add up, and a few guesses would lock the user out for a long time.
         if !backoff.is_zero() && arrived.elapsed() > MAX_BACKOFF {
             return Err(Error::TooManyRequests);
         }
@@ -181,9 +187,10 @@ impl Backend {
             return Err(rejection.into());
         }
 
-        // A login that is cancelled from here on takes the fast hashes with it. Otherwise a client
-        // could find out for free which wrong passwords its neighbours send, by cancelling every
-        // guess that does not fail at once.
+        // Take the fast hashes out of the queue until the check is done, so that cancelling this
+        // login discards them. Otherwise a client could probe at no cost for the wrong passwords
+        // that other clients at its address send: a known wrong password fails at once, and any
+        // other guess could be cancelled before it counts.
         let mut rejected = std::mem::take(&mut *address_turn);
         let thread = passwords.free_thread().await;
 
@@ -211,7 +218,8 @@ impl Backend {
         Ok(Caller::User { name: name.to_owned(), auth_revision: Some(auth.status().revision) })
     }
 
-    /// Compares a password with the local state. This is no login, so it is not throttled or logged.
+    /// Checks a password against the local state. This is not a login, so it is not throttled or
+    /// logged.
     pub(super) async fn is_password_of(&self, name: &str, password: &str) -> Result<bool, Error> {
         let passwords = &self.inner.auth.passwords;
         let user = self.inner.reader.view().auth().user(name).ok().cloned();
@@ -222,8 +230,11 @@ impl Backend {
             .await
     }
 
-    /// The thread keeps its permit, and the locks in `work`, until it is done, even if the caller
-    /// is gone. Otherwise one address could occupy all threads by cancelling its logins.
+    /// Runs bcrypt on a blocking thread.
+    ///
+    /// bcrypt cannot be interrupted, so the thread keeps its permit and any locks that `work` holds
+    /// until it has finished, even if the caller has cancelled the login. Otherwise one address
+    /// could occupy all threads by starting logins and cancelling them.
     async fn run_bcrypt<T: Send + 'static>(
         &self,
         thread: OwnedSemaphorePermit,
@@ -237,8 +248,8 @@ impl Backend {
     }
 }
 
-/// Verifies the passwords of one user. It takes just as long without a valid stored hash, so that
-/// timing does not reveal which users exist.
+/// Verifies passwords for one user. A check takes just as long if the user has no valid stored
+/// hash, so that timing does not reveal which users exist.
 struct Verifier {
     stored: Option<HashParts>,
     cost: u32,
@@ -247,7 +258,11 @@ struct Verifier {
 }
 
 impl Verifier {
-    /// The error identifies the wrong password. It takes bcrypt to compute it.
+    /// Verifies a password.
+    ///
+    /// If the password is wrong, the error is a fingerprint by which a repeated attempt with the
+    /// same password can be recognized. It is derived from the bcrypt hash, so it does not reveal
+    /// the password.
     fn verify(&self, password: &str) -> Result<(), u64> {
         let hash = bcrypt::hash_with_salt(password, self.cost, self.salt);
         let hash = hash.expect("bcrypt supports the cost").to_string();
@@ -257,15 +272,16 @@ impl Verifier {
     }
 }
 
-/// The message is etcd's. Retries that need no check are not logged, since nothing limits their
-/// rate.
+/// Logs a failed login with etcd's message. Retries that fail without a bcrypt check are not
+/// logged, because nothing limits their rate.
 fn log_failure(user: &str, from: Option<SocketAddr>) {
     let user = format!("{user:.100}");
     let from = from.map_or_else(|| "unix".to_owned(), |from| from.to_string());
     tracing::warn!(user, from, "invalid authentication was requested");
 }
 
-/// The address that rate limits apply to. With IPv6, one machine usually has a whole /64.
+/// Returns the address that rate limits apply to. An IPv6 address is reduced to its /64 prefix,
+/// because one machine usually has a whole /64.
 pub fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -273,10 +289,12 @@ pub fn network(address: IpAddr) -> IpAddr {
     }
 }
 
-/// The logins of one address wait for this lock in FIFO order. It guards fast hashes.
+/// A lock that the logins from one address wait for in FIFO order. It guards the fast hashes of
+/// that address's recent wrong passwords.
 type AddressQueue = Mutex<WrongPasswords>;
 
-/// The same for the logins of one user from one address.
+/// A lock that the logins of one user from one address wait for in FIFO order. It guards their
+/// record of failures.
 type UserQueue = Mutex<LoginFailures>;
 
 /// Hashes of the last wrong passwords, oldest first.
@@ -296,12 +314,13 @@ impl WrongPasswords {
     }
 }
 
-/// The guesses since the last successful login.
+/// The failed logins of one user from one address, since the last successful login.
 #[derive(Default)]
 struct LoginFailures {
     count: u32,
     last: Option<Instant>,
-    /// The errors of [`Verifier::verify`] that have been counted.
+    /// The fingerprints, from [`Verifier::verify`], of the wrong passwords that have already been
+    /// counted.
     counted: WrongPasswords,
 }
 
@@ -333,10 +352,10 @@ impl LoginFailures {
     }
 }
 
-/// Queues that exist only as long as they are needed.
+/// A map of login queues, from which unused queues are pruned.
 struct QueueMap<K, V> {
     by_key: BTreeMap<K, V>,
-    /// How many were left after the last pruning.
+    /// The number of queues that were left after the last pruning.
     kept: usize,
 }
 
@@ -345,7 +364,8 @@ impl<K: Ord, V> QueueMap<K, V> {
         QueueMap { by_key: BTreeMap::new(), kept: 0 }
     }
 
-    /// Removes the queues that are no longer needed, each time that their number has doubled.
+    /// Removes the queues that are no longer needed. To keep the cost low, this does nothing until
+    /// the map has doubled in size since the last pruning.
     fn prune(&mut self, is_needed: impl Fn(&mut V) -> bool) {
         if self.by_key.len() > 2 * self.kept {
             self.by_key.retain(|_, queue| is_needed(queue));

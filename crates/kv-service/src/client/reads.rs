@@ -1,7 +1,8 @@
 //! Reads, within the client's share of the threads and of the memory for responses.
 //!
-//! The size of a read is not known in advance, and no thread may wait for memory. So a read takes
-//! up to three kinds of attempts:
+//! The size of a read is not known in advance, and a thread must never block while waiting for
+//! memory. A read therefore starts small, and is retried if it turns out to need more time or more
+//! memory:
 //!
 //! ```text
 //!   on a thread for quick reads ── has read too much ──▶ on a thread for long reads
@@ -10,11 +11,13 @@
 //!                       release everything, wait for twice as much, and start again
 //! ```
 //!
-//! Small reads therefore never queue behind large ones. A few single keys are read on the caller's
-//! own task. A read on a thread ends at the next row once its caller is gone.
+//! Small reads therefore never queue behind large reads. A lookup of a few single keys needs no
+//! thread at all, and runs on the caller's own task. If the caller cancels a read, its thread stops
+//! at the next row.
 //!
-//! Long reads run at the normal priority, since a lower one would also yield to other programs. They
-//! give way to this member's writes instead; see [`Inner::yielding`].
+//! Long reads run at normal thread priority, because a lower priority would also make them yield to
+//! other programs. Instead, they yield explicitly while this member has writes in flight; see
+//! [`Inner::yielding`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -36,24 +39,26 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{Backend, Client, Consistency, Inner, Maintenance};
 use crate::error::Error;
 
-/// A quick read is aborted after this many bytes of rows.
+/// How many bytes of rows a read may scan on a thread for quick reads. Beyond this limit, it is
+/// restarted on a thread for long reads.
 pub(super) const QUICK_READ_BYTES: u64 = 512 << 10;
 
 /// A transaction that looks up at most this many single keys is read on the caller's task.
 const INLINE_KEYS: usize = 16;
 
-/// A hash decompresses every value, so it takes several threads to be as fast as a client expects.
+/// The maximum number of threads for one hash of the store. Hashing decompresses every value, which
+/// is too slow on a single thread.
 pub(super) const MAX_HASH_THREADS: usize = 4;
 
 /// While writes are in flight, a long read offers its core to other threads at this interval.
 const YIELD_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A response, with what a server needs to know about it.
+/// A response, with its memory permit and the time that it took.
 #[derive(Debug)]
 pub struct MeteredResponse<T> {
     /// The response.
     pub response: T,
-    /// Covers the response and its copies. Keep it until the response is sent.
+    /// The memory permit for the response and its copies. Keep it until the response is sent.
     pub memory: Permit,
     /// How long reading or applying took, without the time in queues.
     pub took: Duration,
@@ -66,12 +71,13 @@ impl<T> MeteredResponse<T> {
     }
 }
 
-/// Counts an item of a response.
+/// Charges an item of a response to the meter, and fails if it does not fit.
 pub(super) fn counted<T>(item: T, bytes: u64, meter: &mut Meter) -> Result<T, Error> {
     if meter.add(bytes) { Ok(item) } else { Err(Error::TooLarge) }
 }
 
-/// A longer wait for the read index counts as slow. After this time, etcd asks again.
+/// A linearizable read counts as slow if it waits longer than this for its read index. The value is
+/// etcd's retry interval for read index requests.
 const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
 
 /// See [`NodeActivity`](crate::NodeActivity).
@@ -111,7 +117,7 @@ impl Client {
 }
 
 impl Backend {
-    /// Like [`Client::range`], for a server.
+    /// Like [`Client::range`], but also returns the memory permit for the response.
     ///
     /// # Errors
     ///
@@ -128,8 +134,8 @@ impl Backend {
         }
         let needs = [RequiredPermission::Keys(Access::Read, request.range.clone())];
 
-        // Even a scan that finds few keys may skip many tombstones, so it must not run on a thread
-        // that serves connections.
+        // Only single keys are read on the caller's task. Even a scan that finds few keys may skip
+        // many tombstones, so it must not run on a thread that serves connections.
         if request.range.is_single() {
             let view = self.inner.reader.view();
             self.authorize_on(&view, &needs)?;
@@ -143,8 +149,8 @@ impl Backend {
         Box::pin(self.read_authorized(needs.into(), read)).await
     }
 
-    /// Reads on the caller's task. Returns `None` if `read` does, or if the response would have to
-    /// wait for memory.
+    /// Reads on the caller's task. Returns `None` if `read` returns `None`, or if the response
+    /// would have to wait for memory.
     pub(super) fn read_inline<T>(
         &self,
         read: impl FnOnce(&mut Meter) -> Option<Result<T, ReadError>>,
@@ -185,7 +191,7 @@ impl Backend {
         Ok(self.inner.reader.view())
     }
 
-    /// See [`Client::read_barrier`]. A wait that fails or is slow is counted.
+    /// See [`Client::read_barrier`]. Failed and slow waits are counted in the node's metrics.
     ///
     /// # Errors
     ///
@@ -220,8 +226,10 @@ impl Backend {
         result
     }
 
-    /// Reads the latest state on a thread, in as many attempts as it takes. `read` must count what
-    /// it keeps in the meter, and return an error as soon as that fails.
+    /// Reads the latest state on a read thread, and retries with more memory as needed.
+    ///
+    /// `read` must charge everything that it buffers to the meter, and return an error as soon as
+    /// the meter rejects a charge.
     pub(super) async fn scan<T: Send + 'static>(
         &self,
         read: impl Fn(&KvView, &mut Meter) -> Result<T, Error> + Send + 'static,
@@ -229,8 +237,10 @@ impl Backend {
         self.scan_view(None, 0, read).await
     }
 
-    /// Like [`Backend::scan`], on a given view if there is one, for a response that is expected to
-    /// have `expected_bytes`.
+    /// Like [`Backend::scan`], but reads `view` instead of the latest state if a view is given.
+    ///
+    /// `expected_bytes` is the expected size of the response. It determines how much memory the
+    /// first attempt gets, and whether that attempt runs as a quick or a long read.
     pub(super) async fn scan_view<T: Send + 'static>(
         &self,
         view: Option<&KvView>,
@@ -277,7 +287,8 @@ impl Backend {
         }
     }
 
-    /// A meter for a response, which starts with this permit.
+    /// Creates a meter that tracks the memory of a response. `permit` is the memory that the
+    /// response has been granted so far.
     pub(super) fn meter(&self, permit: Permit) -> Meter {
         Meter::new(permit, self.copies).with_free(SMALL_BYTES)
     }
@@ -327,9 +338,11 @@ impl Maintenance<'_> {
 }
 
 impl Inner {
-    /// The same state for a long read, which yields its core now and then while this member has
-    /// writes or linearizable reads in flight. Their threads then need not wait for the end of its
-    /// time slice. This costs nothing if no other thread is ready to run.
+    /// Wraps a view for a long read, so that the read regularly yields its core while this member
+    /// has writes or linearizable reads in flight.
+    ///
+    /// The threads that serve those requests then need not wait for the end of the long read's time
+    /// slice. Yielding costs nothing if no other thread is ready to run.
     pub(super) fn yielding(&self, view: KvView) -> KvView {
         let environment = self.environment().clone();
         let replica = Arc::clone(&self.replica);
@@ -390,15 +403,16 @@ pub(super) fn is_point_read(txn: &TxnRequest) -> bool {
         && txn.success.iter().chain(&txn.failure).all(is_get)
 }
 
-/// Returns a view whose reads fail once the guard is dropped. A future that keeps the guard while a
-/// thread reads for it frees that thread when it is cancelled.
+/// Returns a view whose reads fail once the returned guard is dropped. A future holds the guard
+/// while a thread reads on its behalf, so cancelling the future stops the read.
 fn while_caller_waits(view: KvView) -> (KvView, Arc<()>) {
     let guard = Arc::new(());
     let caller = Arc::downgrade(&guard);
     (view.cancellable(move || caller.strong_count() == 0), guard)
 }
 
-/// Starts blocking work. If the future is dropped before the work has begun, it is cancelled.
+/// Runs blocking work on a thread. Dropping the returned future cancels the work, unless the work
+/// has already begun.
 fn run_on<T: Send + 'static>(
     pool: &Executor,
     work: impl FnOnce() -> T + Send + 'static,

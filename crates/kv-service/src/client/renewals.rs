@@ -1,4 +1,4 @@
-//! Renewing and expiring leases: forwarding to the leader, and the leader's part.
+//! Renews and expires leases. Any member forwards renewals to the leader, which serves them.
 //!
 //! ```text
 //!   any member                             leader
@@ -8,8 +8,8 @@
 //!                                                           proposes expired leases
 //! ```
 //!
-//! Nothing here waits for the state machine or queues behind other requests. The timing rules are
-//! in [`LeaseKeeper`].
+//! Renewals do not wait for the state machine, and do not queue behind other requests. The timing
+//! rules are in [`LeaseKeeper`].
 
 use std::fmt;
 use std::sync::Arc;
@@ -39,40 +39,48 @@ use crate::error::Error;
 /// share the next batch.
 const MAX_BATCHES_IN_FLIGHT: usize = 4;
 
-/// A batch waits this fraction of an election timeout for its long leases to be committed. After
-/// that it is answered without them.
+/// A batch of renewals waits for its log entries to commit for at most an election timeout divided
+/// by this number.
+///
+/// Only leases with a long TTL are renewed through the log. If their renewals have not committed in
+/// time, the rest of the batch is answered anyway, and those renewals must be retried.
 const COMMIT_WAIT_DIVISOR: u32 = 10;
 
-/// How often a node that is not the leader checks whether it has ended.
+/// The wake-up interval of the lease expiry task while this node is not the leader. The task then
+/// only checks whether the node has stopped.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The resolution of timers. A keeper that cannot read a lease that is due asks to run again at once,
-/// and simulated time would then stand still.
+/// The minimum interval between runs of the lease keeper.
+///
+/// If the keeper fails to read an expired lease, it asks to run again immediately. In a simulation,
+/// such a busy loop would keep time from advancing.
 const MIN_RUN_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Tracks lease deadlines while this node is the leader, and queues requests for the leader.
 pub(crate) struct LeaseTracker {
     keeper: Mutex<LeaseKeeper>,
     environment: Environment,
-    /// The start of the keeper's clock.
+    /// The instant that corresponds to time zero for the [`LeaseKeeper`].
     start: Instant,
     pub election_timeout: Duration,
-    /// To the task that sends requests to the leader. A caller has one item in it at a time.
+    /// The queue of the task that sends requests to the leader. It is unbounded, but each caller
+    /// has only one item in it at a time.
     to_leader: mpsc::UnboundedSender<QueuedRequests>,
-    /// The number of those items.
+    /// The number of items in `to_leader`.
     waiting: AtomicUsize,
     pub renewed: AtomicU64,
     pub expired: AtomicU64,
 }
 
-/// The requests of one caller, which wait for the leader's replies.
+/// One caller's lease requests, and the channel on which the caller waits for the leader's replies.
 type QueuedRequests = (Vec<LeaseRequest>, oneshot::Sender<Vec<LeaseReply>>);
 
 /// The requests that wait to be sent to the leader.
 pub(crate) type LeaseQueue = mpsc::UnboundedReceiver<QueuedRequests>;
 
 impl LeaseTracker {
-    /// Starts the clock. Also returns the queue of requests to the leader, for [`run`].
+    /// Creates a tracker. Also returns the receiving end of its queue of requests for the leader,
+    /// which must be passed to [`run`].
     pub(crate) fn new(
         election_timeout: Duration,
         environment: &Environment,
@@ -100,9 +108,9 @@ impl LeaseTracker {
 /// [`Backend::renewals`](crate::server::Backend::renewals) returns it.
 pub struct RenewalBatch {
     backend: Backend,
-    /// In the order of arrival, with its time.
+    /// The pending requests with their arrival times, oldest first.
     pending: Vec<(LeaseRequest, Instant)>,
-    /// How many of them are left over from the last batch.
+    /// How many of the pending requests are retries from the last batch.
     retries: usize,
 }
 
@@ -113,7 +121,7 @@ impl fmt::Debug for RenewalBatch {
 }
 
 impl Backend {
-    /// Starts a series of renewals.
+    /// Creates an empty [`RenewalBatch`], through which this client can renew many leases at once.
     pub fn renewals(&self) -> RenewalBatch {
         RenewalBatch { backend: self.clone(), pending: Vec::new(), retries: 0 }
     }
@@ -123,7 +131,8 @@ impl Backend {
         &self,
         request: LeaseRequest,
     ) -> Result<Option<LeaseTime>, Error> {
-        // No lease has a deadline yet, so the leader would ask for retries until the timeout.
+        // Fail at once on a standby. Its leases have no deadlines, so the leader would ask for
+        // retries until the request timed out.
         if self.inner.reader.is_standby() {
             return Err(KvError::from(StandbyError::ReadOnly).into());
         }
@@ -149,8 +158,12 @@ impl RenewalBatch {
         self.pending.is_empty()
     }
 
-    /// Whether the next batch is full. The more clients wait for the leader, the smaller are their
-    /// batches, so that no client's renewal waits long behind those of others.
+    /// Whether the next batch is full.
+    ///
+    /// The size limit of a batch is divided among all clients that are waiting for the leader, so
+    /// that a client with many leases cannot delay the others for long. For example, a single
+    /// client may send 1,000 renewals at once. If three other clients are waiting, it may add only
+    /// 250.
     pub fn is_full(&self) -> bool {
         let clients = 1 + self.backend.inner.leases.waiting.load(Ordering::Relaxed);
         let share = MAX_LEASE_REQUESTS.div_ceil(clients);
@@ -168,9 +181,12 @@ impl RenewalBatch {
         Ok(())
     }
 
-    /// Sends the pending renewals to the leader once. Returns the leases that it has served, in
-    /// order; `None` means that there is no such lease. The others stay pending, so a lease that is
-    /// about to end does not hold up those after it.
+    /// Sends the pending renewals to the leader, without retrying. Returns the results of the
+    /// renewals that the leader served, in order. A result of `None` means that the lease does not
+    /// exist.
+    ///
+    /// Renewals that were not served stay pending for the next call. A lease that is about to end
+    /// therefore does not hold up the other leases in its batch.
     ///
     /// # Errors
     ///
@@ -190,8 +206,10 @@ impl RenewalBatch {
         inner.leases.to_leader.send((requests, caller)).map_err(|_closed| Error::Stopped)?;
         let mut replies = replies.await.map_err(|_dropped| Error::Stopped)?.into_iter();
 
-        // A client counts the TTL from the reply, but the next leader counts it from its election,
-        // and adds an election timeout. So a later reply can promise only the rest of the TTL.
+        // The client counts the TTL from the moment it gets the reply. If the leader has changed
+        // meanwhile, the new leader counts from its election and adds one election timeout. The
+        // full TTL is therefore guaranteed only for a reply within an election timeout. Subtract
+        // any further delay from the TTL.
         let lateness = sent.elapsed().saturating_sub(inner.leases.election_timeout);
 
         let mut served = Vec::new();
@@ -262,7 +280,8 @@ impl Inner {
         replies
     }
 
-    /// The first two steps of a renewal; see [`LeaseKeeper`].
+    /// Records the arrival of the requests, and confirms with a round of heartbeats that this node
+    /// is still the leader. These are the first two steps of a renewal; see [`LeaseKeeper`].
     async fn confirm_leadership(&self, requests: &[LeaseRequest]) -> Option<LeaseCall> {
         let leases = &self.leases;
         let renews = requests.iter().filter(|request| request.renews).map(|request| request.lease);
@@ -279,7 +298,8 @@ impl Inner {
         Some(call)
     }
 
-    /// Returns the replies, the long leases whose renewal must be proposed, and the time.
+    /// Passes the requests to the lease keeper. Returns the replies, the long leases whose renewal
+    /// must be proposed, and the current time on the keeper's clock.
     async fn ask_keeper(
         &self,
         call: LeaseCall,
@@ -327,7 +347,8 @@ impl Inner {
         }
     }
 
-    /// Commits the leader's own commands, ahead of those of clients. Returns the last position.
+    /// Commits lease commands that the leader itself has issued, with priority over client writes.
+    /// Returns the log position of the last command, or `None` if nothing was committed.
     async fn commit(&self, operations: &[Operation]) -> Option<LogId> {
         operations.first()?;
         let payloads =
@@ -383,7 +404,8 @@ async fn send_to_leader(inner: Arc<Inner>, mut queue: LeaseQueue) {
     }
 }
 
-/// Returns no replies if there is no leader, or if it changes.
+/// Sends a batch of requests to the leader, which may be this node. The result is empty if there is
+/// no leader, or if the leader changes during a forwarded call.
 async fn ask_leader(inner: &Arc<Inner>, requests: &[LeaseRequest]) -> Vec<LeaseReply> {
     let mut leadership = inner.replica.leadership();
     let leader = leadership.borrow_and_update().leader;
@@ -445,13 +467,14 @@ async fn expire_leases(backend: Backend) {
 
 async fn run_keeper(inner: &Arc<Inner>) -> Result<Vec<Operation>, Error> {
     // A new leader's first run reads all leases, so it needs a blocking thread. It does not use the
-    // threads for reads, since leases must expire even when those are busy. The lock is acquired on
-    // the thread, so that it is not held while waiting for one.
+    // read threads, because leases must expire even when all of those are busy. The lock is
+    // acquired on the blocking thread, so that it is not held while the job waits to be scheduled.
     let runtime = &inner.runtime;
     let inner = Arc::clone(inner);
 
     let run = move || {
-        // No task holds the lock while it waits, so on the one thread of a simulation it is free.
+        // No task holds this lock across an `await`. In a single-threaded simulation it is
+        // therefore always free, and `blocking_lock` is never reached.
         let keeper = &inner.leases.keeper;
         #[expect(clippy::disallowed_methods, reason = "see above")]
         let mut keeper = keeper.try_lock().unwrap_or_else(|_| keeper.blocking_lock());
@@ -462,7 +485,8 @@ async fn run_keeper(inner: &Arc<Inner>) -> Result<Vec<Operation>, Error> {
     Ok(runtime.spawn_blocking(run).await.unwrap_or(Ok(Vec::new()))?)
 }
 
-/// Proposes expiries and ticks. A later run proposes failed ones again.
+/// Proposes lease expiries and clock ticks. If the proposal fails, a later run of the keeper
+/// repeats it.
 ///
 /// This waits until they are applied. Otherwise a stalled state machine would make the keeper
 /// propose the same expiries again and again.

@@ -46,9 +46,10 @@ impl Backend {
     ///
     /// # Errors
     ///
-    /// [`Error::Stopped`]. After any other error it tries again.
+    /// [`Error::Stopped`]. Any other failure to create `root` is retried.
     pub(crate) async fn ensure_root(self, password: RootPassword) -> Result<(), Error> {
-        // An outdated state may have a `root` that was deleted since.
+        // Catch up first, because a stale state may still contain a `root` that has since been
+        // deleted.
         self.inner.replica.wait_until_ready().await.map_err(|_| Error::Stopped)?;
         balsa_raft_core::planted!(
             ServesBeforeRoot,
@@ -78,8 +79,8 @@ impl Backend {
             );
         } else if !self.is_password_of(ROOT, &password.0).await? {
             tracing::warn!(
-                "ignoring the root password: the user root exists already, with another password. \
-                 Change that with `kvctl user passwd root`"
+                "ignoring the root password: the user root already exists with a different \
+                 password. To change the password, run `kvctl user passwd root`"
             );
         }
         Ok(())

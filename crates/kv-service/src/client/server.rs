@@ -1,4 +1,5 @@
-//! What a server knows of its node, and what it exchanges with the servers of the other members.
+//! The methods through which a server inspects its node, and exchanges status with the servers of
+//! other members.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use bytes::Bytes;
 use super::{Backend, ClientLimits};
 use crate::memory::MemoryLimit;
 
-/// The server's part in calls to the peer port. It chooses the encodings. No method may block.
+/// A server's handler for status, timeline and HTTP requests on the peer port. The server chooses
+/// how the messages are encoded. The methods must not block.
 pub trait PeerHandler: Send + Sync {
     /// The status of this node, for another member's [`Backend::fetch_status`].
     fn status(&self, backend: &Backend) -> Bytes;
@@ -29,7 +31,7 @@ pub trait PeerHandler: Send + Sync {
 
 /// The node, its peers and its limits.
 impl Backend {
-    /// The limit from which the [pools](Backend::pools) are sized.
+    /// The node's memory limit, which determines the sizes of its [pools](Backend::pools).
     pub fn memory_limit(&self) -> MemoryLimit {
         self.inner.memory_limit
     }
@@ -56,7 +58,8 @@ impl Backend {
         others.map(|id| (id, self.inner.replica.handshake(id).is_some())).collect()
     }
 
-    /// Passes calls to the peer port on to the server. Only the first call has an effect.
+    /// Registers the server's handler for requests that arrive on the peer port. Only the first
+    /// registration takes effect.
     pub fn serve_peers(&self, handler: impl PeerHandler + 'static) {
         self.inner.peer_handler.get_or_init(|| Box::new(handler));
     }
@@ -74,13 +77,13 @@ impl Backend {
         self.inner.peers().fetch_status(member, timeout).await
     }
 
-    /// Tells another member what this one has done recently, and returns the reply. The server
-    /// chooses the encoding of both.
+    /// Sends another member a report of this member's recent load and events, and returns the
+    /// reply. The server chooses the encoding of both.
     ///
     /// # Errors
     ///
-    /// If there is no connection to the member, it has no [server](Backend::serve_peers), or
-    /// there is no reply within the timeout.
+    /// Fails if there is no connection to the member, if the member has not registered a
+    /// [handler](Backend::serve_peers), or if the call times out.
     pub async fn report_timeline(
         &self,
         member: NodeId,

@@ -12,14 +12,14 @@ impl Maintenance<'_> {
         self.backend.inner.reader.is_standby()
     }
 
-    /// The revision and the state as a standby, as far as this node has applied the log. After
-    /// [`Client::read_barrier`](super::Client::read_barrier), this is a linearizable read.
+    /// This node's revision and standby state, which may be stale. For a linearizable read, call
+    /// [`Client::read_barrier`](super::Client::read_barrier) first.
     pub fn standby_status(self) -> StandbyStatus {
         let view = self.backend.inner.reader.view();
         StandbyStatus { revision: Revision(view.revision()), standby: view.standby().cloned() }
     }
 
-    /// Replicates a command of a standby, and returns the status after it.
+    /// Replicates a standby command, and returns the resulting status.
     ///
     /// # Errors
     ///

@@ -1,5 +1,7 @@
-//! The metrics of the store, under etcd's names where it has them. They are sampled into the node's
-//! [registry](balsa_raft_runtime::telemetry), beside Raft's.
+//! The metrics of the store. A metric that also exists in etcd has the same name as in etcd.
+//!
+//! They are sampled into the node's [registry](balsa_raft_runtime::telemetry), which also holds the
+//! Raft metrics.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,7 +15,7 @@ use balsa_raft_runtime::telemetry::Registry;
 use super::{Backend, FormatVersions, LeaseCounts, NodeActivity, NodeStatus};
 use crate::memory::MemoryLimit;
 
-/// How often the metrics are sampled for the program's recorder.
+/// How often the metrics are sampled for the embedding program's metrics recorder.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Backend {
@@ -21,7 +23,8 @@ impl Backend {
     /// disk.
     pub fn sample_metrics(&self) {
         let registry = self.inner.replica.metrics();
-        // Locked throughout, so that older values never replace newer ones.
+        // Hold this lock for the whole sample, so that a concurrent, older sample cannot overwrite
+        // newer values.
         let mut known_alarms = lock(&self.inner.known_alarms);
 
         let status = self.maintenance().status();
@@ -40,7 +43,8 @@ impl Backend {
         }
     }
 
-    /// Keeps the recorder's values current, until the node has ended.
+    /// Samples the metrics periodically for the embedding program's metrics recorder, until the
+    /// node stops.
     pub(crate) async fn sample_metrics_regularly(self) {
         while !self.inner.replica.has_ended() {
             let backend = self.clone();
@@ -91,8 +95,11 @@ fn set_status(registry: &Registry, status: &NodeStatus) {
     }
 }
 
-/// The maximum size of the state, in bytes: the quota, or else the available disk space. etcd's
-/// alerts compare the size and its growth with this value, so they fire before puts are rejected.
+/// The maximum size of the state, in bytes: the quota if there is one, and otherwise the available
+/// disk space.
+///
+/// etcd's standard alerts compare the size of the database with this value. They therefore fire
+/// before puts are rejected, even without a quota.
 fn max_state_bytes(status: &NodeStatus) -> u64 {
     let disk = status.disk_limit.map(|disk| status.db_bytes.saturating_add(disk.remaining_bytes));
     status.quota_bytes.or(disk).unwrap_or(u64::MAX)
@@ -175,9 +182,9 @@ fn set_memory(registry: &Registry, limit: MemoryLimit, pools: &Pools) {
         let usage = pool.usage();
         let labels = [("pool", name.to_owned())];
         let set = |name, help, value: u64| registry.gauge(name, help, &labels).set(value as f64);
-        let help = "The most that each pool of the memory budget can hold, with loans, in bytes.";
+        let help = "The capacity of each memory pool, including what it may borrow, in bytes.";
         set("balsa_memory_capacity_bytes", help, usage.capacity);
-        set("balsa_memory_used_bytes", "What clients hold of each pool, in bytes.", usage.used);
+        set("balsa_memory_used_bytes", "The memory in use in each pool, in bytes.", usage.used);
         set("balsa_memory_waiting_requests", "Requests that wait for each pool.", usage.waiting);
     }
 }

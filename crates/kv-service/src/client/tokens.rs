@@ -1,13 +1,17 @@
 //! Simple tokens: `SECRET.INDEX`, a random secret and the index of an entry in the log.
 //!
-//! That entry gives all members the user and the hash of the secret. So a token is valid on every
-//! member, and is never stored on disk. Members keep tokens in memory only: after a restart or a
-//! snapshot installation, a member responds with `invalid auth token`, and clients log in again.
+//! That log entry tells all members the user and the hash of the secret. A token is therefore valid
+//! on every member, although its secret is never stored on disk. Members keep tokens in memory
+//! only: after a restart or a snapshot installation, a member responds with `invalid auth token`,
+//! and clients log in again.
 //!
-//! A member may apply a login long after it happened, for example because it was paused. The
-//! token's TTL must not start only then. Clocks of different members cannot be compared, so each
-//! member regularly checks that it is up to date. A login that it applies is younger than the last
-//! check.
+//! A member may apply a login long after it happened, for example because the member was paused. If
+//! the token's TTL started only then, an expired token would become valid again. The login cannot
+//! carry a timestamp either, because the members' clocks may differ.
+//!
+//! Instead, each member regularly checks that it has applied all committed entries. A login that it
+//! applies afterwards must be newer than that check. The member therefore starts the token's TTL
+//! when it applies the login, but no later than one check interval after its last successful check.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -26,15 +30,16 @@ use crate::error::Error;
 /// The maximum number of tokens. Each takes about 200 bytes.
 const MAX_TOKENS: usize = 200_000;
 
-/// How often per TTL a member checks that it is up to date, and the shortest interval. A token may
-/// live one interval too long on a member that lags.
+/// How many times per token TTL a member checks that it has applied all committed entries. On a
+/// lagging member, a token may outlive its TTL by the interval between two checks.
 const CHECKS_PER_TTL: u32 = 10;
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The tokens that this member knows.
 pub(crate) struct SimpleTokens {
     ttl: Duration,
-    /// `None` until [`SimpleTokens::caught_up`]. Until then the node replays old entries.
+    /// The tokens. This is `None` until the first call to [`SimpleTokens::caught_up`], so that old
+    /// logins are ignored while the node replays its log.
     known: Mutex<Option<TokenTable>>,
 }
 
@@ -42,7 +47,7 @@ struct TokenTable {
     tokens: BTreeMap<Index, Token>,
     /// When the expired tokens were last removed.
     cleaned: Instant,
-    /// All logins before this time are applied.
+    /// All logins that were committed before this time have been applied.
     caught_up_at: Instant,
 }
 
@@ -57,7 +62,7 @@ impl SimpleTokens {
         SimpleTokens { ttl, known: Mutex::new(None) }
     }
 
-    /// Records that all entries that were committed at this time are applied.
+    /// Records that this member has applied every entry that was committed before the time `at`.
     pub(crate) fn caught_up(&self, at: Instant) {
         let mut known = self.lock();
         let known = known.get_or_insert(TokenTable {
@@ -72,7 +77,7 @@ impl SimpleTokens {
         (self.ttl / CHECKS_PER_TTL).max(MIN_CHECK_INTERVAL)
     }
 
-    /// Adds the token of a login that is applied.
+    /// Stores a new token when its login entry is applied.
     pub(crate) fn add(&self, index: Index, caller: &Caller, hash: &[u8]) {
         let Some(TokenTable { tokens, cleaned, caught_up_at }) = &mut *self.lock() else { return };
         let now = Instant::now();
@@ -149,7 +154,10 @@ impl Backend {
     }
 }
 
-/// Regularly checks that the node is up to date, until it has ended.
+/// Regularly checks that this node has applied all committed entries, until the node stops.
+///
+/// A login that is applied later must be newer than the last successful check. The node uses that
+/// time to estimate the token's age, so that a lagging node does not accept expired tokens.
 pub(crate) async fn track_lag(backend: Backend) {
     while !backend.inner.replica.has_ended() {
         let interval = match backend.catch_up_tokens().await {
@@ -160,7 +168,8 @@ pub(crate) async fn track_lag(backend: Backend) {
     }
 }
 
-/// Removes the older half of the tokens of the user who has the most.
+/// Makes room in a full token table. Finds the user with the most tokens, and removes the older
+/// half of that user's tokens.
 fn make_room(tokens: &mut BTreeMap<Index, Token>) {
     let mut by_user = BTreeMap::<_, Vec<Index>>::new();
     for (index, token) in &*tokens {

@@ -1,5 +1,5 @@
-//! The store's part in the engine's [format versions](FormatVersions): the version of its data, and
-//! of each command (docs/upgrades.md).
+//! Reports the [format version](FormatVersions) of the store's data, and rejects commands that some
+//! member could not apply (docs/upgrades.md).
 
 use balsa_kv_statemachine::FIRST_FORMAT;
 pub use balsa_raft_runtime::FormatVersions;
@@ -20,9 +20,10 @@ impl Cluster<'_> {
 }
 
 impl Backend {
-    /// Rejects a command of this format version if some member could not apply it.
+    /// Checks that all members support the format version `needed`, so that a command that requires
+    /// it may be proposed.
     pub(crate) fn check_format_version(&self, needed: u32) -> Result<(), Error> {
-        // Every release knows most commands.
+        // Commands in the first format need no check, because every release can apply them.
         if needed > FIRST_FORMAT && needed > self.cluster().format_versions()?.cluster {
             return Err(Error::NeedsUpgrade { format_version: needed });
         }

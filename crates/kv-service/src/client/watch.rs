@@ -1,7 +1,7 @@
 //! Watches on a node.
 //!
-//! One thread fans new changes out to all watchers, and another reads the history for those that
-//! start in the past. A slow stream reads the history itself, on a read thread. See
+//! One thread fans new changes out to all watchers. A second thread reads the history for watchers
+//! that start in the past. A slow stream reads the history itself, on a read thread. See
 //! [`balsa_kv_statemachine::watch`].
 
 use std::fmt;
@@ -27,26 +27,30 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{Backend, Client};
 use crate::error::Error;
 
-/// If the watch thread finds at least this many new revisions at once, the store is busy.
+/// The store counts as busy if at least this many new revisions are waiting when the watch thread
+/// wakes up.
 const BUSY_REVISIONS: u64 = 8;
-/// While the store is busy, the thread waits this long to batch more events into one read and one
-/// message.
+/// How long the watch thread pauses between batches while the store is busy. The pause lets it
+/// combine more events into one read and one message.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// See [`WatchConfig::inline_events`].
 const INLINE_EVENTS: usize = 4;
 
 /// The changes of some keys, as a [`Stream`] of [`Event`]s. [`Client::watch`] returns it.
 ///
-/// A watch yields each change once, in order. If the node stops, the changes it needs are
-/// compacted, or its user loses permission, it yields the error and ends. A slow consumer delays
-/// nothing else: a watch that falls behind reads older changes from the store.
+/// A watch yields each change once, in order. It ends with an error if the node stops, if changes
+/// that it has not yielded yet are compacted, or if its user loses permission to read the keys.
 ///
-/// To continue on another node, first read all events of the last revision here, since one revision
-/// can have several. Then start there at the revision after it.
+/// A slow consumer delays no other client. Its watch falls behind, and later reads the missed
+/// changes from the store.
+///
+/// To resume the watch on another node, start it at the revision after the last revision that you
+/// have fully processed. One revision can have several events, so make sure that you have read all
+/// of them.
 pub struct Watch {
     stream: NodeWatchStream,
     events: vec::IntoIter<Event>,
-    /// Covers `events`.
+    /// The memory permits for `events`.
     memory: Vec<Permit>,
     has_ended: bool,
 }
@@ -89,7 +93,7 @@ impl Client {
 }
 
 impl Backend {
-    /// A stream without watchers.
+    /// Creates an empty watch stream.
     pub fn watch_stream(&self) -> NodeWatchStream {
         let watchers = self.accounts.watchers.clone();
         let events = self.accounts.events.clone();
@@ -157,7 +161,8 @@ impl Stream for Watch {
     }
 }
 
-/// A [`WatchStream`] that reads older changes when it needs them, and checks permissions.
+/// Wraps a [`WatchStream`] for use on a node. It checks the watchers' permissions, and runs a
+/// history reader whenever a watcher falls behind.
 pub struct NodeWatchStream {
     /// The watchers. Add them through [`NodeWatchStream::add`], which checks permissions.
     pub watchers: WatchStream,
@@ -167,9 +172,10 @@ pub struct NodeWatchStream {
     stopping: Pin<Box<WaitForCancellationFutureOwned>>,
     /// Ready when users or roles have changed.
     auth_changed: Pin<Box<OwnedNotified>>,
-    /// The status of authentication at which all watchers were last checked.
+    /// The auth status at the time when the permissions of all watchers were last checked.
     checked: AuthStatus,
-    /// The watchers that have lost their permission, until that is returned.
+    /// The watchers that have lost their permission, and whose [`StreamItem::Denied`] has not been
+    /// returned yet.
     denied: Vec<i64>,
     backend: Backend,
 }
@@ -183,7 +189,7 @@ impl fmt::Debug for NodeWatchStream {
 /// What a [`NodeWatchStream`] returns.
 #[derive(Debug)]
 pub enum StreamItem {
-    /// Events, progress or the end of a watcher, and the permits to keep until that is sent.
+    /// An update, with the memory permits to keep until the update is sent.
     Update(WatchUpdate, Vec<Permit>),
     /// The watcher has ended, because its user may no longer read its keys.
     Denied {
@@ -193,7 +199,8 @@ pub enum StreamItem {
 }
 
 impl NodeWatchStream {
-    /// Like [`WatchStream::add`], if the client may read the keys.
+    /// Checks that the client may read the requested keys, and then adds a watcher as
+    /// [`WatchStream::add`] does.
     ///
     /// # Errors
     ///
@@ -220,8 +227,8 @@ impl NodeWatchStream {
                 self.auth_changed = self.backend.auth_changed();
             }
 
-            // This runs after the update was taken, so it sees every revocation that precedes the
-            // update's events in the log.
+            // Check permissions after taking the update. The check then sees every revocation that
+            // precedes the update's events in the log.
             self.end_denied_watchers()?;
 
             match update {
@@ -238,7 +245,8 @@ impl NodeWatchStream {
         }
     }
 
-    /// Checks all watchers again, if users or roles have changed.
+    /// Rechecks the permissions of all watchers if users or roles have changed, and ends the
+    /// watchers that have lost access.
     fn end_denied_watchers(&mut self) -> Result<(), Error> {
         if self.backend.auth().status() == self.checked {
             return Ok(());
@@ -283,7 +291,8 @@ impl NodeWatchStream {
         }
     }
 
-    /// Keeps a reader of older changes running while one is needed. Ready if one has finished.
+    /// Keeps a history reader running while any watcher needs it. Returns `Ready` if a reader has
+    /// finished during this call.
     fn poll_history(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Error>> {
         let mut result = Poll::Pending;
         loop {
@@ -315,9 +324,11 @@ async fn read_history(backend: Backend, mut history: HistoryReader) -> Result<()
     Ok(backend.on_read_thread(read).await??)
 }
 
-/// Fans new changes out to a store's watchers, on a dedicated thread, until the token is cancelled
-/// or `ended` is ready. Then all watches end. The store's watch hub has the list of watchers, and
-/// wakes the thread when there are new changes.
+/// Starts the thread that delivers new changes to a store's watchers. The store's watch hub wakes
+/// the thread when there are new changes.
+///
+/// The thread runs until `stopping` is cancelled or the future `ended` completes. All watches then
+/// end.
 pub(crate) fn distribute_changes(
     reader: KvReader,
     stopping: CancellationToken,
@@ -330,7 +341,8 @@ pub(crate) fn distribute_changes(
 
     let end = WatchShutdownGuard { reader: reader.clone(), stopping: stopping.clone() };
     runtime.spawn(async move {
-        // If the runtime ends first, this task is dropped, and `end` with it.
+        // If the runtime shuts down first, this task is dropped, which also drops `end` and so ends
+        // all watches.
         let end = end;
         let ended = pin!(ended);
         tokio::select! {
@@ -387,7 +399,7 @@ async fn catch_up_watchers(
     }
 }
 
-/// Ends all watches and their thread when it is dropped.
+/// A guard that, when dropped, ends all watches and stops the thread that serves them.
 struct WatchShutdownGuard {
     reader: KvReader,
     stopping: CancellationToken,

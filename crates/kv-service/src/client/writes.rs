@@ -23,8 +23,8 @@ use crate::quota::QuotaGuard;
 
 /// The memory that each step of a write takes while it is applied, in bytes.
 const STEP_BYTES: u64 = 3 * CHANGED_ROW_OVERHEAD;
-/// How long the response to an applied write may wait to be read. Meanwhile its view keeps old data
-/// on disk.
+/// How long reading a large response may take after its write is applied, including the wait for
+/// memory. The limit exists because the response's view pins old data on disk.
 const DEFERRED_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Backend {
@@ -41,18 +41,21 @@ impl Backend {
         self.replicate(&operation, admitted).await
     }
 
-    /// Checks a write, and waits for its turn.
+    /// Runs all checks that precede the proposal of a write, and waits until there is memory for
+    /// the write.
     pub(super) async fn admit_write(&self, operation: &Operation) -> Result<AdmittedWrite, Error> {
         self.authorize_write(operation).await?;
 
-        // A member that lags would measure a delete without the newest keys.
+        // If disk space is tight, catch up before measuring a bulk delete. A lagging member would
+        // miss the newest keys and underestimate the cost.
         if operation.deletes_in_bulk() && !lock(&self.inner.space.deletes).is_ample() {
             Box::pin(self.inner.replica.read_index()).await?;
         }
 
         let rewritten_bytes = self.measure(operation).await?;
         let payload = codec::encode_as(&self.identity.caller, operation);
-        // A replayed revision cannot be split, and may be a deletion of many keys.
+        // Standby commands are exempt from the size limit. A replayed revision cannot be split, and
+        // may contain the deletion of many keys.
         let is_standby_command = matches!(operation, Operation::Standby(_));
         if payload.len() > self.inner.limits.request_bytes && !is_standby_command {
             return Err(Error::TooLarge);
@@ -60,20 +63,23 @@ impl Backend {
 
         let put_bytes = cost_bytes(operation) + rewritten_bytes;
 
-        // Both waits for space come before the permits, which other writes may need meanwhile.
+        // Wait for disk space here, and for the quota below, before taking a memory permit. Other
+        // writes may need that memory in the meantime.
         let mut delete = None;
         if operation.deletes() && !self.inner.has_room_for_any_delete() {
             delete = Some(Box::pin(self.admit_delete(operation)).await?);
         }
 
-        // A small entry can write a lot (`ignore_value`), and the free disk space reflects that
-        // only once it is applied. So this limit protects the disk too.
+        // Charge rewritten values to the permit too. With `ignore_value`, a small entry can write a
+        // lot of data, which shows in the free disk space only once it is applied. Limiting the
+        // bytes in flight therefore also protects the disk.
         let bytes = payload.len() as u64 + rewritten_bytes + operation.steps() * STEP_BYTES;
         let turn = async {
             let quota = if put_bytes > 0 { self.inner.admit_put(put_bytes).await? } else { None };
             Ok((quota, self.accounts.proposals.acquire(bytes.max(SMALL_BYTES)).await))
         };
-        // Both wait for earlier writes to be applied, and apply may hang.
+        // The waits for the quota and for memory need a timeout. They end only when earlier writes
+        // are applied, and the state machine may be stalled.
         let timeout = async { self.inner.replica.sleep(self.inner.replica.timeout).await };
         let (quota, in_flight) = tokio::select! {
             biased;
@@ -109,7 +115,8 @@ impl Backend {
                 Ok(MeteredResponse { took: took + deferred.took, ..deferred })
             }
             response => {
-                // Apply has read little for it, but each step of a transaction adds some.
+                // The keys in this response are small, but a transaction with many steps can still
+                // make it large. The response already exists, so charge it without waiting.
                 let bytes = response.memory_bytes() * self.copies;
                 let mut memory = Permit::default();
                 if bytes > SMALL_BYTES {
@@ -148,9 +155,11 @@ impl Backend {
         })
     }
 
-    /// Rejects a write if it costs too much or its response is too large. Once it is in the log,
-    /// every replica would do that much reading just to reject it. Returns the size of the values
-    /// that it rewrites, in bytes.
+    /// Rejects a write if it costs too much or its response would be too large. Returns the total
+    /// size in bytes of the existing values that its `ignore_value` puts write again.
+    ///
+    /// Checking before the write is proposed spares every replica from reading all its keys just to
+    /// reject it.
     async fn measure(&self, operation: &Operation) -> Result<u64, Error> {
         if !self.inner.reader.must_measure(operation) {
             return Ok(0);
@@ -162,8 +171,11 @@ impl Backend {
         Ok(Box::pin(self.scan(measure)).await?.response)
     }
 
-    /// Rejects a delete that would overflow the disks. If it fits only without the deletes in flight,
-    /// it waits to see what they leave. This reads the keys of its ranges.
+    /// Admits a delete if the members have enough disk space to record it in the history. To
+    /// compute that space, this reads the keys to be deleted.
+    ///
+    /// If the delete does not fit only because of other deletes in flight, this waits for them to
+    /// finish and checks again.
     async fn admit_delete(&self, operation: &Operation) -> Result<DeleteGuard, Error> {
         let budget = || lock(&self.inner.space.deletes);
         let limit = budget().limit_bytes(operation);
@@ -194,7 +206,8 @@ impl Backend {
         Err(KvError::TooLarge.into())
     }
 
-    /// Checks a write against format versions, alarms and a standby.
+    /// Rejects a write if some member could not apply it, an alarm blocks it, or the cluster is a
+    /// standby.
     pub(super) fn admit(&self, operation: &Operation) -> Result<(), Error> {
         self.check_format_version(operation.format_version())?;
         // The state machine checks the alarms too, but only after the write is in the log.
@@ -209,7 +222,7 @@ impl Backend {
 /// A write that may be proposed.
 pub(super) struct AdmittedWrite {
     payload: Bytes,
-    /// Its permit for the time in Raft.
+    /// The memory permit that the write holds while Raft replicates and applies it.
     in_flight: Permit,
     quota: Option<QuotaGuard>,
     delete: Option<DeleteGuard>,

@@ -6,9 +6,11 @@
 //! ```
 //!
 //! A leader starts expiring leases once it has applied the first entry of its term. It does not
-//! know when they were last renewed, so it gives each one its full TTL plus one election timeout.
-//! For long leases, whose TTL exceeds [`LeaseTiming::long_ttl`], it subtracts the time that has
-//! elapsed on a replicated clock; see `state/leases.rs`.
+//! know when they were last renewed, so it gives each lease its full TTL plus one election timeout.
+//!
+//! A *long* lease, whose TTL exceeds [`LeaseTiming::long_ttl`], is renewed through the log and
+//! timed by a replicated clock. A new leader subtracts the time that has elapsed on that clock, so
+//! that repeated elections cannot keep the lease alive forever; see `state/leases.rs`.
 //!
 //! # Renewals
 //!
@@ -24,14 +26,17 @@
 //! 3. [`LeaseKeeper::renew`] checks that the term is unchanged, and that the lease exists at the
 //!    end of those entries.
 //!
-//! Any later leader started after step 1, and gives the lease its TTL plus an election timeout from
-//! then. So the caller may promise the whole TTL only until an election timeout after step 1.
+//! Any later leader must have been elected after step 1, and gives the lease its TTL plus an
+//! election timeout from its election. The caller may therefore promise the client the whole TTL,
+//! provided that it responds within an election timeout of step 1.
 //!
-//! A long lease also needs a committed entry that was proposed at most one tick of the replicated
-//! clock ago. A later leader does not count that tick.
+//! The renewal of a long lease must also be recorded in the log, but not every renewal needs its
+//! own entry. Once an entry is committed, the lease can be renewed in memory until one tick of the
+//! replicated clock has passed since the entry was proposed. A later leader cannot see those
+//! renewals, so it assumes that the lease is one tick younger than the log indicates.
 //!
-//! Once its expiry has been proposed, or its revocation committed, a lease can no longer be
-//! renewed: the caller waits until the lease is deleted or the leader changes.
+//! A lease cannot be renewed once its expiry has been proposed or its revocation has been
+//! committed. The caller then waits until the lease is deleted or the leader changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -47,17 +52,19 @@ use crate::types::ids::LeaseId;
 use crate::types::request::{LeaseTimeEvent, LeaseTimeRequest, Operation};
 use crate::types::response::Lease;
 
-/// The maximum interval between runs. New leases get their deadline on the next run.
+/// The maximum interval between calls to [`LeaseKeeper::run`]. This also bounds how long a new
+/// lease goes without a deadline, because `run` discovers new leases.
 const MAX_RUN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The maximum number of expiries that one run proposes.
 const MAX_EXPIRIES: usize = 500;
 
-/// The remaining time reported to a client is at least this much less than the TTL.
+/// The time that always counts as elapsed when a client asks how long a lease has left. The
+/// reported time is therefore less than the TTL, and rounds down to the same second as in etcd.
 const MIN_ELAPSED: Duration = Duration::from_micros(1);
 
-/// Deadlines of deleted leases are purged once the number of deadlines exceeds twice the number of
-/// leases plus this slack.
+/// How many deadlines of deleted leases may always stay in memory. The stale deadlines are purged
+/// once `deadlines > 2 * leases + MAX_DELETED`.
 const MAX_DELETED: usize = 10_000;
 
 /// Lease timing settings. They must be the same on all members.
@@ -85,8 +92,10 @@ impl LeaseTiming {
         lease.ttl() > self.long_ttl
     }
 
-    /// How long a lease lasts after the entry that granted or renewed it. A long lease gets an
-    /// extra election timeout, because the response may reach its client that much later.
+    /// How long a lease lasts, counted from the log entry that granted or renewed it.
+    ///
+    /// This is the TTL, plus one election timeout for a long lease. The extra time covers the delay
+    /// between that entry and the response to the client.
     fn lifetime(&self, lease: &Lease) -> Duration {
         if self.is_long(lease) {
             lease.ttl().saturating_add(self.election_timeout)
@@ -111,10 +120,11 @@ pub struct LeaseKeeper {
 struct LeaderState {
     timing: LeaseTiming,
     term: Term,
-    /// The applied index of the newest view seen. An older view could miss the end of a lease.
+    /// The applied index of the newest view seen so far. Older views are rejected, because they may
+    /// still contain a lease that has been deleted.
     applied: Index,
     unapplied: UnappliedLog,
-    /// All leases that were granted or renewed by entries up to this one have a deadline. `None`
+    /// Every lease that was granted or renewed at or before this log index has a deadline. `None`
     /// until the first entry of the term is applied.
     seen: Option<Index>,
     /// The deadline of each lease. May include leases that are already deleted.
@@ -123,7 +133,7 @@ struct LeaderState {
     order: BTreeSet<(Time, LeaseId)>,
     /// The number of long leases with a deadline.
     long_leases: usize,
-    /// The replicated clock when this node last saw it change.
+    /// The tick count of the replicated clock, as this node last saw it.
     ticks: u64,
     ticked_at: Time,
 }
@@ -135,20 +145,23 @@ struct Deadline {
     lease: Lease,
     /// When a renewal of this long lease was last proposed.
     proposed_at: Option<Time>,
-    /// When the last renewal that is known to be committed was proposed.
+    /// The time at which the latest committed renewal of this long lease was proposed.
     logged_at: Option<Time>,
-    /// The expiry has been proposed, and `at` is the time to retry the proposal.
+    /// Whether the lease's expiry has been proposed. If so, the field `at` holds the time at which
+    /// to repeat that proposal, in case it was lost.
     is_expiring: bool,
 }
 
 /// A renewal or time-to-live request that arrived while this node was the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseCall {
-    /// The term in which it arrived.
+    /// The term in which the request arrived.
     pub term: Term,
-    /// The keeper needs the committed entries after this one.
+    /// The last log index that the [`LeaseKeeper`] has seen. The caller must pass the committed
+    /// entries after this index to [`LeaseKeeper::read_log`].
     pub known: Index,
-    /// It needs them up to this one.
+    /// The [`LeaseKeeper`] can answer the request only after it has seen all entries up to this
+    /// index.
     read_index: Index,
 }
 
@@ -195,8 +208,8 @@ impl LeaseKeeper {
         let Some(leading) = self.lead(leads) else { return Ok(Vec::new()) };
 
         let term = leading.term;
-        // Only this leader's own entries have its term. A standby's leases are renewed at its
-        // source, so their TTLs begin with the promotion.
+        // Wait until this leader has applied an entry of its own term. A standby expires nothing:
+        // clients renew its leases on the source cluster, so their TTLs start at the promotion.
         if !leading.accept(view) || view.applied().term != term || view.standby().is_some() {
             return Ok(Vec::new());
         }
@@ -213,7 +226,8 @@ impl LeaseKeeper {
         Ok(events.into_iter().map(propose).collect())
     }
 
-    /// How long to wait before the next run, unless the leader changes.
+    /// How long to wait before the next call to [`LeaseKeeper::run`]. A change of leader should end
+    /// the wait early.
     pub fn next_run_in(&self, now: Time) -> Duration {
         let begun = self.leading.as_ref().filter(|leading| leading.seen.is_some());
         let next = begun.and_then(|leading| leading.order.first());
@@ -225,8 +239,8 @@ impl LeaseKeeper {
         self.leading.as_ref().is_some_and(|leading| leading.term == term && leading.seen.is_some())
     }
 
-    /// Records the arrival of a batch of requests, and extends the leases that it `renews`. Returns
-    /// `None` if this node is not the leader.
+    /// Records the arrival of a batch of requests, and extends the deadlines of the leases listed
+    /// in `renews`. Returns `None` if this node is not the leader.
     pub fn arrive(
         &mut self,
         now: Time,
@@ -235,7 +249,8 @@ impl LeaseKeeper {
     ) -> Option<LeaseCall> {
         let leading = self.lead(leads)?;
         for id in renews {
-            // A lease without a deadline will get one that is at least an election timeout away.
+            // A lease that has no deadline yet needs no extension: its first deadline will be at
+            // least an election timeout away.
             if let Some(deadline) =
                 leading.deadlines.get(&id).filter(|deadline| !deadline.is_expiring)
             {
@@ -249,9 +264,11 @@ impl LeaseKeeper {
         Some(LeaseCall { term, known, read_index: Index::LAST })
     }
 
-    /// Takes the result of a linearizable read of the log that began after `call` arrived: its read
-    /// index, and the committed entries after [`LeaseCall::known`]. Those that `view` includes may
-    /// be missing.
+    /// Passes the keeper the result of a linearizable read of the log. The read must have begun
+    /// after `call` arrived.
+    ///
+    /// `entries` are the committed entries after [`LeaseCall::known`], up to `read_index`. Entries
+    /// that are already applied in `view` may be omitted.
     pub fn read_log(
         &mut self,
         view: &KvView,
@@ -268,7 +285,7 @@ impl LeaseKeeper {
         }
     }
 
-    /// Renews a lease, after [`LeaseKeeper::read_log`].
+    /// Renews a lease. The caller must first pass `call` to [`LeaseKeeper::read_log`].
     ///
     /// # Errors
     ///
@@ -302,8 +319,8 @@ impl LeaseKeeper {
         Ok(LeaseResponse::Remaining { lease, remaining: lease.ttl() })
     }
 
-    /// Records that the renewal of a long lease is committed, in an entry of this term.
-    /// `proposed_at` is when [`LeaseKeeper::renew`] asked for it.
+    /// Records that the renewal of a long lease was committed in an entry of `term`. `proposed_at`
+    /// is the time at which [`LeaseKeeper::renew`] returned [`LeaseResponse::Propose`].
     pub fn logged(&mut self, term: Term, lease: &Lease, proposed_at: Time) {
         if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term)
             && let Some(deadline) = leading.deadlines.get_mut(&lease.id)
@@ -314,7 +331,8 @@ impl LeaseKeeper {
         }
     }
 
-    /// Returns the remaining time of a lease, after [`LeaseKeeper::read_log`].
+    /// Returns the remaining time of a lease. The caller must first pass `call` to
+    /// [`LeaseKeeper::read_log`].
     ///
     /// # Errors
     ///
@@ -331,7 +349,8 @@ impl LeaseKeeper {
             return Ok(LeaseResponse::Retry);
         }
 
-        // The client's member has applied the promotion, and this one may still lack the lease.
+        // The member that forwarded the request has applied the standby's promotion, but this node
+        // has not. Its state may not contain the lease yet.
         if view.standby().is_some() {
             return Ok(LeaseResponse::Retry);
         }
@@ -362,8 +381,8 @@ impl LeaseKeeper {
         Ok(LeaseResponse::Remaining { lease, remaining })
     }
 
-    /// The deadlines of the term in which this node is the leader. Those of other terms are
-    /// dropped.
+    /// Returns the deadlines of the term in which this node is the leader, or `None` if it is not
+    /// the leader. Discards the deadlines of any other term.
     fn lead(&mut self, leads: Option<Term>) -> Option<&mut LeaderState> {
         self.leading.take_if(|leading| Some(leading.term) != leads);
         let term = leads?;
@@ -385,7 +404,9 @@ impl LeaseKeeper {
 }
 
 impl LeaderState {
-    /// Sets the initial deadlines of a term.
+    /// Gives every lease a deadline when this node starts to lead. The time that the replicated
+    /// clock has counted since a long lease's last renewal is subtracted from that lease's
+    /// lifetime.
     fn begin(&mut self, now: Time, view: &KvView) -> Result<(), StorageError> {
         let timing = self.timing;
         self.ticks = view.leases.ticks;
@@ -393,8 +414,9 @@ impl LeaderState {
 
         for lease in view.leases() {
             let lease = lease?;
-            // The entry may have come right before the first tick, and a renewal may have been
-            // confirmed an interval later.
+            // Two of the ticks since the lease's last entry do not count as elapsed time. The entry
+            // may have been applied just before the first tick, and it covers renewals for one more
+            // interval.
             let ticks = self.ticks.saturating_sub(lease.tick.saturating_add(2));
             let ticks = if timing.is_long(&lease) { ticks } else { 0 };
 
@@ -418,7 +440,8 @@ impl LeaderState {
         view.applied().index == self.applied
     }
 
-    /// Adds the leases that were granted or renewed by entries since the last run.
+    /// Sets the deadlines of the leases that were granted or renewed through the log since the last
+    /// run.
     fn add_new(&mut self, now: Time, view: &KvView) -> Result<(), StorageError> {
         let Some(seen) = self.seen.filter(|seen| *seen != view.leases.newest) else {
             return Ok(());
@@ -431,7 +454,8 @@ impl LeaderState {
         Ok(())
     }
 
-    /// Returns a lease's deadline, which becomes `initial` if the lease's last entry is new.
+    /// Returns a lease's deadline. If the lease is new, or has been renewed through the log since
+    /// its deadline was set, the deadline is first set to `initial`.
     fn deadline_of(&mut self, lease: &Lease, initial: Time) -> Deadline {
         let lease = *lease;
         let at = initial;
@@ -449,7 +473,7 @@ impl LeaderState {
         deadline
     }
 
-    /// Moves a deadline to `at`, unless it is later.
+    /// Postpones a deadline to `at`. Does nothing if the deadline is already later.
     fn extend(&mut self, deadline: Deadline, at: Time) {
         if at > deadline.at {
             self.set(Deadline { at, ..deadline });
@@ -486,11 +510,11 @@ impl LeaderState {
         Ok(())
     }
 
-    /// Returns the leases whose deadline has passed. An expiry that is not applied within an
-    /// election timeout is returned again.
+    /// Returns an expiry event for each lease whose deadline has passed. An expiry that is not
+    /// applied within an election timeout is returned again.
     ///
-    /// No lease can end while a `CORRUPT` alarm is active. In that case nothing is returned, so
-    /// that the leases can still be renewed.
+    /// While a `CORRUPT` alarm is active, leases cannot be deleted. This then returns no events, so
+    /// that clients can keep renewing their leases.
     fn expire(&mut self, now: Time, view: &KvView) -> Result<Vec<LeaseTimeEvent>, StorageError> {
         let can_end = !view.alarms().is_raised(AlarmKind::CORRUPT);
         let next = now.after(self.timing.election_timeout);
@@ -517,9 +541,9 @@ impl LeaderState {
     /// Returns the next tick of the replicated clock, if it is due. The clock stops while there are
     /// no long leases.
     ///
-    /// The interval starts when this node sees the previous tick applied. Ticks are therefore at
-    /// least an interval apart, and a lease renewed between two ticks is at most one tick younger
-    /// than the clock indicates.
+    /// The wait for the next tick starts when this node sees the previous tick applied, so ticks
+    /// are at least `clock_interval` apart. As a result, counting ticks overestimates the time
+    /// since a lease's renewal by at most one tick.
     fn tick(&mut self, now: Time, view: &KvView) -> Option<LeaseTimeEvent> {
         if self.ticks != view.leases.ticks || self.long_leases == 0 {
             self.ticks = view.leases.ticks;

@@ -46,8 +46,8 @@ pub enum AutoCompaction {
 const HOUR: Duration = Duration::from_secs(60 * 60);
 /// The interval between compactions in revision mode.
 const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// The number of runs per periodic compaction. Each run samples the revision and retries a failed
-/// proposal.
+/// How often the compactor runs between two periodic compactions. Each run records the current
+/// revision, and proposes the last compaction again if it was not applied.
 const RUNS: u32 = 10;
 /// The minimum interval between runs, however short the retention period is.
 const MIN_RUN_INTERVAL: Duration = Duration::from_millis(100);
@@ -59,10 +59,11 @@ const MIN_RUN_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub struct Compactor {
     setting: AutoCompaction,
-    /// Revisions in order, with the time each was first seen. All but the first are too recent to
-    /// compact. Empty in revision mode.
+    /// Sampled revisions, oldest first, each with the time it was first seen. Only the first sample
+    /// can be older than the retention period. Empty in revision mode.
     seen: VecDeque<(Time, i64)>,
-    /// The time and revision of the last proposed compaction, until it is applied.
+    /// When the last compaction was proposed, and to which revision. This is reset to `None` once
+    /// that compaction has been applied.
     proposed: Option<(Time, i64)>,
     /// The time before which no compaction is proposed.
     not_before: Time,
@@ -82,8 +83,10 @@ impl Compactor {
         }
     }
 
-    /// Returns the compaction to propose, if one is due and this node is the leader. A standby
-    /// replays the compactions of its source instead.
+    /// Returns the compaction to propose, if one is due and this node is the leader.
+    ///
+    /// Always returns `None` on a standby cluster, which replays the compactions of its source
+    /// cluster instead.
     pub fn run(&mut self, now: Time, view: &KvView, is_leader: bool) -> Option<CompactRequest> {
         let revision = self.due(now, view.revision(), view.compact_revision());
         let revision = revision.filter(|_| is_leader && view.standby().is_none())?;
@@ -104,7 +107,8 @@ impl Compactor {
         (now >= self.not_before && target > compacted.max(1)).then_some(target)
     }
 
-    /// Records the latest revision, and returns the revision that was the latest one period ago.
+    /// Records `revision` as the store's latest revision at the time `now`. Returns the revision
+    /// that the store had `period` ago, or `None` if the samples do not go back that far.
     fn revision_before(&mut self, now: Time, period: Duration, revision: i64) -> Option<i64> {
         if self.seen.back().is_none_or(|(_, latest)| *latest != revision) {
             self.seen.push_back((now, revision));

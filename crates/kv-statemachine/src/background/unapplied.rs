@@ -1,5 +1,5 @@
-//! Works out which leases exist from the state and from the committed entries that are not applied
-//! yet. So the leader can confirm renewals while its state machine is stalled.
+//! Determines whether a lease exists, taking into account entries that are committed but not yet
+//! applied. This lets the leader confirm renewals while its state machine is stalled.
 
 use std::collections::BTreeMap;
 
@@ -14,17 +14,19 @@ use crate::types::ids::LeaseId;
 use crate::types::request::{GrantLeaseRequest, LeaseTimeEvent, LeaseTimeRequest, Operation};
 use crate::types::response::Lease;
 
-/// The commands about leases among the committed entries after the applied state.
+/// The lease commands that are committed but not yet applied.
 #[derive(Debug, Default)]
 pub(super) struct UnappliedLog {
-    /// All entries up to this one are applied or recorded here.
+    /// Every entry up to this index is either applied or has been examined by
+    /// [`UnappliedLog::add`].
     pub through: Index,
-    /// By lease id and entry.
+    /// The commands, keyed by lease id and log index.
     commands: BTreeMap<(LeaseId, Index), LeaseCommand>,
-    /// The lease id of each of those entries.
+    /// The lease id of each command in `commands`, keyed by log index.
     leases: BTreeMap<Index, LeaseId>,
-    /// The last entry that may decide differently than the state whether a grant succeeds: an
-    /// alarm, a change of users, or one that cannot be decoded.
+    /// The index of the last entry that can affect whether a later grant succeeds: an alarm, an
+    /// auth change, or an entry that cannot be decoded. The outcome of a grant cannot be predicted
+    /// until such an entry is applied.
     last_barrier: Index,
 }
 
@@ -39,7 +41,7 @@ enum LeaseCommand {
 pub(super) enum LeaseLookup {
     Exists(Lease),
     Missing,
-    /// That is known only once more entries are applied.
+    /// The answer is not known until more entries are applied.
     Unsure,
 }
 
@@ -53,7 +55,7 @@ impl UnappliedLog {
         }
     }
 
-    /// Records a committed entry, if it is the next one.
+    /// Records a committed entry. Ignores the entry unless it directly follows `through`.
     pub(crate) fn add(&mut self, entry: &Entry) {
         if entry.index != self.through.next() {
             return;
@@ -87,8 +89,8 @@ impl UnappliedLog {
         self.leases.insert(entry.index, lease);
     }
 
-    /// Looks up a lease. `view` must be the state that [`UnappliedLog::advance`] was last called
-    /// for.
+    /// Looks up a lease. The caller must first call [`UnappliedLog::advance`] with the applied
+    /// index of `view`.
     pub(crate) fn find(&self, view: &KvView, id: LeaseId) -> Result<LeaseLookup, StorageError> {
         let mut found = view.lease(id)?;
 
@@ -109,13 +111,14 @@ impl UnappliedLog {
                     found =
                         Some(Lease { id, ttl_seconds, granted_at, renewed_at, tick: 0, bytes: 0 });
                 }
-                // It is about an earlier lease with this id, or was overtaken by a renewal.
+                // This expiry has no effect: it refers to an earlier lease with the same id, or the
+                // lease has been renewed since.
                 (LeaseCommand::Expire { renewed_at }, Some(lease))
                     if *renewed_at < lease.renewed_at => {}
                 (LeaseCommand::Revoke | LeaseCommand::Expire { .. }, Some(_)) => {
                     return Ok(LeaseLookup::Unsure);
                 }
-                // These commands fail.
+                // Granting an existing lease, or deleting a missing lease, changes nothing.
                 (LeaseCommand::Grant { .. }, Some(_)) | (_, None) => {}
             }
         }

@@ -29,7 +29,8 @@ const HEADER_BYTES: usize = 16;
 const META_BYTES: usize = 56;
 const MAGIC: u32 = 0xED0C_DAED;
 const FORMAT: u32 = 2;
-/// Stands in for the freelist page, and makes bbolt rebuild the freelist itself.
+/// The page number that means "no freelist page". bbolt then rebuilds the freelist when it opens
+/// the database.
 const NO_FREE_LIST: u64 = u64::MAX;
 
 // Page kinds.
@@ -39,7 +40,7 @@ const META: u16 = 4;
 /// Flags a leaf element whose value is a bucket.
 const IS_BUCKET: u32 = 1;
 
-/// No valid tree is deeper.
+/// The maximum depth of a tree. A deeper tree is treated as corrupt.
 const MAX_DEPTH: usize = 64;
 
 /// The content of a meta page.
@@ -49,7 +50,7 @@ pub(crate) struct Meta {
     /// The root page of the list of buckets.
     root: u64,
     pages: u64,
-    /// The meta page with the higher transaction id wins.
+    /// The transaction id. Of a database's two meta pages, the one with the higher id is current.
     transaction: u64,
 }
 
@@ -111,7 +112,8 @@ type RowVisitor<'a> = dyn FnMut(Bytes, Bytes) -> Result<(), BackupError> + 'a;
 struct Traversal<'a, 'b> {
     visit: &'a mut RowVisitor<'b>,
     last_key: Option<Bytes>,
-    /// A valid tree contains each page at most once, so this bounds the walk if there are cycles.
+    /// How many more pages the traversal may read. A valid tree contains each page at most once, so
+    /// this limit stops the traversal if a corrupt tree has a cycle.
     pages_left: u64,
 }
 
@@ -261,20 +263,20 @@ fn corrupt_page(page: u64) -> BackupError {
 
 /// Writes all pages of a database except the meta pages, children before their parents.
 pub(crate) struct BoltWriter<'a> {
-    /// `None` only counts the pages.
+    /// The output. With `None`, the writer only counts the pages.
     out: Option<&'a mut dyn Write>,
     next_page: u64,
     buckets: Vec<Element>,
 }
 
-/// An element of a node, with its key.
+/// An entry in a B+tree node: a key, and what the key maps to.
 struct Element(Bytes, ElementContent);
 
 enum ElementContent {
     Value(Bytes),
-    /// A bucket, by its root page.
+    /// The root page of a bucket.
     Bucket(u64),
-    /// A child, by its page.
+    /// The page of a child node.
     Child(u64),
 }
 
@@ -327,9 +329,10 @@ impl<'a> BoltWriter<'a> {
         Ok(Meta { page_bytes: PAGE_BYTES as u32, root, pages: self.next_page, transaction: 0 })
     }
 
-    /// Adds an element to a level, and writes a node when a page is full. Two elements are always
-    /// held back for the next node: bbolt panics when it deletes below a branch with a single
-    /// child.
+    /// Adds an element to a level of the tree, and writes a node once a page is full.
+    ///
+    /// Two elements are always held back for the next node, so that no branch ends up with a single
+    /// child. bbolt panics when it deletes a key below such a branch.
     fn push(
         &mut self,
         levels: &mut Vec<Vec<Element>>,

@@ -20,15 +20,16 @@ use crate::types::response::Lease;
 
 type Row = Result<(Bytes, Bytes), BackupError>;
 
-/// A backup of one view, with a known size.
+/// Writes a backup of one view of the store. The size of the backup is known before it is written.
 ///
-/// The first pages of a database record its size, so the changes are read twice: once to measure
-/// the backup, and once to write it with their large values. This needs no temporary file
-/// and little memory.
+/// A bbolt database records its size in its first pages, so the size must be known before writing
+/// starts. The exporter therefore scans the store's history twice. The first scan only measures the
+/// backup, and the second scan writes it. This needs no temporary file and little memory.
 pub struct Exporter {
     view: KvView,
     meta: Meta,
-    /// Set if the backup has only the current versions of these keys.
+    /// The keys that could be read from a damaged store. If set, the backup contains only the
+    /// current versions of these keys.
     salvaged: Option<SalvagedKeys>,
 }
 
@@ -42,7 +43,9 @@ impl fmt::Debug for Exporter {
 }
 
 impl Exporter {
-    /// Measures the backup of a view, with one scan of its changes. It reads no large values.
+    /// Creates an exporter for `view`, and computes the size of the backup.
+    ///
+    /// This scans the history once, but does not read the large values that are stored separately.
     ///
     /// # Errors
     ///
@@ -70,8 +73,10 @@ impl Exporter {
         Ok(Exporter { view, meta, salvaged: None })
     }
 
-    /// Measures a backup of the keys that can still be read in a damaged view. It has no history, and
-    /// the names of all keys are kept in memory.
+    /// Creates an exporter for a damaged store, and computes the size of the backup. The backup
+    /// contains only the keys that can still be read.
+    ///
+    /// The backup contains no history. The exporter keeps the names of all keys in memory.
     ///
     /// # Errors
     ///
@@ -128,13 +133,15 @@ impl Exporter {
     }
 }
 
-/// Writes a backup with the view's history. `keys` are the rows of the changes.
+/// Writes a backup that includes the view's history. `keys` yields the rows of the `key` bucket,
+/// one for each change.
 fn write_history(
     view: &KvView,
     keys: impl Iterator<Item = Row>,
     out: Option<&mut dyn Write>,
 ) -> Result<Meta, BackupError> {
-    // A bumped revision has no change.
+    // If the latest revision results from a revision bump, no change was made at it, and the backup
+    // needs an extra row to record that revision.
     let mut last = changes(view.view.as_ref(), Change::first_of(view.revision()), view.revision());
     let is_bumped = view.revision() > 1 && last.next().transpose()?.is_none();
     let mut rows = keys.chain(is_bumped.then(|| keyless_row(view)));
@@ -158,8 +165,11 @@ fn write_salvaged(
     write_buckets(view, &mut rows, view.revision(), out)
 }
 
-/// `etcdutl` takes the revision from the last row. So if that revision has no change, a backup ends
-/// with a row without a key, as after a bump by `etcdutl`.
+/// Returns a placeholder row that has the store's latest revision but no key. The backup needs this
+/// row if no key was changed at that revision.
+///
+/// `etcdutl` takes a backup's revision from its last row, and writes the same kind of row when it
+/// bumps the revision.
 fn keyless_row(view: &KvView) -> Row {
     Ok((codec::change(Change::first_of(view.revision()), false), Bytes::new()))
 }
@@ -208,7 +218,7 @@ fn write_buckets(
     Ok(writer.finish()?)
 }
 
-/// The row of a change. `encode` returns the value of a put's row.
+/// Converts a change to a row of the `key` bucket. For a put, `encode` produces the row's value.
 fn key_row(
     change: ChangeRow,
     encode: impl FnOnce(&Bytes, Version) -> Result<Bytes, StorageError>,

@@ -30,7 +30,8 @@ use crate::types::limits::MAX_REVISION;
 use crate::types::response::StateHash;
 use crate::types::standby::StandbyState;
 
-/// The storage versions whose layout is supported. etcd before 3.6 does not record a version.
+/// The etcd storage versions that can be imported. A database from etcd 3.5 or older records no
+/// version, and is accepted too.
 const KNOWN_VERSIONS: [&str; 2] = ["3.6.", "3.7."];
 
 /// A store restored from a backup.
@@ -45,16 +46,17 @@ pub struct ImportedStore {
     pub state_hash: StateHash,
 }
 
-/// Restores a database into an empty store, for a new cluster with this membership. The result is
-/// deterministic.
+/// Restores a backup's database into an empty store. `membership` lists the members of the new
+/// cluster that will use the store. The result is deterministic.
 ///
-/// A nonzero `revision_bump` is added to the revision, and all history is compacted. This forces
-/// clients that have seen revisions newer than the backup to reload everything.
+/// If `revision_bump` is nonzero, it is added to the store's revision, and all history is
+/// compacted. This forces clients that have seen revisions newer than the backup to reload
+/// everything.
 ///
 /// # Errors
 ///
-/// [`BackupError::Invalid`] if the file is corrupt or no backup, or an I/O error of the file or the
-/// store. The store is then incomplete and must be deleted.
+/// Returns [`BackupError::Invalid`] if the file is corrupt or is not a backup, and an I/O error if
+/// the file or the store fails. After an error, the store is incomplete and must be deleted.
 pub fn import(
     database: impl Read + Seek,
     store: Arc<dyn StateStore>,
@@ -65,7 +67,7 @@ pub fn import(
 }
 
 /// Like [`import`], but the store becomes a [standby](crate::standby). `origin` is the SHA-256 of
-/// the database.
+/// the database, which the standby stores to identify the backup that it came from.
 ///
 /// # Errors
 ///
@@ -111,7 +113,8 @@ fn import_as(
     }
     import.users(&mut file)?;
 
-    // Balsa's backups have such a row too, but its hashes do not.
+    // etcd's hash includes the keyless row that a revision bump leaves, so a standby of etcd must
+    // remember that row. Balsa writes such rows to its backups, but does not hash them.
     if let Some(standby) = &mut standby
         && is_from_etcd(&mut file)?
     {
@@ -125,8 +128,9 @@ fn import_as(
     }
     let compact_revision = if revision_bump > 0 { revision } else { compact_revision };
 
-    // Each lease has consumed an index. The position is never 0, so a member that joins later
-    // receives the state as a snapshot.
+    // Each imported lease was assigned its own log index, so the applied index starts after the
+    // last of them. It is never 0, which ensures that a member that joins later receives the
+    // imported state as a snapshot.
     let mut writer = import.writer;
     writer.position = LogId::new(1, writer.leases.newest.next().0);
     writer.revision = revision;
@@ -138,8 +142,8 @@ fn import_as(
 
     let mut machine = KvStateMachine::open(Arc::clone(&store), bootstrap)?;
 
-    // Until the removal of compacted history finishes, the store assumes that it has every change
-    // since revision 0.
+    // Finish removing compacted history. Until then, the store would assume that it has every
+    // change since revision 0, although the backup may lack some of them.
     while machine.idle()? {}
 
     let state_hash = machine.reader().view().state_hash_with(LargeValues::Sum(import.value_sum))?;
@@ -158,7 +162,8 @@ pub(super) fn check_layout(file: &mut BoltReader<impl Read + Seek>) -> Result<()
     Ok(())
 }
 
-/// Whether etcd has written a database. Balsa's backups list no members.
+/// Whether etcd wrote the database, rather than Balsa. Only etcd's backups list the cluster's
+/// members.
 fn is_from_etcd(file: &mut BoltReader<impl Read + Seek>) -> Result<bool, BackupError> {
     let mut has_members = false;
     file.for_each("members", &mut |_, _| {
@@ -185,11 +190,12 @@ pub(super) fn read_compact_revision(
 struct Importer<'a> {
     store: &'a dyn StateStore,
     writer: Writer,
-    /// The versions that end up to this revision are compacted.
+    /// Versions that were replaced or deleted at or before this revision count as compacted.
     removed_through: i64,
-    /// See [`LargeValues::Sum`].
+    /// The sum of the hashes of the large values imported so far; see [`LargeValues::Sum`].
     value_sum: u128,
-    /// The revision of the last row without a key.
+    /// The revision of the last placeholder row in the backup. Such a row has no key, and only
+    /// records a revision, for example after a revision bump.
     keyless: Option<Revision>,
 }
 
@@ -216,7 +222,7 @@ impl Importer<'_> {
         Ok(last.main.max(1))
     }
 
-    /// Writes one change. A change without a version is a deletion.
+    /// Writes one change of a key: a put of `version`, or a deletion if `version` is `None`.
     fn change(
         &mut self,
         at: Change,
@@ -226,8 +232,8 @@ impl Importer<'_> {
     ) -> Result<(), StorageError> {
         let old = latest(&self.writer.overlay, &key)?;
 
-        // The deleted version is compacted. Only a watch from the compact revision gets the
-        // deletion.
+        // Skip a deletion if the version that it deleted has been compacted. A deletion at the
+        // compact revision itself is kept, because a watch can start there.
         if version.is_none() && old.is_none() && at.main != compact_revision {
             return Ok(());
         }
@@ -247,7 +253,7 @@ impl Importer<'_> {
     fn leases(&mut self, file: &mut BoltReader<impl Read + Seek>) -> Result<(), BackupError> {
         file.for_each(LEASES, &mut |id, row| {
             let request = codec::read_lease(&row).ok_or_else(|| bad_row(LEASES, &id))?;
-            // The store distinguishes grants by their log index.
+            // The store identifies a grant by its log index, so each lease needs a different index.
             let index = self.writer.leases.newest.next();
             match grant(&mut self.writer, &request, index) {
                 Ok(_) => Ok(self.writer.commit_if_full()?),
@@ -257,8 +263,10 @@ impl Importer<'_> {
         })
     }
 
-    /// Runs after the history is imported, because old versions refer to leases that no longer
-    /// exist. Returns the number of keys whose lease is missing.
+    /// Attaches each current key to its lease. Returns the number of keys whose lease is missing.
+    ///
+    /// This is a separate pass after the history is imported, because old versions may refer to
+    /// leases that have ended.
     fn attach_keys_to_leases(&mut self) -> Result<u64, StorageError> {
         self.writer.commit()?;
 

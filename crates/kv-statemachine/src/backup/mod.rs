@@ -68,10 +68,11 @@ const AUTH_REVISION: &str = "authRevision";
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
-    /// The file is corrupt or is not a backup. Use another one.
+    /// The file is corrupt or is not a backup. Use another backup.
     #[error("not a valid etcd or Balsa snapshot: {0}")]
     Invalid(String),
-    /// A replay on this backup would not reproduce its source.
+    /// Replaying later revisions on top of this backup would not reproduce the source cluster's
+    /// state.
     #[error("{0}")]
     Diverged(String),
     /// The file cannot be read or written.

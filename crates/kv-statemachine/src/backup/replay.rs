@@ -1,4 +1,4 @@
-//! Turns a backup and the revisions after it into the backup of a later revision, without a store.
+//! Replays later revisions on top of a backup to produce a newer backup, without opening a store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,11 +23,12 @@ use crate::types::standby::{KeyChange, RevisionChanges, STAND_IN_TTL_SECONDS};
 
 type Rows = BTreeMap<Bytes, Bytes>;
 
-/// A backup that later revisions are replayed on, by the rules of a [standby](crate::standby).
+/// A backup that is being rolled forward. Revisions are checked and applied as on a
+/// [standby](crate::standby).
 ///
-/// All versions go to a scratch file, so memory depends only on the number of keys: about 150 bytes
-/// for each. The new backup has the latest version of each key, the leases, and the users of the
-/// original one.
+/// The new backup contains the latest version of each key, the leases, and the users of the
+/// original backup. Versions are written to a scratch file, so the replay needs only about 150
+/// bytes of memory per key.
 pub struct BackupReplay<S: Write> {
     scratch: BufWriter<S>,
     scratch_bytes: u64,
@@ -35,7 +36,7 @@ pub struct BackupReplay<S: Write> {
     keys: BTreeMap<u128, LatestVersion>,
     leases: BTreeMap<LeaseId, LeaseUse>,
     revision: i64,
-    /// The rows of the small buckets that the new backup inherits.
+    /// The rows that are copied unchanged from the original backup to the new one, by bucket name.
     inherited: BTreeMap<&'static str, Rows>,
 }
 
@@ -45,13 +46,14 @@ struct LatestVersion {
     create: i64,
     version: i64,
     lease: LeaseId,
-    /// Where its row is in the scratch file.
+    /// The offset of the version's row in the scratch file.
     offset: u64,
     length: usize,
 }
 
 struct LeaseUse {
-    /// `None` if keys of the original backup refer to a lease that it lacks. They never expire.
+    /// The lease's TTL. `None` means that keys refer to the lease, but the original backup does not
+    /// contain it. Such keys never expire.
     ttl_seconds: Option<i64>,
     keys: u64,
 }
@@ -63,7 +65,8 @@ impl<S: Write> fmt::Debug for BackupReplay<S> {
 }
 
 impl<S: Read + Write + Seek> BackupReplay<S> {
-    /// Reads a database. `scratch` is an empty file.
+    /// Starts a replay from a backup's database. `scratch` must be an empty file, in which the
+    /// replay keeps the versions of the keys so that they need not fit in memory.
     ///
     /// # Errors
     ///
@@ -128,12 +131,12 @@ impl<S: Read + Write + Seek> BackupReplay<S> {
         self.leases.values().filter(|lease| lease.ttl_seconds.is_some()).count() as u64
     }
 
-    /// Adds the next revision. One that the backup has already is skipped.
+    /// Applies the next revision. A revision that the backup already contains is skipped.
     ///
     /// # Errors
     ///
-    /// [`BackupError::Diverged`] if it does not continue the history, or an I/O error. The replay
-    /// cannot be used after that.
+    /// [`BackupError::Diverged`] if the revision does not continue the backup's history, or an I/O
+    /// error. The replay cannot be used after an error.
     pub fn apply(&mut self, revision: RevisionChanges) -> Result<(), BackupError> {
         let RevisionChanges { revision, changes } = revision;
         if revision.0 <= self.revision {
@@ -159,7 +162,7 @@ impl<S: Read + Write + Seek> BackupReplay<S> {
         Ok(())
     }
 
-    /// Raises the revision without a change, as a restore with a bump does.
+    /// Raises the revision without changing any key, like a restore with a revision bump.
     pub fn skip_to(&mut self, revision: Revision) {
         self.revision = self.revision.max(revision.0.min(MAX_REVISION));
     }
@@ -178,22 +181,25 @@ impl<S: Read + Write + Seek> BackupReplay<S> {
         Ok(Some(row.into()))
     }
 
-    /// Adds leases, or sets their TTLs.
+    /// Adds these leases to the backup. If a lease already exists, its TTL is updated.
     pub fn add_leases(&mut self, leases: &[GrantLeaseRequest]) {
         for request in leases {
             self.lease(request.lease).ttl_seconds = Some(request.ttl_seconds);
         }
     }
 
-    /// Like [`BackupReplay::add_leases`], and removes all other leases that have no keys.
+    /// Replaces the set of leases with `leases`. A lease that is not listed is kept if keys are
+    /// still attached to it.
     pub fn set_leases(&mut self, leases: &[GrantLeaseRequest]) {
         let listed: BTreeSet<LeaseId> = leases.iter().map(|request| request.lease).collect();
         self.leases.retain(|id, lease| lease.keys > 0 || listed.contains(id));
         self.add_leases(leases);
     }
 
-    /// Writes the new database to an empty file, without a SHA-256. `revision_bump` is added to its
-    /// revision, and its history is compacted there.
+    /// Writes the new database to an empty file, without the trailing SHA-256.
+    ///
+    /// `revision_bump` is added to the latest revision. The new backup is compacted at that raised
+    /// revision, so it contains no history.
     ///
     /// # Errors
     ///
@@ -215,7 +221,8 @@ impl<S: Read + Write + Seek> BackupReplay<S> {
 
         let mut versions: Vec<LatestVersion> = self.keys.into_values().collect();
         versions.sort_unstable_by_key(|version| version.offset);
-        // `etcdutl` takes the revision from the last row; see the export.
+        // `etcdutl` takes the revision from the last row. If no key was written at the final
+        // revision, a row without a key records that revision.
         let last = versions.last().map_or(1, |version| version.written.main);
         let keyless = (last < revision).then(|| Ok((compacted, Bytes::new())));
 
@@ -231,7 +238,8 @@ impl<S: Read + Write + Seek> BackupReplay<S> {
             leases.filter_map(|(id, lease)| Some(codec::lease(*id, lease.ttl_seconds?))).collect();
         let mut inherited = |bucket| self.inherited.remove(bucket).into_iter().flatten().map(Ok);
 
-        // The first pages depend on all others, so those of an empty database hold their place.
+        // The two meta pages come first, but depend on all other pages. Write placeholders now, and
+        // overwrite them at the end.
         BoltWriter::new(None).finish()?.write(out)?;
         let mut writer = BoltWriter::new(Some(out));
         writer.bucket("alarm", [])?;
@@ -251,7 +259,8 @@ impl<S: Read + Write + Seek> BackupReplay<S> {
         Ok(out.flush()?)
     }
 
-    /// Makes a change the latest one of its key. `row` is its value in the bucket of keys.
+    /// Records a change as the latest change of its key. `row` is the change as encoded for the
+    /// backup's `key` bucket.
     fn record(&mut self, at: Change, change: &KeyChange, row: &[u8]) -> Result<(), BackupError> {
         let hash = XxHash3_128::oneshot(&change.key);
         if let Some(old) = self.keys.remove(&hash).filter(|old| old.lease != LeaseId::NONE) {

@@ -1,8 +1,10 @@
 //! Finds the keys that can still be read in a damaged state.
 //!
-//! A scan ends at the first damaged block, and cannot tell where the next intact one begins. So
-//! `latest` is scanned from both ends. The names of the keys in between are in `changes` too, and each
-//! is looked up. A lookup that needs a damaged block fails, and never returns an older version.
+//! A scan stops at the first damaged block, and cannot tell where the next intact block begins. The
+//! `latest` keyspace is therefore scanned from both ends, which leaves a gap in the middle. The
+//! keys in the gap are found in the history (the `changes` keyspace), and are looked up one by one.
+//!
+//! A lookup that needs a damaged block fails. It never returns an older version instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,12 +14,13 @@ use bytes::Bytes;
 
 use crate::mvcc::rows::{CHANGES, Change, ChangeRow, LATEST, latest};
 
-/// Keys that a backup of a damaged state lacks.
+/// Keys that could not be read from a damaged store, and are therefore missing from its backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LostKeys {
-    /// This key.
+    /// A key whose current version cannot be read.
     Key(Bytes),
-    /// An unknown number of keys between two others. `None` stands for an open end.
+    /// An unknown number of keys between two known keys. `None` stands for the start or the end of
+    /// the key space.
     Between(Option<Bytes>, Option<Bytes>),
 }
 
@@ -38,16 +41,17 @@ impl fmt::Display for LostKeys {
 
 /// The keys of a damaged state.
 pub(crate) struct SalvagedKeys {
-    /// Those whose current version can be read, by the change that wrote it.
+    /// The keys whose current version can be read, indexed by the change that wrote that version.
     pub intact: BTreeMap<Change, Bytes>,
     pub lost: Vec<LostKeys>,
 }
 
-/// The exclusive bounds of the rows that two scans have not reached.
+/// The range of rows that damage hides from both the forward and the backward scan. Both bounds are
+/// exclusive.
 type Gap = (Option<Bytes>, Option<Bytes>);
 
 impl SalvagedKeys {
-    /// Reads all keys and their values.
+    /// Tries to read every key and its value, to find out which keys are intact and which are lost.
     pub(crate) fn find(view: &dyn StateView) -> Result<SalvagedKeys, StorageError> {
         let (keys, unknown) = key_names(view)?;
         let mut salvaged = SalvagedKeys { intact: BTreeMap::new(), lost: Vec::from_iter(unknown) };
@@ -66,8 +70,10 @@ impl SalvagedKeys {
     }
 }
 
-/// The names of all keys. If they cannot all be found, this also returns where some may be missing,
-/// and may include deleted ones there.
+/// Returns the names of all keys.
+///
+/// If damage may have hidden some keys, this also returns the key range that is affected. Within
+/// that range, the returned names may be incomplete, and may include deleted keys.
 pub(crate) fn key_names(
     view: &dyn StateView,
 ) -> Result<(BTreeSet<Bytes>, Option<LostKeys>), StorageError> {
@@ -97,7 +103,8 @@ pub(crate) fn key_names(
     Ok((keys, unread_changes.map(|_| LostKeys::Between(after, before))))
 }
 
-/// Visits the rows before the first damage, and those after the last.
+/// Visits the rows before the first damaged block and after the last damaged block. Returns the gap
+/// between them, or `None` if the keyspace is intact.
 fn scan_from_both_ends(
     view: &dyn StateView,
     keyspace: Keyspace,

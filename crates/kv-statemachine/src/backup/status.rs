@@ -1,4 +1,4 @@
-//! Describes a backup with the numbers of `etcdutl snapshot status`.
+//! Computes the statistics that `etcdutl snapshot status` reports for a backup.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Seek};

@@ -1,5 +1,5 @@
-//! Reads who a stopped etcd is, and whether its database contains all writes in its write-ahead log
-//! (WAL).
+//! Inspects the data directory of a stopped etcd member: its identity, and whether its database
+//! contains all the writes in its write-ahead log (WAL).
 //!
 //! etcd acknowledges a write once it is in the WAL, and commits its database up to 100 ms later. If
 //! etcd was killed, its database may therefore be missing acknowledged writes.
@@ -16,21 +16,22 @@ use super::bolt::BoltReader;
 use super::{APPLIED_INDEX, BackupError, MEMBERS, META, invalid};
 use crate::codec::backup::{self as codec, WalRecord};
 
-/// The 64 MB that etcd preallocates for a file are compared in chunks of this size.
+/// A block of zeros, used to check in chunks that the rest of a WAL file is unused. etcd
+/// preallocates 64 MB for each file.
 static ZEROS: [u8; 1 << 16] = [0; 1 << 16];
 
-/// What the data directory of a stopped etcd says about its member.
+/// The identity and log position of a stopped etcd member, as read from its data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EtcdMember {
     /// The id of the member.
     pub id: u64,
-    /// The id of its cluster.
+    /// The id of the member's cluster.
     pub cluster: u64,
     /// The members that the database lists, each as JSON.
     pub members: Vec<Bytes>,
     /// The index of the last entry that the database includes.
     pub applied: u64,
-    /// The index of the last entry in the WAL that is not empty.
+    /// The index of the last non-empty entry in the WAL.
     pub last: u64,
     /// The highest term of any entry or snapshot in the WAL. The entries that create the initial
     /// members have term 1, and every leader has a higher one.
@@ -65,7 +66,8 @@ impl EtcdMember {
                         found.id = member;
                         found.cluster = cluster;
                     }
-                    // An entry overwrites all entries from its index on. A new leader's is empty.
+                    // An entry replaces all earlier entries with the same or a higher index. Empty
+                    // entries, which new leaders append, contain no write and do not count.
                     Some(WalRecord::Entry { term, index, is_empty }) => {
                         let before = found.last.min(index.saturating_sub(1));
                         found.last = if is_empty { before } else { index };
@@ -89,7 +91,7 @@ fn corrupted() -> BackupError {
     invalid("etcd's WAL is corrupt, so missing writes cannot be detected")
 }
 
-/// Returns `None` after the last record.
+/// Reads the next record of a WAL file. Returns `None` if there are no more records.
 fn next_record(file: &mut impl Read) -> Result<Option<Vec<u8>>, BackupError> {
     let mut read = |length: u64| {
         let mut bytes = Vec::new();

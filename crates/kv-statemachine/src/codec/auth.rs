@@ -122,7 +122,8 @@ pub(crate) fn status_row(status: &AuthStatus) -> Bytes {
 
 pub(crate) fn read_status_row(row: &[u8]) -> Option<AuthStatus> {
     let wire::AuthStatusRow { enabled, revision, disabled_at } = Message::decode(row).ok()?;
-    // No real store gets this far. The limit keeps later increments from overflowing.
+    // No real store reaches auth revision 2^62. Rejecting such a row keeps later increments from
+    // overflowing.
     let is_possible = (1..1 << 62).contains(&revision);
     is_possible.then_some(AuthStatus { is_enabled: enabled, revision, disabled_at })
 }

@@ -14,14 +14,14 @@ use crate::types::permissions::{Access, Permission, Role};
 use crate::types::request::GrantLeaseRequest;
 use crate::types::response::KeyValue;
 
-/// The key of a change's row.
+/// Encodes the key under which etcd's database stores a change.
 pub(crate) fn change(at: Change, is_deletion: bool) -> Bytes {
     let mut key = Vec::with_capacity(17 + usize::from(is_deletion));
     put_change(&mut key, at, is_deletion);
     key.into()
 }
 
-/// Appends the key of a change's row.
+/// Like [`change`], but appends the encoded key to `out`.
 pub(crate) fn put_change(out: &mut Vec<u8>, at: Change, is_deletion: bool) {
     out.put_i64(at.main);
     out.put_u8(b'_');
@@ -29,7 +29,8 @@ pub(crate) fn put_change(out: &mut Vec<u8>, at: Change, is_deletion: bool) {
     out.extend(is_deletion.then_some(b't'));
 }
 
-/// Decodes a change, and whether it is a deletion.
+/// Decodes a row key of etcd's database. Returns the change's revision and sub-revision, and
+/// whether the change is a deletion.
 pub(crate) fn read_change(mut key: &[u8]) -> Option<(Change, bool)> {
     let main = key.try_get_i64().ok()?;
     let separator = key.try_get_u8().ok()?;
@@ -38,17 +39,17 @@ pub(crate) fn read_change(mut key: &[u8]) -> Option<(Change, bool)> {
     is_valid.then_some((Change { main, sub }, key == b"t"))
 }
 
-/// The value of a put's row.
+/// Encodes the row that etcd's database stores for a put.
 pub(crate) fn key_value(kv: KeyValue) -> Bytes {
     mvccpb::KeyValue::from(kv).encode_to_vec().into()
 }
 
-/// Appends the bytes of [`key_value`].
+/// Like [`key_value`], but appends the encoded row to `out`.
 pub(crate) fn put_key_value(out: &mut Vec<u8>, kv: KeyValue) {
     mvccpb::KeyValue::from(kv).encode_raw(out);
 }
 
-/// The length of [`key_value`].
+/// The length of the row that [`key_value`] would return, in bytes.
 pub(crate) fn key_value_length(kv: KeyValue) -> usize {
     mvccpb::KeyValue::from(kv).encoded_len()
 }
@@ -67,12 +68,13 @@ impl From<KeyValue> for mvccpb::KeyValue {
     }
 }
 
-/// The value of a deletion's row.
+/// Encodes the row that etcd's database stores for the deletion of `key`.
 pub(crate) fn deletion(key: &Bytes) -> Bytes {
     key_value(KeyValue { key: key.clone(), ..KeyValue::default() })
 }
 
-/// Decodes a change, its key, and the version that it wrote.
+/// Decodes a row of etcd's `key` bucket. Returns the change's revision and sub-revision, the key
+/// that was changed, and the new version (`None` for a deletion).
 pub(crate) fn read_key_row(row_key: &[u8], row: Bytes) -> Option<(Change, Bytes, Option<Version>)> {
     let (at, is_deletion) = read_change(row_key)?;
     let mvccpb::KeyValue { key, create_revision: create, mod_revision, version, value, lease } =
@@ -121,7 +123,7 @@ pub(crate) fn read_lease(row: &[u8]) -> Option<GrantLeaseRequest> {
     Some(GrantLeaseRequest { lease: LeaseId(id), ttl_seconds: ttl })
 }
 
-/// Decodes the status from the `authEnabled` and `authRevision` rows.
+/// Decodes the authentication status from the `authEnabled` and `authRevision` rows.
 pub(crate) fn read_auth_status(
     enabled: Option<Bytes>,
     revision: Option<Bytes>,
@@ -141,8 +143,11 @@ pub(crate) fn user(name: &str, user: &User) -> Vec<u8> {
     message.encode_to_vec()
 }
 
-/// Decodes a user and its name. etcd does not record when the password was set, so this assumes the
-/// latest change: tokens from before `auth_revision` are invalid.
+/// Decodes a user and its name.
+///
+/// etcd does not record when a password was set, so this function treats the password as set at
+/// `auth_revision`, the backup's latest auth revision. Tokens from before that revision are
+/// therefore rejected.
 pub(crate) fn read_user(row: &[u8], auth_revision: u64) -> Option<(String, User)> {
     let authpb::User { name, password, roles, options } = Message::decode(row).ok()?;
     let user = User {
@@ -160,9 +165,10 @@ pub(crate) fn role(name: &str, role: &Role) -> Vec<u8> {
 
 /// Decodes a role's name and permissions.
 ///
-/// etcd may have stored permissions that grant nothing, such as one with an empty key; these are
-/// dropped. It may also have stored several for one range; these are merged, because a revocation
-/// here removes only one.
+/// Permissions that grant nothing, such as a permission with an empty key, are dropped.
+///
+/// etcd may store several permissions for the same range. They are merged here, because revoking a
+/// range in Balsa removes only the first matching permission.
 pub(crate) fn read_role(row: &[u8]) -> Option<(String, Vec<Permission>)> {
     let authpb::Role { name, key_permission } = Message::decode(row).ok()?;
 
@@ -180,9 +186,9 @@ pub(crate) fn read_role(row: &[u8]) -> Option<(String, Vec<Permission>)> {
     Some((String::from_utf8(name.into()).ok()?, permissions))
 }
 
-/// What a record of etcd's WAL says.
+/// A decoded record of etcd's write-ahead log (WAL).
 pub(crate) enum WalRecord {
-    /// The ids of the member that writes the WAL, and of its cluster.
+    /// Identifies the member that owns the WAL, and that member's cluster.
     Owner {
         member: u64,
         cluster: u64,
@@ -192,7 +198,7 @@ pub(crate) enum WalRecord {
         index: u64,
         is_empty: bool,
     },
-    /// A snapshot that ends with an entry of this term.
+    /// A record of a snapshot. `term` is the term of the last entry that the snapshot covers.
     Snapshot {
         term: u64,
     },
@@ -234,7 +240,8 @@ struct EntryMessage {
     data: Vec<u8>,
 }
 
-/// The inner `None` stands for the other types of records.
+/// Decodes a record of etcd's WAL. Returns `None` if it is invalid, and `Some(None)` if it has a
+/// type that [`WalRecord`] does not cover.
 pub(crate) fn read_wal_record(record: &[u8]) -> Option<Option<WalRecord>> {
     let RecordMessage { kind, data } = Message::decode(record).ok()?;
 

@@ -1,11 +1,13 @@
-//! Encodes commands for the log as protobuf messages of the `balsa.kv.v1` package, in entries of
-//! format [`FORMAT`]. Commands embed etcd's own request messages, which [`requests`] decodes for
-//! both the log and the API. No other module in this crate uses generated types.
+//! Encodes and decodes the commands in the Raft log.
 //!
-//! A node keeps its log across upgrades. If a payload has a format or a field that this version
-//! does not know, the node stops, because its state would diverge from the other replicas. A
-//! payload that cannot be decoded at all fails the same way on every replica, so the reply is an
-//! error.
+//! A command is a protobuf message of the `balsa.kv.v1` package, in an entry of format [`FORMAT`].
+//! Commands embed etcd's own request messages, which [`requests`] decodes for both the log and the
+//! API. No other module in this crate uses generated types.
+//!
+//! The log may contain commands that a newer release has written. If a payload has a format or a
+//! field that this release does not know, the node stops, because its state would otherwise diverge
+//! from the other replicas. A payload that is not valid protobuf is different: it fails in the same
+//! way on every replica, so the command just gets an error as its reply.
 
 pub mod auth;
 pub(crate) mod backup;
@@ -32,9 +34,10 @@ use crate::types::request::{
 /// The format of the payloads that [`encode`] returns, for [`Entry::format`].
 pub const FORMAT: u8 = 1;
 
-/// How many bytes a key adds to etcd's `RangeResponse`. This does not read its value.
+/// How many bytes a key and its version add to an encoded `RangeResponse` of etcd. The size is
+/// computed without reading the key's value.
 pub(crate) fn listed_bytes(key: &Bytes, version: &Version) -> u64 {
-    // The numbers of all fields involved take one byte.
+    // A field consists of a tag, a length and the content. All tags here fit in one byte.
     let field_bytes = |length: usize| 1 + prost::length_delimiter_len(length) + length;
 
     let without_value = balsa_proto::mvccpb::KeyValue {
@@ -53,20 +56,22 @@ pub(crate) fn listed_bytes(key: &Bytes, version: &Version) -> u64 {
     field_bytes(without_value.encoded_len() + value_bytes) as u64
 }
 
-/// Encodes an anonymous caller's command as an entry payload.
+/// Encodes an operation as the payload of a log entry, on behalf of an anonymous caller.
 pub fn encode(operation: &Operation) -> Bytes {
     encode_as(&Caller::Anonymous, operation)
 }
 
-/// Encodes a caller's command as an entry payload.
+/// Encodes an operation as the payload of a log entry, on behalf of `caller`.
 pub fn encode_as(caller: &Caller, operation: &Operation) -> Bytes {
     let operation = Some(operation_message(operation));
     let caller = auth::caller_message(caller);
     wire::Command { operation, caller }.encode_to_vec().into()
 }
 
-/// Decodes the command in an entry. The inner error is the reply to the command, and is the same on
-/// every node.
+/// Decodes the command in an entry.
+///
+/// A payload that is not valid protobuf yields `Ok(Err(_))`. Every node gets that same error, and
+/// uses it as the reply to the command.
 ///
 /// # Errors
 ///
@@ -79,7 +84,8 @@ pub fn decode(entry: &Entry) -> Result<Result<(Caller, Operation), KvError>, Sto
     decode_payload(&entry.payload).map_err(|what| unknown(entry, what))
 }
 
-/// Like [`decode`], for a payload in [`FORMAT`]. The outer error says what is unknown.
+/// Like [`decode`], for a payload in [`FORMAT`]. The outer error names the part of the command that
+/// this release does not know.
 pub(crate) fn decode_payload(
     payload: &Bytes,
 ) -> Result<Result<(Caller, Operation), KvError>, &'static str> {
@@ -87,22 +93,25 @@ pub(crate) fn decode_payload(
         return Ok(Err(KvError::BadCommand));
     };
 
-    // The decoder skips unknown fields.
+    // The decoder silently skips unknown fields, so detect them by comparing the lengths.
     if command.operation.is_some() && command.encoded_len() != payload.len() {
         return Err("a field of its operation is");
     }
 
     match command.operation {
         None => Err("its operation is"),
-        // This version never proposes a command that it cannot decode, so a newer version did.
+        // This release never proposes a command that it cannot decode, so a failure means that a
+        // newer release wrote the command.
         Some(operation) => read_operation(operation)
             .map(|operation| Ok((auth::read_caller(command.caller), operation)))
             .map_err(|_| "a part of its operation is"),
     }
 }
 
-/// Whether an entry's command is a put, a delete or a transaction. Unlike [`decode`], this takes
-/// constant time: the operation is the first field, and its first byte has the field number.
+/// Whether an entry's command is a put, a delete or a transaction.
+///
+/// Unlike [`decode`], this takes constant time. It reads only the payload's first byte, which is
+/// the protobuf tag of the operation.
 pub(crate) fn is_about_keys(entry: &Entry) -> bool {
     entry.format == FORMAT && matches!(entry.payload.first().map(|tag| tag >> 3), Some(2..=4))
 }
@@ -112,15 +121,16 @@ pub(crate) fn unknown(entry: &Entry, what: &str) -> StorageError {
     StorageError::Rejected {
         directory: format!("log entry {}", entry.position()),
         why: format!(
-            "{what} not known to this version, others may have applied it: upgrade this node. If \
-             no version can apply it, export the data up to index {} \
+            "{what} not known to this version, and other members may have applied the entry: \
+             upgrade this node. If no version can apply the entry, export the data up to index {} \
              (docs/operations/lost-quorum.md#an-entry-that-no-member-can-apply)",
             entry.index.prev()
         ),
     }
 }
 
-/// Equal commands produce equal messages, in all versions.
+/// Converts an operation to its protobuf message. Equal operations must produce equal messages, in
+/// every release.
 fn operation_message(operation: &Operation) -> wire::command::Operation {
     use wire::command::Operation as Wire;
     match operation {

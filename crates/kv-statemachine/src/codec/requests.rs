@@ -1,12 +1,15 @@
 //! Decodes etcd's request messages, for the API and for the log.
 //!
-//! The log contains these messages too, but they are always re-encoded from the store's own types.
-//! An unknown field from a client therefore never reaches the log, where a newer replica would
-//! apply it.
+//! A client's message is never copied to the log as it is: it is decoded to the store's own types
+//! and encoded again. This drops unknown fields, which a newer replica might otherwise apply while
+//! older replicas could not.
 //!
-//! A client's transaction is validated in etcd's order as it is decoded, so that clients get the
-//! same errors as from etcd. Unknown enum values in a comparison behave as in etcd. In the log, any
-//! unknown value is an error. Everything else is validated when the command is applied.
+//! A client's transaction is validated while it is decoded. The checks run in the same order as in
+//! etcd, so that clients get the same errors. Other requests are validated when the command is
+//! applied.
+//!
+//! An unknown enum value in a client's comparison behaves as in etcd. In a command from the log,
+//! any unknown value is an error.
 
 use balsa_proto::etcdserverpb as wire;
 use balsa_raft_core::NodeId;
@@ -97,7 +100,7 @@ pub fn grant_lease(request: &wire::LeaseGrantRequest) -> GrantLeaseRequest {
 ///
 /// # Errors
 ///
-/// The first error in etcd's order. Duplicate keys are found only by
+/// The error that etcd would report first. Duplicate keys are not detected here, but by
 /// [`check_txn`](crate::check_txn).
 pub fn client_txn(request: wire::TxnRequest, max_ops: u64) -> Result<TxnRequest, KvError> {
     let wire::TxnRequest { compare, success, failure } = request;
@@ -121,8 +124,10 @@ pub fn client_txn(request: wire::TxnRequest, max_ops: u64) -> Result<TxnRequest,
     })
 }
 
-/// Whether a client's transaction can be served from local state, without a quorum. All its steps
-/// must be serializable ranges. As in etcd, a nested transaction never is.
+/// Whether a client's transaction can be served from local state, without a quorum.
+///
+/// This requires all its steps to be serializable range requests. As in etcd, a step that is a
+/// nested transaction does not qualify.
 pub fn is_serializable(request: &wire::TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).all(|op| match &op.request {
         Some(Request::RequestRange(range)) => range.serializable,
@@ -130,7 +135,8 @@ pub fn is_serializable(request: &wire::TxnRequest) -> bool {
     })
 }
 
-/// Decodes a transaction from the log. Any error means that part of it is unknown.
+/// Decodes a transaction from the log. An error means that the transaction contains something that
+/// this release does not know.
 pub(super) fn logged_txn(request: wire::TxnRequest) -> Result<TxnRequest, KvError> {
     let step = |op| request_op(op, &logged_txn);
     Ok(TxnRequest {
@@ -162,9 +168,11 @@ fn logged_compare(compare: wire::Compare) -> Result<Compare, KvError> {
 
 /// Decodes a client's comparison. Returns `None` if it is always true.
 ///
-/// As in etcd, unknown enum values are not rejected. With an unknown target, the key compares equal
-/// to the operand. With an unknown result, the comparison is always true, except on the value of a
-/// missing key.
+/// As in etcd, unknown enum values are not rejected:
+///
+/// - With an unknown `target`, the two sides of the comparison count as equal.
+/// - With an unknown `result` (the operator), the comparison is true. The exception is a comparison
+///   of values, which is false if the key does not exist.
 fn client_compare(compare: wire::Compare) -> Option<Compare> {
     let range = KeyRange { key: compare.key, range_end: compare.range_end };
     let target = CompareTarget::try_from(compare.target).ok();
@@ -181,8 +189,8 @@ fn client_compare(compare: wire::Compare) -> Option<Compare> {
     Some(Compare { range, result, operand })
 }
 
-/// Returns the operand of a comparison, or zero or empty if the message's operand is for a
-/// different target.
+/// Returns the operand to compare `target` with. If the message has no operand of the matching
+/// type, the operand defaults to zero or to the empty value.
 fn operand(target: CompareTarget, union: Option<TargetUnion>) -> CompareOperand {
     match (target, union) {
         (CompareTarget::Version, Some(TargetUnion::Version(n))) => CompareOperand::Version(n),

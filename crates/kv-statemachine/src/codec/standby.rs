@@ -24,7 +24,7 @@ pub fn read_command(command: wire::StandbyCommand) -> Option<StandbyCommand> {
         Wire::SetLeases(list) => StandbyCommand::SetLeases(read_leases(&list.leases)),
         Wire::Compact(revision) => StandbyCommand::Compact(Revision(revision)),
         Wire::MarkVerified(verified) => StandbyCommand::MarkVerified(read_verification(verified)),
-        // In the state, an empty reason means that there is no divergence.
+        // An empty reason is invalid, because the stored state uses it to mean "not diverged".
         Wire::MarkDiverged(reason) if reason.is_empty() => return None,
         Wire::MarkDiverged(reason) => StandbyCommand::MarkDiverged(reason),
         Wire::PrepareCutover(prepare) => StandbyCommand::PrepareCutover(

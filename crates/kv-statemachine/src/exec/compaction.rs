@@ -19,7 +19,8 @@ use crate::types::limits::{MAX_INLINE_BYTES, MAX_REMOVED_BYTES, MAX_REVISION};
 ///
 /// # Errors
 ///
-/// [`KvError::Compacted`] at or below the last compaction, [`KvError::FutureRevision`].
+/// [`KvError::Compacted`] if `revision` is at or below the last compaction, and
+/// [`KvError::FutureRevision`] if it is above the latest revision.
 pub(crate) fn compact(writer: &mut Writer, revision: i64) -> Result<(), KvError> {
     if revision <= writer.compact_revision {
         return Err(KvError::Compacted);
@@ -28,9 +29,10 @@ pub(crate) fn compact(writer: &mut Writer, revision: i64) -> Result<(), KvError>
         return Err(KvError::FutureRevision);
     }
 
-    // If the previous removal reached its compact revision, it kept that revision's changes, so
-    // examine them again. Otherwise continue where it stands: restarting from the beginning on
-    // every compaction might never finish.
+    // Removal keeps some changes at the compact revision itself. If it has reached the old compact
+    // revision, rewind to the start of that revision so that they are removed too. Otherwise let it
+    // continue from its current position: if every compaction restarted the removal, it might never
+    // finish.
     if writer.progress.next.main == writer.compact_revision {
         writer.progress.next = Change::first_of(writer.compact_revision);
     }
@@ -38,8 +40,8 @@ pub(crate) fn compact(writer: &mut Writer, revision: i64) -> Result<(), KvError>
     Ok(())
 }
 
-/// Raises the revision to `to` and compacts there, unless it is already as high. The revisions in
-/// between have no changes.
+/// Raises the revision to `to`, and compacts at that revision. The skipped revisions have no
+/// changes. Does nothing if the revision is already `to` or higher.
 ///
 /// # Errors
 ///
@@ -55,15 +57,14 @@ pub(crate) fn bump_revision(writer: &mut Writer, to: i64) -> Result<(), KvError>
     compact(writer, to)
 }
 
-/// Examines up to `max_examined` changes (fewer if their keys are long) and removes obsolete rows.
+/// Performs one step of removing compacted history from the store. The step examines at most
+/// `max_examined` changes, and fewer if their keys are long.
 ///
-/// Walks the changes up to the compact revision *c*. For each change, it removes the version that
-/// the change ended: the row of the put that wrote it, and its value. It also removes deletions,
-/// except those at *c* itself, because a client may watch from *c*. For the same reason it keeps
-/// versions that were both written and ended at *c*. The next compaction examines *c* again and
-/// removes them.
+/// This walks the changes up to the compact revision *c*. For each change, it removes the version
+/// that the change replaced or deleted. It also removes the rows that record deletions.
 ///
-/// In a [`Change`], `main` is the revision, and `sub` the number of the change within it.
+/// A client may still watch from *c*, so all changes made at *c* itself are kept. The next
+/// compaction examines *c* again and removes those that are obsolete.
 pub(crate) fn remove_compacted(
     writer: &mut Writer,
     max_examined: usize,
@@ -75,8 +76,9 @@ pub(crate) fn remove_compacted(
 
     let (rows, is_end) = next_changes(writer, writer.progress.next, max_examined)?;
 
-    // A revision is examined again only from where the removal stands, so only the changes of that
-    // revision may have lost their previous versions already.
+    // The revision at which removal resumes may have been examined before, so the previous versions
+    // of its changes may already be gone. Look up which of them remain. Later revisions have not
+    // been examined yet, and need no such check.
     let resumed = writer.progress.next.main;
     let repeated = rows.iter().take_while(|row| row.at.main == resumed);
     let repeated = repeated.filter_map(|row| Some(row.previous?.written));
@@ -97,8 +99,8 @@ pub(crate) fn remove_compacted(
                 overlay.remove(VALUES, id(previous.written), previous.value_bytes);
             }
 
-            // Every deletion and every eighth change of a key has a mark, a row through which reads
-            // at old revisions find the change.
+            // Remove the change's row in `marks` too, the index through which reads at old
+            // revisions enter a key's history.
             if row.is_marked {
                 overlay.remove(MARKS, mark_key(&row.key, row.at), size_of::<i64>());
             }
@@ -119,7 +121,8 @@ pub(crate) fn remove_compacted(
     Ok(())
 }
 
-/// Returns the next changes to examine, and whether they are the last.
+/// Returns the next batch of changes for [`remove_compacted`] to examine. The flag is true if no
+/// changes remain after this batch.
 fn next_changes(
     writer: &Writer,
     next: Change,

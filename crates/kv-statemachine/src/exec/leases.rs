@@ -17,7 +17,7 @@ use crate::types::response::{GrantLeaseResponse, Lease, Response};
 ///
 /// # Errors
 ///
-/// Those of [`check_grant`], [`KvError::LeaseExists`].
+/// Returns [`KvError::LeaseExists`] if the id is in use, and any error from [`check_grant`].
 pub(crate) fn grant(
     writer: &mut Writer,
     request: &GrantLeaseRequest,
@@ -47,8 +47,11 @@ pub(crate) fn grant(
     }))
 }
 
-/// Renews a long lease, provided that it was granted by the entry at `granted_at`. `at` is the
-/// index of the renewing entry.
+/// Applies the renewal of a *long* lease, one whose TTL is so long that its renewals go through the
+/// log. `at` is the index of the renewal's entry.
+///
+/// `granted_at` is the index of the entry that granted the lease. It prevents the renewal from
+/// applying to a newer lease with the same id.
 ///
 /// # Errors
 ///
@@ -66,7 +69,7 @@ pub(crate) fn renew(
     Ok(Response::RenewLease)
 }
 
-/// Writes a lease whose TTL starts at this entry.
+/// Stores a lease, and records that its TTL starts at the log index `at`.
 fn start(writer: &mut Writer, lease: Lease, at: Index) {
     let lease = Lease { renewed_at: at, tick: writer.leases.ticks, ..lease };
     lease.write(&mut writer.overlay);
@@ -86,8 +89,10 @@ pub(crate) fn revoke(writer: &mut Writer, id: LeaseId) -> Result<Response, ExecE
     Ok(Response::RevokeLease { revision: Revision(writer.seen_revision()) })
 }
 
-/// Deletes a lease and all its keys in one revision. No budget applies, because a lease never has
-/// more keys than one revision may delete.
+/// Deletes a lease and all its keys in one revision.
+///
+/// The size limit for deletions need not be checked here, because a put that would make a lease too
+/// large to delete is rejected.
 fn delete(writer: &mut Writer, lease: Lease) -> Result<(), StorageError> {
     let mut next = Some(Bytes::new());
     while let Some(start) = next {
@@ -104,7 +109,8 @@ fn delete(writer: &mut Writer, lease: Lease) -> Result<(), StorageError> {
         next = batch.next;
     }
 
-    // A rollback restores only keys, so the lease itself must outlive all partial commits.
+    // Delete the lease itself last. The loop above may commit several times, and the rollback after
+    // a crash can restore keys, but not leases.
     writer.overlay.delete(LEASES, lease_row(lease.id));
     writer.overlay.delete(LEASES, renewed_row(lease.renewed_at));
     for length in ROW_LENGTHS {
@@ -116,8 +122,11 @@ fn delete(writer: &mut Writer, lease: Lease) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Applies an expiry or clock tick. This is a no-op if the entry's term differs from the term in
-/// which the time was measured, because a later leader has restarted the TTLs.
+/// Applies a lease expiry, or a tick of the replicated lease clock. `term` is the term of the
+/// entry.
+///
+/// Does nothing if the request was made in a different term. The leader has changed since then, and
+/// a new leader restarts all TTLs.
 pub(crate) fn pass_time(
     writer: &mut Writer,
     request: &LeaseTimeRequest,

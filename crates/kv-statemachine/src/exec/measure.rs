@@ -1,8 +1,9 @@
 //! Estimates what a write costs beyond its own size, before it is proposed.
 //!
-//! Every replica rejects a write that is too expensive, but has to read the keys to find out. So
-//! the node that receives the request first measures the write against its local state. Replicas
-//! still check it, because the state may have changed by the time the write is applied.
+//! Every replica rejects a write that is too expensive, but has to read the affected keys to find
+//! that out. To spare the cluster that work, the node that receives the request first measures the
+//! write against its local state. The replicas still repeat the check, because the state may have
+//! changed by the time the write is applied.
 
 use std::borrow::Cow;
 
@@ -12,8 +13,8 @@ use crate::types::error::{ExecError, KvError};
 use crate::types::limits::MAX_REWRITTEN_BYTES;
 use crate::types::request::{DeleteRangeRequest, KeyRange, Operation, RequestOp, TxnRequest};
 
-/// Whether a write may cost much more than its own size: it deletes a large range, rewrites values,
-/// or returns more than one value.
+/// Whether a write may cost much more than its own size. That is the case if it deletes a large
+/// range, rewrites stored values (`ignore_value`), or may return the values of several keys.
 pub(crate) fn may_be_expensive(
     operation: &Operation,
     is_small_range: &dyn Fn(&KeyRange) -> bool,
@@ -45,8 +46,10 @@ pub(crate) fn may_be_expensive(
     }
 }
 
-/// How many values a delete returns. A delete of a large range counts as `u64::MAX`, because it is
-/// expensive even if it returns none.
+/// An upper bound on the number of values in the response to a delete.
+///
+/// For a large range, this returns `u64::MAX` even if the response has no values, so that the
+/// delete is treated as expensive.
 fn values_of_deletion(
     deletion: &DeleteRangeRequest,
     is_small_range: &dyn Fn(&KeyRange) -> bool,
@@ -60,13 +63,14 @@ fn values_of_deletion(
     }
 }
 
-/// How many values a range returns, or `u64::MAX` if unknown.
+/// An upper bound on the number of values that reading `range` returns: 1 for a single key, and
+/// `u64::MAX` otherwise.
 fn values_read(range: &KeyRange) -> u64 {
     if range.is_single() { 1 } else { u64::MAX }
 }
 
-/// Measures a write, and rejects it if it is too expensive. Returns the size of the values that it
-/// rewrites, in bytes.
+/// Measures the cost of a write, and rejects the write if it is too expensive. Returns the total
+/// size in bytes of the existing values that its `ignore_value` puts write again.
 pub(crate) fn measure(
     before: Snapshot<'_>,
     operation: &Operation,
@@ -103,8 +107,11 @@ pub(crate) fn measure(
     Ok(rewritten_bytes(before, &txn))
 }
 
-/// How many bytes of values a transaction rewrites. It is charged for its more expensive branch,
-/// because the state may have changed by the time it is applied.
+/// The total size of the existing values that a transaction's `ignore_value` puts write again, in
+/// bytes.
+///
+/// This counts the more expensive of the two branches, because it is not yet known which branch
+/// will be taken when the transaction is applied.
 fn rewritten_bytes(before: Snapshot<'_>, txn: &TxnRequest) -> u64 {
     let bytes = txn.max_branch_cost(&|step| match step {
         RequestOp::Put(put) if put.ignore_value => {
@@ -113,6 +120,6 @@ fn rewritten_bytes(before: Snapshot<'_>, txn: &TxnRequest) -> u64 {
         }
         _ => 0,
     });
-    // No replica writes more than the limit.
+    // A transaction that exceeds the limit is rejected when it is applied, and writes nothing.
     bytes.min(MAX_REWRITTEN_BYTES)
 }

@@ -33,7 +33,7 @@ use crate::types::request::{MemberAttributes, Operation};
 use crate::types::response::{CompactResponse, Response};
 use crate::types::standby::StandbyError;
 
-/// Executes the entry that is being applied.
+/// Executes the command in one log entry.
 pub(crate) struct Executor<'a> {
     /// The entry's position, and the membership as of that entry.
     pub applied: &'a SnapshotMeta,
@@ -42,7 +42,8 @@ pub(crate) struct Executor<'a> {
 }
 
 impl Executor<'_> {
-    /// Executes one command. The inner error is its reply.
+    /// Executes one command. The inner result is the reply to the client. The outer error is a
+    /// storage failure.
     pub(crate) fn execute(
         &self,
         writer: &mut Writer,
@@ -50,7 +51,8 @@ impl Executor<'_> {
         operation: Operation,
         reads: ResponseReads,
     ) -> Result<Result<Response, KvError>, StorageError> {
-        // Even if the command is rejected, an older release could not read it from the log.
+        // Raise the store's format version even if the command is rejected below. The command is in
+        // the log either way, and an older release could not decode it.
         meta::raise_format(&mut writer.overlay, operation.format_version())?;
         let outcome = match self.perform(writer, caller, operation, reads) {
             Ok(response) => Ok(response),
@@ -68,7 +70,8 @@ impl Executor<'_> {
         operation: Operation,
         reads: ResponseReads,
     ) -> Result<Response, ExecError> {
-        // The proposer has already checked the request, but the state must not depend on that.
+        // The proposing node has already authorized the request, but permissions may have changed
+        // since. The check at apply time is the one that counts.
         if writer.auth.restricts(caller) {
             writer.auth.authorize(&writer.overlay, caller, &needs(&operation))?;
         }
@@ -107,7 +110,8 @@ impl Executor<'_> {
             Operation::Alarm(request) => {
                 let AlarmRequest { action, alarm, source } = request;
 
-                // The member was removed after proposing this, so it could never clear the alarm.
+                // Reject the alarm of a member that was removed after proposing it. That member
+                // could never clear the alarm.
                 if action == AlarmAction::Raise
                     && source == AlarmSource::Member
                     && self.applied.membership.removed.contains(&alarm.member)
@@ -144,7 +148,8 @@ impl Executor<'_> {
         }
     }
 
-    /// Removes the alarms of nodes that are no longer members, since they cannot clear them.
+    /// Removes the alarms of nodes that have left the cluster. Such a node cannot clear its own
+    /// alarms.
     pub(crate) fn remove_alarms_of_former_members(&self, writer: &mut Writer) {
         let members = &self.applied.membership.members;
         let gone = |(alarm, _): &(Alarm, _)| !members.contains_key(&alarm.member);

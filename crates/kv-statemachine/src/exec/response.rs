@@ -1,10 +1,12 @@
 //! Reads the keys and values that the response to a write contains: ranges and `prev_kv`.
 //!
-//! Their size is not known until the write is applied, since earlier entries can change both the
-//! keys and the branch that a transaction takes. Apply cannot wait for memory, so it reads only
-//! small responses ([`ResponseReads`]). Of a larger one it returns an outline: the branches that
-//! were taken, and the numbers of deleted keys. The client's task then waits for memory like any
-//! other reader, and fills the outline from the history ([`read_deferred`]):
+//! The size of a response is not known until the write is applied, because earlier entries can
+//! change both the keys and the branch that a transaction takes. The apply thread must not block
+//! while waiting for memory, so it reads only small responses ([`ResponseReads`]).
+//!
+//! For a larger response, the apply thread returns an *outline*, which records only the branches
+//! that were taken and the number of keys that each step deleted. The client's task then waits for
+//! memory like any other reader, and fills in the outline from the history ([`read_deferred`]):
 //!
 //! ```text
 //!   step          range       put a    delete b c    range       put d
@@ -30,16 +32,22 @@ use crate::types::response::{
     DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, Response, ResponseOp, TxnResponse,
 };
 
-/// Apply may scan this many times what it may keep. A count, or the first key in some order, is
-/// small. It is also cheapest at the latest revision, which a deferred read may no longer have.
+/// The ratio between the apply thread's two budgets for a response: the bytes it may scan, and the
+/// bytes it may return.
+///
+/// The scan budget is larger because some requests scan many keys for a small response, such as a
+/// count. It pays to answer those requests during apply, while their revision is still the latest.
+/// A deferred read might have to read an older revision, which costs more.
 const SCANNED_PER_KEPT: u64 = 128;
 
-/// What apply reads for a command's response. The state never depends on it.
+/// Controls how much the apply thread reads for a command's response. This setting never affects
+/// the replicated state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ResponseReads {
     /// No client is waiting on this replica, so nothing is read for the response.
     Skip,
-    /// A client is waiting for the response. It may still keep and scan this much.
+    /// A client is waiting for the response. The fields are the remaining budgets for the size of
+    /// the response and for the rows scanned to build it.
     Within { kept_bytes: u64, scanned: ReadBudget },
     /// The budget was exceeded, so the response is left to [`read_deferred`].
     Deferred,
@@ -54,12 +62,13 @@ impl ResponseReads {
         ResponseReads::Within { kept_bytes: bytes, scanned }
     }
 
-    /// Whether anything is still read.
+    /// Whether the response is still being read, rather than skipped or deferred.
     pub(crate) fn is_reading(self) -> bool {
         matches!(self, ResponseReads::Within { .. })
     }
 
-    /// Reads a range that has already been checked. Returns an empty response if it is not read.
+    /// Reads a range that has already been validated. Returns an empty response if the read is
+    /// skipped or deferred.
     pub(crate) fn range(
         &mut self,
         snapshot: Snapshot<'_>,
@@ -84,7 +93,8 @@ impl ResponseReads {
         }
     }
 
-    /// Returns a key's previous version for the response, or `None` if it is not read.
+    /// Returns a key's previous version for the response, or `None` if the read is skipped or
+    /// deferred.
     pub(crate) fn previous(
         &mut self,
         view: &dyn StateView,
@@ -102,7 +112,8 @@ impl ResponseReads {
         }
     }
 
-    /// Whether the response may keep this much more. If it is too much, the response is deferred.
+    /// Charges `bytes` to the response's budget, and returns whether they fit. If they do not fit,
+    /// the whole response is deferred.
     fn keep(&mut self, bytes: u64) -> bool {
         let ResponseReads::Within { kept_bytes, .. } = self else { return false };
         match kept_bytes.checked_sub(bytes) {
@@ -113,14 +124,17 @@ impl ResponseReads {
     }
 }
 
-/// Fills the outline of the response to `operation`, and counts each key in `memory`. `after` must
-/// have the command's changes, and all history that existed when it was applied.
+/// Builds the full response to `operation` from its outline, and charges each key to `memory`.
 ///
-/// What it scans is not limited: the write is done, and its client needs the result.
+/// `after` is a state that includes the command's changes. The response is read from its history,
+/// so `after` must still contain all the history that existed when the command was applied.
+///
+/// There is no limit on the rows scanned, because the write has already taken effect and its client
+/// needs the result.
 ///
 /// # Errors
 ///
-/// [`KvError::TooLarge`] if `memory` fails.
+/// [`KvError::TooLarge`] if the response does not fit in `memory`.
 pub(crate) fn read_deferred(
     after: Snapshot<'_>,
     operation: &Operation,
@@ -128,7 +142,7 @@ pub(crate) fn read_deferred(
     memory: &mut Meter,
 ) -> Result<Response, ExecError> {
     let mut reader = DeferredReader {
-        // The revisions were checked when the command was applied.
+        // Disable the check for compacted revisions. It passed when the command was applied.
         after: Snapshot { compact_revision: -1, pages: None, ..after },
         revision: outline.revision().expect("the response to a write has a revision").0,
         past_changes: 0,
@@ -151,12 +165,12 @@ pub(crate) fn read_deferred(
     })
 }
 
-/// Walks through the steps of a command that has been applied.
+/// Builds the response to a command that has already been applied, step by step, from the history.
 struct DeferredReader<'a> {
     after: Snapshot<'a>,
     /// The revision after the command.
     revision: i64,
-    /// How many changes the steps so far have made.
+    /// The number of changes made by the transaction's steps before the current step.
     past_changes: u32,
     /// How many changes the whole transaction has made.
     all_changes: u32,
@@ -191,7 +205,8 @@ impl DeferredReader<'_> {
         Ok(TxnResponse { responses, ..*outline })
     }
 
-    /// Reads a range as it was after the steps so far.
+    /// Reads a range as the current step of the transaction saw it, including the changes of
+    /// earlier steps.
     fn range(&mut self, request: &RangeRequest) -> Result<RangeResponse, ExecError> {
         let (seen, cut) = if self.past_changes == self.all_changes {
             (self.revision, None)

@@ -1,9 +1,11 @@
 //! Executes the commands of a [standby](crate::standby).
 //!
-//! Unlike other commands, a replay makes many revisions. The writer may commit after any of them, so
-//! a crash can leave a part of the entry in the state, and Raft then applies the entry again. This
-//! must end as on a replica that never crashed. So every step here does nothing the second time, and
-//! no decision depends on how much of the command is done. The row of the standby is written last.
+//! Unlike other commands, a replay creates many revisions, and the writer may commit after any of
+//! them. A crash can therefore leave the entry partly applied. Raft then applies the entry again,
+//! and the result must be the same as on a replica that never crashed.
+//!
+//! To ensure this, every step here is idempotent, no decision depends on how much of the command is
+//! already done, and the standby's own state row is written last.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,12 +29,12 @@ use crate::types::standby::{
     StandbyState, StandbyStatus,
 };
 
-/// Executes a command. `at` is the index of its entry.
+/// Executes a standby command. `at` is the index of the command's log entry.
 ///
 /// # Errors
 ///
-/// A [`StandbyError`], or [`KvError::FutureRevision`](crate::KvError::FutureRevision) for a
-/// compaction or a bump that goes too far.
+/// A [`StandbyError`], or [`KvError::FutureRevision`](crate::KvError::FutureRevision) if the
+/// command would compact above the latest revision or bump the revision beyond its maximum.
 pub(crate) fn execute(
     writer: &mut Writer,
     command: StandbyCommand,
@@ -50,7 +52,7 @@ pub(crate) fn execute(
         _ if state.divergence.is_some() => return Err(StandbyError::Diverged.into()),
 
         StandbyCommand::Replay(request) => replay(writer, &mut state, request, at)?,
-        // The list is older than that of the cutover.
+        // The prepared cutover has installed a newer list of leases, so ignore this list.
         StandbyCommand::SetLeases(_) if state.cutover.is_some() => {}
         StandbyCommand::SetLeases(leases) => set_leases(writer, &leases, at)?,
         StandbyCommand::Compact(revision) if revision.0 <= writer.compact_revision => {}
@@ -78,13 +80,14 @@ pub(crate) fn execute(
     Ok(Response::Standby(Box::new(StandbyStatus { revision: Revision(writer.revision), standby })))
 }
 
-/// Makes the store a standby with this state, or an ordinary store.
+/// Makes the store a standby with the given state. `None` makes it an ordinary store.
 pub(crate) fn set_state(writer: &mut Writer, state: Option<StandbyState>) {
     meta::write_standby(&mut writer.overlay, state.as_ref());
     writer.standby = state.map(Arc::new);
 }
 
-/// Stops replay for good, if the store is a standby.
+/// Marks a standby as diverged, which permanently stops the replay. Does nothing on an ordinary
+/// store.
 pub(crate) fn mark_diverged(writer: &mut Writer, reason: &str) {
     if let Some(state) = writer.standby.as_deref() {
         let state = StandbyState { divergence: Some(reason.to_owned()), ..state.clone() };
@@ -92,8 +95,10 @@ pub(crate) fn mark_diverged(writer: &mut Writer, reason: &str) {
     }
 }
 
-/// Writes the revisions up to the first one that does not fit the state. That one is a divergence
-/// and no error, since the state must remember it.
+/// Writes the revisions in order, and stops at the first revision that conflicts with the state.
+///
+/// A conflict is recorded in `state` as a divergence. It is not returned as an error, because a
+/// command that fails must leave the state unchanged.
 fn replay(
     writer: &mut Writer,
     state: &mut StandbyState,
@@ -113,7 +118,8 @@ fn replay(
         return Err(StandbyError::OtherRevision.into());
     }
 
-    // A later revision shows that the source was unfenced.
+    // A revision after the cutover revision shows that the source is accepting writes again, so the
+    // prepared cutover is cancelled.
     let last = revisions.last().map(|last| last.revision);
     state.cutover.take_if(|cutover| last > Some(cutover.revision));
     if state.cutover.is_none() {
@@ -133,8 +139,9 @@ fn replay(
         write(writer, revision, at)?;
     }
 
-    // A request that had timed out may arrive after later ones. The times do not tell, since the
-    // recorder's clock may have been wrong.
+    // A request that timed out may arrive after later requests, and must not move the position
+    // back. Compare segment numbers rather than timestamps, because the clock of the archive's
+    // recorder may have been wrong.
     if position.segment >= before.segment {
         let time_ms = if position.time_ms > 0 { position.time_ms } else { before.time_ms };
         state.position = Some(ArchivePosition { time_ms, ..position });
@@ -143,8 +150,8 @@ fn replay(
     Ok(())
 }
 
-/// Checks that the store would give each key the version and the create revision that the source
-/// has. The inner error describes the first difference.
+/// Checks that replaying a revision would give each key the same version number and create revision
+/// as on the source. The inner error describes the first difference.
 fn check(writer: &Writer, revision: &RevisionChanges) -> Result<Result<(), String>, StorageError> {
     if revision.changes.is_empty() {
         return Ok(Err(format!("revision {} has no changes", revision.revision)));
@@ -168,7 +175,8 @@ fn check(writer: &Writer, revision: &RevisionChanges) -> Result<Result<(), Strin
 
 /// Writes a revision that has passed the [`check`].
 fn write(writer: &mut Writer, revision: RevisionChanges, at: Index) -> Result<(), ExecError> {
-    // A rollback restores only keys, so the leases must come before the first change.
+    // Create missing leases before the first change. The rollback after a crash can undo only
+    // changes to keys, so leases must not be written in the middle of a revision.
     for lease in revision.changes.iter().map(|change| change.lease) {
         if lease != LeaseId::NONE && find(&writer.overlay, lease)?.is_none() {
             let stand_in = GrantLeaseRequest { lease, ttl_seconds: STAND_IN_TTL_SECONDS };
@@ -191,7 +199,8 @@ fn write(writer: &mut Writer, revision: RevisionChanges, at: Index) -> Result<()
     Ok(())
 }
 
-/// Installs these leases, and removes all others that have no keys.
+/// Replaces the store's leases with those in `listed`. A lease that is not listed is kept if keys
+/// are still attached to it.
 fn set_leases(
     writer: &mut Writer,
     listed: &[GrantLeaseRequest],
@@ -214,10 +223,12 @@ fn set_leases(
     listed.iter().try_for_each(|lease| install_lease(writer, lease, at))
 }
 
-/// Grants a lease, or sets its TTL: the source may have used its id again.
+/// Grants a lease. If the lease exists, this updates its TTL, because the source may have reused
+/// the id for a new lease.
 ///
-/// The leases of one entry share the row through which a leader finds new leases. That is harmless,
-/// since the leader reads all leases after the promotion.
+/// One log entry may install many leases, but the index through which the leader discovers new
+/// leases holds only one lease per entry. The missing rows do no harm: a standby expires no leases,
+/// and the leader reads all leases when the standby is promoted.
 fn install_lease(
     writer: &mut Writer,
     request: &GrantLeaseRequest,

@@ -71,7 +71,7 @@ pub(crate) fn delete_range(
     Ok(reads.finish(Response::DeleteRange(response)))
 }
 
-/// The first keys of a range that is to be deleted.
+/// Reads the first batch of keys to delete from a range.
 fn find(writer: &Writer, range: &KeyRange) -> Result<KeyBatch, StorageError> {
     writer.next_key_batch(&mut writer.snapshot().keys(range, writer.seen_revision())?)
 }
@@ -119,8 +119,10 @@ pub(crate) fn txn(
     Ok(reads.finish(Response::Txn(response)))
 }
 
-/// Checks, before proposing, that a transaction neither touches too much of this state nor reads
-/// too much for its response. `response_limit` is the memory that the response may take, in bytes.
+/// Checks the cost of a transaction against the local state, before the transaction is proposed.
+///
+/// Fails if the transaction touches too much data, or if its response would take more than
+/// `response_limit` bytes of memory.
 pub(crate) fn check_cost(
     before: Snapshot<'_>,
     request: &TxnRequest,
@@ -158,7 +160,7 @@ pub(crate) fn check_cost(
             };
             match visit_range(before, &read, count) {
                 Err(ExecError::Storage(error)) => Err(error.into()),
-                // Reported when the transaction is applied.
+                // A request error is reported when the transaction is applied.
                 Ok(_) | Err(ExecError::Request(_)) => Ok(()),
             }
         })
@@ -183,7 +185,8 @@ pub(crate) fn read_txn(
     let mut budget = ReadBudget::for_txn(MAX_TOUCHED_BYTES, request);
     let taken = evaluate_and_check(snapshot, request, &mut budget)?;
 
-    // As in a write, the ranges do not share their scans with the comparisons.
+    // The range requests get a fresh allowance of scans, as they do in a transaction that writes.
+    // Only the byte budget carries over from the comparisons.
     let mut budget = ReadBudget::for_txn(budget.bytes, request);
     let response = read_within(snapshot, &mut budget, READ_ROW_OVERHEAD, |snapshot| {
         read_steps(snapshot, request, &taken, memory)
@@ -249,7 +252,8 @@ impl TakenBranch {
     }
 }
 
-/// Evaluates the comparisons and checks the steps that will run, within one budget.
+/// Evaluates a transaction's comparisons, and checks that the steps of the chosen branch cannot
+/// fail. Both phases charge their reads to `budget`.
 fn evaluate_and_check(
     before: Snapshot<'_>,
     request: &TxnRequest,
@@ -331,7 +335,8 @@ fn matches(before: Snapshot<'_>, compare: &Compare, version: &Version) -> Result
     })
 }
 
-/// Checks a step that will run.
+/// Checks a step against the state before the transaction, so that the step cannot fail once the
+/// transaction has started to write.
 fn check_step(
     before: Snapshot<'_>,
     step: &RequestOp,
@@ -346,7 +351,7 @@ fn check_step(
 }
 
 /// Reads the keys of a range that will be deleted, only to charge them to the budget. A single key
-/// costs no more than its part of the request.
+/// is not charged, because the request size limit already bounds its cost.
 fn check_delete(before: Snapshot<'_>, request: &DeleteRangeRequest) -> Result<(), ExecError> {
     if !request.range.is_single() {
         before.keys(&request.range, before.revision)?.try_for_each(|found| found.map(drop))?;
@@ -357,7 +362,7 @@ fn check_delete(before: Snapshot<'_>, request: &DeleteRangeRequest) -> Result<()
 /// Running totals over the puts of one command.
 #[derive(Default)]
 struct PutTotals {
-    /// The bytes of rewritten values.
+    /// The total size of the existing values that puts with `ignore_value` write again, in bytes.
     rewritten: u64,
     leases: LeaseGrowth,
 }
@@ -417,9 +422,12 @@ fn do_steps(
     Ok(TxnResponse { revision: Revision::NONE, succeeded: taken.succeeded, responses })
 }
 
-/// Writes the key. A key that must exist is known to have existed before the transaction, but an
-/// earlier step may have deleted it since, because an unbounded delete is not checked against puts.
-/// In that case there is no value to keep. (etcd crashes here.)
+/// Executes a put that has passed its checks.
+///
+/// A put with `ignore_value` or `ignore_lease` needs an existing key, and the checks confirmed that
+/// the key existed before the transaction. But an earlier step may have deleted the key, because
+/// validation does not detect overlaps between puts and deletes that have no upper bound. In that
+/// case, the put writes an empty value or no lease. (etcd crashes instead.)
 fn do_put(
     writer: &mut Writer,
     request: &PutRequest,

@@ -3,9 +3,9 @@
 //!
 //! # Large commands
 //!
-//! A command of a few bytes can change a million keys. Its rows must not all be in memory at once:
-//! a member that runs out of memory would do so again each time it replays the command. So the
-//! writer commits whenever it is full, even between two changes of one command
+//! A command of a few bytes can change a million keys. Buffering all its rows could exhaust a
+//! member's memory, and the member would then crash again each time it replayed the command. The
+//! writer therefore commits whenever its buffer is full, even in the middle of a command
 //! (docs/adr/0018-memory.md):
 //!
 //! ```text
@@ -14,8 +14,9 @@
 //!   `applied` row  revision 7   revision 7   revision 8
 //! ```
 //!
-//! The command is still atomic. Readers and snapshots get only states between two commands, and a
-//! state that a crash leaves with changes beyond its revision is [rolled back](roll_back).
+//! The command is still atomic. Readers and snapshots see only states between two commands. If a
+//! crash interrupts a command, the changes that it had committed are [rolled back](roll_back) at
+//! the next start.
 
 use std::io;
 use std::sync::Arc;
@@ -45,9 +46,11 @@ use crate::types::standby::StandbyState;
 /// whether committed or not.
 pub(crate) struct Writer {
     store: Arc<dyn StateStore>,
-    /// The writer is full once its uncommitted rows take more memory than this, in bytes.
+    /// The memory limit for uncommitted rows, in bytes. Above this limit, the writer is *full* and
+    /// should commit.
     pub commit_bytes: usize,
-    /// Whether the commands are ahead of the log, so that the store must not get their rows.
+    /// Whether the commands are applied before their entries are fsynced to this node's log. If so,
+    /// their rows must not be written to the store yet.
     pub is_ahead: bool,
     pub overlay: Overlay,
     pub counts: KeyCounts,
@@ -59,25 +62,27 @@ pub(crate) struct Writer {
     pub compact_revision: i64,
     /// How much of the compacted history is removed.
     pub progress: RemovalProgress,
-    /// The size of the rows after the last finished command, which is what a rollback restores.
+    /// The total sizes of the stored rows as of the last finished command. A commit in the middle
+    /// of a command stores these totals, so they are correct if that command is rolled back after a
+    /// crash.
     totals: RowTotals,
     /// The active alarms.
     pub alarms: Alarms,
     /// Totals of all leases.
     pub leases: LeaseTotals,
-    /// The totals as of the last commit.
+    /// The lease totals as of the last commit.
     committed_leases: LeaseTotals,
     /// Users and roles.
     pub auth: AuthState,
     /// `None` unless the store is a standby.
     pub standby: Option<Arc<StandbyState>>,
-    /// What this writer has done.
+    /// Counts of the work that this writer has done, for metrics.
     pub activity: Activity,
     /// The number of changes made by the current command. They belong to the next revision.
     changes: u32,
 }
 
-/// As many keys of a scan as a [`Writer`] holds in memory at a time.
+/// A batch of keys from a scan, small enough for a [`Writer`] to hold in memory.
 pub(crate) struct KeyBatch {
     /// Each key with its latest version.
     pub keys: Vec<(Bytes, Version)>,
@@ -86,7 +91,7 @@ pub(crate) struct KeyBatch {
 }
 
 impl Writer {
-    /// Creates a writer on top of the latest state of `store`, whose rows the overlay reads.
+    /// Creates a writer for `store`. `overlay` must be based on the store's latest state.
     pub(crate) fn new(
         store: Arc<dyn StateStore>,
         mut overlay: Overlay,
@@ -125,7 +130,8 @@ impl Writer {
         AppliedState { position, revision, compact_revision, progress, totals }
     }
 
-    /// Whether it is time to commit.
+    /// Whether the uncommitted rows have reached their memory limit, so that the writer should
+    /// commit.
     pub(crate) fn is_full(&self) -> bool {
         self.overlay.memory_bytes() > self.commit_bytes
     }
@@ -136,13 +142,15 @@ impl Writer {
         self.overlay.commit(self.store.as_ref())
     }
 
-    /// Completes the rows in the overlay, so that they can be committed between two commands.
+    /// Adds the `applied` row and the totals to the overlay, in preparation for a commit between
+    /// two commands.
     pub(crate) fn prepare_commit(&mut self) {
         self.totals = self.overlay.totals;
         self.write_totals();
     }
 
-    /// Writes the rows that every commit must have up to date.
+    /// Writes the metadata that must be current in every commit: the `applied` row and the lease
+    /// totals.
     fn write_totals(&mut self) {
         self.applied().write(&mut self.overlay);
         if self.leases != self.committed_leases {
@@ -151,8 +159,11 @@ impl Writer {
         }
     }
 
-    /// Commits if the writer is full. Whatever the current command has written so far must be
-    /// something that [`roll_back`] can undo. A writer that is ahead of the log fails instead.
+    /// Commits if the writer is full. Call this only at points where [`roll_back`] could undo
+    /// everything that the current command has written, because a crash may follow the commit.
+    ///
+    /// A full writer whose entries are not yet fsynced (`is_ahead`) must not commit, and returns an
+    /// error instead.
     pub(crate) fn commit_if_full(&mut self) -> Result<(), StorageError> {
         if !self.is_full() {
             return Ok(());
@@ -177,8 +188,8 @@ impl Writer {
         }
     }
 
-    /// The latest revision as seen by the current command, which is one higher once the command has
-    /// changed something.
+    /// The latest revision from the current command's point of view. This is `self.revision`, plus
+    /// one if the command has already changed a key.
     pub(crate) fn seen_revision(&self) -> i64 {
         self.revision + i64::from(self.changes > 0)
     }
@@ -219,8 +230,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Takes the first keys of a scan, to be deleted. No scan can stay open while the writer
-    /// writes.
+    /// Collects the next batch of keys to delete from a scan. Deletes work in batches because a
+    /// scan cannot stay open while the writer writes.
     pub(crate) fn next_key_batch(
         &self,
         scan: &mut impl Iterator<Item = Result<(Bytes, Version), StorageError>>,
@@ -269,10 +280,11 @@ impl Writer {
     }
 }
 
-/// Undoes the changes after `revision`, which belong to a command that a crash has interrupted. The
-/// history has all that is needed for that. Raft then applies the command again.
+/// Undoes the changes after `revision`, which belong to a command that a crash interrupted. The
+/// previous versions are restored from the history. Raft then applies the command again.
 ///
-/// The last change is undone first, so a crash in here leaves the same kind of state.
+/// Changes are undone newest first, so a crash during the rollback leaves a state that can be
+/// rolled back in the same way.
 pub(crate) fn roll_back(store: &dyn StateStore, revision: i64) -> Result<(), StorageError> {
     let view = store.view();
     let mut overlay = Overlay::new(Arc::clone(&view), RowCache::default());
@@ -302,7 +314,7 @@ pub(crate) fn roll_back(store: &dyn StateStore, revision: i64) -> Result<(), Sto
     Ok(())
 }
 
-/// Undoes the last change of a key. `ended` is the version that it replaced or deleted.
+/// Undoes the last change of a key. `ended` is the version that the change replaced or deleted.
 fn undo(
     overlay: &mut Overlay,
     change: ChangeRow,
@@ -328,8 +340,8 @@ fn undo(
     Ok(())
 }
 
-/// Writes all rows of a change. `written` is the version that a put writes, and `ended` the one
-/// that the change replaces or deletes.
+/// Writes all rows for one put or deletion of a key. `written` is the key's new version, or `None`
+/// for a deletion. `ended` is its previous version, if any.
 pub(crate) fn write_change(
     overlay: &mut Overlay,
     at: Change,
@@ -346,8 +358,8 @@ pub(crate) fn write_change(
         overlay.add(VALUES, id.clone(), value.clone());
     }
 
-    // A read at an old revision enters a key's history through the marks, which are keyed by key
-    // and change, so it does not have to follow every change back from the latest one.
+    // Index some changes in `marks`. A read at an old revision starts at the nearest mark, instead
+    // of following every change of the key back from the latest version.
     let marked = ended.filter(|old| written.is_none() || old.version % MARK_INTERVAL == 0);
     let is_marked = marked.is_some();
     if let Some(old) = marked {
@@ -359,7 +371,8 @@ pub(crate) fn write_change(
     overlay.put(CHANGES, id, ChangeRow { at, key, written, previous, is_marked }.encode());
 }
 
-/// Replaces the `old` version of a key in `latest` with a `new` one. Either may be missing.
+/// Updates a key's row in the `latest` keyspace. `old` is `None` if the key is being created, and
+/// `new` is `None` if it is being deleted.
 pub(crate) fn write_latest(
     overlay: &mut Overlay,
     key: &Bytes,

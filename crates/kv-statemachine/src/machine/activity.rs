@@ -1,5 +1,8 @@
-//! What this replica has applied since it was opened, for logs and metrics. None of it is
-//! replicated: a replica that installs a snapshot skips the commands that the snapshot covers.
+//! Statistics on the commands that this replica has applied since it was opened, for logs and
+//! metrics.
+//!
+//! The statistics are not replicated. A replica that installs a snapshot does not count the
+//! commands that the snapshot covers.
 
 use std::ops::AddAssign;
 use std::time::Duration;
@@ -9,9 +12,10 @@ use std::time::Duration;
 pub struct Activity {
     /// Puts, including those in transactions.
     pub puts: u64,
-    /// The size of their keys and values, in bytes.
+    /// The total size of the keys and values that were put, in bytes.
     pub put_bytes: u64,
-    /// Deletions of a range, whether it had keys or not, and of each key of a lease that ended.
+    /// Deletions. A range deletion counts once, even if the range was empty. When a lease ends,
+    /// each of its keys counts once.
     pub deletes: u64,
     /// Transactions that executed more than one step.
     pub txns: u64,
@@ -29,7 +33,7 @@ impl AddAssign for Activity {
     }
 }
 
-/// A compaction whose history this replica has removed.
+/// A compaction for which this replica has finished removing the old versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FinishedCompaction {
     /// The compact revision.

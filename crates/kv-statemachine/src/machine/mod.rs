@@ -38,25 +38,30 @@ use crate::types::error::KvError;
 use crate::types::limits::{APPLY_READ_BYTES, COMMIT_BYTES};
 use crate::types::response::Response;
 
-/// The default number of changes that each batch examines for a pending compaction.
+/// The default pace of removing compacted history: the number of old changes to examine with each
+/// batch of applied entries.
 const REMOVAL_PACE: u32 = 16;
-/// An idle run examines this many times as many changes as a batch. That takes less than a
-/// millisecond by default, which is the longest that a write waits for it.
+/// How much faster compacted history is removed while the state machine is idle. An idle step
+/// examines this multiple of the removal pace. With the default pace, such a step delays a new
+/// write by less than a millisecond.
 const IDLE_FACTOR: usize = 16;
 
 /// The replicated key-value store on a [`StateStore`].
 ///
-/// Each batch of entries becomes one commit, an atomic write to the store, or several commits if
-/// its changes are large. Every commit records the last entry that it completes. [`KvReader`]s see
-/// only states between two entries. The commits of entries that are applied ahead of the log stay in
-/// memory until the log is synced.
+/// Each batch of entries becomes one *commit*, an atomic write to the store. A batch with large
+/// changes becomes several commits. Every commit records the last entry that it completes, and
+/// [`KvReader`]s never see a partly applied entry.
+///
+/// Entries may be applied *ahead of the log*, that is, before this node has fsynced them. Their
+/// commits stay in memory until the log is synced.
 pub struct KvStateMachine {
     store: Arc<dyn StateStore>,
     /// The last applied position, and the membership as of it.
     applied: SnapshotMeta,
     /// The state after the last commit.
     current: KvView,
-    /// The commits in `current` that the store does not have yet.
+    /// The commits that are visible in `current`, but are not written to the store until the log is
+    /// fsynced.
     unsynced: UnsyncedCommits,
     reader: KvReader,
     /// A cache of recently written rows, which the next commands often need.
@@ -71,8 +76,9 @@ pub struct KvStateMachine {
     clock: Box<dyn Fn() -> Duration + Send>,
     /// The revision and start time of each compaction whose history is still being removed.
     compactions: VecDeque<(i64, Duration)>,
-    /// Set when the removal of compacted history has finished, until the store has the commits up
-    /// to this entry and is asked to purge its tombstones.
+    /// The log index at which the removal of compacted history finished, if a purge of tombstones
+    /// is pending. The purge is requested once all commits up to this index are written to the
+    /// store.
     purge_after: Option<Index>,
     /// See [`KvStateMachine::avoid_damage`].
     avoids_damage: bool,
@@ -89,7 +95,8 @@ impl KvStateMachine {
     /// in `mvcc/mod.rs`.
     pub const KEYSPACES: [&'static str; 6] = KEYSPACE_NAMES;
 
-    /// The keyspaces that lose many adjacent rows, and whose scans must not slow down from that.
+    /// The keyspaces in which long runs of adjacent rows get deleted. Pass these names to the
+    /// store, which must keep the resulting tombstones from slowing down scans.
     pub const SCANNED_KEYSPACES: [&'static str; 4] = ["latest", "changes", "marks", "leases"];
 
     /// Opens the state in a store. A new store is initialized from `bootstrap`, the position and
@@ -136,7 +143,8 @@ impl KvStateMachine {
         })
     }
 
-    /// The last applied entry and the membership in a view of a store; `None` if the store is new.
+    /// Reads the position of the last applied entry, and the membership, from a view of a store.
+    /// Returns `None` if the store is new.
     ///
     /// # Errors
     ///
@@ -148,14 +156,18 @@ impl KvStateMachine {
         Ok(Some(meta::read_applied(view)?.0))
     }
 
-    /// Sets a monotonic clock, for the durations that are reported. The state never depends on it.
+    /// Sets the monotonic clock that times commands and compactions for logs and metrics. The
+    /// replicated state never depends on this clock.
     pub fn set_clock(&mut self, clock: impl Fn() -> Duration + Send + 'static) {
         self.clock = Box::new(clock);
     }
 
-    /// Sets how many changes each batch of entries examines to remove compacted history. The
-    /// minimum is 1 and the default is 16. A batch always examines at least two changes per entry or
-    /// put, so that removal outpaces writes. Replicas may use different values.
+    /// Sets the pace at which compacted history is removed: the number of old changes to examine
+    /// with each batch of applied entries.
+    ///
+    /// The minimum is 1 and the default is 16. A large batch examines more, at least two old
+    /// changes per entry or put, so that removal outpaces writes. Replicas may use different
+    /// values.
     pub fn set_removal_pace(&mut self, changes: u32) {
         self.removal_pace = changes.max(1) as usize;
     }
@@ -166,16 +178,19 @@ impl KvStateMachine {
         self.commit_bytes = bytes;
     }
 
-    /// Sets how many bytes apply reads for the response to a write. A larger response is
-    /// [deferred](crate::Response::Deferred). The default is [`APPLY_READ_BYTES`]. Replicas may use
-    /// different values.
+    /// Sets how many bytes the apply thread may read for the response to a write.
+    ///
+    /// A larger response is [deferred](crate::Response::Deferred). The default is
+    /// [`APPLY_READ_BYTES`]. Replicas may use different values.
     pub fn set_read_bytes(&mut self, bytes: u64) {
         self.read_bytes = bytes;
     }
 
-    /// Lets the machine install a state with damaged keys, for a
-    /// [salvage](crate::backup::Exporter::salvage). It then removes no compacted history. An entry
-    /// that needs a damaged row still fails.
+    /// Lets the state machine install a snapshot in which some keys are damaged, so that the rest
+    /// can be [salvaged](crate::backup::Exporter::salvage).
+    ///
+    /// In this mode, compacted history is not removed. Applying an entry that needs a damaged row
+    /// still fails.
     pub fn avoid_damage(&mut self) {
         self.avoids_damage = true;
     }
@@ -196,7 +211,8 @@ impl KvStateMachine {
         writer
     }
 
-    /// Applies the entries. If they are ahead of the log, it stops where memory would run out.
+    /// Applies the entries. If they are not yet fsynced (`is_ahead`), their commits stay in memory,
+    /// and this stops early when the memory limit is reached.
     fn apply_entries(
         &mut self,
         entries: &[Entry],
@@ -213,7 +229,8 @@ impl KvStateMachine {
             while let Some(entry) = rest.split_off_first() {
                 let compact_revision = writer.compact_revision;
                 let outcome = match self.execute(&mut writer, entry, entries, is_awaited) {
-                    // The entry needs several commits, so it has to wait for the log.
+                    // The entry is too large for one commit, so it cannot be applied until the log
+                    // is synced.
                     Err(_) if writer.is_ahead && writer.is_full() => {
                         replies.truncate(uncommitted);
                         self.forget_uncommitted();
@@ -240,8 +257,8 @@ impl KvStateMachine {
         Ok(())
     }
 
-    /// Executes an entry, and returns the outcome if it is a command. Only a planted bug looks at the
-    /// rest of its batch.
+    /// Executes an entry, and returns the outcome if the entry is a command. `_batch` is used only
+    /// by a planted bug.
     fn execute(
         &mut self,
         writer: &mut Writer,
@@ -280,15 +297,20 @@ impl KvStateMachine {
         Ok(outcome)
     }
 
-    /// Returns to the last commit, after a writer was dropped. It has changed no membership.
+    /// Resets the state machine to its last commit, after a [`Writer`] was dropped without
+    /// committing. The dropped writer must not have applied a membership change, which this cannot
+    /// undo.
     fn forget_uncommitted(&mut self) {
         self.applied.position = self.current.applied();
         let compact_revision = self.current.compact_revision();
         self.compactions.retain(|(revision, _)| *revision <= compact_revision);
     }
 
-    /// Commits the entries that have these replies. The commit's duration is added to the slowest
-    /// command, which has most likely written most of the rows.
+    /// Commits a batch of executed entries, and completes their `replies`: each deferred reply gets
+    /// the view from which its response will be read.
+    ///
+    /// The duration of the commit is added to the reported time of the batch's slowest command,
+    /// which most likely wrote most of the rows.
     fn commit_entries(
         &mut self,
         writer: Writer,
@@ -361,7 +383,8 @@ impl KvStateMachine {
         Ok(())
     }
 
-    /// Call this when the store has the commits of all entries up to `stored`.
+    /// Asks the store to purge its tombstones, if a purge is due. `stored` is the log index up to
+    /// which all commits have been written to the store.
     fn purge_if_due(&mut self, stored: Index) -> Result<(), StorageError> {
         if self.purge_after.take_if(|index| *index <= stored).is_some() {
             self.store.purge_tombstones()?;
@@ -369,8 +392,10 @@ impl KvStateMachine {
         Ok(())
     }
 
-    /// Whether history up to a compact revision may be removed. Watchers may still need the changes
-    /// that the watch hub has not read yet, including those of the commit in progress.
+    /// Whether the history up to `compact_revision` may be removed.
+    ///
+    /// Removal must wait until that revision is committed and the watch hub has read its changes.
+    /// Otherwise watchers would miss those changes.
     fn may_remove(&self, compact_revision: i64) -> bool {
         let read_through = self.reader.watch_hub().read_through();
         let removable = read_through.min(self.current.revision());
@@ -420,7 +445,8 @@ impl RawStateMachine for KvStateMachine {
         }
         self.purge_if_due(index)?;
 
-        // The old view has the same rows, but keeps the store from freeing those that are deleted.
+        // Publish a fresh view. The old view has the same rows, but it keeps the store from freeing
+        // the space of deleted rows.
         self.current.view = self.unsynced.on_top_of(self.store.view());
         self.reader.publish(&self.current, Vec::new());
         Ok(())
@@ -438,7 +464,7 @@ impl RawStateMachine for KvStateMachine {
         if !self.may_remove(self.current.compact_revision()) {
             return Ok(true);
         }
-        // Commits reach the store in order.
+        // Commits must reach the store in order, so this commit queues behind any unsynced commits.
         let writer = self.writer(!self.unsynced.is_empty());
         self.commit(writer, self.removal_pace * IDLE_FACTOR)?;
         Ok(!self.current.is_compaction_finished())
@@ -451,7 +477,7 @@ impl RawStateMachine for KvStateMachine {
     fn install(&mut self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
         self.recent = RowCache::default();
         self.store.install(snapshot)?;
-        // Commits are left over if damage has stopped the machine.
+        // Unsynced commits may be left over if the state machine had stopped on damaged data.
         self.unsynced = UnsyncedCommits::default();
         self.compactions.clear();
         (self.applied, self.current) = load(self.store.as_ref(), self.avoids_damage)?;
@@ -479,8 +505,10 @@ impl SnapshotJob for KvSnapshotJob {
     }
 }
 
-/// Loads the state from a store, without the parts of an unfinished entry. A crash may leave those,
-/// and so may a checkpoint that has captured more commits than it was asked to.
+/// Loads the state from a store, and rolls back any partly applied entry.
+///
+/// An entry is partly applied if a crash interrupted it. A snapshot can contain such an entry too,
+/// because a checkpoint may be taken while a later entry is being applied.
 fn load(
     store: &dyn StateStore,
     avoids_damage: bool,

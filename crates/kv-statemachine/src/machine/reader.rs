@@ -59,9 +59,11 @@ impl KvReader {
         self.0.latest.read().alarms.clone()
     }
 
-    /// The size of the data, in bytes: each version counts as its key, its value and 36 bytes, and
-    /// so does each deletion and lease. That is less than etcd needs for the same data. Compacted
-    /// versions count until this replica has removed them. As cheap as [`KvReader::alarms`].
+    /// The logical size of the data, in bytes. This is as cheap as [`KvReader::alarms`].
+    ///
+    /// Each version, deletion and lease counts as 36 bytes plus its key and value, if any. The
+    /// total is less than the size of etcd's database for the same data. Compacted versions count
+    /// until this replica has removed them.
     pub fn logical_bytes(&self) -> u64 {
         let view = self.0.latest.read();
         view.applied.totals.logical_bytes(view.leases.count)
@@ -107,7 +109,8 @@ impl KvReader {
         lock(&self.0.compaction_observers).iter().for_each(|observer| observer(compaction));
     }
 
-    /// What this replica has applied since it was opened.
+    /// Returns counts of the puts, deletes and other work that this replica has applied since it
+    /// was opened.
     pub fn activity(&self) -> Activity {
         *lock(&self.0.activity)
     }
@@ -131,7 +134,9 @@ impl KvReader {
         &self.0.watch_hub
     }
 
-    /// Makes a view the latest one. `changes` are those from [`WatchHub::offer`].
+    /// Publishes the view after a commit to readers and watchers. `changes` is what
+    /// [`WatchHub::offer`] returned for that commit: the changes that the apply thread may deliver
+    /// to watchers itself.
     pub(crate) fn publish(&self, view: &KvView, changes: Vec<ChangeRow>) {
         let has_auth_changed = view.auth.status() != self.auth_status();
         self.0.latest.set(view.clone());

@@ -19,18 +19,20 @@ pub struct Reply {
     /// How long this replica took to apply the command; zero unless the state machine
     /// [has a clock](crate::KvStateMachine::set_clock).
     pub took: Duration,
-    /// The state to read the response from, if and only if it is [`Response::Deferred`].
+    /// The view from which to read a [`Response::Deferred`]. `None` for any other outcome.
     pub view: Option<Box<KvView>>,
 }
 
 impl Reply {
-    /// A reply that took no time.
+    /// Creates a reply whose `took` is zero.
     pub fn new(outcome: Result<Response, KvError>) -> Reply {
         Reply { outcome, took: Duration::ZERO, view: None }
     }
 
-    /// Reads a deferred response at once, however large it is. `entry` is the one that this reply
-    /// is for. A server uses [`KvView::read_deferred`] instead, to limit the memory.
+    /// Reads a deferred response in full, with no memory limit. `entry` is the log entry that
+    /// produced this reply.
+    ///
+    /// A server should use [`KvView::read_deferred`] instead, which limits the memory.
     ///
     /// # Errors
     ///

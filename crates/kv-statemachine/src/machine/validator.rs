@@ -1,4 +1,5 @@
-//! Checks forwarded commands and received snapshots, before they can stop a node.
+//! Validates forwarded commands and received snapshots, so that invalid input is rejected before it
+//! can stop a node.
 
 use std::io;
 use std::sync::Weak;
@@ -13,7 +14,8 @@ use crate::state::auth::AuthState;
 use crate::state::meta;
 
 pub(super) struct KvValidator {
-    /// Weak, because the store must be closed when the node ends.
+    /// The node's store. The reference is weak, so that the validator does not keep the store open
+    /// after the node stops.
     pub store: Weak<dyn StateStore>,
 }
 
@@ -26,7 +28,8 @@ impl Validator for KvValidator {
         matches!(codec::decode_payload(payload), Ok(Ok(_)))
     }
 
-    /// Reads everything except the keys and the leases, which could take minutes.
+    /// Checks the snapshot's metadata. The keys and leases are not checked, because reading them
+    /// could take minutes.
     fn check_snapshot(&self, snapshot: &mut dyn SnapshotSource) -> Result<(), StorageError> {
         let claimed = snapshot.meta().clone();
         let invalid = |why: String| {
@@ -42,7 +45,7 @@ impl Validator for KvValidator {
         let covered = read_meta(view.as_ref()).map_err(|error| invalid(error.to_string()))?;
         if covered != claimed {
             return Err(invalid(format!(
-                "its state is at {}, or has other members",
+                "the position ({}) or the membership in its state does not match its metadata",
                 covered.position
             )));
         }
@@ -50,7 +53,8 @@ impl Validator for KvValidator {
     }
 }
 
-/// Reads the rows that an installation reads first. Returns what the state covers.
+/// Decodes the metadata rows that are needed to install a snapshot. Returns the snapshot's applied
+/// position and membership.
 fn read_meta(view: &dyn StateView) -> Result<SnapshotMeta, StorageError> {
     meta::alarms(view)?;
     meta::leases(view)?;

@@ -9,7 +9,7 @@
 //! | watch | `changes` | `values`; `changes` for previous versions: [`find_versions`] |
 //! | hash, backup | `changes` and `values`: [`HistoryScan`] | `latest` and `values`, for the compacted revisions only |
 //!
-//! Either way, the values do not displace what the store has cached.
+//! Neither the scans nor the batched lookups of values evict data from the store's cache.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -25,14 +25,15 @@ use crate::state::meta::AppliedState;
 use crate::types::limits::READ_ROW_OVERHEAD;
 use crate::types::response::KeyValue;
 
-/// A batch of values ends after this many bytes. Views check their budget, and whether the read is
-/// cancelled, between two batches.
+/// The target size of a batch of values, in bytes. A read checks for cancellation and for an
+/// exceeded budget only between batches.
 pub(crate) const VALUE_BATCH_BYTES: usize = 512 << 10;
 
-/// A [`HistoryScan`] remembers this many bytes of keys whose history it has searched.
+/// The maximum size of a [`HistoryScan`]'s cache of history lookups, in bytes.
 const REMEMBERED_BYTES: u64 = 4 << 20;
 
-/// Reads the separate values of versions into them.
+/// Loads the large values of these versions from the `values` keyspace, and stores each value
+/// inline in its version.
 pub(crate) fn load_values<'a>(
     view: &dyn StateView,
     versions: impl IntoIterator<Item = &'a mut Version>,
@@ -61,7 +62,7 @@ pub(crate) fn load_values<'a>(
     Ok(())
 }
 
-/// Converts keys with their versions for a response.
+/// Converts keys and their versions to the [`KeyValue`]s of a response.
 pub(crate) fn key_values(
     view: &dyn StateView,
     mut versions: Vec<(Bytes, Version)>,
@@ -77,7 +78,8 @@ fn set_value(version: &mut Version, found: Option<Bytes>) -> Result<(), StorageE
     Ok(())
 }
 
-/// The versions that these changes have written, except those that a compaction has removed.
+/// Looks up the version that each of the given changes wrote. Versions that a compaction has
+/// removed are omitted.
 pub(crate) fn find_versions(
     view: &dyn StateView,
     changes: impl IntoIterator<Item = Change>,
@@ -95,37 +97,47 @@ pub(crate) fn find_versions(
     Ok(versions)
 }
 
-/// The changes of some revisions in order, without those that the last compaction has discarded.
+/// A scan over the changes in a range of revisions, in order. It omits the changes that the last
+/// compaction has discarded.
 ///
-/// Each replica removes compacted rows at its own pace, and this scan returns the same on all of
-/// them: the changes after the compact revision, the deletions at that revision, and the older puts
-/// whose versions are current at it.
+/// Each replica removes compacted rows at its own pace, but this scan returns the same changes on
+/// all replicas:
+///
+/// - all changes after the compact revision;
+/// - the deletions at the compact revision;
+/// - the puts at or before the compact revision whose versions were still current at that revision.
 pub(crate) struct HistoryScan<'a> {
     view: &'a dyn StateView,
     changes: Box<dyn Iterator<Item = Result<ChangeRow, StorageError>> + 'a>,
     /// The rest of the current batch.
     batch: vec::IntoIter<ChangeRow>,
     compact_revision: i64,
-    /// A put in these revisions is returned only if its version is current at `current_at`.
+    /// The revisions in which a put may be obsolete. The scan returns such a put only if it wrote
+    /// the version that was current at the revision `current_at`.
     doubtful: RangeInclusive<i64>,
     current_at: i64,
-    /// The change whose version is current then, for keys that have changed since. Finding it takes
-    /// a seek, and a busy key has thousands of changes.
+    /// Maps a key to the change that wrote its version as of the revision `current_at`. Only keys
+    /// that have changed since that revision are cached.
+    ///
+    /// Finding that change takes a seek. Without the cache, the seek would be repeated for each of
+    /// a busy key's thousands of changes.
     remembered: BTreeMap<Bytes, Option<Change>>,
     remembered_bytes: u64,
-    /// The separate values after the compact revision; `None` if the caller needs no values.
+    /// A scan over the large values written after the compact revision; `None` if the caller needs
+    /// no values.
     values: Option<Scan<'a>>,
 }
 
 impl<'a> HistoryScan<'a> {
-    /// A scan that reads no separate values.
+    /// Creates a scan that does not load large values, which are stored separately.
     pub(crate) fn new(
         view: &'a dyn StateView,
         state: &AppliedState,
         revisions: &RangeInclusive<i64>,
     ) -> HistoryScan<'a> {
         let compact_revision = state.compact_revision;
-        // Even a finished removal keeps a version that was both written and ended at that revision.
+        // Puts at the compact revision must be checked even after removal has finished, because
+        // removal keeps a version that was both written and replaced at that revision.
         let is_removing = state.progress.is_pending(compact_revision);
         let first_doubtful = if is_removing { 0 } else { compact_revision };
 
@@ -143,22 +155,23 @@ impl<'a> HistoryScan<'a> {
         }
     }
 
-    /// A scan whose versions have their values.
+    /// Creates a scan that loads the value of every version.
     pub(crate) fn with_values(
         view: &'a dyn StateView,
         state: &AppliedState,
         revisions: &RangeInclusive<i64>,
     ) -> HistoryScan<'a> {
-        // A scan allows readahead. Among the compacted revisions it would also read the removed
-        // values that the store's files still have, so those revisions get lookups instead.
+        // Values after the compact revision are scanned, which allows readahead. Older values are
+        // looked up individually, because a scan would also have to read the many deleted values
+        // that are still in the store's files.
         let start = Change::first_of((state.compact_revision + 1).max(*revisions.start()));
         let end = Change::first_of(revisions.end() + 1);
         let values = view.scan(VALUES, &start.encode(), Some(&end.encode()), Order::Ascending);
         HistoryScan { values: Some(values), ..HistoryScan::new(view, state, revisions) }
     }
 
-    /// Also omits the puts up to the compact revision whose versions have ended by a later
-    /// revision.
+    /// Makes the scan omit more of the compacted history. A put at or before the compact revision
+    /// is then omitted if its key was overwritten or deleted by `revision`.
     pub(crate) fn omit_ended_by(self, revision: i64) -> HistoryScan<'a> {
         if revision <= self.compact_revision {
             return self;
@@ -180,7 +193,8 @@ impl<'a> HistoryScan<'a> {
         }
     }
 
-    /// Reads the separate value of a change after the compact revision.
+    /// Loads a change's value from the scan over `values`, if the value is too large to be inline.
+    /// The change must be newer than the compact revision.
     fn load_next_value(&mut self, change: &mut ChangeRow) -> Result<(), StorageError> {
         let large = change.written.as_mut().filter(|version| version.is_large());
         let Some((version, values)) = large.zip(self.values.as_mut()) else { return Ok(()) };
@@ -189,8 +203,8 @@ impl<'a> HistoryScan<'a> {
         set_value(version, row.map(|(_, value)| value))
     }
 
-    /// Reads a batch of changes that begins with `first`. Only its last one may be after the
-    /// compact revision.
+    /// Reads a batch of changes from the compacted revisions, beginning with `first`. The last
+    /// change of the batch may lie after the compact revision.
     fn read_compacted(&mut self, first: ChangeRow) -> Result<Vec<ChangeRow>, StorageError> {
         let mut batch = Vec::new();
         let mut bytes = 0;
@@ -225,7 +239,8 @@ impl<'a> HistoryScan<'a> {
         !change.is_deletion() && self.doubtful.contains(&change.at.main)
     }
 
-    /// For the keys of the doubtful changes, the changes whose versions are current, in order.
+    /// Looks up the keys that `batch` puts in the `doubtful` revisions. Returns the changes that
+    /// wrote the versions of those keys as of `current_at`, sorted.
     fn current_versions(&mut self, batch: &[ChangeRow]) -> Result<Vec<Change>, StorageError> {
         let mut current = Vec::new();
         let mut keys = Vec::new();

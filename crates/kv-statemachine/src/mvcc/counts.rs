@@ -67,7 +67,8 @@ impl KeyCounts {
         self.tree.total()
     }
 
-    /// Counts a new key, which `view` already contains.
+    /// Adds a newly created key to the index. `view` must already contain the key, because a bucket
+    /// that overflows is split by reading its keys from `view`.
     pub(crate) fn created(&mut self, view: &dyn StateView, key: &[u8]) -> Result<(), StorageError> {
         let bucket = self.tree.add(key);
         if bucket.count <= BUCKET_MAX {
@@ -100,8 +101,10 @@ impl KeyCounts {
         to.saturating_sub(from)
     }
 
-    /// Counts the keys of `view` in `[start, end)`. Reads no key outside that range: those may be
-    /// another client's, and very long.
+    /// Counts the keys of `view` in `[start, end)`.
+    ///
+    /// No key outside that range is read, so another client's very long keys cannot make the count
+    /// expensive.
     pub(crate) fn count(
         &self,
         view: &dyn StateView,
@@ -169,9 +172,11 @@ struct Bucket {
 
 /// A copy-on-write B+ tree of buckets in key order, with partial sums.
 ///
-/// Invariants: every node has an entry. An entry's sum is the sum of everything below it. The
-/// entries' starts ascend. The first entry of a node begins with the node's lower bound, and its
-/// own `start` is ignored.
+/// Invariants:
+///
+/// - Every node has at least one entry, and its entries are sorted by `start`.
+/// - An entry's `sum` is the number of keys in all buckets below it.
+/// - The first entry of a node begins at the node's lower bound. Its own `start` is ignored.
 #[derive(Clone, Debug)]
 struct CountTree {
     root: Arc<CountNode>,
@@ -187,7 +192,7 @@ struct CountNode {
 struct CountEntry {
     start: Bytes,
     sum: u64,
-    /// `None` if the entry is a bucket.
+    /// The child node, or `None` if the entry is a bucket.
     below: Option<Arc<CountNode>>,
 }
 
@@ -220,7 +225,8 @@ impl CountTree {
         self.total
     }
 
-    /// Returns the number of keys in the buckets before a key's bucket, and that bucket.
+    /// Finds the bucket that `key` belongs to. Returns the total number of keys in all earlier
+    /// buckets, and the bucket itself.
     pub(crate) fn find(&self, key: &[u8]) -> (u64, Bucket) {
         let mut before = 0;
         let mut bucket = Bucket { low: lowest(), high: None, count: 0 };
@@ -237,7 +243,7 @@ impl CountTree {
         }
     }
 
-    /// Adds a key. Returns its bucket with the new count.
+    /// Increments the count of the bucket that `key` belongs to, and returns that bucket.
     pub(crate) fn add(&mut self, key: &[u8]) -> Bucket {
         self.total += 1;
         let mut bucket = Bucket { low: lowest(), high: None, count: 0 };
@@ -300,7 +306,8 @@ impl CountNode {
         self.entries[1..].partition_point(|entry| entry.start.as_ref() <= key)
     }
 
-    /// Narrows a bucket's bounds to those of an entry.
+    /// Narrows `bucket` to the bounds and the count of the entry at `position`. This is called at
+    /// each level on the way down the tree.
     fn narrow_to(&self, position: usize, bucket: &mut Bucket) {
         if position > 0 {
             bucket.low = self.entries[position].start.clone();
@@ -335,7 +342,8 @@ impl CountNode {
         }
     }
 
-    /// Returns the node's upper half if the node became too large.
+    /// Splits the bucket that contains `key`. If this node becomes too large as a result, it is
+    /// split too, and its upper half is returned.
     fn split(&mut self, key: &[u8], middle: Bytes, lower: u64) -> Option<CountEntry> {
         let position = self.position_of(key);
         let entry = &mut self.entries[position];

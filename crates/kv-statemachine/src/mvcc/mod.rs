@@ -46,9 +46,10 @@
 //! A large value is written once, and stays in place until its version is compacted. Updates,
 //! deletes, counts, lists of keys and restarts do not read it (docs/adr/0016-mvcc-layout.md).
 //!
-//! For reads at older revisions, a key's changes form a linked list from newest to oldest. `marks`
-//! are the entry points into this list: each deletion, and the change that ended every eighth
-//! version. A read therefore visits at most nine changes per key, however many there are.
+//! To support reads at older revisions, a key's changes form a linked list from newest to oldest.
+//! The `marks` keyspace indexes entry points into this list: every deletion, and the change that
+//! replaces every eighth version. A read therefore visits at most nine changes per key, however
+//! long the key's history is.
 
 pub(crate) mod bulk;
 pub(crate) mod counts;

@@ -20,16 +20,17 @@ pub(crate) struct Overlay {
     /// A cache of recently written rows of the [`LATEST`] keyspace, which holds the current version
     /// of each key. The base contains these rows too.
     recent: RowCache,
-    /// By keyspace.
+    /// The uncommitted changes, indexed by keyspace.
     changed: [ChangedRows; KEYSPACE_COUNT],
     /// See [`Overlay::memory_bytes`].
     memory_bytes: usize,
-    /// Must be updated for each row outside `meta` that is added or removed.
+    /// Running totals of the sizes of all rows. The totals must be updated whenever a row is added
+    /// or removed, except in the `meta` keyspace.
     pub totals: RowTotals,
 }
 
-/// The memory that a changed row takes beyond its key and value, in bytes: its place in the map and
-/// in the batch, and its allocations.
+/// The memory overhead of an uncommitted row, in bytes, on top of its key and value. This covers
+/// its entries in the map and in the batch, and its heap allocations.
 pub(super) const CHANGE_OVERHEAD: usize = 256;
 
 impl Overlay {
@@ -54,8 +55,8 @@ impl Overlay {
         self.put(space, key, value);
     }
 
-    /// Deletes a row that exists with a value of this length, and subtracts it from
-    /// [`Overlay::totals`].
+    /// Deletes an existing row, and subtracts its size from [`Overlay::totals`]. `value_bytes` is
+    /// the length of the row's value.
     pub(crate) fn remove(&mut self, space: Keyspace, key: Bytes, value_bytes: usize) {
         self.totals.subtract(space, key.len() + value_bytes);
         self.delete(space, key);
@@ -66,34 +67,38 @@ impl Overlay {
         self.changed[usize::from(space.0)].insert(key, None);
     }
 
-    /// Commits the changes as one atomic batch, and continues on top of the result.
+    /// Commits the changes as one atomic batch. The overlay is then empty, and is based on the
+    /// store's new state.
     pub(crate) fn commit(&mut self, store: &dyn StateStore) -> Result<(), StorageError> {
         store.commit(self.take_batch())?;
         self.base = store.view();
         Ok(())
     }
 
-    /// Like [`Overlay::commit`], in the middle of a command.
+    /// Like [`Overlay::commit`], but for a commit in the middle of a large command. It tells the
+    /// store that another commit follows, so the store may postpone its housekeeping.
     pub(crate) fn commit_part(&mut self, store: &dyn StateStore) -> Result<(), StorageError> {
         store.commit_part(self.take_batch())?;
         self.base = store.view();
         Ok(())
     }
 
-    /// Returns the changes, with each keyspace's ordered by key, and the row cache as it is after
-    /// them.
+    /// Returns the changes, sorted by key within each keyspace, and the row cache updated with
+    /// those changes.
     pub(crate) fn into_batch(mut self) -> (Vec<Mutation>, RowCache) {
         (self.take_batch(), self.recent)
     }
 
-    /// Takes the changes out, and updates the row cache with them.
+    /// Removes the uncommitted changes from the overlay and returns them as a batch. Also applies
+    /// them to the row cache.
     fn take_batch(&mut self) -> Vec<Mutation> {
         let changed = std::mem::take(&mut self.changed).map(ChangedRows::into_sorted);
         self.memory_bytes = 0;
         self.recent.update(&changed[usize::from(LATEST.0)]);
 
         let mut batch = Vec::with_capacity(changed.iter().map(Vec::len).sum());
-        // `meta` comes last, because a store cannot purge a tombstone that is its last mutation.
+        // Write the keyspaces in reverse, so that the batch ends with a put to `meta`. The store
+        // cannot purge a tombstone that is the last mutation it has received.
         for (number, changed) in changed.into_iter().enumerate().rev() {
             let space = Keyspace(number as u8);
             batch.extend(changed.into_iter().map(|(key, value)| match value {
@@ -134,7 +139,8 @@ impl StateView for Overlay {
     }
 }
 
-/// Merges a scan in `order` with changed rows, which are ascending.
+/// Merges the scan `base` with the uncommitted rows in `changed`. `base` and the result are sorted
+/// in `order`, but `changed` must always be ascending.
 pub(super) fn merge<'a>(base: Scan<'a>, changed: ChangeScan<'a>, order: Order) -> Scan<'a> {
     let changed: ChangeScan<'a> = match order {
         Order::Ascending => changed,
@@ -148,10 +154,11 @@ type ChangedRow = (Bytes, Option<Bytes>);
 
 /// The changed rows of one keyspace.
 ///
-/// History is appended, and a range is deleted in ascending order. Such rows only have to be pushed
-/// onto a list, which is several times faster than finding their place in a tree.
+/// Rows often arrive in ascending key order, for example when history is appended or a range is
+/// deleted. They can then be pushed onto a list, which is several times faster than inserting them
+/// into a tree.
 enum ChangedRows {
-    /// Each key was greater than all before it.
+    /// A sorted list, used as long as the keys are inserted in ascending order.
     Appended(Vec<ChangedRow>),
     Tree(BTreeMap<Bytes, Option<Bytes>>),
 }
@@ -189,7 +196,7 @@ impl ChangedRows {
         }
     }
 
-    /// The rows from `start` to `end`, which must be greater.
+    /// Iterates over the rows in `[start, end)`. `end` must be greater than `start`.
     fn range(&self, start: &[u8], end: Option<&[u8]>) -> ChangeScan<'_> {
         match self {
             ChangedRows::Appended(rows) => {
@@ -216,7 +223,8 @@ impl ChangedRows {
 pub(super) type ChangeScan<'a> =
     Box<dyn DoubleEndedIterator<Item = (&'a Bytes, &'a Option<Bytes>)> + 'a>;
 
-/// Merges two scans. If both contain a key, the change wins.
+/// Merges a scan of committed rows with a scan of uncommitted changes. If both contain a key, the
+/// uncommitted change wins.
 struct MergedScan<'a> {
     base: Peekable<Scan<'a>>,
     changed: Peekable<ChangeScan<'a>>,
@@ -252,22 +260,27 @@ impl Iterator for MergedScan<'_> {
     }
 }
 
-/// The size of each of the two generations, in bytes.
+/// The size of each of the two generations of a [`RowCache`], in bytes.
 const GENERATION_BYTES: usize = 8 * 1024 * 1024;
 
-/// A commit that deletes this many rows empties the cache, instead of searching it for each of them.
+/// A commit that deletes this many rows empties the cache, instead of searching it for each of
+/// them.
 const BULK_DELETE_ROWS: usize = 2048;
 
 /// The approximate per-row memory overhead on top of the key and value, in bytes.
 const ROW_OVERHEAD: usize = 128;
 
-/// A cache of recently written rows of the [`LATEST`] keyspace. Writing a key requires the row that
-/// it replaces, and reading that row from the store costs more than the rest of the write. Every
-/// row is also in the store, so it can be evicted at any time.
+/// A cache of recently written rows of the [`LATEST`] keyspace.
 ///
-/// Rows are kept in two generations. When the young generation is full, it replaces the old one,
-/// whose rows are evicted. They are indexed by a hash of the key, since keys with long common
-/// prefixes are slow to compare. A collision evicts the other row.
+/// To write a key, the state machine must first read the key's current row. Reading it from the
+/// store costs more than the rest of the write. All cached rows are also in the store, so they can
+/// be evicted at any time.
+///
+/// Rows are kept in two generations. When the young generation is full, it replaces the old
+/// generation, whose rows are evicted.
+///
+/// Rows are indexed by a hash of the key, because keys with long common prefixes are slow to
+/// compare. On a hash collision, the new row evicts the cached row.
 pub(crate) struct RowCache {
     young: BTreeMap<u64, (Box<[u8]>, Bytes)>,
     old: BTreeMap<u64, (Box<[u8]>, Bytes)>,

@@ -1,8 +1,9 @@
-//! Remembers the counts of recent pages of lists.
+//! Caches key counts between the pages of a paginated range request.
 //!
-//! Each page of a list reports how many keys remain. The index counts only the latest keys, so a
-//! count at the list's revision would have to undo all changes since. With the count of an earlier
-//! page, it only has to subtract the keys in between.
+//! Each page reports how many keys remain in the range, as of the revision at which the listing
+//! began. The count index covers only the latest revision, so computing that number means undoing
+//! all later changes. It is often cheaper to take the count of an earlier page and subtract the
+//! keys between the two pages.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -12,15 +13,17 @@ use bytes::Bytes;
 
 use crate::types::request::KeyRange;
 
-/// How many lists are remembered.
+/// The maximum number of paginated listings in the cache.
 const LISTS: usize = 128;
-/// Fewer keys are quickly counted again.
+/// Smaller counts are not cached, because they are cheap to recompute.
 const MIN_COUNT: u64 = 256;
-/// A list with longer bounds is not remembered, in bytes.
+/// A range is not cached if its start and end keys together are longer than this, in bytes.
 const MAX_RANGE_BYTES: usize = 4 << 10;
 
-/// The last page of each list, oldest first. The keys at a revision never change, so all views of a
-/// store share this.
+/// Caches, for each paginated listing, the key count that its most recent page reported. The oldest
+/// listing comes first.
+///
+/// All views of a store share this cache, because the keys at a given revision never change.
 #[derive(Default)]
 pub(crate) struct PageCounts(Mutex<VecDeque<PageCount>>);
 
@@ -39,14 +42,15 @@ impl PageCount {
 }
 
 impl PageCounts {
-    /// The start and the count of the nearest page that begins at or before `range`.
+    /// Finds the closest cached page of the same listing that starts at or before `range`. Returns
+    /// that page's start key, and the number of keys from there to the end of the range.
     pub(crate) fn find(&self, range: &KeyRange, revision: i64) -> Option<(Bytes, u64)> {
         let pages = lock(&self.0);
         let earlier = pages.iter().filter(|page| page.precedes(range, revision));
         earlier.map(|page| (page.range.key.clone(), page.count)).max()
     }
 
-    /// Records a count in place of the pages before it.
+    /// Records the count of a page, replacing the earlier pages of the same listing.
     pub(crate) fn record(&self, range: &KeyRange, revision: i64, count: u64) {
         if count < MIN_COUNT || range.key.len() + range.range_end.len() > MAX_RANGE_BYTES {
             return;

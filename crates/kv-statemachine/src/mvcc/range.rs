@@ -11,11 +11,12 @@ use crate::types::ids::Revision;
 use crate::types::request::{RangeRequest, SortOrder, SortTarget};
 use crate::types::response::RangeResponse;
 
-/// Executes a range request. Counts each key that it keeps in `memory`.
+/// Executes a range request, and charges each key that it buffers to `memory`.
 ///
 /// # Errors
 ///
-/// Also [`KvError::TooLarge`] if `memory` fails.
+/// [`KvError::TooLarge`] if the keys do not fit in `memory`. Also fails if the revision cannot be
+/// read or the disk fails.
 pub(crate) fn range(
     snapshot: Snapshot<'_>,
     request: &RangeRequest,
@@ -62,7 +63,7 @@ pub(crate) fn range(
 
     keep_first(&mut kept, memory);
 
-    // Values are read last, and only those of the response.
+    // Values are read last, so that only the values in the response are read.
     if request.keys_only {
         kept.iter_mut().for_each(|(_, version)| version.value = Value::Inline(Bytes::new()));
     }
@@ -92,8 +93,8 @@ fn get(
     })
 }
 
-/// Visits the keys that pass the filters, as far as the response may need them. Returns the number
-/// of keys in the range.
+/// Visits the keys that pass the filters, and stops once no further key can affect the response.
+/// Returns the number of keys in the range.
 pub(crate) fn visit_range(
     snapshot: Snapshot<'_>,
     request: &RangeRequest,
@@ -132,13 +133,15 @@ pub(crate) fn visit_range(
     Ok(seen)
 }
 
-/// What the response has of a version; `None` if a filter excludes it.
+/// Applies a request's filters and `keys_only` to a version. Returns `None` if a filter excludes
+/// the version.
 pub(crate) fn select(version: Version, request: &RangeRequest) -> Option<Version> {
     if !passes(&version, request) {
         return None;
     }
     if request.keys_only && request.sort_target != SortTarget::Value {
-        // etcd 3.7 omits the lease too. Earlier versions return it, and clients rely on that.
+        // Keep the lease id. etcd 3.7 omits it along with the value, but earlier versions return
+        // it, and clients rely on that.
         return Some(version.without_value());
     }
     Some(version)
@@ -158,8 +161,8 @@ enum ScanPlan {
 impl ScanPlan {
     fn new(request: &RangeRequest, at_latest: bool) -> ScanPlan {
         match (request.sort_order, request.sort_target) {
-            // As in etcd: without a sort order or filter, the limit applies before sorting by any
-            // target.
+            // If a request has a sort target but no sort order and no filter, etcd applies the
+            // limit first and sorts afterwards. A forward scan up to the limit does the same.
             (SortOrder::None, SortTarget::Key) | (SortOrder::Ascend, SortTarget::Key) => {
                 ScanPlan::Forwards
             }

@@ -45,9 +45,10 @@ pub(crate) struct Version {
 /// Where the value of a version is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Value {
-    /// In the version itself. In a row, it has at most [`MAX_INLINE_BYTES`].
+    /// The value is held in the version itself. On disk, only values of up to [`MAX_INLINE_BYTES`]
+    /// are stored this way.
     Inline(Bytes),
-    /// In `values`, under the change that wrote the version.
+    /// The value is in the `values` keyspace, keyed by the change that wrote the version.
     Separate { bytes: u32 },
 }
 
@@ -67,28 +68,32 @@ pub(crate) struct ChangeRow {
 /// Points to a version, which a compaction may have removed since.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct VersionLink {
-    /// The change that wrote the version, and whose row has it.
+    /// The change that wrote the version. The version is stored in that change's row.
     pub written: Change,
-    /// The length of its value, so that a compaction can remove the version without reading it.
+    /// The length of the version's value, so that a compaction can remove the version without
+    /// reading it.
     pub value_bytes: usize,
 }
 
-/// A row of `marks`, without its key.
+/// An entry point into the history of one key, as stored in the `marks` keyspace. The key itself is
+/// not included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Mark {
     pub at: Change,
-    /// The revision in which the key was created, as of the version that this change ended. A read
-    /// at an earlier revision needs no lookup to skip the key.
+    /// The create revision of the version that the marked change replaced or deleted. A read at a
+    /// revision before `create` can skip this version without looking it up.
     pub create: i64,
 }
 
-/// A read at an old revision seeks to the key's next mark after that revision, and follows the
-/// changes back from there. A change is marked if the version number that it replaces is a multiple
-/// of this interval. Every deletion is marked too.
+/// How often a key's changes get a row in `marks`, the index of entry points into its history.
+///
+/// A read at an old revision seeks to the key's first mark after that revision, and follows the
+/// key's changes backwards from there. A put gets a mark if it replaces version 8, 16, 24 and so
+/// on. Every deletion gets a mark too.
 pub(crate) const MARK_INTERVAL: i64 = 8;
 
 impl Version {
-    /// The version that a missing key compares as.
+    /// The version that a transaction's comparisons use for a key that does not exist.
     pub(crate) const MISSING: Version = Version {
         create: 0,
         written: Change { main: 0, sub: 0 },
@@ -130,7 +135,7 @@ impl Version {
         READ_ROW_OVERHEAD + (key.len() + self.value_bytes()) as u64
     }
 
-    /// Converts the version for a response.
+    /// Converts the version to the [`KeyValue`] that a response contains.
     pub(crate) fn to_kv(
         &self,
         view: &dyn StateView,
@@ -146,7 +151,9 @@ impl Version {
         })
     }
 
-    /// Where a read of older versions starts if the key has no later mark.
+    /// Returns a [`Mark`] for the change that wrote this version. A read at an old revision follows
+    /// the key's history backwards from this mark if the `marks` keyspace has no closer entry
+    /// point.
     pub(crate) fn as_mark(&self) -> Mark {
         Mark { at: self.written, create: self.create }
     }
@@ -173,7 +180,7 @@ impl Version {
         out.extend_from_slice(self.inline_value());
     }
 
-    /// The part of the value that is stored in the version's own rows.
+    /// The value if it is small enough to be stored inline, and otherwise an empty slice.
     fn inline_value(&self) -> &[u8] {
         match &self.value {
             Value::Inline(value) if !self.is_large() => value,
@@ -213,13 +220,14 @@ impl ChangeRow {
         self.written.is_none()
     }
 
-    /// The change in the number of keys: 1, 0 or -1.
+    /// How this change affects the number of keys: 1 if it creates a key, -1 if it deletes a key,
+    /// and 0 otherwise.
     pub(crate) fn added_keys(&self) -> i64 {
         i64::from(self.written.is_some()) - i64::from(self.previous.is_some())
     }
 
-    /// How many rows this one counts as where the number of changes to read is limited. A key may
-    /// have a megabyte, so each KiB of it counts as another row.
+    /// How many rows this change counts as, for limits on the number of changes read. Each KiB of
+    /// the key counts as one extra row, because a key can be a megabyte long.
     pub(crate) fn cost_rows(&self) -> usize {
         1 + self.key.len() / 1024
     }
@@ -373,9 +381,11 @@ pub(crate) fn latest(view: &dyn StateView, key: &[u8]) -> Result<Option<Version>
     view.get(LATEST, key)?.map(|row| Version::decode(&row)).transpose()
 }
 
-/// The version of a key that was current right after the change `after`. `after` must not be
-/// compacted, and the version must not be in `latest`. `newest` is the version in `latest`, if
-/// there is one.
+/// Finds the version that a key had at a past point in the history: right after the change `after`.
+///
+/// `newest` is the key's current version, or `None` if the key does not exist now. If there is a
+/// current version, it must be newer than the change `after`. The revision of `after` must not be
+/// compacted.
 pub(crate) fn old_version(
     view: &dyn StateView,
     key: &[u8],
@@ -393,7 +403,8 @@ pub(crate) fn old_version(
     first.map_or(Ok(None), |first| follow_changes(view, first, after))
 }
 
-/// The last marked change of a key up to a revision.
+/// Finds the newest change of `key`, at or before `revision`, that has a row in the `marks`
+/// keyspace.
 pub(crate) fn last_mark(
     view: &dyn StateView,
     key: &[u8],
@@ -416,8 +427,8 @@ pub(crate) fn version_at(view: &dyn StateView, at: Change) -> Result<Version, St
     change_at(view, at)?.written.ok_or_else(|| corrupt("changes", &at.encode()))
 }
 
-/// Follows the changes of a key from a mark back to the version that was current right after the
-/// change `after`. `None` if the key did not exist then.
+/// Walks backwards through a key's history, starting at a mark, and returns the version that the
+/// key had right after the change `after`. Returns `None` if the key did not exist then.
 pub(crate) fn follow_changes(
     view: &dyn StateView,
     from: Mark,
@@ -468,7 +479,7 @@ fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-/// Consumes a revision and a sub-revision from the front.
+/// Decodes a revision and a sub-revision from the start of `bytes`, and advances `bytes` past them.
 fn take_change(bytes: &mut &[u8]) -> Option<Change> {
     let main = take_varint(bytes)? as i64;
     let sub = u32::try_from(take_varint(bytes)?).ok()?;

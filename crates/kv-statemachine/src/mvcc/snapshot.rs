@@ -27,18 +27,23 @@ pub(crate) struct Snapshot<'a> {
     pub revision: i64,
     /// The revision of the last compaction; -1 if there was none.
     pub compact_revision: i64,
-    /// `None` in the middle of a transaction.
+    /// The cache of counts for paginated listings; `None` in the middle of a transaction.
     pub pages: Option<&'a PageCounts>,
-    /// Reads at the revision of this change do not see the changes after it. Requires that `pages`
-    /// is `None`, since those are counted at whole revisions.
+    /// Optionally cuts off a revision in the middle, so that reads see a transaction only up to one
+    /// of its steps. This is the last change of that revision that is visible.
+    ///
+    /// If this is set, `pages` must be `None`, because cached counts cover whole revisions.
     pub cut: Option<Change>,
 }
 
 /// Keys with their versions.
 pub(crate) type Keys<'a> = Box<dyn Iterator<Item = Result<(Bytes, Version), StorageError>> + 'a>;
 
-/// The keys that a scan examines, in ascending order. It skips those without a version. A key may
-/// be repeated, but has a version at most once.
+/// An iterator over all keys that a scan examines, in ascending order, including the keys that are
+/// not part of its result.
+///
+/// Those skipped keys have no version. A key may appear several times, but at most once with a
+/// version.
 pub(crate) type ExaminedKeys<'a> = Box<dyn Iterator<Item = Result<ExaminedKey, StorageError>> + 'a>;
 
 type ExaminedKey = (Bytes, Option<Version>);
@@ -96,8 +101,10 @@ impl<'a> Snapshot<'a> {
         Ok(Box::new(HistoricalScan::new(self.view, &range.key, range.end(), after).existing()))
     }
 
-    /// Like [`Snapshot::keys`], with the keys that it skips. At a past revision there may be any
-    /// number of those between two results, and this lets the caller stop among them.
+    /// Like [`Snapshot::keys`], but also returns the keys that the scan skips.
+    ///
+    /// At a past revision, a scan may skip any number of keys between two results. Returning them
+    /// lets the caller stop once it has read too much.
     pub(crate) fn examined_keys(&self, range: &KeyRange, revision: i64) -> ExaminedKeys<'a> {
         if !self.is_latest(revision) && !range.is_single() && !range.is_empty() {
             let after = self.last_change(revision);
@@ -137,7 +144,9 @@ impl<'a> Snapshot<'a> {
         Ok(count)
     }
 
-    /// Subtracts the keys since an earlier page of the same list from that page's count.
+    /// Counts the keys of `range` by taking the cached count of an earlier page of the same
+    /// listing, and subtracting the keys between the two pages. Returns `None` if no page is
+    /// cached, or if counting with the index would be cheaper.
     fn count_from_earlier_page(
         &self,
         range: &KeyRange,
@@ -178,8 +187,11 @@ impl<'a> Snapshot<'a> {
         Ok(count)
     }
 
-    /// Returns how much the range's count has changed since a revision, or `None` if there were so
-    /// many changes that reading the keys at that revision is cheaper.
+    /// Returns the net change in the number of keys in `range` since `revision`, by reading the
+    /// history.
+    ///
+    /// Returns `None` if the history is so long that it is cheaper to count the keys at `revision`
+    /// directly.
     fn count_change_since(
         &self,
         range: &KeyRange,
@@ -219,11 +231,12 @@ impl<'a> Snapshot<'a> {
     }
 }
 
-/// The [`ExaminedKeys`] of a range right after an older change.
+/// Scans a range as it was right after a past change, and yields its [`ExaminedKeys`].
 ///
-/// Merges a scan over `latest` with a scan over the keys marked since that change. Every deletion
-/// and every eighth change of a key is marked, so a key that existed then and has no later mark
-/// still exists, and has at most eight newer versions.
+/// This merges two scans. The first covers the keys that have a row in `marks` after that change,
+/// which includes all keys that have been deleted since. The second covers `latest`, and finds the
+/// remaining keys. Every eighth change of a key is marked, so a key without a newer mark has at
+/// most eight newer versions to step back through.
 struct HistoricalScan<'a> {
     view: &'a dyn StateView,
     after: Change,
@@ -246,7 +259,7 @@ impl<'a> HistoricalScan<'a> {
         }
     }
 
-    /// Omits the keys that did not exist then.
+    /// Filters the scan down to the keys that existed at the point in history that it reads.
     fn existing(self) -> impl Iterator<Item = Result<(Bytes, Version), StorageError>> + 'a {
         self.filter_map(|examined| examined.map(|(key, version)| Some((key, version?))).transpose())
     }
@@ -293,20 +306,22 @@ impl Iterator for HistoricalScan<'_> {
 /// After skipping this many marks of one key, the iterator seeks instead of stepping.
 const STEPS_BEFORE_SEEK: usize = 8;
 
-/// The keys of a range that have a mark after a change, each with the first such mark.
+/// An iterator over the `marks` keyspace. For each key in a range, it yields the key's first mark
+/// after a given change.
 ///
-/// The marks that it skips are returned too, as `None`. Otherwise looking one item ahead could read
-/// all older marks of the range, however short the page is.
+/// The iterator also yields an item for each mark that it skips: the key, paired with `None`.
+/// Otherwise a single call to `peek` could read all older marks in the range, even if the caller
+/// needs only a few keys.
 struct MarkedKeys<'a> {
     view: &'a dyn StateView,
     end: Option<Vec<u8>>,
     after: Change,
     rows: Scan<'a>,
-    /// The key of the last mark.
+    /// The key that the most recently read mark belongs to.
     key: Bytes,
-    /// Whether a mark of that key has been returned.
+    /// Whether a mark of `key` has been returned.
     is_returned: bool,
-    /// How many of its marks have been skipped since then, or since the last seek.
+    /// How many marks of `key` have been skipped since the last returned mark or the last seek.
     steps: usize,
 }
 
@@ -340,7 +355,8 @@ impl<'a> MarkedKeys<'a> {
         Ok(Some((key, None)))
     }
 
-    /// Seeks to the first mark of a key after a change, or to the next key.
+    /// Seeks to the first mark of `key` that is newer than `after`. If there is no such mark, the
+    /// scan continues with the next key.
     fn seek(&mut self, key: &[u8], after: Change) {
         let start = [escape(key).as_slice(), &after.encode(), &[0]].concat();
         if self.end.as_ref().is_some_and(|end| *end <= start) {
@@ -365,8 +381,10 @@ impl Iterator for MarkedKeys<'_> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReadBudget {
     pub bytes: u64,
-    /// Scans over the latest versions. History scans are not counted, because a range at an old
-    /// revision needs an extra one for each key that has been written often since.
+    /// The number of scans of `latest` that the request may still start.
+    ///
+    /// Scans of the history are not limited. Reading a single range at an old revision can
+    /// legitimately need many of them, one for each key that has changed often since.
     scans: u64,
 }
 
@@ -376,7 +394,8 @@ impl ReadBudget {
         ReadBudget { bytes, scans: MAX_SCANS }
     }
 
-    /// A budget of this many bytes, and the scans that a transaction is entitled to.
+    /// Creates a budget of `bytes` for a transaction. The number of scans is [`MAX_SCANS`], or a
+    /// multiple of it for a transaction that is longer than etcd's default limit.
     pub(crate) fn for_txn(bytes: u64, txn: &TxnRequest) -> ReadBudget {
         ReadBudget {
             bytes,
@@ -385,9 +404,11 @@ impl ReadBudget {
     }
 }
 
-/// Runs `read` within the budget, and deducts what it read. Each row is charged its key and
-/// `row_bytes`, which stands for an inline value of `latest` too. A row of `changes` is charged in
-/// full, and a separate value only if it is read.
+/// Runs `read` within the budget, and deducts what it read.
+///
+/// Each row costs `row_bytes` plus the length of its key; `row_bytes` also covers a small inline
+/// value. A row of `changes` or `values` costs `row_bytes` plus the length of its content instead.
+/// A large value is therefore charged only if it is read.
 ///
 /// At the latest revision all replicas have the same rows, so either all of them hit the limit or
 /// none does. At older revisions they may differ, because each replica removes compacted history at
@@ -417,9 +438,11 @@ pub(crate) fn read_within<T>(
     }
 }
 
-/// A view that fails once the budget is exceeded. It charges for every row that it returns, so no
-/// read is missed. It also counts scans, because a scan that finds nothing may have skipped any
-/// number of tombstones.
+/// A view that charges every row that it returns to a budget, and fails once the budget is
+/// exceeded.
+///
+/// The number of scans is limited too, because even a scan that returns nothing may have skipped
+/// many tombstones.
 pub(crate) struct BudgetedView<V> {
     view: V,
     /// The remaining budget. Reads fail once it is negative.
@@ -441,12 +464,12 @@ impl<V> BudgetedView<V> {
         }
     }
 
-    /// A view that never fails, and only counts.
+    /// Creates a view without a limit, which only counts the bytes that are read through it.
     pub(crate) fn unlimited(view: V) -> BudgetedView<V> {
         BudgetedView::new(view, ReadBudget { bytes: u64::MAX, scans: u64::MAX }, READ_ROW_OVERHEAD)
     }
 
-    /// What the rows read so far were charged, in bytes.
+    /// The total charge for the rows read so far, in bytes.
     pub(crate) fn spent_bytes(&self) -> u64 {
         self.initial_bytes.abs_diff(self.bytes.load(atomic::Ordering::Relaxed))
     }

@@ -1,9 +1,12 @@
-//! Totals over the rows that exist: their size, from which a store tells how much of its files is
-//! garbage, the logical size of the data, which the quota counts, and a checksum of `latest`.
+//! Running totals over the live rows:
 //!
-//! A store cannot know this itself: it overwrites and deletes rows without reading them. The state
-//! machine has the old row at hand, so it keeps the totals, and commits them with the rows
-//! (docs/adr/0008-degraded-members.md).
+//! - their size, from which the storage engine estimates how much of its files is garbage;
+//! - the logical size of the data, which counts against the quota;
+//! - a checksum of the `latest` keyspace.
+//!
+//! The storage engine cannot keep these totals, because it overwrites and deletes rows without
+//! reading them. The state machine has the old row at hand, so it keeps the totals, and commits
+//! them with the rows (docs/adr/0008-degraded-members.md).
 
 use balsa_raft_storage::{Keyspace, Order, StateView, StorageError};
 use bytes::{Buf, BufMut, BytesMut};
@@ -12,18 +15,19 @@ use twox_hash::XxHash3_128;
 use super::rows::{CHANGES, Change, KEYSPACE_COUNT, LATEST};
 use crate::types::limits::MAX_INLINE_BYTES;
 
-/// What the fields of a row of `changes` count as, in bytes. Their real length is 5 to about 35,
-/// but such a row is removed without being read.
+/// The assumed size of the numeric fields in a row of `changes`, in bytes. Their real size is 5 to
+/// about 35 bytes, but it is not known when a compaction removes the row without reading it.
 const CHANGE_FIELDS_BYTES: usize = 16;
 
 /// The totals of all keyspaces except `meta`.
 ///
-/// The sizes only decide about space, so they saturate instead of stopping the node.
+/// The sizes are used only for space accounting, so they saturate on overflow instead of stopping
+/// the node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RowTotals {
     /// The size of each keyspace, as [`Keyspace::row_bytes`] counts it.
     rows: [u64; KEYSPACE_COUNT - 1],
-    /// The length of the values in `values`.
+    /// The total length of the large values, which are stored in the `values` keyspace.
     large_values: u64,
     /// The wrapping sum of the hashes of the rows in `latest`.
     latest_checksum: u64,
@@ -33,7 +37,7 @@ impl RowTotals {
     /// The length of [`RowTotals::encode`], in bytes.
     pub(crate) const LENGTH: usize = size_of::<RowTotals>();
 
-    /// Counts a new row, whose key and value have this length together.
+    /// Adds a new row to the totals. `length` is the combined length of its key and value.
     pub(crate) fn add(&mut self, space: Keyspace, length: usize) {
         let total = self.total(space);
         *total = total.saturating_add(Keyspace::row_bytes(length));
@@ -57,22 +61,22 @@ impl RowTotals {
         self.latest_checksum = self.latest_checksum.wrapping_sub(row_hash(key, row));
     }
 
-    /// Counts a new row of `changes`, and the value that it has written.
+    /// Adds a new row of `changes` to the totals, including the value that the change wrote.
     pub(crate) fn add_change(&mut self, key: &[u8], value_bytes: usize) {
         let (inline, large) = split_value(value_bytes);
         self.add(CHANGES, change_bytes(key) + inline);
         self.large_values = self.large_values.saturating_add(large);
     }
 
-    /// Subtracts a row of `changes`, and the value that it had written.
+    /// Subtracts a row of `changes` from the totals, including the value that the change wrote.
     pub(crate) fn subtract_change(&mut self, key: &[u8], value_bytes: usize) {
         let (inline, large) = split_value(value_bytes);
         self.subtract(CHANGES, change_bytes(key) + inline);
         self.large_values = self.large_values.saturating_sub(large);
     }
 
-    /// Reads `latest`, and returns the difference between its checksum and that of the rows that
-    /// were written to it. This is 0 unless a row was lost or altered.
+    /// Recomputes the checksum of the `latest` keyspace by reading it, and returns the difference
+    /// from the running checksum. The result is 0 unless a row was lost or altered.
     pub(crate) fn latest_deviation(&self, view: &dyn StateView) -> Result<u64, StorageError> {
         let mut deviation = self.latest_checksum;
         for row in view.scan(LATEST, &[], None, Order::Ascending) {
@@ -82,17 +86,19 @@ impl RowTotals {
         Ok(deviation)
     }
 
-    /// The size of all versions and deletions, and of this many leases.
+    /// The logical size of the data, in bytes: the size of all versions, deletions and leases.
+    /// `leases` is the number of leases.
     ///
-    /// Each version and deletion has one row in `changes`, as it has one in etcd's file. The other
-    /// keyspaces repeat its key, and are left out so that the result stays below the size of that
-    /// file. A lease counts as a change without a key.
+    /// Each version and deletion has one row in `changes`, just as it has one row in etcd's
+    /// database file. The other keyspaces only repeat the key, and are not counted. This keeps the
+    /// result below the size of etcd's file for the same data. A lease counts as a change without a
+    /// key.
     pub(crate) fn logical_bytes(&self, leases: u64) -> u64 {
         let lease_bytes = leases.saturating_mul(Keyspace::row_bytes(change_bytes(&[])));
         self.of(CHANGES).saturating_add(self.large_values).saturating_add(lease_bytes)
     }
 
-    /// The total of one keyspace.
+    /// The total size of the rows in one keyspace, in bytes.
     pub(crate) fn of(&self, space: Keyspace) -> u64 {
         self.rows[usize::from(space.0) - 1]
     }
@@ -120,17 +126,19 @@ impl RowTotals {
     }
 }
 
-/// The length that a row of `changes` counts as, for a change of this key, without its value.
+/// The accounted size of a row in the `changes` keyspace for `key`, in bytes, excluding the value.
 fn change_bytes(key: &[u8]) -> usize {
     Change::LENGTH + CHANGE_FIELDS_BYTES + key.len()
 }
 
-/// How many bytes of a value are in its row of `changes`, and how many in `values`.
+/// Splits the length of a value into the bytes stored inline in `changes`, and the bytes stored
+/// separately in `values`.
 fn split_value(bytes: usize) -> (usize, u64) {
     if bytes > MAX_INLINE_BYTES { (0, bytes as u64) } else { (bytes, 0) }
 }
 
-/// The two hashes are multiplied, because their sum would stay the same if keys swapped their rows.
+/// Hashes a row for the checksum. The hashes of the key and of the row are multiplied rather than
+/// added, so that the checksum changes if two keys swap their rows.
 fn row_hash(key: &[u8], row: &[u8]) -> u64 {
     let key_hash = XxHash3_128::oneshot(key) as u64;
     (XxHash3_128::oneshot(row) as u64).wrapping_mul(key_hash | 1)

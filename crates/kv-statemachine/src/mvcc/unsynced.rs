@@ -1,8 +1,11 @@
 //! Commits that wait in memory until their entries are in this node's log on disk.
 //!
-//! A store may flush a commit at any time, and a state that is durable ahead of its log is taken for
-//! a lost log (docs/rules.md, rule 2). So the store gets no commit of an entry that was applied
-//! ahead of the log. Readers see those commits on top of the store:
+//! An entry may be applied before this node has fsynced it to its log. The store must not receive
+//! the resulting commit yet, because it may flush a commit at any time. After a crash, the state
+//! would then be ahead of the log, and the node would conclude that it has lost its log
+//! (docs/rules.md, rule 2).
+//!
+//! Such commits are queued here instead. Readers see them layered on top of the store:
 //!
 //! ```text
 //!   entries   1 … 40          41 42 | 43 | 44 45
@@ -23,19 +26,20 @@ use super::overlay::{CHANGE_OVERHEAD, merge};
 use super::rows::KEYSPACE_COUNT;
 use crate::types::limits::UNSYNCED_BYTES;
 
-/// The commits that the store must not have yet.
+/// The queue of commits whose log entries are not fsynced yet.
 #[derive(Default)]
 pub(crate) struct UnsyncedCommits {
-    /// Oldest first, each with the last entry that it completes.
+    /// The commits, oldest first, each with the index of the last entry that it completes.
     commits: VecDeque<(Index, Vec<Mutation>)>,
-    /// The number of the oldest commit. The others follow without gaps.
+    /// The sequence number of the oldest commit. Commits are numbered consecutively.
     first_number: u64,
     rows: Rows,
     memory_bytes: usize,
 }
 
-/// The latest change of each row by keyspace, with the number of its commit. `None` is a tombstone.
-/// The maps are persistent, so a view shares them.
+/// The queued rows, in one map per keyspace. Each key maps to the number of the last commit that
+/// changed it, and to its new value (`None` for a deletion). The maps are copy-on-write, so views
+/// can share them cheaply.
 type Rows = [RedBlackTreeMapSync<Bytes, (u64, Option<Bytes>)>; KEYSPACE_COUNT];
 
 impl UnsyncedCommits {
@@ -43,12 +47,14 @@ impl UnsyncedCommits {
         self.commits.is_empty()
     }
 
-    /// Whether further commits should wait for the log.
+    /// Whether the queue has reached its memory limit. If so, further commits should wait until the
+    /// log is fsynced.
     pub(crate) fn is_full(&self) -> bool {
         self.memory_bytes >= UNSYNCED_BYTES
     }
 
-    /// Whether background work should wait for the log, so that most of the memory is left to entries.
+    /// Whether the removal of compacted history should pause until the log is synced, to leave most
+    /// of the queue's memory for new entries.
     pub(crate) fn is_filling(&self) -> bool {
         self.memory_bytes >= UNSYNCED_BYTES / 4
     }
@@ -63,7 +69,8 @@ impl UnsyncedCommits {
         self.commits.push_back((index, batch));
     }
 
-    /// Removes the oldest commit, if the entries up to `synced` include its own.
+    /// Removes and returns the oldest commit, provided that all its entries are at or below
+    /// `synced`.
     pub(crate) fn pop(&mut self, synced: Index) -> Option<Vec<Mutation>> {
         self.commits.front().filter(|(index, _)| *index <= synced)?;
         let (_, batch) = self.commits.pop_front()?;
@@ -77,7 +84,8 @@ impl UnsyncedCommits {
         Some(batch)
     }
 
-    /// The state after these commits. `stored` must have all earlier ones.
+    /// Returns a view with the queued commits layered on top of `stored`, which must contain all
+    /// earlier commits.
     pub(crate) fn on_top_of(&self, stored: Arc<dyn StateView>) -> Arc<dyn StateView> {
         if self.is_empty() {
             return stored;
@@ -143,7 +151,7 @@ impl StateView for UnsyncedView {
             return Box::new(std::iter::empty());
         }
 
-        // The iterator keeps its bounds.
+        // Copy the bounds, because the iterator outlives the borrowed slices.
         let first = Bound::Included(Bytes::copy_from_slice(start));
         let last = end.map_or(Bound::Unbounded, |end| Bound::Excluded(Bytes::copy_from_slice(end)));
         let rows = self.rows[usize::from(space.0)].range::<Bytes, _>((first, last));

@@ -7,12 +7,13 @@
 //!   app/name
 //! ```
 //!
-//! Each call returns a page and where to continue. Listing a level seeks past each directory and
-//! counts its keys with the index, so the cost does not depend on their number. At a past revision,
-//! a page also steps over the changes in its part of the keys, as a range request does.
+//! Each call returns a page of results, and the position of the next page. Listing a level seeks
+//! past each directory and gets its number of keys from the count index, so the cost does not
+//! depend on the size of the directories. At a past revision, a page must also step through the
+//! history of the keys that it covers, as a range request does.
 //!
-//! A page ends early once it has read 4 MiB of rows, including those that it skipped. It may then
-//! be empty, and still have a successor.
+//! A page ends early once it has read 4 MiB of rows, including skipped rows. A page may therefore
+//! be empty although more pages follow.
 //!
 //! Levels and searches cover only the keys in a [`Scope`], so that users see the part of the tree
 //! that they may read, and no trace of the rest.
@@ -33,23 +34,25 @@ use crate::types::request::KeyRange;
 
 /// A page ends once its keys have this many bytes.
 const PAGE_BYTES: u64 = 1 << 20;
-/// A page of a level, or a step of a search, ends once it has read this many bytes of rows.
+/// The read budget for one page of a directory listing or of a search, in bytes. The page ends once
+/// it has read this much.
 const STEP_BYTES: u64 = 4 << 20;
-/// How many bytes an excerpt has on each side of a match.
+/// How many bytes of context a search result shows on each side of the match.
 const CONTEXT_BYTES: usize = 40;
 
-/// The keys with a prefix that a caller may read.
+/// The keys that a caller may browse: those that start with a given prefix and that the caller has
+/// permission to read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scope {
     prefix: Bytes,
-    /// Sorted and disjoint.
+    /// The readable key ranges, sorted and disjoint.
     ranges: Vec<KeyRange>,
 }
 
-/// Which part of a level, or of a search, to read.
+/// Selects a page of a directory listing or of a search.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cursor {
-    /// Smaller keys are omitted.
+    /// The key to start at. Smaller keys are omitted.
     pub start: Bytes,
     /// The maximum number of results, at least 1.
     pub limit: usize,
@@ -73,7 +76,7 @@ pub struct VersionInfo {
 /// A page of one level of the key tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Level {
-    /// In key order, each with its whole key or prefix.
+    /// The keys and directories of this page in key order, each with its full key or prefix.
     pub children: Vec<(Bytes, Child)>,
     /// The start of the next page, if there is one.
     pub next: Option<Bytes>,
@@ -88,7 +91,7 @@ pub enum Child {
     Key(VersionInfo),
     /// The keys that share a prefix up to their next `/`.
     Directory {
-        /// Their number.
+        /// The number of keys in the directory, including its subdirectories.
         keys: u64,
     },
 }
@@ -107,7 +110,7 @@ pub struct Query {
 /// The result of one step of a search.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SearchStep {
-    /// In key order.
+    /// The matching keys, in key order.
     pub matches: Vec<Match>,
     /// The start of the next step, if there is one.
     pub next: Option<Bytes>,
@@ -122,39 +125,42 @@ pub struct SearchStep {
 pub struct Match {
     /// The key.
     pub key: Bytes,
-    /// Its version.
+    /// The key's version at the searched revision.
     pub version: VersionInfo,
-    /// The first occurrence in the value, with its context; empty if there is none.
+    /// An excerpt of the value around the first match. Empty if the value does not match.
     pub excerpt: Bytes,
 }
 
 /// A page of the history of a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyHistory {
-    /// Newest first.
+    /// The versions and deletions of the key, newest first.
     pub versions: Vec<VersionInfo>,
     /// The revision at which the next page starts, if there is one.
     pub next: Option<i64>,
 }
 
-/// Browsing. Like all reads, these methods check no permissions. They fail with
-/// [`KvError::Compacted`] or [`KvError::FutureRevision`] for a revision that cannot be read, with
-/// [`KvError::TooLarge`] as soon as `memory` fails, and if the disk fails.
+/// Methods for browsing the keys. Like all reads, they check no permissions.
+///
+/// They fail with [`KvError::Compacted`] or [`KvError::FutureRevision`] if the revision cannot be
+/// read, and with [`KvError::TooLarge`] if the result does not fit in `memory`. They also fail if
+/// the disk fails.
 impl KvView {
-    /// The keys with a prefix that a caller may read.
+    /// Returns the scope of the keys that start with `prefix` and that `caller` may read.
     pub fn scope(&self, caller: &Caller, prefix: Bytes) -> Scope {
         let whole = Scope { ranges: self.auth.readable(caller), prefix: Bytes::new() };
         whole.below(prefix)
     }
 
-    /// Lists a page of the level below the scope's prefix.
+    /// Lists one page of the keys and subdirectories directly below the scope's prefix.
     pub fn list(
         &self,
         scope: &Scope,
         cursor: &Cursor,
         memory: &mut Meter,
     ) -> Result<Level, ReadError> {
-        // These counts are no pages of a list, and must not displace any.
+        // Bypass the cache of counts for paginated listings, so that the directory counts do not
+        // evict its entries.
         let snapshot = Snapshot { pages: None, ..self.snapshot() };
         let revision = snapshot.resolve(cursor.revision)?;
 
@@ -261,7 +267,8 @@ impl KvView {
         while revision >= self.oldest_revision() {
             let info = match snapshot.get(key, revision)? {
                 Some(version) => VersionInfo::from(&version),
-                // Every deletion has a mark. Those up to the compact revision are being removed.
+                // The key does not exist at this revision, so its last mark, if any, is its
+                // deletion. Ignore deletions up to the compact revision, which are being removed.
                 None => match last_mark(snapshot.view, key, revision)? {
                     Some(deletion) if deletion.main > snapshot.compact_revision => {
                         VersionInfo { mod_revision: deletion.main, ..VersionInfo::default() }
@@ -294,12 +301,13 @@ impl Scope {
         &self.ranges
     }
 
-    /// The part with a longer prefix.
+    /// Narrows the scope to the keys that start with `prefix`, which extends the scope's own
+    /// prefix.
     fn below(&self, prefix: Bytes) -> Scope {
         Scope { ranges: self.within(&KeyRange::prefix(prefix.clone())), prefix }
     }
 
-    /// The part from a key on.
+    /// Narrows the scope to the keys at or after `start`.
     fn starting_at(&self, start: Bytes) -> Scope {
         Scope { ranges: self.within(&KeyRange::from_key(start)), prefix: self.prefix.clone() }
     }
@@ -335,13 +343,13 @@ impl From<&Version> for VersionInfo {
     }
 }
 
-/// Whether a page has read too much to examine another key. It always finishes one key, so that the
-/// next page starts later and repeats nothing.
+/// Whether a page has read too much and must end before `key`. A page always finishes the key that
+/// it is examining, so that the next page makes progress and repeats nothing.
 fn ends_before(key: &Bytes, previous: Option<Bytes>, read_bytes: u64) -> bool {
     read_bytes >= STEP_BYTES && previous.is_some_and(|previous| previous != key)
 }
 
-/// Counts a part of a response in `memory`, and returns its size.
+/// Charges a part of a response to `memory`, and returns the number of bytes charged.
 fn charge(memory: &mut Meter, part: &[u8]) -> Result<u64, KvError> {
     let bytes = READ_ROW_OVERHEAD + part.len() as u64;
     if memory.add(bytes) { Ok(bytes) } else { Err(KvError::TooLarge) }

@@ -1,6 +1,7 @@
-//! Ends a read whose result nobody wants any more.
+//! Cancels a read whose result is no longer needed.
 //!
-//! The check is in the view, below all kinds of reads, so it also covers skipped rows.
+//! The check wraps the storage view, so it works for every kind of read, even while a read is
+//! skipping rows.
 
 use std::sync::Arc;
 
@@ -10,13 +11,14 @@ use bytes::Bytes;
 use crate::read::view::KvView;
 
 impl KvView {
-    /// The same state, but every read fails with a [`StorageError`] once `is_cancelled` returns
-    /// true. It is called for each row, or batch of rows.
+    /// Returns a view of the same state whose reads fail with a [`StorageError`] once
+    /// `is_cancelled` returns true. The callback runs for each row or batch of rows.
     pub fn cancellable(self, is_cancelled: impl Fn() -> bool + Send + Sync + 'static) -> KvView {
         KvView { view: Arc::new(CancellableView { view: self.view, is_cancelled }), ..self }
     }
 
-    /// The same state, but `hook` is called for each row, or batch of rows, that is read.
+    /// Returns a view of the same state that calls `hook` for each row or batch of rows that it
+    /// reads.
     pub fn with_hook(self, hook: impl Fn() + Send + Sync + 'static) -> KvView {
         self.cancellable(move || {
             hook();

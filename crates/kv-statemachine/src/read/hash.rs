@@ -46,8 +46,10 @@ impl HashPart {
     }
 }
 
-/// Computes one of several `parts` of etcd's hash of all versions up to a revision (0 for the
-/// latest), over the bytes that etcd would have on disk:
+/// Computes etcd's hash of all versions up to a revision (0 for the latest). The work is split into
+/// `parts`, and this function computes one of them.
+///
+/// The input of the hash is the bytes that etcd would have on disk:
 ///
 /// ```text
 ///   CRC-32C of "key", then for each change by revision and sub-revision:
@@ -55,10 +57,11 @@ impl HashPart {
 ///     the key-value as a protobuf message, of a deletion the key only
 /// ```
 ///
-/// A version written at or before the last compaction is included only if it is still current at
-/// the requested revision. If no key exists at that revision, neither etcd nor this function
-/// applies that restriction. Here, however, versions that ended at or before the compaction are
-/// never included.
+/// A version written at or before the compact revision is included only if it is still current at
+/// the requested revision.
+///
+/// There is one special case: if the store has no keys at the requested revision, etcd skips that
+/// filter. This function then includes the versions that were current at the compact revision.
 ///
 /// etcd caches the hashes from just before its last ten compactions until it restarts. This
 /// function always recomputes the hash.
@@ -93,11 +96,12 @@ pub(crate) fn hash_part(
         hash.add(b"key");
     }
 
-    // Only etcd stores this change, which has neither a key nor a value.
+    // After a revision bump, etcd stores and hashes a change with neither a key nor a value. A
+    // standby of etcd must add that change to get the same hash.
     let keyless = view.standby().and_then(|standby| standby.keyless_revision);
     let keyless = keyless.map(|revision| revision.0).filter(|at| *at <= last_revision);
 
-    // The parts have equal numbers of revisions, from the oldest stored change on.
+    // Divide the revisions evenly among the parts, starting at the oldest stored change.
     let stored = changes(snapshot.view, Change::first_of(0), last_revision).next().transpose()?;
     if let Some(oldest) = stored.map(|change| change.at.main).into_iter().chain(keyless).min() {
         let length = (last_revision - oldest) / i64::from(parts) + 1;
@@ -116,7 +120,8 @@ pub(crate) fn hash_part(
     Ok(hash)
 }
 
-/// Adds the changes of some revisions to the hash of all versions up to `last_revision`.
+/// Feeds the changes of `revisions` into `hash`. `last_revision` is the revision up to which the
+/// whole hash is computed, and decides which compacted versions are included.
 fn add_history(
     hash: &mut HashPart,
     view: &KvView,
@@ -165,16 +170,17 @@ fn add_history(
     Ok(())
 }
 
-/// Where [`state_hash`] gets the large values from. They enter it as the wrapping sum of their
-/// [hashes](value_hash), so an import can add them up as it writes them, without reading them
-/// again.
+/// How [`state_hash`] accounts for large values: by reading them, or from a precomputed sum.
+///
+/// Large values contribute the wrapping sum of their [hashes](value_hash). An import can therefore
+/// compute the sum as it writes the values, and need not read them again.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LargeValues {
     Read,
     Sum(u128),
 }
 
-/// The hash of a version's value if that is large, or else 0.
+/// Hashes a version's value. Returns 0 if the value is small enough to be stored inline.
 pub(crate) fn value_hash(view: &dyn StateView, version: &Version) -> Result<u128, StorageError> {
     if !version.is_large() {
         return Ok(0);
@@ -184,8 +190,10 @@ pub(crate) fn value_hash(view: &dyn StateView, version: &Version) -> Result<u128
     Ok(XxHash3_128::oneshot(&[&version.written.encode()[..], &value.to_be_bytes()].concat()))
 }
 
-/// A hash of the logical state: the revisions, the rows in `extra`, the leases, all versions that
-/// are current at the last compaction or later, and the deletions since then.
+/// Computes a hash of the logical state.
+///
+/// The hash covers the latest and compact revisions, the rows in `extra`, the leases, and all
+/// versions and deletions that have not been compacted.
 pub(crate) fn state_hash(
     view: &KvView,
     extra: impl Iterator<Item = Result<(Bytes, Bytes), StorageError>>,

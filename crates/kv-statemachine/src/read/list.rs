@@ -1,7 +1,8 @@
 //! Reads a range in parts, so that a list of any size takes little memory.
 //!
-//! A gRPC message begins with its length. A version's row has the length of its value, so one pass
-//! over the rows gives the length of the whole response without reading a large value:
+//! A gRPC message begins with its length, so the size of the whole response must be known before
+//! the first part is sent. Each version's row records the length of its value, so a first pass over
+//! the rows can compute that size without reading large values. A second pass reads the parts:
 //!
 //! ```text
 //!   first pass    ├── kept, with values ──┼──────────────── measured ────────────────┤
@@ -23,13 +24,13 @@ use crate::types::ids::Revision;
 use crate::types::request::{RangeRequest, SortOrder, SortTarget};
 use crate::types::response::{KeyValue, RangeResponse};
 
-/// The keys of a list that have not been read yet. There is at least one.
+/// The position in a list that is being read in parts. At least one key remains to be read.
 ///
-/// It names the revision of the list, so any later view has the same keys, until that revision is
-/// compacted.
+/// The cursor records the revision of the list, so the list can be continued on any later view
+/// until that revision is compacted.
 #[derive(Clone, Debug)]
 pub struct ListCursor {
-    /// Its range begins at the next key.
+    /// The request, with its range narrowed to begin at the next unread key.
     request: RangeRequest,
     keys: u64,
     encoded_bytes: u64,
@@ -43,8 +44,8 @@ impl ListCursor {
 }
 
 impl RangeRequest {
-    /// Whether the response may have many keys, in ascending order. Only then does
-    /// [`KvView::begin_list`] divide it.
+    /// Whether this request is a *list*: it returns a range of keys in ascending key order.
+    /// [`KvView::begin_list`] splits only such responses into parts.
     pub fn is_list(&self) -> bool {
         let is_ascending =
             self.sort_target == SortTarget::Key && self.sort_order != SortOrder::Descend;
@@ -52,11 +53,12 @@ impl RangeRequest {
     }
 }
 
-/// Lists in parts. A part has at least one key, and otherwise at most `part_bytes` by
-/// [`KeyValue::memory_bytes`].
+/// Methods for reading a list in parts. A part takes at most `part_bytes`, as measured by
+/// [`KeyValue::memory_bytes`], but always contains at least one key.
 impl KvView {
-    /// Like [`KvView::range_within`], but the response to a [list](RangeRequest::is_list) has only
-    /// the first part of the keys. Its count and `more` are those of the whole response.
+    /// Like [`KvView::range_within`], but the response to a [list](RangeRequest::is_list) contains
+    /// only the first part of the keys. Its `count` and `more` fields still describe the whole
+    /// list.
     ///
     /// # Errors
     ///
@@ -104,12 +106,13 @@ impl KvView {
         Ok((RangeResponse { revision: Revision(snapshot.revision), kvs, more, count }, rest))
     }
 
-    /// Reads the next part of a list. Also returns what remains after it.
+    /// Reads the next part of a list. Also returns a cursor for the rest, if any keys remain.
     ///
     /// # Errors
     ///
-    /// [`KvError::TooLarge`] as soon as `memory` fails, or if the disk fails.
-    /// [`KvError::Compacted`] only if this is not the view on which the list began.
+    /// [`KvError::TooLarge`] if the part does not fit in `memory`, or a storage error if the disk
+    /// fails. On a later view than the one on which the list began, [`KvError::Compacted`] if the
+    /// list's revision has been compacted since.
     pub fn continue_list(
         &self,
         cursor: &ListCursor,

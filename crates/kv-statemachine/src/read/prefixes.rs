@@ -25,13 +25,17 @@ use crate::mvcc::rows::{CHANGES, Change, ChangeRow, LATEST, read_latest};
 use crate::read::view::KvView;
 
 const SEPARATORS: [u8; 2] = *b"/:";
-/// Any further separators in a key are ignored.
+/// The maximum number of prefixes per key. Any further separators in a key are ignored.
 const MAX_LEVELS: usize = 8;
 /// The longest prefix, in bytes.
 const MAX_PREFIX_BYTES: usize = 256;
-/// How many prefixes are kept. No prefix above [`PrefixSummary::RESOLUTION`] is dropped: half of the
-/// kept prefixes are at least as large as any dropped one, and a key counts toward at most
-/// [`MAX_LEVELS`] of them.
+/// The maximum number of prefixes that a counter keeps. At this limit, the counter drops the half
+/// of them with the smallest amounts.
+///
+/// A prefix with more than 1/[`PrefixSummary::RESOLUTION`] of the total is never dropped. Each key
+/// counts toward at most [`MAX_LEVELS`] (8) prefixes, so the amounts of all prefixes add up to at
+/// most 8 times the total. The 10,000 prefixes that are kept are each at least as large as a
+/// dropped prefix, so a dropped prefix has at most 8/10,000 of the total.
 const MAX_PREFIXES: usize = 20_000;
 const _: () = assert!(
     MAX_PREFIXES / 2 >= MAX_LEVELS * PrefixSummary::RESOLUTION as usize,
@@ -52,19 +56,22 @@ pub struct PrefixUsage {
     pub prefix: Bytes,
     /// The number of keys.
     pub keys: u64,
-    /// Their size in bytes, or their number of changes.
+    /// The total size of these keys and their values in bytes, or the number of changes to them,
+    /// depending on what was counted.
     pub amount: u64,
 }
 
 /// Sums amounts by prefix, in bounded memory regardless of the number of keys.
 #[derive(Debug)]
 pub struct PrefixCounter {
-    /// The prefixes of the last key, starting with the empty prefix. Their amounts do not yet
-    /// include those of the longer prefixes.
+    /// The prefixes of the most recently added key, shortest first. Later keys may still add to
+    /// them. The amount of each prefix does not yet include the longer prefixes in this list.
     open: Vec<PrefixUsage>,
-    /// The prefixes that no later key can have.
+    /// The prefixes whose amounts are final. Keys arrive in order, so no later key can start with
+    /// them.
     closed: Vec<PrefixUsage>,
-    /// Smaller closed prefixes are dropped. Their keys still count toward the shorter prefixes.
+    /// A prefix whose final amount is below this threshold is dropped. Its keys still count toward
+    /// the shorter prefixes.
     least: u64,
 }
 
@@ -139,7 +146,8 @@ pub struct PrefixSummary {
 }
 
 impl PrefixSummary {
-    /// A prefix may be missing if it has less than the total divided by this number.
+    /// The precision of a summary. A prefix with less than `1 / RESOLUTION` of the total may be
+    /// missing from it.
     pub const RESOLUTION: u64 = 1000;
 
     /// The usage of all keys.
@@ -147,9 +155,13 @@ impl PrefixSummary {
         &self.prefixes[0]
     }
 
-    /// Returns the most significant prefixes, largest first. A prefix with more than half of the
-    /// total is split into its children, and the deepest such prefix is split `depth` levels down.
-    /// Each key counts once, toward its longest prefix in the list.
+    /// Returns the most significant prefixes, largest first. Each key counts once, toward its
+    /// longest prefix in the list.
+    ///
+    /// A prefix with more than half of the total says little on its own, so it is split into its
+    /// children. The deepest such prefix is split `depth` levels down. For example, if `/registry/`
+    /// holds 90 % of the total and none of its children holds more than half, a `depth` of 1 lists
+    /// `/registry/pods/`, `/registry/events/` and so on.
     pub fn list(&self, depth: usize) -> Vec<PrefixUsage> {
         let mut list = Vec::new();
         let mut start = 0;
@@ -169,7 +181,8 @@ impl PrefixSummary {
         list
     }
 
-    /// Lists a prefix, split into its descendants down to `depth`. Skips the child `without`.
+    /// Appends the prefix `parent` to `list`, broken down into its descendants up to `depth` levels
+    /// deep. The child at the position `without` is left out, with all its keys.
     fn divide(
         &self,
         parent: usize,
@@ -224,8 +237,10 @@ pub struct RecentWrites {
 }
 
 impl KvView {
-    /// Adds the sizes of the keys from `start` on, with their latest values, to a counter. Reads
-    /// about 8 MiB and returns the key to resume from. The next call may use a later view.
+    /// Adds the size of each key and its latest value to a counter, beginning at the key `start`.
+    ///
+    /// One call reads about 8 MiB, and returns the key to resume from. The next call may use a
+    /// later view.
     ///
     /// # Errors
     ///

@@ -80,8 +80,8 @@ impl KvView {
         self.applied.compact_revision
     }
 
-    /// The first revision from which all changes are still stored. It is below the compact revision
-    /// while compacted history is being removed.
+    /// The first revision from which all changes are still stored. This can be below the compact
+    /// revision, because compacted history is removed gradually.
     pub(crate) fn first_complete_revision(&self) -> i64 {
         let next = self.applied.progress.next;
         let first = if next.sub == 0 { next.main } else { next.main + 1 };
@@ -104,13 +104,15 @@ impl KvView {
         &self.auth
     }
 
-    /// The state as a [standby](crate::standby); `None` for an ordinary store. This is cheap.
+    /// The replay state if the store is a [standby](crate::standby), or else `None`. This is cheap.
     pub fn standby(&self) -> Option<&StandbyState> {
         self.standby.as_deref()
     }
 
-    /// Checks that a caller has the permissions that a request requires. No other method does so:
-    /// authorize each read with this method, on the view that serves the read.
+    /// Checks that a caller has the permissions that a request requires.
+    ///
+    /// The read methods of a view do not check permissions. Call this method before each read, on
+    /// the same view that serves the read.
     ///
     /// # Errors
     ///
@@ -128,15 +130,17 @@ impl KvView {
         self.counts.total()
     }
 
-    /// The size of the rows that exist in each keyspace, for [`StateStore::bytes_in_use`]. This is
-    /// cheap.
+    /// The total size of the live rows in each keyspace, as [`StateStore::bytes_in_use`] expects
+    /// it. This is cheap.
     pub fn keyspace_bytes(&self) -> Vec<(Keyspace, u64)> {
         self.applied.totals.by_keyspace().collect()
     }
 
-    /// The most that an operation's deletes write before their space is freed, in bytes. This reads
-    /// the keys of its ranges, but stops once a range has exceeded `limit`. A transaction is charged
-    /// for its more expensive branch.
+    /// An upper bound on the bytes that an operation's deletes write to disk. A delete first needs
+    /// additional space, and frees space only later.
+    ///
+    /// This scans the keys to be deleted, but stops scanning a range once its cost exceeds `limit`.
+    /// A transaction is charged for its more expensive branch.
     pub fn deletion_bytes(&self, operation: &Operation, limit: u64) -> u64 {
         let bytes = match operation {
             Operation::DeleteRange(deletion) => self.range_bytes(&deletion.range, limit),
@@ -168,17 +172,22 @@ impl KvView {
         bytes.min(self.full_deletion_bytes())
     }
 
-    /// The most that deleting all keys would write, in bytes. This is cheap.
+    /// An upper bound on the bytes that deleting all keys would write to disk. This is cheap.
     pub fn full_deletion_bytes(&self) -> u64 {
         written_by_delete(self.applied.totals.of(LATEST), self.key_count())
     }
 
-    /// The most that a small delete or the end of any one lease, and then a history compaction,
-    /// write before they free any space, in bytes. This reads one row for each large lease.
+    /// An upper bound on the free disk space that a client needs to start cleaning up a full store,
+    /// in bytes.
+    ///
+    /// Deleting data first takes additional space. The result is enough to delete a few keys or
+    /// revoke any one lease, and then compact the history. Computing it reads one row for each
+    /// large lease.
     pub fn cleanup_bytes(&self) -> u64 {
         let lease = leases::largest_bytes(self.view.as_ref()).unwrap_or(MAX_TOUCHED_BYTES);
         let deletion = written_by_delete(lease, 0).max(SMALL_DELETION_BYTES);
-        // The marks of earlier deletes are removed with tombstones that repeat their keys.
+        // The compaction removes the `marks` rows of earlier deletes, and writes a tombstone that
+        // repeats the key of each.
         deletion.min(self.full_deletion_bytes())
             + self.applied.totals.of(MARKS).min(MAX_TOUCHED_BYTES)
     }
@@ -187,7 +196,7 @@ impl KvView {
         let after_key = [&range.key[..], &[0]].concat();
         let end = if range.is_single() { Some(&after_key[..]) } else { range.end() };
         let mut bytes = 0;
-        // After a disk error, the delete itself fails.
+        // A disk error can be ignored here, because the delete itself will then fail.
         for (key, row) in
             self.view.scan(LATEST, &range.key, end, Order::Ascending).map_while(Result::ok)
         {
@@ -210,11 +219,12 @@ impl KvView {
         self.range_within(request, &mut Meter::unlimited())
     }
 
-    /// Like [`KvView::range`], but counts each key of the response in `memory`.
+    /// Like [`KvView::range`], but charges each key of the response to `memory`.
     ///
     /// # Errors
     ///
-    /// Also [`KvError::TooLarge`](crate::KvError::TooLarge) as soon as `memory` fails.
+    /// Those of [`KvView::range`], and [`KvError::TooLarge`](crate::KvError::TooLarge) if the
+    /// response does not fit in `memory`.
     pub fn range_within(
         &self,
         request: &RangeRequest,
@@ -231,26 +241,30 @@ impl KvView {
         (!view.is_exceeded()).then_some(result)
     }
 
-    /// Measures what a write costs beyond its own size, before it is proposed. This reads
-    /// all keys that the write would read. `response_limit` is the memory that its response may
-    /// take. Returns the size of the values that it rewrites (`ignore_value`). Both are in bytes.
+    /// Measures what a write costs beyond its own size, before it is proposed. This reads all keys
+    /// that the write would read.
+    ///
+    /// `response_limit` is the memory that the write's response may take, in bytes. Returns the
+    /// size in bytes of the existing values that puts with `ignore_value` would write again.
     ///
     /// # Errors
     ///
-    /// [`KvError::TooLarge`](crate::KvError::TooLarge) and
-    /// [`KvError::DeletionTooLarge`](crate::KvError::DeletionTooLarge) if it touches too much or
-    /// its response would be too large. Also if the disk fails.
+    /// [`KvError::TooLarge`](crate::KvError::TooLarge) or
+    /// [`KvError::DeletionTooLarge`](crate::KvError::DeletionTooLarge) if the write touches too
+    /// many keys or its response would be too large. A storage error if the disk fails.
     pub fn measure(&self, operation: &Operation, response_limit: u64) -> Result<u64, ReadError> {
         Ok(measure(self.snapshot(), operation, response_limit)?)
     }
 
-    /// Reads the whole response to a write, given the outline in its [`Response::Deferred`]. This
-    /// view must be the one in the same [`Reply`](crate::Reply). Counts each key in `memory`.
+    /// Reads the whole response to a write, given the outline in its [`Response::Deferred`], and
+    /// charges each key to `memory`.
+    ///
+    /// Call this on the view that came with the outline in the [`Reply`](crate::Reply).
     ///
     /// # Errors
     ///
-    /// [`KvError::TooLarge`](crate::KvError::TooLarge) as soon as `memory` fails. Also if the disk
-    /// fails.
+    /// [`KvError::TooLarge`](crate::KvError::TooLarge) if the response does not fit in `memory`, or
+    /// a storage error if the disk fails.
     ///
     /// # Panics
     ///
@@ -283,11 +297,11 @@ impl KvView {
         self.txn_within(request, &mut Meter::unlimited())
     }
 
-    /// Like [`KvView::txn`], but counts each key of the response in `memory`.
+    /// Like [`KvView::txn`], but charges each key of the response to `memory`.
     ///
     /// # Errors
     ///
-    /// Also those of [`KvView::range_within`].
+    /// Those of [`KvView::txn`] and [`KvView::range_within`].
     pub fn txn_within(
         &self,
         request: &TxnRequest,
@@ -353,9 +367,11 @@ impl KvView {
         self.leases.granted
     }
 
-    /// A hash of the logical state: revision, compact revision, all versions and deletions that are
-    /// not compacted, leases, users, roles, members' attributes, alarms and the state as a standby.
-    /// It is equal on all replicas at the same applied index. Reads everything once.
+    /// A hash of the logical state, which is equal on all replicas at the same applied index. This
+    /// reads the whole store once.
+    ///
+    /// The hash covers the revision, the compact revision, all uncompacted versions and deletions,
+    /// leases, users, roles, member attributes, alarms and the standby state.
     ///
     /// # Errors
     ///
@@ -377,8 +393,8 @@ impl KvView {
         meta::members(self.view.as_ref())
     }
 
-    /// The newest [format version](Operation::format_version) of any applied command. A release
-    /// must support it to use this store.
+    /// The newest [format version](Operation::format_version) of any applied command. Only a
+    /// release that supports this version can open the store.
     ///
     /// # Errors
     ///
@@ -396,7 +412,7 @@ impl KvView {
         Ok(meta::read_applied(self.view.as_ref())?.0.membership)
     }
 
-    /// Creates a writer on top of this state, which must be the latest one of `store`.
+    /// Creates a writer on top of this view. The view must be the latest state of `store`.
     pub(crate) fn writer(&self, store: Arc<dyn StateStore>, recent: RowCache) -> Writer {
         let overlay = Overlay::new(Arc::clone(&self.view), recent);
         let KvView { applied, counts, alarms, leases, auth, .. } = self;
@@ -419,7 +435,7 @@ impl KvView {
     }
 }
 
-/// The most recently published view. Clones share it.
+/// A shared cell that holds the most recently published view.
 #[derive(Clone)]
 pub(crate) struct LatestView(Arc<RwLock<KvView>>);
 
@@ -438,12 +454,14 @@ impl LatestView {
     }
 }
 
-/// An upper bound on what deleting this many keys writes, if their rows of `latest` have this size.
-/// It holds without any compression: keys that share a prefix are small in `latest`, but not in
-/// `changes`.
+/// An upper bound on the bytes written by deleting `keys` keys whose rows in `latest` total
+/// `row_bytes`.
 ///
-/// A key is written four times: in `changes`, in `marks`, and in the tombstones of `latest` and
-/// `marks`. Each row adds its revision.
+/// The bound assumes no compression, because keys with a common prefix compress well in `latest`,
+/// but not in `changes`.
+///
+/// A deleted key is written four times: to `changes`, to `marks`, and in the tombstones of `latest`
+/// and `marks`. The 64 bytes per key allow for the revisions in those rows.
 fn written_by_delete(row_bytes: u64, keys: u64) -> u64 {
     row_bytes.saturating_mul(DELETION_COPIES).saturating_add(64 * keys)
 }

@@ -3,7 +3,7 @@
 //! | alarm | rejects |
 //! |---|---|
 //! | `NOSPACE` | puts, transactions that may put, and new leases |
-//! | `CORRUPT` | all writes and compactions, except lease renewals |
+//! | `CORRUPT` | all writes and compactions, except lease renewals, logins and changes to users |
 //!
 //! Alarms are replicated, so every replica rejects the same commands and alarms survive restarts. A
 //! member raises its own alarm when its state reaches the quota, and clears it once the state has
@@ -68,7 +68,8 @@ impl Alarms {
             }) => Ok(()),
             // An operator must log in to clear the alarm.
             Operation::Auth(_) | Operation::Login { .. } => Ok(()),
-            // The node serves nobody until this is applied, so nobody could clear the alarm.
+            // The node serves no clients until the bump is applied. If an alarm blocked the bump,
+            // no operator could connect to clear the alarm.
             Operation::BumpRevision { .. } => Ok(()),
             _ if self.is_raised(AlarmKind::CORRUPT) => Err(KvError::Corrupt),
             _ if self.is_raised(AlarmKind::NO_SPACE) && cost_bytes(operation) > 0 => {
@@ -78,8 +79,8 @@ impl Alarms {
         }
     }
 
-    /// Executes a request. Returns the alarm if it is now active or was just cleared, and whether
-    /// anything changed.
+    /// Raises or clears an alarm. Returns the alarm to put in the response, and whether the set of
+    /// alarms changed. The returned alarm is `None` if a request to clear it had no effect.
     pub(crate) fn change(&mut self, request: AlarmRequest) -> (Option<Alarm>, bool) {
         let AlarmRequest { action, alarm, source } = request;
         let found = self.source(alarm);

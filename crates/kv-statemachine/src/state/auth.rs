@@ -42,7 +42,8 @@ pub struct AuthState {
 }
 
 impl AuthState {
-    /// Returns the status, which changes with every auth change.
+    /// Returns whether authentication is enabled, and the auth revision. Every change to users,
+    /// roles or permissions yields a different status.
     pub fn status(&self) -> AuthStatus {
         self.status
     }
@@ -227,7 +228,7 @@ impl AuthState {
 }
 
 impl AuthState {
-    /// Whether this caller's requests must be authorized.
+    /// Whether this caller's requests are subject to permission checks.
     pub fn restricts(&self, caller: &Caller) -> bool {
         self.status.is_enabled && *caller != Caller::Node
     }
@@ -236,7 +237,8 @@ impl AuthState {
     ///
     /// # Errors
     ///
-    /// [`AuthError::EmptyUser`] without a name; [`AuthError::OldRevision`] if the login is stale.
+    /// [`AuthError::EmptyUser`] if the caller is not a user, and [`AuthError::OldRevision`] if the
+    /// caller's login is outdated, for example because the password has changed since.
     pub fn user_of(&self, caller: &Caller) -> Result<Option<&User>, AuthError> {
         let Caller::User { name, auth_revision } = caller else { return Err(AuthError::EmptyUser) };
         let user = self.users.get(name);
@@ -306,7 +308,8 @@ impl AuthState {
 /// The keys that a user can access.
 struct UserKeys<'a> {
     roles: Vec<&'a Role>,
-    /// The union of [`Role::keys`] over all roles. Computed only if no single role suffices.
+    /// The union of [`Role::keys`] over all of the user's roles. It is computed lazily, when no
+    /// single role covers a requested range.
     of_all_roles: [Option<KeySet>; 2],
     /// The number of lookups spent on this request's leases so far.
     lease_lookups: usize,
@@ -325,8 +328,11 @@ impl UserKeys<'_> {
         })
     }
 
-    /// Looks for lease keys in the gaps between the permissions. The cost therefore depends on the
-    /// number of permissions, not on the number of keys, which may be a million per lease.
+    /// Whether the user can access all keys of a lease.
+    ///
+    /// This searches the gaps between the user's permitted ranges for a key of the lease. The cost
+    /// therefore depends on the number of permissions, not on the number of keys, which may be a
+    /// million per lease.
     fn include_lease(
         &mut self,
         view: &dyn StateView,

@@ -25,9 +25,12 @@
 //! | `k`, id u64, key | nothing |
 //! | `s`, id u64 | nothing |
 //!
-//! All numbers are big-endian. The `r` rows let the leader find the leases granted or renewed since
-//! it last checked. The `k` rows list a lease's keys, and the `s` rows the leases whose size matters
-//! for the disk. None of these rows is kept in memory. The [`LeaseTotals`] are in the `meta` keyspace.
+//! The `l` rows are the leases themselves. The `r` rows let the leader find the leases granted or
+//! renewed since it last checked. The `k` rows list each lease's keys. The `s` rows list the large
+//! leases, whose deletion needs a significant amount of disk space.
+//!
+//! All numbers are big-endian. None of these rows is kept in memory. The [`LeaseTotals`] are in the
+//! `meta` keyspace.
 
 use std::collections::BTreeMap;
 
@@ -115,18 +118,20 @@ impl LeaseTotals {
     }
 }
 
-/// Row kinds, stored as the first byte of the key; see the layout above. A scan over one kind ends
-/// at the next letter.
+/// The first byte of a row's key, which gives the kind of the row; see the layout above. The next
+/// letter of the alphabet serves as the upper bound for a scan over one kind.
 const LEASE: &[u8] = b"l";
 const RENEWED: &[u8] = b"r";
 const KEY: &[u8] = b"k";
 const LARGE: &[u8] = b"s";
 
-/// A lease of at least this size has an `s` row. Deleting any other is a small deletion.
+/// The size from which a lease counts as large, in bytes. Large leases are indexed by `s` rows.
+/// Deleting a smaller lease writes at most `SMALL_DELETION_BYTES` to disk.
 const LARGE_BYTES: u64 = 1 << 20;
 const _: () = assert!(DELETION_COPIES * LARGE_BYTES <= SMALL_DELETION_BYTES, "any lease can end");
 
-/// The lengths of the two rows that each lease has, `l` and `r`, with their keys.
+/// The sizes of the two rows that every lease has, `l` and `r` in the layout above. Each size is
+/// the length of the row's key plus that of its value.
 pub(crate) const ROW_LENGTHS: [usize; 2] = [9 + 40, 9 + 8];
 
 fn row_key(kind: &[u8], number: u64, key: &[u8]) -> Bytes {
@@ -147,7 +152,8 @@ pub(crate) fn find(view: &dyn StateView, id: LeaseId) -> Result<Option<Lease>, S
     view.get(LEASES, &key)?.map(|row| Lease::decode(&key, &row)).transpose()
 }
 
-/// The size of the largest lease, or 0 if none is large.
+/// The size of the largest lease, in bytes. Returns 0 if all leases are smaller than
+/// [`LARGE_BYTES`].
 pub(crate) fn largest_bytes(view: &dyn StateView) -> Result<u64, StorageError> {
     view.scan(LEASES, LARGE, Some(b"t"), Order::Ascending).try_fold(0, |largest, row| {
         let (key, _) = row?;
@@ -215,7 +221,7 @@ fn key_in_row(row: Result<(Bytes, Bytes), StorageError>) -> Result<Bytes, Storag
     Ok(row.slice_ref(key))
 }
 
-/// Updates the rows of the leases that a key is attached to before and after a change.
+/// Detaches a key from its old lease, if any, and attaches it to its new lease, if any.
 pub(crate) fn move_key(
     overlay: &mut Overlay,
     key: &Bytes,
@@ -254,7 +260,7 @@ pub(crate) fn move_key(
     Ok(())
 }
 
-/// The size that a key is charged to its lease.
+/// How many bytes a key adds to the size of its lease.
 fn key_bytes(key: &Bytes) -> u64 {
     CHANGED_ROW_OVERHEAD + key.len() as u64
 }
@@ -264,8 +270,11 @@ fn key_bytes(key: &Bytes) -> u64 {
 pub(crate) struct LeaseGrowth(BTreeMap<LeaseId, u64>);
 
 impl LeaseGrowth {
-    /// Adds a put, and checks that one revision can still delete all keys of its lease. `previous`
-    /// is the version before the command.
+    /// Adds a put's key to the size of its lease, and checks that the lease stays small enough to
+    /// be deleted in one revision.
+    ///
+    /// `previous` is the key's version before the command. If that version already has the same
+    /// lease, the put adds nothing.
     ///
     /// # Errors
     ///

@@ -12,8 +12,10 @@
 //! | `auth/` … | users and roles; see [`auth`] |
 //!
 //! All numbers are big-endian. Revisions are stored as two's complement, since the compact revision
-//! is -1 before the first compaction. `applied` is part of every batch, so that position and data
-//! change together. Only the changes of an [unfinished command](crate::exec::writer) can be ahead.
+//! is -1 before the first compaction.
+//!
+//! Every commit includes the `applied` row, so that the position and the data change together. The
+//! data is ahead of that row only in the middle of a [large command](crate::exec::writer).
 
 use balsa_raft_core::{Index, LogId, Membership, NodeId, SnapshotMeta, Term};
 use balsa_raft_storage::{Order, Scan, StateStore, StateView, StorageError};
@@ -55,7 +57,7 @@ pub(crate) struct AppliedState {
 }
 
 impl AppliedState {
-    /// The row of a new store.
+    /// Returns the initial state of a new store.
     pub(crate) fn new(position: LogId) -> AppliedState {
         let progress = RemovalProgress::default();
         let totals = RowTotals::default();
@@ -67,7 +69,7 @@ impl AppliedState {
         view.get(META, APPLIED_KEY)?.map(|row| AppliedState::decode(&row)).transpose()
     }
 
-    /// Reads the row as it would be after a crash.
+    /// Reads the `applied` row from the durable state, ignoring commits that a crash would lose.
     pub(crate) fn read_durable(
         store: &dyn StateStore,
     ) -> Result<Option<AppliedState>, StorageError> {
@@ -96,7 +98,8 @@ impl AppliedState {
             let progress = RemovalProgress::decode(through, next)?;
             let totals = RowTotals::decode(totals)?;
 
-            // No real store reaches these limits, so the row is corrupt. Increments could overflow.
+            // No real store reaches these limits, so a row that exceeds them is corrupt. Accepting
+            // it could make later increments overflow.
             let is_possible = position.term <= Term::LAST
                 && position.index <= Index::LAST
                 && (1..i64::MAX / 2).contains(&revision)
@@ -195,8 +198,8 @@ pub(crate) fn read_applied(
     Ok((SnapshotMeta { position: applied.position, membership }, applied))
 }
 
-/// The rows that only commands write: alarms, users, roles, member attributes, lease totals and the
-/// state as a standby.
+/// The `meta` rows that the state hash covers: alarms, users, roles, member attributes, lease
+/// totals and the standby state.
 pub(crate) fn replicated_rows(
     view: &dyn StateView,
 ) -> impl Iterator<Item = Result<(Bytes, Bytes), StorageError>> {
@@ -209,13 +212,13 @@ pub(crate) fn replicated_rows(
     rows.chain(member_rows(view)).chain(single(STANDBY_KEY))
 }
 
-/// Reads the state as a standby. Returns `None` for an ordinary store.
+/// Reads the standby state. Returns `None` for an ordinary store.
 pub(crate) fn standby(view: &dyn StateView) -> Result<Option<StandbyState>, StorageError> {
     let row = view.get(META, STANDBY_KEY)?;
     row.map(|row| decode_row(&row).ok_or_else(|| corrupt("meta", STANDBY_KEY))).transpose()
 }
 
-/// Writes the state as a standby, or deletes its row.
+/// Writes the standby state, or deletes its row if `state` is `None`.
 pub(crate) fn write_standby(overlay: &mut Overlay, state: Option<&StandbyState>) {
     let key = Bytes::from_static(STANDBY_KEY);
     match state {

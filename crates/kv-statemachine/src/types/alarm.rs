@@ -46,8 +46,8 @@ pub enum AlarmSource {
 /// Whether to raise or to clear an alarm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AlarmAction {
-    /// Raise the alarm. Once an operator has also raised a member's alarm, only an operator can
-    /// clear it.
+    /// Raise the alarm. If an operator raises an alarm that the member has already raised, only an
+    /// operator can clear it from then on.
     Raise,
     /// Clear the alarm. A member cannot clear an alarm that an operator raised.
     Clear,

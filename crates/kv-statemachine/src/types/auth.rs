@@ -9,7 +9,8 @@ use bytes::Bytes;
 use crate::types::permissions::Permission;
 use crate::types::request::KeyRange;
 
-/// The name of the superuser role, and of the user who must hold it.
+/// The name of both the superuser and the superuser role. The user must have the role while
+/// authentication is enabled.
 pub const ROOT: &str = "root";
 
 /// The identity behind a request.
@@ -46,9 +47,9 @@ impl Caller {
 pub enum AuthChange {
     /// Enable or disable authentication. Enabling requires a `root` user with the `root` role.
     SetEnabled(bool),
-    /// Add the user `root` with the role `root`, and enable authentication. This is one change, since
-    /// a crash between the steps would leave a `root` in a store that is open to everyone. It fails
-    /// with [`AuthError::UserExists`] if there is a `root` already.
+    /// Add the user `root` with the role `root`, and enable authentication, in one atomic change.
+    /// With separate steps, a crash could leave `root` created but authentication disabled. Fails
+    /// with [`AuthError::UserExists`] if the user `root` already exists.
     CreateRoot { password_hash: Bytes },
     /// Add a user with the bcrypt hash of a password, or without a password.
     AddUser { user: String, password_hash: Option<Bytes> },
@@ -70,7 +71,7 @@ pub enum AuthChange {
     RevokePermission { role: String, range: KeyRange },
 }
 
-/// Like `Display`, so that password hashes stay out of logs.
+/// Formats the change in the same way as `Display`, so that password hashes stay out of logs.
 impl fmt::Debug for AuthChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "AuthChange({self})")
@@ -157,7 +158,7 @@ pub enum AuthError {
     /// The user does not have the role to revoke.
     #[error("role is not granted to the user")]
     RoleNotGranted,
-    /// A request to grant a permission contains none.
+    /// A request to grant a permission does not specify the permission.
     #[error("permission not given")]
     PermissionNotGiven,
     /// The role does not have the permission to revoke.
@@ -187,9 +188,11 @@ pub enum AuthEvent<'a> {
 pub struct AuthStatus {
     /// Whether permissions are checked.
     pub is_enabled: bool,
-    /// The auth revision; 1 in a new store. As in etcd, enabling authentication leaves it as is.
+    /// The auth revision, which counts the changes to users and roles; 1 in a new store. As in
+    /// etcd, enabling authentication does not increment it.
     pub revision: u64,
-    /// The auth revision at which authentication was last disabled, which invalidated all logins.
+    /// The auth revision at which authentication was last disabled. Logins from before this
+    /// revision are invalid.
     pub(crate) disabled_at: u64,
 }
 

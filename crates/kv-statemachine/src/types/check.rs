@@ -44,8 +44,9 @@ pub fn check_put(request: &PutRequest) -> Result<(), KvError> {
 ///
 /// # Errors
 ///
-/// [`KvError::LeaseNotFound`] if the id is still 0, as in etcd's lessor (when a client sends 0, the
-/// node picks an id first). [`KvError::LeaseTtlTooLarge`].
+/// [`KvError::LeaseTtlTooLarge`] if the TTL is too long, and [`KvError::LeaseNotFound`] if the id
+/// is 0, as in etcd. A client may send the id 0, but the node replaces it with a generated id
+/// before this check.
 pub fn check_grant(request: &GrantLeaseRequest) -> Result<(), KvError> {
     match request {
         GrantLeaseRequest { lease: LeaseId::NONE, .. } => Err(KvError::LeaseNotFound),
@@ -124,18 +125,19 @@ fn check_steps(request: &TxnRequest, max_ops: u64, depth: u32) -> Result<(), KvE
 ///   since its end sorts before every key.
 ///
 /// So if the writes are listed as in [`list_writes`], a put conflicts with every earlier write of
-/// its key, except those in the other branch of a transaction. Those are told apart by listing the
-/// writes twice: once with each success branch first, and once with each failure branch first. Two
-/// writes change their order exactly if only one of them can run:
+/// its key, unless the two are in opposite branches of a transaction. To recognize that case, the
+/// writes are listed twice: once with each success branch first, and once with each failure branch
+/// first. Two writes swap their order exactly if they are in opposite branches:
 ///
 /// ```text
 ///   a; if … { b } else { c }; d        success first:  a b c d
 ///                                      failure first:  a c b d
 /// ```
 ///
-/// A put therefore conflicts with a write that precedes it in both lists. Finding those takes one
-/// pass and O(n log n) time. Merging the keys of each nested transaction into its parent's, as etcd
-/// does, would repeat the work at every level, also on the apply thread of every replica.
+/// A put therefore conflicts with a write of the same key that precedes it in both lists. Finding
+/// such pairs takes one pass and O(n log n) time. etcd instead merges the keys of each nested
+/// transaction into its parent's, which repeats the work at every level. That would be too slow
+/// here, because the check also runs on the apply thread of every replica.
 fn check_overlaps(ops: &[RequestOp]) -> Result<(), KvError> {
     let mut writes = Vec::new();
     list_writes(ops, &mut writes);
@@ -163,16 +165,18 @@ fn check_overlaps(ops: &[RequestOp]) -> Result<(), KvError> {
 
 /// A put or a deletion in a transaction.
 struct TxnWrite<'a> {
-    /// Its index if success branches are listed first.
+    /// The write's index when the transaction's writes are listed with each success branch before
+    /// its failure branch.
     position: usize,
     is_put: bool,
     key: &'a [u8],
-    /// Empty for a single key.
+    /// The exclusive end of a deleted range; empty for a single key.
     range_end: &'a [u8],
 }
 
 impl TxnWrite<'_> {
-    /// The indexes of the sorted `keys` that this writes.
+    /// Returns the part of the sorted list `keys` that this put or deletion affects, as a range of
+    /// indexes.
     fn covered(&self, keys: &[&[u8]]) -> Range<usize> {
         let start = keys.partition_point(|key| *key < self.key);
         let end = if self.range_end.is_empty() {
@@ -211,8 +215,8 @@ fn list_writes<'a>(ops: &'a [RequestOp], writes: &mut Vec<TxnWrite<'a>>) {
     }
 }
 
-/// An array of numbers that start at `usize::MAX`. Lowering a range of them, or reading one, takes
-/// O(log n) time.
+/// An array of numbers that are all `usize::MAX` initially. Reading an element takes O(log n) time,
+/// and so does capping all elements in a range at some value.
 ///
 /// This is a segment tree: node `i` has the children `2i` and `2i + 1`, the second half of the
 /// nodes are the leaves, and an element is the minimum on the path from its leaf to the root.
@@ -235,7 +239,8 @@ impl MinTree {
         minimum
     }
 
-    /// Lowers the elements in a range to at most `value`. An inverted range is empty.
+    /// Sets each element in `range` to the minimum of itself and `value`. An inverted range is
+    /// treated as empty.
     fn lower(&mut self, range: Range<usize>, value: usize) {
         let mut start = self.leaf(range.start);
         let mut end = self.leaf(range.end);

@@ -1,7 +1,8 @@
-//! Revisions and lease ids. Both are `i64` in etcd's messages, where one can pass for the other.
+//! Newtypes for revisions and lease ids. Both are `i64` in etcd's messages, so they are easy to mix
+//! up.
 //!
-//! Requests and responses use these types. The codecs convert them, and so does the MVCC layer,
-//! which computes with revisions as plain numbers.
+//! Requests and responses use these types. The codecs and the MVCC layer convert them to and from
+//! plain numbers.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -23,8 +24,10 @@ use std::ops::{Add, Sub};
 pub struct Revision(pub i64);
 
 impl Revision {
-    /// No revision, which is the default. A read then sees the latest one, a watch starts at the
-    /// next one, and a filter has no bound. The revisions of a missing key compare equal to this.
+    /// No revision. This is the default.
+    ///
+    /// In a read it means the latest revision, in a watch the next revision, and in a filter no
+    /// bound. In a transaction's comparisons, it is the create and mod revision of a missing key.
     pub const NONE: Revision = Revision(0);
 }
 
@@ -64,7 +67,7 @@ impl fmt::Display for Revision {
 
 /// The id of a lease. etcd's tools show it in hexadecimal, as `{:x}` does.
 ///
-/// A revision is not accepted in its place:
+/// Passing a revision where a lease id is expected does not compile:
 ///
 /// ```compile_fail,E0308
 /// use balsa_kv_statemachine::{GrantLeaseResponse, PutRequest};

@@ -16,7 +16,7 @@ pub enum Access {
     Read = 0,
     /// Put and delete.
     Write = 1,
-    /// Both.
+    /// Both read and write access.
     ReadWrite = 2,
 }
 
@@ -30,7 +30,8 @@ impl Access {
         }
     }
 
-    /// Splits this into `Read` and `Write`, each of which may be granted by a different role.
+    /// Splits `ReadWrite` into `Read` and `Write`, which a user may get from different roles. The
+    /// other kinds are returned as they are.
     pub(crate) fn parts(self) -> &'static [Access] {
         match self {
             Access::Read => &[Access::Read],
@@ -128,8 +129,11 @@ fn add_needs_of_txn(txn: &TxnRequest, needs: &mut Vec<RequiredPermission>) {
     }
 }
 
-/// A put also requires access to the other keys of its lease. Otherwise anyone could attach a key
-/// to another user's lease, and that user could no longer renew or revoke it.
+/// Returns the permissions that a put requires.
+///
+/// A put with a lease also requires access to the keys that are already attached to the lease.
+/// Otherwise anyone could attach a key to another user's lease, and that user could no longer renew
+/// or revoke the lease.
 fn needs_of_put(put: &PutRequest) -> impl Iterator<Item = RequiredPermission> {
     let key =
         RequiredPermission::Keys(write_access(put.prev_kv), KeyRange::single(put.key.clone()));
@@ -160,7 +164,8 @@ enum End {
 }
 
 impl From<&KeyRange> for Interval {
-    /// An inverted range is treated as its start key alone.
+    /// Converts a key range. If the range ends before it starts, the interval contains only the
+    /// start key.
     fn from(range: &KeyRange) -> Interval {
         let end = if range.is_single() || range.is_empty() {
             End::Before([&range.key[..], b"\0"].concat().into())
@@ -180,7 +185,7 @@ impl Interval {
     }
 }
 
-/// Sorted intervals, with at least one key between any two.
+/// A set of keys, as sorted intervals that neither overlap nor touch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KeySet(pub Vec<Interval>);
 

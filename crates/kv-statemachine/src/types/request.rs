@@ -13,8 +13,8 @@ use crate::types::standby::StandbyCommand;
 /// The format version of the first release, and of a new store.
 pub const FIRST_FORMAT: u32 = 1;
 
-/// The newest format version that this release knows. A release that adds a command or a kind of row
-/// raises it by one (docs/upgrades.md).
+/// The newest format version that this release knows. A release that adds a command or a kind of
+/// row raises it by one (docs/upgrades.md).
 pub const FORMAT_VERSION: u32 = 1;
 
 /// A command in the log.
@@ -28,9 +28,10 @@ pub enum Operation {
     Txn(TxnRequest),
     /// Remove history.
     Compact(CompactRequest),
-    /// Raise the revision and compact all history, so that clients drop what they have cached. Has
-    /// no effect if the revision is already as high, so it may be repeated. Never the result of a
-    /// client request.
+    /// Raise the revision and compact all history, so that clients drop their caches.
+    ///
+    /// This has no effect if the revision is already `to` or higher, so it is safe to repeat.
+    /// Clients cannot request it.
     BumpRevision {
         /// The new revision.
         to: i64,
@@ -56,10 +57,11 @@ pub enum Operation {
     RenewLease {
         /// The lease.
         lease: LeaseId,
-        /// The index of the entry that granted it.
+        /// The index of the entry that granted the lease.
         granted_at: Index,
     },
-    /// A lease expiry or clock tick measured by the leader. Never the result of a client request.
+    /// A lease expiry, or a tick of the replicated lease clock. Only the leader proposes this,
+    /// never a client.
     LeaseTime(LeaseTimeRequest),
     /// Change users, roles or permissions. Does not increment the revision.
     Auth(AuthChange),
@@ -73,14 +75,15 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// Whether it is a client's request that may delete keys.
+    /// Whether this is a client request that may delete keys. A lease expiry does not count.
     pub fn deletes(&self) -> bool {
         let deletes = |step: &RequestOp| u64::from(matches!(step, RequestOp::DeleteRange(_)));
         matches!(self, Operation::RevokeLease { .. } | Operation::DeleteRange(_))
             || matches!(self, Operation::Txn(txn) if txn.max_branch_cost(&deletes) > 0)
     }
 
-    /// Whether it may delete keys that it does not name one by one.
+    /// Whether this request may delete a range of keys or the keys of a lease, rather than only
+    /// single keys.
     pub fn deletes_in_bulk(&self) -> bool {
         let ranges = |step: &RequestOp| {
             u64::from(matches!(step, RequestOp::DeleteRange(delete) if !delete.range.is_single()))
@@ -90,7 +93,8 @@ impl Operation {
             || matches!(self, Operation::Txn(txn) if txn.max_branch_cost(&ranges) > 0)
     }
 
-    /// The number of steps in the longer branch of a transaction, at all depths; otherwise 1.
+    /// The number of steps in a transaction's longer branch, including the steps of nested
+    /// transactions. Returns 1 for any other operation.
     pub fn steps(&self) -> u64 {
         match self {
             Operation::Txn(txn) => txn.max_branch_cost(&|_| 1),
@@ -98,8 +102,8 @@ impl Operation {
         }
     }
 
-    /// Whether a [standby](crate::standby) accepts this command. Its keys, leases and users come only
-    /// from its source.
+    /// Whether a [standby](crate::standby) accepts this command. A standby rejects changes to keys,
+    /// leases and users, because those must come from its source cluster.
     pub fn is_allowed_on_standby(&self) -> bool {
         matches!(
             self,
@@ -107,14 +111,16 @@ impl Operation {
                 | Operation::SetMemberAttributes { .. }
                 | Operation::Alarm(_)
                 | Operation::Login { .. }
-                // The node does not start without it. It ends the replay.
+                // A node does not start until its pending revision bump is applied, so a standby
+                // must accept the bump. The standby then counts as diverged.
                 | Operation::BumpRevision { .. }
         )
     }
 
-    /// The format version that a member must support to apply this command (docs/upgrades.md). A
-    /// node proposes the command only if all members support that version. Applying it raises the
-    /// state to that version, after which older releases reject the state.
+    /// The format version that a member must support to apply this command (docs/upgrades.md).
+    ///
+    /// A node proposes the command only if all members support that version. Applying the command
+    /// marks the store with that version, and older releases then refuse to open the store.
     pub fn format_version(&self) -> u32 {
         match self {
             Operation::Put(_)
@@ -193,7 +199,7 @@ impl KeyRange {
         }
     }
 
-    /// Whether it is a single key.
+    /// Whether this is a single key rather than a range.
     pub fn is_single(&self) -> bool {
         self.range_end.is_empty()
     }
@@ -260,8 +266,10 @@ impl RangeRequest {
 /// The sort order of a range, numbered as in etcd.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum SortOrder {
-    /// Ascending. Without filters, only the first `limit + 1` keys of the range are read and
-    /// sorted, as in etcd.
+    /// No explicit order. The result is sorted in ascending order.
+    ///
+    /// As in etcd, a request with a limit and no filters reads only the first `limit + 1` keys of
+    /// the range, and sorts only those keys.
     #[default]
     None = 0,
     /// Ascending.
@@ -323,9 +331,9 @@ pub struct PutRequest {
     pub lease: LeaseId,
     /// Return the previous version.
     pub prev_kv: bool,
-    /// Keep the value. The key must exist.
+    /// Keep the key's current value instead of writing `value`. The key must exist.
     pub ignore_value: bool,
-    /// Keep the lease. The key must exist.
+    /// Keep the key attached to its current lease. The key must exist.
     pub ignore_lease: bool,
 }
 
@@ -357,7 +365,8 @@ pub struct TxnRequest {
 }
 
 impl TxnRequest {
-    /// Whether no branch has a put or a delete, at any depth. Such a transaction bypasses the log.
+    /// Whether the transaction contains no put or delete, in any branch or nested transaction. Such
+    /// a transaction bypasses the log.
     pub fn is_read_only(&self) -> bool {
         self.success.iter().chain(&self.failure).all(|step| match step {
             RequestOp::Range(_) => true,
@@ -371,8 +380,8 @@ impl TxnRequest {
         self.success.iter().chain(&self.failure).any(|step| matches!(step, RequestOp::Txn(_)))
     }
 
-    /// The total cost of the more expensive branch. For a nested transaction, `cost` is called on
-    /// its steps.
+    /// Sums `cost` over the steps of each branch, and returns the larger sum. Nested transactions
+    /// are evaluated recursively in the same way.
     pub(crate) fn max_branch_cost(&self, cost: &dyn Fn(&RequestOp) -> u64) -> u64 {
         let of_step = |step: &RequestOp| match step {
             RequestOp::Txn(txn) => txn.max_branch_cost(cost),
@@ -469,8 +478,8 @@ pub struct GrantLeaseRequest {
     pub ttl_seconds: i64,
 }
 
-/// A time measurement by the leader. It takes effect only if its log entry has the term in which
-/// the measurement was made.
+/// A lease expiry or clock tick proposed by the leader. It takes effect only if its log entry
+/// belongs to the term in which the leader measured the time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct LeaseTimeRequest {
     /// The term in which the time was measured.

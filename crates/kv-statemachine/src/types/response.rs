@@ -20,8 +20,9 @@ pub enum Response {
     DeleteRange(DeleteRangeResponse),
     /// A transaction ran.
     Txn(TxnResponse),
-    /// A put, delete or transaction was applied, and its response is large. This contains only an
-    /// outline, for [`KvView::read_deferred`](crate::KvView::read_deferred).
+    /// A put, delete or transaction was applied, but its response was too large to build right
+    /// away. This contains a response without keys and values. Pass it to
+    /// [`KvView::read_deferred`](crate::KvView::read_deferred) to get the full response.
     Deferred(Box<Response>),
     /// A compaction took effect.
     Compact(CompactResponse),
@@ -40,7 +41,7 @@ pub enum Response {
     RenewLease,
     /// A lease expiry or clock tick was applied.
     LeaseTime {
-        /// Whether it changed anything.
+        /// Whether the event changed the state. A stale event is ignored.
         has_effect: bool,
     },
     /// Users, roles or permissions were changed.
@@ -201,10 +202,11 @@ pub struct Lease {
     /// The index of the entry that last renewed or granted the lease. Only long leases are renewed
     /// through the log.
     pub renewed_at: Index,
-    /// The value of the replicated clock when the `renewed_at` entry was applied.
+    /// The tick count of the replicated lease clock when the lease was last granted or renewed
+    /// through the log.
     pub(crate) tick: u64,
-    /// The total size of its keys, as charged to a delete. At most
-    /// [`MAX_TOUCHED_BYTES`](super::limits::MAX_TOUCHED_BYTES).
+    /// The total size of the lease's keys, counted in the same way as for the size limit of a
+    /// delete. It never exceeds [`MAX_TOUCHED_BYTES`](super::limits::MAX_TOUCHED_BYTES).
     pub(crate) bytes: u64,
 }
 
@@ -230,7 +232,7 @@ pub struct GrantLeaseResponse {
 /// writes have the same hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct HashKv {
-    /// The latest revision when it was computed.
+    /// The latest revision at the time the hash was computed.
     pub revision: Revision,
     /// The hash.
     pub hash: u32,

@@ -5,7 +5,8 @@ use bytes::Bytes;
 use crate::types::ids::{LeaseId, Revision};
 use crate::types::request::GrantLeaseRequest;
 
-/// The TTL of a replayed lease that had ended before its TTL could be looked up, in seconds.
+/// The placeholder TTL for a replayed lease whose real TTL is unknown, in seconds. This happens if
+/// the lease ended on the source before its TTL could be recorded.
 pub(crate) const STAND_IN_TTL_SECONDS: i64 = 60;
 
 /// What a standby knows about its source. Times are in milliseconds since 1970.
@@ -13,18 +14,23 @@ pub(crate) const STAND_IN_TTL_SECONDS: i64 = 60;
 pub struct StandbyState {
     /// The SHA-256 of the backup that the standby was restored from.
     pub origin: Bytes,
-    /// `None` before the first replay.
+    /// How far the standby has replayed its archive; `None` before the first replay.
     pub position: Option<ArchivePosition>,
-    /// The last hash that was equal to the source's.
+    /// The last comparison in which the standby's hash matched the source's.
     pub verified: Option<Verification>,
-    /// How the standby differs from its source. Once this is set, replay has stopped for good.
+    /// A description of how the standby differs from its source. Once this is set, the replay has
+    /// stopped permanently.
     pub divergence: Option<String>,
-    /// Set while the source is fenced, and the standby has all of its keys and leases.
+    /// The prepared cutover. It is set while the source is fenced (rejects all writes) and the
+    /// standby has all of the source's keys and leases.
     pub cutover: Option<Cutover>,
-    /// Where the last follower has found the archive; empty before the first replay.
+    /// The location of the archive, as reported by the last process that replayed it; empty before
+    /// the first replay.
     pub archive: String,
-    /// The revision of the row without a key that `etcdutl snapshot restore --bump-revision` has left
-    /// in the source. etcd hashes that row for ever, so the standby does too.
+    /// The revision of the source's placeholder row, if it has one.
+    ///
+    /// `etcdutl snapshot restore --bump-revision` writes a row without a key to record the new
+    /// revision. etcd includes that row in its hash, so the standby must include it too.
     pub keyless_revision: Option<Revision>,
 }
 
@@ -33,11 +39,12 @@ pub struct StandbyState {
 pub struct ArchivePosition {
     /// The source's cluster id.
     pub source_cluster: u64,
-    /// The id of the archive's generation. A standby replays only one.
+    /// The id of the archive's generation. A standby replays only one generation.
     pub generation: u64,
     /// The segment at which replay resumes.
     pub segment: u64,
-    /// The standby has all that the source had at this time; 0 if unknown.
+    /// The time up to which the standby is complete: it has all changes that the source made before
+    /// this time. 0 if unknown.
     pub time_ms: u64,
 }
 
@@ -50,7 +57,7 @@ pub struct Verification {
     pub time_ms: u64,
 }
 
-/// A cutover that lacks only the stop of the source, and the promotion.
+/// A prepared cutover. The remaining steps are to stop the source and to promote the standby.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Cutover {
     /// The source's last revision.
@@ -64,34 +71,42 @@ pub struct Cutover {
 pub enum StandbyCommand {
     /// Write the source's next revisions.
     Replay(Replay),
-    /// Make these the store's leases, but remove none that has keys. Has no effect during a cutover.
+    /// Replace the store's leases with these. A lease that still has keys is kept even if it is not
+    /// listed. Has no effect while a cutover is prepared.
     SetLeases(Vec<GrantLeaseRequest>),
     /// Compact to this revision, unless the history is compacted that far already.
     Compact(Revision),
-    /// Record an equal hash.
+    /// Record that the standby's hash matched the source's.
     MarkVerified(Verification),
-    /// Stop replay, for this reason.
+    /// Record that the standby has diverged from its source, and why. This permanently stops the
+    /// replay.
     MarkDiverged(String),
-    /// Install the leases of the fenced source. The store must be at the cutover's revision.
+    /// Prepare a cutover, and copy the source's leases one last time. The source must already be
+    /// fenced (reject all writes), and the standby must have replayed up to the cutover's revision.
     PrepareCutover(Cutover, Vec<GrantLeaseRequest>),
-    /// Forget a prepared cutover, before the source is unfenced.
+    /// Cancel a prepared cutover. Do this before the source is allowed to accept writes again.
     CancelCutover,
-    /// End the standby. A cutover must be prepared at this revision.
+    /// Promote the standby to an ordinary store. This fails unless a cutover has been prepared at
+    /// the given revision.
     Promote(Revision),
-    /// End the standby in any state. Clients may have seen later revisions at the source, so this
-    /// also adds `revision_bump` to the revision, and compacts all history.
+    /// Promote the standby even if it has diverged or has no prepared cutover.
+    ///
+    /// Clients may have seen later revisions on the source than the standby has. To make such
+    /// clients reload their data, set `revision_bump`: a nonzero bump is added to the store's
+    /// revision, and all history is compacted.
     ForcePromote {
-        /// How much to add.
+        /// How much to add to the revision.
         revision_bump: u64,
     },
 }
 
-/// Consecutive revisions of the source. Those that the store has already are skipped.
+/// Consecutive revisions of the source. Revisions that the store already has are skipped.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Replay {
-    /// The position after these revisions.
+    /// The standby's position in the archive once these revisions are applied.
     pub position: ArchivePosition,
-    /// The leases that the revisions refer to. Any other lease gets a TTL of 60 seconds.
+    /// The leases that the revisions refer to. A lease that is neither listed here nor in the store
+    /// is created with a TTL of 60 seconds.
     pub leases: Vec<GrantLeaseRequest>,
     /// The revisions, in order.
     pub revisions: Vec<RevisionChanges>,
@@ -115,7 +130,7 @@ pub struct KeyChange {
     pub key: Bytes,
     /// The revision at which the key was last created.
     pub create_revision: Revision,
-    /// The number of writes since then; 0 for a deletion.
+    /// The number of writes since the key was last created; 0 for a deletion.
     pub version: i64,
     /// The value.
     pub value: Bytes,
@@ -129,8 +144,11 @@ impl KeyChange {
         self.version == 0
     }
 
-    /// Checks that the source made this change to the same version of the key as we have. `previous`
-    /// is its create revision and version, if it exists. The error describes the difference.
+    /// Checks that applying this change locally would give the key the same version number and
+    /// create revision as on the source. The error describes any difference.
+    ///
+    /// `previous` is the key's local create revision and version number, or `None` if the key does
+    /// not exist.
     pub(crate) fn check_follows(
         &self,
         previous: Option<(i64, i64)>,
@@ -156,7 +174,7 @@ impl KeyChange {
     }
 }
 
-/// A store's revision, and its state as a standby.
+/// A store's revision and standby state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct StandbyStatus {
     /// The latest revision.
@@ -169,22 +187,25 @@ pub struct StandbyStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum StandbyError {
-    /// An ordinary write to a standby.
+    /// An ordinary write was sent to a standby.
     #[error("the cluster is a standby")]
     ReadOnly,
-    /// A [`StandbyCommand`] to any other cluster.
+    /// A [`StandbyCommand`] was sent to a cluster that is not a standby.
     #[error("the cluster is not a standby")]
     NotStandby,
-    /// See [`StandbyState::divergence`].
+    /// The standby's data differs from its source's, so the replay has stopped.
+    /// [`StandbyState::divergence`] describes the difference.
     #[error("the standby has diverged from its source")]
     Diverged,
-    /// A replay from another archive, or from another generation of it.
+    /// The replayed revisions come from a different archive or generation than the earlier
+    /// revisions.
     #[error("the standby follows another archive or generation")]
     OtherGeneration,
-    /// A replay would skip a revision, or a cutover names another revision than the latest.
+    /// A replay would skip a revision, or a cutover's revision is not the standby's latest
+    /// revision.
     #[error("the standby is at another revision")]
     OtherRevision,
-    /// A promotion without a prepared cutover.
+    /// A promotion was requested, but no cutover is prepared at its revision.
     #[error("no cutover is prepared at this revision")]
     NotPrepared,
 }

@@ -48,8 +48,8 @@ pub enum EventKind {
 pub struct Event {
     /// What happened.
     pub kind: EventKind,
-    /// The version that was written. For a deletion, only the key and the revision of the deletion
-    /// (as the mod revision).
+    /// The version that was written. For a deletion, only `key` and `mod_revision` are set, and
+    /// `mod_revision` is the revision of the deletion.
     pub kv: KeyValue,
     /// The previous version, if it was requested, existed and is not compacted.
     pub prev_kv: Option<KeyValue>,
@@ -75,7 +75,7 @@ pub enum WatchUpdate {
         /// The events. Never empty.
         events: Vec<Event>,
     },
-    /// There are no further changes up to this revision.
+    /// A progress notification: all matching changes up to this revision have been delivered.
     Progress {
         /// The watcher, or `None` for all watchers of the stream.
         watcher: Option<i64>,
@@ -89,7 +89,8 @@ pub enum WatchUpdate {
         /// The lowest revision that a watcher can start at.
         compact_revision: i64,
     },
-    /// The watcher has ended because its events of one revision can never fit in memory.
+    /// The watcher has ended because the events of a single revision are too large to fit in
+    /// memory.
     TooLarge {
         /// The watcher.
         watcher: i64,

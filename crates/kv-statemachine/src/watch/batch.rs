@@ -1,5 +1,5 @@
-//! Reads consecutive revisions, and collects the events of each watcher that they concern. The hub,
-//! the shared passes and the history readers all do this.
+//! Reads a batch of consecutive revisions, and collects the events for each matching watcher. The
+//! hub, the catch-up passes and the history readers all use this code.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -16,26 +16,31 @@ use crate::mvcc::rows::{ChangeRow, Version, VersionLink};
 use crate::types::ids::Revision;
 use crate::types::response::KeyValue;
 
-/// After this many bytes, a batch ends with the current revision. The key and the values of an
-/// event count once, however many watchers receive it.
+/// Once a batch reaches this many bytes, it ends at the next revision boundary. The key and values
+/// of an event count once, however many watchers receive it.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Watchers by the changes that they want.
+/// An index that finds the watchers that match a change.
 ///
-/// A watcher that receives a change is charged for the event. One that does not must cost nothing,
-/// or many of them would multiply the work for every change. So a search never reaches the watchers
-/// that filter the change out, and reaches one that starts later or has ended only once.
+/// The cost of a search must depend only on the watchers that receive the change. Otherwise many
+/// idle watchers would slow down every write.
+///
+/// Watchers are therefore kept in a separate tree for each combination of filters, and a search
+/// skips the trees whose filter excludes the change. If a search finds a watcher that has ended or
+/// that starts at a later revision, it removes that watcher from the tree.
 #[derive(Default)]
 pub(super) struct WatcherIndex {
     /// One tree for each combination of filters; see [`tree_of`].
     trees: [IntervalTree<Arc<Watcher>>; 4],
-    /// The watchers that are in no tree until a revision, by that revision and their number.
+    /// The watchers that start at a later revision, keyed by that revision and their number. They
+    /// move to a tree when that revision is reached.
     parked: BTreeMap<(i64, u64), Arc<Watcher>>,
-    /// That revision, by the number of the watcher.
+    /// The revision under which each watcher is stored in `parked`, keyed by the watcher's number.
     parked_until: BTreeMap<u64, i64>,
 }
 
-/// The bits in the position of a tree.
+/// The bit for a watcher's `no_put` filter. A watcher's filter bits select its tree in
+/// `WatcherIndex::trees`.
 const NO_PUT: usize = 1;
 const NO_DELETE: usize = 2;
 
@@ -95,8 +100,8 @@ impl WatcherIndex {
         watchers
     }
 
-    /// Whether finding the watchers of a change visits at most `limit` of them. This check stops at
-    /// the limit too.
+    /// Whether a search for the watchers of a change would visit at most `limit` watchers. The
+    /// check itself stops at the limit.
     pub(crate) fn visits_at_most(&self, change: &ChangeRow, limit: usize) -> bool {
         if self.parked.first_key_value().is_some_and(|((due, _), _)| *due <= change.at.main) {
             return false;
@@ -131,14 +136,14 @@ impl WatcherIndex {
     }
 }
 
-/// What to read.
+/// The revisions that a batch should read, and its limits.
 pub(super) struct BatchPlan<'a> {
     pub view: &'a dyn StateView,
     /// The first revision, which must not be compacted.
     pub first: i64,
-    /// The last revision, unless the batch is full before.
+    /// The last revision to read. The batch ends earlier if it fills up.
     pub last: i64,
-    /// After this many changes, the batch ends with the current revision.
+    /// Once the batch has this many changes, it ends at the next revision boundary.
     pub changes: usize,
     /// See [`WatchConfig::queue_bytes`](super::WatchConfig::queue_bytes).
     pub queue_bytes: usize,
@@ -150,12 +155,16 @@ pub(super) struct EventBatch {
     pub through: i64,
     /// How many changes were read.
     examined: usize,
-    /// The size of their keys and events; see [`BATCH_BYTES`].
+    /// The size of the changed keys and of the events; see [`BATCH_BYTES`].
     bytes: usize,
-    /// The watchers for whose events there was no room. They get none, and are no longer in the
-    /// index. With each, the size of the permit that was refused if it had the memory to itself.
+    /// The watchers that were skipped because their events did not fit in the stream's queue or in
+    /// memory. They get no events from this batch, and have been removed from the index.
+    ///
+    /// Each watcher is paired with the number of bytes of memory that it needed. That number is set
+    /// only if the watcher ran out of memory although no other watcher of its stream had events in
+    /// the batch.
     pub skipped: Vec<(Arc<Watcher>, Option<u64>)>,
-    /// By the number of the stream, which keeps the order deterministic.
+    /// The events of each stream, keyed by stream number so that the order is deterministic.
     streams: BTreeMap<u64, StreamEvents>,
     /// The numbers of the skipped watchers.
     skipped_numbers: BTreeSet<u64>,
@@ -164,16 +173,21 @@ pub(super) struct EventBatch {
 struct StreamEvents {
     queue: Arc<UpdateQueue>,
     meter: Meter,
-    /// The bytes that were in the queue before.
+    /// The bytes that were already in the queue before this batch.
     queued: usize,
     bytes: usize,
-    /// By the number of the watcher: its events, and their size.
+    /// Each watcher's events and their size, keyed by watcher number.
     watchers: BTreeMap<u64, (Arc<Watcher>, Vec<Event>, usize)>,
 }
 
 impl EventBatch {
-    /// Reads a batch from `changes`, which are those of the plan's revisions. `memory` returns the
-    /// permit that a stream's events start with. After an error, `watchers` still has all watchers.
+    /// Reads a batch from `changes`, which must yield the changes of the plan's revisions.
+    ///
+    /// The events of each stream are charged to a memory permit, which the callback `memory`
+    /// supplies when the stream gets its first event.
+    ///
+    /// A watcher whose events do not fit is removed from `watchers`. If the read fails, all such
+    /// watchers are put back.
     pub(crate) fn read(
         plan: &BatchPlan<'_>,
         changes: impl Iterator<Item = Result<ChangeRow, StorageError>>,
@@ -228,7 +242,8 @@ impl EventBatch {
             pending_bytes += event.bytes();
             pending.push(event);
 
-            // One revision may be of any size, and its events must be charged as they are read.
+            // A single revision can be of any size, so its events must be charged to the memory
+            // budget while they are read, not only at the end.
             if pending_bytes >= VALUE_BATCH_BYTES {
                 self.add(plan, std::mem::take(&mut pending), watchers, &mut memory)?;
                 pending_bytes = 0;
@@ -279,13 +294,14 @@ impl EventBatch {
         Ok(())
     }
 
-    /// The work that the batch took, in small changes. A batch that is full of bytes counts like
-    /// one that is full of changes.
+    /// The cost of reading the batch, in units of one small change. A batch of large changes is
+    /// charged by its size: a batch at the byte limit costs as much as `plan.changes` small
+    /// changes.
     pub(crate) fn cost(&self, plan: &BatchPlan<'_>) -> usize {
         self.examined.max(self.bytes.saturating_mul(plan.changes) / BATCH_BYTES)
     }
 
-    /// Whether a change concerned any watcher. Call this before [`EventBatch::deliver`].
+    /// Whether any change in the batch matched a watcher. Call this before [`EventBatch::deliver`].
     pub(crate) fn has_events(&self) -> bool {
         !self.streams.is_empty()
     }
@@ -303,11 +319,12 @@ impl EventBatch {
     }
 }
 
-/// Reads and delivers one batch for the watchers of any streams. Those for whose events there is no
-/// room are left to their streams' history readers.
+/// Reads and delivers one batch for watchers that may belong to different streams. A watcher whose
+/// events do not fit is handed over to its stream's history reader.
 ///
-/// If the state cannot be read, all watchers are left to those, and this returns `None`. A reader
-/// that meets the error too reports it to its client, and the other watches continue.
+/// If the state cannot be read, all watchers are handed over to their history readers, and this
+/// returns `None`. A history reader that hits the same error reports it to its own client, so other
+/// streams are not affected.
 pub(super) fn deliver(
     plan: &BatchPlan<'_>,
     changes: impl Iterator<Item = Result<ChangeRow, StorageError>>,
@@ -337,8 +354,11 @@ impl StreamEvents {
         }
     }
 
-    /// Adds an event. If there is no room, drops all events of its watcher, which makes room for
-    /// the other watchers. The watcher continues at the first of them.
+    /// Adds an event for a watcher.
+    ///
+    /// If the event does not fit in the queue or in memory, all of that watcher's events are
+    /// dropped from the batch, which makes room for the other watchers. The watcher later resumes
+    /// at the first dropped event.
     fn add(
         &mut self,
         watcher: &Arc<Watcher>,
@@ -374,18 +394,19 @@ impl StreamEvents {
 /// An event whose previous version and large values have not been read yet.
 struct PendingEvent {
     change: ChangeRow,
-    /// The version that the change ended, if a watcher wants it and it is not compacted.
+    /// The key's previous version. `None` unless a watcher has requested `prev_kv` and the version
+    /// has not been compacted.
     previous: Option<Version>,
     watchers: Vec<Arc<Watcher>>,
 }
 
 impl PendingEvent {
-    /// The link to the previous version, if a watcher wants that.
+    /// The link to the previous version, if any of the watchers requested `prev_kv`.
     fn wanted_link(&self) -> Option<VersionLink> {
         self.change.previous.filter(|_| self.watchers.iter().any(|watcher| watcher.request.prev_kv))
     }
 
-    /// What the event adds to a batch.
+    /// How many bytes the event adds to a batch.
     fn bytes(&self) -> usize {
         let key_bytes = self.change.key.len();
         let written = key_bytes + self.change.written.as_ref().map_or(0, Version::value_bytes);

@@ -2,8 +2,8 @@
 //!
 //! After a restart, thousands of clients resume their watches together, each from the last revision
 //! that it has seen. Watchers that need the same revision next form a *pass*. A pass reads the
-//! history in batches, and merges with the pass ahead of it when it gets there. At the latest
-//! revision, its watchers join the hub.
+//! history in batches, and merges with the pass ahead of it when it catches up with that pass. When
+//! a pass reaches the latest revision, its watchers join the hub.
 //!
 //! ```text
 //!   revision   100             4000          9000       latest
@@ -12,14 +12,18 @@
 //!   at last                                  a b c d ─────▶ hub
 //! ```
 //!
-//! Reading only for the oldest pass would read each change once, but a watcher that lacks a few
-//! revisions would wait for one that lacks millions. So the oldest pass gets half of the work, and
-//! the others take turns. Any number of watchers that start together thus cost at most two scans of
-//! the history.
+//! Always advancing the oldest pass would read each change only once, but a watcher that is a few
+//! revisions behind would have to wait for a watcher that is millions behind. So the oldest pass
+//! gets half of the work, and the other passes share the rest in turns.
 //!
-//! A pass never waits for a client. A watcher for whose events there is no room leaves it, and
-//! continues with its stream's own [`HistoryReader`](super::HistoryReader). It returns when its
-//! keys are quiet again.
+//! The oldest pass reads the history at most once, and all other passes together do about as much
+//! work as the oldest. Watchers that start at the same time therefore cost at most two scans of the
+//! history, however many they are.
+//!
+//! A pass never waits for a client. If a watcher's events do not fit in its queue or in memory, the
+//! watcher leaves the pass and continues with its stream's own
+//! [`HistoryReader`](super::HistoryReader). The watcher returns to the hub once it has caught up,
+//! or once the reader finds a batch without events.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,17 +37,20 @@ use crate::read::view::KvView;
 /// The watchers that are catching up together.
 #[derive(Default)]
 pub(super) struct CatchUp {
-    /// By the revision that each needs next.
+    /// The passes, keyed by the next revision that each pass needs.
     passes: BTreeMap<i64, Pass>,
-    /// How much more work was done for the oldest pass than for the others, in small changes.
+    /// How much more work was done for the oldest pass than for all others together, in the units
+    /// of `EventBatch::cost`.
     lead_of_oldest: i64,
-    /// The turns of the others go from newer to older passes, and continue below this revision.
+    /// The position in the round-robin over all passes but the oldest: the revision of the pass
+    /// that ran last. The next turn goes to the closest pass below this revision.
     last_turn: i64,
 }
 
 #[derive(Default)]
 struct Pass {
-    /// By number. They have received more than [`Watcher::next`] says, until they leave the pass.
+    /// The watchers in this pass, keyed by number. A watcher's [`Watcher::next`] may lag behind the
+    /// pass, and is updated when the watcher leaves the pass.
     watchers: BTreeMap<u64, Arc<Watcher>>,
     index: WatcherIndex,
 }
@@ -57,7 +64,7 @@ impl CatchUp {
         self.passes.entry(watcher.next()).or_default().insert(watcher);
     }
 
-    /// Delivers one batch of one pass. Returns the watchers that have all changes of the view.
+    /// Delivers one batch of one pass. Returns the watchers that have caught up with the view.
     pub(crate) fn step(&mut self, view: &KvView, config: &WatchConfig) -> Vec<Arc<Watcher>> {
         if let Some((first, is_oldest)) = self.next_turn(view.revision()) {
             let cost = self.advance(first, view, config).max(1) as i64;
@@ -68,7 +75,8 @@ impl CatchUp {
         finished.into_iter().flat_map(|(next, pass)| pass.finish(next)).collect()
     }
 
-    /// The revision of the pass whose turn it is, and whether that is the oldest one.
+    /// Chooses the pass to advance next. Returns the revision that the pass is at, and whether it
+    /// is the oldest pass.
     fn next_turn(&mut self, latest: i64) -> Option<(i64, bool)> {
         let mut unfinished = self.passes.range(..=latest).map(|(first, _)| *first);
         let oldest = unfinished.next()?;
@@ -122,7 +130,8 @@ impl Pass {
         self.watchers.insert(watcher.number, watcher);
     }
 
-    /// Moves the watchers of the smaller pass, so that merging any number of passes is cheap.
+    /// Merges two passes. The watchers of the smaller pass are moved into the larger pass, which
+    /// keeps repeated merges cheap.
     fn merge(&mut self, mut other: Pass) {
         if other.watchers.len() > self.watchers.len() {
             std::mem::swap(self, &mut other);
@@ -130,7 +139,7 @@ impl Pass {
         other.watchers.into_values().for_each(|watcher| self.insert(watcher));
     }
 
-    /// `None` if all its watchers have ended.
+    /// Returns the pass, or `None` if all its watchers have ended.
     fn unless_ended(mut self) -> Option<Pass> {
         while let Some(last) = self.watchers.last_entry().filter(|last| last.get().has_ended()) {
             self.index.remove(&last.remove());
@@ -148,7 +157,8 @@ impl Pass {
         }
     }
 
-    /// Returns the watchers, which have received all changes before revision `next`.
+    /// Ends the pass and returns its watchers. Each is marked as having received all changes before
+    /// revision `next`.
     fn finish(self, next: i64) -> impl Iterator<Item = Arc<Watcher>> {
         self.watchers.into_values().inspect(move |watcher| watcher.advance(next))
     }

@@ -1,8 +1,8 @@
 //! Reads older changes for the watchers of one stream, at the pace of its client.
 //!
-//! It reads only for as long as it finds events, so its work is proportional to what the client
-//! receives. After a batch without any, the watchers return to the hub, which reads for all streams
-//! at once.
+//! A history reader continues only as long as it finds events, so its work is proportional to what
+//! the client receives. After a batch without events, its watchers return to the hub, which reads
+//! for all streams at once.
 
 use std::fmt;
 use std::sync::atomic::Ordering;
@@ -18,25 +18,30 @@ use super::hub::WatchHub;
 use super::queue::{UpdateQueue, Watcher, wake};
 use crate::mvcc::rows::{Change, changes};
 
-/// A [`HistoryReader`] gives its thread back after this many batches, so that others get their turn.
+/// A [`HistoryReader`] releases its thread after this many batches, so that other streams get their
+/// turn.
 const READ_AHEAD_BATCHES: usize = 128;
 
-/// The watchers that a stream's history readers have taken on. Their index is kept between batches.
+/// A stream's slow watchers, which a [`HistoryReader`] serves. Each reader hands the backlog on to
+/// the next reader, so that the index of watchers is built only once.
 #[derive(Default)]
 pub(super) struct Backlog {
     pub watchers: Vec<Arc<Watcher>>,
     index: WatcherIndex,
-    /// A watcher for whose next events there was no memory, and the size that was refused.
+    /// A watcher whose next events did not fit in memory, and how many bytes it needed.
     refused: Option<(Arc<Watcher>, u64)>,
 }
 
-/// Reads changes for a stream's watchers whose events did not fit in its queue. It may block on
-/// disk I/O, so it must not run on a thread that serves connections.
+/// Reads missed changes from the store for the slow watchers of one stream. A watcher is slow if
+/// its events did not fit in the stream's queue.
+///
+/// The reader may block on disk I/O, so it must not run on a thread that serves connections.
 pub struct HistoryReader {
     pub(super) hub: Arc<WatchHub>,
     pub(super) queue: Arc<UpdateQueue>,
     pub(super) backlog: Backlog,
-    /// Where the backlog is returned to, so that the stream can create the next reader.
+    /// The stream's slot for the backlog. The reader puts the backlog back here when it is done, so
+    /// that the stream can create the next reader.
     pub(super) home: Arc<Mutex<Option<Backlog>>>,
 }
 
@@ -67,9 +72,13 @@ impl fmt::Debug for HistoryBatch {
 }
 
 impl HistoryReader {
-    /// The memory that the caller should wait for before it reads, in bytes: more than the last
-    /// batch was refused. If that was already more than `largest`, the watcher ends with
-    /// [`WatchUpdate::TooLarge`].
+    /// How many bytes of memory the caller should acquire before the next read.
+    ///
+    /// Normally this returns 0. If the last batch ran out of memory, it returns twice the amount
+    /// that the batch needed.
+    ///
+    /// If the batch needed more than `largest`, retrying cannot help. The affected watcher is then
+    /// ended with [`WatchUpdate::TooLarge`], and the result is 0.
     pub fn memory_needed(&mut self, largest: u64) -> u64 {
         match self.backlog.refused.take() {
             Some((watcher, bytes)) if bytes > largest => {
@@ -82,10 +91,13 @@ impl HistoryReader {
     }
 
     /// Reads and delivers batches of changes until the stream has enough to send for a while; see
-    /// [`HistoryReader::read`]. On a busy machine, handing each batch from thread to thread would
-    /// take longer than writers need to produce the next one.
+    /// [`HistoryReader::read`].
     ///
-    /// `memory` is for the first batch. The others are read only if there is memory for events.
+    /// Several batches are read in one call because thread handoffs are slow on a busy machine.
+    /// With one handoff per batch, the reader could not keep up with the writers.
+    ///
+    /// The permit `memory` is used for the first batch. Later batches draw on the stream's own
+    /// account for events, and the call returns when that account is exhausted.
     ///
     /// # Errors
     ///
@@ -105,9 +117,10 @@ impl HistoryReader {
         Ok(())
     }
 
-    /// Reads the next batch of changes, to be delivered with [`HistoryBatch::deliver`]. `memory`
-    /// grows with the events as far as it can without waiting. The read ends early if the stream is
-    /// dropped.
+    /// Reads the next batch of changes, to be delivered with [`HistoryBatch::deliver`].
+    ///
+    /// The permit `memory` is enlarged to cover the events, as long as that is possible without
+    /// waiting. The read ends early if the stream is dropped.
     ///
     /// # Errors
     ///
@@ -148,7 +161,8 @@ impl HistoryReader {
         Ok(HistoryBatch { batch, reader: self, latest })
     }
 
-    /// Drops the watchers that have ended, and ends those for which there is a last update.
+    /// Removes the watchers that have ended. Also ends each watcher for which `last_update` returns
+    /// a final update, and queues that update.
     fn end_watchers(&mut self, last_update: impl Fn(&Arc<Watcher>) -> Option<WatchUpdate>) {
         let Backlog { watchers, index, .. } = &mut self.backlog;
         watchers.retain(|watcher| {
@@ -177,7 +191,8 @@ impl HistoryBatch {
         if let Some(mut batch) = self.batch {
             batch.deliver();
 
-            // The skipped watchers stay where they are.
+            // Advance all watchers past the batch, then restore the positions of the skipped
+            // watchers, which received none of its events.
             let before: Vec<i64> =
                 batch.skipped.iter().map(|(watcher, _)| watcher.next()).collect();
             backlog.watchers.iter().for_each(|watcher| watcher.advance(batch.through + 1));

@@ -1,12 +1,12 @@
 //! The hub delivers new changes to all up-to-date watchers: those that have received all earlier
 //! changes.
 //!
-//! [`WatchHub::distribute`] holds the index of watchers while it runs. Streams leave their requests
-//! in an inbox, which is locked only briefly. So neither they nor the state machine ever wait while
-//! the hub reads a large revision.
+//! [`WatchHub::distribute`] locks the index of watchers while it runs. Streams do not need that
+//! lock: they leave their requests in an inbox, which is locked only briefly. Neither streams nor
+//! the state machine therefore have to wait while the hub reads a large revision.
 //!
-//! Waking a thread costs more than delivering a few events. So the state machine delivers a small
-//! commit itself if the index is free and nothing else is to be done; see
+//! Waking a thread costs more than delivering a few events. The state machine therefore delivers a
+//! small commit itself, if the index is not locked and the hub has no backlog; see
 //! [`WatchConfig::inline_events`].
 
 use std::collections::BTreeMap;
@@ -33,7 +33,8 @@ const NO_WATCHERS: i64 = i64::MAX;
 /// The maximum number of bytes that [`WatchHub::offer`] caches.
 const MAX_OFFERED_BYTES: usize = 4 << 20;
 
-/// An inline delivery reads at most this many bytes of previous values from the store.
+/// The most bytes of previous values that the apply thread may read when it delivers a commit
+/// itself. A commit that needs more is left to the hub's thread.
 const MAX_INLINE_PREVIOUS_BYTES: usize = 32 << 10;
 
 /// Delivers new changes to the watchers of one store.
@@ -42,10 +43,11 @@ pub struct WatchHub {
     up_to_date: Mutex<LiveWatchers>,
     catching_up: Mutex<CatchUp>,
     inbox: Mutex<Inbox>,
-    /// The revision up to which no up-to-date watcher still needs history: [`Inbox::through`], or
-    /// [`NO_WATCHERS`].
+    /// The revision up to which the hub has read all changes, so that older history may be removed.
+    /// This is a lock-free copy of [`Inbox::through`], or [`NO_WATCHERS`].
     read_through: AtomicI64,
-    /// The rows of `values` from [`WatchHub::offer`], and their size in bytes.
+    /// The large values of recent commits that [`WatchHub::offer`] has cached, and their total size
+    /// in bytes.
     offered: Mutex<(Vec<(Bytes, Bytes)>, usize)>,
     has_ended: AtomicBool,
     /// See [`WatchHub::set_wake`].
@@ -65,7 +67,7 @@ impl fmt::Debug for WatchHub {
     }
 }
 
-/// What only the thread that delivers changes uses.
+/// The up-to-date watchers. Only the thread that is delivering changes accesses them.
 #[derive(Default)]
 struct LiveWatchers {
     watchers: WatcherIndex,
@@ -73,10 +75,11 @@ struct LiveWatchers {
     ended: Vec<Watchers>,
 }
 
-/// Any number of watchers, handed over in constant time.
+/// A lazy iterator over watchers. It lets a stream hand all its watchers to the hub in constant
+/// time.
 pub(super) type Watchers = Box<dyn Iterator<Item = Arc<Watcher>> + Send>;
 
-/// What streams and the hub tell each other.
+/// The state through which streams and the hub communicate.
 #[derive(Default)]
 pub(super) struct Inbox {
     /// The up-to-date watchers have received all changes up to this revision.
@@ -85,12 +88,12 @@ pub(super) struct Inbox {
     watchers: u64,
     /// The watchers to add to the index.
     pub joining: Vec<Arc<Watcher>>,
-    /// The watchers to remove from it.
+    /// The watchers to remove from the index.
     ended: Vec<Watchers>,
-    /// The watchers that [`WatchHub::catch_up`] has yet to take on.
+    /// The watchers that are far behind, and wait for [`WatchHub::catch_up`] to pick them up.
     far_behind: Vec<Arc<Watcher>>,
-    /// The streams to wake after a batch, by the revision that `through` must have reached, and by
-    /// their number.
+    /// The streams to wake once `through` reaches a given revision, keyed by that revision and the
+    /// stream's number.
     pub waiting: BTreeMap<(i64, u64), Arc<UpdateQueue>>,
 }
 
@@ -119,8 +122,8 @@ impl WatchHub {
         let _ = self.wake.set(Box::new(wake));
     }
 
-    /// Like [`WatchHub::set_wake`], for [`WatchHub::catch_up`]. The callback also runs when the hub
-    /// [ends](WatchHub::end).
+    /// Registers the callback to run whenever there is work for [`WatchHub::catch_up`], and when
+    /// the hub [ends](WatchHub::end). The rules of [`WatchHub::set_wake`] apply.
     pub fn set_catch_up_wake(&self, wake: impl Fn() + Send + Sync + 'static) {
         // An error means that a callback is already registered.
         let _ = self.wake_catch_up.set(Box::new(wake));
@@ -132,13 +135,15 @@ impl WatchHub {
         let _ = self.config.set(config);
     }
 
-    /// Lets watchers join, and delivers one batch of new changes. Returns whether work remains.
+    /// Adds joining watchers to the index, and delivers one batch of new changes. Returns whether
+    /// work remains.
     ///
-    /// `view` must be taken before the call. A watcher that is added during the call then starts
-    /// after all changes that the call reads.
+    /// The caller must take `view` before the call. This ensures that a watcher that is added
+    /// concurrently starts after the last change in `view`, and so cannot miss any change that this
+    /// call delivers.
     ///
-    /// If the state cannot be read, the [history readers](super::HistoryReader) take over, and
-    /// report that to the streams that it concerns.
+    /// If the state cannot be read, the watchers are handed over to their [history
+    /// readers](super::HistoryReader), which report the error to the affected streams.
     pub fn distribute(&self, view: &KvView) -> bool {
         let LiveWatchers { watchers, ended } = &mut *lock(&self.up_to_date);
 
@@ -177,10 +182,11 @@ impl WatchHub {
         through < view.revision() || !ended.is_empty()
     }
 
-    /// Delivers one batch of older changes to the watchers that lack too many of them to join.
-    /// Returns whether work remains.
+    /// Delivers one batch of older changes to the watchers that are too far behind to join the hub
+    /// directly. Returns whether work remains.
     ///
-    /// Call this on another thread than [`WatchHub::distribute`], so that it delays no new change.
+    /// Call this on a different thread from [`WatchHub::distribute`], so that it does not delay new
+    /// changes.
     pub fn catch_up(&self, view: &KvView) -> bool {
         let mut catch_up = lock(&self.catching_up);
         let far_behind = std::mem::take(&mut self.inbox().far_behind);
@@ -209,9 +215,9 @@ impl WatchHub {
         waiting.values().for_each(|queue| wake(queue.lock()));
     }
 
-    /// Delivers the changes up to `through` that joining watchers lack, and returns the watchers
-    /// that are then up to date. If that would delay the others, they are left to
-    /// [`WatchHub::catch_up`] instead.
+    /// Brings joining watchers up to revision `through`, and returns the watchers that are then up
+    /// to date. Watchers that are so far behind that this would delay new changes are handed over
+    /// to [`WatchHub::catch_up`] instead.
     fn close_gap(
         &self,
         view: &KvView,
@@ -245,7 +251,7 @@ impl WatchHub {
         joining
     }
 
-    /// Leaves watchers to [`WatchHub::catch_up`].
+    /// Hands watchers that are far behind over to [`WatchHub::catch_up`].
     fn leave_behind(&self, mut watchers: Vec<Arc<Watcher>>) {
         if watchers.is_empty() {
             return;
@@ -263,7 +269,8 @@ impl WatchHub {
         }
     }
 
-    /// Whether the changes of these revisions are too many, or their keys too long, for the hub.
+    /// Whether reading the revisions from `first` to `last` would delay the delivery of new
+    /// changes. That is the case if they have many changes or very long keys.
     fn is_wide_gap(&self, view: &KvView, first: i64, last: i64) -> bool {
         let mut rows = 0;
         changes(view.view.as_ref(), Change::first_of(first), last).map_while(Result::ok).any(
@@ -274,8 +281,8 @@ impl WatchHub {
         )
     }
 
-    /// Delivers a batch of `changes`, which are the view's from revision `first` on. Returns its
-    /// last revision.
+    /// Delivers one batch from `changes`, which must yield the view's changes from revision `first`
+    /// on. Returns the last revision of the batch.
     fn deliver_next(
         &self,
         view: &KvView,
@@ -286,7 +293,9 @@ impl WatchHub {
         let (values, _) = std::mem::take(&mut *lock(&self.offered));
 
         if first < view.first_complete_revision() {
-            // A snapshot has replaced the state. Only a watcher that starts later may continue.
+            // A snapshot has replaced the state, and the next changes are no longer stored.
+            // `catch_up` ends the watchers that need them, and keeps those that start at a later
+            // revision.
             let behind = watchers.take();
             behind.iter().for_each(|watcher| watcher.advance(first));
             self.leave_behind(behind);
@@ -316,10 +325,11 @@ impl WatchHub {
         WatchCounts { streams, watchers: self.inbox().watchers, behind, events, queued_bytes }
     }
 
-    /// Caches a commit's large values for the next [`WatchHub::distribute`], if there is room. This
-    /// saves a lookup and a copy per event; anything else is read from the store.
+    /// Caches a commit's large values in memory for the next [`WatchHub::distribute`], which then
+    /// need not read them from the store. Values that do not fit in the cache are skipped.
     ///
-    /// Returns the commit's changes for [`WatchHub::committed`] if they are few, or else none.
+    /// If the commit is small enough for the apply thread to deliver it directly, this returns the
+    /// commit's changes. Otherwise the result is empty. Pass the result to [`WatchHub::committed`].
     pub(crate) fn offer(&self, batch: &[Mutation]) -> Vec<ChangeRow> {
         if self.read_through() == NO_WATCHERS {
             return Vec::new();
@@ -338,7 +348,9 @@ impl WatchHub {
         few_changes(batch, self.config().inline_events).unwrap_or_default()
     }
 
-    /// Called after each commit, with the new state and what [`WatchHub::offer`] has returned.
+    /// Notifies the hub of a commit. `view` is the new state. `changes` is what [`WatchHub::offer`]
+    /// returned for the same commit: the changes that this call may deliver without waking the
+    /// hub's thread.
     pub(crate) fn committed(&self, view: &KvView, changes: Vec<ChangeRow>) {
         if view.revision() > self.read_through() {
             self.deliver_inline(view, changes);
@@ -348,12 +360,14 @@ impl WatchHub {
         }
     }
 
-    /// Delivers the changes of the last commit, unless that might take long.
+    /// Delivers the changes of the last commit on the apply thread. Does nothing if the hub is busy
+    /// or too many watchers match, in which case the hub's thread delivers the changes.
     fn deliver_inline(&self, view: &KvView, changes: Vec<ChangeRow>) {
         let Some(first) = changes.first().map(|change| change.at) else { return };
         let Ok(mut live) = self.up_to_date.try_lock() else { return };
 
-        // A joining watcher is not in the index yet, and would fall behind again.
+        // Deliver inline only if the hub has no backlog and no watcher is joining. A joining
+        // watcher is not in the index yet, so it would miss these changes and fall behind again.
         let is_next = {
             let inbox = self.inbox();
             inbox.joining.is_empty() && first == Change::first_of(inbox.through + 1)
@@ -382,12 +396,13 @@ impl WatchHub {
         self.wake_catch_up();
     }
 
-    /// How many revisions of a view are left for [`WatchHub::distribute`].
+    /// The number of revisions in `view` that [`WatchHub::distribute`] has not delivered yet.
     pub fn backlog(&self, view: &KvView) -> u64 {
         u64::try_from(view.revision() - self.read_through()).unwrap_or(0)
     }
 
-    /// The revision up to which no up-to-date watcher still needs history.
+    /// The revision up to which the hub has delivered all changes. Compacted history may be removed
+    /// only up to this revision.
     pub(crate) fn read_through(&self) -> i64 {
         if self.has_ended.load(Ordering::SeqCst) {
             NO_WATCHERS
@@ -405,13 +420,16 @@ impl WatchHub {
         self.config.get_or_init(WatchConfig::default)
     }
 
-    /// Locks the inbox. A queue may be locked after it, but not before.
+    /// Locks the inbox. To avoid deadlocks, always lock the inbox before a stream's queue.
     pub(super) fn inbox(&self) -> MutexGuard<'_, Inbox> {
         lock(&self.inbox)
     }
 
-    /// Counts a new watcher. Returns the inbox, and the latest and the compact revision. While the
-    /// inbox is locked, the hub starts no batch beyond that revision.
+    /// Counts a new watcher. Returns the locked inbox, the latest revision and the compact
+    /// revision.
+    ///
+    /// As long as the caller keeps the inbox locked, the hub cannot start delivering changes that
+    /// are newer than the returned latest revision.
     pub(super) fn count_watcher(&self) -> (MutexGuard<'_, Inbox>, i64, i64) {
         let mut inbox = self.inbox();
         inbox.watchers += 1;
@@ -428,7 +446,8 @@ impl WatchHub {
         (inbox, latest.revision(), latest.compact_revision())
     }
 
-    /// Forgets watchers that have ended. The hub's thread frees them.
+    /// Unregisters `count` watchers that have ended. The hub's thread later removes them from the
+    /// index and frees them.
     pub(super) fn forget(&self, count: usize, watchers: Watchers) {
         let mut inbox = self.inbox();
         inbox.watchers -= count as u64;
@@ -444,8 +463,8 @@ impl WatchHub {
     }
 }
 
-/// The changes that a commit writes, unless they are more than `limit` rows or have large previous
-/// values.
+/// Decodes the changes of a commit. Returns `None` if there are more than `limit` of them, or if
+/// their previous values are large.
 fn few_changes(batch: &[Mutation], limit: usize) -> Option<Vec<ChangeRow>> {
     let mut changes = Vec::new();
     let mut rows = 0;

@@ -1,9 +1,9 @@
 //! An interval tree: finds the key ranges that contain a key.
 //!
-//! This is an AVL tree ordered by the start of the range, in which each node knows the greatest end
-//! below it (Cormen et al., "Introduction to Algorithms", section 14.3). A search skips every
-//! subtree whose ranges all end before the key or start after it. So it visits O(log n) nodes, plus
-//! at most as many for each match.
+//! This is an AVL tree ordered by the start of the range, in which each node stores the greatest
+//! range end in its subtree (Cormen et al., "Introduction to Algorithms", section 14.3). A search
+//! skips every subtree whose ranges all end before the key or start after it. It therefore visits
+//! O(log n) nodes, plus O(log n) for each match.
 
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
@@ -12,7 +12,8 @@ use bytes::Bytes;
 
 use crate::types::request::KeyRange;
 
-/// Values by key range. Values with the same range are told apart by a number.
+/// A map from key ranges to values. Each value also has a unique number, so several values can have
+/// the same range.
 pub(super) struct IntervalTree<V>(Link<V>);
 
 type Link<V> = Option<Box<Node<V>>>;

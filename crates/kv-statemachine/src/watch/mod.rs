@@ -14,15 +14,16 @@
 //! - A watcher is **up to date** if it has received all changes that the hub has read. The
 //!   [`WatchHub`] reads each new change once, and finds its watchers in an interval tree.
 //! - A watcher that is new, or has nearly caught up, is **joining**. The hub itself reads the few
-//!   changes that it still lacks, so it can join at any write rate.
-//! - A watcher is **far behind** if it lacks more than that. [`WatchHub::catch_up`] reads the
-//!   history for all such watchers together.
-//! - A watcher is **slow** if there was no room for its events. The stream's owner then reads the
-//!   missing changes in batches with a [`HistoryReader`], whenever the queue is empty.
+//!   changes that the watcher is missing, so the watcher can join at any write rate.
+//! - A watcher is **far behind** if it is missing too many changes to join. [`WatchHub::catch_up`]
+//!   reads the history for all such watchers together.
+//! - A watcher is **slow** if its events did not fit in the queue or in memory. The stream's owner
+//!   then reads the missing changes in batches with a [`HistoryReader`], whenever the queue is
+//!   empty.
 //!
-//! So the work for a change is proportional to the watchers that receive it: those that start in
-//! the future or filter it out cost nothing. A slow client uses bounded memory and delays nobody.
-//! All memory is taken from the [`WatchMemory`] of a stream.
+//! The work for a change is proportional to the number of watchers that receive it. Watchers that
+//! start in the future or filter the change out cost nothing. A slow client uses bounded memory,
+//! taken from its stream's [`WatchMemory`], and does not delay other clients.
 //!
 //! Batches end at revision boundaries. All changes of a revision are in one update, because a
 //! client resumes after the last revision that it has seen.
@@ -54,21 +55,27 @@ pub use hub::WatchHub;
 pub use queue::WatchCounts;
 pub use stream::WatchStream;
 
-/// A part of the reason with which a member cancels a watch whose next revision can never be sent.
+/// Text that appears in the cancel reason when a watch is cancelled because a single revision is
+/// too large to send. Clients can match on it.
 pub const REVISION_TOO_LARGE: &str = "the events of one revision exceed";
 
 /// Limits on how much a store's watches read and queue at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatchConfig {
-    /// After this many changes, a batch of the hub or of a [`HistoryReader`] ends with the current
-    /// revision.
+    /// The batch size of the hub and of a [`HistoryReader`], in changes. A batch that reaches this
+    /// size ends at the next revision boundary.
     pub live_changes: usize,
-    /// The same for [`WatchHub::catch_up`]. The hub reads no more than this for joining watchers.
+    /// The batch size of [`WatchHub::catch_up`], in changes. A new watcher that is missing more
+    /// changes than this counts as far behind, and cannot join the hub directly.
     pub history_changes: usize,
-    /// How many bytes of events one stream may queue. An empty queue accepts any amount for a single
-    /// watcher, since one revision may have many events.
+    /// How many bytes of events one stream may queue.
+    ///
+    /// A revision cannot be split, so an empty queue always accepts the events of one watcher, even
+    /// if they exceed this limit.
     pub queue_bytes: usize,
-    /// The state machine itself delivers a commit that has at most this many changes and events.
+    /// The size up to which the apply thread delivers a commit itself, instead of waking the hub's
+    /// thread. The limit applies both to the commit's changes and to the resulting events.
+    ///
     /// With 0, the default, all changes wait for [`WatchHub::distribute`].
     pub inline_events: usize,
 }
@@ -87,9 +94,10 @@ impl Default for WatchConfig {
 /// Where a stream's memory comes from. The default is unlimited.
 #[derive(Clone, Debug)]
 pub struct WatchMemory {
-    /// For the watchers themselves. Without room, no watcher can be added.
+    /// The account for the watchers themselves. When it is exhausted, no watcher can be added.
     pub watchers: Account,
-    /// For the events that the hub queues. Without room, their watcher falls behind.
+    /// The account for the events that the hub queues. When it is exhausted, watchers fall behind
+    /// and read their events from the history later.
     pub events: Account,
     /// How many copies of an event exist while it is being sent.
     pub copies: u64,

@@ -1,5 +1,5 @@
-//! What the hub, a history reader and a stream's owner share: the watchers, and the stream's queue
-//! of updates.
+//! The state that the hub, a history reader and a stream's owner share: the watchers, and the
+//! stream's queue of updates.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -18,15 +18,17 @@ const UPDATE_BYTES: usize = 1 << 20;
 pub(super) struct Watcher {
     /// The watcher's id within its stream.
     pub id: i64,
-    /// Unique within the store.
+    /// A number that identifies the watcher across all streams of the store.
     pub number: u64,
     pub request: WatchRequest,
     /// The first revision to report.
     pub first: i64,
-    /// All changes before this revision have been delivered. While the watcher is up to date, this
-    /// advances only with its own events.
+    /// The next revision that the watcher needs. All earlier changes have been delivered.
+    ///
+    /// For an up-to-date watcher, this is updated only when the watcher receives an event, so it
+    /// may lag behind the hub's revision.
     pub next: AtomicI64,
-    /// Whether it is behind or joining. Changed only while the queue is locked.
+    /// Whether the watcher is behind or joining. This changes only while the queue is locked.
     pub is_behind: AtomicBool,
     pub is_removed: AtomicBool,
     /// The queue of its stream.
@@ -48,8 +50,7 @@ impl Watcher {
         self.is_removed.load(Ordering::Relaxed) || self.queue.is_closed()
     }
 
-    /// Leaves the watcher to its stream's history reader. It lacks the changes from revision `next`
-    /// on.
+    /// Hands the watcher over to its stream's history reader, which resumes at revision `next`.
     pub(crate) fn fall_behind(self: &Arc<Watcher>, next: i64) {
         self.advance(next);
         let mut queued = self.queue.lock();
@@ -91,15 +92,16 @@ pub(super) struct UpdateQueue {
 pub(super) struct QueueState {
     updates: VecDeque<QueuedUpdate>,
     pub bytes: usize,
-    /// The last revision that any watcher has received all changes of.
+    /// The highest revision that any watcher of this stream has reached.
     pub newest: i64,
     /// How many of the updates are stream-wide progress notifications.
     common_progress: usize,
-    /// How many of those, oldest first, are cancelled and will be skipped.
+    /// How many of the queued stream-wide progress notifications are cancelled. The oldest
+    /// notifications are skipped until this is 0.
     cancelled_progress: usize,
     /// The number of watchers that are behind or joining.
     pub behind: u64,
-    /// The watchers that are behind, and that no history reader has seen yet.
+    /// The watchers that have fallen behind and are waiting for a history reader to pick them up.
     pub unread: Vec<Arc<Watcher>>,
     /// The task that waits for updates.
     pub waker: Option<Waker>,
@@ -130,7 +132,8 @@ impl UpdateQueue {
         self.is_closed.load(Ordering::Relaxed)
     }
 
-    /// Adds a watcher's events up to `revision`, whose size is `bytes`.
+    /// Queues a watcher's events, and records that the watcher has all changes up to `revision`.
+    /// `bytes` is the total size of the events.
     pub(crate) fn push_events(
         &self,
         watcher: &Arc<Watcher>,
@@ -168,7 +171,8 @@ impl UpdateQueue {
         queued.updates.push_back(QueuedUpdate { update, bytes, memory, watcher });
     }
 
-    /// Adds an update without events, for one watcher or for all.
+    /// Queues an update that has no events, such as a progress notification. With `watcher` set to
+    /// `None`, the update is for all watchers of the stream.
     pub(crate) fn push(
         &self,
         queued: &mut QueueState,
@@ -214,7 +218,8 @@ impl UpdateQueue {
         are_some
     }
 
-    /// Ends all watchers. Emptying the queue breaks the reference cycle with them.
+    /// Ends all watchers. This empties the queue, which breaks the reference cycle between the
+    /// queue and its watchers.
     pub(crate) fn close(&self) {
         let mut queued = self.lock();
         self.is_closed.store(true, Ordering::Relaxed);

@@ -1,5 +1,7 @@
-//! Watch streams: the API for the task that consumes updates. No call waits for the hub, and only
-//! [`WatchStream::notify_progress`] takes longer with more watchers.
+//! Watch streams: the API for the task that consumes updates.
+//!
+//! No method waits for the hub. Only [`WatchStream::notify_progress`] takes time proportional to
+//! the number of watchers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,14 +29,17 @@ pub struct WatchStream {
     hub: Arc<WatchHub>,
     queue: Arc<UpdateQueue>,
     watchers: BTreeMap<i64, WatcherEntry>,
-    /// For each watcher, the first revision that a progress notification may report, and its id.
+    /// One pair for each watcher: the lowest revision that a progress notification may report to
+    /// it, and the watcher's id.
     first_progress: BTreeSet<(i64, i64)>,
-    /// `None` while a history reader exists.
+    /// The watchers that need a history reader. This is `None` while a reader exists, because the
+    /// reader owns the backlog.
     backlog: Arc<Mutex<Option<Backlog>>>,
     /// The next id to assign automatically.
     next_id: i64,
     is_progress_requested: bool,
-    /// The revision under which the stream last asked the hub to wake it.
+    /// The revision that the stream is waiting for the hub to reach. It is part of the key of the
+    /// stream's entry in the hub's waiting list.
     wakes_at: i64,
 }
 
@@ -54,9 +59,10 @@ struct WatcherEntry {
 }
 
 impl WatchStream {
-    /// Creates an empty stream on the store of a [`KvReader`](crate::KvReader). While the stream
-    /// has watchers, [`WatchHub::distribute`] must be called after each commit; compacted history
-    /// is not removed until then.
+    /// Creates an empty stream on the store of a [`KvReader`](crate::KvReader).
+    ///
+    /// While the stream has watchers, [`WatchHub::distribute`] must be called after each commit.
+    /// The state machine cannot remove compacted history that the hub has not read.
     pub fn new(reader: impl Into<Arc<WatchHub>>, memory: WatchMemory) -> WatchStream {
         let hub: Arc<WatchHub> = reader.into();
         WatchStream {
@@ -76,8 +82,9 @@ impl WatchStream {
     /// # Errors
     ///
     /// [`KvError::EmptyWatchRange`], [`KvError::DuplicateWatchId`], [`KvError::TooManyWatchers`],
-    /// or [`KvError::Compacted`] for a negative revision. If the revision is too old, the watcher
-    /// ends with [`WatchUpdate::Compacted`].
+    /// or [`KvError::Compacted`] if the start revision is negative. A start revision that has been
+    /// compacted is not an error here: the watcher is added, and then ends with
+    /// [`WatchUpdate::Compacted`].
     pub fn add(&mut self, id: i64, mut request: WatchRequest) -> Result<i64, KvError> {
         if request.start_revision < 0 {
             return Err(KvError::Compacted);
@@ -172,8 +179,8 @@ impl WatchStream {
         self.is_progress_requested = !self.watchers.is_empty();
     }
 
-    /// Queues a [`WatchUpdate::Progress`] for each watcher that asked for them and has had no
-    /// events since the last call. Call this periodically.
+    /// Queues a [`WatchUpdate::Progress`] for each watcher that has `progress_notify` set and has
+    /// had no events since the last call. Call this periodically.
     pub fn notify_progress(&mut self) {
         // The hub queues events before it advances this revision, so all events up to it precede
         // the notifications in the queue.
@@ -188,8 +195,8 @@ impl WatchStream {
             let is_behind = watcher.is_behind.load(Ordering::Relaxed);
             planted!(ProgressBeforeEvents, let is_behind = false);
 
-            // A client may reconnect and resume after the revision. With an earlier one than the
-            // watcher has reached, it would receive events twice.
+            // Never report a revision below the watcher's own position. A client resumes after the
+            // reported revision when it reconnects, and would receive events twice.
             let reached = watcher.next() - 1;
             planted!(ProgressGoesBack, let reached = 0);
 
@@ -200,8 +207,12 @@ impl WatchStream {
         }
     }
 
-    /// Queues a stream-wide progress notification under the same conditions. Otherwise the hub
-    /// wakes the task after its next batch, or once the last watcher has started.
+    /// Queues a stream-wide progress notification if all watchers are up to date and none starts in
+    /// the future. Returns whether it did.
+    ///
+    /// If the notification cannot be sent yet, the hub wakes the stream's task later to try again.
+    /// That happens after the hub's next batch or, if a watcher starts in the future, once the hub
+    /// has reached that revision.
     fn push_common_progress(&mut self) -> bool {
         let mut inbox = self.hub.inbox();
         let revision = inbox.through;
@@ -226,9 +237,10 @@ impl WatchStream {
         have_all_changes
     }
 
-    /// Returns the next update, and the permits to keep for as long as its events are in memory. If
-    /// there is none, the task is woken when an update arrives or [`WatchStream::history`] has work
-    /// to do.
+    /// Returns the next update, and the permits to keep for as long as its events are in memory.
+    ///
+    /// If no update is queued, the task is woken when an update arrives or [`WatchStream::history`]
+    /// has work to do.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<(WatchUpdate, Vec<Permit>)> {
         // Register the waker first, so that no wakeup is lost.
         self.queue.lock().waker = Some(context.waker().clone());
@@ -253,8 +265,10 @@ impl WatchStream {
         Poll::Ready((update, memory))
     }
 
-    /// Returns a reader for the watchers that are behind. Returns `None` if there are none, if
-    /// queued updates must be consumed first, or while another reader exists.
+    /// Returns a reader for the watchers that are behind.
+    ///
+    /// Returns `None` if no watcher needs a reader, if queued updates must be consumed first, or
+    /// while another reader exists.
     pub fn history(&self) -> Option<HistoryReader> {
         let queued = self.queue.lock();
         let is_due = |backlog: &mut Backlog| {
@@ -276,8 +290,8 @@ impl Drop for WatchStream {
     }
 }
 
-/// The first revision that a progress notification may report to a new watcher. With an earlier
-/// one, a client that resumes from it would receive changes from before its start.
+/// The lowest revision that a progress notification may report to a new watcher. A client that
+/// resumed from a lower revision would receive changes from before the start of its watch.
 fn first_progress(watcher: &Watcher) -> i64 {
     watcher.request.start_revision.0.max(watcher.first - 1)
 }

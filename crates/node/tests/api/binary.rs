@@ -203,7 +203,7 @@ fn a_node_does_not_start_in_a_directory_with_data_of_etcd() {
 fn a_member_cannot_join_without_the_address_of_another_member() {
     let mut node = Balsa::node("--initial-cluster-state existing");
     assert_eq!(node.exit_code(), Some(1));
-    assert!(node.log().contains("no other member is given"), "{}", node.log());
+    assert!(node.log().contains("the settings list no other member"), "{}", node.log());
 }
 
 /// n2 starts as an initial member of a two-node cluster, then n1 bootstraps a single-node cluster.

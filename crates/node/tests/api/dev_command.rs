@@ -113,7 +113,7 @@ fn a_node_that_exits_is_reported_with_the_tail_of_its_log() {
     assert!(output.contains("n1 ended (signal: 14 (SIGALRM)). To start it again, "));
     assert!(output.contains(" --data-dir '/") && output.contains("/a&b/n1' "), "{output}");
     assert!(output.contains("n1.log ends with:\n"), "{output}");
-    assert!(output.ends_with("balsa dev: all nodes that it started have ended\n"));
+    assert!(output.ends_with("balsa dev: all nodes that this command started have ended\n"));
 }
 
 #[test]

@@ -16,7 +16,7 @@ fn lines(log: &str, message: &str) -> Vec<Value> {
 fn flags_that_the_data_directory_overrules_are_reported() {
     let mut node = Balsa::unstarted();
     let peer = format!("http://{}", node.peer);
-    let message = "a flag is ignored: the data directory says otherwise";
+    let message = "a flag is ignored: it differs from the value stored in the data directory";
     // With the same flags as at the first start, nothing is reported.
     for _ in 0..2 {
         node.start_node("");

@@ -267,7 +267,7 @@ async fn a_cluster_is_replaced_in_place() {
         start(&mut cluster, &[node]);
         cluster.wait_for_log_lines(node, &["node opened"], 2).await;
     }
-    cluster.wait_for_log(0, &["bootstraps a new, empty one"]).await;
+    cluster.wait_for_log(0, &["bootstraps a new, empty cluster"]).await;
     wait_for_voters(&mut cluster, 3).await;
     assert_ne!(cluster.cluster_id(0).await, old);
 }

@@ -36,7 +36,12 @@ async fn a_cluster_comes_back_twice_and_an_old_disk_is_rejected_and_kept() {
     wipe(&mut cluster, 2);
     copy_directory(&cluster, "second", "n3");
     fs::write(cluster.directory().join("n3.log"), "").expect("empty the log");
-    assert_exits(&mut cluster, 2, 78, &["another cluster has its place", "without --restore-from"]);
+    assert_exits(
+        &mut cluster,
+        2,
+        78,
+        &["another cluster has replaced it", "without --restore-from"],
+    );
     put_and_archive(&mut cluster, "third").await;
 
     let identity = |name| fs::read(cluster.directory().join(name).join("member/log/identity"));
@@ -130,7 +135,7 @@ async fn an_old_voter_that_still_calls_prevents_a_rebuild() {
     let own_url = cluster.peer_url(0);
     set(&mut cluster, 0, "--join", &own_url);
     start(&mut cluster, &[0]);
-    cluster.wait_for_log(0, &["the rebuild is refused", "is still calling"]).await;
+    cluster.wait_for_log(0, &["the rebuild is refused", "is still running"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -146,7 +146,7 @@ async fn add_damaged_replica(cluster: &mut Cluster) -> usize {
 
 async fn assert_replica_yields(cluster: &mut Cluster, replica: usize) {
     cluster.process(replica).start().expect("start node");
-    cluster.wait_for_log(replica, &["sets its own aside"]).await;
+    cluster.wait_for_log(replica, &["moving it aside"]).await;
     cluster.start_node(replica).await;
     assert_eq!(cluster.connection(replica).alarms(STEP_TIMEOUT).await.expect("list alarms"), []);
 }
@@ -166,7 +166,7 @@ async fn read_replicas_yield_to_a_damaged_sole_voter_and_keep_the_intact_data() 
     cluster.process(0).start().expect("start node");
     cluster.wait_for_log(0, &["found hash mismatch"]).await;
     for replica in [1, 2] {
-        cluster.wait_for_log(replica, &["sets its own aside"]).await;
+        cluster.wait_for_log(replica, &["moving it aside"]).await;
         assert!(cluster.directory().join(format!("n{}/member.diverged-1", replica + 1)).is_dir());
     }
     assert_eq!(cluster.connection(0).alarms(STEP_TIMEOUT).await.expect("list alarms"), []);

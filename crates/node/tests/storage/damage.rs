@@ -264,7 +264,7 @@ async fn two_members_that_cannot_open_their_states_are_repaired_from_the_third()
             fs::write(table, "").expect("truncate a table of the state or its snapshot");
         }
         cluster.process(node).start().expect("start the node");
-        cluster.wait_for_log(node, &["no intact member leads"]).await;
+        cluster.wait_for_log(node, &["no leader with intact data"]).await;
     }
     assert_eq!(tables(&cluster, 1), before, "nothing is deleted without an intact copy");
 

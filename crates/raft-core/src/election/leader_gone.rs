@@ -5,8 +5,9 @@
 //! its leader stops rejecting candidates, and campaigns within milliseconds instead of an election
 //! timeout.
 //!
-//! No node relies on another's report: an election needs a majority whose members each noticed
-//! independently. Safety does not depend on the report, since terms and votes work as usual.
+//! Nodes do not pass these reports on to each other. A fast election succeeds only if a majority of
+//! the voters have each noticed the exit themselves. Safety does not depend on the reports, since
+//! terms and votes work as usual.
 
 use std::time::Duration;
 
@@ -31,9 +32,10 @@ impl LeaderExit {
     }
 }
 
-/// Followers campaign in order of rank, each this much later than the previous one.
+/// After the leader has exited, the followers campaign in the order of their ids. Each follower
+/// waits this much longer than the previous one.
 const RANK_STEP: Duration = Duration::from_millis(25);
-/// The maximum jitter of that delay.
+/// The maximum jitter that is added to a follower's delay before it campaigns.
 const RANK_JITTER: Duration = Duration::from_millis(10);
 const _: () = assert!(RANK_JITTER.as_nanos() < RANK_STEP.as_nanos(), "the jitter keeps the order");
 /// The minimum backoff after a rejected or split pre-vote.
@@ -53,7 +55,8 @@ impl Raft {
         let Role::Follower(follower) = &self.role else { return };
         match follower.leader {
             Some(leader) if leader == (peer, incarnation) => {}
-            // That process was not this term's leader, or its successor on the node leads now.
+            // The process that exited is not the one that leads this term. The report may be about
+            // another peer, or about an earlier process of the leader's node.
             _ => {
                 self.ignore(peer, IgnoreReason::Stale, fx);
                 return;
@@ -71,9 +74,9 @@ impl Raft {
     /// Handles contact with the leader: resets the election timer and withdraws any report that the
     /// leader has exited.
     ///
-    /// A message from the reported process may have been in flight when it exited, so such messages
-    /// are ignored here for one election timeout. If they keep arriving after that, the report was
-    /// wrong.
+    /// Messages from a process can still be in flight when it exits. For one election timeout after
+    /// the report, messages from that process therefore do not count as contact. A message that
+    /// arrives later shows that the report was wrong.
     pub(crate) fn on_leader_contact(&mut self, leader: NodeId, incarnation: Incarnation) {
         let timeout = self.config.election_timeout;
         let is_late = |gone: LeaderExit| {
@@ -94,15 +97,19 @@ impl Raft {
         self.reset_election_timer();
     }
 
-    /// Moves the next pre-vote up if the leader's process has exited.
+    /// If the leader's process has exited, schedules the next pre-vote after a short backoff
+    /// instead of a full election timeout.
     pub(crate) fn retry_soon_if_leader_gone(&mut self) {
         if self.election.gone_leader.is_some() {
             self.pre_campaign_soon();
         }
     }
 
-    /// Moves the next pre-vote up. With pre-vote disabled the deadline is unchanged: a campaign
-    /// raises every other node's term, and needs time for their disk writes and the round trip.
+    /// Schedules the next pre-vote after a short backoff instead of a full election timeout.
+    ///
+    /// Does nothing if pre-vote is disabled. Each retry would then be a real election, which raises
+    /// the term. Retrying that quickly would leave the voters no time to sync and return their
+    /// votes.
     pub(crate) fn pre_campaign_soon(&mut self) {
         if self.config.pre_vote {
             let span = RETRY_MAX - RETRY_MIN;
@@ -111,7 +118,8 @@ impl Raft {
         }
     }
 
-    /// The number of voters with a lower id than this node, excluding `leader`.
+    /// This node's place in the order in which followers campaign after `leader` has exited. It is
+    /// the number of voters with a lower id than this node, not counting `leader`.
     fn rank_without(&self, leader: NodeId) -> u32 {
         let voters = self.log.summary().membership().all_voters();
         let before = voters.filter(|id| *id != leader && *id < self.config.id).count();

@@ -22,14 +22,16 @@ pub(crate) use leader_gone::LeaderExit;
 pub(crate) use transfer::Transfer;
 
 impl Raft {
-    /// Campaigns after the election timeout, unless this node is unfit to lead.
+    /// Starts a campaign, unless this node is unfit to lead. Called when the election timeout
+    /// expires.
     pub(crate) fn campaign_if_healthy(&mut self, fx: &mut Effects) {
         let pre_vote = self.config.pre_vote;
         planted!(IgnoresHealthyLeader, let pre_vote = false);
 
         if self.election.unsynced_hard_state.is_some() || self.disk_hangs() {
-            // A campaign would only queue behind that write, and end the election that waits for it
-            // (docs/rules.md, rule 12).
+            // The disk is still busy with an earlier write, and a campaign would have to queue
+            // behind it. If that write is a vote, a new term would also abort the election that is
+            // waiting for the vote (docs/rules.md, rule 12).
             self.reset_election_timer();
             if matches!(self.role, Role::Follower(_)) {
                 self.become_follower(None, fx);
@@ -47,14 +49,14 @@ impl Raft {
         }
     }
 
-    /// Starts a pre-vote. It changes no term and promises nothing, so the requests are sent
-    /// immediately.
+    /// Starts a pre-vote. The requests are sent immediately, because a pre-vote changes nothing
+    /// that must be written to disk first.
     fn pre_campaign(&mut self, fx: &mut Effects) {
         self.become_follower(None, fx);
         self.reset_election_timer();
 
-        // The next pre-vote may start before all responses to this one arrive. None is lost:
-        // responses to an earlier pre-vote in the same term still count.
+        // The next pre-vote may start before all responses to this one have arrived. Those
+        // responses are not wasted: they count for any later pre-vote in the same term.
         self.retry_soon_if_leader_gone();
 
         let mut campaign = Campaign::default();
@@ -68,9 +70,11 @@ impl Raft {
     }
 
     /// Campaigns in the next term. `transfer` tells the voters that the leader itself requested
-    /// this election. The vote requests are held until the hard state is durable. Otherwise a
-    /// candidate could win, crash before persisting its hard state, and campaign in the same term
-    /// again, giving that term two leaders.
+    /// this election.
+    ///
+    /// The vote requests are held until the hard state is durable. Otherwise a candidate could win,
+    /// crash before persisting its hard state, and campaign in the same term again, giving that
+    /// term two leaders.
     pub(crate) fn campaign(&mut self, transfer: bool, fx: &mut Effects) {
         self.become_follower(None, fx);
         self.reset_election_timer();
@@ -82,7 +86,8 @@ impl Raft {
         self.send_to_voters(body, Raft::send_durable, fx);
     }
 
-    /// Writes term and vote as one record. A higher term drops the held messages of the old term.
+    /// Writes the term and the vote as one record. If the term increases, messages of the old term
+    /// that still wait in the outbox are dropped.
     pub(crate) fn write_hard_state(&mut self, term: Term, vote: Option<NodeId>, fx: &mut Effects) {
         invariant!(term >= self.hard_state.term, "the term never decreases");
         let keeps_vote = self.hard_state.vote.is_none() || self.hard_state.vote == vote;
@@ -174,7 +179,9 @@ impl Raft {
         membership
     }
 
-    /// Counts the votes. A majority wins, and the campaign ends once a majority is out of reach.
+    /// Counts the votes or pre-votes received so far. If a majority has granted them, a candidate
+    /// becomes the leader, and a pre-candidate starts the real election. If too many voters have
+    /// rejected the request for this node to win, it becomes a follower.
     fn count_votes(&mut self, fx: &mut Effects) {
         let (campaign, is_candidate) = match &self.role {
             Role::PreCandidate(campaign) => (campaign, false),
@@ -187,7 +194,8 @@ impl Raft {
         let rejects = |id: NodeId| campaign.votes.get(&id) == Some(&false);
         let lost = !membership.can_agree_without(rejects);
 
-        // Only the former leader's vote is missing, and no other candidate has a majority either.
+        // After the leader has exited, the vote is split if every other voter has responded and no
+        // other candidate can have won a majority either.
         let is_missing = |id: &NodeId| !campaign.votes.contains_key(id);
         let is_split = self.election.gone_leader.is_some_and(|gone| {
             membership.all_voters().filter(is_missing).eq([gone.leader])
@@ -206,7 +214,8 @@ impl Raft {
     /// Handles a pre-vote: would this node vote for the sender? No state changes, except that a
     /// pre-candidate may abandon its own pre-vote.
     pub(crate) fn on_pre_vote(&mut self, from: NodeId, next: Term, last: LogId, fx: &mut Effects) {
-        // The election that waits for this node's vote has not failed yet.
+        // Reject pre-votes while this node is still syncing a vote. The election that waits for
+        // that vote has not failed yet, and a new one would abort it.
         let is_voting =
             self.election.unsynced_hard_state.is_some() && self.hard_state.vote.is_some();
         let rejects = self.rejects_because_of_leader(from, fx) || is_voting;
@@ -218,9 +227,11 @@ impl Raft {
     }
 
     /// Handles RequestVote (Raft paper, section 5.2, with the election restriction of 5.4.1).
-    /// `term` is at least this node's term. A node with a healthy leader rejects the request
-    /// without adopting the term. Otherwise a partitioned node would depose the leader when it
-    /// rejoins (thesis, section 4.2.3).
+    /// `term` is at least this node's term.
+    ///
+    /// A node that hears from a healthy leader rejects the request and keeps its own term. This
+    /// prevents a node that returns from a partition from deposing the leader (thesis, section
+    /// 4.2.3).
     pub(crate) fn on_vote(
         &mut self,
         from: NodeId,
@@ -242,7 +253,7 @@ impl Raft {
 
         if is_new_term || (granted && !voted_for_sender) {
             self.report_if_deposed(from, fx);
-            // The new term and the vote are one record.
+            // Write the new term and the vote together, as one record.
             self.write_hard_state(term, Some(from).filter(|_| granted), fx);
             self.become_follower(None, fx);
         }
@@ -260,8 +271,9 @@ impl Raft {
         last >= self.log.summary().last()
     }
 
-    /// Whether this node rejects candidates because it is the leader or hears from a healthy one. A
-    /// follower also asks the caller to probe the leader's process immediately.
+    /// Whether this node rejects candidates, because it is the leader itself or hears from a
+    /// healthy leader. When a follower rejects a candidate, it also asks the caller to check
+    /// whether the leader's process still exists.
     fn rejects_because_of_leader(&self, from: NodeId, fx: &mut Effects) -> bool {
         planted!(IgnoresHealthyLeader, return false);
         planted!(RemembersDeadLeader if self.remembers_leader(), return true);
@@ -269,7 +281,8 @@ impl Raft {
         let rejects = match &self.role {
             Role::Leader(_) => true,
             Role::Follower(follower) => match follower.leader {
-                // A leader that asks for votes has stepped down.
+                // The sender is this node's leader. Since it is asking for votes, it must have
+                // stepped down.
                 Some((leader, _)) if leader == from => false,
                 Some((leader, _)) => {
                     let deadline = follower.contact.after(self.config.election_timeout);

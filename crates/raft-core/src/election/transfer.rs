@@ -14,17 +14,17 @@ use crate::replication::Progress;
 use crate::role::Role;
 use crate::types::{NodeId, Ticket, Time};
 
-/// A leadership transfer in progress. It is kept after the leader steps down, until the next leader
-/// is known.
+/// A leadership transfer in progress. This record is kept even after the leader has stepped down,
+/// because the request gets its response only when the next leader is known.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Transfer {
     /// The request to respond to; `None` for an automatic transfer.
     pub(crate) ticket: Option<Ticket>,
     pub(crate) to: NodeId,
-    /// Why the leader steps down when the target takes over.
+    /// Why leadership is being transferred. This reason is reported when the leader steps down.
     pub(crate) reason: StepDownReason,
     pub(crate) deadline: Time,
-    /// `TimeoutNow` was sent to the target.
+    /// Whether `TimeoutNow` was sent to the target.
     pub(crate) timeout_now_sent: bool,
 }
 
@@ -129,8 +129,11 @@ impl Raft {
         self.campaign(true, fx);
     }
 
-    /// The best transfer target: the voter with the highest applied index among those that
-    /// responded to the latest heartbeats or, failing that, within an election timeout.
+    /// Chooses the target of a leadership transfer: among the voters that satisfy `is_fit`, the
+    /// voter with the highest applied index.
+    ///
+    /// Voters that responded to the latest heartbeats are preferred. A voter that has been silent
+    /// for an election timeout is never chosen.
     pub(crate) fn best_successor(&self, is_fit: impl Fn(&Progress) -> bool) -> Option<NodeId> {
         let Role::Leader(leader) = &self.role else { return None };
         let alive = leader.peers.iter().filter(|(id, peer)| {

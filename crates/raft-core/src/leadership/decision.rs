@@ -1,4 +1,5 @@
-//! Decides whether another voter would lead better. This depends only on the voters' figures.
+//! Decides whether another voter would be a better leader. The decision is a pure function of what
+//! the leader has measured and what the voters have reported.
 
 use std::cmp::{Ordering, Reverse};
 use std::time::Duration;
@@ -14,20 +15,23 @@ use crate::types::{Index, NodeId};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Voter {
     pub(super) id: NodeId,
-    /// For how long the leader's messages have been on their way to it, or its own to the leader.
+    /// How long the oldest unanswered ping to this voter has been outstanding. The time that the
+    /// ping is expected to spend queued behind entries is subtracted.
     pub(super) in_transit: Duration,
-    /// How long a write to its log takes, including an unfinished one.
+    /// How long a write to the voter's log takes. For a write that is still in progress, this is
+    /// the time that has elapsed so far.
     pub(super) write_time: Duration,
     pub(super) state_status: StateStatus,
     pub(super) needs_snapshot: bool,
-    /// The last entry that it has received.
+    /// The last entry that the voter has received.
     pub(super) received: Index,
-    /// The last entry that it has applied. For the leader: the last that it may be working on.
+    /// The last entry that the voter has applied. For the leader itself, this is the last entry
+    /// that its state machine may be working on.
     pub(super) applied: Index,
     pub(super) fitness: Option<Fitness>,
 }
 
-/// The input of the decision.
+/// Everything that the leader knows when it decides whether another voter should lead.
 pub(super) struct Voters<'a> {
     pub(super) config: &'a Config,
     pub(super) membership: &'a Membership,
@@ -43,8 +47,10 @@ impl Voters<'_> {
             candidates.filter_map(|peer| Some((peer, self.advantage(peer)?))).collect();
 
         better.sort_by_key(|(peer, reason)| {
-            // If the leader cannot complete their logs, the longest one wins the election. Among equal
-            // ones the voters take turns, or two with bad links could keep choosing each other.
+            // If the leader's links are stalled, it cannot bring any peer up to date, so prefer the
+            // peer with the longest log, which can win the election. Among equal logs, prefer the
+            // next id after the leader's. Leadership then rotates through all voters, instead of
+            // bouncing between two that both have bad links.
             let turn = peer.id.0.wrapping_sub(self.leader.id.0);
             let without_links = (Reverse(peer.received), turn);
             let fitness = peer.fitness.unwrap_or_default();
@@ -63,12 +69,15 @@ impl Voters<'_> {
         better.into_iter().map(|(peer, reason)| (peer.id, reason)).collect()
     }
 
-    /// Whether the entries for a peer are late, although it responds to heartbeats.
+    /// Whether the link that carries entries to some peer is stalled, although the peer responds to
+    /// heartbeats.
     pub(super) fn has_late_link(&self) -> bool {
         self.peers.iter().any(|peer| !peer.needs_snapshot && self.is_stall(peer.in_transit))
     }
 
-    /// The first criterion by which the peer differs from the leader, if the peer is better by it.
+    /// Returns why the peer would be a better leader, or `None` if it would not be. The criteria
+    /// are checked in order of importance. The first criterion on which the peer and the leader
+    /// differ decides.
     fn advantage(&self, peer: &Voter) -> Option<StepDownReason> {
         let leader = &self.leader;
         let syncs = |other: &Voter| !self.is_log_stalled(other, leader);
@@ -76,13 +85,15 @@ impl Voters<'_> {
             return Some(StepDownReason::LinksStalled);
         }
 
-        // On a leader that loses packets, each link stalls now and then. That only postpones a
-        // transfer to a preferred voter. If it restarted the wait, such a leader would never leave.
+        // If the leader loses packets, each of its links stalls now and then. Such a stall must not
+        // cancel a peer's advantage in priority or latency. That would restart the wait before the
+        // transfer each time, and the lossy leader would never be replaced.
         let reason = self.advantage_beyond_links(peer)?;
         (!is_stall(reason) || !self.is_stall(peer.in_transit)).then_some(reason)
     }
 
-    /// Like [`Voters::advantage`], for the criteria that come after the leader's links.
+    /// Like [`Voters::advantage`], but skips the first criterion, which is whether the leader's
+    /// links are stalled.
     fn advantage_beyond_links(&self, peer: &Voter) -> Option<StepDownReason> {
         let leader = &self.leader;
         if self.is_log_stalled(leader, peer)
@@ -93,7 +104,8 @@ impl Voters<'_> {
 
         match (peer.state_status.cmp(&leader.state_status), leader.state_status) {
             (Ordering::Greater, _) => None,
-            // The same command may be slow on every member.
+            // The same command may be slow on every member. The peer is better only if it has
+            // already applied the entries on which the leader hangs.
             (Ordering::Less, StateStatus::StateHangs) => {
                 (peer.applied >= leader.applied).then_some(StepDownReason::StateHangs)
             }
@@ -103,7 +115,8 @@ impl Voters<'_> {
         }
     }
 
-    /// Like [`Voters::advantage`], for two members that make the same progress.
+    /// Compares the [`Fitness`] of the leader and a peer, and returns why the peer would be the
+    /// better leader, if it would be. This is the tie-breaker after the checks for stalls.
     fn preference(&self, leader: &Fitness, peer: &Fitness) -> Option<StepDownReason> {
         let delays = leader.quorum_delay.zip(peer.quorum_delay);
         let is_faster = self.config.transfer_slow_leader
@@ -128,7 +141,7 @@ impl Voters<'_> {
             && !self.is_log_stalled(peer, &self.leader)
     }
 
-    /// Whether late links keep the entries from the voters that a commit needs.
+    /// Whether stalled links prevent the leader's entries from reaching a quorum.
     fn are_links_stalled(&self) -> bool {
         planted!(LeaderIgnoresLinks, return false);
         let acknowledges = |peer: &Voter| {
@@ -141,13 +154,16 @@ impl Voters<'_> {
         self.has_late_link() && !self.membership.has_quorum(counts)
     }
 
-    /// Whether nothing is known against the peer's links. Only small messages have tested them.
+    /// Whether the peer's round-trip time to a majority is below half an election timeout, or is
+    /// unknown. It is measured with small messages, so it does not prove that the peer's links can
+    /// carry large messages.
     fn has_fast_links(&self, peer: &Voter) -> bool {
         let delay = peer.fitness.and_then(|fitness| fitness.quorum_delay);
         delay.is_none_or(|delay| delay < self.config.election_timeout / 2)
     }
 
-    /// A log counts as stalled only beside a much faster one, since all disks may be slow at once.
+    /// Whether `voter`'s log is stalled: its writes take at least an election timeout, and much
+    /// longer than those of `other`. If both disks are equally slow, neither counts as stalled.
     fn is_log_stalled(&self, voter: &Voter, other: &Voter) -> bool {
         self.is_stall(voter.write_time) && is_much_longer(voter.write_time, other.write_time)
     }
@@ -156,8 +172,11 @@ impl Voters<'_> {
         delay >= self.config.election_timeout
     }
 
-    /// Whether a successor would have a quorum of voters that count, without the leader. Those that
-    /// the leader does not hear are assumed to count if the successor reaches more than it does.
+    /// Whether `successor` would have a quorum as the new leader, counting only the voters for
+    /// which `counts` returns `true`. The current leader is never counted.
+    ///
+    /// The leader cannot evaluate `counts` for voters that do not respond to it. It assumes that
+    /// they satisfy `counts` if `successor` can reach more voters than the leader can.
     fn has_quorum(&self, successor: &Voter, counts: impl Fn(&Voter) -> bool) -> bool {
         let reached = successor.fitness.map_or(0, |fitness| fitness.reached_voters);
         let reaches_more = reached as usize > self.peers.len();

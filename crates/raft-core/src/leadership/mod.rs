@@ -1,7 +1,9 @@
-//! Leadership follows progress (docs/rules.md, rule 12; docs/adr/0008-degraded-members.md).
+//! Automatic leadership transfer: a stalled or degraded leader hands over to a better voter
+//! (docs/rules.md, rule 12; docs/adr/0008-degraded-members.md).
 //!
-//! Elections ignore health and priorities. Afterwards, the leader compares itself with the other
-//! voters at each heartbeat, and leaves once one of them has been better for a while:
+//! Elections ignore health and priorities. Instead, the elected leader compares itself with the
+//! other voters at each heartbeat. It transfers leadership once one of them has been better for a
+//! while:
 //!
 //! ```text
 //!   pending writes and applies, in heartbeat responses ─┐
@@ -10,11 +12,20 @@
 //!                                                                   step down ◀────┘ no commits
 //! ```
 //!
-//! The [`decision`] only compares. If all voters are equally slow, the leader stays.
+//! The [`decision`] compares the voters with each other, not with a fixed limit. If all voters are
+//! equally slow, the leader stays.
 //!
-//! The wait doubles for two reasons. A transfer blocks proposals, so failed ones back off for their
-//! target. And each new leader restarts the clients' leases, so a leadership that circulates would
-//! keep the locks of dead clients forever: `TimeoutNow` passes the [`RecentTransfers`] on.
+//! The wait before a transfer is one election timeout if the leader is stalled or damaged, and 5 s
+//! otherwise. It doubles, up to six times, in two cases:
+//!
+//! - A transfer to the same voter has timed out. Proposals are blocked during a transfer, so failed
+//!   attempts must back off.
+//! - Leadership has recently moved for the same kind of reason. Each new leader restarts the
+//!   clients' leases, so if leadership kept moving, the locks of dead clients would never expire.
+//!   `TimeoutNow` passes the number of [`RecentTransfers`] on to the next leader.
+//!
+//! For example, if every new leader turns out to have a much higher latency than another voter, the
+//! first leader waits for 5 s, the second for 10 s, and the third for 20 s.
 
 mod decision;
 
@@ -31,98 +42,118 @@ use crate::types::{Index, NodeId, Time};
 
 use decision::{Voter, Voters};
 
-/// For how long a voter must be better than a leader that makes progress. A stalled leader waits
-/// for one election timeout instead.
+/// How long a voter must be better than the leader before leadership is transferred to it. If the
+/// leader is stalled or damaged, the wait is one election timeout instead.
 const PREFERENCE_WAIT: Duration = Duration::from_secs(5);
-/// How many times the wait doubles at most.
+/// The maximum number of times that the wait before a transfer doubles.
 const MAX_DOUBLINGS: u32 = 6;
-/// Earlier transfers are forgotten if the next reason to leave arises this much later, plus
-/// [`QUIET_TIMEOUTS`]. Every lease that a new leader restarts has then had the time to expire
-/// (docs/rules.md, rule 6).
+/// How long the cluster must go without needing an automatic transfer before the backoff between
+/// transfers is reset. [`QUIET_TIMEOUTS`] election timeouts are added to this period.
+///
+/// A new leader restarts the TTL of every client lease. The period gives the leases of dead clients
+/// time to expire before the next transfer (docs/rules.md, rule 6).
 const QUIET_PERIOD: Duration = Duration::from_secs(60);
-/// The election timeouts that it takes to elect that leader, and to notice that it stalls too.
+/// How many election timeouts are added to [`QUIET_PERIOD`]. They allow time to elect a new leader,
+/// and to notice if the new leader stalls too.
 const QUIET_TIMEOUTS: u32 = 5;
-/// A link that carries this many bytes per second is busy, not stalled, however many entries it has
-/// queued. The default window then takes four seconds, which is less than a call may wait.
+/// The minimum bandwidth of a healthy link, in bytes per second. A slower link counts as stalled.
+///
+/// A ping queues behind the entries in flight, so it is slow on a busy link too. The leader
+/// therefore discounts the time that those entries need at this bandwidth. For example, behind a
+/// full default window of 16 MiB, a ping may take four extra seconds. That is still less than the
+/// five seconds after which a client's call times out.
 const SUFFICIENT_BANDWIDTH: u32 = 4 << 20;
 
-/// What the caller knows about a voter, beyond its progress.
+/// The health, priority and latency of a voter, as reported by the caller. A leader uses them to
+/// decide whether another voter would lead better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Fitness {
-    /// Whether it usually syncs much more slowly than the others. Its priority and its speed then
-    /// do not count.
+    /// Whether the voter's disk usually syncs much more slowly than those of the other voters. Such
+    /// a voter is not made the leader merely because it has a higher priority or a lower latency.
     pub has_slow_disk: bool,
-    /// Whether it has found damage in its data.
+    /// Whether the voter has found damage in its data.
     pub is_damaged: bool,
-    /// Whether that damage may affect the snapshots that it sends.
+    /// Whether the voter has found damage that may affect the snapshots that it sends.
     pub is_state_damaged: bool,
-    /// Whether its disk will soon be full.
+    /// Whether the voter's disk will soon be full.
     pub is_low_on_disk: bool,
-    /// With how many other voters it exchanges messages.
+    /// The number of other voters with which this voter exchanges messages.
     pub reached_voters: u32,
-    /// The priority that its operator has given it. Higher is better.
+    /// The priority that the operator has given the voter. A higher priority is preferred as the
+    /// leader.
     pub priority: u32,
-    /// How long it needs to hear from a majority; `None` if that is unknown.
+    /// How long it takes the voter to get responses from a majority; `None` if unknown.
     pub quorum_delay: Option<Duration>,
 }
 
-/// For how long a node's unfinished work has made no progress. Each time is zero if there is none.
+/// How long a node has been waiting for its disk, its state machine and the network. A field is
+/// zero if the node is not waiting for that component.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PendingWork {
-    /// The oldest write to the log that is not synced.
+    /// How long the disk has been busy with the oldest write to the log that is not synced yet.
     pub sync: Duration,
-    /// The oldest batch that the state machine has not applied.
+    /// How long the state machine has been busy with the oldest batch that is not applied yet.
     pub apply: Duration,
-    /// On a leader, the oldest message that no quorum has received, in steps of half an election
-    /// timeout, less the time that the queued entries need. This does not wait for any disk.
+    /// On a leader, how long the oldest ping has gone without responses from a quorum.
+    ///
+    /// This measures only the network, since a ping waits for no disk. The value grows in steps of
+    /// half an election timeout. It excludes the time that the ping is expected to queue behind
+    /// entries.
     pub delivery: Duration,
 }
 
-/// The numbers of automatic transfers since the last quiet period. Each kind delays only itself.
+/// The number of recent automatic leadership transfers, grouped by their cause.
+///
+/// Each transfer doubles the wait before the next transfer in the same group. The counts are reset
+/// once no transfer has been needed for about a minute.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct RecentTransfers {
-    /// Because the leader's links stalled.
+    /// Transfers because the leader's links stalled.
     pub links: u32,
-    /// Because its disk, its state machine or its snapshot did not work.
+    /// Transfers because the leader's disk or state machine hung, or its data was damaged or
+    /// unreadable.
     pub storage: u32,
-    /// Because its disk was nearly full.
+    /// Transfers because the leader's disk was nearly full.
     pub space: u32,
-    /// Because of reach, priority or speed.
+    /// Transfers to a voter that reached more voters, had a higher priority, or had a lower
+    /// latency.
     pub preferences: u32,
 }
 
-/// Whether a delay is over four times as long as another, and over 30 ms longer.
+/// Whether `delay` is more than four times `other`, and also exceeds `other` by more than 30 ms.
 pub fn is_much_longer(delay: Duration, other: Duration) -> bool {
     delay > other.saturating_mul(4) && delay - other > Duration::from_millis(30)
 }
 
-/// The automatic transfers that delay the next one.
+/// The backoff between automatic leadership transfers: the number of recent transfers, and the time
+/// at which that number is reset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct TransferBackoff {
     recent: RecentTransfers,
     expires_at: Time,
 }
 
-/// What a leader keeps about a peer, to compare itself with it.
+/// What a leader tracks about a peer to decide whether the peer would lead better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Standing {
-    /// From its last heartbeat response.
+    /// How long a write to the peer's log takes, according to its last heartbeat response.
     write_time: Duration,
     received: Index,
-    /// The highest entry that was pipelined to it in this term.
+    /// The highest entry that was pipelined to the peer in this term.
     pub(crate) sent: Index,
-    /// The numbers of the last ping, and of the last one that it has responded to.
+    /// The sequence number of the last ping that was sent to the peer. `ponged` is the sequence
+    /// number of the last ping that the peer has answered.
     pinged: u64,
     ponged: u64,
-    /// For how many ping intervals the open pings may have to queue behind entries.
+    /// How long the unanswered pings are expected to be queued behind entries, in ping intervals.
     queueing_intervals: u64,
-    /// Why it would be the better leader, and since when.
+    /// Why the peer would be the better leader, and since when.
     advantage: Option<(StepDownReason, Time)>,
     failed_transfers: TransferBackoff,
 }
 
-/// Measuring.
+/// Measuring the progress of this node and its peers.
 impl Raft {
     /// The age of this node's unfinished work, as of the last event.
     pub fn pending_work(&self) -> PendingWork {
@@ -140,14 +171,21 @@ impl Raft {
         PendingWork { sync, apply: age(self.apply.busy_since()), delivery }
     }
 
-    /// The status that this node reports to its leader. Its state machine counts as hung sooner than
-    /// a leader's, so that the leadership does not move between two slow ones.
+    /// The status of the state machine that this node reports to its leader.
+    ///
+    /// A follower reports its state machine as hung after only half the apply timeout. If the
+    /// leader and a follower are equally slow, the follower has thus already reported a hang when
+    /// the leader notices its own, and leadership does not move.
     pub(crate) fn state_status(&self) -> StateStatus {
         self.state_status_after(self.apply_timeout() / 2, true)
     }
 
-    /// The time of a write that this node reports to its leader. A slow one counts for a while after
-    /// its end, since an equally slow leader may finish the same entries one sync later.
+    /// The duration of a log write that this node reports to its leader.
+    ///
+    /// A slow write is still reported for four election timeouts after it has finished. Suppose
+    /// that the leader's disk is equally slow, and is still syncing the same entries. If this node
+    /// reported zero as soon as it was idle, the leader would wrongly conclude that this node is
+    /// faster.
     pub(crate) fn reported_write_time(&self) -> Duration {
         self.log.writes().recent_write_time(self.now, self.config.election_timeout * 4)
     }
@@ -169,7 +207,8 @@ impl Raft {
         self.config.apply_timeout.max(self.config.election_timeout * 2)
     }
 
-    /// Whether the disk has finished no write for so long that this node does not campaign.
+    /// Whether the disk appears to hang, because no write has finished for a long time. A node with
+    /// a hung disk does not campaign.
     pub(crate) fn disk_hangs(&self) -> bool {
         self.pending_work().sync >= self.config.election_timeout * 2
     }
@@ -185,11 +224,15 @@ impl Raft {
         self.config.election_timeout / 2
     }
 
-    /// Pings the voters, if that is due. Heartbeats say nothing about the path of the entries: they
-    /// are small, and overtake them. Acknowledgements wait for a disk.
+    /// Pings the voters if pings are due.
     ///
-    /// If one link is late, either of its ends may be at fault, and the others may not have carried
-    /// a large message yet. Padded pings then find out whether they can.
+    /// Pings measure the delay of the connection that carries the entries. Heartbeats are not
+    /// suitable for this, because they overtake the entries. Append acknowledgements are not
+    /// suitable either, because their delay includes the follower's fsync.
+    ///
+    /// If the link to one voter is stalled, the fault may be at either end. The links to the other
+    /// voters may look healthy only because they have not carried a large message yet. The leader
+    /// then pads its pings, to find out whether those links can carry large messages.
     pub(crate) fn ping_voters(&mut self, fx: &mut Effects) {
         let interval = self.ping_interval();
         let Role::Leader(leader) = &mut self.role else { return };
@@ -210,7 +253,11 @@ impl Raft {
         }
     }
 
-    /// Responds to a ping, unless the network has lost entries that were sent before it.
+    /// Responds to a ping if this node has received all entries that the leader sent before the
+    /// ping.
+    ///
+    /// A backlogged node responds even if entries are missing. It drops appends on purpose, so the
+    /// missing entries do not mean that the link is stalled.
     pub(crate) fn on_ping(
         &mut self,
         from: NodeId,
@@ -235,15 +282,19 @@ impl Raft {
         }
     }
 
-    /// The age of the oldest ping without a response, less its time behind entries. Counting pings
-    /// instead of reading the clock leaves out the time for which this process was paused.
+    /// How long the oldest unanswered ping to the peer has been outstanding. The time that the ping
+    /// is expected to spend queued behind entries is subtracted.
+    ///
+    /// The time is computed by counting the pings that were sent since, not by reading the clock. A
+    /// pause of this process therefore does not make the link look slow.
     fn in_transit(&self, peer: &Progress) -> Duration {
         let later_pings = (peer.standing.pinged - peer.standing.ponged).saturating_sub(1);
         let intervals = later_pings.saturating_sub(peer.standing.queueing_intervals);
         self.ping_interval().saturating_mul(u32::try_from(intervals).unwrap_or(u32::MAX))
     }
 
-    /// The figures of this leader, and of the voters that respond to it.
+    /// Collects the input of the [`decision`]: the measurements of this leader, and of the voters
+    /// that respond to it.
     fn voters(&self, leader: &Leader) -> Voters<'_> {
         let timeout = self.config.election_timeout;
         let first = self.log.summary().first_index();
@@ -269,7 +320,8 @@ impl Raft {
             peer.removal.is_none()
                 && (peer.needs_snapshot(first) || peer.repair.needs_snapshot.is_some())
         };
-        // The wait before the transfer is a part of the apply timeout.
+        // The leader waits for one election timeout between noticing a hang and starting the
+        // transfer. Subtract that wait, so that the transfer starts after the apply timeout.
         let apply_timeout = self.apply_timeout() - timeout;
         let own = Voter {
             id: self.config.id,
@@ -286,9 +338,10 @@ impl Raft {
     }
 }
 
-/// Leaving.
+/// Transferring leadership to a better voter.
 impl Raft {
-    /// Starts a transfer to the best voter that has been better than this leader for long enough.
+    /// Starts a leadership transfer if some voter has been fitter to lead than this node for long
+    /// enough. If several voters qualify, the best one is chosen.
     pub(crate) fn transfer_if_due(&mut self, fx: &mut Effects) {
         let better = self.better_voters();
         let Role::Leader(leader) = &mut self.role else { return };
@@ -307,8 +360,12 @@ impl Raft {
         }
     }
 
-    /// Handles an automatic transfer that has timed out. If the commits are stalled too, the leader
-    /// steps down. Its last entries are then replaced, and their clients can safely send them again.
+    /// Handles an automatic transfer that has timed out.
+    ///
+    /// If the leader is also unable to commit entries, it tells the best voter to campaign and
+    /// steps down without waiting. The next leader then overwrites the entries that this node never
+    /// replicated. The clients that proposed those entries learn that they failed, and can safely
+    /// retry.
     pub(crate) fn on_transfer_failed(
         &mut self,
         to: NodeId,
@@ -332,12 +389,14 @@ impl Raft {
         if stalls_commits && let Some((successor, _)) = successor {
             self.send_timeout_now(successor, reason, fx);
             self.step_down(reason, fx);
-            // The others go first. But this node may have the only log that can win.
+            // Give the other voters time to campaign first. This node must still campaign
+            // eventually, since its log may be the only one that can win an election.
             self.set_election_timer(self.config.election_timeout * 3);
         }
     }
 
-    /// Tells a voter to campaign, and counts the transfer if it is automatic.
+    /// Tells a voter to campaign. An automatic transfer is also added to the count of recent
+    /// transfers.
     pub(crate) fn send_timeout_now(
         &mut self,
         to: NodeId,
@@ -349,7 +408,7 @@ impl Raft {
         self.send(to, Body::TimeoutNow { recent }, fx);
     }
 
-    /// Until when a transfer that happens now delays the next one.
+    /// When the backoff between transfers would be reset if a transfer happened now.
     pub(crate) fn end_of_quiet_period(&self) -> Time {
         self.now.after(QUIET_PERIOD + self.config.election_timeout * QUIET_TIMEOUTS)
     }
@@ -359,14 +418,16 @@ impl Raft {
         self.voters(leader).better_than_leader()
     }
 
-    /// The peer with its advantage and the time at which that arose, if the wait is over.
+    /// Checks whether the peer has been fitter to lead than this node for long enough to start a
+    /// transfer. If so, returns the peer, the reason, and the time at which the peer became fitter.
     fn due(&self, id: NodeId) -> Option<(NodeId, StepDownReason, Time)> {
         let Role::Leader(leader) = &self.role else { return None };
         let peer = leader.peers.get(&id)?;
         let (reason, since) = peer.standing.advantage?;
 
         let mut doublings = *self.transfer_backoff.recent_at(since).count_of(reason)?;
-        // There are no commits that a failed transfer could hold up.
+        // Failed transfers lengthen the wait because each attempt blocks proposals. With stalled
+        // links nothing commits anyway, so another attempt costs nothing.
         if reason != StepDownReason::LinksStalled {
             let failed = *peer.standing.failed_transfers.recent_at(since).count_of(reason)?;
             doublings = doublings.saturating_add(failed);
@@ -382,13 +443,16 @@ impl Raft {
 }
 
 impl Standing {
-    /// Records the figures of a heartbeat response.
+    /// Records the progress and the write time that the peer reported in a heartbeat response.
     pub(crate) fn update(&mut self, received: Index, write_time: Duration) {
         self.received = received;
         self.write_time = write_time;
     }
 
-    /// The longest queue counts while any ping is open, since an old one has waited through it.
+    /// Records a new ping, which is expected to queue behind entries for `queueing_intervals`.
+    ///
+    /// The longest such estimate is kept until all pings are answered, since an older ping may have
+    /// been delayed by a longer queue than the current one.
     fn record_ping(&mut self, queueing_intervals: u64) {
         if self.ponged == self.pinged {
             self.queueing_intervals = 0;
@@ -399,28 +463,33 @@ impl Standing {
 }
 
 impl TransferBackoff {
-    /// Records the counts of a transfer. One that an operator requested has none.
+    /// Stores the counts of recent automatic transfers, and the time at which they are reset. Does
+    /// nothing if all counts in `recent` are zero, as they are for a transfer that an operator
+    /// requested.
     pub(crate) fn record(&mut self, recent: RecentTransfers, expires_at: Time) {
         if recent != RecentTransfers::default() {
             *self = TransferBackoff { recent, expires_at };
         }
     }
 
-    /// The transfers that count for a reason which arose at this time.
+    /// The counts of recent transfers as of `time`. All counts are zero if the backoff had expired
+    /// by then.
     fn recent_at(&self, time: Time) -> RecentTransfers {
         if time < self.expires_at { self.recent } else { RecentTransfers::default() }
     }
 }
 
 impl RecentTransfers {
-    /// The counts after one more transfer; none at all if it is not automatic.
+    /// Returns the counts with one more transfer for `reason` added. If `reason` does not belong to
+    /// an automatic transfer, returns all zeros instead.
     fn and_one_for(mut self, reason: StepDownReason) -> RecentTransfers {
         let Some(count) = self.count_of(reason) else { return RecentTransfers::default() };
         *count = count.saturating_add(1);
         self
     }
 
-    /// `None` if this is no reason for an automatic transfer.
+    /// The counter for transfers with this reason; `None` if the reason never causes an automatic
+    /// transfer.
     fn count_of(&mut self, reason: StepDownReason) -> Option<&mut u32> {
         match reason {
             StepDownReason::LinksStalled => Some(&mut self.links),
@@ -434,7 +503,8 @@ impl RecentTransfers {
     }
 }
 
-/// How many whole intervals the entries in flight take at [`SUFFICIENT_BANDWIDTH`].
+/// How many whole ping intervals it takes to send the entries in flight at
+/// [`SUFFICIENT_BANDWIDTH`].
 fn queueing_intervals(mode: &SendMode, interval: Duration) -> u64 {
     let SendMode::Replicate(inflight) = mode else { return 0 };
     let time = Duration::from_secs(inflight.bytes) / SUFFICIENT_BANDWIDTH;

@@ -77,7 +77,8 @@ impl Log {
         Write { seq, op: WriteOp::HardState(hard_state) }
     }
 
-    /// Appends entries. They replace all entries from the first one's index on.
+    /// Appends entries. If the log already has an entry at the index of the first new entry, that
+    /// entry and all later entries are removed first.
     ///
     /// # Errors
     ///
@@ -139,7 +140,8 @@ impl Log {
         Write { seq, op: WriteOp::Install { from, id, meta } }
     }
 
-    /// Makes a received snapshot the newest one, and keeps all entries.
+    /// Returns the write that makes a received snapshot this node's newest snapshot. Unlike
+    /// [`Log::install`], this leaves all entries in the log.
     pub(crate) fn keep_snapshot(
         &mut self,
         now: Time,
@@ -151,19 +153,21 @@ impl Log {
         Write { seq, op: WriteOp::KeepSnapshot { from, id, meta } }
     }
 
-    /// Records that all writes up to `seq` are durable, and returns whether that is news.
+    /// Records that all writes up to `seq` are durable. Returns `false` if that was already known.
     pub(crate) fn persisted(&mut self, now: Time, seq: WriteSeq) -> bool {
         let durable = self.writes.durable();
         let is_new = self.writes.persisted(now, seq);
         if self.writes.durable() > durable {
-            // Entries that are reported together were written together.
+            // Writes that are reported together were synced as one group, so count the overhead of
+            // a write only once.
             self.summary.add_write_overhead();
         }
         is_new
     }
 
-    /// For model checkers only: renumbers the writes, so that states which differ only in these
-    /// numbers are equal. The last persisted write gets number 0. Returns its old number.
+    /// For model checkers only: renumbers the writes so that the last persisted write has number 0,
+    /// and returns its old number. This makes two states equal if they differ only in their write
+    /// numbers.
     pub(crate) fn renumber_writes(&mut self) -> WriteSeq {
         self.writes.renumber()
     }
@@ -178,9 +182,10 @@ impl Log {
 
 /// The writes that were issued and not yet reported as persisted.
 ///
-/// Each write records the index up to which the log is durable once it completes. When entries from
-/// `k` on are replaced, that index is lowered to `k - 1` in all in-flight writes. Their completion
-/// proves nothing about the new entries, even if those equal the old ones (the ABA problem).
+/// Each write records the index up to which the log will be durable once the write completes. When
+/// the entries from index `k` on are replaced, the recorded index of every in-flight write is
+/// capped at `k - 1`. Those writes contain the old entries, so their completion does not make the
+/// new entries durable.
 ///
 /// ```text
 ///   issue w1: append 1..=5     in flight  w1→5
@@ -202,7 +207,8 @@ pub(crate) struct PendingWrites {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct PendingWrite {
     seq: WriteSeq,
-    /// The log is durable up to here after this write; `None` for a hard state or a purge.
+    /// The log is durable up to this index once the write completes. `None` for a write that adds
+    /// no entries, such as a hard state or a purge.
     reaches: Option<Index>,
     issued_at: Time,
 }
@@ -220,14 +226,17 @@ impl PendingWrites {
         }
     }
 
-    /// Adds a write and returns its number. See [`PendingWrite::reaches`].
+    /// Records a new in-flight write, and returns its sequence number. `reaches` is the index up to
+    /// which the log is durable once the write completes, or `None` if the write adds no entries.
     fn issue(&mut self, now: Time, reaches: Option<Index>) -> WriteSeq {
         self.issued = WriteSeq(self.issued.0 + 1);
         self.in_flight.push_back(PendingWrite { seq: self.issued, reaches, issued_at: now });
         self.issued
     }
 
-    /// Lowers the durable indexes below `first`, since the entries from `first` on are replaced.
+    /// Records that the entries from `first` on are being replaced, and so do not count as durable.
+    /// Caps the durable index at `first - 1`, and does the same to the index that each in-flight
+    /// write will make durable.
     fn clip(&mut self, first: Index) {
         let end = first.prev();
         let durable = self.durable.min(end);
@@ -239,8 +248,10 @@ impl PendingWrites {
         }
     }
 
-    /// Records that all writes up to `seq` are durable, and returns whether that is news. The next
-    /// write is timed from now, since the disk was busy with earlier writes.
+    /// Records that all writes up to `seq` are durable. Returns `false` if that was already known.
+    ///
+    /// The duration of the next write is measured from now, because the disk starts on that write
+    /// only now.
     ///
     /// # Panics
     ///
@@ -298,7 +309,8 @@ impl PendingWrites {
         self.in_flight.front().map(|write| write.issued_at)
     }
 
-    /// How long a write takes: as long as the last one, or as the current one has taken so far.
+    /// How long a write takes: the duration of the last completed write, or the age of the write in
+    /// progress if that is longer.
     pub(crate) fn write_time(&self, now: Time) -> Duration {
         self.last_took.max(self.busy_for(now))
     }
@@ -315,7 +327,7 @@ impl PendingWrites {
     }
 }
 
-/// Consecutive entries up to the end of the log.
+/// The in-memory cache of the newest log entries.
 ///
 /// ```text
 ///   log on disk   base ─────────────────────────▶ last
@@ -326,7 +338,8 @@ impl PendingWrites {
 /// back from disk if needed. The cache is empty after a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Cache {
-    /// The index of the first entry, or of the next one if the cache is empty.
+    /// The index of the first cached entry. If the cache is empty, this is the index that the next
+    /// appended entry will have.
     first: Index,
     entries: VecDeque<Entry>,
     bytes: u64,
@@ -343,7 +356,7 @@ impl Cache {
         self.first
     }
 
-    /// The index of the entry that comes next.
+    /// The index that the next appended entry will have.
     pub(crate) fn next(&self) -> Index {
         Index(self.first.0 + self.entries.len() as u64)
     }
@@ -366,8 +379,8 @@ impl Cache {
         self.entries.push_back(entry);
     }
 
-    /// Removes the entries from `first` on. `first` may be before the cache, which then begins
-    /// there.
+    /// Removes the entries from `first` on. If `first` is below the first cached index, the cache
+    /// becomes empty and continues at `first`.
     fn truncate(&mut self, first: Index) {
         if first < self.first {
             *self = Cache::new(first);
@@ -379,8 +392,8 @@ impl Cache {
         }
     }
 
-    /// Evicts the oldest entries, up to `last_removable`, until at most `max_entries` and
-    /// `max_bytes` remain.
+    /// Evicts the oldest entries until the cache is within `max_entries` and `max_bytes`. Entries
+    /// after `last_removable` are never evicted.
     fn evict(&mut self, last_removable: Index, max_entries: u64, max_bytes: u64) {
         while self.first <= last_removable
             && (self.entries.len() as u64 > max_entries || self.bytes > max_bytes)
@@ -410,7 +423,7 @@ impl Cache {
         self.range(first.max(self.first), last)
     }
 
-    /// The entries from `first` to `last`. `first` must not be before the cache.
+    /// The entries from `first` to `last`. `first` must not be below the first cached index.
     pub(crate) fn range(&self, first: Index, last: Index) -> impl Iterator<Item = &Entry> {
         assert!(
             first >= self.first,

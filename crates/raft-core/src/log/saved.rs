@@ -15,21 +15,23 @@ pub struct PersistentState {
     pub log: LogSummary,
     /// The state on disk has applied all entries up to here.
     pub applied: Index,
-    /// The log is known to be committed up to here. The value is clamped between `applied` and the
-    /// end of the log.
+    /// The last index that is known to be committed. When the node starts, this index is raised to
+    /// at least `applied`, and capped at the end of the log.
     pub committed: Index,
-    /// The index of the newest complete snapshot, or that of the log's base if there is none. It
-    /// may be above `applied`, since the state on disk may be older.
+    /// The last index that the newest complete snapshot covers. Without a snapshot, this is the
+    /// index before the log's first entry. It may be above `applied`, since the state on disk may
+    /// be older than the snapshot.
     pub snapshot: Index,
 }
 
 impl PersistentState {
-    /// The state of a new node. Its log begins after `meta`.
+    /// The persistent state of a new node. Its log is empty, and continues from the position and
+    /// the membership in `meta`.
     ///
-    /// All initial members of a cluster use the same [`SnapshotMeta::bootstrap`]. A node that joins
-    /// later uses that one too if it is known, and otherwise the default, which has no members.
-    /// Such a node neither campaigns nor takes snapshots until the leader has sent it the
-    /// membership.
+    /// All initial members of a cluster must pass the same [`SnapshotMeta::bootstrap`] as `meta`. A
+    /// node that joins later should pass the same `meta` too. If the joining node does not know the
+    /// initial members, it passes `SnapshotMeta::default()`, which has no members. Such a node
+    /// neither campaigns nor takes snapshots until the leader has sent it the membership.
     pub fn bootstrap(meta: SnapshotMeta) -> PersistentState {
         let index = meta.position.index;
         PersistentState {
@@ -41,7 +43,8 @@ impl PersistentState {
         }
     }
 
-    /// Checks that the parts are consistent.
+    /// Checks that the hard state, the log, the applied index and the snapshot are consistent with
+    /// each other.
     pub(crate) fn check(&self) -> Result<(), RestoreError> {
         let base = self.log.base().index;
         let last = self.log.last();
@@ -76,22 +79,24 @@ pub enum RestoreError {
         /// The last index of the log.
         last: Index,
     },
-    /// The log begins after an entry that the state still needs.
+    /// There is a gap between the last entry that the state has applied and the first entry in the
+    /// log.
     LogBeginsTooLate {
         /// The last index that the state has applied.
         applied: Index,
         /// The first index of the log.
         first: Index,
     },
-    /// The log begins after the newest snapshot. Peers that are far behind could not be brought up
-    /// to date.
+    /// There is a gap between the newest snapshot and the first entry in the log. This node would
+    /// be unable to bring a lagging peer up to date.
     NoSnapshotForLog {
         /// The newest complete snapshot.
         snapshot: Index,
-        /// The index before the log's first one.
+        /// The index just before the log's first entry.
         base: Index,
     },
-    /// The last entry's term is above the hard state's: the hard state was lost.
+    /// The last log entry has a higher term than the hard state, which means that a write of the
+    /// hard state was lost.
     HardStateBehindLog,
 }
 

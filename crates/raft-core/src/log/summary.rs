@@ -8,8 +8,9 @@ use crate::entry::{Entry, EntryKind};
 use crate::membership::Membership;
 use crate::types::{Index, LogId, Term};
 
-/// The position at which a snapshot ends or after which a log begins, with the membership at that
-/// position. A node that starts from there must know the voters.
+/// A position in the log, together with the membership at that position. It describes where a
+/// snapshot ends, and where a purged log begins. The membership is included because the entries
+/// that defined it may have been purged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SnapshotMeta {
     /// The last entry covered.
@@ -42,10 +43,10 @@ impl fmt::Display for SnapshotMeta {
 /// Log stores build it when they open. The core updates it as the log grows.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct LogSummary {
-    /// The entry before the first one.
+    /// The position just before the log's first entry.
     base: LogId,
     last: Index,
-    /// First index and term of each run, ascending in both.
+    /// The first index and the term of each run of entries that share a term, in log order.
     runs: Vec<(Index, Term)>,
     pub(crate) history: MembershipHistory,
     sizes: LogSizes,
@@ -55,9 +56,10 @@ pub struct LogSummary {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BrokenLog {
-    /// An entry leaves a gap, or is not after the base.
+    /// An entry's index is too high, so that it leaves a gap, or so low that it falls into the
+    /// purged part of the log.
     Gap {
-        /// The last index before it.
+        /// The index that the entry should have followed.
         last: Index,
         /// The entry's index.
         found: Index,
@@ -93,7 +95,7 @@ impl fmt::Display for BrokenLog {
 impl std::error::Error for BrokenLog {}
 
 impl LogSummary {
-    /// An empty log that starts after `meta`.
+    /// The summary of an empty log that continues from the position and the membership in `meta`.
     pub fn new(meta: SnapshotMeta) -> LogSummary {
         LogSummary {
             base: meta.position,
@@ -104,8 +106,9 @@ impl LogSummary {
         }
     }
 
-    /// The same log with these sizes. For log stores that build the summary from entries without
-    /// payloads, and therefore measure the sizes themselves.
+    /// Replaces the recorded sizes of the entries. A log store may build the summary from entries
+    /// without their payloads. The recorded sizes are then too small, and the store must supply the
+    /// real ones.
     #[must_use]
     pub fn with_sizes(self, mut sizes: LogSizes) -> LogSummary {
         sizes.purge(self.base.index, self.last);
@@ -144,8 +147,9 @@ impl LogSummary {
         self.term_at(position.index) == Some(position.term)
     }
 
-    /// The last position at or below `index` whose term is at most `term`, the
-    /// base included; `None` if there is none.
+    /// Searches backwards from `index` for an entry whose term is at most `term`, and returns its
+    /// position. The search includes [`LogSummary::base`]. Returns `None` if there is no such
+    /// entry.
     pub fn last_at_most(&self, index: Index, term: Term) -> Option<LogId> {
         let mut found = index.min(self.last);
         for (first, run_term) in self.runs.iter().rev() {
@@ -165,20 +169,22 @@ impl LogSummary {
         self.history.current()
     }
 
-    /// The index of the last membership change, or of the base. An entry that only records a
-    /// [`TermStart`](crate::TermStart) is no change.
+    /// The index of the last membership change in the log. If the log has no change, this is the
+    /// index of [`LogSummary::base`]. An entry that only records a [`TermStart`](crate::TermStart)
+    /// does not count as a change.
     pub fn membership_index(&self) -> Index {
         let change =
             self.history.list.iter().rfind(|(index, membership)| !membership.is_term_start(*index));
         change.map_or(self.base.index, |(index, _)| *index)
     }
 
-    /// The membership before the last change; that of the base if the log has no change.
+    /// The membership before the last change. If the log has no change, this is the membership at
+    /// its base.
     pub fn membership_before_last(&self) -> &Membership {
         self.history.at(self.membership_index().prev().max(self.base.index))
     }
 
-    /// LogId and membership as of an index in the log; `None` outside it.
+    /// The position and the membership at `index`; `None` if `index` is outside the log.
     pub fn meta_at(&self, index: Index) -> Option<SnapshotMeta> {
         let term = self.term_at(index)?;
         let membership = self.membership_at(index).clone();
@@ -191,7 +197,7 @@ impl LogSummary {
     }
 
     /// Whether the membership at an index is known. A node that joined with an empty membership
-    /// knows none before the first membership entry.
+    /// does not know the members at any index before its first membership entry.
     pub(crate) fn knows_members_at(&self, index: Index) -> bool {
         !self.membership_at(index).members.is_empty()
     }
@@ -201,9 +207,9 @@ impl LogSummary {
         self.sizes.add_write_overhead();
     }
 
-    /// The index after which the log has at most `bytes`, as counted by [`LogSizes`]. If the whole
-    /// log has at most `bytes`, this is the index of the base. For a long log the result may be
-    /// slightly too high.
+    /// The index up to which the log must be purged so that at most `bytes` remain, as counted by
+    /// [`LogSizes`]. If the log is already small enough, this is the index of [`LogSummary::base`].
+    /// For a long log the result may be slightly too high.
     pub fn before_last_bytes(&self, bytes: u64) -> Index {
         self.sizes.tail(bytes).map_or(self.last, Index::prev).max(self.base.index)
     }
@@ -245,8 +251,8 @@ impl LogSummary {
         Ok(())
     }
 
-    /// Appends an entry. If its index is not after the last one, it replaces that entry and all
-    /// after it.
+    /// Appends an entry. If the log already has an entry at that index, the old entry and all later
+    /// entries are removed first.
     ///
     /// # Errors
     ///
@@ -326,8 +332,8 @@ fn membership_of(entry: &Entry) -> Result<Option<Membership>, BrokenLog> {
     }
 }
 
-/// The memberships of a log: the one it begins with, then one for each membership entry, by index.
-/// The last one is current.
+/// All memberships in a log, in index order. The first is the membership with which the log begins,
+/// and each membership entry adds another. The last is the current membership.
 ///
 /// ```text
 ///   base @40   entry @57   entry @63
@@ -335,7 +341,7 @@ fn membership_of(entry: &Entry) -> Result<Option<Membership>, BrokenLog> {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct MembershipHistory {
-    /// Never empty.
+    /// Each membership with the index at which it took effect. The list is never empty.
     pub(crate) list: Vec<(Index, Membership)>,
 }
 
@@ -349,13 +355,15 @@ impl MembershipHistory {
         self.list.push((index, membership));
     }
 
-    /// Removes the memberships of the entries from `first` on, which are replaced.
+    /// Removes the memberships at index `first` and later. Called when those log entries are
+    /// replaced.
     pub(crate) fn truncate(&mut self, first: Index) {
         assert!(first > self.list[0].0, "the start of the log is never replaced");
         self.list.retain(|(index, _)| *index < first);
     }
 
-    /// Makes the log begin after `base`.
+    /// Drops the memberships that are obsolete once the log is purged up to `base`. The membership
+    /// that is in effect at `base` becomes the first in the list.
     pub(crate) fn purge(&mut self, base: Index) {
         let keep_from = self.list.partition_point(|(index, _)| *index <= base) - 1;
         self.list.drain(..keep_from);
@@ -367,7 +375,8 @@ impl MembershipHistory {
         &self.list[self.list.len() - 1].1
     }
 
-    /// The index of the entry with the current membership, or that of the log's base.
+    /// The index at which the current membership took effect. If the log has no membership entry,
+    /// this is the index just before the log's first entry.
     pub(crate) fn index(&self) -> Index {
         self.list[self.list.len() - 1].0
     }
@@ -388,11 +397,11 @@ impl MembershipHistory {
 /// A log of up to `MAX_RANGES` entries has one range per entry. In a longer log, neighbours share a
 /// range to bound memory use, and a size is off by at most 1/2000 of the log.
 ///
-/// All values compare as equal: two equal logs may have different ranges, since the ranges depend
-/// on how the log has grown.
+/// Any two `LogSizes` compare as equal. The ranges depend on how a log has grown, so they must not
+/// make two logs with the same entries differ.
 #[derive(Clone, Debug, Default)]
 pub struct LogSizes {
-    /// The first index and the bytes of each range.
+    /// The first index and the size in bytes of each range.
     ranges: VecDeque<(Index, u64)>,
     /// Entries are added to the last range while it has fewer bytes than this.
     range_bytes: u64,
@@ -402,10 +411,11 @@ pub struct LogSizes {
 const MAX_RANGES: usize = 4096;
 
 impl LogSizes {
-    /// The space that a write takes in addition to its entries, in bytes: part of a sector.
+    /// The estimated disk space that a write takes in addition to its entries, in bytes. It
+    /// accounts for the write's header and for the padding to the next sector.
     pub const WRITE_OVERHEAD: u64 = 512;
 
-    /// Adds the overhead of a write after its last entry.
+    /// Adds the disk overhead of one write. Call this after pushing the write's last entry.
     pub fn add_write_overhead(&mut self) {
         if let Some((_, last)) = self.ranges.back_mut() {
             *last += LogSizes::WRITE_OVERHEAD;
@@ -433,17 +443,19 @@ impl LogSizes {
         }
     }
 
-    /// Removes the entries up to and including `index`. The log ends at `last`.
+    /// Removes the entries up to and including `index`. `last` is the log's last index, which is
+    /// needed to tell where the last range ends.
     pub fn purge(&mut self, index: Index, last: Index) {
         let end = |next: Option<&(Index, u64)>| next.map_or(last, |(first, _)| first.prev());
         while !self.ranges.is_empty() && end(self.ranges.get(1)) <= index {
             self.ranges.pop_front();
         }
-        // New entries may be counted in smaller ranges again.
+        // The log is shorter after a purge, so new entries can be counted in smaller ranges again.
         self.range_bytes = self.range_bytes.min(self.coarse_range_bytes());
     }
 
-    /// The first index of the longest tail of at most `bytes`; `None` if the last entry is larger.
+    /// The lowest index such that the entries from there to the end of the log total at most
+    /// `bytes`. `None` if the last entry alone is larger.
     fn tail(&self, bytes: u64) -> Option<Index> {
         let mut sum = 0_u64;
         let fits = |(_, bytes_here): &&(Index, u64)| {
@@ -453,7 +465,8 @@ impl LogSizes {
         self.ranges.iter().rev().take_while(fits).last().map(|(first, _)| *first)
     }
 
-    /// The size of ranges such that half of `MAX_RANGES` cover the whole log.
+    /// The size, in bytes, that each range must have for the whole log to fit into `MAX_RANGES / 2`
+    /// ranges.
     fn coarse_range_bytes(&self) -> u64 {
         let all: u64 = self.ranges.iter().map(|(_, bytes)| bytes).sum();
         all / (MAX_RANGES as u64 / 2)

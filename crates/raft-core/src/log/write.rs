@@ -20,11 +20,11 @@ pub struct Write {
 pub enum WriteOp {
     /// Replace the hard state.
     HardState(HardState),
-    /// Append consecutive entries, at least one. They replace all entries from the first one's
-    /// index on.
+    /// Append one or more consecutive entries. If the log already has an entry at the index of the
+    /// first new entry, remove that entry and all later entries first.
     Append(Vec<Entry>),
-    /// Remove the entries up to and including this position. A complete snapshot and the durable
-    /// state cover them.
+    /// Remove the entries up to and including this position. They are not needed, since both a
+    /// complete snapshot and the durable state include their effects.
     Purge(SnapshotMeta),
     /// Make a received snapshot this node's newest one, then reset the log to begin after it
     /// (docs/rules.md, rule 9). The state is replaced later, with
@@ -37,7 +37,8 @@ pub enum WriteOp {
         /// What the snapshot covers. This write leaves the log empty and the hard state unchanged.
         meta: SnapshotMeta,
     },
-    /// Like [`WriteOp::Install`], but leave the log unchanged. It holds the snapshot's last entry.
+    /// Like [`WriteOp::Install`], but leave the log unchanged, because the log already holds the
+    /// snapshot's last entry.
     KeepSnapshot {
         /// The sender of the snapshot.
         from: NodeId,

@@ -29,21 +29,22 @@ pub enum Step {
     AddVoter {
         /// The node.
         id: NodeId,
-        /// The caller's data about it. Ignored for a learner, whose data stays.
+        /// The caller's data about the node. If the node is already a learner, it keeps its data
+        /// and this field is ignored.
         context: Bytes,
     },
     /// Adds a member without a vote.
     AddLearner {
         /// The node.
         id: NodeId,
-        /// The caller's data about it.
+        /// The caller's data about the node, such as its name and addresses.
         context: Bytes,
     },
     /// Adds a member that never gets a vote.
     AddReadReplica {
         /// The node.
         id: NodeId,
-        /// The caller's data about it.
+        /// The caller's data about the node, such as its name and addresses.
         context: Bytes,
     },
     /// Gives a learner a vote.
@@ -52,8 +53,9 @@ pub enum Step {
     Demote(NodeId),
     /// Removes a member. Its id is never reused.
     Remove(NodeId),
-    /// Removes a read replica, and records that no operator has asked for that. Its node may then
-    /// discard its data, and join again under a new id.
+    /// Removes a read replica, and records that the cluster did so automatically and not at an
+    /// operator's request. The replica's node may then discard its data, and join again under a new
+    /// id.
     Evict(NodeId),
     /// Like [`Step::Evict`], for a read replica whose data differs from the voters'. Its node must keep
     /// that data, which may be the last copy of some writes.
@@ -65,7 +67,8 @@ pub enum Step {
         /// The new data.
         context: Bytes,
     },
-    /// Records the id of a member's data directory, on first contact.
+    /// Records the id of a member's data directory. The leader does this when it first learns the
+    /// id.
     SetStorage {
         /// The member.
         id: NodeId,
@@ -77,7 +80,7 @@ pub enum Step {
 /// Why a [`Change`] is not possible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum InvalidChange {
-    /// It would change nothing.
+    /// The change would leave the membership as it is.
     Empty,
     /// 0 is not a valid node id.
     NodeZero,
@@ -106,7 +109,7 @@ pub enum InvalidChange {
 }
 
 impl Membership {
-    /// The membership after `change`.
+    /// Returns the membership that results from `change`.
     ///
     /// # Errors
     ///
@@ -121,7 +124,7 @@ impl Membership {
         Ok(next)
     }
 
-    /// The membership after the joint phase.
+    /// Returns the membership that results from ending the joint phase.
     fn after_joint(&self) -> Result<Membership, InvalidChange> {
         if !self.is_joint() {
             return Err(InvalidChange::NotJoint);
@@ -156,7 +159,8 @@ impl Membership {
         Ok(next)
     }
 
-    /// Performs one step on the new membership. Removed members are only marked as leaving.
+    /// Applies one step of a change to this membership. `Step::Remove` only marks the member as
+    /// `leaving`, and does not delete it yet.
     fn take_step(&mut self, step: &Step) -> Result<(), InvalidChange> {
         match step {
             Step::AddVoter { id, .. } if self.is_present(*id) => self.promote(*id),
@@ -242,7 +246,8 @@ impl Membership {
         self.members.contains_key(&id) && !self.leaving.contains(&id)
     }
 
-    /// A member, unless an earlier step of the same change has removed it.
+    /// Looks up a member. Fails if the node is not a member, or if an earlier step of the same
+    /// change has removed it.
     fn member_mut(&mut self, id: NodeId) -> Result<&mut Member, InvalidChange> {
         if !self.is_present(id) {
             return Err(InvalidChange::NotMember(id));
@@ -263,7 +268,8 @@ impl Membership {
     }
 }
 
-/// How many voters differ. If at most one does, any majorities of the old and the new set overlap.
+/// How many voters are added or removed. A change of at most one voter needs no joint phase,
+/// because every majority of the old set then overlaps with every majority of the new set.
 fn voters_changed(old: &BTreeSet<NodeId>, new: &BTreeSet<NodeId>) -> usize {
     old.symmetric_difference(new).count()
 }

@@ -47,7 +47,8 @@ impl Membership {
     /// The format of [`Membership::encode`].
     pub const FORMAT: u8 = 1;
 
-    /// Encodes the membership in the format above. Equal memberships have equal bytes.
+    /// Encodes the membership in the format [`Membership::FORMAT`]. Equal memberships have equal
+    /// bytes.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         out.put_u32_le(self.members.len() as u32);

@@ -1,9 +1,10 @@
 //! Cluster membership: voters, learners, read replicas and quorums.
 //!
-//! A log entry holds a whole membership. The current one is that of the last membership entry in
-//! the log, committed or not, or the one that the log begins with
-//! ([`SnapshotMeta`](crate::SnapshotMeta)). It is stored in the log's summary only. So when its
-//! entry is replaced, the one before is current again (Raft paper, section 6).
+//! A membership entry holds the whole membership, not a difference. The current membership is the
+//! one in the last such entry of the log, committed or not. If the log has no membership entry, the
+//! membership that the log begins with is current ([`SnapshotMeta`](crate::SnapshotMeta)).
+//! Memberships are stored only in the log's summary, so replacing a membership entry automatically
+//! restores the previous membership (Raft paper, section 6).
 //!
 //! ```text
 //!             change of two or more voters             leave
@@ -34,14 +35,17 @@ use crate::types::NodeId;
 
 /// The members of a cluster at one index of the log.
 ///
-/// Invariants: the ids in `voters`, `outgoing` and `leaving` are members, and those in `removed`
-/// are not; `leaving` is empty outside the joint phase; `read_replicas` are members without a vote,
-/// `evicted` is a part of `removed`, and `diverged` a part of `evicted`.
+/// Invariants:
+///
+/// - The ids in `voters`, `outgoing` and `leaving` are members. The ids in `removed` are not.
+/// - `leaving` is empty outside the joint phase.
+/// - The ids in `read_replicas` are members without a vote.
+/// - `evicted` is a subset of `removed`, and `diverged` is a subset of `evicted`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Membership {
     /// All members, with and without a vote.
     pub members: BTreeMap<NodeId, Member>,
-    /// The voters; in the joint phase the new set.
+    /// The voters. During a joint phase, this is the new set of voters.
     pub voters: BTreeSet<NodeId>,
     /// The old set of voters in the joint phase; otherwise empty.
     pub outgoing: BTreeSet<NodeId>,
@@ -51,11 +55,14 @@ pub struct Membership {
     pub removed: BTreeSet<NodeId>,
     /// The members that serve clients and never get a vote.
     pub read_replicas: BTreeSet<NodeId>,
-    /// The removed read replicas whose nodes may join again by themselves; see [`Step::Evict`].
+    /// The read replicas that the cluster has removed automatically. Their nodes may rejoin under a
+    /// new id without an operator; see [`Step::Evict`].
     pub evicted: BTreeSet<NodeId>,
     /// The evicted read replicas whose data differs from the voters'; see [`Step::EvictDiverged`].
     pub diverged: BTreeSet<NodeId>,
-    /// The most recent leaders, oldest first. Empty unless there are read replicas or evicted ones.
+    /// The first log index of each recent leader, oldest first. A leader uses this list to verify
+    /// that a read replica's log has not diverged from its own. The list is empty unless the
+    /// cluster has read replicas or has evicted some.
     pub term_starts: Vec<TermStart>,
     /// How the joint phase ends.
     pub leave: LeaveMode,
@@ -64,9 +71,9 @@ pub struct Membership {
 /// One member's record in the membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Member {
-    /// The random id of the member's data directory, or `None` until it is known. A different id
-    /// later means that the old directory is lost, with its votes and entries (docs/rules.md, rule
-    /// 13).
+    /// The random id of the member's data directory, or `None` until it is known. If the member
+    /// later connects with a different id, it has lost its old directory, and with it its votes and
+    /// entries (docs/rules.md, rule 13).
     pub storage_id: Option<u64>,
     /// The caller's data about the member, for example its name and addresses. The core does not
     /// read it.
@@ -76,7 +83,7 @@ pub struct Member {
 /// How a joint phase ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LeaveMode {
-    /// The leader proposes the end as soon as the joint membership is committed.
+    /// The leader leaves the joint phase as soon as the joint membership is committed.
     #[default]
     Auto,
     /// An operator must propose [`Change::LeaveJoint`].
@@ -84,7 +91,7 @@ pub enum LeaveMode {
 }
 
 impl Membership {
-    /// A membership of voters without any data about them.
+    /// A membership in which these nodes are the voters, each with an empty [`Member`] record.
     pub fn from_voters(ids: impl IntoIterator<Item = NodeId>) -> Membership {
         Membership::new(ids.into_iter().map(|id| (id, Member::default())))
     }
@@ -101,7 +108,7 @@ impl Membership {
         !self.outgoing.is_empty()
     }
 
-    /// Whether the node votes in any current set.
+    /// Whether the node is a voter. During a joint phase, both the old and the new voters count.
     pub fn is_voter(&self, id: NodeId) -> bool {
         self.voters.contains(&id) || self.outgoing.contains(&id)
     }
@@ -121,13 +128,15 @@ impl Membership {
         self.members.keys().copied().filter(|id| self.is_learner(*id))
     }
 
-    /// All nodes that vote in any current set, in order and without duplicates.
+    /// All voters, in order and without duplicates. During a joint phase, this includes both the
+    /// old and the new voters.
     pub fn all_voters(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.members.keys().copied().filter(|id| self.is_voter(*id))
     }
 
-    /// The highest value that a majority of each voter set has reached. `value` gives the value of
-    /// each voter. 0 without voters.
+    /// The highest number that a quorum of the voters has reached or exceeded, where `value` gives
+    /// each voter's number. For example, given match indexes, this is the last index that a quorum
+    /// has stored. Returns 0 if there are no voters.
     pub fn reached(&self, value: impl Fn(NodeId) -> u64) -> u64 {
         let voters = quorum::reached(&self.voters, &value);
         if self.is_joint() { voters.min(quorum::reached(&self.outgoing, &value)) } else { voters }
@@ -139,8 +148,7 @@ impl Membership {
             && (!self.is_joint() || quorum::has_majority(&self.outgoing, &yes))
     }
 
-    /// Whether a majority of each voter set can still agree if the nodes for which `no` holds never
-    /// do.
+    /// Whether a quorum is still possible without the nodes for which `no` returns `true`.
     pub fn can_agree_without(&self, no: impl Fn(NodeId) -> bool) -> bool {
         self.has_quorum(|id| !no(id))
     }
@@ -149,7 +157,7 @@ impl Membership {
     ///
     /// # Panics
     ///
-    /// If an invariant is broken, which means that the value was not built by this module.
+    /// If an invariant is broken. The methods of this type never produce such a membership.
     pub fn assert_valid(&self) {
         invariant!(self.is_valid(), "membership breaks its invariants: {self}");
     }
@@ -232,8 +240,8 @@ pub mod quorum {
         !voters.is_empty() && count >= majority(voters.len() as u64)
     }
 
-    /// The highest value that a majority has reached; 0 without voters. This is the value at the
-    /// position that completes the majority, in descending order:
+    /// The highest value that a majority of the voters has reached, or 0 if there are no voters.
+    /// With five voters, for example, this is the third highest value:
     ///
     /// ```text
     ///   values 9 7 4 | 4 2      five voters, majority 3 → 4

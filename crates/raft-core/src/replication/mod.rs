@@ -6,10 +6,13 @@
 //! ([`Effect::Fetch`]) before sending them. A peer that needs purged entries gets a snapshot.
 //! Heartbeats keep followers from campaigning, carry the commit index, and confirm reads.
 //!
-//! A read replica gets an entry only once that is committed. So it takes no bandwidth from the
-//! voters before the commit, and needs no second message after it. It acknowledges many appends at
-//! once. Read replicas that catch up take turns at the leader's disk, and other members never wait
-//! for a turn.
+//! Read replicas are treated differently, to keep their cost for the leader low:
+//!
+//! - A replica gets an entry only after the entry is committed. It therefore does not compete with
+//!   the voters for bandwidth before the commit, and needs no second message with the commit index.
+//! - A replica acknowledges many appends at once.
+//! - Replicas that are catching up take turns reading from the leader's disk. Other members never
+//!   wait for a turn.
 
 mod receive;
 
@@ -48,18 +51,19 @@ pub(crate) struct Progress {
     pub(crate) mode: SendMode,
     /// When the peer last responded in this term.
     pub(crate) contact: Time,
-    /// The health in its last heartbeat response; `None` if unknown or stale.
+    /// The health of the peer's state machine, from its last heartbeat response; `None` if unknown
+    /// or stale.
     pub(crate) state_status: Option<StateStatus>,
-    /// The applied index in its last heartbeat response.
+    /// The applied index in the peer's last heartbeat response.
     pub(crate) applied: Index,
-    /// The newest heartbeat round that it acknowledged.
+    /// The newest heartbeat round that the peer has acknowledged.
     pub(crate) confirmed: Round,
-    /// The last commit index that was sent to it.
+    /// The last commit index that was sent to the peer.
     sent_commit: Index,
     /// The in-flight fetch from disk for this peer.
     pub(crate) fetch: Option<PendingFetch>,
-    /// The peer received a snapshot in this term, or possibly an earlier one, and still lacks
-    /// entries after it. The leader does not purge those entries.
+    /// Whether the peer is catching up: it was sent a snapshot, possibly by an earlier leader, and
+    /// still needs the entries that follow the snapshot. The leader does not purge those entries.
     is_catching_up: bool,
     /// When the leader last checked for a lost message.
     pub(crate) checked_at: Time,
@@ -69,7 +73,8 @@ pub(crate) struct Progress {
     pub(crate) repair: PeerRepair,
     pub(crate) is_read_replica: bool,
     pub(crate) history: PeerHistory,
-    /// Orders the read replicas by their last snapshot or fetch; 0 for other peers.
+    /// The logical time (`Raft::counter`) at which this read replica last got a snapshot or entries
+    /// from disk. The replica that has waited longest is served first. Always 0 for other peers.
     last_turn: u64,
 }
 
@@ -78,7 +83,8 @@ pub(crate) struct Progress {
 pub(crate) enum SendMode {
     /// Searches for the last matching entry, one append at a time.
     Probe {
-        /// No entries are sent until the peer has responded to an append.
+        /// Whether the leader is waiting for the peer to respond to an append. It sends no entries
+        /// in the meantime.
         waiting: bool,
     },
     /// Pipelines appends, without waiting for responses.
@@ -102,30 +108,35 @@ pub(crate) struct PendingFetch {
     pub(crate) first: Index,
 }
 
-/// The state of a removed peer. The leader keeps sending to the peer until it knows that its
-/// removal is committed.
+/// The state of a removed peer. The leader keeps sending messages until the peer has learned that
+/// its removal is committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Removal {
-    /// The entry that removed it.
+    /// The index of the entry that removed the peer.
     pub(crate) index: Index,
     /// The first heartbeat round that told the peer that this entry is committed.
     pub(crate) informed_in_round: Option<Round>,
     pub(crate) deadline: Time,
 }
 
-/// A peer that is silent for this many election timeouts is considered away, and no entries are
-/// retained for it. A restart takes less time.
+/// A peer that has been silent for this many election timeouts is considered away, and the log is
+/// no longer retained for it. The limit is long enough for a restart.
 const AWAY_TIMEOUTS: u32 = 30;
 
-/// The same limit for a peer that has already acknowledged entries to this leader. If such a peer
-/// restarts while installing a snapshot, it replaces its state before responding, which takes
-/// longer.
+/// How long the leader retains log entries for a silent peer, if that peer has acknowledged entries
+/// in this term. All other peers, and all read replicas, get the shorter [`AWAY_TIMEOUTS`].
+///
+/// The timeout is long because a peer may restart while it is installing a snapshot. It then stays
+/// silent until it has finished the installation.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// A read replica waits while this many peers get a snapshot, or while this many fetches are in flight.
+/// Limits the load that read replicas put on the leader's disk. A replica gets no snapshot while
+/// this many snapshots are being sent, and no entries from disk while this many fetches are in
+/// flight.
 const MAX_TURNS: usize = 2;
 
-/// How long the leader keeps sending to a removed peer at most (docs/rules.md, rule 8).
+/// The maximum time for which the leader keeps sending messages to a removed peer (docs/rules.md,
+/// rule 8).
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Raft {
@@ -169,7 +180,11 @@ impl Raft {
         }
     }
 
-    /// Whether a read replica may get what it needs now. A paused one must not keep the others waiting.
+    /// Whether the leader may perform `action` for a read replica now. At most [`MAX_TURNS`]
+    /// snapshot transfers, and as many reads from disk, may be in progress.
+    ///
+    /// Snapshot transfers to unresponsive peers are not counted, so that a paused peer does not
+    /// block the replicas.
     pub(crate) fn has_turn(
         &self,
         leader: &Leader,
@@ -208,7 +223,8 @@ impl Raft {
                 let needs_commit = peer.sent_commit < self.commit;
                 return if needs_commit { SendAction::Empty } else { SendAction::Nothing };
             }
-            // The entries it needs are purged, so no response to an in-flight append can help.
+            // The entries that the peer needs are purged, so no response to an in-flight append can
+            // help.
             SendMode::Replicate(_) if peer.next < self.log.summary().first_index() => true,
             SendMode::Replicate(inflight) if inflight.is_full(&self.config.limits) => {
                 return SendAction::Nothing;
@@ -228,7 +244,8 @@ impl Raft {
         }
     }
 
-    /// Whether the entries from `next` to `last` come from the cache or from disk.
+    /// Decides whether the entries from `next` to `last` can be sent from the cache, or must be
+    /// fetched from disk.
     fn source_of(&self, next: Index, last: Index) -> SendAction {
         planted!(_ if self.fetches_durable(next), return SendAction::Fetch(self.durable_up_to(last)));
         let first_cached = self.log.cache().first();
@@ -239,7 +256,7 @@ impl Raft {
         }
     }
 
-    /// The first entries that fit in one message, at least one.
+    /// Takes as many entries as fit in one append message, but always at least one.
     fn cut_to_message<'a>(&self, entries: impl Iterator<Item = &'a Entry>) -> Vec<Entry> {
         let limits = &self.config.limits;
         let mut bytes = 0;
@@ -283,7 +300,8 @@ impl Raft {
         self.send(id, Body::Append { prev, entries, commit }, fx);
     }
 
-    /// Asks the caller to send a snapshot. Only one transfer to a peer is current.
+    /// Asks the caller to send a snapshot to a peer. The new transfer supersedes any earlier
+    /// transfer to that peer.
     fn send_snapshot(&mut self, id: NodeId, fx: &mut Effects) {
         self.counter += 1;
         let transfer = TransferId { incarnation: self.config.incarnation, counter: self.counter };
@@ -302,8 +320,8 @@ impl Raft {
         fx.push(Effect::SendSnapshot { to: id, term, id: transfer });
     }
 
-    /// Asks the caller to read entries from disk, starting at the peer's `next`. This keeps a slow
-    /// follower from growing the leader's memory.
+    /// Asks the caller to read entries from disk, starting at the peer's `next`. Reading old
+    /// entries on demand means that the leader need not keep them in memory for a slow follower.
     fn fetch_for_peer(&mut self, id: NodeId, last: Index, fx: &mut Effects) {
         self.counter += 1;
         let fetch = self.counter;
@@ -324,9 +342,9 @@ impl Raft {
         });
     }
 
-    /// Handles entries fetched from disk. They are sent only if the log was not replaced in the
-    /// meantime and all terms match (docs/rules.md, rule 7). Otherwise the leader could send
-    /// entries that it no longer has.
+    /// Handles entries that were fetched from disk for a peer. The log may have changed during the
+    /// fetch, so the entries are sent only if they are still in the log with the same terms
+    /// (docs/rules.md, rule 7).
     pub(crate) fn on_fetched(
         &mut self,
         id: u64,
@@ -371,7 +389,8 @@ impl Raft {
         }
     }
 
-    /// Whether these entries are in this log and begin at `first`.
+    /// Whether the fetched `entries` are consecutive, begin at the index `first`, and are all still
+    /// in this node's log.
     pub(crate) fn are_in_log(&self, first: Option<Index>, entries: &[Entry]) -> bool {
         let begins = entries.first().map(|entry| entry.index);
         planted!(FetchUnchecked, return begins == first);
@@ -408,10 +427,12 @@ impl Raft {
         }
     }
 
-    /// Handles a follower's rejection of an append whose previous entry it does not have. Messages
-    /// may be duplicated and reordered, so only a rejection of the current request counts
-    /// (docs/rules.md, rule 10). A stale one would make the leader resend entries that the follower
-    /// has.
+    /// Handles a follower's rejection of an append. The follower lacks the entry that precedes the
+    /// appended entries.
+    ///
+    /// Messages may be duplicated and reordered, so the leader ignores a rejection of anything but
+    /// its current request (docs/rules.md, rule 10). Acting on a stale rejection would resend
+    /// entries that the follower already has.
     pub(crate) fn on_append_rejected(
         &mut self,
         from: NodeId,
@@ -442,7 +463,8 @@ impl Raft {
         }
     }
 
-    /// Handles a follower's acknowledgement that it has a whole snapshot, or needed none.
+    /// Handles a follower's acknowledgement of a snapshot. The follower has either accepted the
+    /// snapshot, or found that it did not need it.
     pub(crate) fn on_snapshot_ack(
         &mut self,
         from: NodeId,
@@ -474,7 +496,8 @@ impl Raft {
         }
     }
 
-    /// Handles the end of a snapshot transfer. The follower itself reports the installation.
+    /// Handles the end of a snapshot transfer. This does not mean that the snapshot is installed:
+    /// the follower acknowledges that in a separate message.
     pub(crate) fn on_snapshot_sent(
         &mut self,
         to: NodeId,
@@ -585,14 +608,17 @@ impl Raft {
 
         let mut checks_for_loss = false;
         match &mut peer.mode {
-            // The logs match. Further entries need not wait until the peer has synced these.
+            // The heartbeat response shows that the logs match. Start pipelining now, without
+            // waiting for the peer to sync and acknowledge the probe.
             SendMode::Probe { .. } if (peer.next..=last).contains(&verified) => {
                 peer.replicate();
                 peer.next = verified.next();
             }
-            // Only a snapshot can help.
+            // The entries that the peer needs are purged. Stop waiting for a response to the probe,
+            // so that a snapshot is sent.
             SendMode::Probe { waiting } if peer.next <= base => *waiting = false,
-            // The probe may still be on a slow link, so it is repeated without its entries.
+            // The probe may be lost, or still in transit on a slow link. Repeat it as an empty
+            // append, so that its entries are not sent twice.
             SendMode::Probe { waiting } => checks_for_loss = *waiting,
             SendMode::Replicate(inflight) => {
                 inflight.received = verified;
@@ -611,8 +637,8 @@ impl Raft {
                     if verified >= *index && *index >= base {
                         // The peer accepted the snapshot, and is either still installing it or its
                         // response was lost. It will respond to an empty append once it is done. Do
-                        // not resend the snapshot: that would be a newer one, and the log after the
-                        // first could be purged before the peer has installed it.
+                        // not send a snapshot again: the leader would send its newest one, and
+                        // could then purge entries that the peer needs after the first snapshot.
                         *delivered_at = Some(now);
                         peer.next = index.next();
                         checks_for_loss = true;
@@ -638,10 +664,10 @@ impl Raft {
 
 /// Log retention for members that are catching up from a snapshot.
 ///
-/// A member that has installed a snapshot needs the entries after it. Meanwhile clients keep
-/// writing and nodes take newer snapshots. If the log were purged up to those, the member would
-/// need one snapshot after another. The leader therefore retains the entries until the member has
-/// them:
+/// A member that installs a snapshot needs the entries after that snapshot. During the
+/// installation, clients keep writing, and the other nodes take newer snapshots. If they purged
+/// their logs up to the newer snapshots, the member would need one snapshot after another. The
+/// leader therefore retains the entries until the member has them:
 ///
 /// ```text
 ///   log        ────────────────────────────────────────────────▶ last
@@ -649,17 +675,21 @@ impl Raft {
 ///   kept             ├───────────────────────────────────────▶
 /// ```
 ///
-/// Heartbeats carry the first index that is needed, and followers retain the same entries, since
-/// any of them may be the next leader. [`Limits::catch_up_bytes`](crate::Limits::catch_up_bytes) is
-/// the limit. Nothing is retained for a member that is away. For a read replica, only the leader
-/// retains entries, and only while it can spare the space.
+/// Heartbeats carry the first index that is needed. Followers retain the same entries, since any of
+/// them may be the next leader. Retention has three limits:
 ///
-/// A member has caught up when it lacks only entries that every purge leaves at the end of the log
-/// ([`Limits::trailing_bytes`](crate::Limits::trailing_bytes)). It is not enough that it has the
-/// newest snapshot: the log may be purged again before the member has the entries after it.
+/// - At most [`Limits::catch_up_bytes`](crate::Limits::catch_up_bytes) are retained.
+/// - Nothing is retained for a member that has been silent for a long time.
+/// - For a read replica, only the leader retains entries, and only while it can spare the disk
+///   space.
+///
+/// A member has caught up once it lags by no more than
+/// [`Limits::trailing_bytes`](crate::Limits::trailing_bytes), the tail of the log that a purge
+/// leaves anyway. Having the newest snapshot is not enough, because the log may be purged again
+/// before the member has received the entries after that snapshot.
 impl Raft {
-    /// The first entry that a member which is catching up may need. A follower learns it from the
-    /// leader's heartbeats.
+    /// The lowest index that must stay in the log for members that are catching up. A follower
+    /// learns this index from the leader's heartbeats.
     pub(crate) fn keep_log_from(&self) -> Option<Index> {
         match self.role {
             Role::Leader(_) => self.catching_up().map(|(_, needed)| needed).min(),
@@ -667,8 +697,9 @@ impl Raft {
         }
     }
 
-    /// Assumes that all peers are catching up if any was under the previous leader, since a new
-    /// leader does not know which.
+    /// Lets a new leader continue to retain entries for a member that is catching up. The previous
+    /// leader's heartbeats said whether there is such a member, but not which one. So if there is
+    /// one, all peers are marked as catching up at first.
     pub(crate) fn assume_catching_up(&mut self) {
         let was_any_catching_up = self.snapshots.keep_log_from.is_some();
         if let Role::Leader(leader) = &mut self.role {
@@ -676,7 +707,8 @@ impl Raft {
         }
     }
 
-    /// Stops retaining entries for the read replicas, until they get their next snapshots.
+    /// Stops retaining log entries for read replicas that are catching up. Retention resumes for a
+    /// replica when it is sent another snapshot.
     pub(crate) fn on_no_space_for_replicas(&mut self, fx: &mut Effects) {
         let Role::Leader(leader) = &mut self.role else { return };
         for replica in leader.peers.values_mut().filter(|peer| peer.is_read_replica) {
@@ -685,7 +717,7 @@ impl Raft {
         self.purge_kept_entries(fx);
     }
 
-    /// Checks whether a peer has caught up, given its applied index.
+    /// Stops retaining entries for a peer if its `applied` index shows that it has caught up.
     pub(crate) fn note_caught_up(&mut self, from: NodeId, applied: Index) {
         let summary = self.log.summary();
         let tail = self.config.limits.trailing_bytes;
@@ -706,7 +738,8 @@ impl Raft {
         losing.for_each(|(id, _)| fx.push(Effect::NeedsAnotherSnapshot(id)));
     }
 
-    /// The members that are catching up and not away, each with the first entry that it may need.
+    /// The members that are catching up, each with the first entry that it may need. Members that
+    /// have been silent for too long are left out.
     fn catching_up(&self) -> impl Iterator<Item = (NodeId, Index)> {
         let retains = self.config.limits.catch_up_bytes > 0;
         planted!(KeepsNothingForSnapshots, let retains = false);
@@ -718,8 +751,8 @@ impl Raft {
 
         let away = self.config.election_timeout * AWAY_TIMEOUTS;
         let is_not_away = move |peer: &Progress| {
-            // A new leader retains the log for all peers. A peer that has not responded to this
-            // leader yet may have been away for days.
+            // A new leader retains the log for all peers. A peer that has not acknowledged anything
+            // to this leader may have been down for days, so it gets the shorter timeout.
             let has_responded = peer.matched > Index::ZERO;
             let timeout = if has_responded && !peer.is_read_replica {
                 away.max(INSTALL_TIMEOUT)
@@ -754,7 +787,8 @@ pub(crate) enum SendAction {
 }
 
 impl Progress {
-    /// A new peer, about which nothing is known. `now` counts as a contact.
+    /// The progress of a new peer, whose log is still unknown. The peer's silence is measured from
+    /// `now`, as if the peer had just responded.
     pub(crate) fn new(next: Index, now: Time, is_read_replica: bool) -> Progress {
         Progress {
             matched: Index::ZERO,
@@ -799,15 +833,15 @@ impl Progress {
         }
     }
 
-    /// Starts pipelining appends after the match index.
+    /// Switches to pipelined appends, beginning with the entry that follows the match index.
     fn replicate(&mut self) {
         self.mode = SendMode::Replicate(InflightWindow::default());
         self.next = self.matched.next();
         self.fetch = None;
     }
 
-    /// Starts probing for the last matching entry at `next`, and forgets the in-flight appends.
-    /// With `waiting`, the first append waits for a response from the peer.
+    /// Starts probing for the last matching entry at `next`, and forgets the in-flight appends. If
+    /// `waiting` is set, no entries are sent until the peer responds.
     fn probe(&mut self, next: Index, waiting: bool) {
         self.mode = SendMode::Probe { waiting };
         self.next = next.max(self.matched.next());
@@ -834,13 +868,13 @@ impl Progress {
         }
     }
 
-    /// Whether the peer needs a snapshot. The log begins at `first`.
+    /// Whether the peer needs a snapshot, given that the leader's log begins at `first`.
     pub(crate) fn needs_snapshot(&self, first: Index) -> bool {
         self.next < first || matches!(self.mode, SendMode::Snapshot { .. })
     }
 
-    /// The first entry that the log must keep for this peer. `None` if the peer needs a snapshot
-    /// next. The log begins at `first`.
+    /// The first entry that the leader must keep for this peer, given that the leader's log begins
+    /// at `first`. Returns `None` if an entry that the peer needs is already purged.
     fn needs_from(&self, first: Index) -> Option<Index> {
         let has = match self.mode {
             SendMode::Snapshot { index, .. } => index.max(self.matched),
@@ -869,8 +903,12 @@ impl Progress {
 }
 
 /// The window of in-flight appends to one follower, oldest first, with the last index and size of
-/// each. Their total size is limited until the peer has synced them, but their number only until it
-/// has received them. So a member with a slow disk gets small entries in time for its own clients.
+/// each.
+///
+/// An append counts towards the byte limit until the follower has synced it, but towards the
+/// message limit only until the follower has received it. A follower with a slow disk therefore
+/// keeps receiving small entries, and can apply them for its own clients without waiting for that
+/// disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct InflightWindow {
     appends: VecDeque<(Index, u64)>,

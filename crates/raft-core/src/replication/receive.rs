@@ -22,7 +22,9 @@ impl Raft {
             return;
         }
 
-        // By Log Matching, a difference at any index shows at all later ones too.
+        // Check that this node and the leader have committed the same entries. By Log Matching,
+        // logs that differ at one index differ at all later ones, so it is enough to compare the
+        // last position that both have committed.
         let both_committed = commit.min(self.commit);
         let positions = std::iter::once(prev).chain(entries.iter().map(Entry::position));
         let shared = positions.take_while(|position| position.index <= both_committed).last();
@@ -41,7 +43,8 @@ impl Raft {
             return;
         }
 
-        // A response to an empty probe would make the leader send a whole window.
+        // Ignore even an empty probe while backlogged. A response would make the leader send a
+        // whole window of entries, which this node would have to drop.
         if self.is_backlogged() {
             fx.push(Effect::Ignored { from: Some(from), reason: IgnoreReason::StateIsSlow });
             return;
@@ -57,7 +60,8 @@ impl Raft {
 
         let Some(follower) = self.follower() else { return };
         let is_repeated = is_empty && end <= follower.verified;
-        // An append that does not continue the last one may be a probe, for which the leader waits.
+        // Delay the acknowledgement only if this append directly continues the previous one. Any
+        // other append may be a probe, and the leader sends nothing more until a probe is answered.
         let delays_response = may_delay && prev.index == follower.verified;
         follower.verified = follower.verified.max(end);
         let verified = follower.verified;
@@ -65,8 +69,9 @@ impl Raft {
         let old_commit = self.commit;
         self.follow_commit(commit, verified);
 
-        // An append that only brings the commit index needs no response: it would repeat an earlier
-        // one. If that was lost, the leader asks again with an append that brings nothing at all.
+        // An append that only advances the commit index needs no response, since the response would
+        // repeat an earlier one. If that earlier response was lost, the leader asks again with an
+        // empty append that has the same commit index, and that append is answered.
         if (is_repeated && self.commit > old_commit) || delays_response {
             return;
         }
@@ -81,9 +86,13 @@ impl Raft {
         self.send_durable(from, Body::AppendAccepted { matched: verified }, fx);
     }
 
-    /// Whether a later acknowledgement may cover these entries. No commit waits for a read replica,
-    /// so it acknowledges commands only often enough to keep half of the leader's window free, and
-    /// its match index within the entries that a purge leaves.
+    /// Whether this node may skip the acknowledgement of these entries, and let a later
+    /// acknowledgement cover them.
+    ///
+    /// Only a read replica skips acknowledgements, since commits do not depend on it. It must still
+    /// acknowledge often enough that the leader neither runs out of in-flight window nor purges
+    /// entries that look unacknowledged. With the default limits, a replica acknowledges every
+    /// 128th entry, every entry over 16 KiB, and every entry that is not a command.
     fn may_acknowledge_later(&self, entries: &[Entry]) -> bool {
         if entries.is_empty() || !self.membership().is_read_replica(self.config.id) {
             return false;
@@ -146,11 +155,16 @@ impl Raft {
         self.purge_kept_entries(fx);
     }
 
-    /// Whether `leader` proves that this node's log is a copy from before its cluster grew.
+    /// Whether a message from `leader` proves that this node runs on an old copy of its data, from
+    /// a time when it was the cluster's only voter.
     ///
-    /// The only voter takes part in every later election until it has stored a change that adds
-    /// another. So a leader that it has not voted for was elected under a change that it has lost.
-    /// Meanwhile it has led terms of its own, and its entries could pass for that leader's.
+    /// If this node is the only voter, no other node can be elected without its vote. So if another
+    /// node leads without that vote, more voters must have been added, and this node has lost the
+    /// membership change that added them.
+    ///
+    /// The usual log consistency check cannot detect this case. After the rollback, this node has
+    /// elected itself and appended its own entries, which may have the same indexes and terms as
+    /// the real leader's entries.
     pub(crate) fn is_rolled_back_sole_voter(&self, leader: NodeId) -> bool {
         let summary = self.log.summary();
         let membership = summary.membership();
@@ -165,29 +179,37 @@ impl Raft {
             && !membership.removed.contains(&leader)
     }
 
-    /// Whether this node has committed another entry at the index of one that the leader has
-    /// committed. That violates State Machine Safety (Raft paper, figure 3), and so proves that
-    /// members have lost what they had stored.
+    /// Whether this node and the leader have committed different entries at the same index.
+    /// `committed` is the position of the leader's entry.
+    ///
+    /// That would violate State Machine Safety (Raft paper, figure 3), so it proves that some
+    /// members have lost data that they had stored.
     pub(crate) fn has_committed_other_than(&self, committed: LogId) -> bool {
         let summary = self.log.summary();
         if committed.index < summary.base().index {
-            // The entry is purged, but terms never decrease along a log.
+            // This node has purged the entry, so it cannot compare terms directly. But terms never
+            // decrease along a log, so the entry's term cannot be above that of the log's base.
             return committed.term > summary.base().term;
         }
         committed.index <= self.commit && !summary.holds(committed)
     }
 
-    /// Whether the cache is full of entries that wait for the state machine or the disk. The leader
-    /// cannot tell, so it keeps sending. Entries that wait for their commit are no reason to drop an
-    /// append: the new entries may be needed to commit them.
+    /// Whether the cache is full of entries that wait for the state machine or the disk.
+    ///
+    /// The leader does not know about the backlog and keeps sending, so this node drops the
+    /// appends.
+    ///
+    /// Entries that are synced and only wait to be committed are not a backlog. The leader may be
+    /// unable to commit them until this node accepts further entries, so dropping appends could
+    /// cause a deadlock.
     pub(crate) fn is_backlogged(&self) -> bool {
         self.log.cache().bytes() > self.config.limits.unapplied_bytes()
             && (self.has_committed_waiting() || self.log.writes().durable() < self.log.last_index())
     }
 
-    /// Whether the log matches the leader's at `prev`. Committed entries match every leader's log
-    /// (Leader Completeness, Raft paper, section 5.4), so a `prev` that was purged here is no
-    /// conflict.
+    /// Whether the log matches the leader's at `prev`. If this node has already purged `prev`, that
+    /// counts as a match. Only committed entries are purged, and every leader has those (Leader
+    /// Completeness, Raft paper, section 5.4).
     fn agrees_at(&self, prev: LogId) -> bool {
         planted!(CompactedIsConflict, return self.agrees_unless_compacted(prev));
         prev.index < self.commit || self.log.summary().holds(prev)
@@ -199,7 +221,7 @@ impl Raft {
         entry.index <= summary.base().index || summary.holds(entry.position())
     }
 
-    /// Checks for errors that no correct leader makes.
+    /// Checks that an append is well-formed. Only a faulty leader can fail this check.
     fn check_message(&self, prev: LogId, entries: &[Entry]) -> Result<(), AppendError> {
         let mut before = prev;
         for entry in entries {

@@ -26,8 +26,11 @@ pub(crate) fn lineage_to_wire(lineage: &Lineage) -> wire::Lineage {
     }
 }
 
-/// A missing lineage is not an error here, so that a handshake can report a wrong protocol version
-/// first. It matches no cluster.
+/// Converts a lineage from the generated type.
+///
+/// A missing lineage is not an error here, but becomes a value that matches no cluster. A peer with
+/// another protocol version may omit the lineage, and the handshake should then report the version
+/// mismatch.
 pub(crate) fn lineage_from_wire(lineage: Option<&wire::Lineage>) -> Lineage {
     let Some(lineage) = lineage else { return Lineage::new("", 0) };
     Lineage { epoch: Epoch(lineage.epoch), ..Lineage::new(&lineage.application, lineage.cluster) }
@@ -55,8 +58,11 @@ pub(crate) fn hello_to_wire(hello: &Hello) -> wire::Hello {
     }
 }
 
-/// Another protocol version may have other lanes. An unknown lane is not an error here if the
-/// handshake will reject that version.
+/// Converts a hello message from the generated type.
+///
+/// If the peer's protocol version is incompatible, an unknown lane is tolerated here. That version
+/// may have different lanes, and the handshake should report the version mismatch rather than a
+/// decoding error.
 pub(crate) fn hello_from_wire(hello: Option<wire::Hello>) -> Result<Hello, DecodeError> {
     let hello = required(hello, "the hello message")?;
     let lane = match hello.lane() {
@@ -143,7 +149,10 @@ pub(crate) fn rejection_to_wire(error: &HandshakeError) -> wire::Rejection {
     wire::Rejection { reason: reason.into(), expected, found, ..wire::Rejection::default() }
 }
 
-/// The rejection as the rejected node sees it.
+/// Decodes the error with which a peer rejected this node's handshake.
+///
+/// The peer wrote the error from its own point of view. The result has the roles of the two nodes
+/// swapped ([`HandshakeError::reversed`]), so that "this node" in its message means the local node.
 pub(crate) fn rejection_from_wire(
     rejection: &wire::Rejection,
 ) -> Result<HandshakeError, DecodeError> {

@@ -31,7 +31,8 @@ pub use balsa_raft_storage::MAX_FILE_NAME_BYTES;
 
 /// The largest frame that is decoded, in bytes.
 pub const MAX_FRAME_BYTES: usize = 64 << 20;
-/// A frame can contain at least this many bytes of commands, besides everything else in it.
+/// How many bytes of commands are guaranteed to fit in one frame. The rest of the frame is left for
+/// its other fields.
 pub const MAX_CONTENT_BYTES: usize = MAX_FRAME_BYTES / 2;
 const _: () = assert!(MAX_FRAME_BYTES <= MAX_ENTRY_BYTES, "a follower can store any entry");
 /// The maximum size of a chunk of a snapshot, in bytes.
@@ -79,7 +80,7 @@ pub fn decode(bytes: &[u8]) -> Result<Frame, DecodeError> {
     frame_from_wire(frame)
 }
 
-/// Why bytes are not a valid frame. The connection that they came from must be closed.
+/// Why a frame cannot be decoded. The connection on which it arrived must be closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
@@ -87,9 +88,10 @@ pub enum DecodeError {
     #[error("{0}")]
     Damaged(#[from] ChecksumError),
     /// The bytes are not a message of `balsa.raft.v1`.
-    #[error("not a message of a peer: {0}")]
+    #[error("not a valid peer message: {0}")]
     Malformed(#[source] prost::DecodeError),
-    /// A required part is missing. An unknown kind of body looks like this too.
+    /// A required field is missing. A message of an unknown kind also causes this error, because
+    /// protobuf decodes it as a missing field.
     #[error("{0} is missing, or of an unknown kind")]
     Missing(&'static str),
     /// A size exceeds its limit.
@@ -111,14 +113,15 @@ pub enum DecodeError {
         value: u64,
     },
     /// An entry does not follow the one before it.
-    #[error("found entry {found} where entry {expected} must follow")]
+    #[error("entries are not consecutive: expected index {expected}, found {found}")]
     NotConsecutive {
         /// The expected index.
         expected: Index,
         /// The index that was found.
         found: Index,
     },
-    /// An entry's term is below its predecessor's or above the sender's.
+    /// An entry's term is lower than the term of the preceding entry, or higher than the sender's
+    /// term.
     #[error(
         "the term of entry {entry} is not between its predecessor's, {low}, and the sender's, {high}"
     )]
@@ -131,9 +134,9 @@ pub enum DecodeError {
         high: Term,
     },
     /// A membership cannot be read.
-    #[error("the membership at {at}: {why}")]
+    #[error("cannot decode the membership at {at}: {why}")]
     BadMembership {
-        /// The entry's position, or the snapshot's.
+        /// The position of the entry or snapshot that contains the membership.
         at: LogId,
         /// What is wrong.
         why: MembershipDecodeError,
@@ -154,7 +157,7 @@ pub enum DecodeError {
         offset: u64,
         /// The checksum in the chunk.
         expected: u32,
-        /// The checksum of its content.
+        /// The checksum that was computed from the chunk's content.
         found: u32,
     },
 }
@@ -280,7 +283,8 @@ fn message_to_wire(message: &Message) -> wire::RaftMessage {
     }
 }
 
-/// Enough to fill a jumbo frame of Ethernet, or nothing.
+/// The padding of a ping or its response: enough bytes to fill an Ethernet jumbo frame if
+/// `is_padded`, and otherwise empty.
 fn padding(is_padded: bool) -> Bytes {
     Bytes::from_static(if is_padded { &[0; 9000] } else { &[] })
 }
@@ -567,8 +571,8 @@ fn snapshot_progress_from_wire(
     Ok(SnapshotProgress { id: transfer_from_wire(progress.id)?, chunks, progress: state })
 }
 
-/// Defines both conversions of an enum whose variants have the same names on the wire. The compiler
-/// checks that the list is complete for both sides.
+/// Defines the conversions between an enum and its protobuf counterpart, whose variants have the
+/// same names. The compiler checks that the list of variants is complete for both enums.
 macro_rules! same_variants {
     ($local:ty, $wire:ty, $what:literal: $($variant:ident),*) => {
         impl From<$local> for $wire {

@@ -1,4 +1,5 @@
-//! Calls as unary gRPC methods. The transport does not decode them, and only adds a checksum.
+//! Sends and serves calls between nodes as unary gRPC methods. The transport treats requests and
+//! responses as opaque bytes, and only adds a checksum.
 //!
 //! ```text
 //!   POST /balsa.raft.v1.Peer/METHOD
@@ -21,7 +22,8 @@ use super::dial::why_unreachable;
 use crate::service::PeerService;
 use crate::transport::PeerError;
 
-/// The message of [`PeerError::NotStarted`], whose code is `NotFound`.
+/// The message of the gRPC status that represents [`PeerError::NotStarted`]. The status code is
+/// `NotFound`.
 const NOT_STARTED: &str = "the node is waiting to start";
 
 /// Makes a call on a connection.
@@ -87,7 +89,7 @@ pub(crate) fn from_status(status: Status) -> PeerError {
     }
 }
 
-/// A protobuf message that stays encoded.
+/// A protobuf message that is passed through as bytes, without being decoded.
 #[derive(Debug, Default)]
 pub(crate) struct RawMessage(Bytes);
 
@@ -101,7 +103,7 @@ impl Message for RawMessage {
         Ok(())
     }
 
-    /// Only used for nested messages, which this never is.
+    /// Never called: prost uses this only for nested messages, and a `RawMessage` is never nested.
     fn merge_field(
         &mut self,
         tag: u32,

@@ -9,15 +9,16 @@ use balsa_raft_core::NodeId;
 
 use crate::transport::PeerCounts;
 
-/// The maximum number of peers with separate counters, since unknown nodes may use any id. All
-/// further peers are counted together, as node 0.
+/// The maximum number of peers with separate counters. A limit is needed because unknown nodes may
+/// connect with any id. All further peers are counted together, as node 0.
 pub(crate) const MAX_PEERS: usize = 1024;
 
-/// The counters behind [`PeerCounts`], of all peers.
+/// The counters of all peers, from which their [`PeerCounts`] are read.
 #[derive(Default)]
 pub(crate) struct Counters {
     peers: Mutex<BTreeMap<NodeId, Arc<PeerCounters>>>,
-    /// Connections to this node that ended with an error. The peer is not always known.
+    /// The number of incoming connections that ended with an error. They are not counted per peer,
+    /// because the peer is not always known.
     pub connections_broken: Counter,
 }
 

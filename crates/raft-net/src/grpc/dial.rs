@@ -1,4 +1,4 @@
-//! Connects to a peer: the connection, then the handshake. A node has several connections to each
+//! Opens a connection to a peer and performs the handshake. A node has several connections to each
 //! peer, called lanes, for different kinds of frames.
 
 use std::error::Error;
@@ -48,12 +48,14 @@ use crate::transport::PeerError;
 pub(crate) struct LaneSession {
     /// The peer's handshake response.
     pub handshake: HandshakeResponse,
-    /// The peer's further replies. When this stream ends, the lane ends.
+    /// The stream of replies that the peer sends after the handshake. When this stream ends, the
+    /// lane ends.
     pub replies: Streaming<wire::LaneReply>,
-    /// Starts the sending of frames, given the number of this connection in the queue.
+    /// Send on this channel to let the connection start transmitting frames. The value is the
+    /// connection's number, from `LaneQueue::next_connection`.
     pub start: Option<oneshot::Sender<u64>>,
     pub route: Route,
-    /// The connection itself, for the calls of the node.
+    /// The underlying connection, which is also used for unary calls to the peer.
     pub channel: Channel,
 }
 
@@ -72,8 +74,8 @@ pub(crate) struct Dialer<'a> {
 }
 
 impl Dialer<'_> {
-    /// Opens a lane for the frames in the queue. They are sent after a message to
-    /// [`LaneSession::start`]. Tries the addresses in order.
+    /// Opens a lane that will send the frames from `queue`. The peer's addresses are tried in
+    /// order. No frames are sent until the caller signals [`LaneSession::start`].
     ///
     /// # Errors
     ///
@@ -101,7 +103,7 @@ impl Dialer<'_> {
         Err(failures.into_iter().reduce(PeerError::or).unwrap_or_else(no_address))
     }
 
-    /// Like [`Dialer::open_lane`], on a connection that is open.
+    /// Like [`Dialer::open_lane`], but uses the already open `channel` instead of dialling.
     pub(crate) async fn open_lane_on(
         &self,
         channel: Channel,
@@ -156,7 +158,7 @@ impl Dialer<'_> {
     ///
     /// # Errors
     ///
-    /// Those of [`Dialer::open_lane`].
+    /// The same as for [`Dialer::open_lane`].
     pub(crate) async fn inquire(
         &self,
         addresses: &[PeerAddress],
@@ -193,11 +195,11 @@ impl Dialer<'_> {
         Ok(reply)
     }
 
-    /// The incarnation of the peer's current process.
+    /// Asks the peer for the incarnation of its current process.
     ///
     /// # Errors
     ///
-    /// Those of [`Dialer::open_lane`].
+    /// The same as for [`Dialer::open_lane`].
     pub(crate) async fn fetch_incarnation(
         &self,
         addresses: &[PeerAddress],
@@ -247,7 +249,7 @@ pub(super) async fn open_channel(
     connect_endpoint(peer_endpoint(options), Connector::new(address, options)).await
 }
 
-/// Treats a tunnel like a socket that was connected to `address`.
+/// Opens a gRPC channel over a tunnel, as if the tunnel were a socket connected to `address`.
 pub(super) async fn channel_through(
     address: &PeerAddress,
     tunnel: Box<dyn ByteStream>,
@@ -279,7 +281,7 @@ fn peer_client(channel: Channel, options: &GrpcConfig) -> PeerClient<Channel> {
         .max_encoding_message_size(super::message_limit(options))
 }
 
-/// Opens connections for tonic, which asks for another one if the first breaks.
+/// Opens connections for tonic. Tonic calls the connector again whenever its connection breaks.
 enum Connector {
     Address(PeerAddress, Arc<GrpcConfig>),
     Tunnel(Option<Box<dyn ByteStream>>),
@@ -368,7 +370,8 @@ impl Service<Name> for Resolver {
     }
 }
 
-/// The error of the system call is the innermost source of tonic's and hyper's errors.
+/// Converts a failure to connect into a [`PeerError`]. It looks at the innermost source of tonic's
+/// and hyper's errors, which is the error of the system call.
 pub(super) fn why_unreachable(error: &(dyn Error + 'static)) -> PeerError {
     let mut deepest = error;
     while let Some(source) = deepest.source() {
@@ -376,7 +379,7 @@ pub(super) fn why_unreachable(error: &(dyn Error + 'static)) -> PeerError {
     }
 
     match deepest.downcast_ref::<io::Error>() {
-        // `NotFound` is the error of a path without a socket.
+        // Connecting to a Unix socket that does not exist fails with `NotFound`.
         Some(error)
             if matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound) =>
         {
@@ -386,14 +389,15 @@ pub(super) fn why_unreachable(error: &(dyn Error + 'static)) -> PeerError {
     }
 }
 
-/// What a connection sends: the handshake, then, once the peer has accepted it, the frames in the
-/// queue.
+/// The stream of outgoing messages on a connection. It starts with the hello message. Once the peer
+/// has accepted the handshake, the queued frames follow.
 struct OutboundStream {
-    /// `None` after it was sent.
+    /// The hello message, which is sent first; `None` after it was sent.
     hello: Option<wire::Hello>,
-    /// Gets a message when frames may be sent, and is `None` after that.
+    /// Signals that frames may be sent; `None` after the signal has arrived.
     started: Option<oneshot::Receiver<u64>>,
-    /// The number of the connection in the queue, which that message brings.
+    /// The number that identifies this connection to the lane's queue, which gives frames only to
+    /// the newest connection. The number is received through `started`.
     connection: u64,
     queue: Arc<LaneQueue>,
     counters: Arc<PeerCounters>,

@@ -1,8 +1,9 @@
 //! Checks the headers of gRPC messages as soon as they arrive.
 //!
-//! A header contains the length of its message. With a wrong length, this node could wait for
-//! megabytes while the peer sends only small messages: its heartbeats would be read as parts of
-//! that message. So each header has its own checksum.
+//! A header contains the length of its message. If that length is corrupt, this node could wait for
+//! megabytes that never come, and would read the peer's later heartbeats as parts of the same
+//! message. The checksum of the message would detect this too late, so each header has its own
+//! checksum.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -21,7 +22,7 @@ pub(crate) struct CheckedHeaders<B> {
     headers: HeaderCheck,
 }
 
-/// The position in a stream of messages.
+/// The parser's state: how much of the current header or message has arrived.
 #[derive(Default)]
 struct HeaderCheck {
     /// The part of the header that has arrived.
@@ -68,7 +69,8 @@ where
 }
 
 impl HeaderCheck {
-    /// Checks the next bytes of the stream, wherever they are split.
+    /// Checks the headers in the next bytes of the stream. A header may be split across several
+    /// calls.
     fn check(&mut self, mut bytes: &[u8]) -> Result<(), ChecksumError> {
         while !bytes.is_empty() {
             if self.left > 0 {

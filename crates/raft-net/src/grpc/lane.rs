@@ -35,15 +35,17 @@ use crate::handshake::HandshakeResponse;
 use crate::tls::Tls;
 use crate::transport::{PeerError, TransportEvent, Trust};
 
-/// How many tunnels a peer may have on one connection. It needs two, and may replace each.
+/// The maximum number of tunnels that a peer may have on one connection. A peer normally needs at
+/// most two. It briefly needs four while it replaces both with new tunnels.
 const MAX_TUNNELS: usize = 4;
 
-/// What the task of a lane tells its link.
+/// The state of a lane. The lane's task publishes it to the `Link`, which owns all lanes to a peer.
 #[derive(Default)]
 pub(crate) struct LaneStatus {
-    /// The connection, for calls, and the peer's response to its handshake.
+    /// The open connection and the peer's handshake response; `None` while the lane is not
+    /// connected.
     pub open: Option<(Channel, HandshakeResponse)>,
-    /// Why the last dial has failed, if it has.
+    /// Why the last dial failed; `None` if it succeeded.
     pub dial_error: Option<PeerError>,
 }
 
@@ -51,7 +53,8 @@ pub(crate) struct LaneStatus {
 struct Connection {
     session: LaneSession,
     stream: OpenStream,
-    /// Completes when the lane should dial a replacement.
+    /// Completes when this connection is outdated, and the lane should dial a new connection to
+    /// replace it.
     outdated: Signal,
 }
 
@@ -65,19 +68,19 @@ pub(crate) struct LaneTask {
     pub peer: NodeId,
     /// The peer's name in log messages.
     pub label: String,
-    /// Its addresses.
+    /// The peer's addresses.
     pub addresses: watch::Receiver<Vec<PeerAddress>>,
     /// Which lane.
     pub lane: Lane,
     /// The frames to send.
     pub queue: Arc<LaneQueue>,
-    /// Changes when the task should connect immediately.
+    /// Notified when the task should cut its backoff short and dial again.
     pub redial_requests: watch::Receiver<()>,
     /// Ends the task.
     pub stop: CancellationToken,
     /// The peer's counters.
     pub counters: Arc<PeerCounters>,
-    /// Set by this task.
+    /// Publishes the state of this lane to its link.
     pub status: watch::Sender<LaneStatus>,
 }
 
@@ -105,7 +108,8 @@ impl LaneTask {
         let mut redial = self.new_redial();
         loop {
             if self.lane == Lane::Snapshot {
-                // No dial would correct it while the lane is not needed.
+                // The snapshot lane dials only when it has frames to send. Clear the last error,
+                // which would otherwise be reported for as long as the lane is idle.
                 self.status.send_modify(|status| status.dial_error = None);
                 self.queue.wait_until_filled().await;
             }
@@ -170,7 +174,11 @@ impl LaneTask {
         }
     }
 
-    /// Once a dial has failed or is slow, asks for a tunnel whenever the node allows one.
+    /// Opens a tunnel as a fallback for dialling.
+    ///
+    /// The function first waits until a dial has failed or has taken longer than the connect
+    /// timeout. It then asks the peer for a tunnel, and retries with backoff. It asks only while
+    /// the peer is known to be running as a single process ([`Trust::Only`]).
     async fn keep_requesting_tunnel(&self) -> Connection {
         let mut status = self.status.subscribe();
         let failure = status.wait_for(|status| status.dial_error.is_some());
@@ -194,12 +202,14 @@ impl LaneTask {
 
     async fn open_tunnel(&self, incarnation: Incarnation) -> Result<LaneSession, PeerError> {
         let call = self.shared.call(self.peer);
-        // A peer that has a port with TLS refuses tunnels without.
+        // Try the TLS addresses first, since a peer whose port requires TLS refuses plaintext
+        // tunnels.
         let mut addresses = self.addresses.borrow().clone();
         addresses.sort_by_key(|address| !address.is_tls());
         let process = (self.peer, incarnation);
 
-        // As for a dial, the certificate must fit one of the addresses.
+        // The peer's certificate must be valid for one of its addresses, just as for a dial. So try
+        // a tunnel for each address in turn.
         let mut channel = Err(no_address());
         for address in &addresses {
             let tunnel = self.shared.tunnels.request(process, self.lane, need_tls(&addresses));
@@ -217,14 +227,16 @@ impl LaneTask {
         Ok(session)
     }
 
-    /// Waits until the trust in the peer meets a condition, and returns it.
+    /// Waits until the [`Trust`] for this peer meets a condition, and returns that trust.
     async fn wait_for_trust(&self, is_met: impl Fn(Option<Trust>) -> bool) -> Option<Trust> {
         let mut trust = self.shared.trust.subscribe();
         let trust = trust.wait_for(|trust| is_met(trust.get(&self.peer).copied())).await;
         trust.expect("the shared state has the sender").get(&self.peer).copied()
     }
 
-    /// Waits until the other members may be using another process than this one.
+    /// Waits until there is reason to believe that the peer is running twice, and that
+    /// `incarnation` is not the process that the other members talk to. The connection must then be
+    /// closed.
     async fn wait_until_doubted(&self, route: Route, incarnation: Incarnation) {
         let trusted = Trust::Only(incarnation);
         if route == Route::Tunnel {
@@ -232,7 +244,8 @@ impl LaneTask {
             return;
         }
 
-        // The lane dials beside an open connection only if that is outdated.
+        // A direct connection is doubted only after a failed dial. While a connection is open, the
+        // lane dials only to replace it, for example because the peer's addresses have changed.
         let mut status = self.status.subscribe();
         let _ = status.wait_for(|status| status.dial_error.is_some()).await;
         self.wait_for_trust(|trust| trust.is_some_and(|trust| trust != trusted)).await;
@@ -251,9 +264,9 @@ impl LaneTask {
         Connection { stream: self.shared.opened(&session.handshake.sender), session, outdated }
     }
 
-    /// Backs off before the next dial. A redial request cuts the backoff short: it means that the
-    /// peer has connected to this node, or that its last stream has ended. If redial requests come
-    /// in quick succession, the minimum backoff still applies.
+    /// Backs off before the next dial. A redial request ends the wait early. Such a request is made
+    /// when the peer has connected to this node, or when the last stream to or from the peer has
+    /// closed. If requests come in quick succession, the minimum backoff still applies.
     async fn wait(&self, redial: &mut Redial) {
         let Redial { backoff, requests, last_request } = redial;
         let delay = backoff.next();
@@ -325,7 +338,8 @@ impl LaneTask {
         }
     }
 
-    /// Sends frames until the connection ends, or until there is a replacement, which it returns.
+    /// Sends frames until the connection ends or a new connection is ready to replace it. Returns
+    /// the new connection, if there is one.
     async fn serve(&self, connection: Connection) -> Option<Connection> {
         let Connection { mut session, stream, outdated } = connection;
         // This fails only if the connection broke. Then the replies end too.
@@ -347,7 +361,7 @@ impl LaneTask {
                 "the peer's process has ended or was rejected".to_owned()
             }
             () = doubted => {
-                "the member has another process, or other URLs".to_owned()
+                "the peer may be running twice, or its URLs have changed".to_owned()
             }
             Some(replacement) = replace => {
                 self.drain(&mut session).await;
@@ -358,13 +372,16 @@ impl LaneTask {
         None
     }
 
-    /// Ends the stream of frames. The peer ends its replies when it has read them all. Further
-    /// frames wait in the queue, so they stay in order.
+    /// Closes a connection that is being replaced, and waits until the peer has read all frames on
+    /// it.
+    ///
+    /// The peer signals that by ending its replies. New frames wait in the queue in the meantime,
+    /// so that they cannot overtake the old ones.
     async fn drain(&self, session: &mut LaneSession) {
         self.queue.next_connection();
         let limit = self.shared.options.drain_timeout;
         if timeout(limit, self.read_replies(session)).await != Ok(Ok(())) {
-            self.end_connection("it was replaced before the peer had read all frames");
+            self.end_connection("a new connection took over before the peer had read all frames");
         }
     }
 
@@ -412,7 +429,7 @@ impl LaneTask {
     }
 }
 
-/// When a lane dials next.
+/// The state that decides when a lane dials next: its backoff, and the requests to dial early.
 struct Redial {
     backoff: RedialBackoff,
     requests: watch::Receiver<()>,
@@ -427,12 +444,14 @@ struct Outage {
 }
 
 impl Outage {
-    /// An outage is logged after this time. A restart takes less time.
+    /// An outage is logged once it has lasted this long, so that a quick restart of the peer causes
+    /// no warning.
     const LOG_AFTER: Duration = Duration::from_secs(2);
-    /// The delay if another member responds at the peer's address. A lagging node learns late that
-    /// the old member was removed.
+    /// Like `LOG_AFTER`, for a rejected handshake that may resolve itself. For example, a new
+    /// member may have taken over the address of a removed member, while a lagging node still dials
+    /// that address to reach the removed member.
     const LOG_OTHER_MEMBER_AFTER: Duration = Duration::from_secs(30);
-    /// The interval of further log messages.
+    /// How often an outage is logged again while it lasts.
     const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
     /// Records a failed attempt. Returns whether to log it.
@@ -454,8 +473,9 @@ impl Outage {
     }
 }
 
-/// The delays between dials: none before the first, then a [`Backoff`] with up to 50% subtracted as
-/// jitter, so that nodes that lost the same peer do not all reconnect at once.
+/// The delays between dials. The first dial is immediate, and later dials follow a [`Backoff`]. Up
+/// to 50% of each delay is subtracted as jitter, so that nodes that lost the same peer do not all
+/// reconnect at once.
 struct RedialBackoff {
     backoff: Backoff,
     is_first: bool,
@@ -463,7 +483,8 @@ struct RedialBackoff {
 }
 
 impl RedialBackoff {
-    /// `seed` should differ between nodes, lanes and incarnations.
+    /// Creates the backoff. `seed` determines the jitter, and should differ between nodes, lanes
+    /// and incarnations.
     fn new(min: Duration, max: Duration, seed: u64) -> RedialBackoff {
         RedialBackoff { backoff: Backoff::new(min, max), is_first: true, seed }
     }
@@ -502,9 +523,11 @@ fn mix(seed: u64) -> u64 {
 
 /// The queue of a lane: bounded, with one reader at a time.
 ///
-/// A sender never waits. If the queue is full, the frame is dropped. The connection takes frames
-/// when it can write. After a connection breaks, its stream may still be polled for a moment. So
-/// each connection has a number, and only the newest one gets frames.
+/// Pushing a frame never blocks. If the queue is full, the frame is dropped. The lane's connection
+/// takes frames from the queue whenever it can write.
+///
+/// A broken connection may still poll the queue for a moment after it was replaced. To keep it from
+/// taking frames, connections are numbered, and only the newest connection gets any.
 pub(crate) struct LaneQueue {
     max_frames: usize,
     max_bytes: usize,
@@ -528,7 +551,7 @@ pub(crate) enum PushOutcome {
     Queued,
     /// It was dropped: the queue is full or closed.
     Dropped {
-        /// Whether it is the first one that was dropped since the queue had space.
+        /// Whether this is the first frame that was dropped since the queue last had space.
         first: bool,
     },
 }
@@ -539,7 +562,8 @@ impl LaneQueue {
         LaneQueue { max_frames, max_bytes, state: Mutex::default() }
     }
 
-    /// Adds a frame of this size.
+    /// Queues a frame, or drops it if the queue is full or closed. `bytes` is the frame's size,
+    /// which counts towards the queue's limit.
     pub(crate) fn push(&self, frame: wire::Frame, bytes: usize) -> PushOutcome {
         let mut state = self.lock();
         let full = !state.frames.is_empty()
@@ -576,8 +600,8 @@ impl LaneQueue {
         connection
     }
 
-    /// The next frame for a connection; `None` if it is not the newest one, or the
-    /// queue is closed and empty.
+    /// Takes the next frame for a connection. Returns `None` if a newer connection has replaced
+    /// that connection, or if the queue is closed and empty.
     pub(crate) fn poll_pop(
         &self,
         connection: u64,

@@ -29,7 +29,7 @@ pub(crate) struct Link {
     addresses: watch::Sender<Vec<PeerAddress>>,
     /// The id of the peer's data directory, as recorded in the membership.
     recorded_storage_id: Mutex<Option<u64>>,
-    /// In the order of [`Lane::ALL`].
+    /// The three lanes, in the order of [`Lane::ALL`].
     lanes: [LaneHandle; 3],
     /// Ends all tasks of the link.
     stop: CancellationToken,
@@ -100,7 +100,8 @@ impl Link {
         })
     }
 
-    /// Queues a frame, or drops it and reports that.
+    /// Queues a frame for sending. If the frame cannot be queued, it is dropped and the loss is
+    /// reported.
     pub(crate) fn send(&self, shared: &TransportState, frame: &Frame) {
         self.frames_sent.fetch_add(1, Ordering::Relaxed);
         let wire = codec::frame_to_wire(frame);
@@ -161,7 +162,7 @@ impl Link {
         self.status(Lane::Urgent).open.as_ref().map(|(_, handshake)| *handshake)
     }
 
-    /// Why the last dial of a lane has failed, if it has.
+    /// Why the last dial of one of the lanes failed; `None` if no lane has a failed dial.
     pub(crate) fn dial_error(&self) -> Option<PeerError> {
         Lane::ALL.into_iter().find_map(|lane| self.status(lane).dial_error.clone())
     }
@@ -185,7 +186,8 @@ impl Link {
         self.redial_now();
     }
 
-    /// Waits, after [`Link::close`], until the queues are empty and the tasks have ended.
+    /// Waits until the queues are empty and the tasks have ended. Call [`Link::close`] first, or
+    /// the tasks keep running.
     pub(crate) async fn wait_until_drained(&self) {
         self.tasks.close();
         self.tasks.wait().await;
@@ -201,7 +203,7 @@ impl Link {
         &self.label
     }
 
-    /// Moves the lanes to these addresses, if they are new.
+    /// Sets the peer's addresses. If they have changed, the lanes reconnect to the new addresses.
     pub(crate) fn set_addresses(&self, addresses: &[PeerAddress]) {
         if *self.addresses.borrow() != addresses {
             self.addresses.send_replace(addresses.to_vec());
@@ -224,8 +226,10 @@ impl Link {
         self.is_leaving.swap(is_leaving, Ordering::AcqRel) != is_leaving
     }
 
-    /// Waits until the peer is a member again (`false`), or nothing was sent to it for a whole
-    /// [`GrpcConfig::linger`](super::GrpcConfig::linger) (`true`).
+    /// Waits until the link to a removed peer can be closed, and then returns `true`. That is the
+    /// case once nothing was sent to the peer for a whole
+    /// [`GrpcConfig::linger`](super::GrpcConfig::linger). Returns `false` if the peer becomes a
+    /// member again.
     pub(crate) async fn wait_until_idle(&self, linger: std::time::Duration) -> bool {
         let mut frames_sent = self.frames_sent.load(Ordering::Relaxed);
         loop {

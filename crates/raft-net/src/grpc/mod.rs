@@ -1,8 +1,8 @@
 //! The gRPC transport.
 //!
-//! Each node opens three connections to each peer, called lanes, and sends its frames on them. The
-//! peer responds only with the result of the handshake, requests for tunnels and, at the end, the
-//! reason why the stream ended.
+//! Each node opens three connections to each peer, called lanes. Frames on a lane travel in one
+//! direction, from the node that opened it to the peer. The peer sends back only control messages:
+//! the result of the handshake, requests for tunnels, and the reason why the stream ended.
 //!
 //! ```text
 //!          node 1                                    node 2
@@ -20,10 +20,11 @@
 //! append delays a heartbeat. The snapshot lane is opened on first use, and a separate thread sends
 //! on it. Frames are pipelined: none waits for a response.
 //!
-//! A lane whose dials fail uses a tunnel through one of the peer's connections (`tunnel.rs`), and
-//! keeps dialling. It also dials when the peer's addresses or this node's TLS files change. In both
-//! cases it leaves the old connection only once the peer has accepted the new one. No frame is lost
-//! if the peer reads those in flight within [`GrpcConfig::drain_timeout`].
+//! If a lane cannot dial its peer, it uses a tunnel through a connection that the peer has opened
+//! (`tunnel.rs`), and keeps dialling in the background. A lane also dials again when the peer's
+//! addresses or this node's TLS files change. In both cases the lane keeps its old connection until
+//! the peer has accepted the new one. The switch loses no frames, provided that the peer reads the
+//! frames in flight within [`GrpcConfig::drain_timeout`].
 //!
 //! When a lane breaks, it reconnects immediately, then with exponential backoff. Its queued frames
 //! are dropped and the node is notified, so the core resends what is still needed. `processes.rs`
@@ -83,14 +84,17 @@ use shared::TransportState;
 const BACKLOG: u32 = 128;
 /// The maximum overhead of the gRPC message around a frame, in bytes.
 const ENVELOPE_BYTES: usize = 64;
-/// A larger request takes the connection of the bulk lane, so that it delays no heartbeat.
+/// A call with a larger request than this is sent on the bulk lane's connection, so that it does
+/// not delay heartbeats.
 const MAX_URGENT_CALL_BYTES: usize = 64 << 10;
 
 /// The settings of a [`GrpcTransport`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GrpcConfig {
-    /// The addresses of the peer port. Without any, the node listens at its peer URLs. With `None`
-    /// for an address, TLS is required there if the node has [certificates](GrpcConfig::tls).
+    /// The addresses on which the node listens for peers, each with an optional encryption mode.
+    ///
+    /// If the list is empty, the node listens at its peer URLs. An address without a mode requires
+    /// TLS if the node has [certificates](GrpcConfig::tls), and uses plaintext otherwise.
     pub listen: Vec<(ListenAddress, Option<Encryption>)>,
     /// The maximum number of frames in the queue of one lane.
     pub queue_frames: usize,
@@ -109,10 +113,11 @@ pub struct GrpcConfig {
     /// The timeout of a TCP connect. A lane waits at most this long for a dial before it also tries
     /// a tunnel.
     pub connect_timeout: Duration,
-    /// The timeout of each handshake after that: TLS, then the nodes' own.
+    /// The timeout of each handshake on a new connection: the TLS handshake, and then the handshake
+    /// between the nodes.
     pub handshake_timeout: Duration,
-    /// The backoff before the second reconnect; the first is immediate. The backoff doubles up to
-    /// `backoff_max`, with up to 50% subtracted as jitter.
+    /// The initial backoff between attempts to reconnect. The first attempt is made immediately.
+    /// The backoff doubles up to `backoff_max`, with up to 50% subtracted as jitter.
     pub backoff_min: Duration,
     /// The maximum backoff before a reconnect.
     pub backoff_max: Duration,
@@ -120,8 +125,8 @@ pub struct GrpcConfig {
     pub keepalive_interval: Duration,
     /// A connection is closed if a keepalive ping is not acknowledged within this time.
     pub keepalive_timeout: Duration,
-    /// A removed peer is disconnected when nothing was sent to it for this long. Until then it can
-    /// learn that it was removed.
+    /// How long the connections to a removed peer stay open after the last frame was sent to it.
+    /// They stay open so that the peer can learn of its removal.
     pub linger: Duration,
     /// How long a shutdown waits until queued frames are sent.
     pub drain_timeout: Duration,
@@ -163,8 +168,8 @@ impl GrpcConfig {
     }
 }
 
-/// A transport over gRPC. On drop it ends immediately. [`Transport::close`] first sends what is
-/// queued.
+/// A transport over gRPC. Dropping it closes all connections immediately. Call [`Transport::close`]
+/// to send the queued frames first.
 pub struct GrpcTransport {
     options: GrpcConfig,
     counters: Arc<Counters>,
@@ -173,11 +178,15 @@ pub struct GrpcTransport {
     links: OnceLock<Links>,
 }
 
-/// The peer port, from [`Transport::bind`] to [`Transport::close`].
+/// The sockets on which the node accepts peers. They exist from [`Transport::bind`] until
+/// [`Transport::close`].
 #[derive(Default)]
 struct Port {
-    /// The sockets that do not listen yet. Peers get "connection refused" and know that the node is
-    /// down. Otherwise they would wait for a restarting leader before electing another one.
+    /// The sockets that are bound but not listening yet.
+    ///
+    /// The node starts to listen only when it is ready. Until then, its peers get "connection
+    /// refused", which tells them that the node is down. If a restarting leader accepted
+    /// connections earlier, its followers would wait for it instead of electing a new leader.
     bound: Vec<(ListenAddress, BoundSocket, Encryption)>,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -238,7 +247,7 @@ impl GrpcTransport {
         self.links.get()?.shared.link(peer)
     }
 
-    /// The listen address for a member with this peer URL.
+    /// Resolves one of this node's peer URLs to the address on which to listen.
     async fn listen_address(&self, url: &PeerAddress) -> Result<ListenAddress, ListenError> {
         let host = match &url.address {
             Address::Unix(path) => return Ok(ListenAddress::Unix(path.into())),
@@ -314,7 +323,8 @@ impl Transport for GrpcTransport {
         tasks.close();
 
         match links {
-            // The addresses are about to be bound again.
+            // The node is still looking for its cluster, and will bind the same addresses again.
+            // Wait until all tasks have released them.
             None => tasks.wait().await,
             Some(links) => {
                 // A call in progress may keep its connection open.
@@ -324,7 +334,8 @@ impl Transport for GrpcTransport {
         }
     }
 
-    /// A call to a member uses the connection of a lane, and any other a new connection.
+    /// A call to a member uses the open connection of a lane. A call to an address opens a new
+    /// connection.
     async fn call(&self, to: Target<'_>, method: &str, request: Bytes) -> Result<Bytes, PeerError> {
         let call = contain(Scope::Dial, async {
             let channel = match to {
@@ -437,8 +448,9 @@ impl Links {
         }
     }
 
-    /// Opens a link to a node that is not in the membership, at the addresses that it reported.
-    /// Either this node's membership is old, or the other node was removed.
+    /// Opens a link to a node that is not in this node's membership, using the addresses from that
+    /// node's handshake. This is needed if the local membership is outdated, or if the other node
+    /// was removed.
     fn link_to_non_member(&self, peer: NodeId) -> Option<Arc<Link>> {
         let addresses = self.shared.reported_addresses.get(peer);
         if addresses.is_empty() || peer == self.shared.identity.node {
@@ -528,7 +540,7 @@ impl Links {
     }
 }
 
-/// Spawns the tasks of hyper and tonic, so that their panics are contained in this scope.
+/// An executor that spawns the tasks of hyper and tonic in a [`Scope`], which catches their panics.
 #[derive(Clone, Copy, Debug)]
 pub struct ContainedExecutor(pub Scope);
 

@@ -9,11 +9,13 @@
 //!    incarnation, a random id.
 //!
 //! The second condition is not met while the network is broken, the process is paused, or the
-//! machine has no power. A refusal proves nothing about a process that needed a tunnel, since it
-//! comes from a firewall or an outdated address.
+//! machine has no power. A refused dial does not count for a process that was reached through a
+//! tunnel. Dials to such a process fail even while it runs, because of a firewall or an outdated
+//! address.
 //!
-//! Dials and streams run concurrently, so it matters when a dial began. A logical clock orders the
-//! events.
+//! Dials and streams run concurrently. A process may start right after a dial was refused, so a
+//! dial can only prove the exit of a process that was seen before the dial began. A logical clock
+//! orders these events.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -22,9 +24,11 @@ use balsa_panics::lock;
 use balsa_raft_core::{Incarnation, NodeId};
 use tokio_util::sync::CancellationToken;
 
-/// The maximum number of processes of one peer. With more, the oldest one without a stream is
-/// dropped. This can happen for peers that connect to this node while this node never connects to
-/// them.
+/// The maximum number of processes that are tracked for one peer. Beyond that, the oldest process
+/// without an open stream is forgotten.
+///
+/// Processes can accumulate if a peer connects to this node but this node never dials it, since
+/// only a dial shows that a process has exited.
 const MAX_PROCESSES: usize = 16;
 
 /// The processes of all peers that have or had a stream.
@@ -35,24 +39,24 @@ pub(crate) struct PeerProcesses {
 
 #[derive(Default)]
 struct State {
-    /// Increases with each event.
+    /// A logical clock, which increases with each event.
     now: u64,
     peers: BTreeMap<NodeId, BTreeMap<Incarnation, Process>>,
 }
 
 struct Process {
     storage_id: u64,
-    /// The value of [`State::now`] when its first stream was opened.
+    /// The value of [`State::now`] when the first stream of this process was opened.
     first_seen: u64,
     /// The number of open streams.
     open: usize,
     /// The value of [`State::now`] when a stream was last closed.
     last_closed: u64,
-    /// An attempt to connect reached a later incarnation.
+    /// Whether a dial has reached a newer process of the same peer.
     has_successor: bool,
-    /// It was last reached through a tunnel.
+    /// Whether this process was last reached through a tunnel.
     needs_tunnel: bool,
-    /// Closes its streams.
+    /// Cancelling this token closes all streams of the process.
     cut: CancellationToken,
 }
 
@@ -60,22 +64,23 @@ struct Process {
 #[derive(Clone, Copy)]
 pub(crate) struct DialStart(u64);
 
-/// The result of a new stream.
+/// What [`PeerProcesses::opened`] returns when it registers a new stream.
 pub(crate) struct StreamRegistration {
-    /// Whether it is the first one of this process.
+    /// Whether this is the first stream of the process.
     pub first: bool,
     /// Cancelled when the stream must be closed: the process has ended, or is rejected.
     pub cut: CancellationToken,
 }
 
-/// The result of a closed stream.
+/// What is known about a peer's process after one of its streams has closed.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum CloseOutcome {
     /// Other streams of the same process are open.
     OthersOpen,
-    /// It was the last one. Connect now to find out whether the process has ended.
+    /// The last stream of the process has closed. Dial now to find out whether the process has
+    /// exited.
     Last,
-    /// It was the last one of a process that has ended.
+    /// The last stream of the process has closed, and the process is known to have exited.
     Gone,
 }
 
@@ -85,7 +90,7 @@ impl PeerProcesses {
         DialStart(self.lock().tick())
     }
 
-    /// Records a stream from or to this process.
+    /// Records that a stream from or to the given process of a peer has opened.
     pub(crate) fn opened(
         &self,
         peer: NodeId,
@@ -114,8 +119,8 @@ impl PeerProcesses {
         StreamRegistration { first, cut: process.cut.clone() }
     }
 
-    /// Records that a stream from or to this process is closed. All that came from the stream must
-    /// have been delivered.
+    /// Records that a stream from or to the given process of a peer has closed. All frames from the
+    /// stream must have been delivered before this call.
     pub(crate) fn closed(&self, peer: NodeId, incarnation: Incarnation) -> CloseOutcome {
         let mut state = self.lock();
         let now = state.tick();
@@ -135,7 +140,8 @@ impl PeerProcesses {
         CloseOutcome::Gone
     }
 
-    /// Handles a refused dial. Returns the processes that have exited.
+    /// Handles a dial that began at `start` and was refused. Returns the processes of the peer that
+    /// are now known to have exited.
     pub(crate) fn connection_refused(&self, peer: NodeId, start: DialStart) -> Vec<Incarnation> {
         let mut state = self.lock();
         let Some(processes) = state.peers.get_mut(&peer) else { return Vec::new() };
@@ -144,7 +150,8 @@ impl PeerProcesses {
         })
     }
 
-    /// Records that this process was reached through a tunnel.
+    /// Records that a peer's process was reached through a tunnel. A refused dial then does not
+    /// prove that the process has exited.
     pub(crate) fn tunnelled(&self, peer: NodeId, incarnation: Incarnation) {
         let mut state = self.lock();
         if let Some(process) = state.peers.entry(peer).or_default().get_mut(&incarnation) {
@@ -152,8 +159,9 @@ impl PeerProcesses {
         }
     }
 
-    /// Handles an attempt that reached this incarnation of the peer. Returns the earlier ones that
-    /// have ended. Streams of earlier ones that still look open are closed.
+    /// Handles a dial that reached the process `incarnation` of the peer. Any streams of the peer's
+    /// older processes are cancelled. Returns the older processes that are now known to have
+    /// exited.
     pub(crate) fn reached(
         &self,
         peer: NodeId,
@@ -173,7 +181,8 @@ impl PeerProcesses {
         remove_ended(processes, |process| process.open == 0 && process.has_successor)
     }
 
-    /// Closes the streams of processes with another data directory than the recorded one.
+    /// Closes the streams of any process of `peer` whose storage id differs from `recorded`, the id
+    /// in the membership.
     pub(crate) fn require_storage_id(&self, peer: NodeId, recorded: u64) {
         let state = self.lock();
         for process in state.peers.get(&peer).into_iter().flat_map(BTreeMap::values) {

@@ -1,9 +1,9 @@
 //! The threads that run the lanes.
 //!
 //! A snapshot is sent as fast as its receiver allows, so it can keep a thread busy for minutes. A
-//! busy tokio thread checks its sockets and timers only after dozens of tasks. If snapshots shared
-//! it with the other lanes, every commit would wait for many chunks, and the leader would seem slow
-//! enough to be replaced.
+//! busy tokio thread checks its sockets and timers only after running dozens of tasks. If snapshots
+//! shared a thread with the other lanes, every commit would wait for many chunks, and the leader
+//! would seem slow enough to be replaced. So snapshots are sent on a thread of their own.
 
 use std::{io, thread};
 
@@ -13,24 +13,26 @@ use tokio_util::sync::CancellationToken;
 
 use crate::frame::Lane;
 
-/// The caller's runtime, and another one that sends snapshots.
+/// The two tokio runtimes of the transport: the caller's runtime, and a separate runtime for
+/// sending snapshots.
 pub(super) struct Runtimes {
     pub main: Handle,
     snapshots: Handle,
 }
 
 impl Runtimes {
-    /// Starts the thread for snapshots. It ends with `stop`, or with the caller's runtime.
+    /// Starts the thread that sends snapshots. The thread exits when `stop` is cancelled, or when
+    /// the caller's runtime shuts down.
     pub(super) async fn start(stop: CancellationToken) -> Runtimes {
         let main = Handle::current();
         let snapshots = start_thread(stop).await.unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot start a thread for snapshots: they may delay writes");
+            tracing::warn!(%error, "cannot start the snapshot thread: transfers may delay writes");
             main.clone()
         });
         Runtimes { main, snapshots }
     }
 
-    /// The runtime for a lane's task, and thus for the connections that it opens.
+    /// The runtime on which this lane's task and its connections run.
     pub(super) fn for_lane(&self, lane: Lane) -> &Handle {
         match lane {
             Lane::Urgent | Lane::Bulk => &self.main,

@@ -1,5 +1,7 @@
-//! The server on the peer port. It accepts lanes, the connections on which peers send their frames,
-//! and passes calls and requests for pages to the node's [`PeerService`].
+//! The server on the peer port.
+//!
+//! It accepts lanes, the connections on which peers send their frames. It also passes calls and
+//! HTTP `GET` requests to the node's [`PeerService`].
 //!
 //! A connection that makes no request within the handshake timeout is closed. Connections that end
 //! with an error are counted.
@@ -44,7 +46,7 @@ use crate::listener::{self, BacklogEntry, Connection, Listener, remote_address, 
 use crate::service::{Page, PeerService};
 use crate::transport::{PeerError, TransportEvent};
 
-/// The method that opens a lane. All others are calls.
+/// The name of the gRPC method that opens a lane. All other methods are unary calls.
 const OPEN_LANE: &str = "OpenLane";
 /// The maximum size of the head of an HTTP/1 request, in bytes.
 const MAX_HEAD_BYTES: usize = 16 * 1024;
@@ -70,7 +72,7 @@ struct LaneAcceptor {
 #[derive(Clone)]
 struct PeerConnection {
     route: Route,
-    /// Cancelled once a lane is accepted on it.
+    /// Cancelled once a lane is accepted on this connection.
     has_lane: CancellationToken,
 }
 
@@ -104,11 +106,13 @@ impl LaneAcceptor {
         let hello = codec::calls::hello_from_wire(Some(hello)).map_err(invalid)?;
 
         let peer = hello.sender;
-        // A node that waits to start still learns who is calling.
+        // Call the service even if the node is still waiting to start, so that the node learns
+        // which members are looking for it.
         let accepted = self.service.accept(&hello);
         let shared = self.shared.ok_or_else(|| to_status(PeerError::NotStarted))?;
 
-        // For the handshake, a tunnel for each lane, and an error.
+        // The channel has room for the handshake response, one tunnel request for each lane, and a
+        // final error.
         let (replies, stream) = mpsc::channel(2 + Lane::ALL.len());
         let response = match accepted {
             Ok(handshake) => {
@@ -149,7 +153,8 @@ impl LaneAcceptor {
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 
-    /// Counts a corrupt handshake for node 0, since the sender is unknown.
+    /// Counts a corrupt handshake in the metrics. Its sender is unknown, so it is counted under
+    /// node id 0.
     fn count_damage(&self, status: &Status) {
         if balsa_proto::checksum_error(status).is_some() {
             self.counters.peer(NodeId(0)).messages_damaged.increment();
@@ -165,7 +170,7 @@ struct InboundLane {
     stream: OpenStream,
     peer: Identity,
     lane: Lane,
-    /// When it is dropped, the lane ends.
+    /// The replies to the peer. Dropping this sender ends the lane.
     replies: Replies,
 }
 
@@ -227,7 +232,8 @@ impl InboundLane {
         Ok(())
     }
 
-    /// Checks that the message is from this peer to this node.
+    /// Checks that a Raft message names the lane's peer as its sender, and this node as its
+    /// receiver. Other kinds of frames always pass.
     fn check_sender(&self, frame: &Frame) -> Result<(), Status> {
         let FrameBody::Raft(message) = &frame.body else { return Ok(()) };
         let peer = self.peer.node;
@@ -253,7 +259,8 @@ pub(crate) struct PeerPort {
     service: Arc<PeerService>,
     /// `None` while the node has no identity.
     shared: Option<Arc<TransportState>>,
-    /// Whether a socket requires TLS. A tunnel must not offer a way around that.
+    /// Whether any of the node's sockets requires TLS. If so, tunnels require TLS too, so that a
+    /// peer cannot avoid TLS by using a tunnel.
     requires_tls: bool,
     tasks: TaskTracker,
     counters: Arc<Counters>,
@@ -263,7 +270,8 @@ pub(crate) struct PeerPort {
 }
 
 impl PeerPort {
-    /// Lanes that peers open run as tasks in `tasks`, until `stop`.
+    /// Creates the server. The lanes that peers open run as tasks in `tasks`, until `stop` is
+    /// cancelled.
     pub(crate) fn new(
         options: &GrpcConfig,
         service: Arc<PeerService>,
@@ -296,7 +304,8 @@ impl PeerPort {
         }
     }
 
-    /// Records one of the node's sockets.
+    /// Takes note of a socket on which the node listens. If the socket requires TLS, tunnels will
+    /// require it too.
     pub(crate) fn listens_on(&mut self, listener: &Listener) {
         self.requires_tls |= listener.requires_tls();
     }
@@ -330,8 +339,10 @@ impl PeerPort {
 
     /// Serves a connection until it ends, or soon after the transport is stopped.
     ///
-    /// Anybody can connect, and a node that has no descriptor for its log must stop. So a connection
-    /// stays in the backlog until it has a lane.
+    /// Anybody can connect to this port, and too many connections could use up the file descriptors
+    /// that the node needs for its log. The number of connections without an accepted lane is
+    /// therefore limited. At the limit, a new connection causes an older such connection to be
+    /// closed.
     pub(crate) async fn serve(self, incoming: listener::Incoming, entry: BacklogEntry) {
         let has_lane = CancellationToken::new();
         let is_displaced = async {
@@ -355,12 +366,14 @@ impl PeerPort {
             self.serve_http(Box::new(stream), PeerConnection { route, has_lane }).await
         {
             self.counters.connections_broken.increment();
-            // This is common. Important events are logged with the peer's lanes.
+            // Broken connections are common, so log them only at debug level. The lanes log the
+            // events that matter.
             tracing::debug!(?from, why, "peer connection broken");
         }
     }
 
-    /// An HTTP/2 `POST` opens a lane or a tunnel, or is a call. Any other request is for a page.
+    /// Routes a request. An HTTP/2 `POST` opens a lane, opens a tunnel, or makes a call. Any other
+    /// request asks for one of the application's HTTP pages.
     fn respond(
         &self,
         connection: &PeerConnection,
@@ -443,7 +456,8 @@ impl PeerPort {
                 return Err(format!("no request was made within {} ms", limit.as_millis()));
             }
             () = self.stop.cancelled() => {
-                // The callers of a waiting node ask again, and must not delay its start.
+                // If the node is still waiting to start, close the connection at once. A graceful
+                // shutdown would delay the start, and the callers will retry anyway.
                 if self.shared.is_none() {
                     return Ok(());
                 }
@@ -456,7 +470,8 @@ impl PeerPort {
     }
 }
 
-/// Returns after the limit if no request was made by then, and never otherwise.
+/// Completes after `limit` if the connection has made no request by then. If it has made a request,
+/// this future never completes.
 async fn without_request(has_request: &AtomicBool, limit: Duration) {
     tokio::time::sleep(limit).await;
     if has_request.load(Ordering::Relaxed) {

@@ -21,10 +21,12 @@ use crate::handshake::{HandshakeError, Identity, StorageRecords};
 use crate::members::member_label;
 use crate::transport::{EventSink, TransportEvent, Trust};
 
-/// How many reported addresses of one node are kept. A member has one or two.
+/// The maximum number of addresses that are kept from one node's handshake. A member normally has
+/// one or two.
 const MAX_ADDRESSES: usize = 16;
-/// The reported addresses of this many nodes are kept. There is a limit, since unknown nodes may
-/// use any id. Further nodes can be reached only at their addresses in the membership.
+/// The maximum number of nodes whose addresses are kept from their handshakes. The limit is needed
+/// because unknown nodes may connect with any id. Beyond the limit, a node can be reached only at
+/// its addresses in the membership.
 const MAX_NODES: usize = 64;
 
 /// The state that the transport, its links and its server share.
@@ -37,7 +39,7 @@ pub(crate) struct TransportState {
     pub processes: PeerProcesses,
     /// The counters.
     pub counters: Arc<Counters>,
-    /// The addresses that nodes report themselves.
+    /// The addresses that other nodes have announced in their handshakes.
     pub reported_addresses: ReportedAddresses,
     /// Whether the membership has a storage id for this node.
     pub is_recorded: AtomicBool,
@@ -45,13 +47,15 @@ pub(crate) struct TransportState {
     pub trust: watch::Sender<BTreeMap<NodeId, Trust>>,
     /// The tunnels that this node asks for.
     pub tunnels: Tunnels,
-    /// Serves the tunnels that peers ask for, once the node listens. It refers to this state, so the
-    /// transport removes it at its end.
+    /// Serves the tunnels that peers ask for, once the node listens.
+    ///
+    /// The port and this struct refer to each other. The transport clears this field at shutdown to
+    /// break the reference cycle.
     pub port: Mutex<Option<PeerPort>>,
     events: EventSink,
     links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
-    /// The last reported rejection for each peer, separately for those by the peer (`true`) and
-    /// those by this node (`false`).
+    /// The last reported handshake rejection for each peer. The flag in the key is `true` if the
+    /// peer rejected this node, and `false` if this node rejected the peer.
     rejections: Mutex<BTreeMap<(NodeId, bool), HandshakeError>>,
 }
 
@@ -93,7 +97,7 @@ impl TransportState {
         self.link(peer).map_or_else(|| member_label(peer, ""), |link| link.label().to_owned())
     }
 
-    /// Prepares a connection to a peer.
+    /// Returns a [`Dialer`] for this peer.
     pub(crate) fn call(&self, peer: NodeId) -> Dialer<'_> {
         let identity = &self.identity;
         let options = &self.options;
@@ -119,7 +123,8 @@ impl TransportState {
         }
     }
 
-    /// Reports a rejected handshake. Only once, until the reason changes or a handshake succeeds.
+    /// Reports a rejected handshake. The same rejection is not reported again until the reason
+    /// changes or a handshake succeeds.
     pub(crate) fn report_rejection(&self, peer: NodeId, by_peer: bool, error: HandshakeError) {
         self.counters.peer(peer).handshakes_rejected.increment();
         let mut rejections = self.rejections();
@@ -146,8 +151,8 @@ impl TransportState {
         lock(&self.rejections)
     }
 
-    /// Records an open stream from or to a peer, until the guard is dropped. All events from the
-    /// stream must be passed to the node before that.
+    /// Registers an open stream from or to a peer. The stream counts as open until the returned
+    /// guard is dropped. Pass all events from the stream to the node before dropping the guard.
     pub(crate) fn opened(self: &Arc<TransportState>, peer: &Identity) -> OpenStream {
         let opened = self.processes.opened(peer.node, peer.incarnation, peer.storage_id);
         if opened.first {
@@ -178,7 +183,8 @@ pub(crate) struct OpenStream {
 }
 
 impl OpenStream {
-    /// Waits until the stream must be closed, whatever the state of the connection.
+    /// Waits until the stream must be closed because the peer's process has exited or was rejected.
+    /// The connection itself may still look healthy.
     pub(crate) async fn wait_until_cut(&self) {
         self.cut.cancelled().await;
     }
@@ -199,12 +205,13 @@ impl Drop for OpenStream {
     }
 }
 
-/// The addresses that nodes report themselves, in their last handshake.
+/// The addresses that each node announced for itself in its last handshake.
 ///
-/// A lagging node has an old membership or none. A leader can send to it, but it cannot respond,
-/// since it does not know the leader's address. Without responses it never receives the entries
-/// with the new membership. So each handshake carries the sender's addresses, which are tried after
-/// those in the membership.
+/// A lagging node may have an old membership, or no membership at all, and so may not know the
+/// leader's address. The leader can send to that node, but the node cannot respond. Without
+/// responses, the leader never sends it the entries with the new membership. To break this
+/// deadlock, each handshake carries the sender's addresses. They are tried after the addresses in
+/// the membership.
 #[derive(Default)]
 pub(crate) struct ReportedAddresses {
     own: watch::Sender<Vec<String>>,
@@ -226,8 +233,11 @@ impl ReportedAddresses {
         });
     }
 
-    /// Changes when this node has moved. The only voter commits that by itself, so its peers need
-    /// another handshake to find it.
+    /// Returns a receiver that is notified when this node's addresses change.
+    ///
+    /// The lanes reconnect after such a change, to announce the new addresses in a handshake. If
+    /// this node is the only voter, it commits the change without contacting its peers, so they
+    /// have no other way to learn of it.
     pub(crate) fn own_moves(&self) -> watch::Receiver<Vec<String>> {
         self.own.subscribe()
     }
@@ -248,9 +258,10 @@ impl ReportedAddresses {
         self.reported().get(&node).cloned().unwrap_or_default()
     }
 
-    /// The known addresses, followed by any others that the node reported. If all known addresses
-    /// use TLS, plaintext ones are skipped. Otherwise an attacker could block the former and
-    /// respond at the latter.
+    /// The known addresses of a node, followed by any other addresses that the node reported.
+    ///
+    /// If all known addresses use TLS, reported plaintext addresses are skipped. Otherwise an
+    /// attacker could block the TLS addresses and impersonate the node at a plaintext address.
     pub(crate) fn with_reported(&self, node: NodeId, known: &[PeerAddress]) -> Vec<PeerAddress> {
         let mut addresses = known.to_vec();
         let allows_plain = !need_tls(known);

@@ -7,10 +7,14 @@
 //!   lane task ◀═ POST /tunnel/7, on the same connection ═▶ peer port
 //! ```
 //!
-//! The bodies of that request and of its response are a byte stream. Both sides use it like a
+//! The tunnel runs over a *carrier*, a connection that the peer has opened to this node. The bodies
+//! of the `POST` request and of its response form a byte stream. Both sides use that stream like a
 //! socket that this node has dialled, so the handshake, the checksums, the calls and the flow
-//! control are the usual ones. That includes TLS: the carrier does not show that the peer has a
-//! certificate for its recorded host.
+//! control work as usual.
+//!
+//! A tunnel has its own TLS handshake. On the carrier, the peer authenticated only as a TLS client.
+//! The handshake inside the tunnel makes it prove that it also has a server certificate for its
+//! host in the membership.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -39,7 +43,8 @@ use crate::transport::PeerError;
 
 /// The first segment of the path that opens a tunnel. The second is its id.
 pub(crate) const PATH: &str = "tunnel";
-/// How many written bytes may wait for the carrier.
+/// How many bytes may be buffered in a tunnel before they are sent on the connection that carries
+/// it.
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// A socket, with or without TLS, or a tunnel.
@@ -47,7 +52,7 @@ pub(crate) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for S {}
 
-/// How the bytes of a connection travel.
+/// The kind of a connection: plaintext, TLS, or a tunnel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
     Plaintext,
@@ -56,14 +61,17 @@ pub(crate) enum Route {
 }
 
 impl Route {
-    /// Whether a tunnel may lead over this route, to a node that is otherwise reached only with TLS
-    /// or not. A tunnel within a tunnel would depend on the connection that it is to replace.
+    /// Whether a connection with this route may carry a tunnel.
+    ///
+    /// If `needs_tls` is set, a plaintext connection may not carry a tunnel. A tunnel never carries
+    /// another tunnel, since the inner tunnel would depend on the connection that it is meant to
+    /// replace.
     pub(crate) fn may_carry_tunnel(self, needs_tls: bool) -> bool {
         self == Route::Tls || self == Route::Plaintext && !needs_tls
     }
 }
 
-/// A lane that a peer has opened to this node.
+/// A lane that a peer has opened to this node, and whose connection may carry tunnels.
 pub(crate) struct Carrier {
     pub process: (NodeId, Incarnation),
     pub lane: Lane,
@@ -71,10 +79,11 @@ pub(crate) struct Carrier {
     pub replies: mpsc::WeakSender<Result<wire::LaneReply, Status>>,
 }
 
-/// The side that asks for tunnels.
+/// The state of a node that asks its peers for tunnels. It holds the incoming connections that can
+/// carry a tunnel, and the tunnel requests that are still unanswered.
 #[derive(Default)]
 pub(crate) struct Tunnels {
-    /// The newest comes last.
+    /// The lanes that peers have opened to this node, oldest first.
     carriers: Mutex<Vec<Carrier>>,
     requested: Mutex<BTreeMap<u64, oneshot::Sender<Box<dyn ByteStream>>>>,
 }
@@ -86,14 +95,15 @@ impl Tunnels {
         carriers.push(carrier);
     }
 
-    /// Asks a process for a tunnel, and waits for it without a timeout.
+    /// Asks a peer's process to open a tunnel, and waits for the tunnel without a timeout.
     pub(crate) async fn request(
         &self,
         process: (NodeId, Incarnation),
         lane: Lane,
         needs_tls: bool,
     ) -> Result<Box<dyn ByteStream>, PeerError> {
-        // The peer's snapshot lane is rarely open.
+        // The peer's snapshot lane is rarely open, so a tunnel for snapshots uses its bulk lane
+        // instead.
         let lane = if lane == Lane::Snapshot { Lane::Bulk } else { lane };
         let usable = |carrier: &Carrier| {
             let fits = carrier.process == process
@@ -104,7 +114,8 @@ impl Tunnels {
         let replies = lock(&self.carriers).iter().rev().find_map(usable);
         let replies = replies.ok_or_else(no_carrier)?;
 
-        // Only that process learns the id, so no other can take the tunnel.
+        // The id is random and is sent only to the requested process, so no other process can claim
+        // the tunnel.
         let id = RandomState::new().hash_one(process);
         let (sender, tunnel) = oneshot::channel();
         lock(&self.requested).retain(|_, sender| !sender.is_closed());
@@ -112,13 +123,13 @@ impl Tunnels {
 
         let message = Some(wire::lane_reply::Message::OpenTunnel(id));
         replies.try_send(Ok(wire::LaneReply { message })).map_err(|_| no_carrier())?;
-        // It would keep the carrier open.
+        // Drop the sender before waiting, since it would keep the carrier open.
         drop(replies);
         tunnel.await.map_err(|_| no_carrier())
     }
 
-    /// Takes the body of a request for a tunnel, and returns that of the response. `None` if nobody
-    /// waits for that tunnel.
+    /// Accepts the HTTP request that opens the tunnel `id`. Takes the request's body, and returns
+    /// the body for the response. Returns `None` if nobody is waiting for that tunnel.
     pub(crate) fn accept(&self, id: &str, received: Body) -> Option<Body> {
         let requester = lock(&self.requested).remove(&id.parse().ok()?)?;
         let (writer, sent) = writable_body();
@@ -127,8 +138,11 @@ impl Tunnels {
     }
 }
 
-/// Opens the tunnel that the other side of a connection has asked for. With `requires_tls`, that
-/// side must authenticate as a client: on the carrier, it has only been checked as a server.
+/// Opens the tunnel that the other side of a connection has asked for.
+///
+/// If `requires_tls` is set, the other side must present a client certificate inside the tunnel.
+/// The outer connection was dialled by this node, so it verified only the other side's server
+/// certificate.
 pub(crate) async fn open(
     mut channel: Channel,
     id: u64,
@@ -164,5 +178,5 @@ fn byte_stream(received: Body, writer: DuplexStream) -> Box<dyn ByteStream> {
 }
 
 fn no_carrier() -> PeerError {
-    PeerError::Unreachable("it has no connection to this node that can carry a tunnel".to_owned())
+    PeerError::Unreachable("no connection from the peer can carry a tunnel".to_owned())
 }

@@ -1,4 +1,4 @@
-//! What a member does about damage to its data (docs/adr/0027-repairs.md).
+//! Detects and repairs damage to a member's data (docs/adr/0027-repairs.md).
 //!
 //! ```text
 //!   a read, apply, the scrub ─┐             ┌─▶ the file `damaged`, which outlasts a restart
@@ -7,8 +7,9 @@
 //!                                                         for a replacement
 //! ```
 //!
-//! The monitor keeps one finding for each [`Part`]. A finding ends when a snapshot has replaced the
-//! part, or when a whole scrub no longer finds damage in it.
+//! The [`DamageMonitor`] keeps at most one *finding* (a report of damage) for each [`Part`] of the
+//! data. A finding is cleared when a snapshot has replaced that part, or when a complete pass of
+//! the [`scrub`], the background check of all data, no longer finds damage there.
 
 mod repair;
 mod replacement;
@@ -34,29 +35,32 @@ pub(crate) use replacement::{
 };
 pub(crate) use scrub::{FileLister, Scrub};
 
-/// This file has the time and the description of the first finding.
+/// The name of the file that marks a member as damaged. It holds when the damage was first found,
+/// and a description.
 pub(crate) const DAMAGED: &str = "damaged";
-/// This file has the time at which the last repair was finished.
+/// The name of the file that holds the time at which the last repair finished.
 const REPAIRED: &str = "repaired";
 
-/// Damage that returns within this time suggests a failing disk, which no repair cures.
+/// If new damage is found within this time after a repair, the disk is probably failing, and
+/// another repair would not help.
 const PROBATION: Duration = Duration::from_secs(24 * 3600);
 
-/// Where damage is, from the least to the most serious place.
+/// The part of a member's data that is damaged, ordered from the least to the most serious.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Part {
-    /// An earlier process has found the damage. A scrub shows where it is now.
+    /// The location is not known, as when the damage was found before a restart. The next scrub
+    /// locates it.
     Unknown,
     /// The newest snapshot.
     Snapshot,
-    /// The state.
+    /// The state machine's data.
     State,
-    /// Old entries cannot be read. The running node still knows its term, its vote and the shape of
-    /// its log, and new entries still reach the disk.
+    /// Some old log entries cannot be read. The running node still has its term, its vote and the
+    /// terms of its entries in memory, and it can still append new entries.
     LogEntries,
-    /// The files that name the member and its cluster. Only a start needs them.
+    /// The files that identify the member and its cluster. The node reads them only at startup.
     Identity,
-    /// What the node writes to its log may not last.
+    /// The log's files are damaged as a whole, so new writes to the log may not survive a restart.
     LogFiles,
 }
 
@@ -65,64 +69,69 @@ pub(crate) enum Part {
 struct Findings {
     /// What is wrong with each damaged part.
     parts: BTreeMap<Part, String>,
-    /// The parts that were reported since the current scrub began.
+    /// The parts in which damage was reported since the current scrub pass began. When the pass is
+    /// complete, the findings for all other parts are dropped.
     confirmed: BTreeSet<Part>,
-    /// When the first of them was found, since the Unix epoch.
+    /// When the damage was first found, as time since the Unix epoch.
     found_at: Duration,
-    /// Whether the state machine applies no entries.
+    /// Whether the damage has stopped the state machine from applying entries.
     has_state_failed: bool,
-    /// Whether the repair has paused the state machine, and asks the leader for a snapshot.
+    /// Whether the repair has paused the state machine and is requesting a snapshot from the
+    /// leader.
     is_copying_state: bool,
-    /// Whether a snapshot has replaced a damaged state, which is not recorded yet.
+    /// Whether the state was repaired from a snapshot, but the repair is not recorded on disk yet.
     is_state_repaired: bool,
-    /// How often the scrub was told to begin again. What an older pass finds is outdated.
+    /// Incremented whenever the scrub is restarted. Results from a pass with an older generation
+    /// are ignored.
     scrub_generation: u64,
     scrub: ScrubStatus,
 }
 
-/// Whether the findings are known to be all the damage that there is.
+/// The progress of the full scrub that a repair runs to make sure that all damage has been found.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum ScrubStatus {
     #[default]
     Needed,
     /// The scrub runs at full speed.
     Urgent,
-    /// An error has spoiled that pass. The next one runs at the usual rate.
+    /// The full-speed pass has failed with an error. The next pass runs at the usual rate.
     Failed,
     Complete,
 }
 
-/// What has happened to a snapshot from the leader.
+/// An event in the transfer of a snapshot from the leader to this member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TransferEvent {
-    /// More of it has arrived.
+    /// Another chunk of the snapshot has arrived.
     Progress,
-    /// It does not fit on the disk.
+    /// The snapshot was rejected, because it does not fit on the disk.
     Refused,
 }
 
-/// Knows whether this member is damaged.
+/// Collects the reports of damage to this member's data.
 pub(crate) struct DamageMonitor {
     findings: watch::Sender<Findings>,
-    /// The latest one, until the repair takes it.
+    /// The latest event of a snapshot transfer. The repair task consumes it.
     transfer_event: Mutex<Option<TransferEvent>>,
     /// When the last repair was finished, in seconds since the Unix epoch; 0 if there was none.
     repaired_at_s: AtomicU64,
     data_dir: DataDir,
     environment: Environment,
-    /// Whether the directory of a member that this one has replaced was still there at the start.
+    /// Whether `member.damaged` existed when the node started. That directory holds the data of the
+    /// damaged member that this member replaces.
     pub has_replaced_member: bool,
 }
 
 impl DamageMonitor {
-    /// Reads what an earlier process has found. This blocks.
+    /// Creates the monitor, and loads any damage that was recorded before the restart. This blocks.
     pub(crate) fn open(settings: &Settings) -> Result<DamageMonitor, StorageError> {
         let data_dir = settings.data_dir.clone();
         let mut findings = Findings::default();
-        // The file marks the member as damaged even if it is damaged itself.
+        // The existence of the file marks the member as damaged, even if its contents are corrupt.
         if data_dir.has(DAMAGED)? {
             let found = unless_damaged(data_dir.read_metadata(DAMAGED))?;
-            // An earlier time would make the damage seem to have returned soon after a repair.
+            // If the recorded time is unreadable, use the current time. A default of zero would
+            // make the damage look as if it had returned right after the last repair.
             let now = unix_time(&settings.runtime.environment).as_secs();
             let (seconds, what) = found.unwrap_or((now, format!("the file {DAMAGED} is corrupt")));
             findings.found_at = Duration::from_secs(seconds);
@@ -158,7 +167,8 @@ impl DamageMonitor {
         self.has(Part::State) || self.has(Part::Unknown)
     }
 
-    /// See [`Condition::OutOfService`](crate::Condition::OutOfService).
+    /// Whether the member's state is too damaged to serve clients; see
+    /// [`Condition::OutOfService`](crate::Condition::OutOfService).
     pub(crate) fn is_out_of_service(&self, has_other_leader: bool) -> bool {
         let findings = self.findings.borrow();
         findings.is_copying_state || (findings.has_state_failed && has_other_leader)
@@ -183,12 +193,13 @@ impl DamageMonitor {
         });
     }
 
-    /// Records how the transfer of the leader's snapshot goes.
+    /// Records the progress or the rejection of a snapshot transfer from the leader.
     pub(crate) fn on_transfer_event(&self, event: TransferEvent) {
         *lock(&self.transfer_event) = Some(event);
     }
 
-    /// Records that a verified snapshot has become the newest one, and has replaced the state.
+    /// Clears the findings for the snapshot and the state. Call this when a verified snapshot has
+    /// been installed, which replaces both.
     pub(crate) fn on_snapshot_installed(&self) {
         self.findings.send_modify(|findings| {
             let before = findings.parts.len();
@@ -205,16 +216,19 @@ impl DamageMonitor {
     pub(crate) fn save(&self) -> Result<(), StorageError> {
         let findings = self.findings.borrow().clone();
         let Some(what) = findings.worst() else { return Ok(()) };
-        // The directory may have been moved away, and must not come back with only this file.
+        // If the directory has been moved away, writing the file would recreate the directory with
+        // nothing else in it. Skip the write in that case.
         if self.data_dir.has(DAMAGED)? || !self.data_dir.has(LOG)? {
             return Ok(());
         }
         self.data_dir.write_metadata(DAMAGED, &(findings.found_at.as_secs(), what))
     }
 
-    /// Durably records that the member is intact again. This blocks.
+    /// Durably records that the member is intact again. If `is_repaired` is set, this also saves
+    /// the current time as the time of the last repair. This blocks.
     fn save_recovery(&self, is_repaired: bool) -> Result<(), StorageError> {
-        // In the other order, a crash would make the old finding look like one that has returned.
+        // Remove the damage marker before recording the repair. In the opposite order, a crash in
+        // between would make the old damage look as if it had returned after the repair.
         self.data_dir.remove_metadata(DAMAGED)?;
         if is_repaired {
             let now = unix_time(&self.environment);
@@ -254,7 +268,8 @@ impl Findings {
         }
     }
 
-    /// Forgets what a whole scrub has not confirmed. A compaction may have replaced the file.
+    /// Forgets any damage that the completed scrub did not find again. Damage can disappear by
+    /// itself, for example when a compaction replaces the damaged file.
     fn on_scrub_complete(&mut self) {
         if self.has_state_failed {
             self.confirmed.insert(Part::State);
@@ -270,12 +285,12 @@ fn record_repair(data_dir: &DataDir, now: Duration) -> Result<(), StorageError> 
     data_dir.write_metadata(REPAIRED, &now.as_secs())
 }
 
-/// When the last repair was finished, since the Unix epoch. This blocks.
+/// Reads when the last repair finished, as time since the Unix epoch. This blocks.
 fn last_repair(data_dir: &DataDir) -> Result<Option<Duration>, StorageError> {
     Ok(unless_damaged(data_dir.read_metadata(REPAIRED))?.map(Duration::from_secs))
 }
 
-/// Whether damage was found so soon after a repair that the operator must check the disk.
+/// Whether damage was found within [`PROBATION`] of the last repair, which suggests a failing disk.
 fn has_returned(repaired_at: Option<Duration>, found_at: Duration) -> bool {
     repaired_at.is_some_and(|at| found_at.saturating_sub(at) < PROBATION)
 }

@@ -7,8 +7,10 @@
 //! | old entries | verify the state, take a new snapshot, and purge the entries |
 //! | the log's files, or the identity | none: the node stops for a [replacement](super::replacement) |
 //!
-//! The state is verified first because it becomes the only copy on this member, and because a
-//! snapshot may share its files. [`next_step`] makes the decision, and the task here performs it.
+//! Before it takes a new snapshot, the member verifies its state, for two reasons. The state is
+//! about to become the member's only source of the data, and the snapshot may share files with it.
+//!
+//! [`next_step`] decides what to do, and [`Repairer`] carries it out.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,9 +36,11 @@ use crate::workers::WorkerHandle;
 
 const REMEDY: &str = "keep its data, and see docs/operations/disk-failures.md#damaged-data";
 
-/// For how many election timeouts a copy of the state may make no progress before it is given up,
-/// and for how many the member then serves before it tries again. Both double with each failure,
-/// since the leader may just need longer to take its snapshot.
+/// The timeout for fetching a snapshot from the leader to repair the state, in election timeouts.
+///
+/// If the transfer makes no progress for this long, the member gives up and serves clients for the
+/// same length of time before it retries. The timeout doubles with each failure, because the leader
+/// may simply need longer to take its snapshot.
 const COPY_TIMEOUTS: u32 = 30;
 const MAX_COPY_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -49,20 +53,22 @@ struct Situation {
     is_verified: bool,
     is_sole_voter: bool,
     has_room_for_flush: bool,
-    /// Whether another member leads, and can send a snapshot.
+    /// Whether another member is the leader, and is able to send a snapshot.
     has_intact_leader: bool,
-    /// Why the last copy of the state has failed, until the next attempt is due.
+    /// Why the last attempt to fetch a snapshot from the leader failed; `None` once a retry is due.
     copy_failure: Option<Obstacle>,
-    /// Whether the other voters are a healthy quorum, and have had the time to report damage too.
+    /// Whether the cluster can do without this member, because the other voters form a healthy
+    /// quorum. They must have done so for a while, so that they have had time to report any damage
+    /// of their own.
     is_dispensable: bool,
     disk: DiskFacts,
 }
 
-/// What the data directory allows.
+/// The facts from the data directory that decide which repairs are allowed.
 #[derive(Clone, Copy, Debug, Default)]
 struct DiskFacts {
     has_returned: bool,
-    /// What would prevent a replacement.
+    /// What prevents this member from being replaced; `None` if nothing does.
     replacement_obstacle: Option<Obstacle>,
 }
 
@@ -72,7 +78,7 @@ enum Step {
     CopyState,
     /// Scrub all data at full speed.
     Verify,
-    /// Take a snapshot, and purge the log if that is damaged.
+    /// Take a new snapshot. If old log entries are damaged, also purge them.
     RenewSnapshot,
     /// End the node.
     Stop,
@@ -83,15 +89,16 @@ fn next_step(situation: &Situation) -> Step {
     let Situation { has_state_failed, is_sole_voter, is_dispensable, disk, .. } = *situation;
     let has = |part| situation.parts.contains(&part);
 
-    // A node that stops now does not start again, and its open files may be the last copy of the
-    // data.
+    // With damaged log files, the node cannot restart, and its open files may be the last copy of
+    // the data. So it stops only if the cluster can do without it.
     if has(Part::LogFiles) {
         return if is_dispensable { Step::Stop } else { Step::Wait(Obstacle::Needed) };
     }
     if has(Part::Identity) && is_dispensable && disk.replacement_obstacle.is_none() {
         return Step::Stop;
     }
-    // Nobody can send a snapshot, but a restart gets over a failed compaction.
+    // A sole voter has no peer that could send it a snapshot. It stops instead, because a restart
+    // may help if the state has failed in a compaction.
     if has_state_failed && is_sole_voter {
         return Step::Stop;
     }
@@ -107,8 +114,8 @@ fn next_step(situation: &Situation) -> Step {
     } else if !situation.is_verified {
         Step::Verify
     } else if has(Part::Snapshot) || has(Part::LogEntries) {
-        // This does not wait if damage has returned: it burdens no other member, and a restart with
-        // the damaged entries would cost the vote.
+        // Renew the snapshot even if the damage has returned after a recent repair. It puts no load
+        // on other members, and the node could not restart with the damaged entries in its log.
         if situation.has_room_for_flush {
             Step::RenewSnapshot
         } else {
@@ -130,26 +137,29 @@ pub(crate) struct Repairer<R> {
     pub replacement: Option<Arc<Replacement>>,
 }
 
-/// One repair, from the first finding until the member is intact.
+/// The progress of one repair, which lasts from the first report of damage until the member is
+/// intact again.
 struct Repair<'a, R> {
     node: &'a Repairer<R>,
     last_step: Option<Step>,
-    /// Since when the other voters have been a healthy quorum.
+    /// When the other voters last became a healthy quorum; `None` while they are not one.
     dispensable_since: Option<Instant>,
     copy: CopyAttempts,
     renewal: Renewal,
-    /// Each failed renewal costs a scrub at full speed, so they become rare.
+    /// The backoff between attempts to replace the snapshot. Every attempt costs a full-speed
+    /// scrub, so repeated failures must not be retried often.
     renewal_backoff: Backoff,
 }
 
-/// Ends a [`Step::CopyState`] that does not succeed, since the member serves no clients during it.
+/// The timeout and backoff for [`Step::CopyState`]. The member serves no clients while it waits for
+/// the leader's snapshot, so it must not wait forever.
 struct CopyAttempts {
     backoff: Backoff,
     /// The length of the current attempt's timeout, and of the pause after it.
     timeout: Duration,
     /// When the attempt times out, or the pause ends.
     deadline: Instant,
-    /// Set during the pause.
+    /// Why the last attempt failed. This is `Some` only during the pause before the next attempt.
     failure: Option<Obstacle>,
 }
 
@@ -160,8 +170,11 @@ impl CopyAttempts {
         CopyAttempts { backoff, timeout, deadline: now + timeout, failure: None }
     }
 
-    /// Advances to `now`, given the latest event since the last call. Returns the reason for the
-    /// pause, while there is one.
+    /// Checks whether the current attempt has failed, or whether the pause after a failure is over.
+    /// An attempt can fail only if `may_give_up` is set. `event` is the latest event of the
+    /// snapshot transfer since the previous call.
+    ///
+    /// During the pause, this returns why the last attempt failed. Otherwise it returns `None`.
     fn update(
         &mut self,
         may_give_up: bool,
@@ -188,11 +201,11 @@ impl CopyAttempts {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Renewal {
     NotBegun,
-    /// The snapshot must cover this index.
+    /// Waiting until this index is applied, so that the new snapshot will cover it.
     Applying(Index),
     Writing,
-    /// A scrub checks the result. If the damage is still there, the next attempt begins at this
-    /// time.
+    /// The snapshot is written, and a scrub is checking the result. If the damage is still there,
+    /// the next attempt begins at the given time.
     Done(Instant),
 }
 
@@ -244,15 +257,16 @@ impl<'a, R: Send + 'static> Repair<'a, R> {
         self.finish().await;
     }
 
-    /// Saves the findings, and reads what the directory allows. A disk that fails here allows
-    /// nothing.
+    /// Records the damage on disk, and reads the data directory to find out which repairs are
+    /// allowed. If the directory cannot be read, the result does not allow replacing the member.
     async fn examine_disk(&self) -> DiskFacts {
         let monitor = Arc::clone(&self.node.damage);
         let replacement = self.node.replacement.clone();
         let examine = move || {
-            // If this fails, the next process has to find the damage again.
+            // Ignore a failure. At worst, the damage has to be found again after a restart.
             let _ = monitor.save();
-            // The loss of this directory may be the damage, and every repair needs it.
+            // The damage may be that the snapshot directory was deleted. Every repair needs that
+            // directory, so recreate it.
             if monitor.data_dir.has(LOG).unwrap_or(false) {
                 let _ = monitor.data_dir.part(SNAPSHOTS);
             }
@@ -267,14 +281,16 @@ impl<'a, R: Send + 'static> Repair<'a, R> {
     fn situation(&mut self, disk: DiskFacts) -> Situation {
         let node = self.node;
         let health = node.health.check();
-        // Two members that find damage at the same moment must not each rely on the other.
+        // Wait until the other members have had time to report damage of their own. Otherwise two
+        // members that find damage at the same moment could both stop, each relying on the other.
         let since = self.dispensable_since.unwrap_or_else(Instant::now);
         self.dispensable_since = health.diagnosis.is_dispensable.then_some(since);
         let is_dispensable =
             self.dispensable_since.is_some_and(|since| since.elapsed() >= MAX_REPORT_AGE);
 
         let findings = node.damage.findings.borrow().clone();
-        // A failed state could not serve during a pause either, so its copy is never given up.
+        // Pausing the transfer only serves to let the member handle clients for a while. A state
+        // that has failed cannot do that, so in that case the transfer never times out.
         let may_give_up = self.last_step == Some(Step::CopyState) && !findings.has_state_failed;
         let is_installing = node.workers.with_core(Raft::is_installing);
         let event = lock(&node.damage.transfer_event).take();
@@ -335,7 +351,8 @@ impl<'a, R: Send + 'static> Repair<'a, R> {
         let status = self.node.workers.status();
         self.renewal = match self.renewal {
             Renewal::Done(retry_at) if Instant::now() < retry_at => return,
-            // The log store has begun a new segment by now, so no later entry is in a damaged one.
+            // The log store has switched to a new segment since the damage was found. Purging up to
+            // the current last entry therefore removes all damaged segments.
             Renewal::NotBegun | Renewal::Done(_) if purges_log => {
                 Renewal::Applying(status.last.index)
             }
@@ -376,13 +393,16 @@ impl<'a, R: Send + 'static> Repair<'a, R> {
         if is_repaired {
             tracing::warn!("the repair is complete: check this member's disk");
         } else {
-            tracing::warn!("a whole scrub has found no damage: this member counts as intact again");
+            tracing::warn!(
+                "a check of all data has found no damage: this member counts as intact again"
+            );
         }
     }
 }
 
 impl DiskFacts {
-    /// This blocks.
+    /// Reads the data directory to find out whether the damage has returned after a recent repair,
+    /// and whether the member can be replaced. This blocks.
     fn read(monitor: &DamageMonitor, replacement: Option<&Replacement>) -> DiskFacts {
         let found_at = monitor.findings.borrow().found_at;
         let repaired_at = last_repair(&monitor.data_dir).unwrap_or_default();

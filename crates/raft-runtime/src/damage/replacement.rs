@@ -1,16 +1,18 @@
-//! A member whose log or identity is damaged replaces itself (docs/adr/0027-repairs.md). Its node
-//! has ended or has failed to start by then.
+//! Replaces a member whose log or identity is damaged with a new member, its *successor*, on the
+//! same node (docs/adr/0027-repairs.md). This runs after the node has stopped or has failed to
+//! start.
 //!
 //! ```text
 //!   request     the leader removes the member and adds its successor, in one change
 //!   set aside   `member` becomes `member.damaged`
 //!   join        an ordinary start, with an empty directory and the successor's id
-//!   delete      the successor is a voter; `member.damaged` goes
+//!   delete      once the successor is a voter, `member.damaged` is deleted
 //! ```
 //!
-//! No step records progress. The successor's id follows from the member's, so after a crash the
-//! same request finds out whether it was granted. A node that crashes right after the rename joins
-//! under a random id, as any wiped member does.
+//! The steps survive a crash without recording their progress. The successor's id is derived from
+//! the damaged member's id, so after a restart the node sends the same request again, and learns
+//! whether the leader has already granted it. If the node crashes right after the directory is
+//! renamed, it joins under a random id, like any member whose disk was wiped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -45,32 +47,41 @@ use crate::settings::Settings;
 use crate::space::DiskReserve;
 use crate::start::{Survey, poll_interval};
 
-/// The name of [`SET_ASIDE`] while it is being deleted.
+/// The name to which the damaged member's directory is renamed just before it is deleted.
 const DELETED: &str = "member.deleted";
-/// This file in [`SET_ASIDE`] names the history in which the member was replaced.
+/// A file in [`SET_ASIDE`] that records the cluster id and the epoch in which the member was
+/// replaced.
 const REPLACED_IN: &str = "replaced-in";
-/// This file in [`SET_ASIDE`] has the URLs of the other members, one on each line.
+/// A file in [`SET_ASIDE`] that holds the URLs of the other members, for the successor to join.
 const PEERS: &str = "peers";
 
-/// The result of [`Settings::replace_member`], which has logged the reason.
+/// The result of [`Settings::replace_member`]. If a replacement was attempted and failed, the
+/// reason is in the node's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplacementOutcome {
     /// The member is removed, and its directory is set aside. Start the node again: it joins as a
     /// new member.
     Replaced,
-    /// The cluster cannot do without the member now. Start the node again: it runs if its damage
-    /// allows that, and otherwise fails as before.
+    /// The member cannot be replaced now, for example because the cluster needs it for a quorum.
+    ///
+    /// Start the node again. It will run if the damage is not too severe, and otherwise fail with
+    /// the same error as before.
     Postponed,
-    /// The member is not damaged, or the operator must act.
+    /// The member was not replaced, because it is not damaged or because an operator must
+    /// intervene.
     Declined,
 }
 
 impl Settings {
-    /// Has a damaged member [replaced](crate::config::ClusterConfig::replace_if_damaged). Call this
-    /// when a node has [failed to start](StartError::may_need_replacement) or has
-    /// [ended](crate::NodeError::may_need_replacement), with the `damage` that its error reports.
-    /// It takes up to ten election timeouts, or as long as necessary if the log is gone. It is safe
-    /// to cancel.
+    /// Asks the leader to [replace](crate::config::ClusterConfig::replace_if_damaged) this damaged
+    /// member with a new one, and moves the damaged data aside.
+    ///
+    /// Call this when a node has [failed to start](StartError::may_need_replacement) or has
+    /// [ended](crate::NodeError::may_need_replacement), and pass the `damage` that its error
+    /// reports.
+    ///
+    /// The call retries for up to ten election timeouts, or indefinitely if the log is gone. It is
+    /// safe to cancel.
     ///
     /// # Errors
     ///
@@ -100,15 +111,15 @@ impl Settings {
                 runtime.blocking::<_, StartError>(move || Ok(recorded_urls(&data_dir))).await?;
             replacement.add_urls(recorded);
 
-            // The leader may first have to see that the member is gone.
+            // Allow time for the leader to notice that the member has stopped.
             let environment = &self.runtime.environment;
             let deadline = environment.now() + self.raft.election_timeout * 2 * GONE_TIMEOUTS;
-            // Another start would take an emptied directory for a new one, and could bootstrap a
-            // cluster.
+            // If the log is gone, never give up. The next start would mistake the directory for a
+            // new one, and could bootstrap a second cluster.
             let is_emptied = matches!(self.data_dir.identify(), Ok(None));
             while environment.now() < deadline || is_emptied {
                 match replacement.request(&runtime.handle(), found_at).await {
-                    // A reader of the node that has ended may still have the state open.
+                    // A read that outlived the stopped node may still have the state's files open.
                     Response::Replaced(request) if !self.data_dir.is_in_use() => {
                         let data_dir = self.data_dir.clone();
                         let urls = replacement.join_urls;
@@ -130,7 +141,7 @@ impl Settings {
 pub(crate) struct Replacement {
     data_dir: DataDir,
     reserve: DiskReserve,
-    /// The application and the token in the settings.
+    /// The application and the cluster token according to the settings, not the data directory.
     configured: ClusterRecord,
     name: String,
     peer_urls: Vec<String>,
@@ -140,17 +151,18 @@ pub(crate) struct Replacement {
     join_urls: Vec<String>,
     peers: PeerClient,
     election_timeout: Duration,
-    /// Why the last request was not granted.
+    /// The most recently logged reason why the member was not replaced. It is kept to avoid logging
+    /// the same reason twice in a row.
     logged: String,
 }
 
-/// The result of a request.
+/// The result of asking the leader to replace this member.
 enum Response {
-    /// This request is granted and committed.
+    /// The leader has granted the enclosed request, and the membership change is committed.
     Replaced(Box<JoinRequest>),
-    /// It may be granted later, or its response was lost.
+    /// The request may be granted later, or its response was lost. Try again.
     NotNow,
-    /// Not before the operator has acted.
+    /// The member cannot be replaced until an operator intervenes.
     Never,
 }
 
@@ -160,10 +172,10 @@ pub(super) struct Remains {
     id: Option<DirectoryId>,
     record: Option<ClusterRecord>,
     dismissal: Option<StopReason>,
-    /// When the last repair was finished, since the Unix epoch.
+    /// When the last repair finished, as time since the Unix epoch.
     repaired_at: Option<Duration>,
     has_replaced_member: bool,
-    /// Whether renaming `member` moves everything, and leaves the successor the same disks.
+    /// Whether the directory `member` can be moved aside by a rename; see [`is_movable`].
     is_movable: bool,
     has_room_for_copy: bool,
 }
@@ -171,7 +183,7 @@ pub(super) struct Remains {
 /// Why a member cannot be repaired or replaced now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Obstacle {
-    #[error("it needs a snapshot, but no intact member leads, or the leader lacks disk space")]
+    #[error("it needs a snapshot, but there is no leader with intact data and enough disk space")]
     NoIntactLeader,
     #[error(
         "it must be replaced, but too few other members are running and intact: take a backup now"
@@ -185,12 +197,13 @@ pub(super) enum Obstacle {
     Firewall,
     #[error("its data directory cannot be read")]
     Unreadable,
-    #[error("it knows no other member's address for joining")]
+    #[error("it cannot join again, since it knows no other member's address")]
     Alone,
-    #[error("its settings still force a new cluster: restart it without that")]
+    #[error("its settings still force a new cluster: restart it without that setting")]
     Forced,
     #[error(
-        "it was dismissed, or its cluster is no longer the running one, so its data may be unique"
+        "it may hold writes that the running cluster lacks, because its log conflicts with that \
+         cluster, or a new cluster was forced or restored: export its data before you replace it"
     )]
     OtherHistory,
     #[error(
@@ -209,7 +222,7 @@ pub(super) enum Obstacle {
 }
 
 impl Replacement {
-    /// `None` unless the settings allow replacements.
+    /// Returns `None` if the settings do not allow automatic replacement.
     pub(crate) fn new(settings: &Settings) -> Option<Replacement> {
         let cluster = &settings.cluster;
         let is_allowed = cluster.replace_if_damaged
@@ -230,8 +243,10 @@ impl Replacement {
         })
     }
 
-    /// Checks that the settings and the directory allow a replacement for damage that was found at
-    /// this time. This blocks.
+    /// Checks that the settings and the data directory allow a replacement. This blocks.
+    ///
+    /// `found_at` is when the damage was found, which shows whether it has returned soon after a
+    /// repair.
     pub(super) fn check(&self, found_at: Duration) -> Result<Remains, Obstacle> {
         if self.asks_to_force {
             return Err(Obstacle::Forced);
@@ -241,7 +256,8 @@ impl Replacement {
         remains.obstacle(found_at).map_or(Ok(remains), Err)
     }
 
-    /// The settings may name only this member, or members that are long gone.
+    /// Adds addresses at which to look for the cluster. The configured addresses may not suffice:
+    /// they may name only this member, or members that were removed long ago.
     fn add_urls(&mut self, urls: Vec<String>) {
         for url in urls {
             if !self.join_urls.contains(&url) && !self.peer_urls.contains(&url) {
@@ -250,7 +266,8 @@ impl Replacement {
         }
     }
 
-    /// Asks the leader once, unless the successor could not join afterwards.
+    /// Makes one attempt to have the leader replace this member. The request is sent only if the
+    /// successor would be able to join afterwards.
     async fn request(&mut self, runtime: &Executor, found_at: Duration) -> Response {
         if self.join_urls.is_empty() {
             return self.log(Response::Never, Obstacle::Alone);
@@ -270,13 +287,14 @@ impl Replacement {
         let others = views.filter(|view| remains.id.is_none_or(|id| id.node != view.responder));
         let requests = others.map(|view| (self.request_to(view, &remains), view));
         match requests.max_by_key(|(request, view)| (request.is_some(), view.commit)) {
-            None => self.log(Response::NotNow, format!("no other member runs: {survey}")),
+            None => self.log(Response::NotNow, format!("no other member is running: {survey}")),
             Some((None, _)) => self.log(Response::Never, Obstacle::OtherHistory),
             Some((Some(request), view)) => self.send(runtime, request, view).await,
         }
     }
 
-    /// The request to a cluster; `None` if the directory does not belong to it.
+    /// Builds the replacement request for `cluster`. Returns `None` if the data directory does not
+    /// belong to that cluster.
     fn request_to(&self, cluster: &ClusterView, remains: &Remains) -> Option<JoinRequest> {
         let Remains { id, record, .. } = remains;
         let lineage = cluster.lineage;
@@ -289,7 +307,8 @@ impl Replacement {
         let parts = [b"successor".as_slice(), &damaged.0.to_be_bytes()];
         Some(JoinRequest {
             lineage,
-            // The successor has no record, so it will present this token.
+            // Use the configured token. The successor starts with an empty directory, so this is
+            // the token that it will present.
             token: self.configured.token.clone(),
             log_end: Some(Index::ZERO),
             member: NodeId(short_hash(parts.into_iter()).max(1)),
@@ -339,7 +358,7 @@ impl Replacement {
         self.log(Response::NotNow, JoinStatus::NotLeader)
     }
 
-    /// Logs the reason for a response, if it is new.
+    /// Logs `why`, unless it is the same as last time, and returns `response` unchanged.
     fn log(&mut self, response: Response, why: impl Display) -> Response {
         let why = why.to_string();
         match response {
@@ -353,7 +372,7 @@ impl Replacement {
 }
 
 impl Remains {
-    /// This blocks.
+    /// Reads whatever is still readable in a damaged data directory. This blocks.
     fn read(data_dir: &DataDir, reserve: DiskReserve) -> Result<Remains, StorageError> {
         let mut id = None;
         for part in [LOG, STATE] {
@@ -374,10 +393,12 @@ impl Remains {
         })
     }
 
-    /// What speaks against a repair of damage that was found at this time.
+    /// Returns what prevents replacing the member, if anything. One such obstacle is that the
+    /// damage was found (at `found_at`) soon after the last repair.
     fn obstacle(&self, found_at: Duration) -> Option<Obstacle> {
         match self.dismissal {
-            // A request can only confirm a repair that has begun.
+            // The member is already removed, so a request cannot begin a new replacement. It can
+            // only confirm one that the leader has granted earlier.
             Some(StopReason::Removed) => return None,
             Some(_) => return Some(Obstacle::OtherHistory),
             None => {}
@@ -398,14 +419,16 @@ pub(crate) fn has_replaced_member(data_dir: &DataDir) -> bool {
     data_dir.files().exists(SET_ASIDE).unwrap_or(false)
 }
 
-/// The URLs through which the member that this node replaces has found its cluster. This blocks.
+/// If this member replaces a damaged member, returns the URLs of the other members that were saved
+/// during the replacement. This blocks.
 pub(crate) fn peers_of_replaced_member(data_dir: &DataDir) -> Vec<String> {
     let urls = read_value(data_dir.files(), &format!("{SET_ASIDE}/{PEERS}"));
     let urls: Vec<String> = urls.ok().flatten().unwrap_or_default();
     urls.into_iter().filter(|url| url.parse::<PeerAddress>().is_ok()).collect()
 }
 
-/// Finishes a repair, if there is one. Call this once the node is a voter or a read replica.
+/// Completes a replacement, if one is in progress, by cleaning up the damaged member's directory.
+/// Call this once the node is a voter or a read replica.
 pub(crate) async fn delete_replaced_member<R: Send + 'static>(node: &ReplicaHandle<R>) {
     if node.wait_until_ready().await.is_err() {
         return;
@@ -441,7 +464,10 @@ fn recorded_urls(data_dir: &DataDir) -> Vec<String> {
     voters.flat_map(|(_, voter)| voter.peer_urls).collect()
 }
 
-/// Leaves an empty directory for the successor in a granted request.
+/// Moves the damaged member's directory aside, and prepares an empty directory for the new member.
+///
+/// The new member's id and name come from `request`, which the leader has granted. `urls` are saved
+/// so that the new member can find the cluster.
 fn set_aside(
     data_dir: &DataDir,
     request: JoinRequest,
@@ -449,9 +475,11 @@ fn set_aside(
 ) -> Result<(), StorageError> {
     let files = data_dir.files();
     let lock = data_dir.lock_member()?;
-    // Another process with the same settings may have been faster.
+    // Another process with the same settings may already have replaced the member. Do not move the
+    // successor's data aside.
     if !data_dir.has(super::DAMAGED)? && data_dir.has(LOG)? {
-        return Err(data_dir.rejected("it has changed during the repair: start again"));
+        return Err(data_dir
+            .rejected("another process has changed it during the repair: start the node again"));
     }
 
     data_dir.write_metadata(REPLACED_IN, &history(request.lineage))?;
@@ -468,8 +496,10 @@ fn set_aside(
         .write(data_dir)
 }
 
-/// No leader has compared a damaged read replica's history with its own, so it may have writes that
-/// the voters have lost.
+/// Keeps the directory of a replaced read replica as `member.diverged-N`, instead of deleting it.
+///
+/// No leader has compared the damaged replica's history with its own, so the directory may hold
+/// writes that the voters have lost.
 fn keep_set_aside(data_dir: &DataDir, now: Duration) -> Result<(), StorageError> {
     if !has_replaced_member(data_dir) {
         return Ok(());
@@ -493,10 +523,12 @@ fn delete_set_aside(
 
     let finish_deleting =
         || if files.exists(DELETED)? { files.remove_all(DELETED) } else { Ok(()) };
-    // A power failure may have brought an earlier one back, which would block the rename.
+    // A power failure may have undone an earlier deletion. The leftover directory would block the
+    // rename below.
     finish_deleting().map_err(&failed)?;
 
-    // A cluster that was forced or restored meanwhile may lack what the old directory has.
+    // Delete the old directory only if the cluster id and the epoch are unchanged. A cluster that
+    // was forced or restored in the meantime may lack writes that the old directory has.
     let replaced_in = unless_damaged(read_value(files, &format!("{SET_ASIDE}/{REPLACED_IN}")))?;
     if replaced_in == Some(history(lineage)) {
         record_repair(data_dir, now)?;
@@ -519,7 +551,11 @@ fn history(lineage: Lineage) -> (u64, u64) {
     (lineage.cluster, lineage.epoch.0)
 }
 
-/// The log may be a symlink that the application has made, and makes again.
+/// Whether renaming the directory `member` is possible, and would move all of the member's data.
+///
+/// A rename leaves behind any data that is reached through a symlink or a mount point. A symlink at
+/// `member/log` is allowed nevertheless, because the application creates a new link for the next
+/// member.
 pub(crate) fn is_movable(data_dir: &DataDir) -> bool {
     let Some(root) = data_dir.path() else { return true };
     let device = root.metadata().map(|root| root.dev()).ok();
@@ -529,13 +565,13 @@ pub(crate) fn is_movable(data_dir: &DataDir) -> bool {
         Err(error) => error.kind() == ErrorKind::NotFound,
     };
 
-    // Only an attempt tells whether the parent can be written.
+    // The only reliable test of whether the parent directory is writable is to write to it.
     let files = data_dir.files();
     [MEMBER, "member/log", "member/snapshots", "member/state"].into_iter().all(is_plain)
         && files.create_dir(DELETED).and_then(|()| files.remove_all(DELETED)).is_ok()
 }
 
-/// Whether the disks could hold the log, the snapshots and the state a second time.
+/// Whether the disks have room for a second copy of the log, the snapshots and the state.
 pub(crate) fn has_room_for_copy(files: &dyn Files, reserve: DiskReserve) -> io::Result<bool> {
     let log_bytes = size_bytes(files, &["member/log"])?;
     let mut member_bytes = size_bytes(files, &["member/snapshots", "member/state"])?;
@@ -553,7 +589,8 @@ fn fits(files: &dyn Files, reserve: DiskReserve, directory: &str, bytes: u64) ->
     }))
 }
 
-/// The size of the files below some directories. Hard links with the same name count once.
+/// The total size of the files below `directories`. Hard links to the same file are counted once if
+/// they have the same file name.
 fn size_bytes(files: &dyn Files, directories: &[&str]) -> io::Result<u64> {
     let mut pending: Vec<String> = directories.iter().map(|name| (*name).to_owned()).collect();
     let mut paths_by_name = BTreeMap::new();
@@ -563,7 +600,8 @@ fn size_bytes(files: &dyn Files, directories: &[&str]) -> io::Result<u64> {
             Ok(names) => pending.extend(names.iter().map(|name| format!("{path}/{name}"))),
             Err(error) if error.kind() == ErrorKind::NotADirectory => {
                 let name = path.rsplit('/').next().unwrap_or_default().to_owned();
-                // Closing RocksDB's lock file would release the lock of this process.
+                // Avoid opening real files. Closing any handle to RocksDB's lock file would release
+                // this process's POSIX lock on it.
                 let length = match files.real_path(&path) {
                     Some(real) => real.metadata().map(|file| file.len()),
                     None => files.open(&path).and_then(|file| file.length()),
@@ -574,7 +612,7 @@ fn size_bytes(files: &dyn Files, directories: &[&str]) -> io::Result<u64> {
                     bytes += length.unwrap_or(0);
                 }
             }
-            // A running node deletes files.
+            // The running node may have deleted the file since it was listed.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }

@@ -1,16 +1,21 @@
-//! The scrub reads all of a member's data, slowly and again and again. It finds damage that no client
-//! has met yet, before a second member has some too.
+//! The scrub continuously reads and verifies all of a member's data, at a low rate. It finds damage
+//! before a client does, so that the member can be repaired while the other members are still
+//! intact.
 //!
 //! ```text
 //!   rest ──▶ the log's files ──▶ metadata ──▶ each checksummed file ──▶ the whole log ──▶ rest
 //! ```
 //!
-//! A pass may take longer than a process runs, so its position is saved now and then. Files are taken
-//! in the order of their checksums: unlike a name, that survives the move into a new snapshot, and new
-//! files do not keep the end out of reach. The log needs no position, since every start verifies it.
+//! One pass may take longer than the process runs, so the scrub periodically saves which file it
+//! has reached, and resumes there after a restart. It does not save its position in the log,
+//! because every start verifies the whole log anyway.
 //!
-//! A repair needs a whole pass at once. That pass has no pauses, and runs even if the scrub is
-//! turned off.
+//! Files are read in the order of their checksums, not of their names. A file keeps its checksum
+//! when it moves into a new snapshot, so the saved position stays valid. And new files land
+//! anywhere in that order instead of always at the end, so the pass eventually finishes.
+//!
+//! A repair cannot wait for a slow pass, so it requests an urgent one. An urgent pass has no
+//! pauses, and runs even if the scrub is turned off.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -33,16 +38,19 @@ use crate::replica::NodeObserver;
 use crate::settings::Settings;
 use crate::workers::{Observer, WorkerHandle};
 
-/// How much one step reads, in bytes. A sync of the log waits for 10 ms behind it, on a slow volume.
+/// How many bytes the scrub reads in one step. On a slow volume, a step of this size delays an
+/// fsync of the log by about 10 ms.
 const STEP_BYTES: u64 = 128 << 10;
-/// The position is saved each time that this many bytes were read. The rest before a pass takes as
-/// long as reading them, so that a small store is not read constantly.
+/// The scrub saves its position each time that it has read this many bytes.
+///
+/// It also pauses between two passes for as long as reading this many bytes would take, so that a
+/// small store is not read constantly.
 const SAVE_INTERVAL_BYTES: u64 = 64 << 20;
 
-/// The file with the [`Position`].
+/// The name of the file in which the scrub saves its [`Position`].
 const POSITION: &str = "scrub";
 
-/// Verifies a store's metadata, and lists its files.
+/// A callback that verifies a store's metadata, and lists the store's files.
 pub(crate) type FileLister = Box<dyn Fn() -> Result<Vec<ChecksummedFile>, StorageError> + Send>;
 
 type Verifier =
@@ -57,9 +65,11 @@ pub(crate) struct Scrub {
     verify: Verifier,
     /// What is left of the current pass.
     tasks: VecDeque<Task>,
-    /// Whether this process has read all of the pass so far, with no error except for damage.
+    /// Whether the current pass has covered all data so far. This is false if the pass was resumed
+    /// from a saved position, or if a read has failed for a reason other than damage.
     is_complete: bool,
-    /// The [`Findings::scrub_generation`] of the pass.
+    /// The value of [`Findings::scrub_generation`] when the current pass began. If that counter has
+    /// changed since, the results of this pass are ignored.
     generation: u64,
     unsaved_bytes: u64,
 }
@@ -69,7 +79,7 @@ enum Task {
     Metadata,
     File(Part, ChecksummedFile, Position),
     ForgetPosition,
-    /// The whole log, if its store can check that, or else the entries.
+    /// Verifies the whole log with the store's own verifier. Stores without one use `Entries`.
     Log(LogVerifier),
     Entries(Range<Index>),
 }
@@ -80,12 +90,12 @@ struct Position {
     /// The checksum and the length of the current file.
     file: (u32, u64),
     offset: u64,
-    /// The checksum of its bytes before the offset.
+    /// The running checksum of the current file, up to `offset`.
     checksum: u32,
 }
 
 impl Scrub {
-    /// `log_base` is the index after which the log begins.
+    /// Creates the scrub. `log_base` is the index just before the log's first entry.
     pub(crate) fn new(
         settings: &Settings,
         monitor: Arc<DamageMonitor>,
@@ -118,8 +128,8 @@ impl Scrub {
             monitor,
             bytes_per_second: settings.storage.scrub_bytes_per_second,
             log,
-            // A file that the state shares with the snapshot counts as the state's, since that
-            // comes first.
+            // The state is listed before the snapshot, so damage to a file that both share is
+            // attributed to the state.
             listers: [
                 (Part::Identity, Box::new(verify_identity)),
                 (Part::State, state),
@@ -133,7 +143,8 @@ impl Scrub {
         }
     }
 
-    /// Takes steps until the node has ended, and its observer has dropped the scrub.
+    /// Runs the scrub until `scrub` is set to `None`, which the node's observer does when the node
+    /// ends.
     pub(crate) async fn run<R: Send + 'static>(
         scrub: Arc<Mutex<Option<Scrub>>>,
         workers: WorkerHandle<R>,
@@ -157,7 +168,8 @@ impl Scrub {
         }
     }
 
-    /// Takes one step, while the log has these entries. Returns the pause before the next one.
+    /// Performs one step of the scrub, and returns how long to pause before the next. `entries` is
+    /// the range that the log currently holds.
     fn step(&mut self, entries: Range<Index>, observer: &dyn Observer) -> Duration {
         let generation = self.monitor.findings.borrow().scrub_generation;
         let is_outdated = std::mem::replace(&mut self.generation, generation) != generation;
@@ -209,8 +221,8 @@ impl Scrub {
         }
     }
 
-    /// Changes the findings, unless this pass is outdated. It may have read files that a repair has
-    /// replaced.
+    /// Applies `change` to the recorded damage, unless the scrub was restarted during this pass. In
+    /// that case the pass is outdated: it may have read files that a repair has since replaced.
     fn update(&self, change: impl FnOnce(&mut Findings)) {
         self.monitor.findings.send_modify(|findings| {
             if findings.scrub_generation == self.generation {
@@ -219,9 +231,9 @@ impl Scrub {
         });
     }
 
-    /// Adds the files from the saved position on.
+    /// Lists the files to verify, and queues those that this pass has not read yet.
     fn plan_files(&mut self, observer: &dyn Observer) -> Result<(), StorageError> {
-        // A store may replace its metadata while that is being read.
+        // Retry a failed listing once: the store may have replaced its metadata during the read.
         let lists = self.listers.each_ref().map(|(part, list)| (*part, list().or_else(|_| list())));
         let mut files = Vec::new();
         for (part, list) in lists {
@@ -287,7 +299,7 @@ impl Scrub {
             return Ok(0);
         }
         let entries = match self.log.read(left.start, left.end.prev(), STEP_BYTES) {
-            // They were purged or replaced meanwhile.
+            // The entries were purged or truncated after the pass began.
             Err(StorageError::Missing { .. }) => Vec::new(),
             entries => entries?,
         };
@@ -297,7 +309,8 @@ impl Scrub {
         Ok(entries.iter().map(|entry| entry.size()).sum())
     }
 
-    /// [`Duration::MAX`] if the scrub is turned off.
+    /// How long reading `bytes` takes at the configured rate; [`Duration::MAX`] if the scrub is
+    /// off.
     fn time_for(&self, bytes: u64) -> Duration {
         Duration::try_from_secs_f64(bytes as f64 / self.bytes_per_second as f64)
             .unwrap_or(Duration::MAX)

@@ -8,14 +8,15 @@
 //! | blocking work | thread pools | a task, which runs it inline |
 //! | workers and other loops | a thread each | a task each |
 //!
-//! The code of a node is the same in both. It stays deterministic by following these rules, which
-//! clippy and the repository's tests enforce:
+//! A node runs the same code in both environments. To keep simulations deterministic, that code
+//! follows these rules, which clippy and the repository's tests enforce:
 //!
-//! - Spawn through an [`Executor`], so that a crash ends the task, and a pause suspends it.
-//! - Measure time with [`tokio::time`]. An instant that passes from a caller to the node's threads
-//!   comes from [`Environment::now`], since the caller's runtime may have its own paused clock.
-//! - Begin every `select!` with `biased;`, and use [`watch`] instead of tokio's channel of that name.
-//!   Otherwise tokio's random numbers decide what runs first.
+//! - Spawn through an [`Executor`], so that a simulated crash ends the task, and a simulated pause
+//!   suspends it.
+//! - Measure time with [`tokio::time`]. If a caller passes an instant to the node's threads, take
+//!   it from [`Environment::now`], because the caller's runtime may have its own paused clock.
+//! - Begin every `select!` with `biased;`, and use [`watch`] instead of tokio's channel of that
+//!   name. Otherwise tokio's random numbers decide what runs first.
 //! - Blocking work may wait for a disk, but not for another task.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this module wraps them")]
@@ -42,17 +43,21 @@ pub(crate) use simulated::TaskGroup;
 pub use threads::Parker;
 pub(crate) use threads::Thread;
 
-/// The stack size of a node's threads: twice that of a main thread, so that they can decode any
-/// command that its writer could. Only the part that is used takes memory.
+/// The stack size of a node's threads.
+///
+/// The stack is twice as large as that of a typical main thread. Decoding a nested command is
+/// recursive, and the node must be able to decode any command that a caller was able to encode. The
+/// unused part of a stack takes no memory.
 pub const STACK_BYTES: usize = 16 << 20;
 
 use simulated::Process;
 
-/// The number of cores of a simulated machine. A seed must give the same run on every real one.
+/// The number of cores that a simulated machine reports. It is fixed, so that a seed gives the same
+/// run on every host.
 const SIMULATED_CORES: usize = 4;
 
-/// The clocks, the random numbers and the threads of a node. The default is those of the operating
-/// system; [`SimulatedProcess::environment`] returns the alternative.
+/// The source of a node's time, random numbers and threads. The default uses the operating system;
+/// [`SimulatedProcess::environment`] returns a simulated environment.
 #[derive(Clone, Debug, Default)]
 pub struct Environment(Option<Arc<Process>>);
 
@@ -65,8 +70,8 @@ impl Environment {
         }
     }
 
-    /// What this machine's clock makes of the time between two instants. Only in a simulation does
-    /// that differ from `elapsed`; see [`SimulatedProcess::set_clock_rate`].
+    /// Converts a duration to the time that this machine's clock would measure. The result differs
+    /// from `elapsed` only in a simulation; see [`SimulatedProcess::set_clock_rate`].
     pub fn with_drift(&self, elapsed: Duration) -> Duration {
         self.0.as_ref().map_or(elapsed, |process| process.with_drift(elapsed))
     }
@@ -117,7 +122,8 @@ impl Environment {
         }
     }
 
-    /// Whether everything runs on one thread, so that blocking work must not wait for a task.
+    /// Whether this is a simulation. Everything then runs on one thread, so blocking work must not
+    /// wait for a task.
     pub fn is_simulated(&self) -> bool {
         self.0.is_some()
     }
@@ -127,17 +133,19 @@ impl Environment {
         self.0.as_ref().is_some_and(|process| process.tasks.has_ended())
     }
 
-    /// See [`SimulatedProcess::is_paused`].
+    /// Whether the simulated process is [paused](SimulatedProcess::pause); false outside a
+    /// simulation.
     pub(crate) fn is_paused(&self) -> bool {
         self.0.as_ref().is_some_and(|process| process.pause_end().is_some())
     }
 
-    /// How long a worker that has work waits before it runs.
+    /// The simulated duration of one run of this worker; zero outside a simulation.
     pub(crate) fn worker_delay(&self, worker: Worker) -> Duration {
         self.0.as_ref().map_or(Duration::ZERO, |process| process.worker_delay(worker))
     }
 
-    /// A new group of tasks in the simulated process, and its executor; `None` outside a simulation.
+    /// Creates a group of tasks in the simulated process, and an executor that spawns into that
+    /// group. Returns `None` outside a simulation.
     pub(crate) fn task_group(&self) -> Option<(Arc<TaskGroup>, Executor)> {
         let handle = self.0.as_ref()?.runtime.clone();
         let group = Arc::new(TaskGroup::new());
@@ -151,8 +159,11 @@ impl Environment {
     }
 }
 
-/// A boxed future. Tokio's task code is compiled again for each type that is spawned, and an
-/// `async fn` again in each crate that awaits it. Behind a box, both are compiled once.
+/// A boxed future, used to reduce compile time and binary size.
+///
+/// Tokio's task code is compiled again for each type of future that is spawned, and an `async fn`
+/// is compiled again in each crate that awaits it. With a boxed future, both are compiled only
+/// once.
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// Spawns the tasks and the blocking work of a node. It is used like tokio's [`Handle`].
@@ -163,9 +174,10 @@ pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 pub struct Executor {
     handle: Handle,
     environment: Environment,
-    /// The node's tasks, if it shares the runtime with other nodes.
+    /// The tasks that belong to this node. This is set only in a simulation, where all nodes share
+    /// one runtime.
     group: Option<Arc<TaskGroup>>,
-    /// Set before the runtime is shut down. Polling one of its timers would panic from then on.
+    /// Set just before the runtime shuts down, because polling one of its timers after that panics.
     pub(crate) is_shut_down: Arc<RwLock<bool>>,
 }
 
@@ -186,8 +198,8 @@ impl Executor {
         &self.environment
     }
 
-    /// The tokio runtime, for a transport. A simulated crash does not end the tasks that are spawned
-    /// on it directly.
+    /// The underlying tokio runtime, for use by a transport. Tasks that are spawned on it directly
+    /// survive a simulated crash.
     pub fn tokio(&self) -> &Handle {
         &self.handle
     }
@@ -202,7 +214,7 @@ impl Executor {
         task
     }
 
-    /// Spawns a task that belongs to a set.
+    /// Spawns a task, and adds it to `set`.
     pub fn spawn_in<F>(&self, set: &mut JoinSet<F::Output>, future: F)
     where
         F: Future<Output: Send + 'static> + Send + 'static,
@@ -234,8 +246,8 @@ impl Executor {
         }
     }
 
-    /// Sleeps on the node's runtime, so this also works outside a tokio runtime. It returns early if
-    /// that runtime ends.
+    /// Sleeps for `time`, or until the node's runtime ends. The timer belongs to the node's
+    /// runtime, so the caller need not run on a tokio runtime.
     pub fn sleep(&self, time: Duration) -> impl Future<Output = ()> + Send + use<> {
         let _entered = self.handle.enter();
         let timer = tokio::time::sleep(time);
@@ -251,13 +263,14 @@ impl Executor {
                 }
             });
             if !has_elapsed.await {
-                // A task that sleeps in a loop must still be cancellable.
+                // The runtime has shut down. Yield, so that a task that sleeps in a loop does not
+                // spin without ever being cancellable.
                 crate::yield_now().await;
             }
         }
     }
 
-    /// Makes a simulated task pause with its process.
+    /// Wraps a task so that it does not run while its simulated process is paused.
     fn in_process<T: 'static>(&self, task: BoxFuture<T>) -> BoxFuture<T> {
         match &self.environment.0 {
             None => task,
@@ -265,7 +278,8 @@ impl Executor {
         }
     }
 
-    /// Makes a simulated task end with its node, and with its process.
+    /// Registers a simulated task, so that it is cancelled when its node ends or its process
+    /// crashes.
     fn track(&self, task: &dyn Fn() -> AbortHandle) {
         if let Some(group) = &self.group {
             group.add(task());

@@ -48,8 +48,10 @@ use crate::workers::yield_now;
 pub struct SimulatedProcess(Arc<Process>);
 
 impl SimulatedProcess {
-    /// Starts a process on the current runtime. Its random numbers come from `seed`, so each process
-    /// of a simulation needs its own, also after a restart. Its time of day begins at `system_time`.
+    /// Starts a simulated process on the current runtime, with its wall clock set to `system_time`.
+    ///
+    /// The process gets its random numbers from `seed`. Give every process a different seed,
+    /// including a process that simulates a restart.
     ///
     /// # Panics
     ///
@@ -71,12 +73,14 @@ impl SimulatedProcess {
         }))
     }
 
-    /// The environment for [`RuntimeConfig`](crate::config::RuntimeConfig).
+    /// Returns an environment that makes a node run in this process. Put it in the node's
+    /// [`RuntimeConfig`](crate::config::RuntimeConfig).
     pub fn environment(&self) -> Environment {
         Environment(Some(Arc::clone(&self.0)))
     }
 
-    /// Spawns a task that ends with this process, such as the start of its node.
+    /// Spawns a task that is cancelled if this process crashes. Use it, for example, to start the
+    /// process's node.
     pub fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
     where
         F: Future<Output: Send + 'static> + Send + 'static,
@@ -84,11 +88,13 @@ impl SimulatedProcess {
         self.0.spawn(future)
     }
 
-    /// Sets how long the runs of workers take; by default, no time. `delay` is called whenever a
-    /// worker has work. The worker waits that long, and then runs on the input that it had at the
-    /// start. So the log worker's delay is the time of a sync, and a crash meanwhile loses the writes.
+    /// Sets how much simulated time each run of a worker takes. By default a run takes no time.
     ///
-    /// It is not called for the Raft worker, which never blocks.
+    /// `delay` is called whenever a worker has work. The worker waits for the returned duration,
+    /// and then processes the input that it had before the wait. For example, the log worker's
+    /// delay models an fsync: a crash during the delay loses those writes.
+    ///
+    /// `delay` is not called for the Raft worker, which never blocks.
     pub fn delay_workers(&self, delay: impl FnMut(Worker) -> Duration + Send + 'static) {
         *lock(&self.0.worker_delay) = Box::new(delay);
     }
@@ -103,29 +109,35 @@ impl SimulatedProcess {
         self.0.clock_rate.set(rate).expect("a process's clock has one rate");
     }
 
-    /// Runs none of the process's tasks before this time, as after `SIGSTOP`. Also call
+    /// Suspends all tasks of the process until the given time, as `SIGSTOP` would.
+    ///
+    /// For a complete pause, also call
     /// [`LocalNetwork::pause`](balsa_raft_net::local::LocalNetwork::pause), and make calls to the
     /// node through [`SimulatedProcess::run`].
     pub fn pause(&self, until: Instant) {
         *lock(&self.0.paused_until) = until;
     }
 
-    /// Whether a pause has yet to end.
+    /// Whether the process is currently paused.
     pub fn is_paused(&self) -> bool {
         self.0.pause_end().is_some()
     }
 
-    /// Runs a future on the caller's task, but not while the process is paused.
+    /// Awaits `future` on the caller's task, and suspends it whenever this process is paused.
     pub async fn run<F: Future>(&self, future: F) -> F::Output {
         self.0.run(pin!(future)).await
     }
 
     /// Ends the process at once, as `SIGKILL` does. None of its tasks or workers runs again, and
-    /// nothing is flushed. The transport and the files are not part of it: also call
-    /// [`LocalNetwork::kill`](balsa_raft_net::local::LocalNetwork::kill), and crash the disk.
+    /// nothing is flushed.
     ///
-    /// The runtime drops the tasks before any time passes. That releases what they hold, fails all
-    /// pending calls, and ends the node with [`NodeError::Crashed`](crate::NodeError::Crashed).
+    /// This does not affect the transport or the files. Also call
+    /// [`LocalNetwork::kill`](balsa_raft_net::local::LocalNetwork::kill), and crash the simulated
+    /// disk.
+    ///
+    /// The runtime drops the process's tasks before any more simulated time passes. Dropping them
+    /// releases their resources, fails all pending calls, and ends the node with
+    /// [`NodeError::Crashed`](crate::NodeError::Crashed).
     pub fn crash(&self) {
         self.0.tasks.cancel();
     }
@@ -200,7 +212,8 @@ impl fmt::Debug for Process {
     }
 }
 
-/// Tasks that end together, although their runtime goes on. The list is `None` from then on.
+/// A set of tasks that can be cancelled together while their runtime keeps running. The list is
+/// `None` once the group has been cancelled.
 #[derive(Debug)]
 pub(crate) struct TaskGroup(Mutex<Option<Vec<AbortHandle>>>);
 
@@ -214,7 +227,7 @@ impl TaskGroup {
         let Some(tasks) = &mut *lock(&self.0) else { return task.abort() };
         if tasks.len() == tasks.capacity() {
             tasks.retain(|task| !task.is_finished());
-            // Otherwise each further task might have to look at all others again.
+            // Leave spare capacity. Otherwise every later `add` could scan the whole list again.
             tasks.reserve(tasks.len());
         }
         tasks.push(task);

@@ -1,4 +1,4 @@
-//! Loops that have a thread of their own, and are tasks in a simulation.
+//! Long-running loops that run on their own thread in production, and as tasks in a simulation.
 //!
 //! Such a loop is written once, as an `async fn` that awaits only a [`Parker`] or another
 //! [`Thread`]. On a real thread these block instead of returning `Pending`, so the loop needs no
@@ -17,12 +17,15 @@ use tokio::time::{sleep, timeout};
 use super::Environment;
 use crate::workers::yield_now;
 
-/// The resolution of tokio's timers. Simulated time stands still while any task can run, so a loop
-/// that parks for no time at all could keep it from ever passing.
+/// The minimum time for which a simulated loop parks, equal to the resolution of tokio's timers.
+///
+/// Simulated time advances only while no task can run. A loop that kept parking for zero time would
+/// therefore stop the clock forever.
 const TICK: Duration = Duration::from_millis(1);
 
-/// Lets a loop sleep until it is woken, like [`thread::park`]. Only the loop that has created it may
-/// park or sleep; any clone may wake it.
+/// Lets a long-running loop sleep until it is woken, like [`thread::park`].
+///
+/// Only the loop that created the `Parker` may park or sleep on it. Any clone may wake the loop.
 #[derive(Clone, Debug)]
 pub struct Parker(Sleeper);
 
@@ -33,7 +36,7 @@ enum Sleeper {
 }
 
 impl Parker {
-    /// A parker for the calling loop.
+    /// Creates a parker. Call this from the loop that will park on it.
     pub fn new(environment: &Environment) -> Parker {
         if environment.is_simulated() {
             Parker(Sleeper::Task(Arc::default()))
@@ -50,7 +53,8 @@ impl Parker {
         }
     }
 
-    /// Waits until the loop is woken, or for `limit` if there is one. It may return earlier.
+    /// Waits until the loop is woken, or until the optional timeout `limit` has passed. It may also
+    /// return spuriously.
     pub async fn park(&self, limit: Option<Duration>) {
         match (&self.0, limit) {
             (Sleeper::Thread(_), None) => thread::park(),
@@ -62,8 +66,8 @@ impl Parker {
         }
     }
 
-    /// Waits for this long, even if the loop is woken. In a simulation, other tasks run meanwhile
-    /// even if the time is zero.
+    /// Sleeps for `time`, ignoring [`Parker::unpark`]. In a simulation, this yields to other tasks
+    /// even if `time` is zero.
     pub async fn sleep(&self, time: Duration) {
         match &self.0 {
             Sleeper::Thread(_) => thread::sleep(time),
@@ -73,7 +77,7 @@ impl Parker {
     }
 }
 
-/// A running loop. It continues when this is dropped.
+/// A handle to a running loop. Dropping the handle does not stop the loop.
 pub(crate) enum Thread<T> {
     Real(thread::JoinHandle<T>),
     Simulated(tokio::task::JoinHandle<T>),
@@ -97,7 +101,8 @@ impl<T: Send + 'static> Thread<T> {
         builder.spawn(move || run_on_this_thread(run)).map(Thread::Real)
     }
 
-    /// Waits until the loop has ended. Only another loop may call this, since it blocks.
+    /// Waits until the loop has ended. Outside a simulation this blocks the thread, so call it only
+    /// from another such loop.
     ///
     /// # Errors
     ///
@@ -112,7 +117,7 @@ impl<T: Send + 'static> Thread<T> {
     }
 }
 
-/// Runs a loop to its end.
+/// Runs a loop to completion on the calling thread.
 pub(super) fn run_on_this_thread<T>(run: impl Future<Output = T>) -> T {
     match pin!(run).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(output) => output,

@@ -1,8 +1,8 @@
 //! A channel that holds only its latest value, with the methods of [`tokio::sync::watch`].
 //!
-//! Tokio's channel spreads its waiting receivers over eight lists at random, so a change wakes them
-//! in a random order, which no seed controls. This one wakes them in the order in which they began
-//! to wait.
+//! Tokio's channel wakes its receivers in a random order that no seed controls, because it spreads
+//! them over eight lists at random. That would make simulations nondeterministic. This channel
+//! wakes its receivers in the order in which they began to wait.
 
 use std::ops::Deref;
 use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -10,14 +10,14 @@ use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use balsa_panics::recover;
 use tokio::sync::Notify;
 
-/// Creates a channel with its first value, which the receiver has seen.
+/// Creates a channel with an initial value, which the receiver treats as already seen.
 pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
     let sender = Sender::new(value);
     let receiver = sender.subscribe();
     (sender, receiver)
 }
 
-/// Changes the value. Dropping it closes the channel.
+/// The sending half of the channel. Dropping it closes the channel.
 #[derive(Debug)]
 pub struct Sender<T>(Arc<Channel<T>>);
 
@@ -28,7 +28,7 @@ impl<T> Sender<T> {
         Sender(Arc::new(Channel { state, changed: Notify::new() }))
     }
 
-    /// A receiver that has seen the current value.
+    /// Creates a receiver, which treats the current value as already seen.
     pub fn subscribe(&self) -> Receiver<T> {
         Receiver { shared: Arc::clone(&self.0), seen: self.0.read().version }
     }
@@ -69,7 +69,8 @@ impl<T> Drop for Sender<T> {
     }
 }
 
-/// Reads the value, and waits for changes. Its methods are cancel safe.
+/// The receiving half of the channel, which reads the value and waits for changes. Its methods are
+/// cancel safe.
 #[derive(Debug)]
 pub struct Receiver<T> {
     shared: Arc<Channel<T>>,
@@ -89,7 +90,7 @@ impl<T> Receiver<T> {
         Ref(self.shared.read())
     }
 
-    /// The current value, which then counts as seen.
+    /// Returns the current value, and marks it as seen.
     pub fn borrow_and_update(&mut self) -> Ref<'_, T> {
         let state = self.shared.read();
         self.seen = state.version;
@@ -105,17 +106,18 @@ impl<T> Receiver<T> {
     ///
     /// # Errors
     ///
-    /// [`Closed`] if there will be none.
+    /// [`Closed`] if the sender is dropped before it sends a new value.
     pub async fn changed(&mut self) -> Result<(), Closed> {
         let seen = self.seen;
         self.wait_for_state(|state| state.version != seen).await.map(drop)
     }
 
-    /// Waits for a value that `is_wanted`, which may be the current one, and marks it as seen.
+    /// Waits until the value satisfies `is_wanted`, and marks it as seen. The current value is
+    /// checked first.
     ///
     /// # Errors
     ///
-    /// [`Closed`] if there will be none.
+    /// [`Closed`] if the sender is dropped before the value satisfies `is_wanted`.
     pub async fn wait_for(
         &mut self,
         mut is_wanted: impl FnMut(&T) -> bool,
@@ -128,7 +130,7 @@ impl<T> Receiver<T> {
         mut is_wanted: impl FnMut(&State<T>) -> bool,
     ) -> Result<Ref<'_, T>, Closed> {
         loop {
-            // This comes before the check, so that it sees every later change.
+            // Register for notifications before checking the value, so that no change is missed.
             let changed = self.shared.changed.notified();
             {
                 let state = self.shared.read();
@@ -145,7 +147,7 @@ impl<T> Receiver<T> {
     }
 }
 
-/// A borrowed value. The sender blocks until it is dropped.
+/// A reference to the channel's value. It holds a read lock, so sending blocks until it is dropped.
 #[derive(Debug)]
 pub struct Ref<'a, T>(RwLockReadGuard<'a, State<T>>);
 
@@ -171,7 +173,7 @@ struct Channel<T> {
 #[derive(Debug)]
 struct State<T> {
     value: T,
-    /// The number of changes.
+    /// How many times the value has changed.
     version: u64,
     is_closed: bool,
 }

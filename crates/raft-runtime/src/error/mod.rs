@@ -14,13 +14,15 @@ use balsa_raft_storage::StorageError;
 use crate::settings::SettingNames;
 pub use refusals::{AdmissionError, ConfigError, ForceError, JoinError, MemberMismatch, Rival};
 
-/// How `Display` refers to settings.
+/// The names by which the `Display` messages of the errors refer to settings.
 const NAMES: &SettingNames = &SettingNames::BUILDER_METHODS;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Why a node failed to start. Its message names the methods of the builder; a
-/// program with flags or a configuration file uses [`StartError::explain`].
+/// Why a node failed to start.
+///
+/// The `Display` message refers to settings by the names of the builder's methods. A program with
+/// flags or a configuration file can supply its own names to [`StartError::explain`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
@@ -36,22 +38,22 @@ pub enum StartError {
     /// The function that opens the state machine has failed.
     #[error("cannot open the state machine: {0}")]
     StateMachine(#[source] BoxError),
-    /// The backup of `Builder::restore_from` cannot be restored.
+    /// The backup that was passed to `Builder::restore_from` cannot be restored.
     #[error("cannot restore {}: {source}", path.display())]
     Backup {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// What is wrong with the backup.
         source: BoxError,
     },
-    /// The replica cannot start from the data on the disk.
+    /// Raft cannot be started from the data on the disk.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The node cannot listen for peers at an address.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// This member has run before with another data directory, which holds its votes and
-    /// acknowledged entries (docs/rules.md, rule 13).
+    /// This member has run before with a different data directory. It must not run with a new one,
+    /// because it would forget its votes and acknowledged entries (docs/rules.md, rule 13).
     #[error(
         "member {member:x} was in the cluster before with the data directory {recorded:016x}, \
          as member {responder:x} reports, and {directory} is a new one: restore the old directory, \
@@ -65,31 +67,35 @@ pub enum StartError {
         recorded: u64,
         /// The new directory.
         directory: String,
-        /// The member that reported this.
+        /// The peer that remembers the old data directory.
         responder: NodeId,
     },
     /// The cluster to join does not know this node, or is unreachable.
     #[error("{}", .0.explain(NAMES))]
     Join(JoinError),
-    /// The node would take the place of a member that it is not, or has data that the cluster must
-    /// not accept.
+    /// The node may not run in this cluster, because it would impersonate another member or has
+    /// data that the cluster must not accept.
     #[error("{}", .0.explain(NAMES))]
     NotAdmitted(AdmissionError),
-    /// The member has learned that it must not run again.
+    /// The member has learned that it must never run again with this data, for example because it
+    /// was removed.
     #[error("{}", refusals::explain_dismissal(reason, record, NAMES))]
     Dismissed {
-        /// Why.
+        /// Why the member must not run again.
         reason: StopReason,
         /// The file that keeps the member from starting.
         record: PathBuf,
     },
-    /// The source of the cluster's initial state reports that another cluster has taken its place. The
-    /// text says what to do.
+    /// Another cluster has been rebuilt from the same backup archive, and has replaced this
+    /// member's cluster. The message says what to do.
     #[error("{0}")]
     Superseded(String),
-    /// The node has set its data aside, and its log was on another disk. The application must
-    /// link a new directory for the log, and start the node again.
-    #[error("the node has set its data aside: link a new member/log, and start it again")]
+    /// The node has moved its old data aside to join as a new member, and the symlink `member/log`
+    /// has moved with it. The application must create a new symlink for the log, and start the node
+    /// again.
+    #[error(
+        "the node has set its data aside: create a new symlink at member/log, and start it again"
+    )]
     SetAside,
     /// The start was [cancelled](crate::config::RuntimeConfig::cancel_start) while the node was waiting for
     /// its cluster or replaying its log.
@@ -113,8 +119,11 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// Whether the start must not be retried automatically. A retry could succeed while the node
-    /// that has objected is unreachable, and do the harm that this error has prevented.
+    /// Whether an operator must intervene, so that the start must not be retried automatically.
+    ///
+    /// Most of these errors mean that a peer has shown that it is unsafe for this node to run. If
+    /// the start were retried while that peer is unreachable, it could succeed, and the node would
+    /// run anyway.
     pub fn needs_operator(&self) -> bool {
         matches!(
             self,
@@ -127,7 +136,7 @@ impl StartError {
         )
     }
 
-    /// What is damaged, if damaged data is the reason.
+    /// Returns a description of the damage, if this error was caused by damaged data.
     pub fn damage(&self) -> Option<String> {
         match self {
             StartError::Storage(error) => error.damage(),
@@ -137,7 +146,8 @@ impl StartError {
         }
     }
 
-    /// Like [`NodeError::may_need_replacement`].
+    /// Whether the caller should try to replace the member; see
+    /// [`NodeError::may_need_replacement`].
     pub fn may_need_replacement(&self) -> bool {
         match self {
             StartError::Dismissed { reason, .. } => *reason == StopReason::Removed,
@@ -146,7 +156,7 @@ impl StartError {
         }
     }
 
-    /// The message, with these names for the settings that the operator must change.
+    /// Formats the error message, using `names` for the settings that the operator must change.
     pub fn explain(&self, names: &SettingNames) -> String {
         match self {
             StartError::Config(error) => error.explain(names),
@@ -186,37 +196,39 @@ impl From<ForceError> for StartError {
     }
 }
 
-/// Why a node has ended without being stopped.
+/// Why a node has ended on its own, without being asked to stop.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeError {
-    /// The protocol required it, for example because the member was removed. The node must not be
-    /// started again with the same data.
+    /// The Raft protocol required the node to stop, for example because the member was removed. The
+    /// node must not be started again with the same data.
     #[error("{0}")]
     Dismissed(StopReason),
-    /// Another node has reported something that would have kept this one from starting.
+    /// A peer has reported a conflict with this node. Such a conflict normally fails the start, but
+    /// the node was already running when the report arrived.
     #[error(transparent)]
     Conflict(Arc<StartError>),
-    /// The cluster has lost all its data before this member received any. The next start begins as
-    /// with an empty directory.
-    #[error("the cluster has lost all its data before this member received any: start it again")]
+    /// The cluster has lost all its data, and this member had not received any of it yet. The next
+    /// start treats the data directory as empty.
+    #[error("the cluster has lost all its data before this member received any: restart this node")]
     ClusterLost,
     /// A disk or the state machine has failed.
     #[error(transparent)]
     Failed(Arc<FatalError>),
-    /// The files of the log or the identity are damaged, so the member must be replaced.
+    /// The log's files, or the files that identify the member, are damaged. The member must be
+    /// replaced.
     #[error("{0}; {advice}", advice = StorageError::REPLACE_MEMBER)]
     LogDamaged(String),
     /// The state machine has panicked, or an invariant is broken. This is the panic's message.
     #[error("a thread panicked: {0}")]
     Panicked(String),
-    /// A simulation has [crashed](crate::environment::SimulatedProcess::crash) its process.
+    /// The node's simulated process was [crashed](crate::environment::SimulatedProcess::crash).
     #[error("crashed")]
     Crashed,
 }
 
 impl NodeError {
-    /// What is damaged, if damaged data is the reason.
+    /// Returns a description of the damage, if this error was caused by damaged data.
     pub fn damage(&self) -> Option<String> {
         match self {
             NodeError::LogDamaged(what) => Some(what.clone()),
@@ -225,19 +237,23 @@ impl NodeError {
         }
     }
 
-    /// Whether the member is damaged or removed, so that [a
-    /// replacement](crate::Settings::replace_member) may have to begin or go on.
+    /// Whether the caller should try [`replace_member`](crate::Settings::replace_member).
+    ///
+    /// This is true if the member is damaged. It is also true if the member was removed, because
+    /// the removal may be the first step of an unfinished replacement.
     pub fn may_need_replacement(&self) -> bool {
         self.damage().is_some() || matches!(self, NodeError::Dismissed(StopReason::Removed))
     }
 
-    /// Whether a read replica that has ended this way should be started again at once. That start asks
-    /// the leader, and copies the data again unless the operator has removed the replica.
+    /// Whether a read replica that ended with this error should be restarted at once.
+    ///
+    /// On restart, the replica contacts the leader and copies the data again, unless an operator
+    /// has removed the replica.
     pub fn restarts_read_replica(&self) -> bool {
         matches!(self, NodeError::Dismissed(reason) if !matches!(reason, StopReason::UnknownEntry(_)))
     }
 
-    /// Like [`StartError::explain`].
+    /// Formats the error message, using `names` for the settings that the operator must change.
     pub fn explain(&self, names: &SettingNames) -> String {
         match self {
             NodeError::Conflict(error) => error.explain(names),

@@ -1,7 +1,8 @@
-//! Why the settings, the directory or the other nodes allow no start, and what to do about it.
+//! The errors for a start that is rejected because of its settings, its data directory or its
+//! peers.
 //!
-//! The variants are plain data. Each enum has one method that puts them into words, with the
-//! [`SettingNames`] of the program that shows them.
+//! The variants are plain data. An `explain` method turns them into a message with advice, using
+//! the [`SettingNames`] of the program that shows the message.
 
 use std::path::{Path, PathBuf};
 
@@ -18,19 +19,20 @@ use crate::settings::SettingNames;
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the variants describe their fields")]
 pub enum ConfigError {
-    /// The node has a bootstrap member, but no addresses to join.
+    /// `bootstrap_member` is set, but `join` has no addresses.
     JoinWithoutAddresses,
-    /// The node is to join, but advertises no address.
+    /// The node is configured to join, but advertises no address of its own.
     JoinWithoutOwnAddress,
-    /// The node is to be a read replica, but has no other node's address to join.
+    /// The node is configured as a read replica, but has no other node's address to join.
     ReadReplicaWithoutJoin,
-    /// The node is to be a read replica, and also to bootstrap or force a cluster.
+    /// The node is configured as a read replica, but also to bootstrap or force a cluster.
     ReadReplicaBeginsCluster,
-    /// The directory is a read replica's and the node is not configured as one, or the reverse.
+    /// The node is configured as a read replica but its directory belongs to a voter or a learner,
+    /// or the other way round.
     OtherRole { directory: String, holds_read_replica: bool },
-    /// The node is to relocate, but advertises no address.
+    /// `relocate` is set, but the node advertises no address of its own.
     RelocateWithoutOwnAddress,
-    /// The node is to relocate, but its directory is empty.
+    /// `relocate` is set, but the data directory is empty.
     RelocateWithoutData { directory: String },
     /// The name or a URL of this initial member has a control character.
     ControlCharacter { name: String },
@@ -38,36 +40,39 @@ pub enum ConfigError {
     NoPeerUrl { name: String },
     /// The node's name is not among the initial members.
     NotAnInitialMember { name: String },
-    /// The node's name is among the initial members twice.
+    /// Two initial members have this node's name.
     DuplicateName { name: String },
     /// Two initial members have the same peer URLs.
     DuplicatePeerUrls,
     /// This URL needs TLS, and the node has no certificate.
     NeedsPeerTls { url: String },
-    /// The node has peers, but listens nowhere.
+    /// The node has peers, but no address to listen on for their connections.
     NoListenAddress,
-    /// The node's entry in the initial members is not at its advertised URLs.
+    /// The node's entry in the initial members has different URLs than the node advertises.
     OtherAdvertisedAddress { listed: InitialMember, advertised: Vec<String> },
     /// The directory belongs to the application `found`.
     OtherApplication { directory: String, found: Application, expected: Application },
-    /// The directory was restored for the member `name` of `members`, and the settings name others.
+    /// The directory was restored for the member `name` in a cluster of `members`, but the settings
+    /// have a different name or different members.
     RestoredForOthers { directory: String, name: String, members: Vec<InitialMember> },
-    /// The directory holds a single node without an address, and the settings list several members.
+    /// The directory belongs to a cluster of one node that has no peer address, but the settings
+    /// list several initial members.
     CannotGrow { directory: String },
     /// The node listens for peers, but has no address at which they could reach it.
     ListenWithoutAddress,
-    /// The other members know the node at `recorded`, and it does not ask them to move it.
+    /// The node advertises a new address, but the other members know it at `recorded`. It needs
+    /// `join` to update its address.
     NewAddress { recorded: Vec<String>, advertised: Vec<String> },
-    /// The state machine has applied entries of a log that the directory lacks.
+    /// The state machine has applied log entries, but the data directory has no log.
     StateWithoutLog { directory: String, applied: Index },
     /// The state machine has files, but the data directory is not on a disk.
     StateNeedsDisk,
-    /// A `ReplicatedNode` cannot work with a setting, which the text names.
+    /// A setting is not valid for a `ReplicatedNode`. The string says which setting, and why.
     Invalid(String),
 }
 
-/// The cluster to join is unreachable, or does not fit the settings. `survey` says what was found
-/// at each address.
+/// The cluster to join is unreachable, or does not match the settings. The field `survey` describes
+/// what was found at each address.
 #[derive(Debug)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the variants describe their fields")]
@@ -76,36 +81,39 @@ pub enum JoinError {
     OtherApplication { found: Application, expected: Application, survey: String },
     /// The other nodes have another cluster token.
     OtherToken { survey: String },
-    /// The addresses for a bootstrap do not lead to one node each, with this one among them.
+    /// A bootstrap needs exactly one address in `join` for each node, including this one, and the
+    /// given addresses do not meet that condition.
     NotOneUrlEach { advertised: Vec<String>, survey: String },
     /// No other initial member has responded.
     Unreachable { survey: String },
     /// The initial members are not the cluster's current members.
     OtherMembers(MemberMismatch),
-    /// The node would bootstrap a cluster, but one runs at `url`. It has no member at the node's
-    /// address if `missing` is set.
+    /// The node is configured to bootstrap a cluster, but a cluster is already running at `url`. If
+    /// this node has yet to be added to that cluster, `missing` describes the member to add.
     ClusterRunning { cluster: u64, url: String, missing: Option<InitialMember> },
-    /// The node would begin with an initial state, but its member has had data in the cluster at
-    /// `url`.
+    /// The node is configured to start from an initial state, such as a backup. But a cluster is
+    /// running at `url`, and this member has already had data in that cluster.
     HadData { cluster: u64, url: String },
 }
 
-/// How the initial members differ from the members of the cluster. The texts begin as etcd's do.
+/// How the initial members differ from the members of the cluster. Where etcd has the same error,
+/// the message begins with etcd's text.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the variants describe their fields")]
 pub enum MemberMismatch {
-    /// The member that has responded has not received a membership yet.
+    /// The member that was asked for the cluster's members does not know them yet.
     #[error("the responding member knows no members yet: retry later")]
     NoneKnown,
-    /// The cluster has a member at each of `urls`, and the settings name another number.
+    /// The number of members in the settings, `given`, differs from the number in the cluster.
+    /// `urls` has one element for each member of the cluster.
     #[error(
         "member count is unequal: the cluster has {} members at {}, and the settings name {given}",
         urls.len(),
         urls.join("; ")
     )]
     Count { urls: Vec<String>, given: usize },
-    /// The settings lack this member.
+    /// This member of the cluster is not listed in the settings.
     #[error("PeerURLs: no match found for existing member ({member:x}, {})", urls.join(","))]
     NotListed { member: NodeId, urls: Vec<String> },
     /// No member has this node's URLs.
@@ -113,33 +121,35 @@ pub enum MemberMismatch {
     NotAdded { urls: Vec<String> },
 }
 
-/// The node would take the place of a member that it is not, or has data that the cluster must not
-/// accept.
+/// Why a node may not run in a cluster: it would impersonate another member, or has data that the
+/// cluster must not accept.
 #[derive(Debug)]
 #[non_exhaustive]
 #[allow(missing_docs, reason = "the variants describe their fields")]
 pub enum AdmissionError {
     /// The directory is a copy, and the original is running.
     Copy { directory: String, member: NodeId },
-    /// The node has an empty directory and the id of a member that `responder` knows as removed.
+    /// The node has an empty directory, but `responder` reports that its member id belongs to a
+    /// removed member.
     Removed { member: NodeId, responder: NodeId },
-    /// The initial member at `url` has begun with another state.
+    /// The initial member at `url` has started with a different initial state than this node.
     OtherInitialState { url: String },
-    /// The leader has rejected the node with this name.
+    /// The leader has rejected the join request of this node, whose name is `name`.
     Rejected { name: String, why: JoinStatus },
-    /// The directory holds the only voter of its cluster, and another node contradicts that.
-    /// `survey` says what was found at each address.
+    /// The directory holds its cluster's only voter, but it conflicts with another node. `survey`
+    /// describes what was found at each address.
     SecondCluster { directory: String, cluster: u64, rival: Rival, survey: String },
 }
 
-/// A node that contradicts a sole voter, without proof that either of them is outdated.
+/// The kind of conflict that a cluster's only voter has found with another node. An operator must
+/// decide which node's data to keep, because neither is provably outdated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rival {
-    /// It was forced too.
+    /// Each of the two nodes was used to force a new cluster.
     Forced,
-    /// It is the same member.
+    /// The other node has the same member id.
     SameMember,
-    /// It belongs to another cluster.
+    /// The other node belongs to a different cluster.
     OtherCluster,
 }
 
@@ -150,15 +160,17 @@ pub enum Rival {
 pub enum ForceError {
     /// The directory is empty.
     NoData { directory: String },
-    /// The settings name another epoch than the member's.
+    /// `force_from_epoch` is not the member's current epoch.
     OtherEpoch { current: Epoch },
-    /// The log does not list its own member, which was removed or has never caught up.
+    /// The member is not in the membership of its own log, because it was removed or never caught
+    /// up.
     NotAMember { member: NodeId },
-    /// These members form a majority with this one.
+    /// The quorum is not lost: the `responders` are running, and form a majority with this member.
     MajorityRunning { responders: String },
-    /// The member must not run again, as the file `record` says.
+    /// The member must not run again, for example because it was removed. The file `record` holds
+    /// the reason.
     Dismissed { reason: StopReason, record: PathBuf },
-    /// The application could not do its part of the force.
+    /// The application's own step in forcing a new cluster has failed.
     Application(BoxError),
 }
 
@@ -187,7 +199,7 @@ impl ConfigError {
             Self::RelocateWithoutData { directory } => {
                 format!(
                     "{relocate} needs a member's data, but {directory} is empty: use the member's data directory, \
-                 or start without it"
+                 or start without that setting"
                 )
             }
             Self::ControlCharacter { name } => {
@@ -219,8 +231,8 @@ impl ConfigError {
             ),
             Self::OtherApplication { directory, found, expected } => format!(
                 "{directory} holds the data of the application {found:?}, but this is \
-                 {expected:?}: use another data directory. A program that was only renamed keeps \
-                 its name with `Builder::application`"
+                 {expected:?}: use another data directory. If the program was only renamed, pass \
+                 its old name to `Builder::application`"
             ),
             Self::RestoredForOthers { directory, name, members } => {
                 let describe = |member: &InitialMember| {
@@ -312,9 +324,9 @@ impl AdmissionError {
             Self::OtherInitialState { url } => format!(
                 "the initial member at {url} has begun with another state, backup or version of \
                  the program than this node. Empty the data directories of the nodes with the \
-                 wrong one, and give all the same; or start a single node with it, and let the \
-                 others join. If the states are equal but their snapshots are not, implement \
-                 `StateMachine::prepare_digest`"
+                 wrong state, and give all nodes the same state; or start a single node with the \
+                 right state, and let the others join. If the states are equal but their \
+                 snapshots are not, implement `StateMachine::prepare_digest`"
             ),
             Self::Rejected { name, why } => format!("cannot join as {name}: {why}"),
             Self::SecondCluster { directory, cluster, rival, survey } => {
@@ -343,11 +355,11 @@ impl ForceError {
                  directory of a member"
             ),
             Self::OtherEpoch { current } => format!(
-                "this member is in epoch {current}: start without {force_from_epoch}. Only if the \
-                 quorum is lost and a new cluster must be forced now, set it to that epoch"
+                "this member is in epoch {current}: start without {force_from_epoch}. Set it to \
+                 this epoch only if the quorum is lost and a new cluster must be forced now"
             ),
             Self::NotAMember { member } => format!(
-                "{}. If this one has the only data, export it and restore that backup",
+                "{}. If only this member has the data, export it and restore that backup",
                 OpenError::NotAMember(*member)
             ),
             Self::MajorityRunning { responders } => format!(
@@ -377,8 +389,8 @@ pub(super) fn explain_dismissal(
     }
     format!(
         "{rejoin}. If the others have no quorum, first force a new cluster from one of them, which \
-         may be a learner. Only if this directory has the data to keep, stop all other members, \
-         delete {} and force a new cluster from it",
+         may be a learner. To keep this directory's data instead of theirs, stop all other \
+         members, delete {} and force a new cluster from this member",
         record.display()
     )
 }

@@ -10,92 +10,108 @@ use std::time::Duration;
 use balsa_raft_core::{Fitness, Membership, NodeId};
 use balsa_raft_net::{HealthReport, PeerError};
 
-/// Only writes measure the disk. Older measurements are ignored, or an idle member would stay
+/// Measurements of the log's sync time are ignored once they are older than this.
+///
+/// The disk is measured only when the member writes. Without this limit, an idle member would stay
 /// degraded after its disk has recovered.
 const MAX_SYNC_AGE: Duration = Duration::from_secs(120);
 
-/// A health report for each of some members.
+/// Health reports, by the id of the member that sent them.
 pub(crate) type Reports = BTreeMap<NodeId, HealthReport>;
 
-/// What a member has concluded about itself. Its probes, its metrics, its status and its repairs all
-/// use this value. A delay is `None` if it is unknown.
+/// A member's assessment of its own health, on which its probes, metrics, status and repairs are
+/// all based. A delay is `None` if it is unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Diagnosis {
     /// Whether clients should use the member.
     pub condition: Condition,
-    /// Why the member is degraded. It is empty for a healthy one.
+    /// Why the member is degraded; empty if it is healthy.
     pub causes: Vec<Cause>,
-    /// Whether the other voters with intact data and a working disk are a quorum.
+    /// Whether the cluster can do without this member, because the other voters with intact data
+    /// and a working disk form a quorum.
     pub is_dispensable: bool,
-    /// The members that it hears but cannot dial, each with the reason. The two then depend on a
-    /// tunnel, or on a connection from before a change of addresses or certificates.
+    /// The connection error for each peer that this member cannot dial, although it receives health
+    /// reports from that peer.
+    ///
+    /// The member can still send to such a peer over a connection that the peer has opened
+    /// (tunnelling), or over one that was opened before an address or certificate changed.
     pub dial_errors: BTreeMap<NodeId, PeerError>,
-    /// How long a write to its log has typically taken in the last two minutes.
+    /// How long a write to this member's log has typically taken in the last two minutes.
     pub sync_delay: Option<Duration>,
-    /// The median of that delay among the other voters.
+    /// The median `sync_delay` of the other voters.
     pub usual_sync_delay: Option<Duration>,
-    /// How long it needs to hear from a majority.
+    /// The round-trip time within which this member reaches a majority of the voters.
     pub quorum_delay: Option<Duration>,
-    /// The median of that delay among the other voters.
+    /// The median `quorum_delay` of the other voters.
     pub usual_quorum_delay: Option<Duration>,
-    /// How long its process waits until it runs.
+    /// How long this member's process has to wait for a CPU, measured by how late its timers fire.
     pub scheduling_delay: Option<Duration>,
 }
 
-/// Whether clients should use a member, from the best case to the worst. If several apply, the worst
-/// one counts.
+/// Whether clients should use a member. The variants are ordered from best to worst, and the worst
+/// that applies is reported.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Condition {
-    /// It should keep its clients, even if it is degraded.
+    /// The member should keep its clients, even if it is degraded.
     #[default]
     Serving,
-    /// It is damaged or its disk hangs, while the others can serve without it. It still serves what
-    /// it can, but its readiness probe fails, so that no further member is restarted.
+    /// The member is damaged or its disk hangs, and the other members can serve without it.
+    ///
+    /// It still serves what it can. But its readiness probe fails, which keeps a rolling restart
+    /// from taking down another member.
     Unfit(Cause),
-    /// It is a read replica that is cut off, or so far behind that a linearizable read times out.
-    /// Clients that require a leader must move to another member.
+    /// The member is a read replica that is cut off, or so far behind that a linearizable read
+    /// times out. Clients that require a leader must move to another member.
     Lagging,
-    /// It applies no entries because its state is damaged, and another member leads. Writes and
-    /// linearizable reads would wait for the repair, so all clients must move to another member.
+    /// The member cannot apply entries because its state is damaged, and another member is the
+    /// leader.
+    ///
+    /// Writes and linearizable reads would have to wait for the repair, so all clients must move to
+    /// another member.
     OutOfService,
 }
 
 /// Why a member is degraded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// It has found damage in its data.
+    /// The member has found damage in its data.
     Damage,
-    /// Its disk is too full for more data.
+    /// The member's disk is too full for more data.
     Space,
-    /// A write to its log has been pending for five seconds.
+    /// A write to the member's log has been pending for five seconds.
     HungDisk,
-    /// It syncs its log much more slowly than the others.
+    /// The member syncs its log much more slowly than the other voters.
     Disk,
-    /// It hears from a majority much later than the others, because its process often does not run.
+    /// The member takes much longer than the other voters to reach a majority, because its process
+    /// is starved of CPU time.
     Cpu,
-    /// It hears from a majority much later than the others, although its process runs.
+    /// The member takes much longer than the other voters to reach a majority, and a lack of CPU
+    /// time does not explain that.
     Network,
 }
 
 /// The input of a diagnosis.
 #[derive(Debug, Default)]
 pub(super) struct Symptoms<'a> {
-    /// What the member reports to the others.
+    /// This member's own health report, as it is sent to the other members.
     pub own: HealthReport,
-    /// The age of the oldest write that counts for [`HealthReport::sync_delay`].
+    /// The age of the oldest sample from which [`HealthReport::sync_delay`] was computed.
     pub sync_age: Duration,
-    /// A high percentile of the time by which its timers are late.
+    /// A high percentile of how late this member's timers fire.
     pub scheduling_delay: Option<Duration>,
     pub is_read_replica: bool,
     pub is_lagging: bool,
     pub is_out_of_service: bool,
-    /// The last reports of the other voters to which it is connected, however old. A member with a
-    /// slow link gets no current ones.
+    /// The latest report of each other connected voter, however old it is. Old reports are included
+    /// because, if this member's link is slow, every report is old by the time it arrives.
     pub connected_voters: Vec<&'a HealthReport>,
     pub dial_errors: BTreeMap<NodeId, PeerError>,
 }
 
-/// Diagnoses a member. `current` has the reports of the other members that still arrive.
+/// Diagnoses a member from its own `symptoms`.
+///
+/// `current` holds the recent reports of the other members. They show whether the other voters can
+/// form a healthy quorum without this member.
 pub(super) fn diagnose(
     symptoms: Symptoms<'_>,
     membership: &Membership,
@@ -107,11 +123,14 @@ pub(super) fn diagnose(
     let quorum_delay = own.quorum_delay;
     let usual_quorum_delay = median(others.iter().filter_map(|other| other.quorum_delay));
 
-    // A round trip includes the wait for a CPU at both its start and its end.
+    // Tell a slow CPU from a slow network. A round trip waits for a CPU twice, at its start and at
+    // its end. So if one wait takes at least a quarter of the round trip, the CPU explains at least
+    // half of it. For example, a 30 ms scheduling delay explains a 100 ms round trip.
     let waits_for_cpu = scheduling_delay.map(|delay| delay.saturating_mul(4)) >= quorum_delay;
     let hears_late = is_much_longer(quorum_delay, usual_quorum_delay);
     let lacks_cpu = hears_late && waits_for_cpu;
-    // A sync also seems slow if the process does not run when the disk has finished.
+    // Do not blame the disk for a lack of CPU time: a sync also seems slow if the process is not
+    // scheduled promptly after the disk has finished.
     let cpu_explains_sync = lacks_cpu && !is_much_longer(sync_delay, scheduling_delay);
 
     let checks = [
@@ -124,8 +143,10 @@ pub(super) fn diagnose(
         (Cause::Network, hears_late && !lacks_cpu && !symptoms.is_read_replica),
     ];
 
-    // Without a quorum of better members, failing the probes would only take away what the cluster
-    // still serves. When shared storage stalls, the other disks are about to hang too.
+    // Report this member as unfit only if a quorum of other voters is better off. Otherwise a
+    // failing probe would only take away what the cluster can still serve. For a hung disk, compare
+    // the times of the pending syncs: if shared storage has stalled, the other members' disks are
+    // about to count as hung too.
     let is_dispensable =
         membership.has_quorum(|id| current.get(&id).is_some_and(HealthReport::is_sound));
     let syncs_sooner = |id| {
@@ -156,7 +177,8 @@ pub(super) fn diagnose(
     }
 }
 
-/// What the core must know about these voters to choose the best leader.
+/// Converts the voters' health reports into the input from which the Raft core chooses the best
+/// leader.
 pub(super) fn fitness(
     voters: &Reports,
     priority: impl Fn(NodeId) -> u32,
@@ -166,8 +188,9 @@ pub(super) fn fitness(
         is_damaged: report.is_damaged,
         is_state_damaged: report.is_state_damaged,
         has_slow_disk: is_much_longer(report.sync_delay, usual_sync_delay),
-        // Equal disks fill up at slightly different times. Once a leader has stopped the writes, it
-        // is in no danger.
+        // Ignore a low disk on a leader that is already rejecting writes for lack of space. Its
+        // disk has stopped filling, and the equally sized disks of the other voters are about as
+        // full, so a leader transfer would not help.
         is_low_on_disk: report.is_low_on_disk && report.disk_pressure.is_none(),
         reached_voters: report.reached_voters,
         priority: priority(id),
@@ -176,14 +199,15 @@ pub(super) fn fitness(
     voters.iter().map(|(id, report)| (*id, fitness(*id, report))).collect()
 }
 
-/// The median, or the shorter of the two delays in the middle.
+/// Returns the median. For an even number of delays, this is the shorter of the middle two.
 fn median(delays: impl Iterator<Item = Duration>) -> Option<Duration> {
     let mut delays: Vec<_> = delays.collect();
     delays.sort();
     delays.get(delays.len().saturating_sub(1) / 2).copied()
 }
 
-/// Whether both delays are known, and the first is much longer.
+/// Whether `delay` is over four times as long as `other`, and over 30 ms longer. False if either is
+/// unknown.
 fn is_much_longer(delay: Option<Duration>, other: Option<Duration>) -> bool {
     delay.zip(other).is_some_and(|(delay, other)| balsa_raft_core::is_much_longer(delay, other))
 }

@@ -1,16 +1,20 @@
-//! Decides which process is a member, for a node that cannot dial it (docs/adr/0010-identity.md).
+//! Decides whether to trust an incoming connection from a member that this node cannot dial
+//! (docs/adr/0010-identity.md).
 //!
-//! An address leads everybody to the same process. A connection from a peer proves less: a clone of
-//! its machine has the same ids and certificates. If one node used the clone and another the
-//! original, that member would vote twice. So a node sends through a peer's connections only if
+//! When nodes dial a member's address, they all reach the same process. An incoming connection
+//! gives no such guarantee, because a clone of the member's machine has the same ids and
+//! certificates. If one node talked to the clone and another to the original, that member could
+//! vote twice. So a node sends messages back through a peer's connections (it *tunnels*) only if
+//! all of these hold:
 //!
-//! - the process advertises the member's recorded URLs,
-//! - it has reported for long enough that an objection could have arrived,
-//! - neither this node nor any other hears a second process of that member, and
-//! - it has not run beside an earlier process for long. A clone must not step in when its original
-//!   reboots.
+//! - The peer's process advertises the URLs that the membership records for that member.
+//! - The process has sent health reports for long enough that any node could have reported a second
+//!   process.
+//! - No node, including this one, receives reports from a second process of that member.
+//! - The process has never run for long at the same time as an earlier process of that member. This
+//!   keeps a clone from taking over when the original reboots.
 //!
-//! This module is pure. Its times are those of this node's clock.
+//! This module is pure. All times in it are measured on this node's clock.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -20,14 +24,20 @@ use balsa_raft_net::{HealthReport, Peer, PeerAddress, Trust};
 
 use super::{MAX_INTERVAL_MS, MAX_REPORT_AGE};
 
-/// How long a process must have reported. Every member reports several times within this time.
+/// How long a new process must have sent health reports before it is trusted. Every member reports
+/// several times within this period, so a duplicate would be noticed.
 const PROBATION: Duration = Duration::from_secs(1);
-/// For how long a restart can make a member seem to have two processes: a witness counts the previous
-/// one as heard for one maximum age, and its report counts here for another.
+/// How long a member can appear to have two processes after an ordinary restart.
+///
+/// Another node keeps listing the old process in its health reports for [`MAX_REPORT_AGE`] after
+/// that process fell silent. This node then treats the last such report as current for another
+/// [`MAX_REPORT_AGE`].
 const RESTART_OVERLAP: Duration = MAX_REPORT_AGE.saturating_mul(2);
-/// A process that runs beside an earlier one for this long is a clone. No late report explains that.
+/// If two processes of one member both keep reporting for this long, the newer process is a clone.
+/// After a mere restart, delayed reports of the old process would stop much sooner.
 const CLONE_OVERLAP: Duration = Duration::from_secs(10);
-/// The limit on the processes that are tracked, and on each list in their reports.
+/// The maximum number of processes to track. The lists in a received health report are truncated to
+/// the same length.
 const MAX_PROCESSES: usize = 128;
 
 const _: () = assert!(PROBATION.as_millis() >= 3 * MAX_INTERVAL_MS as u128);
@@ -37,7 +47,8 @@ const _: () = assert!(CLONE_OVERLAP.as_millis() > 2 * RESTART_OVERLAP.as_millis(
 #[derive(Default)]
 pub(super) struct Incarnations {
     processes: BTreeMap<(NodeId, Incarnation), Process>,
-    /// The latest ones that turned out to be clones. They stay so through any silence.
+    /// The processes most recently identified as clones. They are remembered even after they fall
+    /// silent.
     clones: VecDeque<(NodeId, Incarnation)>,
 }
 
@@ -46,11 +57,13 @@ struct Process {
     first_report: Duration,
     last_report: Duration,
     addresses: BTreeSet<PeerAddress>,
-    /// The processes that it heard at its last report.
+    /// The processes from which this peer receives health reports, as listed in its own last
+    /// report.
     heard: Vec<(NodeId, Incarnation)>,
-    /// The processes of the same member that anybody heard at its first report.
+    /// The other processes of the same member that were known to be running when this process first
+    /// reported.
     predecessors: BTreeSet<Incarnation>,
-    /// For how long one of those has been heard since.
+    /// How long this process has been running at the same time as one of its `predecessors`.
     overlap: Duration,
 }
 
@@ -91,7 +104,7 @@ impl Incarnations {
         process.heard = report.heard.iter().take(MAX_PROCESSES).copied().collect();
     }
 
-    /// The processes whose reports still arrive.
+    /// The processes whose health reports still reach this node.
     pub(super) fn heard(&self, now: Duration) -> Vec<(NodeId, Incarnation)> {
         self.processes
             .iter()
@@ -100,13 +113,15 @@ impl Incarnations {
             .collect()
     }
 
-    /// The nodes with a process that is heard, and has not just started.
+    /// The nodes that have been sending health reports from one process for at least [`PROBATION`],
+    /// and still do.
     pub(super) fn settled(&self, now: Duration) -> impl Iterator<Item = NodeId> {
         let heard = self.processes.iter().filter(move |(_, process)| process.is_heard(now));
         heard.filter(|(_, process)| process.is_settled()).map(|((node, _), _)| *node)
     }
 
-    /// Forgets the silent processes, except for a member that has no other. It may only be paused.
+    /// Forgets the processes that have stopped reporting. If no process of a member is reporting,
+    /// its processes are kept, because the member may only be paused.
     pub(super) fn forget_silent(&mut self, members: &[Peer], now: Duration) {
         let heard = self.heard(now);
         self.processes.retain(|(node, _), process| {
@@ -115,7 +130,11 @@ impl Incarnations {
         });
     }
 
-    /// Decides on each node. Those that have just started, or have other URLs, are left out.
+    /// Decides for each node whether to tunnel through its connections.
+    ///
+    /// A node that seems to have two processes is [`Trust::Disputed`]. Any other node is left out
+    /// of the result if its process has only just started, or advertises URLs that differ from
+    /// those in the membership.
     pub(super) fn trust(&self, members: &[Peer], now: Duration) -> BTreeMap<NodeId, Trust> {
         let mut trust = BTreeMap::new();
         for (&(node, incarnation), process) in &self.processes {
@@ -127,12 +146,14 @@ impl Incarnations {
                 .filter(|(id, witness)| is_rival(id) || witness.heard.iter().any(is_rival));
             let last_objection = witnesses.map(|(_, witness)| witness.last_report).max();
 
-            // After a restart, the previous process counts as heard for a moment. A later objection
-            // proves that both run, and stands even if a partition then hides its witness.
+            // Right after a restart, other nodes still list the old process for a moment. But if a
+            // second process is reported later than that, both really are running. This proof stays
+            // valid even if a partition then cuts off the node that reported it.
             let is_proven = last_objection > Some(process.first_report + RESTART_OVERLAP);
             let is_suspected = last_objection.is_some_and(|at| now < at + MAX_REPORT_AGE);
 
-            // A lagging node must respond to a leader that was added in its absence.
+            // Accept any URLs from a node that is not in the local membership. This node may be
+            // lagging, and must be able to respond to a leader that was added in the meantime.
             let recorded = members.iter().find(|member| member.id == node);
             let has_recorded_urls = recorded.is_none_or(|member| {
                 BTreeSet::from_iter(member.addresses.iter().cloned()) == process.addresses

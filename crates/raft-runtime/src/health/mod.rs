@@ -13,11 +13,13 @@
 //! The monitor only collects and publishes. The decisions are in [`diagnosis`], [`incarnations`] and
 //! [`balsa_raft_driver::disk_pressure`].
 //!
-//! A report is a frame on the lane of the heartbeats, and the receiver's next report echoes its time.
-//! So a round trip takes the same path as Raft's messages.
+//! Health reports are sent on the same connection as Raft's heartbeats, and the receiver echoes
+//! each report's timestamp in its own next report. The measured round trip therefore takes the same
+//! path as Raft's messages.
 //!
-//! Nothing of this is replicated or stored. So disk pressure ends by itself, whether its member has
-//! space again or has died.
+//! Health information is neither replicated nor stored; it is recomputed from the latest reports.
+//! Disk pressure (the rejection of writes for lack of space) therefore ends by itself, unlike an
+//! alarm, which has to be cleared.
 
 mod diagnosis;
 mod incarnations;
@@ -44,48 +46,58 @@ use crate::replica::{Links, NodeObserver};
 use crate::settings::Settings;
 use crate::workers::WorkerHandle;
 
-/// The range of the time between two reports, in milliseconds. It varies, so that the reports do
-/// not fall into step with the period of a CPU quota.
+/// The bounds of the interval between two health reports, in milliseconds. The interval is random,
+/// so that the reports do not synchronize with the period of a CPU quota.
 const MIN_INTERVAL_MS: u64 = 200;
 pub(crate) const MAX_INTERVAL_MS: u64 = 300;
-/// A member is out of reach once five of its reports are missing.
+/// A member counts as unreachable once it has sent no health report for this long: five intervals.
 pub(crate) const MAX_REPORT_AGE: Duration = Duration::from_millis(5 * MAX_INTERVAL_MS);
-/// How many of the latest measurements make up a delay.
+/// The number of recent measurements from which each delay is computed.
 const SAMPLES: usize = 12;
-/// The rank of the sample that counts, for round trips and scheduling delays. It leaves out one
-/// outlier, and no more: packet loss that makes calls fail delays only a fifth of the reports.
+/// Round-trip times and scheduling delays are estimated by the second largest sample. This is its
+/// index among the sorted samples.
+///
+/// The second largest sample ignores a single outlier. A median would ignore too much: packet loss
+/// that is bad enough to fail requests delays only about one report in five.
 const HIGH_RANK: usize = SAMPLES - 2;
 
-/// What a member knows about its own health and that of its cluster. It is updated at least three
-/// times a second, but its receivers are woken only when the [`Condition`] changes.
+/// What a member knows about its own health and that of its cluster.
+///
+/// The health monitor updates this information at least three times a second, but wakes the tasks
+/// that watch it only when the [`Condition`] changes.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterHealth {
     /// The health of this member.
     pub diagnosis: Diagnosis,
-    /// The disk pressure that the leader has found, if no majority of the voters has
-    /// [room](crate::space). Writes must then be rejected, unless they free space.
+    /// Set if the leader has found that no majority of the voters has [enough disk
+    /// space](crate::space). Writes must then be rejected, unless they free space.
     pub disk_pressure: Option<DiskPressure>,
-    /// The report of this member, and those of the others that still arrive.
+    /// The health report of this member, and those of the other members that have reported
+    /// recently.
     pub reports: BTreeMap<NodeId, HealthReport>,
-    /// Whether another member leads, and has reported an intact state and room for a snapshot. That
-    /// report may be of any age: one that a snapshot has delayed must not interrupt a repair.
+    /// Whether another member is the leader, and has reported an intact state and room for a
+    /// snapshot.
+    ///
+    /// The leader's report may be of any age. A snapshot transfer can delay reports, and that must
+    /// not interrupt the repair that needs the snapshot.
     pub(crate) has_intact_leader: bool,
 }
 
 /// Publishes the [`ClusterHealth`].
 pub(crate) struct HealthMonitor<R> {
     workers: WorkerHandle<R>,
-    /// Has the monitors of space and damage, and the times of the log's writes.
+    /// Provides the space monitor, the damage monitor and the durations of log writes.
     observer: Arc<NodeObserver>,
     links: Links,
     member: NodeId,
     /// The peer URLs in the settings.
     advertised_urls: Vec<String>,
-    /// Where this node's clock begins.
+    /// When the monitor was created. The times in its reports are measured from this instant.
     start: Instant,
-    /// Locked until an update is published, so that an older one never replaces a newer one.
+    /// The monitor's measurements. The lock is held until an update is published, so that an older
+    /// update never replaces a newer one.
     known: Mutex<Known>,
-    /// Makes the next report due at once.
+    /// Wakes the monitor's task to send the next report immediately.
     has_news: Notify,
     pub published: watch::Sender<ClusterHealth>,
 }
@@ -98,9 +110,11 @@ struct Known {
     incarnations: Incarnations,
     is_lagging: bool,
     sync_delays: Samples,
-    /// When each of those was added, on this node's clock.
+    /// When each sample in `sync_delays` was taken, on this node's clock. The diagnosis ignores the
+    /// sync delay once the oldest sample is too old.
     sync_times: Samples,
-    /// How late this node's reports were.
+    /// How late this node has sent its own health reports. This measures how long it waits for a
+    /// CPU.
     scheduling_delays: Samples,
 }
 
@@ -108,7 +122,7 @@ struct Known {
 #[derive(Default)]
 struct Peer {
     report: HealthReport,
-    /// When that has arrived, on this node's clock.
+    /// When `report` arrived, on this node's clock.
     received_at: Duration,
     round_trips: Samples,
 }
@@ -117,7 +131,8 @@ struct Peer {
 #[derive(Default)]
 struct Samples {
     latest: VecDeque<Duration>,
-    /// The same, from the shortest to the longest. They are read more often than they change.
+    /// The same samples as in `latest`, sorted from shortest to longest. The sorted copy is kept
+    /// because the samples are read more often than they change.
     sorted: Vec<Duration>,
 }
 
@@ -168,8 +183,9 @@ impl<R: Send + 'static> HealthMonitor<R> {
         }
     }
 
-    /// The health as of now, for a decision that cannot be undone. After a pause of the process, the
-    /// published value may have reports that have since expired.
+    /// Recomputes and returns the current health. Use this before a decision that cannot be undone.
+    ///
+    /// If the process was paused, the published value may still contain reports that have expired.
     pub(crate) fn check(&self) -> ClusterHealth {
         self.update();
         self.published.borrow().clone()
@@ -193,7 +209,8 @@ impl<R: Send + 'static> HealthMonitor<R> {
 
         let other_leader = status.leader.filter(|leader| *leader != self.member);
         let leader_report = other_leader.and_then(|id| Some(&known.peers.get(&id)?.report));
-        // The only voter knows that it will lead.
+        // A sole voter decides on disk pressure even before it is elected, because it is certain to
+        // lead.
         let decides = status.leader == Some(self.member)
             || status.membership.voters.iter().eq([&self.member]);
         let disk_pressure = if decides {
@@ -227,8 +244,10 @@ impl<R: Send + 'static> HealthMonitor<R> {
         );
     }
 
-    /// The sink for the transport's events. It takes the reports of other members, and passes all
-    /// other events on to `workers`. The node owns the transport, so the reference to it is weak.
+    /// Returns a sink for the transport's events, which consumes the health reports and forwards
+    /// all other events to `workers`.
+    ///
+    /// The sink holds only a weak reference to the monitor, because the monitor owns the transport.
     pub(crate) fn events(self: &Arc<Self>, workers: EventSink) -> EventSink {
         let monitor = Arc::downgrade(self);
         let damage = Arc::clone(&self.observer.damage);
@@ -242,8 +261,9 @@ impl<R: Send + 'static> HealthMonitor<R> {
                     monitor.receive_report(from, incarnation, report);
                 }
             }
-            // A log whose files are gone would forget its votes and acknowledgements, so the core
-            // must not hear of any request. Nobody relies on the promises of the only voter.
+            // If the log's files are damaged, a restart would forget any vote or acknowledgement.
+            // So drop all frames before the core can respond to them. A sole voter is exempt,
+            // because no other member relies on its promises.
             TransportEvent::Frame { .. }
                 if damage.has(Part::LogFiles)
                     && monitor.upgrade().is_some_and(|own| !own.workers.is_sole_voter()) => {}
@@ -251,8 +271,14 @@ impl<R: Send + 'static> HealthMonitor<R> {
         })
     }
 
-    /// Replaces the published value, and logs what has changed. The others must hear at once of a
-    /// change in this member's space, and of the disk pressure if this member `decides` on that.
+    /// Publishes the new health, and logs what has changed.
+    ///
+    /// The other members get a report immediately if this member has run out of space or has
+    /// regained it.
+    ///
+    /// `decides` is true on the leader or the only voter, which decides whether the cluster is
+    /// under disk pressure. That node also sends a report immediately when the disk pressure
+    /// changes.
     fn publish(&self, new: ClusterHealth, decides: bool) {
         let old = self.published.borrow();
         if old.diagnosis.causes != new.diagnosis.causes {
@@ -268,7 +294,8 @@ impl<R: Send + 'static> HealthMonitor<R> {
         let has_condition_changed = old.diagnosis.condition != new.diagnosis.condition;
         drop(old);
 
-        // Each stream of a client waits on this channel, so new figures must not wake them.
+        // Wake the receivers only if the condition has changed. Every client stream waits on this
+        // channel, so waking them for each new measurement would be expensive.
         self.published.send_if_modified(|published| {
             *published = new;
             has_condition_changed
@@ -278,7 +305,8 @@ impl<R: Send + 'static> HealthMonitor<R> {
         }
     }
 
-    /// Tells the core of a leader what the voters have reported.
+    /// If this node is the leader, passes the voters' health to the Raft core, which may then
+    /// transfer the leadership.
     fn update_fitness(&self) {
         let status = self.workers.status();
         if status.leader == Some(self.member) {
@@ -301,16 +329,18 @@ impl<R: Send + 'static> HealthMonitor<R> {
         self.links.transport.set_trust(trust);
     }
 
-    /// The report for each other member to which there is a connection. It is stamped with the time
-    /// at which it was `due`, so that a round trip includes the time for which this process did not
-    /// run.
+    /// Builds a health report for each connected member.
+    ///
+    /// A report is stamped with the time at which it was `due`, not the current time. The measured
+    /// round trip thus includes the time that this process spent waiting for a CPU.
     fn outgoing_reports(&self, due: Instant) -> Vec<(NodeId, HealthReport)> {
         let mut known = lock(&self.known);
         let now = self.start.elapsed();
         known.scheduling_delays.add(due.elapsed());
         if let Some(took) = lock(&self.observer.longest_sync).take() {
-            // A write that outlasts several reports counts for each, or the slowest disks would take
-            // longest to find. But no single one decides the median.
+            // Count a slow write once for each report interval that it lasted. Otherwise the
+            // slowest disks would produce the fewest samples, and take longest to detect. The count
+            // is capped at a quarter of the samples, so that one write cannot decide the median.
             let reports = (took.as_millis() / u128::from(MAX_INTERVAL_MS)) as usize;
             for _ in 0..reports.clamp(1, SAMPLES / 4) {
                 known.sync_delays.add(took);
@@ -321,8 +351,9 @@ impl<R: Send + 'static> HealthMonitor<R> {
         let status = self.workers.status();
         let membership = &status.membership;
         known.peers.retain(|id, _| membership.members.contains_key(id));
-        // A clone of a read replica cannot vote, and listing all of them to all of them would grow
-        // with the square of their number.
+        // Leave read replicas out of the list of processes that is used to detect clones. A cloned
+        // replica cannot vote, and sending every replica to every replica would take quadratic
+        // space.
         let mut heard = known.incarnations.heard(now);
         heard.retain(|(id, _)| !membership.is_read_replica(*id));
         let own = HealthReport {
@@ -344,7 +375,8 @@ impl<R: Send + 'static> HealthMonitor<R> {
         others.into_iter().filter(|id| self.links.handshake(*id).is_some()).map(report).collect()
     }
 
-    /// A node that was started without an address listens at its recorded ones.
+    /// The peer URLs to put in this node's reports: the advertised URLs, or those in the membership
+    /// if the node was started without an address.
     fn own_urls(&self, status: &Status) -> Vec<String> {
         if !self.advertised_urls.is_empty() {
             return self.advertised_urls.clone();
@@ -380,8 +412,9 @@ impl<R: Send + 'static> HealthMonitor<R> {
 
     /// The round trip within which this node reaches a majority; `None` if that is unknown.
     fn quorum_delay(&self, status: &Status, known: &Known) -> Option<Duration> {
-        // Packet loss delays only some round trips. Without this hysteresis, such a leader would
-        // seem healthy every few seconds, and would never hand over.
+        // Once the network counts as slow, use the worst sample instead of the second worst. Packet
+        // loss delays only some round trips. Without this hysteresis, a leader with a lossy link
+        // would seem healthy every few seconds, and would never hand over.
         let has_slow_links = self.published.borrow().diagnosis.causes.contains(&Cause::Network);
         let rank = if has_slow_links { SAMPLES - 1 } else { HIGH_RANK };
         let round_trip = |id: NodeId| {
@@ -398,7 +431,7 @@ impl<R: Send + 'static> HealthMonitor<R> {
         delays.values().copied().filter(suffices).min()
     }
 
-    /// The last reports of the voters to which this node has a connection, and its own if it votes.
+    /// Returns the latest report of each connected voter, including this node if it is a voter.
     fn connected_voters(&self, status: &Status, known: &Known, own: &HealthReport) -> Reports {
         let report = |id: NodeId| {
             let last = known.peers.get(&id).map(|peer| &peer.report);
@@ -422,14 +455,16 @@ impl<R: Send + 'static> HealthMonitor<R> {
                 return;
             }
             let peer = peers.entry(sender).or_default();
-            // An echo from the future is meant for an earlier run of this process.
+            // Ignore an echoed timestamp that lies in the future. It was sent before this node
+            // restarted.
             if let Some(round_trip) = report.echo.and_then(|echo| now.checked_sub(echo)) {
                 peer.round_trips.add(round_trip);
-                // The metric is about the link, so it leaves out how late the report was sent.
+                // The metric measures the network only, so subtract the time that this node waited
+                // for a CPU before it sent its report.
                 let lateness = scheduling_delays.latest.back().copied().unwrap_or_default();
                 self.observer.event_metrics.round_trip(sender, round_trip.saturating_sub(lateness));
             }
-            // These lists are of no further use, and each update would copy them.
+            // Drop the two lists: they have been recorded above, and every update would clone them.
             peer.report = HealthReport { peer_urls: Vec::new(), heard: Vec::new(), ..report };
             peer.received_at = now;
         }
@@ -440,7 +475,7 @@ impl<R: Send + 'static> HealthMonitor<R> {
 }
 
 impl Peer {
-    /// Whether its reports still arrive.
+    /// Whether the peer's last report is recent enough for the peer to count as reachable.
     fn is_current(&self, now: Duration) -> bool {
         now < self.received_at + MAX_REPORT_AGE
     }
@@ -456,7 +491,8 @@ impl Samples {
         self.sorted.sort();
     }
 
-    /// The sample that has `rank` shorter ones; `None` until there are enough measurements.
+    /// Returns the sample at index `rank` in ascending order; `None` until [`SAMPLES`] measurements
+    /// have been taken.
     fn ranked(&self, rank: usize) -> Option<Duration> {
         self.sorted.get(rank).copied().filter(|_| self.sorted.len() == SAMPLES)
     }

@@ -21,14 +21,15 @@ pub use rules::ChangePolicy;
 /// members. This type also describes members that were added later.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialMember {
-    /// Its name, unique in the cluster.
+    /// The member's name, which is unique in the cluster.
     pub name: String,
     /// The URLs at which its peers reach it.
     pub peer_urls: Vec<String>,
 }
 
 impl InitialMember {
-    /// A member at these addresses, such as `10.0.0.1:2380` or `https://10.0.0.1:2380`.
+    /// Creates a member with the given addresses, such as `10.0.0.1:2380` or
+    /// `https://10.0.0.1:2380`.
     pub fn new(
         name: impl Into<String>,
         addresses: impl IntoIterator<Item = impl ToString>,
@@ -40,7 +41,7 @@ impl InitialMember {
     }
 }
 
-/// The URL of an address. Without a scheme, it is `http`.
+/// Converts an address to a URL, by adding `http://` if it has no scheme.
 pub fn peer_url(address: impl ToString) -> String {
     let address = address.to_string();
     if address.contains("://") { address } else { format!("http://{address}") }
@@ -55,13 +56,15 @@ pub fn member_id(peer_urls: &[String], token: &str) -> NodeId {
 }
 
 /// The id of a member that is added to a running cluster: the first 8 bytes of the SHA-1 hash of
-/// its sorted peer URLs and the time, in seconds since 1970. As in etcd, the time takes the place
-/// of the token. It makes the id differ from those of earlier members at the same URLs.
+/// its sorted peer URLs and the time, in seconds since 1970.
+///
+/// As in etcd, the time is hashed instead of the cluster token, so that the id differs from those
+/// of earlier members at the same URLs.
 fn added_member_id(peer_urls: &[String], unix_seconds: u64) -> NodeId {
     member_id(peer_urls, &unix_seconds.to_string())
 }
 
-/// The id of a cluster: the same hash of the ids of its members, in ascending order.
+/// The id of a cluster: the first 8 bytes of the SHA-1 hash of its member ids, in ascending order.
 pub fn cluster_id(members: impl IntoIterator<Item = NodeId>) -> u64 {
     let mut ids: Vec<u64> = members.into_iter().map(|id| id.0).collect();
     ids.sort_unstable();
@@ -69,9 +72,11 @@ pub fn cluster_id(members: impl IntoIterator<Item = NodeId>) -> u64 {
     short_hash(ids.iter().map(<[u8; 8]>::as_slice))
 }
 
-/// The id of a cluster that is bootstrapped from restored data. `empty_id` is the id that it would
-/// have without data. Raft assumes that all members start from the same state, and never compares
-/// them. With this id, members with different states reject each other.
+/// The id of a cluster that is bootstrapped from restored data. `empty_id` is the id that the
+/// cluster would have without data.
+///
+/// Raft assumes that all members start from the same state, and never checks that. Mixing a hash of
+/// the state into the cluster id makes members with different states reject each other.
 pub fn restored_cluster_id(empty_id: u64, state_hash: u128) -> u64 {
     short_hash([&empty_id.to_be_bytes()[..], &state_hash.to_be_bytes()].into_iter())
 }
@@ -103,13 +108,13 @@ pub fn bootstrap_with_ids<'a>(
     SnapshotMeta::bootstrap(Membership::new(members))
 }
 
-/// All members of a membership, decoded.
+/// Decodes the name and the peer URLs of every member in a membership.
 pub fn members(membership: &Membership) -> BTreeMap<NodeId, InitialMember> {
     membership.members.iter().map(|(id, member)| (*id, decode(&member.context))).collect()
 }
 
-/// The members with their addresses. Skips addresses that this version cannot parse: a later
-/// version with more address types may have added them.
+/// Returns the members with their parsed addresses. Addresses that cannot be parsed are skipped,
+/// because a later release may have added new kinds of address.
 pub fn peers(membership: &Membership) -> Vec<Peer> {
     let found = members(membership);
     let peer = |(id, initial_member): (NodeId, InitialMember)| {
@@ -121,7 +126,7 @@ pub fn peers(membership: &Membership) -> Vec<Peer> {
     found.into_iter().map(peer).collect()
 }
 
-/// Converts a member list received from a peer.
+/// Converts a member list that another node has sent into [`Peer`]s for the transport.
 pub(crate) fn peers_of(members: &[MemberStatus]) -> Vec<Peer> {
     let peer = |member: &MemberStatus| Peer {
         id: member.id,
@@ -132,8 +137,8 @@ pub(crate) fn peers_of(members: &[MemberStatus]) -> Vec<Peer> {
     members.iter().map(peer).collect()
 }
 
-/// Encodes the name and the URLs as a [`Member::context`], one per line. None of them contains a
-/// line break.
+/// Encodes a member's name and URLs as a [`Member::context`], one per line. The name and the URLs
+/// must not contain line breaks.
 pub(crate) fn encode(initial_member: &InitialMember) -> Bytes {
     let mut urls = initial_member.peer_urls.clone();
     urls.sort();

@@ -7,10 +7,10 @@
 //!
 //! | change | required if the check is strict | always required |
 //! |---|---|---|
-//! | add | enough started, enough connected | no id twice, no URL twice, not too many learners |
-//! | remove a voter | enough of the others started, enough of them connected | a member, not the last voter |
-//! | promote | enough started | a member, caught up, a learner |
-//! | update | | a member, no URL twice |
+//! | add | enough voters have started and are connected | the id and the URLs are unused; the limit on learners holds |
+//! | remove a voter | enough of the other voters have started and are connected | the member exists, and is not the last voter |
+//! | promote | enough voters have started | the member is a learner that has caught up |
+//! | update | | the member exists; no other member has the URLs |
 //!
 //! A member has started when it has published its name. It is connected if a connection to it is
 //! open now; etcd requires that it was open for five seconds.
@@ -24,8 +24,8 @@ use balsa_raft_net::{ChangeRejection, MemberChange, MemberStatus, PeerAddress};
 
 use crate::membership::{self, InitialMember};
 
-/// The maximum number of peer URLs of a member, and the maximum length of each, in bytes. All
-/// members store them and write them with each change.
+/// The maximum number of peer URLs of a member, and the maximum length of each in bytes. They are
+/// limited because every membership change writes all URLs to every member's log.
 const MAX_PEER_URLS: usize = 100;
 pub(crate) const MAX_URL_BYTES: usize = 1000;
 
@@ -36,8 +36,9 @@ pub struct ChangePolicy {
     pub is_strict: bool,
     /// The maximum number of learners. Read replicas do not count.
     pub max_learners: u64,
-    /// The leader evicts a read replica that has not responded to it for this long; 15 minutes by
-    /// default, and at least five election timeouts. Zero means never.
+    /// How long a read replica may be silent before the leader evicts it; 15 minutes by default.
+    ///
+    /// Zero turns eviction off. Other values are raised to at least five election timeouts.
     pub read_replica_timeout: Duration,
 }
 
@@ -58,7 +59,7 @@ pub(crate) struct Cluster<'a> {
     pub own: NodeId,
     /// The current membership.
     pub membership: &'a Membership,
-    /// The same members, with their names and URLs.
+    /// The members of `membership`, with their names and URLs.
     pub members: &'a [MemberStatus],
     /// The leader's last log index.
     pub last: Index,
@@ -68,8 +69,9 @@ pub(crate) struct Cluster<'a> {
     pub is_connected: &'a dyn Fn(NodeId) -> bool,
 }
 
-/// Checks a change. Returns the affected member and the step that applies the change.
-/// `unix_seconds` is the current time, which goes into the id of an added member.
+/// Checks a membership change against the rules. Returns the affected member and the step that
+/// applies the change. `unix_seconds` is the current time, which is hashed into the id of an added
+/// member.
 ///
 /// # Errors
 ///
@@ -105,7 +107,7 @@ pub(crate) fn check(
         }
         MemberChange::Remove(id) => {
             cluster.check_present(*id)?;
-            // This is rejected even without the strict check.
+            // Removing the last voter is rejected even if the strict checks are off.
             if cluster.membership.voters.iter().all(|voter| voter == id) {
                 return Err(ChangeRejection::LastVoter);
             }

@@ -1,13 +1,14 @@
 //! Membership changes.
 //!
 //! Any node accepts a membership change and forwards it to the leader over the peer port. The
-//! leader checks changes against the [rules] one at a time, since two
-//! changes may each be allowed but not both. It then proposes the change and responds once it is
-//! committed. Each change adds or removes at most one vote, so none needs joint consensus.
+//! leader checks the change against the [rules], proposes it, and responds once it is committed. It
+//! handles one change at a time, because two changes may be safe separately but not together. Each
+//! change adds or removes at most one voter, so joint consensus is never needed.
 //!
-//! When a cluster grows from one voter to two, both must commit the change, but the second is
-//! started only after it has been added. So this change is acknowledged once it is durable on the
-//! first voter. The cluster commits nothing until the second has joined. etcd does the same.
+//! Growing a cluster from one voter to two is a special case. Committing the change needs both
+//! voters, but the operator starts the second voter only after the change is acknowledged. So the
+//! leader acknowledges this change as soon as it is durable in its own log, as etcd does. The
+//! cluster then commits nothing until the second voter has joined.
 //!
 //! A leader that is asked to remove itself transfers leadership first, and the next leader removes
 //! it. This spares the cluster an election timeout.
@@ -41,7 +42,7 @@ const DISK_POLL: Duration = Duration::from_millis(2);
 pub(crate) struct Admission {
     /// The cluster token.
     pub token: String,
-    /// Whether the cluster has begun with a backup.
+    /// Whether the cluster was restored from a backup.
     pub is_restored: bool,
     /// Which membership changes this node accepts as the leader.
     pub policy: ChangePolicy,
@@ -51,7 +52,8 @@ pub(crate) struct Admission {
 }
 
 impl<R: Send + 'static> ReplicaHandle<R> {
-    /// Sends a change to the leader, and retries as long as it was certainly not executed.
+    /// Sends a membership change to the leader. If an attempt fails and has certainly not made the
+    /// change, it is retried until the request times out.
     ///
     /// # Errors
     ///
@@ -94,7 +96,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         self.runtime.spawn(request).await.unwrap_or(Err(ChangeFailure::Unknown))
     }
 
-    /// Makes a change, if this node is the leader.
+    /// Makes a membership change, if this node is the leader.
     async fn change_as_leader(&self, change: &MemberChange, timeout: Duration) -> ChangeOutcome {
         let start = Instant::now();
         // If another change is in progress, the caller retries.
@@ -146,7 +148,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         Ok(CommittedChange { member, members: members.map_err(|_| ChangeFailure::Unknown)? })
     }
 
-    /// Makes the changes that a node asks for, if this node is the leader.
+    /// Handles a node's join request by making the membership changes that it needs. This works
+    /// only on the leader.
     pub(crate) async fn join_as_leader(&self, mut request: JoinRequest) -> JoinStatus {
         let name = &request.name;
         let is_valid =
@@ -159,7 +162,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         if self.workers.leadership().borrow().role != RoleName::Leader {
             return JoinStatus::NotLeader;
         }
-        // Only the others queue for the lock, so that many read replicas cannot keep a voter out.
+        // A read replica does not queue for the lock; it is told to retry instead. Otherwise a
+        // crowd of read replicas could keep a voter from joining.
         let lock = if request.is_read_replica {
             self.admission.lock.try_lock().ok()
         } else {
@@ -170,7 +174,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let own =
             InitialMember { name: request.name.clone(), peer_urls: request.peer_urls.clone() };
         loop {
-            // This confirms the leadership, and applies the names that members have published.
+            // The read confirms that this node still leads. It also waits until the state has all
+            // names that members have published.
             let is_current = self.workers.read_index(self.election_timeout).await.is_ok();
             let status = self.workers.status();
             let (true, Ok(members)) =
@@ -203,7 +208,9 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                     Step::Remove(id) if request.replaces.is_some() => {
                         ("remove, since it is damaged", id)
                     }
-                    Step::EvictDiverged(id) => ("evict, since it has another history", id),
+                    Step::EvictDiverged(id) => {
+                        ("evict, since its log differs from the voters' log", id)
+                    }
                     Step::Remove(id) | Step::Evict(id) => {
                         ("remove, since it is gone and replaced", id)
                     }
@@ -228,9 +235,11 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         }
     }
 
-    /// Removes a read replica whose data differs from the voters'. Its node sets that data aside, and
-    /// joins again. This works only on the leader. A failure is logged, and left to the caller's next
-    /// check.
+    /// Evicts a read replica whose data differs from the voters' data. The replica then moves its
+    /// data aside and joins again.
+    ///
+    /// This works only on the leader. A failure is logged but not retried, so call this again if
+    /// the replica still differs at the next comparison.
     pub async fn evict_diverged(&self, replica: NodeId) {
         self.evict(&[replica], Step::EvictDiverged, "their data differs from the voters'").await;
     }
@@ -247,7 +256,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         }
     }
 
-    /// Takes the lock for changes, unless the change in progress is slow.
+    /// Waits for the lock that serializes membership changes. Returns `None` if the change in
+    /// progress holds the lock for too long.
     async fn queue_for_change(&self) -> Option<MutexGuard<'_, ()>> {
         tokio::select! {
             biased;
@@ -265,7 +275,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             responder: self.member,
             incarnation: self.links.own.sender.incarnation,
             commit,
-            // After a read error, a joining node tries another member.
+            // If the state cannot be read, report no members. A joining node then tries another
+            // member.
             members: self.admission.records.members(&membership).unwrap_or_default(),
             membership,
             membership_index,
@@ -274,12 +285,13 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         }
     }
 
-    /// The id of a member's data directory in this node's membership.
+    /// The storage id that this node's membership records for the data directory of `member`.
     pub(crate) fn recorded_storage_id(&self, member: NodeId) -> Option<u64> {
         self.workers.with_core(|core| core.membership().members.get(&member)?.storage_id)
     }
 
-    /// Records this node's name in the membership, if it was added by its address alone.
+    /// Records this node's name in the membership. A member that was added with only an address has
+    /// no name there until then.
     pub async fn publish_name(self: Arc<Self>, name: String) {
         while !self.workers.has_ended() && self.has_peer_port {
             let Status { membership, leader, .. } = self.workers.status();
@@ -287,7 +299,9 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             if members.get(&self.member).is_some_and(|own| !own.name.is_empty()) {
                 return;
             }
-            // A node that replaces a member first sees the memberships with its predecessor.
+            // Another member with this name is a conflict only if this node is a member too. While
+            // it replays the log, a replacement node first sees memberships that list its
+            // predecessor.
             let is_taken =
                 members.iter().any(|(id, other)| *id != self.member && other.name == name);
             if is_taken && members.contains_key(&self.member) {
@@ -310,7 +324,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                     replaces: None,
                     progress: ReplicaProgress::default(),
                 };
-                // The membership will show whether this has succeeded.
+                // Ignore the result. The next iteration checks whether the membership has the name.
                 if leader == self.member {
                     self.join_as_leader(request).await;
                 } else {
@@ -343,8 +357,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         let members = self.admission.records.members(&status.membership);
         let members = members.map_err(|_| ChangeFailure::NotMade)?;
 
-        // A member with a damaged state counts as absent, or the last intact voter could be
-        // removed.
+        // Count a member with a damaged state as disconnected. Otherwise the rules would allow
+        // removing the last voter that has intact data.
         let reports = self.health.check().reports;
         let is_connected = |id: NodeId| {
             self.handshake(id).is_some()
@@ -371,7 +385,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     }
 }
 
-/// Converts the error of a proposal. Returns `Ok` if the change was already made.
+/// Converts the error of a proposed membership change to a [`ChangeFailure`]. Returns `Ok` if the
+/// error only says that the change was already made.
 fn convert_change_error(error: CallError) -> Result<(), ChangeFailure> {
     let CallError::Request(error) = error else { return Err(ChangeFailure::NotMade) };
     let rejection = match error {
@@ -393,7 +408,7 @@ fn convert_change_error(error: CallError) -> Result<(), ChangeFailure> {
         InvalidChange::NoVoters => ChangeRejection::LastVoter.into(),
         // Another change is in progress.
         InvalidChange::Joint | InvalidChange::NotJoint => ChangeFailure::NotMade,
-        // The steps that return these are not proposed here.
+        // These errors come only from kinds of change that this function never sees.
         InvalidChange::OtherStorage(_) | InvalidChange::NotReadReplica(_) => ChangeFailure::NotMade,
     })
 }
@@ -420,7 +435,8 @@ impl<R: Send + 'static> MemberService for NodeMemberService<R> {
         node.workers.with_core(|core| {
             let members = &core.membership().members;
             let is_recorded = members.get(&node.member).is_some_and(|own| own.storage_id.is_some());
-            // A leader need not have a record that is not committed, and must reach this node.
+            // Require the membership to be committed. A legitimate leader may lack an uncommitted
+            // membership, and must still be able to connect to this node.
             is_recorded && core.is_membership_committed() && !members.contains_key(&other)
         })
     }

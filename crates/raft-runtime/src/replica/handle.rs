@@ -1,5 +1,5 @@
-//! What an application asks of its node: requests with retries, and the values that the monitors
-//! publish. None of it depends on the replicated state.
+//! The application's interface to a running node. It sends requests with retries, and exposes the
+//! node's health, disk space and damage. It works with any state machine.
 
 use std::fmt;
 use std::sync::Arc;
@@ -30,9 +30,9 @@ pub const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 /// retried until its timeout. A request that may have been executed is never retried
 /// (docs/rules.md, rule 11).
 pub struct ReplicaHandle<R> {
-    /// For requests without retries.
+    /// The handle of the workers, which sends requests without retrying them.
     pub workers: WorkerHandle<R>,
-    /// The node's runtime. Callers may run on any other.
+    /// The node's runtime. Callers of this handle may run on a different runtime.
     pub runtime: Executor,
     /// The timeout of a request.
     pub timeout: Duration,
@@ -42,16 +42,18 @@ pub struct ReplicaHandle<R> {
     pub member: NodeId,
     /// The application, the id and the epoch of the cluster.
     pub lineage: Lineage,
-    /// The entries that the log had lost when this node started, as the only member.
+    /// The entries that were missing from the end of the log at startup, if any. Only a cluster's
+    /// sole member can start after such a loss.
     pub lost_tail: Option<LostTail>,
-    /// Calls other nodes.
+    /// The client for calls to other nodes.
     pub peers: PeerClient,
-    /// Whether the transport has an address, without which the node can have no peers.
+    /// Whether the transport has an address at which peers can reach this node. A node without one
+    /// cannot have peers.
     pub(crate) has_peer_port: bool,
     pub(crate) links: Links,
     pub(crate) admission: Admission,
     pub(crate) readiness: Readiness,
-    /// Has the metrics, and the monitors of space and damage.
+    /// Provides the metrics, the space monitor and the damage monitor.
     pub(crate) observer: Arc<NodeObserver>,
     pub(crate) health: Arc<HealthMonitor<R>>,
 }
@@ -76,8 +78,11 @@ pub trait MemberRecords: Send + Sync {
     /// Whether this id belongs to a removed member, as of the locally applied entries.
     fn is_removed(&self, id: NodeId) -> bool;
 
-    /// A number that grows with each write, if the state has one. A read replica reports it to
-    /// voters that wait for a backup, which can then tell that the backup is older.
+    /// Returns a number that grows with each write, such as a revision; `None` if the state has no
+    /// such number.
+    ///
+    /// A read replica reports this number to voters that are about to restore a backup, so that
+    /// they can tell whether the backup is older than the replica's data.
     fn state_version(&self) -> Option<i64> {
         None
     }
@@ -88,8 +93,9 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     ///
     /// # Errors
     ///
-    /// [`CallError::TooMany`] if too many calls are pending until the timeout.
-    /// [`CallError::Request`] otherwise, which says whether the write may have been applied.
+    /// [`CallError::TooMany`] if the node stays overloaded with pending calls until the timeout.
+    /// Any other failure is a [`CallError::Request`], which says whether the write may have been
+    /// applied.
     pub async fn write(
         &self,
         format: u8,
@@ -102,12 +108,12 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         Ok(self.retry(attempt).await?.1)
     }
 
-    /// Waits until the local state includes every write that any node acknowledged before this call
-    /// (ReadIndex).
+    /// Waits until the local state includes every write that was acknowledged before this call, no
+    /// matter by which node (ReadIndex).
     ///
     /// # Errors
     ///
-    /// [`CallError::TooMany`] if too many calls are pending until the timeout.
+    /// [`CallError::TooMany`] if the node stays overloaded with pending calls until the timeout.
     /// [`CallError::Request`] if there is no leader or no quorum, or the node stops.
     pub async fn read_index(&self) -> Result<(), CallError> {
         balsa_raft_core::planted!(ReplicaReadsLocally if planted::seems_current(self), return Ok(()));
@@ -148,21 +154,22 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         }
     }
 
-    /// Sleeps on the node's runtime, so this also works outside a tokio runtime.
+    /// Sleeps for `time`. The timer belongs to the node's runtime, so the caller need not run on a
+    /// tokio runtime.
     pub fn sleep(&self, time: Duration) -> impl Future<Output = ()> + Send + use<R> {
         self.runtime.sleep(time)
     }
 }
 
-/// The state of the node.
+/// Methods that report the node's state.
 impl<R: Send + 'static> ReplicaHandle<R> {
     /// A watch channel with this node's role and the current leader.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.workers.leadership()
     }
 
-    /// A copy of the protocol's state. It includes the membership, so it is too slow for every
-    /// request.
+    /// Returns a copy of the Raft protocol's state. This clones the membership, so avoid calling it
+    /// for every request.
     pub fn status(&self) -> Status {
         self.workers.status()
     }
@@ -173,9 +180,10 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     }
 }
 
-/// The node's role among the members.
+/// Methods about the node's relation to the other members.
 impl<R: Send + 'static> ReplicaHandle<R> {
-    /// What this node, or a peer that it is connected to, says about itself in the handshake.
+    /// Returns what `member` has said about itself in the handshake; `None` if it is not connected.
+    /// `member` may be this node.
     pub fn handshake(&self, member: NodeId) -> Option<HandshakeResponse> {
         self.links.handshake(member)
     }
@@ -185,26 +193,34 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         self.links.own.sender.is_read_replica
     }
 
-    /// False only for another read replica on a read replica. Connections between them would grow
-    /// with the square of their number.
+    /// Whether this node keeps a connection to `member`.
+    ///
+    /// All members connect to each other, except that read replicas do not connect to other read
+    /// replicas. The number of such connections would grow with the square of the number of
+    /// replicas.
     pub fn connects_to(&self, member: NodeId, membership: &Membership) -> bool {
         !self.is_read_replica() || member == self.member || !membership.is_read_replica(member)
     }
 
-    /// Whether this node leads, and another one is not known to have its history, as a read replica after
-    /// a rollback of the voters. Do not act for the clients of such a node.
+    /// Whether this node is the leader, and has not confirmed that `other` shares its log history.
+    ///
+    /// For example, a read replica may have a different history after the voters were rolled back.
+    /// While this returns `true`, do not serve client requests that `other` forwards.
     pub fn doubts_history_of(&self, other: NodeId) -> bool {
         self.workers.with_core(|core| core.doubts_history_of(other))
     }
 
-    /// The format versions of this member and of the cluster, given that of the local state. A
-    /// command must not be proposed while its version is above the cluster's.
+    /// Returns the format versions of this member and of the cluster. Pass the version that the
+    /// local state already uses as `data`; the cluster's version is never lower than that.
+    ///
+    /// Do not propose a command whose version is above the cluster's.
     pub fn format_versions(&self, data: u32) -> FormatVersions {
         let status = self.status();
         let known = &self.links.known_versions;
         let mut common = self.links.common_version(&status.membership);
         if self.is_read_replica() {
-            // Only the leader can tell it about the other read replicas.
+            // A read replica is not connected to other read replicas, so it learns their versions
+            // only through the leader's health report.
             let health = self.health.published.borrow();
             let leader = status.leader.and_then(|leader| health.reports.get(&leader));
             common = common.min(leader.map_or(*known.start(), |report| report.common_version));
@@ -213,7 +229,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     }
 }
 
-/// What the monitors publish.
+/// Methods that report health, disk space, damage and metrics.
 impl<R: Send + 'static> ReplicaHandle<R> {
     /// A channel with the health of this member and of its cluster.
     pub fn health(&self) -> watch::Receiver<ClusterHealth> {
@@ -225,13 +241,16 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         self.health.published.borrow().diagnosis.clone()
     }
 
-    /// See [`ClusterHealth::disk_pressure`]. This is cheap enough for every write.
+    /// Returns `Some` if too many voters lack disk space, so that writes must be rejected; see
+    /// [`ClusterHealth::disk_pressure`]. This is cheap enough to call for every write.
     pub fn disk_pressure(&self) -> Option<DiskPressure> {
         self.health.published.borrow().disk_pressure.clone()
     }
 
-    /// How much the states of a majority may still write and yet be able to reclaim space, in
-    /// bytes; `u64::MAX` if there is no limit.
+    /// How many more bytes the state may grow before a majority of the voters can no longer hold
+    /// it; `u64::MAX` if there is no limit.
+    ///
+    /// The result leaves those voters the free space that they need to reclaim deleted data.
     pub fn spare_bytes_of_majority(&self) -> u64 {
         let membership = self.status().membership;
         let own = self.space().spare_bytes_for_commands().unwrap_or(u64::MAX);
@@ -244,12 +263,14 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         })
     }
 
-    /// The result of the last check of the disk. This is cheap enough for every write.
+    /// Returns the result of the last disk space check. This is cheap enough to call for every
+    /// write.
     pub fn space(&self) -> SpaceReport {
         *self.observer.space.published.borrow()
     }
 
-    /// A channel with the result of each check, at least four times a second while the node runs.
+    /// A channel with the result of each disk space check. A running node checks at least four
+    /// times a second.
     pub fn space_reports(&self) -> watch::Receiver<SpaceReport> {
         self.observer.space.published.subscribe()
     }
@@ -266,13 +287,16 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         self.observer.damage.worst()
     }
 
-    /// Whether the state is damaged, or may be. Work that rewrites the state should then wait,
-    /// since it would fail a state that can still serve most requests.
+    /// Whether the state is damaged, or may be.
+    ///
+    /// Postpone work that rewrites the state while this is true. Such work would hit the damage and
+    /// stop the state machine, which could otherwise still serve most requests.
     pub fn is_state_suspect(&self) -> bool {
         self.observer.damage.is_state_suspect()
     }
 
-    /// The function through which the store of the state reports damage that a reader has met.
+    /// Returns a callback with which the state's storage reports damage that it finds during a
+    /// read.
     pub fn damage_observer(&self) -> DamageObserver {
         let monitor = Arc::clone(&self.observer.damage);
         Box::new(move |error| monitor.report(Part::State, &error.without_advice()))

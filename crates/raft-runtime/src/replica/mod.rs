@@ -7,9 +7,9 @@
 //! |---|---|---|
 //! | [space](crate::space) | the file system, and the size of the state and of the log | a [`SpaceReport`](crate::space::SpaceReport) |
 //! | [damage](crate::damage) | failed reads, and the scrub | its findings |
-//! | [health](crate::health) | those two, the member's delays, and the reports of the others | the [`ClusterHealth`](crate::ClusterHealth) |
+//! | [health](crate::health) | the two monitors above, the member's delays, and the other members' reports | the [`ClusterHealth`](crate::ClusterHealth) |
 //!
-//! No monitor knows the handle.
+//! The monitors do not depend on the handle.
 
 mod changes;
 mod handle;
@@ -42,7 +42,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A running node. Dropping it stops it immediately, as in a crash.
 pub struct Replica<R> {
-    /// The driver on its threads.
+    /// The threads on which the driver's workers run.
     pub(crate) workers: WorkerSet<R>,
     /// Sends requests to the node.
     pub handle: Arc<ReplicaHandle<R>>,
@@ -66,8 +66,8 @@ impl<R: Send + 'static> Replica<R> {
     ///
     /// # Errors
     ///
-    /// A [`NodeError`] if the node has ended without being stopped, or cannot make its state
-    /// durable.
+    /// A [`NodeError`] if the node has ended by itself, or if it was stopped but failed to make its
+    /// state durable.
     pub fn wait(&self) -> impl Future<Output = Result<(), NodeError>> + Send + use<R> {
         self.workers.wait()
     }
@@ -106,15 +106,16 @@ impl<R: Send + 'static> Replica<R> {
         runtime.end().await;
     }
 
-    /// Shuts down a node that has failed to start, and returns the error. Its threads have the files
-    /// open until they end.
+    /// Shuts down a node that has failed to start, and returns `error`. It waits for the node's
+    /// threads, because they keep the files open until they exit.
     pub async fn abandon(self, error: StartError) -> StartError {
         let _ = self.stop_without_transfer().await;
         self.close().await;
         error
     }
 
-    /// The first step of [`Replica::stop`]. A failure is only logged.
+    /// Transfers leadership to another voter, if this node is the leader. A failure is only logged.
+    /// [`Replica::stop`] does this first.
     pub async fn transfer_leadership(&self) {
         let replica = self.workers.handle();
         let status = replica.status();

@@ -1,4 +1,5 @@
-//! The observer of every node: it logs and counts events, and updates the transport's list of peers.
+//! The built-in observer that every node has. It logs and counts events, and updates the
+//! transport's list of peers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -28,13 +29,15 @@ pub(crate) struct NodeObserver {
     link: Mutex<Link>,
     member: NodeId,
     is_read_replica: bool,
-    /// Member names, from the state at startup and from memberships.
+    /// The known names of members. They come from the state machine at startup, and later from each
+    /// new membership.
     names: Mutex<BTreeMap<NodeId, String>>,
     pub(crate) space: Arc<SpaceMonitor>,
     pub(crate) damage: Arc<DamageMonitor>,
-    /// The scrub's task owns it. It is emptied when the node ends, which releases the stores.
+    /// The scrub, which is owned by its own task. The observer clears it when the node ends, so
+    /// that the scrub releases the stores.
     pub(crate) scrub: OnceLock<Weak<Mutex<Option<Scrub>>>>,
-    /// The longest write to the log since the health monitor has last taken this.
+    /// The duration of the slowest log write since the health monitor last took this value.
     pub(crate) longest_sync: Mutex<Option<Duration>>,
     /// The members that this node contacts although its log does not name them yet.
     pub(crate) contacts: Mutex<Vec<Peer>>,
@@ -43,18 +46,20 @@ pub(crate) struct NodeObserver {
     /// The user's observer.
     user_observer: Arc<dyn Observer>,
     setting_names: &'static SettingNames,
-    /// Addresses that the membership may not have yet.
+    /// The members' new addresses, as given in the `relocate` setting. The membership may still
+    /// have the old addresses.
     relocated: Vec<InitialMember>,
-    /// Where a dismissal is recorded.
+    /// The data directory, in which the observer records that the member must not run again.
     data_dir: DataDir,
-    /// The last epoch that a peer has reported and that supersedes this node's, or else
-    /// [`Epoch::FIRST`].
+    /// The epoch of the last peer that rejected this node because a new cluster was forced;
+    /// [`Epoch::FIRST`] if no peer has done so.
     pub(crate) later_epoch: watch::Sender<Epoch>,
-    /// The last peer that has recorded another data directory for this node, and that storage id.
+    /// The last peer that rejected this node because it remembers a different data directory for
+    /// this member, and the storage id of that directory.
     pub(crate) other_directory: watch::Sender<Option<(NodeId, u64)>>,
 }
 
-/// The transport, once the node has connected it.
+/// The observer's access to the transport, which is not available yet when the observer is created.
 enum Link {
     /// There is no transport yet. Holds the last membership that was reported.
     Awaited(Option<Membership>),
@@ -63,7 +68,8 @@ enum Link {
 }
 
 impl NodeObserver {
-    /// An observer without a transport. `names` are the known names of members.
+    /// Creates an observer that has no transport yet. `names` maps member ids to the names that log
+    /// messages use.
     pub(crate) fn new(
         member: NodeId,
         names: BTreeMap<NodeId, String>,
@@ -93,8 +99,10 @@ impl NodeObserver {
         }
     }
 
-    /// Sets the transport, and keeps its peers up to date from now on. The peers are initially
-    /// those in `found`, unless another membership has already been reported.
+    /// Sets the transport, and keeps its list of peers up to date from now on.
+    ///
+    /// The list starts with the last membership that the workers have reported. If they have not
+    /// reported any yet, it starts with `found`, the node's membership at the time of the call.
     pub(crate) fn connect(&self, transport: Arc<dyn Transport>, found: &Membership) {
         let mut link = lock(&self.link);
         let Link::Awaited(last_reported) = &*link else { panic!("a node has one transport") };
@@ -115,7 +123,7 @@ impl NodeObserver {
         }
     }
 
-    /// Sets the peers that the transport has in addition to the members in the log.
+    /// Sets additional peers for the transport to connect to, besides the members in the log.
     pub(crate) fn set_contacts(&self, contacts: Vec<Peer>) {
         *lock(&self.contacts) = contacts;
         if let Link::Connected(transport, members) = &*lock(&self.link) {
@@ -123,14 +131,16 @@ impl NodeObserver {
         }
     }
 
-    /// A contact is more recent than the same member in the log.
+    /// Merges the members from the log with the `contacts`. If a member appears in both, the
+    /// contact is used, because its addresses are more recent.
     fn with_contacts(&self, members: &[Peer]) -> Vec<Peer> {
         let contacts = lock(&self.contacts);
         let is_missing = |member: &&Peer| contacts.iter().all(|contact| contact.id != member.id);
         members.iter().filter(is_missing).chain(&*contacts).cloned().collect()
     }
 
-    /// The members as peers, with the names that are known.
+    /// Converts the members to [`Peer`]s for the transport, and fills in their names where they are
+    /// known.
     fn peers(&self, membership: &Membership) -> Vec<Peer> {
         let mut names = lock(&self.names);
         let mut peers = peers(membership);
@@ -146,7 +156,8 @@ impl NodeObserver {
                 .flat_map(|member| &member.peer_urls)
                 .filter_map(|url| url.parse().ok())
                 .collect();
-            // The setting may be left over from before another move, so keep the recorded ones.
+            // Try the addresses from `relocate` first, but keep the recorded addresses as a
+            // fallback. The setting may be left over from an earlier move.
             peer.addresses.retain(|recorded| !addresses.contains(recorded));
             addresses.append(&mut peer.addresses);
             peer.addresses = addresses;
@@ -159,9 +170,13 @@ impl NodeObserver {
         peers
     }
 
-    /// Gives the new addresses whose names are unknown to each member that has no new address. Its
-    /// name may be in an entry that is not applied yet, and that cannot be committed before the
-    /// members have found each other. The handshake shows which of the addresses is the member's.
+    /// Handles entries of the `relocate` setting that name no known member. Their addresses are
+    /// added to every member that `relocate` does not list, since any of those members may be
+    /// meant.
+    ///
+    /// A name can be unknown because it is in a log entry that cannot be committed until the
+    /// members have found each other. Dialing a wrong address is safe, because the handshake
+    /// verifies which member responds.
     fn add_unassigned_addresses(&self, peers: &mut [Peer]) {
         let is_unknown =
             |member: &&InitialMember| peers.iter().all(|peer| peer.name != member.name);
@@ -178,7 +193,7 @@ impl NodeObserver {
         }
     }
 
-    /// The name and id of a member, for the log.
+    /// Formats a member's name and id for log messages.
     fn label(&self, id: NodeId) -> String {
         member_label(id, lock(&self.names).get(&id).map_or("", String::as_str))
     }

@@ -1,10 +1,11 @@
 //! Read replicas: members that serve clients, and never vote (docs/operations/read-replicas.md).
 //!
-//! A read replica handles requests exactly as a follower does. The difference is that nothing else
-//! depends on it:
+//! A read replica handles requests exactly as a follower does. The difference is that the cluster
+//! does not depend on it, which has two consequences:
 //!
-//! - The cluster does not wait for it, so it must notice by itself that it is far behind.
-//! - It may disappear without notice, so the leader evicts it after a long silence.
+//! - The cluster does not wait for a replica, so the replica must notice by itself that it is far
+//!   behind.
+//! - A replica may disappear without notice, so the leader evicts it after a long silence.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +15,8 @@ use balsa_raft_driver::join::GONE_TIMEOUTS;
 
 use super::ReplicaHandle;
 
-/// Reads again and again, and tells the health monitor whether this read replica is lagging.
+/// Repeatedly performs a linearizable read, and tells the health monitor that this read replica is
+/// lagging whenever the read fails.
 pub(crate) async fn track_lag<R: Send + 'static>(node: Arc<ReplicaHandle<R>>) {
     if node.wait_until_ready().await.is_err() {
         return;
@@ -30,7 +32,8 @@ pub(crate) async fn track_lag<R: Send + 'static>(node: Arc<ReplicaHandle<R>>) {
 
         let is_lagging = match read {
             Ok(()) => false,
-            // The queue was full until the timeout, which may also mean many clients.
+            // A full queue may only mean that there are many clients. Treat it as new lag only if
+            // the replica has still not applied what was committed before the read.
             Err(error) if error.is_overload() => was_lagging || node.status().applied < commit,
             Err(_) => true,
         };
@@ -51,7 +54,8 @@ pub(crate) async fn track_lag<R: Send + 'static>(node: Arc<ReplicaHandle<R>>) {
     }
 }
 
-/// Evicts the read replicas that are silent for too long while this node leads.
+/// Runs in the background. While this node is the leader, it evicts read replicas that have been
+/// silent for too long.
 pub(crate) async fn evict_silent_read_replicas<R: Send + 'static>(node: Arc<ReplicaHandle<R>>) {
     let timeout = node.admission.policy.read_replica_timeout;
     let limit = (timeout.div_duration_f64(node.election_timeout) as u32).max(GONE_TIMEOUTS);
@@ -65,13 +69,16 @@ pub(crate) async fn evict_silent_read_replicas<R: Send + 'static>(node: Arc<Repl
     }
 }
 
-/// In how many consecutive checks each read replica was silent. Unlike a clock, this leaves out the
-/// time for which the leader was paused.
+/// For each read replica, the number of consecutive checks in which it was silent.
+///
+/// The leader counts checks instead of measuring time, because its own process may be paused. It
+/// hears nothing during a pause, and must not blame the replicas for that.
 #[derive(Default)]
 struct Silences(BTreeMap<NodeId, u32>);
 
 impl Silences {
-    /// Counts a check, and returns the replicas that have reached the limit.
+    /// Performs one check, and returns the replicas that have been silent for `limit` checks in a
+    /// row.
     fn check(&mut self, status: &Status, limit: u32) -> Vec<NodeId> {
         let earlier = std::mem::take(&mut self.0);
         for peer in &status.peers {

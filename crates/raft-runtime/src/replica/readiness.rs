@@ -1,18 +1,19 @@
-//! When a node that has started may show its state (docs/adr/0007-readiness.md).
+//! Decides when a node that has started may serve its state to clients
+//! (docs/adr/0007-readiness.md).
 //!
 //! ```text
 //!   started ── replays its log ──▶ recovered ── applies one ReadIndex ──▶ ready
 //!              needs no peer                    needs a quorum
 //! ```
 //!
-//! The state has no write-ahead log, so a node starts from its last flush or snapshot. It is
-//! *recovered* once it has applied its log up to the recorded commit index. That record is written
-//! late and never synced, so after a crash the state may still be older than one that the node has
-//! shown.
+//! The state machine has no write-ahead log of its own, so a node starts from its last flush or
+//! snapshot. The node is *recovered* once it has applied its log up to the recorded commit index.
+//! That is not enough to serve clients. The commit index is recorded lazily and never synced, so
+//! after a crash the state may be older than one that clients have already read from this node.
 //!
-//! Everything that it has shown was committed, so every later read index covers it. The node is
-//! therefore *ready* once this process has applied one. It stays ready if it loses the quorum,
-//! since its state only moves forward from then on.
+//! The node is *ready* once it has completed one linearizable read (ReadIndex) since its start.
+//! Everything that clients have read before was committed, so the state then includes all of it.
+//! The node stays ready if it loses the quorum, because its state only moves forward from then on.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,39 +35,40 @@ const LOG_INTERVAL: Duration = Duration::from_secs(3);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotReady {
-    /// It is applying the entries that it had committed before this start.
+    /// The node is applying the log entries that it knew to be committed before it restarted.
     #[error("replaying the log: applied {applied} of {commit} entries")]
     Replaying {
         /// The applied index.
         applied: Index,
-        /// The commit index that it had recorded.
+        /// The commit index that the node had recorded.
         commit: Index,
     },
-    /// Its state is damaged, and it needs a snapshot from an intact leader.
-    #[error("waiting for the repair of its damaged state: its log tells what that needs")]
+    /// The node's state is damaged, and it needs a snapshot from an intact leader.
+    #[error("waiting for the repair of its damaged state: see this node's log for details")]
     Damaged,
-    /// It knows no leader.
+    /// The node knows no leader.
     #[error("waiting for a leader: a majority of the voters must be running and reachable")]
     NoLeader,
-    /// It is receiving or applying what the cluster has committed in its absence.
+    /// The node is receiving or applying what the cluster has committed in its absence.
     #[error("catching up with the leader: received {received} entries and applied {applied}")]
     CatchingUp {
         /// The applied index.
         applied: Index,
-        /// The end of its log.
+        /// The last index in the node's log.
         received: Index,
     },
-    /// It has caught up, and the application is taking this step before it serves clients.
+    /// The node has caught up, but the application is still preparing to serve clients. The string
+    /// names its current step.
     #[error("{0}")]
     Initializing(&'static str),
-    /// It has stopped, and will never be ready.
+    /// The node has stopped, and will never be ready.
     #[error("the node has stopped")]
     Stopped,
 }
 
-/// How far a node has come since its start.
+/// A node's progress towards being ready to serve clients.
 pub(crate) struct Readiness {
-    /// The commit index that the node knew without its peers.
+    /// The commit index that the node found in its own data at startup.
     recorded_commit: Index,
     start_cancelled: CancellationToken,
     ready: SetOnce<()>,
@@ -83,7 +85,8 @@ impl Readiness {
         }
     }
 
-    /// Records that a read index is applied, for any caller.
+    /// Marks the node as ready. Called after every successful linearizable read, whoever requested
+    /// it.
     pub(super) fn set_ready(&self) {
         // An error means that the node is ready already.
         let _ = self.ready.set(());
@@ -110,16 +113,18 @@ impl<R: Send + 'static> Replica<R> {
             }
         }
 
-        // The state may have needed less space before the replay.
+        // Check the disk again, because the replay may have increased the space that the state
+        // needs.
         self.handle.check_space().await;
         Ok(())
     }
 
-    /// Starts the tasks that make the node ready, and that report its end.
+    /// Starts the background tasks that make the node ready and that signal when it has ended.
     pub(crate) fn track_readiness(&self) {
         self.handle.spawn_until_ended(Arc::clone(&self.handle).become_ready());
 
-        // The guard also fires if the runtime is dropped first.
+        // The guard signals the end of the node even if the runtime drops this task before it
+        // finishes.
         let guard = self.handle.readiness.ended.clone().drop_guard();
         let outcome = self.workers.wait();
         self.handle.runtime.spawn(async move {
@@ -130,12 +135,14 @@ impl<R: Send + 'static> Replica<R> {
 }
 
 impl<R: Send + 'static> ReplicaHandle<R> {
-    /// Checks that the local state is at least as new as any that this member had before its start.
-    /// Once this has succeeded, it always does, at the cost of one atomic load.
+    /// Checks that the node is ready: its state is at least as new as it ever was before the
+    /// restart.
+    ///
+    /// After the first success, the check always succeeds and costs one atomic load.
     ///
     /// # Errors
     ///
-    /// What the node is waiting for.
+    /// [`NotReady`], which says what the node is waiting for.
     pub fn check_ready(&self) -> Result<(), NotReady> {
         if self.readiness.ready.initialized() {
             return Ok(());
@@ -181,8 +188,9 @@ impl<R: Send + 'static> ReplicaHandle<R> {
 
     async fn become_ready(self: Arc<Self>) {
         balsa_raft_core::planted!(ServesBeforeReady, self.readiness.set_ready());
-        // Each attempt asks for a new index. A node that took minutes to reach the first one would
-        // be minutes behind again, and would attract clients whose calls then time out.
+        // Request a fresh read index on each attempt. If the node took minutes to catch up with one
+        // fixed index, it would be minutes behind again when it became ready, and its clients'
+        // calls would time out.
         let read = async {
             while self.read_index().await.is_err() {
                 self.wait_for_leader_change().await;
@@ -202,7 +210,8 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             sleep(LOG_INTERVAL).await;
             let Err(reason) = self.check_ready() else { return };
 
-            // While a snapshot arrives, this is the only number that changes.
+            // Log the received bytes, because nothing else shows progress while a snapshot is
+            // arriving.
             let peers = self.peers.transport().stats().peers;
             let received_bytes: u64 = peers.values().map(|peer| peer.bytes_received).sum();
             let waited_s = start.elapsed().as_secs();

@@ -1,4 +1,5 @@
-//! Measures the file systems of a data directory, and keeps its ballast. Everything here blocks.
+//! Measures the free space of a data directory, and manages its *ballast*: a file that reserves
+//! space and is deleted when the disk is nearly full. Everything here blocks.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -14,13 +15,14 @@ use crate::directory::DataDir;
 const BALLAST: &str = "member/ballast";
 const MEMBER: &str = "member";
 const LOG: &str = "member/log";
-/// The directories that need the headroom. Like the log, each may be on a separate file system.
+/// The directories that need headroom for the state's next snapshot or compaction. Like the log,
+/// each may be on a separate file system.
 const STATE_DIRECTORIES: [&str; 2] = ["member/state", "member/snapshots"];
 
-/// No limit of the log is scaled down further than this, in bytes.
+/// The log's size limits are never lowered below this many bytes, however small the disk is.
 const MIN_LOG_LIMIT_BYTES: u64 = 1 << 20;
 
-/// Lowers the limits that decide the size of the log to shares of its disk.
+/// Caps each of the log's size limits at a fixed fraction of the disk that holds the log.
 pub(crate) fn fit_log_to_disk(data_dir: &DataDir, limits: &mut Limits) {
     let Ok(Some(disk)) = measure(data_dir.files(), LOG) else { return };
     for (limit, divisor) in [
@@ -33,8 +35,10 @@ pub(crate) fn fit_log_to_disk(data_dir: &DataDir, limits: &mut Limits) {
     }
 }
 
-/// Deletes the ballast if the disk is nearly full. Call it before a start writes anything. It never
-/// creates a ballast, since the directory may turn out to belong to another node.
+/// Deletes the ballast file if the disk is nearly full. Call this at startup, before writing
+/// anything.
+///
+/// This never creates a ballast, because the directory may turn out to belong to another node.
 pub(crate) fn free_space_for_start(data_dir: &DataDir, reserve: DiskReserve) {
     let files = data_dir.files();
     if let Ok(Some(disk)) = measure(files, MEMBER)
@@ -45,11 +49,11 @@ pub(crate) fn free_space_for_start(data_dir: &DataDir, reserve: DiskReserve) {
     }
 }
 
-/// Tells how much space the state needs.
+/// How the node estimates the disk space that its state needs.
 pub(crate) enum StateMeter {
-    /// The application knows.
+    /// The application supplies the estimate.
     Application(Box<dyn Fn() -> SpaceNeeds + Send>),
-    /// The next snapshot is assumed to be as large as the newest one and the log after it.
+    /// The next snapshot is assumed to be as large as the newest snapshot plus the log after it.
     Snapshots {
         store: Arc<dyn SnapshotStore>,
         /// The position and the size of the snapshot that was measured last.
@@ -64,7 +68,7 @@ impl StateMeter {
             StateMeter::Snapshots { store, measured } => (store, measured),
         };
 
-        // After an error, the previous size serves until the next check.
+        // If the snapshot cannot be opened, keep using the previous size until the next check.
         let newest = store.newest().map(|newest| newest.position);
         if newest != measured.map(|(position, _)| position)
             && let Ok(snapshot) = store.open_newest()
@@ -84,7 +88,7 @@ pub(crate) struct Disk {
     state: StateMeter,
     /// The result of the last check that succeeded.
     report: SpaceReport,
-    /// The failure of the last check, so that each is logged once.
+    /// The error of the last check, kept so that a repeated error is logged only once.
     failure: Option<String>,
 }
 
@@ -100,7 +104,8 @@ impl Disk {
         self.update(assessed)
     }
 
-    /// Acts on a measurement. After a failure, the previous report still applies.
+    /// Updates the ballast for a new measurement, and logs any change. If the measurement has
+    /// failed, the previous report is returned again.
     fn update(&mut self, assessed: io::Result<SpaceReport>) -> SpaceReport {
         let (report, failure) = match assessed {
             Ok(report) => (report, self.keep_ballast(&report).err()),
@@ -119,7 +124,8 @@ impl Disk {
         report
     }
 
-    /// Compares each file system with its thresholds.
+    /// Measures each file system of the data directory, and checks whether its free space covers
+    /// the reserve and the headroom that the state `needs`.
     fn assess(
         &self,
         needs: SpaceNeeds,
@@ -139,7 +145,9 @@ impl Disk {
             }
 
             let margin = i128::from(disk.free_bytes) - i128::from(headroom) - i128::from(reserve);
-            // Without this gap, the first few writes after disk pressure would cause it again.
+            // Hysteresis: a node that is low on disk needs a second reserve of free space to
+            // recover. Otherwise the first few writes after the recovery would make it low on disk
+            // again.
             report.is_low_on_disk |=
                 margin < if self.report.is_low_on_disk { i128::from(reserve) } else { 0 };
             if margin < least_margin {
@@ -171,7 +179,8 @@ impl Disk {
             return Ok(());
         }
 
-        // The reserve has changed, or an earlier attempt has failed.
+        // An existing ballast has the wrong size, because the reserve has changed or an earlier
+        // attempt to create it has failed.
         if held.is_some() {
             remove_ballast(files)?;
         }
@@ -179,7 +188,8 @@ impl Disk {
     }
 }
 
-/// The space on the file system of a directory; `None` if it is in memory or does not exist.
+/// Measures the file system that holds `directory`; `None` if the directory is in memory or does
+/// not exist.
 fn measure(files: &dyn Files, directory: &str) -> io::Result<Option<DiskSpace>> {
     match files.disk_space(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -187,7 +197,7 @@ fn measure(files: &dyn Files, directory: &str) -> io::Result<Option<DiskSpace>> 
     }
 }
 
-/// Whether so little is left that the node's own writes may fail.
+/// Whether the disk has so little free space that the node's own writes may fail.
 fn is_nearly_full(disk: DiskSpace, reserve: DiskReserve) -> bool {
     disk.free_bytes < reserve.bytes(disk.total_bytes) / 4
 }
@@ -200,7 +210,8 @@ fn delete_ballast(files: &dyn Files, disk: DiskSpace) -> io::Result<()> {
     Ok(())
 }
 
-/// A file system may reuse the space only once the removal is durable.
+/// Deletes the ballast file and syncs its directory. A file system may not reuse the space until
+/// the deletion is durable.
 fn remove_ballast(files: &dyn Files) -> io::Result<()> {
     files.remove_all(BALLAST)?;
     files.sync_dir(MEMBER)

@@ -1,12 +1,14 @@
 //! Keeps a node's disk from filling up (docs/adr/0008-degraded-members.md).
 //!
-//! A node that cannot write its log fails, so writes must be rejected before a majority does. A node
-//! has room while two amounts are free:
+//! A node fails when it cannot write its log, so the cluster must reject writes before a majority
+//! of the disks is full. A node has enough room as long as its free space covers two amounts:
 //!
-//! - The [*reserve*](DiskReserve) is for its own log entries, and for writes that are under way.
-//! - The *headroom* is what the state writes before it frees anything: a snapshot next to the
-//!   previous one, or a compaction of its files. By default it is the size of the newest snapshot
-//!   and of the log after it; see [`measure_state_with`](crate::OpenedNode::measure_state_with).
+//! - The [*reserve*](DiskReserve) is for the node's log, and for writes that are already in
+//!   progress.
+//! - The *headroom* is the temporary space that the state needs before it can free any, for example
+//!   to write a new snapshot next to the old one, or to compact its files. By default it is the
+//!   size of the newest snapshot plus the log after it; see
+//!   [`measure_state_with`](crate::OpenedNode::measure_state_with).
 //!
 //! ```text
 //!   free space
@@ -16,17 +18,20 @@
 //!   ─ ¼ reserve ──────────────  the ballast is deleted, so that the node can still run and restart
 //! ```
 //!
-//! The node measures its disk on a timer, and tells the other members whether it is low on disk.
-//! The leader decides whether there is [disk pressure](crate::ReplicaHandle::disk_pressure). The application looks at that
-//! before a write, since only the application knows which commands free space.
-//! `ReplicatedNode` does that.
+//! Each node measures its disk periodically, and tells the other members whether it is low on disk.
+//! From these reports, the leader decides whether the cluster is under [disk
+//! pressure](crate::ReplicaHandle::disk_pressure). It is up to the application to check for disk
+//! pressure before a write, because only the application knows which commands free space and should
+//! still be allowed. `ReplicatedNode` makes this check.
 //!
-//! The log takes a bounded share of the disk. When space runs low, the node also takes snapshots
-//! early: the log is purged only up to the newest snapshot, which may also pin files that the state
-//! has replaced.
+//! The log is limited to a fraction of the disk. When space runs low, the node also takes snapshots
+//! early. A new snapshot frees space in two ways: the log can be purged up to it, and the old
+//! snapshot stops pinning files that the state no longer uses.
 //!
-//! A read replica that catches up keeps a snapshot and the log after it on the leader's disk. The
-//! leader gives both up while it is still half the headroom and a reserve away from being low on disk.
+//! While a read replica catches up, the leader retains a snapshot and the log after it for that
+//! replica. This data must not cause writes to be rejected, so the leader discards it well before
+//! it is low on disk. It does so when its free space falls below 1½ times the headroom plus 2
+//! reserves.
 
 mod disk;
 mod snapshots;
@@ -44,12 +49,12 @@ use crate::workers::WorkerHandle;
 pub(crate) use disk::{Disk, StateMeter, fit_log_to_disk, free_space_for_start};
 use snapshots::SnapshotSchedule;
 
-/// The range of the interval between checks.
+/// The shortest and the longest interval between two checks of the disk.
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_INTERVAL: Duration = Duration::from_millis(250);
 
-/// For how long a write to a member's disk may be missing from its health reports: until its next
-/// check of the disk, and then until its next report.
+/// The longest time until a change in a member's free space shows in its health reports. This is
+/// the interval between disk checks plus the interval between reports.
 pub const MAX_REPORT_DELAY: Duration =
     MAX_INTERVAL.saturating_add(Duration::from_millis(crate::health::MAX_INTERVAL_MS));
 
@@ -60,7 +65,8 @@ pub enum DiskReserve {
     /// 5% of the file system, up to 256 MiB.
     #[default]
     Auto,
-    /// This many bytes. With 0 no write is rejected, and the node fails when the disk is full.
+    /// A fixed number of bytes. With 0, writes are never rejected for lack of space, and the node
+    /// fails when the disk is full.
     Bytes(u64),
 }
 
@@ -85,24 +91,28 @@ impl DiskReserve {
 pub struct SpaceReport {
     /// Whether any file system is low on space; see the [module](self).
     pub is_low_on_disk: bool,
-    /// The free space on the file system that is nearest to disk pressure; `None` if unknown.
+    /// The free space on the file system that is closest to being low on space; `None` if unknown.
     pub free_bytes: Option<u64>,
-    /// The size of that file system.
+    /// The size of the file system to which `free_bytes` refers.
     pub total_bytes: u64,
-    /// The reserve on that file system.
+    /// The [reserve](DiskReserve) on the file system to which `free_bytes` refers.
     pub reserve_bytes: u64,
-    /// The headroom on that file system.
+    /// The temporary space that the state needs for a snapshot or a compaction, on the file system
+    /// to which `free_bytes` refers.
     pub headroom_bytes: u64,
-    /// What the state may write without taking the space of the log; `None` if there is no limit.
+    /// How much the state may write without using the space that is kept for the log; `None` if
+    /// there is no limit.
     pub spare_bytes: Option<u64>,
-    /// How many times a leader has offered this node a snapshot.
+    /// How many times a leader has offered this node a snapshot. If the log advances while this
+    /// count stays the same, the node no longer needs a snapshot that did not fit.
     snapshot_offers: u64,
-    /// Whether this node needs a snapshot that does not fit on its disk. It gets no entries
-    /// meanwhile, so writes to other members do not fill its disk.
+    /// Whether the leader has offered this node a snapshot that does not fit on the node's disk.
+    /// Until the snapshot fits, the node receives no entries, so the cluster's writes do not fill
+    /// its disk further.
     pub lacks_space_for_snapshot: bool,
-    /// What a flush of the state would write.
+    /// How many bytes a flush of the state would write.
     flush_bytes: u64,
-    /// What the state would write to reclaim the space of deleted data.
+    /// How many bytes the state would have to write to reclaim the space of deleted data.
     reclaim_bytes: u64,
 }
 
@@ -112,38 +122,54 @@ impl SpaceReport {
         self.is_low_on_disk || self.lacks_space_for_snapshot
     }
 
-    /// How much more of the disk may be used before the node is low on disk; `None` if
-    /// unknown. A write uses more than its own size, since the headroom grows with the state.
+    /// How many more bytes of the disk may be used before the node is low on disk; `None` if
+    /// unknown.
+    ///
+    /// A write lowers this by more than its own size, because a larger state also needs more
+    /// headroom.
     pub fn remaining_bytes(&self) -> Option<u64> {
         let kept_free = self.reserve_bytes.saturating_add(self.headroom_bytes);
         self.free_bytes.map(|free_bytes| free_bytes.saturating_sub(kept_free))
     }
 
-    /// Whether the state may write this much.
+    /// Whether the state may write `bytes` more without using the space that is kept for the log.
     pub fn has_room_for(&self, bytes: u64) -> bool {
         self.spare_bytes.is_none_or(|spare_bytes| bytes <= spare_bytes)
     }
 
-    /// Whether the state may flush its write buffers. A flush that fails ends the node.
+    /// Whether the disk has room for the state to flush its write buffers. A flush that fails stops
+    /// the node.
     pub fn has_room_for_flush(&self) -> bool {
         self.has_room_for(self.flush_bytes)
     }
 
-    /// What commands may add to the state, so that it can still reclaim space afterwards. Other
-    /// members cannot compute this, since their files and write buffers differ.
+    /// How much commands may add to the state while still leaving enough space to reclaim deleted
+    /// data.
+    ///
+    /// Each member computes and reports this amount for itself, because files and write buffers
+    /// differ between members.
     pub(crate) fn spare_bytes_for_commands(&self) -> Option<u64> {
         self.spare_bytes.map(|bytes| bytes.saturating_sub(self.reclaim_bytes))
     }
 
-    /// Whether the node can keep data that only read replicas need. It must give that up before it is
-    /// low on disk, since puts are rejected from then on.
+    /// Whether the node can afford to retain snapshots and log entries that only read replicas
+    /// need.
+    ///
+    /// The node must discard that data well before it is low on disk, because writes may be
+    /// rejected from then on.
     fn has_room_for_replicas(&self) -> bool {
         let margin = (self.headroom_bytes / 2).saturating_add(self.reserve_bytes);
         self.remaining_bytes().is_none_or(|remaining| remaining >= margin)
     }
 
-    /// The time until the next check, in which a disk that takes 1 GB/s loses a quarter of what remains
-    /// until the node is low on disk, or else of its free space.
+    /// The time until the next check of the disk. The less space remains, the sooner the node
+    /// checks.
+    ///
+    /// The interval is the time in which writes at 1 GB/s would use up a quarter of the remaining
+    /// space, clamped to between 10 and 250 ms. For example, it is 100 ms with 400 MB remaining.
+    ///
+    /// The remaining space is [`SpaceReport::remaining_bytes`]. Once the node is low on disk, all
+    /// free space is used instead.
     fn interval(&self) -> Duration {
         let bytes = if self.is_low_on_disk { self.free_bytes } else { self.remaining_bytes() };
         let nanoseconds = bytes.unwrap_or(u64::MAX) / 4;
@@ -153,19 +179,20 @@ impl SpaceReport {
 
 /// A node's disk, and the last report about it.
 pub(crate) struct SpaceMonitor {
-    /// `None` once the node has ended. Locked during a check, so that reports stay in order.
+    /// The disk; `None` once the node has ended. The lock is held during a check, so that reports
+    /// are published in order.
     disk: Mutex<Option<Disk>>,
     pub published: watch::Sender<SpaceReport>,
 }
 
 impl SpaceMonitor {
-    /// Makes the first check. This blocks.
+    /// Creates the monitor and checks the disk for the first time. This blocks.
     pub(crate) fn open(mut disk: Disk) -> SpaceMonitor {
         let published = watch::Sender::new(disk.check(0));
         SpaceMonitor { disk: Mutex::new(Some(disk)), published }
     }
 
-    /// Records that a leader has offered a snapshot.
+    /// Records that a leader has offered a snapshot, and whether that snapshot `fits` on the disk.
     pub(crate) fn on_snapshot_offer(&self, fits: bool) {
         self.published.send_modify(|report| {
             report.snapshot_offers += 1;
@@ -173,7 +200,7 @@ impl SpaceMonitor {
         });
     }
 
-    /// Releases the stores, and leaves the data directory alone from now on.
+    /// Releases the stores. The monitor does not access the data directory after this call.
     pub(crate) fn close(&self) {
         lock(&self.disk).take();
     }
@@ -215,7 +242,9 @@ impl SpaceMonitor {
             let report = self.check(&workers, &runtime).await;
             let status = workers.status();
 
-            // A node that gets entries again needs no snapshot: another leader had a longer log.
+            // If the log has advanced without a new snapshot offer, the node no longer needs the
+            // snapshot that did not fit. This happens when a new leader still has the missing
+            // entries.
             if report.snapshot_offers == offers && status.last != log_end {
                 let clear = |report: &mut SpaceReport| {
                     report.snapshot_offers == offers

@@ -8,18 +8,23 @@ use tokio::time::Instant;
 
 use super::SpaceReport;
 
-/// While a node needs space, the backoff between its snapshots doubles within this range.
+/// The initial and the maximum backoff between snapshots while a node needs space. The backoff
+/// doubles with each snapshot.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
-/// The limit on the backoff once entries have been applied, which may have deleted data.
+/// A shorter limit on the backoff, used if entries were applied since the last snapshot. Those
+/// entries may have deleted data, so a new snapshot could free space.
 const MAX_BACKOFF_AFTER_WRITES: Duration = Duration::from_secs(5);
 
-/// Near disk pressure, a snapshot is due each time the free space has shrunk by a reserve. While the
-/// node [needs space](SpaceReport::needs_space), snapshots are also due repeatedly.
+/// Schedules the extra snapshots that free disk space.
+///
+/// When the disk is close to being low on space, a snapshot is due each time that the free space
+/// has shrunk by one reserve. Once the node [needs space](SpaceReport::needs_space), snapshots are
+/// also repeated on a timer, with a backoff.
 pub(crate) struct SnapshotSchedule {
-    /// The largest free space since the last snapshot, in bytes.
+    /// The most free space that the disk has had since the last snapshot, in bytes.
     most_free: u64,
-    /// The last snapshot since the disk became low.
+    /// The most recent snapshot that was requested since the node began to need space.
     last: Option<Attempt>,
     backoff: Backoff,
 }
@@ -36,7 +41,8 @@ impl SnapshotSchedule {
         SnapshotSchedule { most_free: 0, last: None, backoff }
     }
 
-    /// Returns whether a snapshot is due, and if so records that it is taken.
+    /// Returns whether a snapshot is due. If it is, the caller must take it, because the schedule
+    /// then counts it as taken.
     pub(crate) fn take_due(&mut self, report: &SpaceReport, applied: Index, now: Instant) -> bool {
         let Some(free) = report.free_bytes else { return false };
         if !report.needs_space() {
@@ -44,7 +50,8 @@ impl SnapshotSchedule {
             self.backoff.reset();
         }
 
-        // Near means less than twice the free space that ends disk pressure.
+        // A node recovers from being low on disk at the headroom plus two reserves. The disk counts
+        // as nearly low while its free space is less than twice that amount.
         let is_near = free / 2 < report.headroom_bytes.saturating_add(2 * report.reserve_bytes);
         self.most_free = if is_near { self.most_free.max(free) } else { free };
         let has_shrunk = is_near && self.most_free - free >= report.reserve_bytes;

@@ -1,5 +1,6 @@
-//! What an embedded node does if its address is not the one that its
-//! membership records, and neither joining nor relocating is set. Other members dial the recorded one.
+//! Handles an embedded node whose configured address differs from the one in the membership, when
+//! neither `join` nor `relocate` is set. The other members would keep dialling the recorded
+//! address.
 
 use balsa_raft_core::{Membership, NodeId};
 
@@ -10,8 +11,14 @@ use crate::membership::{self, rules};
 use crate::replica::{RETRY_BACKOFF, ReplicaHandle};
 use crate::settings::{DEFAULT_PEER_URL, Settings};
 
-/// Whether the node must record a new address. A sole voter may, as when a single node grows into a
-/// cluster. Fails if the settings would have no effect.
+/// Returns whether the node must record its new address in the membership.
+///
+/// Only a sole voter, or a member that forces a new cluster, may change its address without asking
+/// other members. A sole voter typically does so when it gets a reachable address in order to grow
+/// into a cluster.
+///
+/// Returns an error if the node cannot apply its address settings, so that they are not silently
+/// ignored.
 pub(crate) fn must_move(
     settings: &Settings,
     member: &Member,
@@ -42,7 +49,8 @@ pub(crate) fn must_move(
     if will_force || is_sole_voter(membership, member) {
         return Ok(true);
     }
-    // A list of members may name the same address in another way.
+    // With several initial members, a different URL is not an error. The list may spell the same
+    // address differently, for example with a host name.
     if settings.cluster.initial_members.len() > 1 {
         return Ok(false);
     }
@@ -50,8 +58,8 @@ pub(crate) fn must_move(
     Err(ConfigError::NewAddress { recorded: recorded.peer_urls, advertised })
 }
 
-/// Waits until a sole voter has recorded its address, or has ended. A node that joined before would
-/// be told the old one.
+/// Waits until a sole voter has recorded its new address in the membership, or has ended. A node
+/// that joined before then would be given the old address.
 pub(crate) async fn wait_until_address_is_recorded<R: Send + 'static>(
     node: &ReplicaHandle<R>,
     advertised: &[String],

@@ -1,5 +1,8 @@
-//! The checks that catch a restore with the wrong members, and a copy of a running member. A
-//! directory that has taken the place of another one may be found out only after the start.
+//! Checks of a node's identity.
+//!
+//! They detect a restore with the wrong members, a copy of a running member, and a member that has
+//! lost its data directory. The check for a lost directory also keeps running after the node has
+//! started.
 
 use std::sync::Arc;
 
@@ -15,11 +18,14 @@ use crate::replica::ReplicaHandle;
 use crate::settings::Settings;
 use crate::{identity, membership};
 
-/// Stops this node once a peer has recorded another data directory for its member. The start has
-/// asked only the initial members, and only if the directory was empty.
+/// Stops this node if a peer reports that it knows this member with a different data directory.
 ///
-/// A node whose own log records its directory keeps running. Its cluster has accepted it, so the
-/// peer belongs to another history, such as an earlier restore of the same backup.
+/// The node makes a similar check at startup. That check is not enough, because it asks only the
+/// initial members, and runs only if the directory is empty.
+///
+/// The node keeps running if its own log records the current directory, which means that its
+/// cluster has accepted the directory. The objecting peer must then belong to a different history,
+/// such as an earlier restore of the same backup.
 pub(crate) async fn stop_if_directory_is_lost<R: Send + 'static>(
     node: Arc<ReplicaHandle<R>>,
     mut other_directory: watch::Receiver<Option<(NodeId, u64)>>,
@@ -50,7 +56,7 @@ pub(crate) fn dismiss(settings: &Settings, reason: StopReason) -> StartError {
     }
 }
 
-/// The error for a member that must not run again.
+/// Builds the error that fails the start of a member that must not run again.
 pub(crate) fn dismissed(settings: &Settings, reason: StopReason) -> StartError {
     let record = identity::dismissal_path(&settings.data_dir);
     if settings.cluster.force_new_cluster {
@@ -59,8 +65,10 @@ pub(crate) fn dismissed(settings: &Settings, reason: StopReason) -> StartError {
     StartError::Dismissed { reason, record }
 }
 
-/// Checks that the settings and the log agree on whether the member is a read replica. Only a force
-/// makes a voter of one, since it may have the last copy of the data.
+/// Checks that the settings and the log agree on whether the member is a read replica.
+///
+/// A read replica can become a voter only by forcing a new cluster. That is allowed because the
+/// replica may have the last copy of the data.
 pub(crate) fn check_role(settings: &Settings, member: &Member) -> Result<(), ConfigError> {
     let membership = member.recovered.log.membership();
     let is_listed = membership.members.contains_key(&member.owner.node);
@@ -74,7 +82,11 @@ pub(crate) fn check_role(settings: &Settings, member: &Member) -> Result<(), Con
     Ok(())
 }
 
-/// This node does not listen yet, so whatever responds as its member is another process.
+/// Fails if another process is already running as this member. In that case this node's directory
+/// must be a copy.
+///
+/// The check dials the member's own addresses. This node is not listening yet, so any response
+/// comes from another process.
 pub(crate) async fn check_is_no_copy(
     runtime: &Executor,
     settings: &Settings,
@@ -82,7 +94,8 @@ pub(crate) async fn check_is_no_copy(
 ) -> Result<Verdict, StartError> {
     let identity = member.identity;
     let membership = member.recovered.log.membership();
-    // Unrelated single nodes with the default settings have the same ids, and never meet.
+    // Skip the check for a standalone node. Unrelated single nodes with default settings have the
+    // same ids and would look like copies, but they never talk to each other.
     let is_alone = membership.members.len() < 2 && settings.cluster.join.is_empty();
     if is_alone {
         return Ok(Verdict::Passed);
@@ -106,11 +119,15 @@ pub(crate) async fn check_is_no_copy(
     Ok(Verdict::Passed)
 }
 
-/// Rejects the first start of a restored directory if the settings list different members than the
-/// restore did. Later starts ignore these settings, since members change. Without this check, three
-/// directories restored without the initial members would run as three clusters.
+/// Rejects the first start of a restored directory if the initial members in the settings differ
+/// from those that were given to the restore.
 ///
-/// A shorter list proves no mistake: kubeadm gives each member only those that joined before it.
+/// Without this check, three directories that were each restored without the list of initial
+/// members would run as three separate clusters. Later starts skip the check, because the
+/// membership may have changed.
+///
+/// The settings may list fewer members than the restore did, because kubeadm gives each member only
+/// the members that joined before it.
 pub(crate) fn check_restored_members(
     settings: &Settings,
     member: &Member,
@@ -123,7 +140,8 @@ pub(crate) fn check_restored_members(
     let has_own_name = restored.get(&own).is_some_and(|own| own.name == settings.name);
     let is_same = given.len() == restored.len()
         && given.values().all(|member| restored.values().any(|other| other == member));
-    // A single initial member is the default, for a start without a name or a list of members.
+    // Accept a list of one member. That is the default when the node is started without a name or a
+    // list of members.
     if given.len() == 1 || has_own_name && (is_same || given.len() < restored.len()) {
         return Ok(Verdict::Passed);
     }

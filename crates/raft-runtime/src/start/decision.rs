@@ -1,4 +1,5 @@
-//! What a start does next. This module does no I/O; [`open`](mod@super::open) performs the steps.
+//! Decides each step of a node's startup from its data directory and its settings. This module does
+//! no I/O; [`open`](mod@super::open) performs the steps.
 //!
 //! ```text
 //!   DirectoryState ─┐
@@ -8,8 +9,8 @@
 //!                            └──────────────────────────────────────────────────────┘
 //! ```
 //!
-//! docs/operations/starting.md has the same decision as a table, and the test below compares the
-//! two for every combination of inputs.
+//! docs/operations/starting.md describes the same decisions in a table. This module's tests compare
+//! the table with the code for every combination of inputs.
 
 use std::collections::BTreeMap;
 
@@ -17,37 +18,41 @@ use balsa_raft_core::StopReason;
 
 use crate::directory::PendingOperation;
 
-/// What a start finds in the data directory.
+/// The state of the data directory at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DirectoryState {
-    /// It has no log.
+    /// The directory has no log.
     Empty,
-    /// A crash or an error has interrupted this work on it.
+    /// A crash or an error has interrupted this operation on the directory.
     Unfinished(PendingOperation),
-    /// It belongs to another application.
+    /// The directory belongs to another application.
     Foreign,
-    /// It has a member's log. Entries in a snapshot count too.
+    /// The directory has a member's log. `has_entries` is true if the log has entries or there is a
+    /// snapshot.
     Member { phase: Phase, has_entries: bool },
 }
 
-/// The last thing that has happened to a member.
+/// Where a member is in its lifecycle, as recorded in its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// This start has created it.
+    /// The node has just created the member, earlier in this startup.
     Created,
-    /// It was restored from a backup, and has not run since.
+    /// The member was restored from a backup, and has not run since.
     Restored,
-    /// An ordinary start.
+    /// The member was last started normally.
     Started,
-    /// A crash has interrupted a force.
+    /// A crash has interrupted the forcing of a new cluster.
     Forcing,
-    /// A start that has forced a new cluster, or has ignored the setting afterwards.
+    /// A new cluster was forced from this member, and the node has not been started without
+    /// `force_new_cluster` since.
     Forced,
-    /// It has learned that it must not run again.
+    /// The member has learned that it must not run again.
     Dismissed,
-    /// It has learned that it was removed, and its node has an instance id.
+    /// The member has learned that it was removed. Its node has an instance id, so it may join
+    /// again in a new deployment.
     Removed,
-    /// It is a read replica, and has learned that it must not run with its data again.
+    /// The member is a read replica, and has learned that it must discard its data or set it aside
+    /// before it runs again.
     DismissedReplica,
 }
 
@@ -56,15 +61,16 @@ pub(crate) enum Phase {
 pub(crate) struct Intent {
     pub mode: Mode,
     pub force: ForceRequest,
-    /// Whether they give members new addresses.
+    /// Whether the settings give members new addresses.
     pub relocates: bool,
-    /// Whether they name a backup with which a new cluster begins.
+    /// Whether the settings name a backup from which to create a new cluster.
     pub has_backup: bool,
-    /// `None` if they have no instance id.
+    /// Whether this is a new deployment of the node; `None` if the settings have no instance id.
     pub deployment: Option<Deployment>,
 }
 
-/// Whether the node was a member under its current instance id; see [`rejoin`](super::rejoin).
+/// Whether the node's instance id is the same as when it was last a member; see
+/// [`rejoin`](super::rejoin).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Deployment {
     Same,
@@ -79,55 +85,60 @@ pub(crate) enum Mode {
     Join,
 }
 
-/// How the settings ask to force a new cluster.
+/// Whether the settings ask to force a new cluster, and from which epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ForceRequest {
     None,
-    /// They name no epoch, so they may be left over from the last force.
+    /// `force_new_cluster` is set without an epoch. The operator may simply have forgotten to
+    /// remove the setting after its last use.
     Plain,
     CurrentEpoch,
     OtherEpoch,
 }
 
-/// The verdicts of the checks since the directory last changed.
+/// The results of the checks that have run since the data directory last changed.
 pub(crate) type Reports = BTreeMap<Check, Verdict>;
 
-/// Something that a start must find out. Most checks ask other nodes.
+/// A condition that the node verifies at startup. Most checks ask other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Check {
     /// The backup in the settings is intact.
     Backup,
-    /// No other cluster was rebuilt from the archive in the settings, in place of this member's.
+    /// No newer cluster has been rebuilt from the configured backup archive to replace this
+    /// member's cluster.
     NotSuperseded,
-    /// No initial member runs a cluster already, or knows this member from another directory.
+    /// No initial member is already part of a running cluster, or knows this member with a
+    /// different data directory.
     Bootstrap,
-    /// The initial members run a cluster, to which this node was added.
+    /// The initial members are running a cluster, and this node has been added to that cluster.
     MemberList,
-    /// The addresses for joining lead to a cluster, or this node may bootstrap one with them.
+    /// The nodes at the `join` addresses run a cluster, or this node may bootstrap a cluster with
+    /// those nodes.
     Discovery,
-    /// The settings do not contradict the members of the restore.
+    /// The members in the settings match the members with which the directory was restored.
     RestoredMembers,
     /// No other process runs as this member.
     NoCopy,
-    /// If this member is the only voter, no other node contradicts that.
+    /// If this member is the only voter, no other node has a conflicting view of the cluster.
     SoleVoter,
     /// The leader accepts this member at its address.
     Admission,
-    /// The cluster of the initial members does not expect this node as another member.
+    /// The running cluster still knows this node under the member id in its directory.
     SameMember,
-    /// No majority is running, and no other member was forced.
+    /// The quorum really is lost: no majority is running, and no other member has forced a new
+    /// cluster.
     QuorumLost,
-    /// The addresses for joining lead to a cluster with a leader.
+    /// The nodes at the `join` addresses run a cluster that has a leader.
     Leader,
 }
 
-/// The result of a [`Check`]. Any other objection is an error, which ends the start.
+/// The result of a [`Check`]. A check can also fail with an error, which ends the startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Passed,
     /// The member must not run again.
     Dismissed(StopReason),
-    /// No cluster has a use for the member.
+    /// The member has no log entries, and its cluster is gone or does not know the member any more.
     Abandoned,
     /// The read replica must join again, and the voters have all its data.
     Evicted,
@@ -135,17 +146,17 @@ pub(crate) enum Verdict {
     Diverged,
 }
 
-/// What a start does next.
+/// The next step of a node's startup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     Check(Check),
-    /// Create a member of the cluster that the check has found.
+    /// Create a new member in the cluster that the preceding check has found.
     Create,
-    /// Delete what the unfinished work has left.
+    /// Delete the files that an interrupted operation has left in the directory.
     Discard,
-    /// Delete the member, which has no entries or was evicted.
+    /// Delete the member's data. The member has no entries, or is an evicted read replica.
     Clear,
-    /// Rename the directory of the read replica, or of the removed member.
+    /// Rename the member's directory to keep its data, and continue with an empty directory.
     SetAside,
     /// Record that the member must not run again.
     Dismiss(StopReason),
@@ -153,7 +164,7 @@ pub(crate) enum Step {
     Refuse(Refusal),
 }
 
-/// What a node that runs does about forcing a new cluster.
+/// What a starting node does about the setting that forces a new cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ForceAction {
     None,
@@ -164,13 +175,13 @@ pub(crate) enum ForceAction {
 }
 
 impl ForceAction {
-    /// Whether the node removes the other members.
+    /// Whether this start removes the other members from the cluster.
     pub(crate) fn takes_effect(self) -> bool {
         matches!(self, ForceAction::Begin | ForceAction::Complete)
     }
 }
 
-/// Why the directory and the settings allow no start.
+/// Why the node cannot start with this combination of data directory and settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
     Unfinished(PendingOperation),
@@ -192,14 +203,16 @@ pub(crate) fn next_step(directory: DirectoryState, intent: Intent, reports: &Rep
         }
     };
 
-    // Only an operator deletes a voter's entries, or a member that is meant to be forced.
+    // Clear a member automatically only if it has no entries, and the operator has not asked to
+    // force a new cluster from it. Evicted read replicas are handled separately below.
     let may_clear = matches!(directory, DirectoryState::Member { has_entries: false, .. })
         && intent.force == ForceRequest::None;
     for check in checks {
         return match reports.get(&check) {
             Some(Verdict::Passed) => continue,
             Some(Verdict::Evicted) => Step::Clear,
-            // The instance id decides whether it joins again, even if it has no entries.
+            // Record the removal even if the member has no entries, so that only a new instance id
+            // lets the node join again.
             Some(Verdict::Dismissed(StopReason::Removed)) if intent.deployment.is_some() => {
                 Step::Dismiss(StopReason::Removed)
             }
@@ -214,10 +227,13 @@ pub(crate) fn next_step(directory: DirectoryState, intent: Intent, reports: &Rep
     last_step
 }
 
-/// The checks of a start in their order, and what follows if all pass.
+/// The checks to run at startup, in order, and the step to take if they all pass.
 type Plan = (Vec<Check>, Step);
 
-/// A node that discarded data which it cannot write again would begin with an empty state.
+/// Plans the startup of a node whose directory holds an unfinished operation.
+///
+/// Partial data is discarded only if this start can write it again. Otherwise the start is refused,
+/// because the node would silently begin with an empty state.
 fn plan_for_unfinished(operation: PendingOperation, intent: Intent) -> Plan {
     let can_repeat = intent.has_backup && intent.force == ForceRequest::None && !intent.relocates;
     match operation {
@@ -242,7 +258,8 @@ fn plan_for_empty(intent: Intent) -> Plan {
 
 fn plan_for_member(phase: Phase, has_entries: bool, intent: Intent) -> Plan {
     let action = match (phase, intent.force) {
-        // Without entries, the checks may still find that the directory can be cleared.
+        // A dismissed member without entries still runs the checks, which may find that its
+        // directory can be cleared.
         (Phase::Dismissed, ForceRequest::None) if !has_entries => ForceAction::None,
         (Phase::Removed, ForceRequest::None) if intent.deployment == Some(Deployment::New) => {
             return (vec![Check::Leader], Step::SetAside);
@@ -253,8 +270,9 @@ fn plan_for_member(phase: Phase, has_entries: bool, intent: Intent) -> Plan {
         }
         (Phase::Forcing, _) => ForceAction::Complete,
         (_, ForceRequest::None) => ForceAction::None,
-        // Operators leave the setting in a unit file, where it would fork the cluster after the next
-        // power failure. A force begins a new epoch, so the current one cannot be left over.
+        // Ignore a force setting that is left over from the previous force. Operators forget it in
+        // a unit file, where it would split the cluster at the next restart. A setting that names
+        // the current epoch cannot be a leftover, because every force begins a new epoch.
         (Phase::Forced, ForceRequest::Plain | ForceRequest::OtherEpoch) => ForceAction::Ignore,
         (_, ForceRequest::Plain | ForceRequest::CurrentEpoch) => ForceAction::Begin,
         (_, ForceRequest::OtherEpoch) => return refuse(Refusal::OtherEpoch),

@@ -7,12 +7,14 @@
 //!   4. record that it is done
 //! ```
 //!
-//! The epoch comes first, so that the entry can never reach a log of the old history. A sole member
-//! takes a new epoch too, since its directory may be a copy from before the cluster grew.
+//! The new epoch is recorded before the entry that removes the other members. Nodes of different
+//! epochs do not connect, so that entry can never reach a member of the old cluster. Even a sole
+//! member takes a new epoch, because its directory may be a copy from before the cluster grew.
 //!
 //! Operators often leave the setting in a unit file or a manifest, where it would remove newly
-//! added members on a later start. So after step 4 it is ignored, until a start without it. A
-//! setting that names the current epoch cannot have been left over, and always takes effect.
+//! added members at the next restart. So after step 4 the setting is ignored, until the node has
+//! been started once without it. The exception is a setting that names the current epoch: it cannot
+//! be a leftover, so it always takes effect.
 
 use std::sync::Arc;
 
@@ -33,10 +35,14 @@ use crate::membership;
 use crate::replica::ReplicaHandle;
 use crate::settings::{SettingNames, Settings};
 
-/// How many election timeouts pass between two warnings about an ignored setting.
+/// The interval at which the warning about an ignored `force_new_cluster` is repeated, in election
+/// timeouts.
 const WARNING_TIMEOUTS: u32 = 10;
 
-/// Takes step 1. `last` is the result of [`last_known`].
+/// Checks that no majority is running and that no other member has forced a new cluster (step 1).
+///
+/// This asks the nodes at the `join` addresses, and the members in `last`, which is the result of
+/// [`last_known`].
 pub(crate) async fn check_quorum_is_lost(
     runtime: &Executor,
     settings: &Settings,
@@ -63,7 +69,8 @@ pub(crate) async fn check_quorum_is_lost(
         }
     }
 
-    // The members may have changed since this node last heard of them.
+    // The membership may have changed while this node was down, so look for a quorum both in its
+    // own membership and in the newest one that a running member reports.
     let responds = |id| running.iter().any(|view| view.responder == id);
     let newest = running.iter().max_by_key(|view| view.membership_index);
     let Some(newest) = newest.map(|view| &view.membership) else { return Ok(Verdict::Passed) };
@@ -77,8 +84,10 @@ pub(crate) async fn check_quorum_is_lost(
     Ok(Verdict::Passed)
 }
 
-/// A member's last position and membership: the log's, or those of a snapshot that will replace the
-/// log, since a crash has interrupted its installation.
+/// Returns a member's last log position and its membership at that position.
+///
+/// Both normally come from the log. If a crash has interrupted the installation of a snapshot, both
+/// come from that snapshot, which is about to replace the log.
 pub(crate) fn last_known(
     recovered: &RecoveredLog,
     newest_snapshot: Option<SnapshotMeta>,
@@ -90,7 +99,9 @@ pub(crate) fn last_known(
     }
 }
 
-/// Takes step 2 if this start forces a new cluster. `last` is the result of [`last_known`].
+/// Records a new epoch if this start forces a new cluster (step 2).
+///
+/// `last` is the result of [`last_known`]. Its membership lists the members that will be removed.
 pub(crate) async fn begin(
     runtime: &Executor,
     action: ForceAction,
@@ -102,7 +113,8 @@ pub(crate) async fn begin(
     let own = identity.node;
     match action {
         ForceAction::Begin => {
-            // Opening the state may have taken minutes, in which the others have come back.
+            // Check again. Opening the state may have taken minutes, and the other members may have
+            // come back in that time.
             let verdict = check_quorum_is_lost(runtime, settings, identity, last).await?;
             if let Verdict::Dismissed(reason) = verdict {
                 return Err(dismiss(settings, reason));
@@ -133,7 +145,7 @@ pub(crate) async fn begin(
     Ok(record.save(&settings.data_dir)?)
 }
 
-/// What to tell the operator about a setting that has no effect in this epoch.
+/// The warning to log if `force_new_cluster` is ignored because it has already taken effect.
 pub(crate) fn ignored_warning(settings: &Settings, epoch: Epoch) -> String {
     let given = given_setting(settings);
     let force_from_epoch = settings.names.force_from_epoch;
@@ -159,7 +171,8 @@ pub(crate) async fn warn_while_waiting<R: Send + 'static>(
     }
 }
 
-/// Takes step 4, once the entry is durable.
+/// Records that forcing the new cluster is complete (step 4). Call this once the entry that removes
+/// the other members is durable.
 pub(crate) fn finish(settings: &Settings, record: &ClusterRecord) -> Result<(), StorageError> {
     if record.force != Force::Begun {
         return Ok(());
@@ -174,11 +187,12 @@ pub(crate) fn finish(settings: &Settings, record: &ClusterRecord) -> Result<(), 
     Ok(())
 }
 
-/// Stops this member once a peer is in a later epoch, so that it cannot revive the old cluster when
-/// another member returns.
+/// Stops this member when a peer reports a later epoch, which means that a new cluster was forced.
+/// Otherwise this member could revive the old cluster when another old member returns.
 ///
-/// A member that still has a quorum keeps serving: then the force was the mistake. It remembers
-/// that it has `outlived` that epoch, since after a restart it has no quorum at first.
+/// If this member's cluster still has a quorum, forcing the new cluster was a mistake, and this
+/// member keeps serving. It then records the later epoch as `outlived`. Without that record, the
+/// epoch would stop the member at its next restart, while it briefly has no quorum.
 pub(crate) async fn stop_if_left_behind<R: Send + 'static>(
     node: Arc<ReplicaHandle<R>>,
     mut later_epoch: watch::Receiver<Epoch>,
@@ -208,12 +222,12 @@ pub(crate) async fn stop_if_left_behind<R: Send + 'static>(
         let data_dir = data_dir.clone();
         let recorded = node.runtime.spawn_blocking(move || record_outlived(&data_dir, epoch));
         if let Ok(Err(error)) = recorded.await {
-            tracing::warn!(%error, "cannot record that this member has outlived a forced cluster");
+            tracing::warn!(%error, "cannot record the epoch of the forced cluster");
         }
         tracing::error!(
             %epoch,
-            "another member has forced a new cluster, but this one still has its quorum, so both \
-             accept writes: stop that member and replace it"
+            "another member has forced a new cluster, but the old cluster still has its quorum, so \
+             both accept writes: stop that member and replace it"
         );
     }
 }
@@ -225,10 +239,12 @@ fn record_outlived(data_dir: &DataDir, outlived: Epoch) -> Result<(), StorageErr
     }
 }
 
-/// Whether a leader confirms its quorum, allowing time for an election.
+/// Whether this member's cluster has a leader that can still reach a quorum. This waits long enough
+/// for an election to finish.
 async fn has_quorum<R: Send + 'static>(node: &ReplicaHandle<R>) -> bool {
     let confirmed = async {
-        // Unlike a read, this does not wait for the state machine.
+        // Use `read_log` instead of `read_index`, so that a slow state machine cannot fail the
+        // check.
         let last = node.workers.status().last.index;
         while node.workers.read_log(last, node.election_timeout).await.is_err() {
             node.wait_for_leader_change().await;
@@ -237,7 +253,7 @@ async fn has_quorum<R: Send + 'static>(node: &ReplicaHandle<R>) -> bool {
     tokio::time::timeout(node.election_timeout * GONE_TIMEOUTS, confirmed).await.is_ok()
 }
 
-/// The name of the setting that asks for the force.
+/// The name of the setting with which the operator has asked to force a new cluster.
 fn given_setting(settings: &Settings) -> &'static str {
     let SettingNames { force_new_cluster, force_from_epoch, .. } = settings.names;
     settings.cluster.force_from_epoch.map_or(force_new_cluster, |_| force_from_epoch)

@@ -1,15 +1,16 @@
-//! Finds out from the list of initial members which cluster a node with an empty data directory
-//! belongs to. This is etcd's way; `join.rs` needs no such list.
+//! Uses the list of initial members to find the cluster of a node with an empty data directory.
+//! This is how etcd starts; `join.rs` implements the alternative that needs no such list.
 //!
 //! **Joining.** The cluster has assigned an id to the added member. The new node fetches the member
 //! list from the members in its settings, and finds itself by its peer URLs. As in etcd, its
 //! "initial members" must be exactly the current members, or the node fails to start. It starts
 //! without a membership, and receives one in the log or a snapshot.
 //!
-//! **Bootstrapping.** A member that was added to a cluster must be configured to join. Otherwise it
-//! would bootstrap a second cluster and wait forever for the other initial members. So a node
-//! checks whether their cluster is already running: before it bootstraps, and again while it waits
-//! for a leader, since they may have been unreachable at first.
+//! **Bootstrapping.** A member that was added to a running cluster must be configured to join it.
+//! If it is configured to bootstrap by mistake, it would create a second cluster and wait forever
+//! for the other initial members. So before a node bootstraps, it checks whether the other initial
+//! members already run a cluster. It repeats the check while it waits for a leader, because they
+//! may have been unreachable at first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -32,12 +33,13 @@ use crate::membership::{InitialMember, peers_of};
 use crate::settings::{SettingNames, Settings};
 use crate::workers::WorkerHandle;
 
-/// How long a joining node waits for one response, as in etcd, and for how long it retries.
+/// How long a joining node waits for one response (the same as in etcd), and how long it keeps
+/// retrying in total.
 const SLOW_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const SLOW_CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Fetches this node's id from the other members, and returns it with the member list. Retries
-/// while they are slow.
+/// Fetches this node's member id from the other members, and returns the id together with their
+/// view of the cluster. Retries for up to a minute if the members are slow to respond.
 pub(crate) async fn wait_for_own_id(
     runtime: &Executor,
     settings: &Settings,
@@ -54,8 +56,8 @@ pub(crate) async fn wait_for_own_id(
         }
     };
 
-    // If the others are waiting for this node to bootstrap with them, no leader can send it the
-    // membership.
+    // If the cluster has not formed yet, the other members are waiting for this node to bootstrap
+    // with them. There is no leader to send it the membership, so use the configured one.
     let initial = settings.bootstrap_owner()?;
     let is_forming =
         !reported.has_committed() && (initial.cluster, initial.node) == (owner.cluster, owner.node);
@@ -81,7 +83,7 @@ async fn find_own_id(
                 check_application(settings.application, &reported, &address)?;
                 match find_own(runtime, &peers, &reported, members, own).await {
                     Ok(owner) => return Ok((owner, reported)),
-                    // Another member may have applied more entries.
+                    // This responder may be lagging, so try the others before reporting a mismatch.
                     Err(why) => mismatch = Some(why),
                 }
             }
@@ -100,7 +102,7 @@ async fn find_own_id(
 
     failures.sort();
     if failures.is_empty() {
-        failures.push("no other member is given".to_owned());
+        failures.push("the settings list no other member".to_owned());
     }
     Err(JoinError::Unreachable { survey: failures.join("; ") }.into())
 }
@@ -146,8 +148,8 @@ fn check_application(
     Ok(())
 }
 
-/// Finds this node among the members, which may know it by another host name. `given` are the
-/// members in the settings.
+/// Finds this node in the member list that a peer has reported, even if that list uses a different
+/// host name for the node. Fails if the list differs from `given`, the members in the settings.
 async fn find_own(
     runtime: &Executor,
     peers: &PeerClient,
@@ -155,7 +157,8 @@ async fn find_own(
     given: &[InitialMember],
     own: &InitialMember,
 ) -> Result<Owner, MemberMismatch> {
-    // Read replicas come and go, so the settings may list any of them.
+    // Leave read replicas out of the comparison. They come and go, so the settings may or may not
+    // list them.
     let is_replica = |listed: &&InitialMember| {
         let mut replicas = reported.members.iter().filter(|member| member.is_read_replica);
         replicas.any(|replica| replica.peer_urls.iter().any(|url| listed.peer_urls.contains(url)))
@@ -175,8 +178,8 @@ async fn find_own(
     find_own_by(&ResolvedUrls::look_up(runtime, peers, urls).await, reported, given, own)
 }
 
-/// Finds this node among the reported members, and checks that the settings list exactly these
-/// members. URLs are equal if they have the same address in `resolved`.
+/// Finds this node among the members that a peer has reported, and checks that the settings list
+/// exactly those members. Two URLs count as equal if `resolved` maps them to the same address.
 fn find_own_by(
     resolved: &ResolvedUrls,
     reported: &ClusterView,
@@ -214,9 +217,10 @@ fn find_own_by(
 /// The interval between checks while an initial member waits for a leader, in election timeouts.
 const RECHECK_TIMEOUTS: u32 = 5;
 
-/// Checks that a node can bootstrap its cluster: its advertised addresses are in the list of
-/// initial members, and no other initial member belongs to a running cluster. `owner` has the ids
-/// of the new cluster and of this node.
+/// Checks that this node can bootstrap the cluster that `owner` describes.
+///
+/// Its advertised addresses must match its entry in the initial members, and no other initial
+/// member may already belong to a running cluster.
 pub(crate) async fn check_bootstrap(
     runtime: &Executor,
     settings: &Settings,
@@ -272,8 +276,10 @@ impl Bootstrap {
         })
     }
 
-    /// Logs an error while another cluster is running, until this one has formed. Stops the node if
-    /// another initial member has another initial state.
+    /// Keeps checking the other initial members until this node's cluster has formed.
+    ///
+    /// It logs an error if they are running a different cluster, and stops the node if one of them
+    /// has a different initial state.
     pub(crate) async fn watch_for_other_cluster<R: Send + 'static>(
         self,
         runtime: Executor,
@@ -286,7 +292,8 @@ impl Bootstrap {
             }
             match self.check_no_running_cluster(&runtime).await {
                 Ok(()) => {}
-                // The check may take seconds. A majority with the same state keeps running.
+                // The cluster may have formed while the check was running. A majority with the same
+                // initial state then keeps running, whatever the check found.
                 Err(_) if self.has_formed(&replica.status()) => return,
                 Err(error) if error.needs_operator() => {
                     return replica.stop_because(NodeError::Conflict(Arc::new(error)));
@@ -300,7 +307,8 @@ impl Bootstrap {
     }
 
     fn has_formed(&self, status: &Status) -> bool {
-        // An initial state counts as committed. The first leader records the directories.
+        // An initial state already counts as committed, so the commit index does not show that the
+        // cluster has formed. Look for storage ids instead, which the first leader records.
         if self.has_initial_state {
             status.membership.members.values().any(|member| member.storage_id.is_some())
         } else {
@@ -318,7 +326,9 @@ impl Bootstrap {
             let cluster = reported.lineage.cluster;
             let url = address.url().to_string();
             if self.has_initial_state && has_other_state(&reported, owner) {
-                // The advice for another state would empty the directories of a cluster that is in use.
+                // If this member has already run in that cluster, return a different error. The
+                // message for a mismatched state advises emptying data directories, which would
+                // destroy a live cluster.
                 let member = reported.membership.members.get(&owner.node);
                 if member.is_some_and(|member| member.storage_id.is_some()) {
                     return Err(JoinError::HadData { cluster, url }.into());
@@ -330,9 +340,10 @@ impl Bootstrap {
                     other_token = reported.token,
                     at = url,
                     "another cluster runs at the address of an initial member. This node \
-                     bootstraps a new, empty one, which is ready once a majority of the initial \
-                     members has done the same. To keep the old cluster instead, start this node \
-                     with an empty data directory, that cluster's {} and {}",
+                     bootstraps a new, empty cluster, which is ready once a majority of the \
+                     initial members has done the same. To join the old cluster instead, empty \
+                     this node's data directory, set {} to the old cluster's token, and start with \
+                     {}",
                     names.cluster_token,
                     names.join
                 );
@@ -345,8 +356,10 @@ impl Bootstrap {
     }
 }
 
-/// Whether the cluster in `reported` was bootstrapped with the same members, so that only its initial
-/// state can have given it another id.
+/// Whether the `reported` cluster began with a different initial state than this node.
+///
+/// The cluster id is derived from the initial members and the initial state. So if the members are
+/// the same but the ids differ, the states must differ.
 fn has_other_state(reported: &ClusterView, owner: &Owner) -> bool {
     let initial = &owner.bootstrap.membership.members;
     reported.lineage.cluster != owner.cluster
@@ -354,36 +367,47 @@ fn has_other_state(reported: &ClusterView, owner: &Owner) -> bool {
         && initial.keys().all(|id| reported.membership.members.contains_key(id))
 }
 
-/// Whether an operator is replacing the cluster in `reported` with a new one at the same addresses:
-/// the ids differ, and its member at this node's address is not one that waits for its first start.
+/// Whether an operator seems to be replacing the `reported` cluster with a new one at the same
+/// addresses.
+///
+/// This is assumed if the cluster ids differ, and the old cluster has a member at this node's
+/// address that has run before. If that member has never run, it was probably just added, and this
+/// node should join the old cluster.
 fn is_replaced_in_place(reported: &ClusterView, own: &InitialMember, owner: &Owner) -> bool {
     reported.lineage.cluster != owner.cluster
         && member_at(reported, own).is_some_and(|member| !member.name.is_empty())
 }
 
-/// Whether this node must join the cluster in `reported`, instead of bootstrapping the one of
-/// `owner`. That may even be the same cluster, if the node was removed and added under a new id.
+/// Whether this node must join the `reported` cluster, instead of bootstrapping the cluster that
+/// `owner` describes.
+///
+/// This can be true even if both clusters have the same id, because the node may have been removed
+/// and then added under a new member id.
 fn must_join_instead(reported: &ClusterView, own: &InitialMember, owner: &Owner) -> bool {
-    // Without a member at its address, the node was removed. `check_unknown_to_peers` reports that.
+    // If the cluster has no member at this node's address, the node was removed. That case is
+    // reported by `check_unknown_to_peers`.
     let has_other_id = member_at(reported, own).is_some_and(|member| member.id != owner.node);
     reported.has_committed() && (reported.lineage.cluster != owner.cluster || has_other_id)
 }
 
-/// The reported member at this node's URLs.
+/// The member of the `reported` cluster that has this node's URLs.
 fn member_at<'a>(reported: &'a ClusterView, own: &InitialMember) -> Option<&'a MemberStatus> {
     let is_own = |urls: &[String]| ResolvedUrls::default().are_same(urls, &own.peer_urls);
     reported.members.iter().find(|member| is_own(&member.peer_urls))
 }
 
-/// Checks whether a directory without entries is still the one with which this node joins. It is
-/// abandoned if it belongs to a removed member, or to a cluster that never formed because this node
-/// was started without being configured to join.
+/// Checks whether a joining node can keep its data directory, when that directory already belongs
+/// to a member but has no log entries.
+///
+/// Returns [`Verdict::Abandoned`] if the directory belongs to a removed member, or to a cluster
+/// that never formed. The latter happens if the node was first started without being configured to
+/// join.
 pub(crate) async fn check_is_same_member(
     runtime: &Executor,
     settings: &Settings,
     identity: &Identity,
 ) -> Verdict {
-    // Without a response, the directory's cluster may still form.
+    // If no member responds, keep the directory: its cluster may still form.
     let Ok((joined, reported)) = find_own_id(runtime, settings, &mut false).await else {
         return Verdict::Passed;
     };
@@ -393,9 +417,9 @@ pub(crate) async fn check_is_same_member(
         return Verdict::Passed;
     }
 
-    // The responder may be lagging and report an earlier member at this URL. The directory may then
-    // hold the vote of a new member that is still waiting for its first entries. So it is cleared
-    // only if a peer knows that its member was removed.
+    // A different member id alone does not justify clearing the directory. The responder may be
+    // lagging and report an earlier member at this URL, while the directory already holds a vote of
+    // the new member. So clear it only if a peer confirms that its member was removed.
     if joined.cluster == identity.lineage.cluster {
         let responses = query_peers(runtime, settings, identity, peers_of(&reported.members)).await;
         if !responses.iter().any(|(_, directory)| directory.is_removed) {
@@ -411,8 +435,10 @@ pub(crate) async fn check_is_same_member(
     Verdict::Abandoned
 }
 
-/// Rejects a start with an empty data directory if a peer has seen this node before (docs/rules.md,
-/// rule 13) or knows that it was removed. Unreachable peers would reject it later.
+/// Rejects a start with an empty data directory if a peer reports that this member has run before
+/// (docs/rules.md, rule 13) or was removed.
+///
+/// Unreachable peers are skipped. They will reject the node when it connects to them later.
 pub(crate) async fn check_unknown_to_peers(
     runtime: &Executor,
     settings: &Settings,
@@ -463,15 +489,18 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The backoff between DNS lookups.
 const LOOKUP_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The resolved addresses of peer URLs. Operators may refer to a member by host name in one place
-/// and by address in another. As in etcd, both are correct if they resolve to the same address.
+/// The IP addresses to which peer URLs resolve.
+///
+/// Operators may refer to a member by its host name in one setting and by its IP address in
+/// another. As in etcd, two URLs count as equal if they resolve to the same address.
 #[derive(Debug, Default)]
 struct ResolvedUrls(BTreeMap<String, BTreeSet<SocketAddr>>);
 
 impl ResolvedUrls {
     /// Resolves the hosts of URLs. An unknown host has no address.
     async fn look_up(runtime: &Executor, peers: &PeerClient, urls: Vec<String>) -> ResolvedUrls {
-        // The caller may run on another runtime.
+        // Spawn the lookup on the node's runtime, because the caller may be running on a different
+        // one.
         runtime.spawn(look_up(peers.clone(), urls)).await.unwrap_or_default()
     }
 

@@ -1,18 +1,22 @@
 //! Begins the log of a new cluster with a snapshot of its initial state (docs/adr/0015-initial-snapshot.md).
 //!
-//! Raft assumes that all members start from the same state, and never compares them. If the log began
-//! at index 0, a node that joins would replay it onto whatever state it has. After a snapshot, that
-//! node must install the snapshot first. Initial members write their own, so the cluster id includes
-//! a digest of the state: members with different states reject each other.
+//! If the log began at index 0, a node that joins later would replay it onto an empty state, and
+//! miss the initial data. Beginning the log after a snapshot forces that node to install the
+//! snapshot first.
+//!
+//! Each initial member writes its own copy of the snapshot. Raft assumes that those copies are
+//! equal, and never compares them. The cluster id therefore includes a digest of the state, so that
+//! members with different states reject each other.
 //!
 //! ```text
 //!   fetch     wait for a remote source, while all nodes stay empty            only when joining
 //!   prepare   check the source, lock the directory, derive the cluster id     nothing is written
 //!             (the node compares itself with its peers)
-//!   write     the snapshot, the claim, then the log                           see `Restore`
+//!   write     the snapshot, `InitialState::claim`, then the log               see `Restore`
 //! ```
 //!
-//! A node has sent nothing before the log is recorded, so after a crash it simply begins again.
+//! A node sends no Raft messages until its log is recorded, so after a crash it can simply start
+//! over.
 
 use std::sync::Arc;
 
@@ -29,23 +33,28 @@ use crate::settings::Settings;
 
 /// The source of the state with which a new cluster begins. The methods may block.
 pub trait InitialState: Send + Sync {
-    /// The kind of source, which decides what is deleted after an interrupted attempt.
+    /// The kind of this source. It determines which files are deleted if writing the initial state
+    /// is interrupted.
     fn origin(&self) -> Origin;
 
-    /// Makes one attempt to obtain the state. The bootstrap member calls this whenever all nodes have
-    /// reported empty directories, until the state is ready.
+    /// Makes one attempt to obtain the state, for example by downloading it.
     ///
-    /// `id` is random, and stays in the node's directory until the state is written. `callers` are the
-    /// members of earlier clusters that have called the node in the last ten seconds.
+    /// The bootstrap member calls this whenever it finds that all nodes have empty directories,
+    /// until the call returns [`Availability::Ready`].
+    ///
+    /// `id` is the node's random member id, which stays the same across restarts until the state is
+    /// written. `callers` are the members of earlier clusters that have contacted this node in the
+    /// last ten seconds.
     ///
     /// # Errors
     ///
-    /// [`StartError::Backup`] if waiting does not help, or [`StartError::Cancelled`].
+    /// [`StartError::Backup`] if retrying would not help, or [`StartError::Cancelled`].
     fn fetch(&self, _id: NodeId, _callers: &[Caller]) -> Result<Availability, StartError> {
         Ok(Availability::Ready)
     }
 
-    /// Whether [`InitialState::fetch`] has found that the cluster may begin without a state.
+    /// Whether [`InitialState::fetch`] has found that there is no initial state, so that the
+    /// cluster begins empty.
     fn is_absent(&self) -> bool {
         false
     }
@@ -57,15 +66,16 @@ pub trait InitialState: Send + Sync {
     /// [`StartError::Backup`] if the source is missing or damaged.
     fn verify(&self) -> Result<(), StartError>;
 
-    /// A number that is the same for equal states. `bootstrap` is the initial membership.
+    /// Returns a hash of the state, which must be the same for equal states. `bootstrap` is the
+    /// initial membership.
     ///
     /// # Errors
     ///
     /// [`StartError::Backup`] or [`StartError::StateMachine`] if the source cannot be read.
     fn digest(&self, bootstrap: &SnapshotMeta) -> Result<u128, StartError>;
 
-    /// Writes the state as a snapshot with this membership, and returns what it covers. The node
-    /// deletes `temporary` afterwards.
+    /// Writes the state as a snapshot with this membership, and returns the snapshot's metadata.
+    /// `temporary` is a scratch directory, which the node deletes afterwards.
     ///
     /// # Errors
     ///
@@ -77,8 +87,10 @@ pub trait InitialState: Send + Sync {
         temporary: &DataDir,
     ) -> Result<SnapshotMeta, StartError>;
 
-    /// Tells the source which cluster begins with the written state, before any other node learns of
-    /// that cluster. After `false`, the node discards the state and begins its start again.
+    /// Tells the source that `cluster` is about to start from the state that was just written.
+    ///
+    /// The node calls this before any other node learns of the cluster. If it returns `false`, for
+    /// example because the source has changed, the node discards the state and starts over.
     ///
     /// # Errors
     ///
@@ -87,9 +99,12 @@ pub trait InitialState: Send + Sync {
         Ok(true)
     }
 
-    /// Asks the source whether a member of this cluster may run. Every start with data calls this, so
-    /// a source that cannot be reached must not delay it for long. `is_new` says that the node may
-    /// have written the state, and has had no leader since.
+    /// Asks the source whether a member of `cluster` may run, or whether another cluster has
+    /// replaced it.
+    ///
+    /// The node calls this at every start with existing data, so do not wait long for an
+    /// unreachable source. `is_new` is true if the cluster may not have run yet: this node is the
+    /// bootstrap member, and its log is still empty.
     ///
     /// # Errors
     ///
@@ -104,8 +119,11 @@ pub trait InitialState: Send + Sync {
 pub enum Availability {
     /// The cluster can be bootstrapped now.
     Ready,
-    /// Not yet, for this reason. An attempt that has taken long returns this too, since a node with
-    /// data may have returned meanwhile.
+    /// The state is not available yet, for the given reason.
+    ///
+    /// Also return this if the state was fetched, but fetching took a long time. The node then
+    /// checks its peers again before it bootstraps, because a node with data may have come back in
+    /// the meantime.
     Pending(String),
 }
 
@@ -129,8 +147,11 @@ pub(crate) struct PreparedState {
 }
 
 impl PreparedState {
-    /// For a node with an empty directory, which will belong to `owner`. Changes the cluster id.
-    /// `None` if the node gets its state from others, or the application has no initial state.
+    /// Verifies the initial state, and locks the empty directory. This may also change the cluster
+    /// id in `owner`, so that clusters with different initial states get different ids.
+    ///
+    /// Returns `None` if the application has no initial state, or if the node will receive its
+    /// state from other members.
     pub(crate) async fn new(
         runtime: &NodeRuntime,
         settings: &Settings,
@@ -144,7 +165,8 @@ impl PreparedState {
         if members == 0 || record.is_initial_voter {
             if origin == Origin::Backup {
                 tracing::warn!(
-                    "ignoring the backup: this node joins a cluster, and gets its state"
+                    "ignoring the backup: this node joins a cluster, and gets the state from the \
+                     leader"
                 );
             }
             return Ok(None);
@@ -155,22 +177,26 @@ impl PreparedState {
         record.is_restored = origin == Origin::Backup;
         let restore = Restore::during_start(settings, origin, record.clone())?;
 
-        // A bootstrap member sends its state to the other voters.
+        // Only initial members that each write their own copy of the state need the digest. With
+        // `join`, the bootstrap member sends its state to the other voters.
         if members > 1 && !settings.joins() {
             let source = Arc::clone(&state);
             let bootstrap = owner.bootstrap.clone();
             let digest = runtime.blocking(move || source.digest(&bootstrap)).await?;
             owner.cluster = restored_cluster_id(owner.cluster, digest);
         } else if origin == Origin::Backup {
-            // No other node needs to compute the id, so every restore gets a new one.
+            // No other node has to compute the same cluster id, so give every restore a new, random
+            // one.
             owner.cluster = restored_cluster_id(owner.cluster, settings.random()?.into());
         }
 
         Ok(Some(PreparedState { state, restore }))
     }
 
-    /// Writes the snapshot, and an empty log after it. Returns `false` if the source has rejected the
-    /// claim, which leaves the directory unfinished. This call blocks.
+    /// Writes the snapshot, and an empty log after it. This call blocks.
+    ///
+    /// Returns `false`, without creating the log, if [`InitialState::claim`] returns `false`. The
+    /// directory then remains marked as unfinished.
     pub(crate) fn write(self, owner: &Owner, seed: u64) -> Result<bool, StartError> {
         let PreparedState { state, restore } = self;
         if state.origin() == Origin::Backup {

@@ -40,14 +40,14 @@ use crate::replica::ReplicaHandle;
 use crate::runtime::NodeRuntime;
 use crate::settings::Settings;
 
-const BEGUN_EMPTY: &str = "the voters have begun another cluster without any data. Give them their \
-    disks back, or restore them, for example from a backup of this replica. If the new cluster is \
-    right, start this replica with an empty directory";
+const BEGUN_EMPTY: &str = "the voters have started a new, empty cluster. Restart them with their \
+    old disks, or restore them, for example from a backup of this replica. If the new cluster is \
+    intended, start this replica with an empty directory";
 const FOREIGN: &str = "the voters now have another cluster token or application. If they are the right \
     cluster, give this replica their token";
 
-/// Waits until there is a cluster to join, or until this node may bootstrap one. Returns what the
-/// new data directory will belong to.
+/// Waits until there is a cluster to join, or until this node may bootstrap one. Returns the member
+/// and the cluster that will own the new data directory.
 pub(crate) async fn find_owner(
     threads: &NodeRuntime,
     settings: &Settings,
@@ -63,7 +63,8 @@ pub(crate) async fn find_owner(
     };
     let may_bootstrap = settings.is_bootstrap_member();
     let report = NodeReport::Empty(node.clone());
-    // A node in the middle of a repair still has data. Its silence prevents any bootstrap.
+    // A node that is replacing a damaged member still has that member's data. It does not report
+    // itself as empty, so that the other nodes cannot bootstrap a new cluster.
     let is_repairing = has_replaced_member(&settings.data_dir);
     let callers = Arc::new(Callers::default());
     let port = if is_repairing {
@@ -80,7 +81,8 @@ pub(crate) async fn find_owner(
         let survey =
             Survey::take_with_voters(runtime, &settings.peer_client(), &settings.cluster.join)
                 .await;
-        // A name for all members may lead to this node whenever it listens, and never to the others.
+        // The only join URL may be a DNS name for all members, and this node has reached only
+        // itself. That could go on for as long as it listens, so close the port and try again.
         if may_share_join_url(settings) && survey.reports().eq([&report]) {
             port.close().await?;
             settings.wait(runtime, poll_interval(settings.raft.election_timeout)).await?;
@@ -105,15 +107,17 @@ pub(crate) async fn find_owner(
             }
             Discovery::Mistake(mistake) => break Err(error(settings, mistake, &survey)),
             Discovery::NotFound if is_repairing => log.waits(format!(
-                "found no cluster, and {SET_ASIDE} may have its last data. If the other members are \
-                 lost, rescue that, or move it away and restart this node: {survey}"
+                "found no cluster, and {SET_ASIDE} may hold the last copy of the cluster's data. \
+                 If the other members are lost, rescue that directory, or move it away and restart \
+                 this node: {survey}"
             )),
             Discovery::NotFound if may_bootstrap && may_share_join_url(settings) => {
                 break Err(error(settings, AddressError::NotOneUrlEach, &survey));
             }
             Discovery::NotFound => match &settings.cluster.bootstrap_member {
                 Some(name) if !may_bootstrap => log.waits(format!(
-                    "found no cluster: {survey}. The log of {name:?} says what a new one waits for"
+                    "found no cluster: {survey}. To see why no cluster is bootstrapped, read the \
+                     log of {name:?}"
                 )),
                 _ => log.waits(format!("found no cluster: {survey}")),
             },
@@ -127,7 +131,8 @@ pub(crate) async fn find_owner(
 
 fn join(cluster: &ClusterView, node: NodeId) -> (Owner, ClusterRecord) {
     let is_initial_voter = cluster.membership.voters.contains(&node);
-    // Any later membership is an entry, which the node gets from the leader.
+    // An initial voter can take the membership from the response only if it is still the initial
+    // one. Any later membership is a log entry, which the node will get from the leader.
     let bootstrap = if is_initial_voter && cluster.membership_index == Index::ZERO {
         SnapshotMeta::bootstrap(cluster.membership.clone())
     } else {
@@ -137,7 +142,10 @@ fn join(cluster: &ClusterView, node: NodeId) -> (Owner, ClusterRecord) {
     (owner, ClusterRecord { is_initial_voter, ..ClusterRecord::joining(cluster) })
 }
 
-/// The member ids are random, so an earlier cluster at the same addresses had another cluster id.
+/// Creates the ids and the initial membership of a new cluster of `voters`.
+///
+/// The cluster id is derived from the voters' random member ids, so it differs from the id of any
+/// earlier cluster at the same addresses.
 fn bootstrap(node: NodeId, voters: &[&EmptyNode]) -> Owner {
     tracing::warn!(voters = voters.len(), "all voters have empty directories: forming a cluster");
     balsa_raft_core::planted!(BootstrapsAsOnlyVoter, let voters = planted::only(node, voters));
@@ -163,7 +171,8 @@ fn error(settings: &Settings, mistake: AddressError, survey: &Survey) -> StartEr
     })
 }
 
-/// What becomes of the data of a starting read replica; `None` if the response does not decide that.
+/// Decides from the leader's response whether a starting read replica must delete its data or set
+/// it aside. Returns `None` if the response calls for neither.
 fn judge_read_replica(
     settings: &Settings,
     response: Option<JoinStatus>,
@@ -174,13 +183,15 @@ fn judge_read_replica(
             Some(JoinStatus::ReadReplica | JoinStatus::Evicted),
             Some(StopReason::Forked | StopReason::Diverged),
         ) => Verdict::Diverged,
-        // With these responses, the leader confirms that it has all of the replica's entries.
+        // These responses confirm that the leader has all of the replica's entries, so the replica
+        // can safely delete its data.
         (Some(JoinStatus::Evicted | JoinStatus::RolledBack), _)
         | (Some(JoinStatus::ReadReplica), Some(_)) => Verdict::Evicted,
         _ => return Ok(None),
     };
 
-    // The snapshots in a custom store would outlive the member.
+    // The node cannot empty a custom snapshot store, and a new member must not inherit the old
+    // snapshots. So the replica stops instead of joining again.
     if settings.storage.snapshot_store.is_some() {
         let reason =
             if verdict == Verdict::Diverged { StopReason::Diverged } else { StopReason::Removed };
@@ -194,29 +205,35 @@ fn judge_read_replica(
     Ok(Some(verdict))
 }
 
-/// A node that asks the leader to be a voter or a read replica at its current address.
+/// The task that asks the leader to accept this node at its current address, as a voter or as a
+/// read replica.
 pub(crate) struct JoinTask {
     request: JoinRequest,
     joiner: Joiner,
-    /// The addresses for joining. Without any, the node only changes its address, and is not promoted.
+    /// The configured join URLs. If there are none, the node only updates its address, and does not
+    /// ask to be promoted.
     join_urls: Vec<String>,
-    /// The cluster token with which it would join under a new id.
+    /// The cluster token from the settings, which the node would present if it had to join under a
+    /// new id.
     configured_token: String,
-    /// The last membership in its log.
+    /// The last membership in this node's log.
     membership: Membership,
-    /// Whether the cluster does not count on the node yet, so that it may give up its id.
+    /// Whether the node may still give up its member id. This is true if it has no data and is not
+    /// an initial voter, so that the cluster does not depend on it.
     is_dispensable: bool,
-    /// Whether a node of a later epoch has rejected the last request.
+    /// Whether a peer rejected the last request because a new cluster was forced in a later epoch.
     is_superseded: bool,
-    /// See [`ClusterRecord::outlived`].
+    /// The epoch of a cluster that was forced by mistake, which does not stop this node; see
+    /// [`ClusterRecord::outlived`].
     outlived: Epoch,
-    /// Why addresses did not respond to the last request.
+    /// The error for each address that did not respond to the last request.
     errors: String,
-    /// Where the leader may be.
+    /// The URLs at which to look for the leader.
     urls: BTreeSet<String>,
     /// The members whose recorded URLs are known to be outdated.
     relocated: Vec<InitialMember>,
-    /// Taken when a leader first confirms the member.
+    /// The instance id, if it has yet to be recorded on disk. It is recorded when a leader first
+    /// confirms that this node is a member.
     unconfirmed_instance: Option<Instance>,
     peers: PeerClient,
     election_timeout: Duration,
@@ -243,13 +260,16 @@ impl JoinTask {
             || is_relocated
             || is_sole_voter(log.membership(), identity.node)
             || (record.is_initial_voter && recorded.is_none());
-        // Only the leader knows what is to become of its data.
+        // A dismissed read replica must wait for the leader, which decides whether its data is
+        // deleted or set aside.
         let may_run_unconfirmed = may_run_unconfirmed && member.phase != Phase::DismissedReplica;
 
         let relocated_urls = settings.cluster.relocate.iter().flat_map(|member| &member.peer_urls);
         let mut urls: BTreeSet<_> = relocated_urls.chain(&settings.cluster.join).cloned().collect();
-        // At a new address, the directory may be a clone in another installation. Through the URLs
-        // in its log, it would take the original's place as soon as that one restarts.
+        // Use the URLs in the log only if the node is still at its recorded address. At a new
+        // address, the directory may be a clone in another installation. Through those URLs it
+        // would reach the original cluster, and take the original member's place as soon as that
+        // member restarts.
         if is_at_recorded_address {
             let may_lead = members.iter().filter(|(id, _)| !log.membership().is_read_replica(**id));
             urls.extend(may_lead.flat_map(|(_, member)| member.peer_urls.clone()));
@@ -298,7 +318,7 @@ impl JoinTask {
         }
     }
 
-    /// Asks until the replica may start.
+    /// Repeats the join request until this node may start, or is rejected.
     pub(crate) async fn admit(
         &mut self,
         runtime: &Executor,
@@ -341,16 +361,16 @@ impl JoinTask {
                 && self.log.is_fresh
             {
                 tracing::warn!(
-                    "if most members have new addresses, see {}. To make a second cluster from \
-                     copies of their directories, restore a backup instead",
+                    "no leader has responded: if most members have new addresses, see {}. If you \
+                     copied their directories to make a second cluster, restore a backup instead",
                     settings.names.relocate
                 );
             }
         }
     }
 
-    /// Asks until this node has its role. Stops the node if another process turns out to be its
-    /// member.
+    /// Repeats the join request until this node is a voter or a read replica. Stops the node if
+    /// another process turns out to be running as the same member.
     pub(crate) async fn finish<R: Send + 'static>(mut self, node: Arc<ReplicaHandle<R>>) {
         self.request.log_end = None;
         if node.is_read_replica() {
@@ -366,7 +386,8 @@ impl JoinTask {
 
             let role = node.workers.leadership().borrow().role;
             let response = match role {
-                // A leader knows its own address, and is never silent.
+                // A leader handles its own request. It sets `is_relocated` to skip the wait for its
+                // old address to fall silent, because a leader never counts as silent.
                 RoleName::Leader => {
                     let token = node.admission.token.clone();
                     let own = JoinRequest { token, is_relocated: true, ..self.request.clone() };
@@ -385,7 +406,8 @@ impl JoinTask {
                 {
                     return;
                 }
-                // The transport learns of a removal too, and reports it.
+                // No need to stop the node here: the transport also learns of the removal, and
+                // reports it.
                 JoinAction::Fail(JoinStatus::Removed) => return,
                 JoinAction::Fail(why) => {
                     tracing::error!(%why, "stopping: this node is not a member");
@@ -400,8 +422,11 @@ impl JoinTask {
         }
     }
 
-    /// Asks until the leader has confirmed a read replica, and again whenever it has no leader. Stops
-    /// the node if the voters have gone on without it.
+    /// Keeps a read replica registered with the leader. Stops the node if it was evicted or its
+    /// history has diverged.
+    ///
+    /// The replica repeats its join request until a leader confirms it, and again whenever it loses
+    /// the leader.
     async fn follow_voters<R: Send + 'static>(&mut self, node: &ReplicaHandle<R>) {
         let mut is_confirmed = false;
         while !node.has_ended() {
@@ -442,15 +467,18 @@ impl JoinTask {
         }
     }
 
-    /// The voters may all have moved since this node has started.
+    /// Adds the voters' current URLs to the addresses at which to look for the leader. All voters
+    /// may have moved since this node started.
     fn learn_voters(&mut self, membership: &Membership) {
         let members = membership::members(membership).into_iter();
         let voters = members.filter(|(id, _)| membership.is_voter(*id));
         self.urls.extend(voters.flat_map(|(_, voter)| voter.peer_urls));
     }
 
-    /// Returns the leader's response; `None` if no member of the cluster responds. A read replica that
-    /// no leader knows also looks for a cluster that has taken the place of its own.
+    /// Sends the join request and returns the leader's response; `None` if no member responds.
+    ///
+    /// If no leader recognizes a read replica, this also checks whether the voters now run a
+    /// different cluster, for example after a restore.
     async fn ask(&mut self, runtime: &Executor) -> Option<JoinStatus> {
         let response = self.ask_all(runtime).await;
         let is_unknown = response == Some(JoinStatus::UnknownMember);
@@ -530,10 +558,12 @@ impl JoinTask {
 
             members.iter().for_each(|member| self.learn_urls(member));
             match status {
-                // A member that has received nothing does not show that the cluster still exists.
+                // Ignore a responder that has no membership yet. It is no evidence that the cluster
+                // still exists.
                 JoinStatus::NotLeader if members.is_empty() && self.is_dispensable => {}
                 JoinStatus::NotLeader => best = best.or(Some(status)),
-                // This may be a deposed or outdated leader.
+                // This response may come from a deposed or outdated leader, so wait for a better
+                // one.
                 JoinStatus::Busy | JoinStatus::UnknownMember => best = Some(status),
                 _ => return Some(status),
             }
@@ -568,7 +598,7 @@ impl JoinTask {
         }
     }
 
-    /// Records the instance id the first time that a leader confirms the member.
+    /// Records the instance id the first time that a leader confirms that this node is a member.
     async fn confirm_instance(&mut self, runtime: &Executor, response: Option<JoinStatus>) {
         if matches!(response, Some(JoinStatus::Voter | JoinStatus::Learner))
             && let Some(instance) = self.unconfirmed_instance.take()

@@ -1,13 +1,16 @@
-//! Lets a sole member start from a copy that was taken while it ran.
+//! Lets a cluster's only member start from a copy of its data directory that was made while the
+//! member was running.
 //!
-//! `cp -r` reads one file after another, so the copied log may end before the point that its
-//! store has recorded as durable. Refusing such a log protects other members from one that has
-//! forgotten a vote or an entry. A sole member has nobody to protect, and a refusal would not bring
-//! its data back. Read replicas do not count: they set aside what it has lost.
+//! `cp -r` reads one file after another, so the copied log may end before the point that its store
+//! has recorded as durable. A node normally refuses to start with such a log, because a member that
+//! has forgotten a vote or an entry endangers the other members. A sole member endangers nobody,
+//! and refusing would not bring its data back. This holds even if it has read replicas: a replica
+//! that has the lost entries sets its own data aside and joins again.
 //!
-//! The start therefore treats the copy as an older, complete log. In particular the member keeps its
-//! epoch: if the cluster has grown since the copy, the other members must still be able to
-//! [stop this one](super::sole_voter), and not be left behind by it.
+//! The node therefore treats the copy as a complete, older log. In particular, it does not begin a
+//! new epoch. If the cluster has grown since the copy was taken, a new epoch would supersede the
+//! real cluster. With the old epoch, the other members can instead [stop this outdated
+//! node](super::sole_voter).
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,12 +20,14 @@ use balsa_raft_storage::{LogFactory, LogLoss, LogStore, SnapshotStore, StorageEr
 
 use crate::directory::{DataDir, Owner};
 
-/// The entries that a sole member's log has lost at its end, as in a copy of a running member.
+/// The entries that are missing from the end of a sole member's log, for example because its
+/// directory was copied while it was running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LostTail {
     /// The first entry that the log lacked.
     pub first_missing: Index,
-    /// The highest commit index that the directory had recorded. Later entries may be lost too.
+    /// The highest commit index that was recorded in the directory. All entries from
+    /// `first_missing` to this index are lost, and later entries may be lost too.
     pub once_committed: Index,
 }
 
@@ -61,7 +66,8 @@ pub(crate) fn open_log(
         return Err(error);
     };
 
-    // A snapshot may be newer than the log. A state that is newer than both fails the start later.
+    // Check the membership in the newest snapshot too, because it may be newer than the log. If the
+    // state is newer than both, a later step of the start fails.
     let snapshot = data_dir.newest_snapshot(snapshots.as_deref())?;
     let log = rescued.recovered.log;
     let newer = snapshot.filter(|snapshot| snapshot.position.index > log.last().index);

@@ -8,7 +8,7 @@
 //!   StartedNode::listen   open the peer port
 //! ```
 //!
-//! What the first step does with a given directory and settings is decided in [`decision`].
+//! The module [`decision`] decides what the first step does with a given directory and settings.
 
 mod address;
 mod checks;
@@ -70,7 +70,7 @@ pub struct OpenedNode {
     pub runtime: NodeRuntime,
     /// The ids of the node and its cluster.
     pub owner: Owner,
-    /// A random number from which a new directory derives its id.
+    /// A random number from which a new data directory derives its storage id.
     pub seed: u64,
     identity: Identity,
     record: ClusterRecord,
@@ -108,7 +108,7 @@ pub struct StartReport {
     pub listens_for_peers: String,
     /// The last entry that the state machine had applied.
     pub applied: Index,
-    /// The extent of the log, and what recovery did.
+    /// The range of entries that the log held, and what recovery did.
     pub found: RecoveryReport,
 }
 
@@ -128,19 +128,23 @@ impl StartReport {
 }
 
 impl OpenedNode {
-    /// The history that the node's log belongs to, before any force.
+    /// The application, cluster id and epoch of the node's log. If this start forces a new cluster,
+    /// this is still the old epoch.
     pub fn lineage(&self) -> Lineage {
         self.identity.lineage
     }
 
-    /// Whether this start forces a new cluster: [`force_new_cluster`](crate::config::ClusterConfig::force_new_cluster)
-    /// is set and has not taken effect yet, or a crash has interrupted it.
+    /// Whether this start forces a new cluster.
+    ///
+    /// This is the case if [`force_new_cluster`](crate::config::ClusterConfig::force_new_cluster)
+    /// is set and has not taken effect yet, or if a crash has interrupted an earlier attempt to
+    /// force one.
     pub fn will_force_new_cluster(&self) -> bool {
         self.force.takes_effect()
     }
 
-    /// Ends the start of a read replica whose state differs from the voters', and returns its error. The
-    /// next start sets the data aside, and joins again.
+    /// Aborts the start of a read replica whose state differs from the voters' state, and returns
+    /// the error to report. At its next start, the replica moves its data aside and joins again.
     pub fn yield_to_voters(&self) -> StartError {
         match record_dismissal(&self.settings.data_dir, &StopReason::Diverged) {
             Ok(()) => StartError::Ended(NodeError::Dismissed(StopReason::Diverged)),
@@ -148,18 +152,25 @@ impl OpenedNode {
         }
     }
 
-    /// Reports an error from opening or reading the state. If this succeeds, the error was damage,
-    /// and the node will repair it. Go on with the damaged state if it can apply entries, or else
-    /// with an empty one that leaves the damaged files alone until a snapshot is installed.
+    /// Reports an error from opening or reading the state. Returns `Ok` if the error is damage that
+    /// the node can repair.
+    ///
+    /// After `Ok`, continue the start with the damaged state, if that state can still apply
+    /// entries. If it cannot, continue with an empty state, which must not touch the damaged files
+    /// until a snapshot is installed.
     ///
     /// # Errors
     ///
-    /// The same error, if it is no damage, or if no other voter could send a snapshot.
+    /// Returns `error` itself if it is not damage, or if there is no other voter to send a
+    /// snapshot.
     pub fn tolerate_damage(&self, error: StorageError) -> Result<(), StorageError> {
         let Some(what) = error.damage().filter(|_| self.has_other_voters()) else {
             return Err(error);
         };
-        tracing::error!(error = what, "the state is damaged: starting for a repair");
+        tracing::error!(
+            error = what,
+            "the state is damaged: starting anyway, to repair it with a snapshot from the leader"
+        );
         self.damage.report(Part::State, &what);
         Ok(())
     }
@@ -169,17 +180,18 @@ impl OpenedNode {
         !voters.eq([self.owner.node]) && !self.force.takes_effect()
     }
 
-    /// The snapshots. The reference is weak, so that a node that has ended releases them.
+    /// Returns the snapshot store. The reference is weak, so that it does not keep the store open
+    /// after the node has ended.
     pub fn snapshots(&self) -> Weak<dyn SnapshotStore> {
         Arc::downgrade(&self.snapshots)
     }
 
-    /// Where the newest snapshot ends.
+    /// The last log entry that the newest snapshot covers; `None` if there is no snapshot.
     pub fn newest_snapshot(&self) -> Option<LogId> {
         self.snapshots.newest().map(|newest| newest.position)
     }
 
-    /// The initial position and membership of a new state.
+    /// The log position and the membership with which to create an empty state machine.
     pub fn bootstrap(&self) -> SnapshotMeta {
         // If the log still begins at index 0, it has the membership that the node began with. That
         // membership is empty for a node that joined a cluster.
@@ -191,9 +203,10 @@ impl OpenedNode {
         bootstrap.unwrap_or_else(|| self.owner.bootstrap.clone())
     }
 
-    /// Sets the function that tells how much [disk space](crate::space) the state needs. It is
-    /// called for each check of the disk, and may block briefly. The default suits a state whose
-    /// snapshots are copies.
+    /// Sets the function that estimates how much [disk space](crate::space) the state needs.
+    ///
+    /// It is called for each check of the disk, and may block briefly. The default estimate suits a
+    /// state whose snapshots are full copies of its data.
     pub fn measure_state_with(&mut self, measure: impl Fn() -> SpaceNeeds + Send + 'static) {
         self.state_meter = StateMeter::Application(Box::new(measure));
     }
@@ -214,8 +227,8 @@ impl OpenedNode {
     ///
     /// # Errors
     ///
-    /// [`StartError::Storage`] or [`StartError::Open`] if the replica cannot start from its data,
-    /// and [`StartError::NotForced`] if a force has become needless.
+    /// [`StartError::Storage`] or [`StartError::Open`] if the replica cannot start from its data.
+    /// [`StartError::NotForced`] if a new cluster was to be forced, but the quorum has come back.
     pub async fn run<R: Send + 'static>(
         self,
         machine: Box<dyn RawStateMachine<Reply = R>>,
@@ -314,13 +327,15 @@ impl<R: Send + 'static> StartedNode<R> {
         &self.settings
     }
 
-    /// Opens the peer port. This comes last, since incoming calls are checked against the
-    /// membership. `application` serves the application calls of other members.
+    /// Opens the peer port. This is the last step of a start, because incoming calls are checked
+    /// against the membership.
+    ///
+    /// `application` handles the application-specific calls that other members make to this node.
     ///
     /// # Errors
     ///
-    /// [`StartError::Listen`], or [`StartError::Storage`] if a force cannot be recorded. The node
-    /// is then shut down.
+    /// [`StartError::Listen`] if the port cannot be opened, or [`StartError::Storage`] if the node
+    /// has forced a new cluster but cannot record that on disk. The node is then shut down.
     pub async fn listen(
         self,
         application: Option<Arc<dyn ApplicationService>>,
@@ -388,7 +403,7 @@ impl<R> fmt::Debug for StartedNode<R> {
     }
 }
 
-/// Creates the observer, with the first check of the disk.
+/// Creates the node's observer, and checks the free disk space for the first time.
 async fn open_observer(
     runtime: &NodeRuntime,
     settings: &Settings,
@@ -465,8 +480,10 @@ fn spawn_identity_checks<R: Send + 'static>(
     ));
 }
 
-/// Spawns the tasks that watch the node's data, disk, metrics and readiness. The health monitor
-/// starts later, since its reports tell the other members that this one runs.
+/// Spawns the tasks that monitor the node's data, disk, metrics and readiness.
+///
+/// The health monitor is started later, once the peer port is open, because its reports tell the
+/// other members that this node is running.
 fn spawn_monitors<R: Send + 'static>(
     node: &Replica<R>,
     settings: &Settings,
@@ -490,7 +507,8 @@ fn spawn_monitors<R: Send + 'static>(
 
     health.update();
     if !settings.runtime.environment.is_simulated() {
-        // The first sample is taken here, so that a thread-local recorder gets the handles too.
+        // Take the first sample on the calling thread, so that the metrics are also registered with
+        // a recorder that is installed only for this thread.
         handle.sample_metrics();
         handle.spawn_until_ended(sample_regularly(Arc::clone(handle)));
     }

@@ -53,13 +53,13 @@ struct Start {
     directory: Directory,
 }
 
-/// The data directory, and what the start has found out since that last changed.
+/// The state of the data directory, and the results of the checks since the directory last changed.
 struct Directory {
     state: DirectoryState,
     reports: Reports,
-    /// The record, as the start has found it.
+    /// The contents of the file `record` when the directory was read.
     record: Record,
-    /// A random number from which a new directory derives its id.
+    /// A random number from which a new data directory derives its storage id.
     seed: u64,
     deployment: Option<Deployment>,
     new_member: Option<NewMember>,
@@ -68,7 +68,8 @@ struct Directory {
     join_task: Option<JoinTask>,
 }
 
-/// Identifies the data directory, checks this node with its peers, and opens the log and snapshots.
+/// Identifies the data directory, checks this node's identity with its peers, and opens the log and
+/// the snapshots.
 pub(crate) async fn open(
     mut settings: Settings,
     runtime: NodeRuntime,
@@ -101,7 +102,7 @@ pub(crate) async fn open(
                 start.read_directory().await?;
             }
             Step::SetAside => {
-                // This closes the log.
+                // Dropping the old value closes the log, which must happen before the rename.
                 start.directory = Directory::default();
                 set_aside::set_aside(&start.runtime, &start.settings).await?;
                 start.read_directory().await?;
@@ -118,7 +119,8 @@ pub(crate) async fn open(
 }
 
 impl Start {
-    /// Reads the directory, and opens its log if it has one. Forgets all earlier findings.
+    /// Reads the directory, and opens its log if it has one. Discards the results of all earlier
+    /// checks.
     async fn read_directory(&mut self) -> Result<(), StartError> {
         let data_dir = self.settings.data_dir.clone();
         let record = Record::read(&data_dir)?;
@@ -231,7 +233,8 @@ impl Start {
                 let backup = settings.initial_state.clone().expect("the settings name a backup");
                 self.runtime.blocking(move || backup.verify()).await.map(|()| Verdict::Passed)
             }
-            // A read replica follows the cluster that has taken the place of its own.
+            // A read replica may start even if its cluster was replaced: it will follow the new
+            // cluster.
             Check::NotSuperseded if settings.cluster.read_replica => Ok(Verdict::Passed),
             Check::NotSuperseded => {
                 let backup = settings.initial_state.clone().expect("the settings name a backup");
@@ -266,7 +269,8 @@ impl Start {
                     return task.admit(runtime, settings).await;
                 }
 
-                // The voters may be waiting for this node's report before they can bootstrap.
+                // Respond to other nodes while waiting to be admitted. The voters may need this
+                // replica's report before they can bootstrap.
                 let report = NodeReport::ReadReplica(sole_voter::own_view(member()));
                 let port = PeerPort::waiting(runtime, settings, report, drop).await?;
                 let verdict = task.admit(runtime, settings).await;
@@ -289,8 +293,8 @@ impl Start {
         }
     }
 
-    /// Checks that nothing speaks against creating this member. `others` are the members that may
-    /// know its id from an earlier directory.
+    /// Runs the checks that must pass before a new member is created. `others` are the peers to ask
+    /// whether this member has run before with a different data directory.
     async fn prepare_member(
         &mut self,
         mut owner: Owner,
@@ -332,11 +336,13 @@ impl Start {
             instance.record(&self.runtime.handle()).await;
         }
         self.open_member(owner, record.clone(), Phase::Created).await?;
-        // This drops the announced id, so that a node that loses its log loses its id too.
+        // Saving the record erases the announced member id. If the node later loses its log, it
+        // must then join under a new id.
         Ok(record.save(&data_dir)?)
     }
 
-    /// The error for a refusal, unless the directory cannot be read.
+    /// Builds the error that explains a refusal to start. Returns `Err` if the directory cannot be
+    /// read.
     fn error(&self, refusal: Refusal) -> Result<StartError, StartError> {
         let Settings { data_dir, application, .. } = &self.settings;
         let directory = data_dir.display().to_string();
@@ -360,7 +366,7 @@ impl Start {
         })
     }
 
-    /// Opens what a node needs besides its log.
+    /// Opens the snapshot store and everything else that a node needs besides its log.
     async fn finish(self, force: ForceAction) -> Result<OpenedNode, StartError> {
         let has_backup = self.intent().has_backup;
         let Start { mut settings, runtime, directory, .. } = self;
@@ -370,7 +376,9 @@ impl Start {
             tracing::warn!("ignoring the backup: this node already has data");
         }
 
-        // A member that is its own quorum had nobody to ask. It changes its address once it leads.
+        // The admission check is skipped when a new cluster is forced, and when a sole voter only
+        // changes its address. Such a node still needs a join task to record its address once it
+        // leads.
         if join_task.is_none()
             && (!settings.cluster.join.is_empty()
                 || !settings.cluster.relocate.is_empty()
@@ -380,7 +388,8 @@ impl Start {
         }
 
         let port = PeerPort::bind(&runtime.handle(), &settings).await?;
-        // From now on the directory no longer counts as restored, or as a former application's.
+        // Saving the record clears the directory's `Restored` stage, and relabels a directory that
+        // was taken over from a former application.
         member.record.save(&settings.data_dir)?;
         settings.data_dir.claim_log()?;
 
@@ -393,7 +402,9 @@ impl Start {
                 let data_dir = settings.data_dir.clone();
                 let reserve = settings.storage.disk_reserve;
                 let damage = Arc::clone(&damage);
-                // The snapshot of a live copy may have had the entries that its log lacks.
+                // Do not tolerate a damaged snapshot if the log has lost its tail, as in a copy of
+                // a running member. The snapshot may have been the only copy of the missing
+                // entries.
                 let has_whole_log = member.lost_tail.is_none();
                 let open = move || match data_dir.open_snapshots(reserve) {
                     Err(error) if error.is_damage() && has_whole_log => {
@@ -455,19 +466,21 @@ impl Default for Directory {
     }
 }
 
-/// Completes the settings with the addresses in a member's log.
+/// Fills in missing address settings from the membership in the member's log.
 fn use_recorded_members(settings: &mut Settings, member: &Member) -> Result<(), StartError> {
     let log = &member.recovered.log;
     let members = membership::members(log.membership());
     let Some(own) = members.get(&member.owner.node) else { return Ok(()) };
 
-    // A member that restarts without its settings must still be reachable.
+    // Listen at the recorded URLs by default, so that a member that is restarted without its
+    // address settings is still reachable.
     let has_address = settings.listens_at_own_urls && own.peer_urls != [DEFAULT_PEER_URL];
     if !settings.cluster.force_new_cluster && (members.len() > 1 || has_address) {
         settings.listen_by_default(&own.peer_urls)?;
     }
 
-    // Discovery runs only for an empty directory, but its result is needed until the cluster forms.
+    // Rebuild the initial members from the log. Service discovery runs only for an empty directory,
+    // but its result is still needed after a restart until the cluster has formed.
     if log.last().index == Index::ZERO && settings.cluster.omit_initial_names {
         let named = |(id, InitialMember { peer_urls, .. }): (NodeId, InitialMember)| {
             let is_own = id == member.owner.node;

@@ -9,17 +9,18 @@ use crate::environment::Executor;
 use crate::error::{ConfigError, StartError};
 use crate::settings::Settings;
 
-/// A transport whose addresses are bound. Its methods run on the node's runtime, whichever runtime
-/// starts the node.
+/// A transport whose listen addresses are bound. Its methods always run on the node's runtime, even
+/// if the node is started from another runtime.
 pub(crate) struct PeerPort {
     transport: Arc<dyn Transport>,
     runtime: Executor,
-    /// Empty if the node has no peers.
+    /// The bound addresses; empty if the node has no peer port.
     pub addresses: Vec<String>,
 }
 
 impl PeerPort {
-    /// Reserves the addresses. Peers are refused until [`PeerPort::listen`].
+    /// Binds the listen addresses. Connections from peers are refused until [`PeerPort::listen`] is
+    /// called.
     pub(crate) async fn bind(
         runtime: &Executor,
         settings: &Settings,
@@ -35,7 +36,8 @@ impl PeerPort {
         Ok(port)
     }
 
-    /// Fails if an address is in use. A start calls this before it changes the data directory.
+    /// Fails if a listen address is in use. The node checks this at startup, before it changes the
+    /// data directory.
     pub(crate) async fn check_is_free(
         runtime: &Executor,
         settings: &Settings,
@@ -43,7 +45,8 @@ impl PeerPort {
         PeerPort::bind(runtime, settings).await?.close().await
     }
 
-    /// Responds to the surveys of other nodes with `report`, until the port is closed.
+    /// Opens the port for a node that is still waiting to start. Until the port is closed, it
+    /// responds with `report` when other nodes ask for its status.
     pub(crate) async fn waiting(
         runtime: &Executor,
         settings: &Settings,

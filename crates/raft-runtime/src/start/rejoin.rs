@@ -1,13 +1,15 @@
-//! Tells a restart of a removed member from a new deployment of it (docs/adr/0028-chart.md).
+//! Distinguishes between a removed member that is merely restarted and one that is deployed again
+//! (docs/adr/0028-chart.md).
 //!
-//! Kubernetes restarts the container of a removed member until its pod is scaled away. If the node
-//! joined again then, the cluster would be left with a dead voter. But when the cluster is scaled up
-//! later, a new pod gets the same volume, and must join. Only the
-//! [instance id](crate::config::ClusterConfig::instance_id) differs between the two cases.
+//! Kubernetes keeps restarting the container of a removed member until its pod is scaled away. The
+//! node must not join again on those restarts, or the cluster would be left with a dead voter. But
+//! when the cluster is scaled up later, a new pod gets the same volume, and that pod must join.
+//! Only the [instance id](crate::config::ClusterConfig::instance_id) differs between the two cases.
 //!
-//! The directory records the id when its member is created, and whenever a leader confirms the
-//! member. Recording it at every start would not do: a member that was down during its removal may
-//! run for a moment in the new pod before it finds out, and would then stay out.
+//! The instance id is recorded when the member is created, and whenever a leader confirms that the
+//! node is still a member. Recording it at every start would be wrong. A member that was down
+//! during its removal may run briefly in the new pod before it learns of the removal. It would then
+//! record the new pod's id, mistake all later starts for mere restarts, and never join again.
 
 use balsa_raft_net::NodeReport;
 use balsa_raft_storage::StorageError;
@@ -20,17 +22,18 @@ use crate::environment::Executor;
 use crate::error::StartError;
 use crate::settings::Settings;
 
-/// This file in `member` has the last instance id under which the node was a member.
+/// A file in `member` that holds the last instance id under which the node was a member.
 const FILE: &str = "instance";
 
-/// The deployment in which this node runs.
+/// This node's instance id, and the data directory in which the id is recorded.
 pub(super) struct Instance {
     id: String,
     data_dir: DataDir,
 }
 
 impl Instance {
-    /// `None` if the settings have no id, or if the node could not join again.
+    /// Returns `None` if the settings have no instance id, or if they would not let a removed
+    /// member join again.
     pub(super) fn new(settings: &Settings) -> Option<Instance> {
         let Settings { cluster, storage, data_dir, .. } = settings;
         let can_rejoin =
@@ -39,15 +42,15 @@ impl Instance {
         Some(Instance { id, data_dir: data_dir.clone() })
     }
 
-    /// Compares the id with the recorded one.
+    /// Compares the configured instance id with the one that is recorded on disk.
     pub(super) fn deployment(&self) -> Result<Deployment, StorageError> {
         let is_same = unless_damaged(self.data_dir.read_metadata(FILE))?.as_ref() == Some(&self.id);
         balsa_raft_core::planted!(RejoinsAfterRestart, let is_same = false);
         Ok(if is_same { Deployment::Same } else { Deployment::New })
     }
 
-    /// Records that the node is a member in this deployment. A failure, as on a full disk, is no
-    /// reason to stop a voter.
+    /// Records the instance id on disk. A failure, as on a full disk, is only logged, because it
+    /// does not justify stopping a voter.
     pub(super) async fn record(self, runtime: &Executor) {
         let write = move || match self.deployment() {
             Ok(Deployment::Same) => Ok(()),
@@ -59,10 +62,11 @@ impl Instance {
     }
 }
 
-/// Waits until the addresses for joining lead to a cluster with a leader.
+/// Waits until the nodes at the `join` addresses run a cluster that has a leader.
 ///
-/// The node stays silent meanwhile. If the other members have lost their disks, it has the last copy
-/// of the data, and reporting an empty directory would let them bootstrap an empty cluster.
+/// The node does not respond to other nodes while it waits, because it may have the last copy of
+/// the data. If the other members have lost their disks and this node reported an empty directory
+/// too, they would bootstrap an empty cluster.
 pub(super) async fn wait_for_leader(
     runtime: &Executor,
     settings: &Settings,
@@ -83,8 +87,9 @@ pub(super) async fn wait_for_leader(
         }
 
         log.waits(format!(
-            "this member was removed, and keeps its data until a cluster with its token has a \
-             leader. If the other members are lost, export this directory or empty it: {survey}"
+            "this member was removed, and keeps its data until it finds a leader with the same \
+             cluster token. If the other members are lost, export this directory or empty it: \
+             {survey}"
         ));
         settings.wait(runtime, poll_interval(settings.raft.election_timeout)).await?;
     }

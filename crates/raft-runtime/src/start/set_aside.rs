@@ -1,12 +1,12 @@
-//! A node sets its data aside, and joins again with an empty directory.
+//! Moves a node's data aside, so that the node can join again with an empty directory.
 //!
 //! | The node | `member` becomes |
 //! |---|---|
-//! | a read replica whose voters have lost or replaced its history (docs/adr/0026-read-replicas.md) | `member.diverged-N` |
+//! | a read replica with entries that the voters have lost or replaced (docs/adr/0026-read-replicas.md) | `member.diverged-N` |
 //! | a removed member that is [deployed anew](super::rejoin) | `member.removed-N` |
 //!
-//! The rename is the only step that changes the data, so a crash leaves nothing to finish. The node
-//! never deletes such a directory: it may have the last copy of some writes.
+//! The data is moved by a single rename, so a crash cannot leave the move half done. The node never
+//! deletes the renamed directory, because it may hold the last copy of some writes.
 
 use balsa_raft_driver::join::GONE_TIMEOUTS;
 use balsa_raft_storage::StorageError;
@@ -19,8 +19,10 @@ use crate::runtime::NodeRuntime;
 use crate::settings::Settings;
 use crate::space::DiskReserve;
 
-/// Leaves an empty directory. If that is not possible, this logs why and waits, and the start then
-/// asks the voters again.
+/// Renames the member's directory, so that the start continues with an empty one.
+///
+/// If the data cannot be moved, this logs why, sleeps for a while and returns `Ok`. The node then
+/// repeats its startup checks.
 pub(super) async fn set_aside(
     runtime: &NodeRuntime,
     settings: &Settings,
@@ -28,7 +30,10 @@ pub(super) async fn set_aside(
     let data_dir = settings.data_dir.clone();
     let reserve = settings.storage.disk_reserve;
     if let Some(remedy) = runtime.blocking(move || find_obstacle(&data_dir, reserve)).await? {
-        tracing::error!(remedy, "this node cannot copy the voters' data beside its own");
+        tracing::error!(
+            remedy,
+            "this node must join again, but cannot keep its old data next to a new copy"
+        );
         let pause = settings.raft.election_timeout * GONE_TIMEOUTS;
         return settings.wait(&runtime.handle(), pause).await;
     }
@@ -41,14 +46,16 @@ pub(super) async fn set_aside(
     if has_linked_log { Err(StartError::SetAside) } else { Ok(()) }
 }
 
-/// Reminds the operator of the directories that are set aside.
+/// Logs a warning for each directory of old data that this node has moved aside, to remind the
+/// operator to delete it.
 pub(super) fn report(settings: &Settings) {
     let data_dir = &settings.data_dir;
     let prefix = prefix(settings);
     for number in data_dir.set_aside_numbers(prefix).unwrap_or_default() {
         tracing::warn!(
             path = data_dir.files().describe(&format!("{prefix}{number}")),
-            "this node has set data aside that the voters may lack: delete it once you do not need it"
+            "this directory holds old data of this node, and may have writes that the cluster \
+             lacks: delete it once you do not need it"
         );
     }
 }
@@ -64,8 +71,8 @@ fn find_obstacle(
     let has_room = has_room_for_copy(data_dir.files(), reserve);
     Ok(if !has_room.map_err(data_dir.failed("measure", MEMBER))? {
         Some(
-            "the disk has no room for both. Free space on it, or save the data elsewhere and start \
-             the node with an empty directory",
+            "the disk has no room for both copies. Free some space, or save the old data elsewhere \
+             and start the node with an empty directory",
         )
     } else if !is_movable(data_dir) {
         Some(
@@ -85,11 +92,11 @@ fn rename(data_dir: &DataDir, prefix: &str) -> Result<(), StorageError> {
 
     let name = data_dir.next_set_aside_name(prefix)?;
     let why = if prefix == DIVERGED {
-        // The operator may want to force a cluster from it.
+        // Clear the dismissal, so that an operator can still force a new cluster from the old data.
         identity::forget_dismissal(data_dir)?;
-        "the voters have other data than this read replica: it sets its own aside and joins again"
+        "this read replica's data differs from the voters' data: moving it aside and joining again"
     } else {
-        "this member was removed, and has a new instance id: it sets its data aside and joins again"
+        "this removed member has a new instance id: moving its data aside and joining again"
     };
     data_dir.files().rename(MEMBER, &name).map_err(data_dir.failed("rename", MEMBER))?;
     data_dir.sync("")?;

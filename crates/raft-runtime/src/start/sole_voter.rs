@@ -1,11 +1,16 @@
-//! Keeps a sole voter from serving beside the cluster that it is meant to be in.
+//! Keeps a node that wrongly believes that it is the only voter from running as a second cluster.
 //!
-//! A sole voter elects itself and acknowledges writes without asking anybody. But its directory may
-//! be a copy from before the cluster grew, or come from a restore or a first start that lacked the
-//! list of members. So if [`join`](crate::config::ClusterConfig::join) names other nodes, it compares
-//! itself with them: before it starts, and afterwards for as long as it is the only voter. A forced
-//! member also looks at the members that it has abandoned, in case one of them was forced too.
-//! And before it starts, it asks its learners whether they have committed more than it has.
+//! A sole voter elects itself and acknowledges writes without asking any other node. That is
+//! dangerous if it is a sole voter only by mistake. Its directory may be a copy from before the
+//! cluster grew, or come from a restore or a first start that lacked the list of members. A sole
+//! voter therefore compares itself with these nodes:
+//!
+//! - The other nodes in [`join`](crate::config::ClusterConfig::join). It checks them before it
+//!   starts, and afterwards for as long as it is the only voter.
+//! - The members that it removed when it forced a new cluster, in case one of them has forced a new
+//!   cluster too.
+//! - Its learners. Before it starts, it checks that they have not committed more entries than it
+//!   has.
 
 use std::sync::Arc;
 
@@ -51,23 +56,25 @@ pub(crate) async fn check_before_start(
 
 /// Compares a sole voter with the other nodes that it knows of.
 pub(crate) struct SoleVoterCheck {
-    /// The nodes that should be in this one's cluster.
+    /// The URLs of the nodes that should be in this node's cluster.
     expected_urls: Vec<String>,
-    /// The members that a force has removed. Their machines may run another cluster by now.
+    /// The URLs of the members that were removed when a new cluster was forced. Their machines may
+    /// legitimately run an unrelated cluster by now.
     abandoned_urls: Vec<String>,
     peers: PeerClient,
     data_dir: DataDir,
     names: &'static SettingNames,
 }
 
-/// What was found at the URLs of a [`SoleVoterCheck`].
+/// The responses of the nodes that a [`SoleVoterCheck`] has probed.
 struct Others {
     expected: Survey,
     abandoned: Survey,
 }
 
 impl SoleVoterCheck {
-    /// `None` if the member is not the only voter, or knows of no other node.
+    /// Returns `None` if no check is needed: the member is not the only voter, or knows of no other
+    /// node.
     pub(crate) fn new(
         settings: &Settings,
         record: &ClusterRecord,
@@ -87,8 +94,11 @@ impl SoleVoterCheck {
         })
     }
 
-    /// Silence is usually no obstacle, since the others may be gone for good. But a restored
-    /// directory waits for them: they may have been restored as sole voters too.
+    /// Looks for a conflicting node before the start.
+    ///
+    /// Nodes that do not respond are normally ignored, because they may be gone for good. But a
+    /// freshly restored member waits for all expected nodes to respond, because they may have been
+    /// restored as sole voters too.
     async fn before_start(
         &self,
         runtime: &Executor,
@@ -97,7 +107,8 @@ impl SoleVoterCheck {
     ) -> Result<Verdict, StartError> {
         let recovered = &member.recovered;
         let log_end = recovered.log.last().index;
-        // A member that has never led. This also holds after another program's restore.
+        // Treat a member that has never voted or appended an entry as freshly restored. Unlike a
+        // marker file, this test also recognizes a directory that another program has restored.
         let is_restored =
             recovered.hard_state.vote.is_none() && log_end == recovered.log.base().index;
         let own = own_view(member);
@@ -105,7 +116,8 @@ impl SoleVoterCheck {
         let port =
             PeerPort::waiting(runtime, settings, NodeReport::Waiting(own.clone()), drop).await?;
         if may_share_join_url(settings) {
-            // The node could take its own response for that of the others.
+            // The join URL may lead back to this node, which would mistake its own response for a
+            // peer's.
             port.close().await?;
         }
 
@@ -116,7 +128,8 @@ impl SoleVoterCheck {
             match self.judge(&own, log_end, &others, any_view) {
                 Ok(Some(reason)) => break Ok(Verdict::Dismissed(reason)),
                 Err(error) => {
-                    // Let the nodes that are waiting for this one see the conflict too.
+                    // Keep responding for a moment, so that nodes that are waiting to start see the
+                    // conflict too.
                     settings.wait(runtime, settings.raft.election_timeout).await?;
                     break Err(error);
                 }
@@ -127,8 +140,8 @@ impl SoleVoterCheck {
             let SettingNames { join, initial_members, .. } = self.names;
             log.waits(format!(
                 "this directory was restored as the only member, so all nodes of {join} must \
-                 respond first: list one URL for each and start them with empty directories, or \
-                 restore each with {initial_members} ({})",
+                 respond first. List one URL for each node, and start the other nodes with empty \
+                 directories. Alternatively, restore every node with {initial_members} ({})",
                 others.expected
             ));
             settings.wait(runtime, poll_interval(settings.raft.election_timeout)).await?;
@@ -137,8 +150,12 @@ impl SoleVoterCheck {
         result
     }
 
-    /// Stops the node if a running node conflicts with it. One that is still waiting gives way.
-    /// Returns once there is another voter, whose consent shows that this is the right cluster.
+    /// Keeps looking for conflicts after the start, and stops this node if it conflicts with
+    /// another running node.
+    ///
+    /// Nodes that are still waiting to start are ignored, because their own check makes them fail.
+    /// The task returns once a second voter has joined, which shows that this is the intended
+    /// cluster.
     pub(crate) async fn while_running<R: Send + 'static>(self, node: Arc<ReplicaHandle<R>>) {
         while !node.workers.has_ended() {
             let others = self.survey(&node.runtime).await;
@@ -152,7 +169,10 @@ impl SoleVoterCheck {
                 Ok(Some(reason)) => node.workers.stop_because(NodeError::Dismissed(reason)),
                 Err(error) => {
                     let why = error.explain(self.names);
-                    tracing::error!(error = why, "stopping: another node contradicts this one");
+                    tracing::error!(
+                        error = why,
+                        "stopping: this node is the only voter, but conflicts with another node"
+                    );
                     node.workers.stop_because(NodeError::Conflict(Arc::new(error)));
                 }
                 Ok(None) => node.sleep(node.election_timeout).await,
@@ -168,8 +188,11 @@ impl SoleVoterCheck {
         Others { expected, abandoned }
     }
 
-    /// Looks for a conflict among the reports for which `view` returns something. Returns why
-    /// this member must never run again, or an error if the operator must choose between the two.
+    /// Looks for a conflict between this node and the `others`. `view` extracts a node's view of
+    /// its cluster from its report, or returns `None` to skip that node.
+    ///
+    /// Returns a reason if this member is provably outdated and must never run again. Returns an
+    /// error if an operator must decide which of the two nodes to keep.
     fn judge(
         &self,
         own: &ClusterView,
@@ -201,9 +224,11 @@ impl SoleVoterCheck {
     }
 }
 
-/// Whether a learner proves that this member's directory was rolled back. Nobody else could: the
-/// member would elect itself for a term that it has had before, and the learner would take the new
-/// entries for those that it has.
+/// Whether a learner has committed entries that this sole voter lacks, which proves that the
+/// voter's directory was rolled back.
+///
+/// No other check would catch this. The voter would elect itself for a term that it has used
+/// before, and the learner would mistake the new entries for the ones that it already has.
 async fn lags_a_learner(runtime: &Executor, settings: &Settings, member: &Member) -> bool {
     let own = own_view(member);
     let log_end = member.recovered.log.last().index;
@@ -218,7 +243,7 @@ async fn lags_a_learner(runtime: &Executor, settings: &Settings, member: &Member
     })
 }
 
-/// What a member that has not started yet knows of its cluster.
+/// Builds a member's view of its cluster from its log, for use before the member has started.
 pub(super) fn own_view(member: &Member) -> ClusterView {
     let Member { identity, record, recovered, .. } = member;
     ClusterView {

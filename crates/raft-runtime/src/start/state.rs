@@ -1,8 +1,9 @@
-//! Brings the state up to the newest snapshot, and decides whether a node can start despite damage.
+//! Installs the newest snapshot at startup if the state is older, and decides whether a node can
+//! start despite damage.
 //!
-//! The state and the snapshot each stand in for the other:
+//! If either the state or the snapshot is damaged, the node can recover it from the other:
 //!
-//! | The state reaches the log | The snapshot is usable | The node |
+//! | The log continues from the state | The snapshot is usable | What the node does |
 //! |---|---|---|
 //! | no | yes | rebuilds its state from the snapshot |
 //! | yes | no | starts as usual, and takes a new snapshot |
@@ -18,8 +19,11 @@ use crate::offline::missing_snapshot;
 /// How much of a snapshot is verified at a time, in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Installs the newest snapshot if the state is older, and returns what the node must start
-/// without. `has_other_voters` tells whether anybody could send a snapshot. This blocks.
+/// Installs the newest snapshot if the state is older. This blocks.
+///
+/// If the state or the snapshot is too damaged to use, this returns that part, and the node must
+/// start without it. Losing the state is an error unless `has_other_voters` is set, because only
+/// another voter could send a snapshot to replace the state.
 pub(super) fn recover<S: RawStateMachine + ?Sized>(
     stores: &mut Stores<S>,
     damage: &DamageMonitor,
@@ -43,7 +47,9 @@ pub(super) fn recover<S: RawStateMachine + ?Sized>(
         }
     };
 
-    // A snapshot that is ahead of the log may have writes that nothing else on this member has.
+    // The node can do without the snapshot only if the state connects to the log, and the snapshot
+    // is not ahead of the log. A snapshot that is ahead may hold writes that this member has
+    // nowhere else.
     let newest = stores.snapshots.newest().unwrap_or_default().position.index;
     if applied >= base && newest <= log.last().index {
         damage.report(Part::Snapshot, &error.without_advice());
@@ -56,8 +62,11 @@ pub(super) fn recover<S: RawStateMachine + ?Sized>(
     }
 }
 
-/// Checks that the newest snapshot reaches the log, and reads all of it if the state needs it. A
-/// state machine may change its own files before it gets to the checksum at the end.
+/// Checks that there is no gap between the newest snapshot and the log. If the snapshot is about to
+/// be installed, this also reads all of it to verify its checksum.
+///
+/// The snapshot is verified in advance because its checksum is at its end. Otherwise the state
+/// machine might overwrite its own files before it discovers that the snapshot is damaged.
 fn verify_snapshot(
     snapshots: &dyn SnapshotStore,
     base: Index,

@@ -1,5 +1,5 @@
-//! How nodes find out about each other before their replicas start: each asks the others to
-//! describe themselves, and describes itself on its peer port meanwhile.
+//! How nodes discover each other before Raft is running. A node takes a *survey* by asking a list
+//! of URLs for their status, and responds to the surveys of other nodes on its own peer port.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt::{self, Display};
@@ -23,14 +23,15 @@ use crate::settings::Settings;
 /// How often a node logs that it is still waiting for the same reason.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A member that has not called for this long counts as stopped.
+/// A member that has not contacted this waiting node for this long is assumed to have stopped.
 const CALLER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How many callers a waiting node remembers.
+/// The maximum number of members that [`Callers`] remembers.
 const MAX_CALLERS: usize = 256;
 
-/// What was found at a list of URLs. It is displayed with the result for each.
+/// The responses from asking a list of URLs for their status. `Display` prints the result for each
+/// URL.
 pub(crate) struct Survey {
-    /// One for each valid URL, in no particular order.
+    /// The response from each valid URL, in no particular order.
     pub probes: Vec<Probe>,
     results: BTreeSet<String>,
 }
@@ -59,8 +60,11 @@ impl Survey {
         survey
     }
 
-    /// Like [`Survey::take`]. If only read replicas know of a cluster, this adds those of their voters
-    /// that may have data. So a node can join through a replica, and bootstraps no second cluster.
+    /// Like [`Survey::take`], but follows read replicas to their voters. If no running member
+    /// responds, this asks the voters that the responding read replicas have listed.
+    ///
+    /// A node can thus join through a read replica, and does not bootstrap a second cluster while
+    /// the replica's voters may still have data.
     pub(crate) async fn take_with_voters(
         runtime: &Executor,
         peers: &PeerClient,
@@ -113,8 +117,10 @@ fn describe(response: &Result<NodeReport, PeerError>) -> String {
     }
 }
 
-/// Lets a new member dial the others, if no leader has reached it. Its log does not name them yet, so
-/// it asks the nodes at `urls`. Without this, a member that accepts no connections could not join.
+/// Lets a new member dial the other members if no leader has connected to it.
+///
+/// The member's log does not list its peers yet, so it gets their addresses from the nodes at
+/// `urls`. Without this, a member that cannot accept incoming connections could never join.
 pub(crate) async fn contact_members<R: Send + 'static>(
     node: Arc<ReplicaHandle<R>>,
     urls: Vec<String>,
@@ -141,8 +147,10 @@ pub(crate) async fn contact_members<R: Send + 'static>(
     node.observer.set_contacts(Vec::new());
 }
 
-/// Stops a member that has received nothing, once no node at `urls` has anything to send. Its next
-/// start clears the directory, so that the cluster can be bootstrapped again.
+/// Stops a new member that has received no data yet, once it is clear that the nodes at `urls` have
+/// no data either.
+///
+/// The next start then clears the directory, so that the cluster can be bootstrapped again.
 pub(crate) async fn stop_if_cluster_is_lost<R: Send + 'static>(
     node: Arc<ReplicaHandle<R>>,
     urls: Vec<String>,
@@ -151,7 +159,8 @@ pub(crate) async fn stop_if_cluster_is_lost<R: Send + 'static>(
 ) {
     let is_waiting = || node.status().membership.members.is_empty() && !node.has_ended();
 
-    // One survey is not enough: another member may still be storing a snapshot that it has received.
+    // Require several surveys in a row to agree. A member that looks empty may still be storing a
+    // snapshot that it has received.
     let mut confirmations = 0;
     while confirmations < GONE_TIMEOUTS {
         node.sleep(node.election_timeout).await;
@@ -163,7 +172,8 @@ pub(crate) async fn stop_if_cluster_is_lost<R: Send + 'static>(
         confirmations = if is_lost { confirmations + 1 } else { 0 };
     }
 
-    // The other members need this one's responses to reach the same conclusion.
+    // Keep running a little longer. The other members need this node's responses to conclude that
+    // the cluster is lost.
     node.sleep(2 * node.election_timeout).await;
     if is_waiting() {
         if let Err(error) = (ClusterRecord { is_initial_voter: false, ..record }).save(&data_dir) {
@@ -173,17 +183,18 @@ pub(crate) async fn stop_if_cluster_is_lost<R: Send + 'static>(
     }
 }
 
-/// Whether the only URL for joining may be a DNS name for all members, this one included.
+/// Whether `join` consists of a single URL that may be a DNS name that resolves to all members,
+/// including this node.
 pub(crate) fn may_share_join_url(settings: &Settings) -> bool {
     matches!(&settings.cluster.join[..], [url] if !settings.cluster.addresses.contains(url))
 }
 
-/// The time between two attempts of a node that waits for its cluster.
+/// The interval at which a waiting node polls its cluster.
 pub(crate) fn poll_interval(election_timeout: Duration) -> Duration {
     election_timeout / 4
 }
 
-/// The members that have recently called a node while it waits for its cluster.
+/// The members that have recently contacted this node while it was waiting to start.
 #[derive(Default)]
 pub(crate) struct Callers(Mutex<VecDeque<(Caller, Instant)>>);
 
@@ -195,7 +206,7 @@ impl Callers {
         calls.truncate(MAX_CALLERS);
     }
 
-    /// In the order of their ids.
+    /// Returns the members that have called within [`CALLER_TIMEOUT`], sorted by id.
     pub(crate) fn recent(&self, now: Instant) -> Vec<Caller> {
         let mut calls = lock(&self.0);
         calls.retain(|(_, at)| now - *at < CALLER_TIMEOUT);
@@ -205,11 +216,13 @@ impl Callers {
     }
 }
 
-/// Logs why a node waits, when the reason changes and at intervals.
+/// Logs why a node is waiting. A line is written whenever the reason changes, and repeated every
+/// [`LOG_INTERVAL`].
 #[derive(Default)]
 pub(crate) struct WaitLog {
     last: Option<(String, Instant)>,
-    /// Whether the last call wrote a line.
+    /// Whether the last call to `is_due` or `waits` found that a line had to be logged. Callers use
+    /// this to log related warnings at the same rate.
     pub is_fresh: bool,
 }
 
@@ -221,7 +234,8 @@ impl WaitLog {
         }
     }
 
-    /// Returns whether a line is due for this reason, and if so records that it is written.
+    /// Returns whether it is time to log `why`. If it is, the caller must write the line, because
+    /// it then counts as logged.
     pub(crate) fn is_due(&mut self, why: &str) -> bool {
         let is_stale = |(last, at): &(String, Instant)| last != why || at.elapsed() >= LOG_INTERVAL;
         self.is_fresh = self.last.as_ref().is_none_or(is_stale);

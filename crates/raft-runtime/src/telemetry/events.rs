@@ -12,7 +12,7 @@ use metrics::{Counter, Histogram};
 
 use super::Registry;
 
-/// Counts the notices of a replica, and measures the runs of its workers.
+/// The metrics that count a replica's events and time the runs of its workers.
 pub(crate) struct EventMetrics {
     registry: Arc<Registry>,
     roles: Mutex<Roles>,
@@ -32,7 +32,7 @@ pub(crate) struct EventMetrics {
     rejected_peers: Counter,
 }
 
-/// The roles according to the last notices.
+/// The members' roles as last reported, kept to detect leader changes and promotions.
 #[derive(Default)]
 struct Roles {
     is_leader: bool,

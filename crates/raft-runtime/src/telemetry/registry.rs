@@ -11,10 +11,12 @@ use metrics::{Counter, CounterFn, Gauge, GaugeFn, Histogram, HistogramFn, Label}
 /// The names and values of the labels of a series, in any order.
 type Labels = [(&'static str, String)];
 
-/// Registers metrics with the installed [`metrics`] recorder, and keeps their values too.
+/// Registers metrics with the installed [`metrics`] recorder, and also stores their values so that
+/// they can be read back.
 ///
-/// A series is created when it is first asked for. That takes a lock and allocates, so a hot path
-/// keeps the returned handle. The default registry tells no recorder.
+/// A series is created on first use. Looking up a series takes a lock and allocates, so code on a
+/// hot path should do that once and keep the handle. A registry created with `Default` does not
+/// forward to the recorder.
 #[derive(Debug, Default)]
 pub struct Registry {
     member: Option<String>,
@@ -22,7 +24,8 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// A registry whose series have the label `member` in the recorder.
+    /// Creates a registry that adds the label `member` to every series that it forwards to the
+    /// recorder.
     pub fn new(member: &str) -> Registry {
         Registry { member: Some(member.to_owned()), families: Mutex::default() }
     }
@@ -47,7 +50,8 @@ impl Registry {
         self.histogram(name, help, labels, &doubling(0.001, 14))
     }
 
-    /// A histogram with these ascending upper bounds. The recorder chooses its own buckets.
+    /// A histogram whose buckets have these ascending upper bounds. The bounds apply only to
+    /// [`Registry::gather`]; the installed recorder chooses its own buckets.
     pub fn histogram(
         &self,
         name: &'static str,
@@ -65,7 +69,8 @@ impl Registry {
         families.iter().map(|(name, family)| family.read(name)).collect()
     }
 
-    /// Drops the series in which a label has one of these values. The recorder keeps them.
+    /// Removes every series whose value for `label` satisfies `is_obsolete`. The installed recorder
+    /// keeps its copies, because the facade cannot delete a series.
     pub(crate) fn remove(&self, label: &str, is_obsolete: impl Fn(&str) -> bool) {
         for family in lock(&self.families).values_mut() {
             family.series.retain(|labels, _| {
@@ -102,7 +107,7 @@ impl Registry {
     }
 }
 
-/// Bucket bounds that double.
+/// Returns `count` histogram bucket bounds, starting at `first` and doubling each time.
 pub fn doubling(first: f64, count: i32) -> Vec<f64> {
     (0..count).map(|power| first * f64::from(1 << power)).collect()
 }
@@ -134,7 +139,8 @@ pub struct Family {
 /// The values of a metric for one set of labels.
 #[derive(Clone, Debug)]
 pub struct Series {
-    /// The labels without `member`. They are sorted by name, since scripts match whole lines.
+    /// The labels, except for `member`. They are sorted by name, because scripts that match whole
+    /// lines of the text format depend on the order.
     pub labels: Vec<(&'static str, String)>,
     /// The value; for a histogram, the sum of all values.
     pub value: f64,
@@ -199,7 +205,7 @@ impl StoredFamily {
     }
 }
 
-/// What a handle points to.
+/// The storage behind a counter, gauge or histogram handle.
 #[derive(Debug)]
 struct StoredSeries {
     /// An integer for a counter, and otherwise the bits of a float.

@@ -17,16 +17,19 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 const READY_HELP: &str = "1 once this member has caught up after its start, and serves clients.";
 
-/// The node's registry, and what one sample needs to know of the earlier ones.
+/// The metrics that are sampled from the node's status, with the state that is kept between
+/// samples.
 pub(crate) struct StatusMetrics {
     pub registry: Arc<Registry>,
-    /// Locked for a whole sample, so that older values never replace newer ones.
+    /// What earlier samples have seen, such as the ids of members. The lock is held for a whole
+    /// sample, so that older measurements never replace newer ones.
     earlier: Mutex<EarlierSamples>,
 }
 
 #[derive(Default)]
 struct EarlierSamples {
-    /// Every member ever seen, so that a removed one is reported as 0.
+    /// Every member that this node has ever seen. Removed members are kept, so that their gauges
+    /// are set to 0.
     members: BTreeSet<NodeId>,
     has_ended: bool,
 }
@@ -36,7 +39,8 @@ impl StatusMetrics {
         StatusMetrics { registry, earlier: Mutex::default() }
     }
 
-    /// A node that has ended must not be reported as a leader.
+    /// Resets the leadership and readiness gauges when the node ends, so that it is not still
+    /// reported as a leader.
     pub(crate) fn ended(&self) {
         let mut earlier = lock(&self.earlier);
         earlier.has_ended = true;
@@ -86,13 +90,13 @@ impl StatusMetrics {
             if peer != node.member {
                 let help = "1 for each member to which this member is connected.";
                 set("raft_peer_connected", help, is_known && node.handshake(peer).is_some());
-                let help =
-                    "1 for each member that this member hears, but cannot open a connection to.";
+                let help = "1 for each peer that can reach this member, but cannot be dialed.";
                 set("raft_peer_dials_failing", help, diagnosis.dial_errors.contains_key(&peer));
             }
         }
 
-        // Read replicas come and go, each time with a new id.
+        // Drop the series of evicted read replicas. A replica joins with a new id each time, so the
+        // series would otherwise pile up.
         let evicted = &status.membership.evicted;
         earlier.members.retain(|id| !evicted.contains(id));
         registry.remove("peer", |id| {
@@ -109,7 +113,8 @@ impl StatusMetrics {
     }
 }
 
-/// Keeps the recorder's values current.
+/// Samples the node's status once per second and on every leadership change, so that the recorder's
+/// values stay current.
 pub(crate) async fn sample_regularly<R: Send + 'static>(node: Arc<ReplicaHandle<R>>) {
     let mut leadership = node.leadership();
     loop {
@@ -128,7 +133,8 @@ fn set_leadership(registry: &Registry, has_leader: bool, is_leader: bool) {
     set("raft_is_leader", "1 if this member is the leader.", is_leader);
 }
 
-/// Sets the verdict on this member, and the delay that belongs to each cause.
+/// Sets the gauges for each cause of degradation: whether the cause applies to this member, and the
+/// measured delay if the cause has one.
 fn set_diagnosis(registry: &Registry, diagnosis: &Diagnosis) {
     for (cause, name, delay) in [
         (Cause::Damage, "damage", None),

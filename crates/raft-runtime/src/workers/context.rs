@@ -3,9 +3,9 @@
 //! Each run of a worker has the same steps: take the worker's input out of the shared inboxes, run
 //! the worker, and route its output to the other workers, to peers and to callers.
 //!
-//! Four workers block on disks, and each runs on one thread only. The Raft worker never blocks, so
-//! a thread that adds to its inbox runs it inline, unless another thread is already running it.
-//! This is faster than waking the worker's own thread.
+//! The log, apply, fetch and snapshot workers block on disks, and each runs only on its own thread.
+//! The Raft worker never blocks, so any thread that adds to its inbox runs it inline, unless
+//! another thread is already running it. This is faster than waking the Raft worker's own thread.
 //!
 //! ```text
 //!   a caller's thread ──┐
@@ -50,18 +50,22 @@ const MAX_RAFT_RUNS: usize = 4;
 /// The maximum timeout of a request. It keeps deadlines within the clock's range.
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// After this long without input, the log store does its background work, and the state machine
-/// does its background work without pauses.
+/// A worker counts as idle after this long without input.
+///
+/// The log worker begins its background work once it is idle. The apply worker pauses between the
+/// steps of its background work until it is idle, and then runs them back to back.
 const IDLE_AFTER: Duration = Duration::from_millis(50);
 
-/// The pause between two steps of the state machine's background work while entries keep arriving.
-/// New entries end it.
+/// How long the apply worker pauses between two steps of the state machine's background work while
+/// the worker is not yet idle. The arrival of new entries cuts the pause short.
 const IDLE_STEP_PAUSE: Duration = Duration::from_millis(1);
 
-/// How long committed entries may wait for the apply worker while no caller waits for them.
+/// How long committed entries may wait to be applied in a larger batch, if no caller is waiting for
+/// them.
 const APPLY_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Sends the response to the caller of a request, unless that has timed out.
+/// What is kept for a pending request: the channel for its response, and the caller's [`Guard`].
+/// The channel is `None` once the request has timed out.
 type Caller<R> = (Option<oneshot::Sender<Result<Completion<R>, RequestError>>>, Option<Guard>);
 
 /// This node's role, and the leader as far as this node knows.
@@ -97,13 +101,14 @@ impl Clock {
         Time(0).after(self.environment.with_drift(instant.saturating_duration_since(self.start)))
     }
 
-    /// The duration until `time`; `None` if it never comes.
+    /// The duration until `time`; `None` for [`Time::NEVER`].
     fn until(&self, time: Time) -> Option<Duration> {
         (time != Time::NEVER).then(|| time.since(self.now()))
     }
 }
 
-/// The input that a thread has taken out of the shared inboxes, and the output of its runs.
+/// A thread's own buffers. They hold the input that the thread has taken from the shared inboxes,
+/// and the output of the worker that it runs.
 struct Buffers<R> {
     inboxes: Inboxes,
     output: Output<R>,
@@ -129,34 +134,35 @@ pub(crate) struct WorkerContext<R> {
     clock: Clock,
     /// The input that no thread has taken yet. Locked only briefly.
     inboxes: Mutex<Inboxes>,
-    /// Locked while the worker runs, which takes microseconds.
+    /// The Raft worker. The lock is held for one run, which takes microseconds.
     raft: Mutex<Raft>,
-    /// Held by the thread that runs the Raft worker until the output is routed, so that outputs are
-    /// routed in order.
+    /// The Raft worker's buffers. The thread that runs the worker holds this lock until it has
+    /// routed the output, so that outputs are routed in order.
     raft_buffers: Mutex<Buffers<R>>,
-    /// `None` once the replica has ended. A caller whose sender is dropped gets an unknown outcome.
+    /// The pending requests; `None` once the replica has ended. When they are dropped, each caller
+    /// gets an "unknown outcome" error.
     calls: Mutex<Option<PendingCalls<Caller<R>>>>,
     last_call: AtomicU64,
     /// This node's role and the current leader.
     pub leadership: watch::Sender<Leadership>,
-    /// The index of the newest snapshot since the start, or why the last attempt failed.
+    /// The result of the latest attempt to take a snapshot: the snapshot's index, or the error.
     pub last_snapshot: watch::Sender<Result<Index, Arc<StorageError>>>,
-    /// Why the node must stop, if nobody has asked it to.
+    /// Why the node is stopping on its own. This stays unset if the node was asked to stop.
     pub stop_reason: OnceLock<NodeError>,
     /// The message of a panic in the Raft worker.
     pub panicked: OnceLock<String>,
     threads: [OnceLock<Parker>; Worker::ALL.len()],
-    /// The apply worker's thread will wake by itself within [`APPLY_INTERVAL`].
+    /// Whether the apply worker's thread will wake by itself within [`APPLY_INTERVAL`].
     is_apply_scheduled: AtomicBool,
     is_stopping: AtomicBool,
     transport: OnceLock<Arc<dyn Transport>>,
     pub observer: Arc<dyn Observer>,
-    /// `None` unless the observer wants spans.
+    /// Follows traced requests; `None` unless the observer wants spans.
     tracer: Option<Mutex<Tracer>>,
 }
 
 impl<R> WorkerContext<R> {
-    /// The state at startup: no callers, and no transport yet.
+    /// Creates the context, with no pending requests and no transport yet.
     pub(crate) fn new(
         clock: Clock,
         raft_worker: RaftWorker,
@@ -186,12 +192,14 @@ impl<R> WorkerContext<R> {
         }
     }
 
-    /// Sets the transport, once. Frames that were sent before are lost, as on a network.
+    /// Sets the transport, which can be done only once. Frames that were sent before this call are
+    /// dropped, and Raft treats them as lost on the network.
     pub(crate) fn connect(&self, transport: Arc<dyn Transport>) {
         assert!(self.transport.set(transport).is_ok(), "a replica has one transport");
     }
 
-    /// Makes the calling thread the one that [`WorkerContext::wake`] wakes for this worker.
+    /// Registers the calling thread as the thread of `worker`, so that [`WorkerContext::wake`] can
+    /// wake it.
     fn register_thread(&self, worker: Worker) -> Parker {
         let parker = Parker::new(&self.environment);
         let set = self.threads[worker as usize].set(parker.clone());
@@ -201,7 +209,8 @@ impl<R> WorkerContext<R> {
 
     /// Wakes the worker's thread.
     pub(crate) fn wake(&self, worker: Worker) {
-        // A thread that is not set yet will check for input before it sleeps.
+        // If the thread has not registered yet, no wake-up is needed: it checks for input before it
+        // first sleeps.
         if let Some(thread) = self.threads[worker as usize].get() {
             thread.unpark();
         }
@@ -213,8 +222,8 @@ impl<R> WorkerContext<R> {
         Worker::ALL.into_iter().for_each(|worker| self.wake(worker));
     }
 
-    /// Whether the threads must exit. Callers outlive a simulated crash, and must not run the Raft
-    /// worker after it.
+    /// Whether the threads must exit. This is also true after a simulated crash, because callers
+    /// survive the crash and must not run the Raft worker afterwards.
     pub(crate) fn is_stopping(&self) -> bool {
         self.is_stopping.load(Ordering::SeqCst) || self.environment.has_crashed()
     }
@@ -224,7 +233,7 @@ impl<R> WorkerContext<R> {
         lock(&self.raft).worker.status()
     }
 
-    /// Reads the core between two runs of the Raft worker.
+    /// Calls `read` with the Raft core, at a moment when the Raft worker is not running.
     pub(crate) fn with_core<T>(&self, read: impl FnOnce(&balsa_raft_core::Raft) -> T) -> T {
         read(lock(&self.raft).worker.core())
     }
@@ -239,8 +248,10 @@ impl<R> WorkerContext<R> {
         drop(lock(&self.calls).take());
     }
 
-    /// Adds a request to the Raft worker's inbox. Returns whether no other request is pending.
-    /// After this, the caller must run the worker.
+    /// Adds a request to the Raft worker's inbox. The caller must run the Raft worker afterwards.
+    ///
+    /// Returns `true` if no other request is pending, in which case there is no point in waiting to
+    /// batch the request with others.
     ///
     /// # Errors
     ///
@@ -251,7 +262,8 @@ impl<R> WorkerContext<R> {
         timeout: Duration,
         caller: Caller<R>,
     ) -> Result<bool, CallError> {
-        // A call that is admitted, but never reaches the inbox, would stay pending forever.
+        // Make a panic here fatal. A call that was admitted but never reached the inbox would stay
+        // pending forever.
         let _fatal = uncontained();
         let call = CallId(self.last_call.fetch_add(1, Ordering::Relaxed));
         let is_alone = match lock(&self.calls).as_mut() {
@@ -280,7 +292,8 @@ impl<R> WorkerContext<R> {
             lock(tracer).received(frame, self.environment.system_time());
         }
         lock(&self.inboxes).raft.peers.push_back(event);
-        // A simulated transport's tasks do not pause with the process.
+        // A simulated transport keeps delivering while the process is paused. Leave the event to
+        // the Raft worker's own thread, which does honour the pause.
         if self.environment.is_paused() {
             self.wake(Worker::Raft);
         } else {
@@ -299,12 +312,13 @@ impl<R> WorkerContext<R> {
         inboxes.take_input(worker, &mut lock(&self.inboxes));
     }
 
-    /// Runs a worker on the input that it has taken at `start`, and routes its output. Returns
-    /// whether the worker had work, as `run` reports it.
+    /// Runs a worker on the input in `buffers`, which was taken at time `start`, and routes its
+    /// output. Returns whether the worker had work.
     ///
     /// # Errors
     ///
-    /// The errors of `run`. The output is then not routed: nothing may be acknowledged.
+    /// The errors of `run`. The output of a failed run is not routed, so that nothing is
+    /// acknowledged.
     fn run(
         &self,
         worker: Worker,
@@ -345,14 +359,18 @@ impl<R> WorkerContext<R> {
         });
     }
 
-    /// Like [`WorkerContext::run_raft`], but waits if another thread is running the worker, since
-    /// that thread may have read the clock before a timer was due. Returns whether there was work.
+    /// Like [`WorkerContext::run_raft`], but waits for its turn if another thread is running the
+    /// worker. Returns whether there was work.
+    ///
+    /// Use this when a timer is due. The other thread may have read the clock just before that
+    /// moment, in which case its run would miss the timer.
     fn wait_and_run_raft(&self) -> bool {
         self.run_raft_with(|| Some(lock(&self.raft_buffers)))
     }
 
-    /// When the Raft worker's next timer is due. Its thread calls this before it sleeps, and is
-    /// woken if the time becomes earlier.
+    /// Returns the time at which the Raft worker's next timer is due. The worker's thread calls
+    /// this before it sleeps. If a run on another thread then sets an earlier timer, that thread
+    /// wakes the sleeping one.
     fn raft_wakeup(&self) -> Time {
         let mut raft = lock(&self.raft);
         raft.thread_wakes_at = raft.worker.next_wakeup();
@@ -376,7 +394,8 @@ impl<R> WorkerContext<R> {
         &'a self,
         lock_buffers: impl Fn() -> Option<MutexGuard<'a, Buffers<R>>>,
     ) -> bool {
-        // This thread may be serving a connection, but the worker belongs to the whole replica.
+        // Make a panic here fatal. This thread may be serving a connection, where panics are
+        // contained, but a panic in the Raft worker affects the whole replica.
         let _fatal = uncontained();
         let mut had_work = false;
         for _ in 0..MAX_RAFT_RUNS {
@@ -433,13 +452,14 @@ impl<R> WorkerContext<R> {
         }
         self.send(&mut output.outgoing);
         self.respond(&mut output.outgoing);
-        // Last, so that callers do not wait for this run.
+        // Run the Raft worker last, so that the responses above are not delayed by it.
         if is_urgent[Worker::Raft as usize] {
             self.run_raft();
         }
     }
 
-    /// Whether input for the apply worker can wait for its next scheduled run.
+    /// Whether new input for the apply worker can wait without waking it, because a run is already
+    /// scheduled and no request is pending.
     fn can_apply_wait(&self) -> bool {
         self.is_apply_scheduled.load(Ordering::SeqCst) && self.pending_calls() == 0
     }
@@ -492,14 +512,14 @@ impl<R> WorkerContext<R> {
         }
     }
 
-    /// Begins to stop. The first reason wins.
+    /// Tells the threads to stop, and records why. If a reason is already recorded, it is kept.
     pub(crate) fn stop_because(&self, reason: NodeError) {
         let _ = self.stop_reason.set(reason);
         self.stop();
     }
 }
 
-/// Starts the thread that runs the Raft worker for its timers.
+/// Starts the thread that runs the Raft worker whenever one of the worker's timers is due.
 ///
 /// # Errors
 ///
@@ -531,11 +551,12 @@ pub(crate) struct WorkerThread<R> {
     apply_schedule: ApplySchedule,
 }
 
-/// Batches the entries that no caller of this node waits for, which is usual on a follower.
+/// Batches the committed entries for which no local caller is waiting, as is usual on a follower.
 ///
-/// Waking a thread for a small entry costs more than applying it. So while two or more tasks arrive
-/// per [`APPLY_INTERVAL`], the apply worker runs once per interval. A pending request still wakes it
-/// at once; a watch is not one.
+/// Waking a thread for a small entry costs more than applying the entry. So while at least two
+/// tasks arrive per [`APPLY_INTERVAL`], the apply worker runs once per interval instead of once per
+/// task. A pending request still wakes the worker at once. Watch streams do not count as pending
+/// requests, so their events may be delayed by one interval.
 #[derive(Default)]
 struct ApplySchedule {
     last_run: Option<Instant>,
@@ -543,7 +564,8 @@ struct ApplySchedule {
 }
 
 impl ApplySchedule {
-    /// Records a run that has performed this many tasks.
+    /// Records a run of the apply worker that has performed `tasks` tasks. Schedules the next run
+    /// if tasks are arriving quickly, unless this run has responded to a caller.
     fn ran(&mut self, now: Instant, tasks: usize, has_responded: bool) {
         let since_last = self.last_run.replace(now).map_or(Duration::MAX, |last| now - last);
         let is_busy = since_last <= APPLY_INTERVAL.mul_f64(tasks as f64 / 2.0);
@@ -556,8 +578,8 @@ impl ApplySchedule {
     }
 }
 
-/// A running thread. It returns its worker when it exits, so that the calls waiting on it can be
-/// completed.
+/// The handle of a worker's thread. The thread returns its worker when it exits, so that the calls
+/// that wait for that worker can be completed.
 pub(crate) type WorkerThreadHandle<R> = Thread<(WorkerThread<R>, Result<(), FatalError>)>;
 
 impl<R: Send + 'static> WorkerThread<R> {
@@ -589,8 +611,8 @@ impl<R: Send + 'static> WorkerThread<R> {
 }
 
 impl<R> WorkerThread<R> {
-    /// Runs the worker until the replica stops or the worker fails. During a stop, only the log and
-    /// apply workers drain their inboxes.
+    /// Runs the worker until the replica stops or the worker fails. On a stop, the log and apply
+    /// workers first finish their remaining input; the other workers exit at once.
     async fn run(&mut self, parker: &Parker) -> Result<(), FatalError> {
         let drains = matches!(self.name, Worker::Log | Worker::Apply);
         while !self.context.is_stopping() {
@@ -602,7 +624,7 @@ impl<R> WorkerThread<R> {
         Ok(())
     }
 
-    /// Runs the worker if it has work, and returns whether it had.
+    /// Runs the worker if it has work, and returns whether it ran.
     async fn run_once(&mut self, parker: &Parker) -> Result<bool, FatalError> {
         let WorkerThread { context, name, worker, buffers, .. } = self;
         context.take_input(*name, &mut buffers.inboxes);
@@ -610,7 +632,7 @@ impl<R> WorkerThread<R> {
         if context.environment.is_simulated()
             && worker.has_work(&buffers.inboxes, context.clock.at(start))
         {
-            // The delay stands for the time of the run. Other tasks run meanwhile, and one of them
+            // Simulate the duration of the run. Other tasks run during the delay, and one of them
             // may crash the process.
             parker.sleep(context.environment.worker_delay(*name)).await;
         }
@@ -632,9 +654,10 @@ impl<R> WorkerThread<R> {
         Ok(had_work)
     }
 
-    /// Sleeps until it is woken or a timer is due. Does a step of background work first, if one is
-    /// due. So the state machine uses the gaps between writes, and a write waits for one step at
-    /// most.
+    /// Performs one step of background work if any is due, and then sleeps until the thread is
+    /// woken or a timer fires.
+    ///
+    /// Background work thus fills the gaps between writes, and delays a write by at most one step.
     async fn sleep(&mut self, parker: &Parker) -> Result<(), FatalError> {
         let mut timeout = self.context.clock.until(self.worker.next_wakeup());
         let now = self.context.environment.now();
@@ -644,7 +667,8 @@ impl<R> WorkerThread<R> {
         let is_apply = self.name == Worker::Apply;
         if self.worker.has_idle_work(inboxes) && (is_apply || until_quiet.is_zero()) {
             self.worker.idle(inboxes)?;
-            // It may have found something that a run must report.
+            // The background work may have produced something to report, so run the worker instead
+            // of sleeping.
             if self.worker.has_work(inboxes, self.context.clock.now()) {
                 return Ok(());
             }
@@ -657,7 +681,8 @@ impl<R> WorkerThread<R> {
         if let Some(left) = self.apply_schedule.left(now) {
             self.context.is_apply_scheduled.store(true, Ordering::SeqCst);
             parker.park(Some(timeout.map_or(left, |timeout| timeout.min(left)))).await;
-            // The inbox is read after this, so it has all input for which a wake-up was skipped.
+            // Clear the flag before the inbox is read again. The next run then sees all input whose
+            // sender skipped the wake-up because the flag was set.
             self.context.is_apply_scheduled.store(false, Ordering::SeqCst);
         } else {
             parker.park(timeout).await;
@@ -665,8 +690,8 @@ impl<R> WorkerThread<R> {
         Ok(())
     }
 
-    /// Closes the worker after its thread has exited: makes its data durable, unless `has_failed`,
-    /// and completes the calls waiting on it.
+    /// Closes the worker after its thread has exited, and completes the calls that wait for it.
+    /// Unless `has_failed` is set, this first makes the worker's data durable.
     ///
     /// # Errors
     ///
@@ -680,7 +705,8 @@ impl<R> WorkerThread<R> {
         context.take_input(name, inboxes);
         worker.abandon(inboxes, &mut output);
 
-        // This closes the stores, so a caller that gets its response may reopen them.
+        // Close the stores before responding, so that a caller can reopen them as soon as it has
+        // its response.
         drop(worker);
         context.respond(&mut output.outgoing);
         result

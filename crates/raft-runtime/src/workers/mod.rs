@@ -44,11 +44,14 @@ use crate::environment::{Environment, Thread, watch};
 use crate::error::NodeError;
 use context::{Clock, WorkerContext, WorkerThread, WorkerThreadHandle, start_raft_thread};
 
-/// A value that the replica keeps until it has completed a request, even if the caller has given
-/// up. With a permit in it, a caller's limit also covers the requests that it has cancelled.
+/// A value that the replica keeps alive until a request completes, even if the caller has given up.
+///
+/// Use it to hold the request's memory permit. A request that the client has cancelled then still
+/// counts against the client's memory limit.
 pub type Guard = Arc<dyn Send + Sync>;
 
-/// The running workers of a replica. Dropping this stops them; [`WorkerSet::stop`] also waits.
+/// The running workers of a replica. Dropping this value tells them to stop; use
+/// [`WorkerSet::stop`] to also wait until they have stopped.
 pub struct WorkerSet<R> {
     context: Arc<WorkerContext<R>>,
     outcome: watch::Receiver<Option<Result<(), NodeError>>>,
@@ -136,7 +139,7 @@ impl<R: Send + 'static> WorkerSet<R> {
     ///
     /// # Errors
     ///
-    /// Why it ended, unless it was stopped.
+    /// The reason why the replica ended, unless it ended because it was asked to stop.
     pub fn wait(&self) -> impl Future<Output = Result<(), NodeError>> + Send + use<R> {
         let mut outcome = self.outcome.clone();
         async move {
@@ -152,7 +155,8 @@ impl<R: Send + 'static> WorkerSet<R> {
     ///
     /// # Errors
     ///
-    /// Why the replica had already ended, or could not make its state durable.
+    /// The error with which the replica had already ended, or the error from making its state
+    /// durable.
     pub async fn stop(&self) -> Result<(), NodeError> {
         self.context.stop();
         self.wait().await
@@ -168,10 +172,11 @@ impl<R> Drop for WorkerSet<R> {
 /// Sends requests to a running replica. Clones use the same replica. Any thread or task can use
 /// it, with any async runtime.
 ///
-/// Each call returns within its timeout, or else as soon as the state machine has finished its
-/// current batch, and must be polled until then. Dropping a call does not
-/// cancel it: its write may still be applied. The replica may do some of its work on the caller's
-/// thread while the call is polled.
+/// A call returns within its timeout, unless the state machine is busy with a batch at that moment.
+/// It then returns as soon as that batch is finished.
+///
+/// Keep polling a call until it returns, because the replica may do some of its work on the
+/// caller's thread. Dropping a call does not cancel it: its write may still be applied.
 pub struct WorkerHandle<R> {
     context: Arc<WorkerContext<R>>,
 }
@@ -221,8 +226,8 @@ impl<R: Send + 'static> WorkerHandle<R> {
         }
     }
 
-    /// Waits until the local state includes all writes that any node acknowledged before this call
-    /// (ReadIndex). Returns the applied index at that point.
+    /// Waits until the local state includes every write that was acknowledged before this call, no
+    /// matter by which node (ReadIndex). Returns the applied index at that point.
     ///
     /// # Errors
     ///
@@ -234,9 +239,10 @@ impl<R: Send + 'static> WorkerHandle<R> {
         }
     }
 
-    /// Like [`WorkerHandle::read_index`], but does not wait for the state machine. Returns the
-    /// committed entries after `after` that it has not applied instead. This is never rejected for
-    /// the number of pending calls.
+    /// Like [`WorkerHandle::read_index`], but does not wait for the state machine to catch up.
+    ///
+    /// Instead, it returns the committed entries after index `after` that have not been applied
+    /// yet. The limit on pending calls does not apply to this call.
     ///
     /// # Errors
     ///
@@ -249,13 +255,15 @@ impl<R: Send + 'static> WorkerHandle<R> {
     }
 
     /// Replicates one or more small commands, and returns the last one's position as soon as it is
-    /// committed. This works only on the leader, but also while ordinary writes are rejected for
-    /// overload, and while the state machine is stalled.
+    /// committed, without waiting until it is applied.
+    ///
+    /// This works only on the leader. Unlike an ordinary write, it also works while the node is
+    /// overloaded or its state machine is stalled.
     ///
     /// # Errors
     ///
-    /// [`CallError::Request`] if this node does not lead, or has no quorum. Some of the commands
-    /// may be committed in spite of any error.
+    /// [`CallError::Request`] if this node does not lead, or has no quorum. After any error, some
+    /// of the commands may still have been committed.
     pub async fn commit(
         &self,
         format: u8,
@@ -311,8 +319,8 @@ impl<R: Send + 'static> WorkerHandle<R> {
         self.context.last_snapshot.subscribe()
     }
 
-    /// A copy of the protocol's state. It includes the membership, so it is too slow for every
-    /// request.
+    /// Returns a copy of the Raft protocol's state. This clones the membership, so avoid calling it
+    /// for every request.
     pub fn status(&self) -> Status {
         self.context.status()
     }
@@ -322,7 +330,7 @@ impl<R: Send + 'static> WorkerHandle<R> {
         status.membership.all_voters().eq([status.id])
     }
 
-    /// Reads a part of the protocol's state. The Raft worker waits meanwhile.
+    /// Calls `read` with the Raft core. This blocks the Raft worker, so `read` must be quick.
     pub(crate) fn with_core<T>(&self, read: impl FnOnce(&Raft) -> T) -> T {
         self.context.with_core(read)
     }
@@ -342,34 +350,40 @@ impl<R: Send + 'static> WorkerHandle<R> {
         self.context.stop_because(reason);
     }
 
-    /// Takes a snapshot even if none is due, and purges the log up to it. That frees the disk space
-    /// of data that the state machine has deleted since the last snapshot. If `is_low_on_disk`,
-    /// entries that are kept for members that are catching up are purged too.
+    /// Takes a snapshot even if none is due, and purges the log up to it.
+    ///
+    /// This frees the disk space of data that the state machine has deleted since the last
+    /// snapshot. If `is_low_on_disk` is set, it also purges the entries that are retained for
+    /// lagging members.
     pub fn reclaim_space(&self, is_low_on_disk: bool) {
         self.context.notify(Event::ReclaimSpace { is_low_on_disk });
     }
 
-    /// Frees the log and the old snapshots that are kept for read replicas.
+    /// Deletes the log entries and the old snapshots that are kept only for read replicas.
     pub(crate) fn free_space_of_replicas(&self) {
         self.context.notify(Event::NoSpaceForReplicas);
     }
 
-    /// Whether the snapshot for [`WorkerHandle::reclaim_space`] is unfinished.
+    /// Whether the snapshot that [`WorkerHandle::reclaim_space`] has requested is still in
+    /// progress.
     pub fn is_reclaiming_space(&self) -> bool {
         self.with_core(Raft::is_reclaiming_space)
     }
 
-    /// See [`Event::RepairState`].
+    /// Starts or stops asking the leader for a snapshot to replace this node's damaged state; see
+    /// [`Event::RepairState`].
     pub fn repair_state(&self, is_wanted: bool) {
         self.context.notify(Event::RepairState(is_wanted));
     }
 
-    /// See [`Event::RenewSnapshot`].
+    /// Takes a snapshot even if none is due, because the newest snapshot or the log is damaged; see
+    /// [`Event::RenewSnapshot`].
     pub(crate) fn renew_snapshot(&self, purge_through: Index) {
         self.context.notify(Event::RenewSnapshot { purge_through });
     }
 
-    /// See [`Event::Fitness`].
+    /// Reports the voters' health, which a leader uses to decide whether to hand over; see
+    /// [`Event::Fitness`].
     pub(crate) fn report_fitness(&self, fitness: BTreeMap<NodeId, Fitness>) {
         self.context.notify(Event::Fitness(fitness));
     }
@@ -443,7 +457,9 @@ impl CallError {
     }
 }
 
-/// Wakes the Raft worker's own thread if a call is dropped before it has run the worker. The
+/// A guard for a call that has queued input for the Raft worker, but has not run the worker yet.
+///
+/// If the call is dropped, the guard wakes the worker's own thread to handle the input. The
 /// dropping thread may hold locks, so it must not run the worker itself.
 struct WakeRaft<'a, R>(&'a WorkerContext<R>);
 
@@ -490,11 +506,13 @@ impl<R: Send + 'static> Supervisor<R> {
             self.join(thread, &mut failure).await;
         }
 
-        // The log's disk may hang, so no call waits for its thread.
+        // Fail the pending calls before joining the log worker's thread, which may be stuck on a
+        // hung disk.
         context.end_calls();
         self.join(log, &mut failure).await;
 
-        // The disk of a crashed node fails every operation.
+        // After a simulated crash, every disk operation fails. Report the crash instead of those
+        // failures.
         failure.take_if(|failure| self.has_crashed() && matches!(failure, NodeError::Failed(_)));
         // A panic of the Raft worker is the root cause of any later failure.
         if let Some(message) = context.panicked.get() {
@@ -506,8 +524,8 @@ impl<R: Send + 'static> Supervisor<R> {
         self.outcome.send_replace(Some(error.map_or(Ok(()), Err)));
     }
 
-    /// Joins a thread and closes its worker. Records why that has failed, unless another one has
-    /// failed before.
+    /// Joins a thread and closes its worker. An error is stored in `failure`, unless that already
+    /// holds an earlier one.
     async fn join(&self, thread: WorkerThreadHandle<R>, failure: &mut Option<NodeError>) {
         match thread.join().await {
             Ok((worker, result)) => {
@@ -529,7 +547,8 @@ impl<R: Send + 'static> Supervisor<R> {
 }
 
 impl<R> Drop for Supervisor<R> {
-    /// A simulated crash drops the supervisor with the workers, while their callers live on.
+    /// Completes the pending calls after a simulated crash. Such a crash drops the supervisor and
+    /// the workers, but the callers survive it and are still waiting.
     fn drop(&mut self) {
         if self.context.environment.has_crashed() {
             self.context.end_calls();

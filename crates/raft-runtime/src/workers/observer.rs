@@ -10,10 +10,12 @@ use balsa_raft_driver::queues::Notice;
 use super::Span;
 use crate::error::NodeError;
 
-/// Receives a replica's events. It is called on worker, caller and transport threads, so it must
-/// not block, and must not call the replica except for its status. The default methods do nothing.
+/// Receives a replica's events. The default methods do nothing.
+///
+/// The methods are called on the threads of workers, callers and the transport. They must not
+/// block, and must not call back into the replica except to read its status.
 pub trait Observer: Send + Sync {
-    /// Called for each event for logs and metrics.
+    /// Called for each event that is worth logging or counting, such as a change of leader.
     fn notice(&self, notice: &Notice) {
         let _ = notice;
     }
@@ -23,8 +25,11 @@ pub trait Observer: Send + Sync {
         let _ = (worker, took);
     }
 
-    /// Called once, when all workers have ended and before [`Replica::wait`](crate::Replica::wait)
-    /// returns. There is no error if the node was stopped. Unlike the other methods, it may block.
+    /// Called once, after all workers have ended and before [`Replica::wait`](crate::Replica::wait)
+    /// returns.
+    ///
+    /// `error` is `None` if the node was asked to stop. Unlike the other methods, this one may
+    /// block.
     fn ended(&self, error: Option<&NodeError>) {
         let _ = error;
     }
@@ -35,7 +40,8 @@ pub trait Observer: Send + Sync {
         false
     }
 
-    /// Called after each step of a traced request, even one that another member received.
+    /// Called after each step of a traced request, even if the client sent the request to another
+    /// member.
     fn span(&self, span: &Span) {
         let _ = span;
     }

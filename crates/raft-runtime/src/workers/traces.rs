@@ -14,10 +14,10 @@
 //! | `forward` | a follower has the request | the leader has sent it back as an entry |
 //! | `proposal` | the leader has the request | it has appended the entry |
 //! | `sync` | the log worker begins the group with the entry | the group is durable |
-//! | `commit` | the member has appended the entry | it has it on disk and knows that it is committed |
-//! | `apply` | then | the batch with the entry is applied |
+//! | `commit` | the member has appended the entry | the entry is on its disk and known to be committed |
+//! | `apply` | the `commit` span ends | the batch with the entry is applied |
 //! | `read index` | the member has a linearizable read | its state may be read |
-//! | `failed`, `change` | the member has the request | it has the error, or has changed members or leader |
+//! | `failed`, `change` | the member has the request | the request has failed, or the membership change or leader transfer is complete |
 //!
 //! The workers know nothing about traces. The [`Tracer`] inspects their output after each run, and
 //! adds trace ids to outgoing frames. No trace data is written to the log.
@@ -34,8 +34,8 @@ use balsa_raft_net::{Frame, FrameBody, TraceContext, TracedWrite};
 
 use crate::environment::Environment;
 
-/// The maximum number of traced entries, and of traced forwarded writes. Beyond that the oldest are
-/// evicted, and their traces miss spans.
+/// How many traced log entries the tracer remembers, and how many traced forwarded writes. Beyond
+/// this limit the oldest are forgotten, and their traces will lack some spans.
 const MAX_REMEMBERED: usize = 16_384;
 
 tokio::task_local! {
@@ -49,15 +49,16 @@ pub struct Span {
     /// The step: `forward`, `proposal`, `sync`, `commit`, `apply`, `read index`, `change` or
     /// `failed`.
     pub name: &'static str,
-    /// The span of the whole call, which may be on another member.
+    /// The parent span, which covers the client's whole call. It may have been recorded on another
+    /// member.
     pub parent: TraceContext,
     /// When the step began, by this member's clock.
     pub start: SystemTime,
-    /// When it ended.
+    /// When the step ended.
     pub end: SystemTime,
-    /// The entry, if the request has one.
+    /// The request's log entry, if it has one.
     pub entry: Option<LogId>,
-    /// The error of the span `failed`.
+    /// Why the request failed. This is set only if the span's name is `failed`.
     pub error: Option<RequestError>,
 }
 
@@ -70,18 +71,19 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// A trace whose spans get this parent.
+    /// Creates a trace whose spans have `context` as their parent.
     pub fn new(context: TraceContext) -> Arc<Trace> {
         Arc::new(Trace { context, times: Mutex::default() })
     }
 
-    /// Runs a function. Requests that it makes to a replica belong to this trace. To trace a
-    /// future, poll it in the function.
+    /// Calls `run`, and attributes to this trace all requests that `run` makes to a replica. To
+    /// trace a future, poll it inside `run`.
     pub fn enter<T>(self: &Arc<Trace>, run: impl FnOnce() -> T) -> T {
         CURRENT.sync_scope(Some(Arc::clone(self)), run)
     }
 
-    /// Keeps a future in the current trace, if there is one, even if it is spawned as another task.
+    /// Wraps a future so that it inherits the current trace, if there is one. Use this before you
+    /// spawn the future as a separate task.
     pub fn continue_in<F: Future>(future: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(Trace::current(), future)
     }
@@ -109,10 +111,10 @@ pub(super) struct Tracer {
     calls: BTreeMap<CallId, (Arc<Trace>, SystemTime)>,
     /// Forwarded writes that are not yet log entries, on the follower and on the leader.
     forwarded: BTreeMap<RequestId, OpenSpan>,
-    /// The `commit` span of each entry. It stays after its end, since a slow follower may get the
-    /// entry later.
+    /// The `commit` span of each traced entry. A span stays here after it has ended, because the
+    /// entry may be sent to a slow follower later, and must then still carry its trace id.
     entries: BTreeMap<LogId, OpenSpan>,
-    /// The `sync` spans, each with its write to the log, in order.
+    /// The open `sync` spans in order, each with the sequence number of its log write.
     unsynced: VecDeque<(WriteSeq, OpenSpan)>,
     /// The `apply` spans, in order.
     unapplied: VecDeque<(Index, OpenSpan)>,
@@ -136,7 +138,7 @@ impl OpenSpan {
         OpenSpan { entry: Some(entry), ..self }
     }
 
-    /// Another step of the same request.
+    /// Begins the span for the next step of the same request.
     fn next(self, name: &'static str, start: SystemTime) -> OpenSpan {
         OpenSpan { name, start, ..self }
     }
@@ -148,7 +150,7 @@ impl OpenSpan {
 }
 
 impl Tracer {
-    /// Records a request, if the current task is traced.
+    /// Begins to follow a new request, if the task that makes the request is traced.
     pub(crate) fn submitted(tracer: &Mutex<Tracer>, call: CallId, environment: &Environment) {
         let Some(trace) = Trace::current() else { return };
         let now = environment.system_time();
@@ -156,7 +158,8 @@ impl Tracer {
         lock(tracer).calls.insert(call, (trace, now));
     }
 
-    /// Records the traced writes in a frame from a peer.
+    /// Begins a span for each traced write in a frame from a peer: `proposal` for a forwarded
+    /// write, and `commit` for a replicated entry.
     pub(crate) fn received(&mut self, frame: &Frame, now: SystemTime) {
         for TracedWrite { index, context } in &frame.traces {
             match &frame.body {
@@ -178,8 +181,8 @@ impl Tracer {
         }
     }
 
-    /// Reads the output of a run that took from `began` until `now`, and adds traces to its frames.
-    /// Returns the spans that have ended.
+    /// Inspects the output of a worker's run that lasted from `start_time` until `now`, and adds
+    /// trace ids to its outgoing frames. Returns the spans that have ended.
     pub(crate) fn ran<R>(
         &mut self,
         start_time: SystemTime,
@@ -209,8 +212,8 @@ impl Tracer {
         spans
     }
 
-    /// Finds the requests of this member's clients that became entries. Returns those that are
-    /// forwarded instead.
+    /// Ends the `proposal` span of each local request that has become a log entry. Returns a new
+    /// `forward` span for each request that is being forwarded to the leader instead.
     fn proposed(
         &mut self,
         now: SystemTime,
@@ -243,7 +246,7 @@ impl Tracer {
         remember(&mut self.entries, entry, span.next("commit", now));
     }
 
-    /// Finds the traced entries among the writes to the log.
+    /// Begins a `sync` span for each traced entry that is being written to the log.
     fn appended<R>(&mut self, now: SystemTime, out: &Output<R>, spans: &mut Vec<Span>) {
         for write in &out.writes {
             let WriteOp::Append(entries) = &write.op else { continue };
@@ -277,7 +280,8 @@ impl Tracer {
         }
     }
 
-    /// Finds the traced entries among those that are to be applied.
+    /// Ends the `commit` span and begins the `apply` span of each traced entry that is ready to be
+    /// applied.
     fn committed(&mut self, now: SystemTime, items: &[ApplyItem], spans: &mut Vec<Span>) {
         for item in items {
             let (ApplyItem::Entries(entries) | ApplyItem::EntriesAhead(entries)) = item else {
@@ -291,7 +295,7 @@ impl Tracer {
         }
     }
 
-    /// Ends the spans `sync` and `apply` of what the run has completed.
+    /// Ends the `sync` and `apply` spans of the entries that this run has made durable or applied.
     fn completed(
         &mut self,
         start: SystemTime,
@@ -316,7 +320,8 @@ impl Tracer {
     }
 }
 
-/// Adds a span, unless the key has one. Evicts the older half when the map is full.
+/// Inserts a span, unless the key already has one. When the map is full, the older half of its
+/// spans is evicted.
 fn remember<K: Ord>(spans: &mut BTreeMap<K, OpenSpan>, key: K, span: OpenSpan) {
     spans.entry(key).or_insert(span);
     if spans.len() > MAX_REMEMBERED {

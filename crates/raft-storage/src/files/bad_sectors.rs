@@ -1,9 +1,11 @@
-//! Tells a bad sector from a disk that is unavailable.
+//! Distinguishes a bad sector from a disk that is temporarily unavailable.
 //!
-//! Both fail a read with `EIO`, and so do btrfs and ZFS if their own checksum does not match. A bad
-//! sector is damage, which a repair mends. But a network volume that is away for a minute has lost
-//! nothing. The difference is that such a volume takes no write either. So a read counts as damage
-//! if it fails, a write to the same disk then succeeds, and the read fails again.
+//! A bad sector and an unavailable disk both fail a read with `EIO`, and so does a checksum
+//! mismatch in btrfs or ZFS. A bad sector means that data is lost and the member needs a repair. A
+//! network volume that is unreachable for a minute has lost nothing.
+//!
+//! The difference is that an unavailable disk fails writes too. So a failed read counts as damage
+//! only if a write to the same disk then succeeds, and the read fails a second time.
 
 use std::fs;
 use std::io::{self, Write};
@@ -12,20 +14,22 @@ use std::path::Path;
 
 use rustix::io::Errno;
 
-/// The file that tests the disk. It is removed before it is written.
+/// The name of the file that tests whether the disk accepts writes. The file is unlinked before it
+/// is written, so it leaves nothing behind.
 const PROBE: &str = "disk-probe";
 
-/// The cause within the error of a read that has met a bad sector.
+/// Wraps the I/O error of a read that has hit a confirmed bad sector.
 #[derive(Debug, thiserror::Error)]
 #[error("the disk cannot read it, although it accepts writes: {0}")]
 struct BadSector(io::Error);
 
-/// Whether an error is that of a confirmed bad sector.
+/// Whether an error was caused by a confirmed bad sector.
 pub(crate) fn is_bad_sector(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|cause| cause.is::<BadSector>())
 }
 
-/// Reads a range of a file, whose disk also holds `directory`.
+/// Reads a range of a file, and checks for a bad sector if the read fails. `directory` must be on
+/// the same disk as the file; the test write goes there.
 pub(super) fn read_at(
     file: &fs::File,
     directory: &Path,
@@ -35,8 +39,8 @@ pub(super) fn read_at(
     confirm(|| file.read_exact_at(into, offset), || accepts_writes(directory))
 }
 
-/// Reads a whole file for which other code has reported an error. Returns the error of a bad
-/// sector.
+/// Reads a whole file in search of a bad sector, and returns the error if it finds one. This is
+/// used after another operation on the file has failed.
 #[cfg(feature = "rocksdb")]
 pub(crate) fn find_bad_sector(path: &Path) -> Option<io::Error> {
     let read = || io::copy(&mut fs::File::open(path)?, &mut io::sink()).map(drop);

@@ -1,4 +1,5 @@
-//! Immutable files whose checksums are known, so that a scrub can verify them piece by piece.
+//! Immutable files with known checksums. A *scrub*, the background check for corruption on disk,
+//! verifies them piece by piece.
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -9,15 +10,16 @@ use std::sync::Arc;
 use super::Files;
 use crate::error::StorageError;
 
-/// Linux caches a file in pages of up to this size, and drops only whole pages.
+/// The size of the largest page in Linux's page cache. Only whole pages can be dropped from the
+/// cache, so cached data is dropped in ranges of this size.
 const LARGEST_PAGE_BYTES: u64 = 2 << 20;
 
 /// A file that never changes. Its store may delete it at any time.
 #[derive(Clone)]
 pub struct ChecksummedFile {
-    /// The directory that holds it.
+    /// The directory that holds the file.
     pub files: Arc<dyn Files>,
-    /// Its name there.
+    /// The name of the file in that directory.
     pub name: String,
     /// Its length when it was written, in bytes.
     pub length: u64,
@@ -26,13 +28,16 @@ pub struct ChecksummedFile {
 }
 
 impl ChecksummedFile {
-    /// Reads a range from the disk, and appends it to `checksum`, the CRC-32C of the bytes before it.
-    /// Returns `None` if the file has been deleted.
+    /// Reads a range of the file from the disk, and returns the CRC-32C of the file up to the end
+    /// of that range.
+    ///
+    /// `checksum` is the CRC-32C of the bytes before the range. Returns `None` if the file has been
+    /// deleted.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Corrupt`] if the file is too short, or if the range is its last one and the
-    /// checksum differs. [`StorageError::Io`] if it cannot be read.
+    /// [`StorageError::Corrupt`] if the file is too short, or if the range reaches the end of the
+    /// file and the checksum differs. [`StorageError::Io`] if it cannot be read.
     pub fn verify(&self, range: Range<u64>, checksum: u32) -> Result<Option<u32>, StorageError> {
         let mut bytes = vec![0; (range.end - range.start) as usize];
         let read = self.files.open(&self.name).and_then(|file| {
@@ -57,7 +62,7 @@ impl ChecksummedFile {
         Ok(Some(checksum))
     }
 
-    /// Whether both are known to be hard links to one file.
+    /// Whether `self` and `other` are known to be hard links to the same file.
     pub fn is_same_file(&self, other: &ChecksummedFile) -> bool {
         let inode = |file: &ChecksummedFile| {
             let metadata = file.files.real_path(&file.name)?.metadata().ok()?;

@@ -27,7 +27,7 @@ pub use os::{DiskSpace, OsFiles};
 pub use partial::PartialFile;
 pub use read_only::ReadOnlyFiles;
 
-/// The lower limit of a [`scaled`] buffer, in bytes.
+/// [`scaled`] never shrinks a buffer below this size, in bytes.
 const MIN_BUFFER_BYTES: u64 = 1024 * 1024;
 
 /// A directory tree. Names are relative paths with `/` as the separator. The empty name is the root
@@ -79,8 +79,8 @@ pub trait Files: Send + Sync {
     /// [`io::ErrorKind::NotFound`] if it does not exist, or another error of the file system.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Removes a file whose readers all share the handle `file`. Once they have dropped it, the
-    /// space may be freed incrementally.
+    /// Removes a file, and may free its disk space in small steps. All readers of the file must
+    /// share the handle `file`. The space is freed after the last reader has dropped that handle.
     ///
     /// # Errors
     ///
@@ -119,8 +119,8 @@ pub trait Files: Send + Sync {
     ///
     /// # Errors
     ///
-    /// [`io::ErrorKind::NotADirectory`] if the name leads through a file; otherwise if an I/O
-    /// operation fails.
+    /// [`io::ErrorKind::NotADirectory`] if a parent in the path is a file, or another error of the
+    /// file system.
     fn exists(&self, name: &str) -> io::Result<bool> {
         let (parent, name) = name.rsplit_once('/').unwrap_or(("", name));
         match self.list(parent) {
@@ -130,12 +130,12 @@ pub trait Files: Send + Sync {
         }
     }
 
-    /// The space on the file system that holds `name`. `None`, the default, stands for files in
-    /// memory, which have no fixed limit.
+    /// The free and total space of the file system that holds `name`. The default returns `None`,
+    /// which suits files in memory, since they have no fixed limit.
     ///
     /// # Errors
     ///
-    /// [`io::ErrorKind::NotFound`] if the file system is unknown because `name` does not exist.
+    /// [`io::ErrorKind::NotFound`] if `name` does not exist.
     fn disk_space(&self, _name: &str) -> io::Result<Option<DiskSpace>> {
         Ok(None)
     }
@@ -161,8 +161,8 @@ pub trait Files: Send + Sync {
     /// [`io::ErrorKind::NotFound`] if it does not exist, or another error of the file system.
     fn list(&self, name: &str) -> io::Result<Vec<String>>;
 
-    /// Locks a file or a directory until the returned value is dropped or the process ends. A file
-    /// need not exist.
+    /// Locks a file or a directory until the returned value is dropped or the process ends. It is
+    /// not an error if `name` does not exist yet.
     ///
     /// # Errors
     ///
@@ -240,15 +240,18 @@ pub fn read_file(files: &dyn Files, name: &str) -> io::Result<Option<Vec<u8>>> {
     Ok(Some(bytes))
 }
 
-/// Caps a buffer of `bytes` at the size of the file system divided by `divisor`. The cap is at
-/// least 1 MiB, which is also the cap for files in memory.
+/// Scales a buffer size down for a small disk. Returns `bytes`, capped at the size of the file
+/// system divided by `divisor`.
+///
+/// For example, a 64 MiB buffer with a divisor of 64 shrinks to 16 MiB on a 1 GiB disk. The cap is
+/// never below 1 MiB, and is exactly 1 MiB for files in memory.
 pub fn scaled(files: &dyn Files, bytes: u64, divisor: u64) -> u64 {
     match files.disk_space("") {
         Ok(space) => {
             let total_bytes = space.map_or(0, |space| space.total_bytes);
             bytes.min((total_bytes / divisor).max(MIN_BUFFER_BYTES))
         }
-        // The next write reports the error.
+        // Ignore the error. If the disk is unusable, the next write reports it.
         Err(_) => bytes,
     }
 }

@@ -1,9 +1,9 @@
 //! [`Files`] on the operating system's file system.
 //!
 //! **Removed files.** A file system frees a file's space in a journal transaction, which blocks
-//! fsyncs of other files: about 15 ms for 64 MB, and half a second for a gigabyte of old log. This
-//! module therefore keeps a removed file open while a background thread truncates it in small
-//! steps. If the process exits, the kernel frees the rest.
+//! fsyncs of other files. Freeing 64 MB blocks them for about 15 ms, and freeing a gigabyte for
+//! half a second. This module therefore keeps a removed file open while a background thread
+//! truncates it in small steps. If the process exits, the kernel frees the rest.
 
 use std::collections::VecDeque;
 use std::fs;
@@ -146,7 +146,7 @@ impl Files for OsFiles {
 
 pub(super) struct OsFile {
     pub(super) file: fs::File,
-    /// A directory on the same disk.
+    /// A directory on the same disk, in which a test write is made if a read fails.
     pub(super) root: PathBuf,
 }
 
@@ -204,8 +204,8 @@ impl File for OsFile {
     }
 }
 
-/// The kernel releases the lock when the file is closed, even if the process is killed.
-/// A locked file, whether the lock is exclusive or shared.
+/// A file with an exclusive or shared lock. The kernel releases the lock when the file is closed,
+/// even if the process is killed.
 pub(super) struct OsLock {
     pub(super) file: fs::File,
 }
@@ -213,10 +213,11 @@ pub(super) struct OsLock {
 impl Lock for OsLock {}
 
 impl Drop for OsLock {
-    /// Closing is not enough: a child process that another thread is starting has a copy of the
-    /// descriptor until it calls `exec`, and would keep the lock.
+    /// Unlocks the file explicitly. Closing it is not enough: if another thread is starting a child
+    /// process, the child has a copy of the descriptor until it calls `exec`, and would keep the
+    /// lock.
     fn drop(&mut self) {
-        // After an error, closing the last copy still releases the lock.
+        // If unlocking fails, the lock is still released when the last descriptor is closed.
         let _ = self.file.unlock();
     }
 }
@@ -265,7 +266,7 @@ fn sync_path(path: &Path) -> io::Result<()> {
 /// The space on a file system as seen by an unprivileged process, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// What this process may still write. For root, that can be more than `df` shows.
+    /// How many more bytes this process may write. For root, this can be more than `df` shows.
     pub free_bytes: u64,
     /// The size of the file system.
     pub total_bytes: u64,
@@ -282,15 +283,18 @@ impl DiskSpace {
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
         let mut free = found.f_bavail;
         if may_use_reserved_blocks(path) {
-            // ext4 keeps some of them from root too: `reserved_clusters` in its documentation.
+            // ext4 withholds up to 4096 blocks even from root; see `reserved_clusters` in its
+            // documentation.
             free = free.max(found.f_bfree.saturating_sub(4096));
         }
         Ok(DiskSpace { free_bytes: bytes(free), total_bytes: bytes(found.f_blocks) })
     }
 }
 
-/// ext4 reserves 5 % of its blocks for root, but not for the root of a user namespace. What other
-/// file systems hold back may be of no use to anybody.
+/// Whether this process can write to the blocks that the file system reserves for root.
+///
+/// ext4 reserves 5 % of its blocks for the real root user, but not for root in a user namespace. On
+/// other file systems, reserved blocks may be unusable even for root, so they are not counted.
 #[cfg(target_os = "linux")]
 fn may_use_reserved_blocks(path: &Path) -> bool {
     const EXT4_MAGIC: rustix::fs::FsWord = 0xef53;
@@ -320,7 +324,8 @@ const STEP_DELAY: Duration = Duration::from_millis(8);
 const MAX_WAITING_BYTES: u64 = 2 * 1024 * 1024 * 1024;
 const MAX_WAITING_FILES: usize = 128;
 
-/// How many times to poll for the last reader to finish.
+/// How many times the background thread checks whether a removed file still has readers, before it
+/// stops waiting for them.
 const READER_CHECKS: u32 = 100;
 
 static REMOVED_FILES: Mutex<RemovedFiles> =
@@ -337,7 +342,8 @@ struct RemovedFiles {
 struct RemovedFile {
     file: fs::File,
     bytes: u64,
-    /// The handle that all readers share, if known.
+    /// The handle that all readers of the file share, if the caller has provided it. Its reference
+    /// count shows when the last reader has finished.
     handle: Option<Arc<dyn File>>,
 }
 
@@ -362,7 +368,8 @@ fn free_gradually(file: fs::File, handle: Option<Arc<dyn File>>) {
     }
 }
 
-/// Frees all queued files immediately, when the disk is full. Returns whether there were any.
+/// Immediately frees the space of all queued files, and returns whether there were any. This is
+/// called when the disk is full.
 fn free_all() -> bool {
     let mut waiting = removed_files();
     waiting.bytes = 0;
@@ -402,8 +409,8 @@ impl RemovedFile {
         thread::sleep(STEP_DELAY * u32::try_from(left / STEP_BYTES).unwrap_or(u32::MAX));
     }
 
-    /// Waits for the last reader to finish. Returns false on timeout, or if the readers are
-    /// unknown.
+    /// Waits until all readers have dropped their shared handle. Returns false on timeout, or if
+    /// there is no shared handle to watch.
     fn wait_for_readers(&self) -> bool {
         let Some(handle) = &self.handle else { return false };
         (0..READER_CHECKS).any(|check| {
@@ -415,7 +422,8 @@ impl RemovedFile {
     }
 }
 
-/// How many bytes closing the file frees: none if it has another hard link.
+/// The disk space that is freed when this removed file is closed, in bytes. It is 0 if the file has
+/// another hard link.
 fn freed_bytes(metadata: &fs::Metadata) -> u64 {
     if metadata.nlink() == 0 { metadata.len() } else { 0 }
 }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 /// The file `NAME.part`, which is deleted on drop unless it has been renamed to `NAME`.
 ///
-/// The name is fixed, so the next attempt replaces what a killed process has left. Only the holder
-/// of the file's lock may write, rename or delete it.
+/// The temporary name is always the same, so the next attempt replaces a file that a killed process
+/// has left behind. Only the process that holds the file's lock may write, rename or delete it.
 #[derive(Debug)]
 pub struct PartialFile {
     file: File,
@@ -17,7 +17,7 @@ pub struct PartialFile {
 }
 
 impl PartialFile {
-    /// Creates an empty file next to `destination`, which only its owner can read.
+    /// Creates an empty file next to `destination`. Only the file's owner can read it.
     ///
     /// # Errors
     ///
@@ -59,7 +59,8 @@ impl PartialFile {
     /// A sync or the rename failed.
     pub fn persist(self) -> io::Result<()> {
         self.file.sync_all()?;
-        // Without locks, another process may have put its own unfinished file there.
+        // Check that the path still refers to our file. On a file system without locks, another
+        // process may have replaced it with its own unfinished file.
         lock(&self.file, &self.path)?;
         fs::rename(&self.path, &self.destination)?;
         File::open(self.directory())?.sync_all()

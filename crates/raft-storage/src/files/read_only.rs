@@ -8,9 +8,11 @@ use std::sync::Arc;
 use super::os::{OsFile, OsFiles, OsLock};
 use super::{File, Files, Lock};
 
-/// A real directory in which every change fails. It may be on a read-only file system.
+/// A read-only view of a real directory: every attempt to change it fails. The directory may be on
+/// a read-only file system.
 ///
-/// Its locks are shared: they exclude those of [`OsFiles`], but not each other.
+/// The locks that it takes are shared. Several readers can hold a lock at once, but not while a
+/// writer holds it through [`OsFiles`].
 #[derive(Clone, Debug)]
 pub struct ReadOnlyFiles(OsFiles);
 
@@ -20,7 +22,8 @@ impl ReadOnlyFiles {
         ReadOnlyFiles(OsFiles::at(root))
     }
 
-    /// A read-only view of `files` if they are in a real directory, or else `files`.
+    /// Returns a read-only view of `files` if they are in a real directory. In-memory and simulated
+    /// files are returned unchanged.
     pub fn protect(files: Arc<dyn Files>) -> Arc<dyn Files> {
         match files.real_path("") {
             Some(path) => Arc::new(ReadOnlyFiles::new(path)),
@@ -57,7 +60,7 @@ impl Files for ReadOnlyFiles {
     fn lock(&self, name: &str) -> io::Result<Box<dyn Lock>> {
         let file = match fs::File::open(self.0.path(name)) {
             Ok(file) => file,
-            // A writer would have created it.
+            // There is no lock file, so no writer has ever used this directory.
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Box::new(NoLock)),
             Err(error) => return Err(error),
         };
@@ -96,7 +99,8 @@ impl Files for ReadOnlyFiles {
     }
 }
 
-/// Stands for the lock of a directory that no writer has ever used.
+/// A lock that does nothing. It is used if the lock file does not exist, which means that no writer
+/// has ever opened the directory.
 struct NoLock;
 
 impl Lock for NoLock {}

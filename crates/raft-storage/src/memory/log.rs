@@ -13,7 +13,7 @@ use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog};
 /// An in-memory [`LogStore`]. Every write is immediately durable.
 pub struct MemoryLog {
     disk: MemoryLogDisk,
-    /// Counts the stores opened on the disk. Only the latest one may write.
+    /// Identifies this store among those opened on the disk. Only the latest store may write.
     incarnation: u64,
     recovered: RecoveredLog,
     failed: bool,
@@ -152,7 +152,8 @@ impl MemoryLogDisk {
         self.lock().crash_at = write;
     }
 
-    /// Simulates a process restart: fences off the open store and cancels a scheduled crash.
+    /// Simulates a process restart: the open store can no longer write, and a scheduled crash is
+    /// cancelled.
     pub fn restart(&self) {
         let mut contents = self.lock();
         contents.incarnation += 1;

@@ -16,21 +16,22 @@ use crate::error::StorageError;
 use crate::snapshot_store::{SnapshotSink, SnapshotSource};
 use crate::state_store::{Checkpoint, Keyspace, Mutation, Order, Scan, StateStore, StateView};
 
-/// The least that a row takes beyond its key and value: a node of the tree, and two `Bytes`.
+/// A lower bound on the memory that a row needs on top of its key and value: one tree node and two
+/// `Bytes`.
 const ROW_OVERHEAD_BYTES: u64 = 128;
 
 /// An in-memory [`StateStore`]. Views and checkpoints are cheap.
 pub struct MemoryState {
     disk: MemoryDisk,
     names: Arc<Vec<String>>,
-    /// Counts the stores opened on the disk. Only the latest one may write.
+    /// Identifies this store among those opened on the disk. Only the latest store may write.
     incarnation: u64,
     current: Mutex<LiveState>,
 }
 
 struct LiveState {
     state: Keyspaces,
-    /// How many commits of this store the state includes.
+    /// The number of commits since this store was opened.
     commits: u64,
 }
 
@@ -205,7 +206,8 @@ impl Checkpoint for MemoryCheckpoint {
     }
 }
 
-/// [`StateStore::preview`] for both built-in stores, which read each other's snapshots.
+/// Implements [`StateStore::preview`] for both built-in stores, since each can read the other's
+/// snapshots.
 pub(crate) fn preview(
     names: &[String],
     snapshot: &mut dyn SnapshotSource,
@@ -214,7 +216,7 @@ pub(crate) fn preview(
     Ok(Arc::new(read_snapshot(names, snapshot, &|other| other == keyspace)?))
 }
 
-/// The same for the RocksDB database in a directory.
+/// Like [`preview`], but reads the RocksDB database in `directory`.
 #[cfg(feature = "rocksdb")]
 pub(crate) fn preview_database(
     names: &[String],
@@ -278,8 +280,8 @@ fn read_checkpoint(
     _: &mut dyn FnMut(Vec<Mutation>) -> Result<(), StorageError>,
 ) -> Result<(), StorageError> {
     Err(invalid_snapshot(
-        "it is no dump of a state. It may be a RocksDB checkpoint, but this binary was \
-         built without RocksDB: build it with the `rocksdb` feature",
+        "it is not a snapshot of an in-memory state. It may be a RocksDB checkpoint, but this \
+         binary was built without RocksDB: build it with the `rocksdb` feature",
     ))
 }
 
@@ -296,7 +298,8 @@ fn check_incarnation(
     Err(StorageError::io(operation, "memory", source))
 }
 
-/// On a disk with a seed, one in this many commits is flushed immediately.
+/// On a disk created with [`MemoryDisk::with_seed`], a commit becomes durable without a flush with
+/// a probability of 1 in this number.
 const EARLY_FLUSH_ODDS: u64 = 8;
 
 /// The simulated disk of a [`MemoryState`]. Clones share the contents, which outlive the stores
@@ -310,7 +313,7 @@ pub struct MemoryDisk {
 pub(crate) struct DurableState {
     /// `None` before the first flush.
     pub(crate) state: Option<Keyspaces>,
-    /// How many commits of the open store the state includes.
+    /// How many of the open store's commits are durable.
     pub(super) commits: u64,
     /// Set by [`StateStore::install`], cleared by [`StateStore::finish_install`].
     pub(super) installing: bool,
@@ -325,8 +328,8 @@ impl MemoryDisk {
         MemoryDisk::default()
     }
 
-    /// An empty disk on which, as on a real one, some commits become durable without a flush. The
-    /// seed determines which.
+    /// An empty disk on which some commits become durable without a flush, as they do on a real
+    /// disk. The seed determines which commits.
     pub fn with_seed(seed: u64) -> MemoryDisk {
         let durable = DurableState { random: Some(Random::new(seed)), ..DurableState::default() };
         MemoryDisk { durable: Arc::new(Mutex::new(durable)) }
@@ -350,7 +353,8 @@ impl fmt::Debug for MemoryDisk {
 }
 
 impl DurableState {
-    /// Makes a state durable, unless a later state is already durable.
+    /// Makes `state` durable, unless a later state is already durable. `commits` is the number of
+    /// commits that `state` includes, and decides which state is later.
     pub(crate) fn flush(&mut self, state: &Keyspaces, commits: u64) {
         if self.state.is_none() || commits > self.commits {
             self.state = Some(state.clone());

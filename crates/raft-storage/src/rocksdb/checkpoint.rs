@@ -9,13 +9,15 @@
 //!   capture    wait for the flush, then link the SST files       another thread
 //! ```
 //!
-//! The new memtables must not be flushed before the capture. These operations therefore capture
-//! first: a commit that might fill a memtable, a flush, a manual compaction, and the next pin.
-//! During a manual compaction, a state is captured as soon as it is pinned.
+//! The new memtables must not be flushed before the capture, or the checkpoint would include later
+//! commits. So every operation that may flush them completes the pending capture first. These
+//! operations are a commit that might fill a memtable, an explicit flush, a manual compaction, and
+//! the next pin. While a manual compaction is running, a state is captured as soon as it is pinned.
 //!
 //! Some file systems, such as SMB and many FUSE ones, have no hard links. Copying the files would
-//! make the capture slow, and a commit may be waiting for it. So there, the capture only reads the
-//! manifest and keeps RocksDB from deleting files. They are copied when the snapshot is written.
+//! make the capture slow, and a commit may be waiting for it. On these file systems, the capture
+//! only reads the manifest and keeps RocksDB from deleting files. The files are copied later, when
+//! the snapshot is written.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -38,11 +40,12 @@ use crate::state_store::{Checkpoint, StateView};
 /// How often to poll for the flush to finish. RocksDB has no notification for it.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// RocksDB flushes before a checkpoint unless its WAL is smaller than this. The new memtables must
-/// not be flushed.
+/// The WAL size threshold for creating a checkpoint. RocksDB first flushes its memtables unless its
+/// WAL is smaller than this. The maximum value prevents that flush, which would add later commits
+/// to the checkpoint.
 const NEVER_FLUSH: u64 = u64::MAX;
 
-/// The file that names a database's manifest. Every database has it.
+/// The file that holds the name of a database's manifest. Every RocksDB database has this file.
 pub(super) const CURRENT: &str = "CURRENT";
 
 /// How a checkpoint gets the SST files.
@@ -52,13 +55,14 @@ pub(super) enum CaptureMethod {
     Copy,
 }
 
-/// The state as of a given commit, to be captured later.
+/// The state as of a given commit. Its files are collected later, in a step called the *capture*.
 pub(super) struct PinnedState {
     database: Arc<Database>,
     /// The directory for the captured files.
     target: PathBuf,
     method: CaptureMethod,
-    /// The number of failed flushes and compactions when the state was pinned.
+    /// RocksDB's count of failed flushes and compactions when the state was pinned. If the count
+    /// rises, the capture stops waiting for the flush and fails.
     errors_before: u64,
     capture_state: Mutex<Capture>,
 }
@@ -72,8 +76,8 @@ enum Capture {
 }
 
 impl PinnedState {
-    /// Pins the current state. Must not run concurrently with a commit. With `wait`, blocks until
-    /// the memtables are flushed.
+    /// Pins the current state. This must not run concurrently with a commit. If `wait` is set, it
+    /// blocks until the memtables are flushed.
     pub(super) fn new(
         database: Arc<Database>,
         target: PathBuf,
@@ -91,7 +95,8 @@ impl PinnedState {
         })
     }
 
-    /// Captures the state. Idempotent.
+    /// Waits for the flush and collects the files of the pinned state, unless that was already
+    /// done.
     pub(super) fn capture(&self) {
         drop(self.captured());
     }
@@ -152,13 +157,16 @@ impl PinnedState {
     }
 }
 
-/// A manifest, and the SST files that it may name. RocksDB deletes no file until this is dropped.
+/// A copy of the manifest, and a list of the SST files that the manifest may refer to. RocksDB
+/// deletes no files while this value exists.
 struct RetainedFiles {
     guard: DeletionGuard,
     manifest_name: String,
-    /// It may end within the record of a compaction, which RocksDB ignores as it does after a crash.
+    /// The bytes of the manifest. They may end in the middle of a record that a compaction was
+    /// writing. RocksDB ignores such a record, as it does after a crash.
     manifest: Vec<u8>,
-    /// Also has obsolete files, and those that a compaction is still writing.
+    /// The names of all SST files in the directory, including obsolete files and files that a
+    /// compaction is still writing.
     tables: Vec<String>,
 }
 
@@ -172,7 +180,8 @@ impl RetainedFiles {
         let path = database.directory().join(&manifest_name);
         let manifest = fs::read(&path).map_err(|error| failed("read", &path, error))?;
 
-        // A file is complete before the manifest names it, so this later listing misses none.
+        // List the files after reading the manifest. A file is complete before the manifest names
+        // it, so the listing includes every file that the manifest needs.
         let mut tables = directory::list(database.directory())?;
         tables.retain(|name| name.ends_with(".sst"));
         Ok(RetainedFiles { guard, manifest_name, manifest, tables })
@@ -185,7 +194,7 @@ impl RetainedFiles {
         files.map(|file| file.len()).sum()
     }
 
-    /// Writes a database to a new directory. Its files are synced.
+    /// Copies the manifest and its SST files to a new directory, and syncs the copies.
     fn copy_to(self, target: &Path) -> Result<Directory, StorageError> {
         let database = &self.guard.0;
         fs::create_dir(target).map_err(|error| failed("create", target, error))?;
@@ -196,7 +205,8 @@ impl RetainedFiles {
         for name in &self.tables {
             let from = database.directory().join(name);
             match directory::copy(&from, &target.join(name)) {
-                // Its deletion had already begun. If it is needed after all, the copy fails to open.
+                // RocksDB was already deleting this file when deletions were disabled. If the
+                // manifest does need the file, opening the copy fails below.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 copied => copied.map_err(|error| failed("copy", &from, error))?,
             }
@@ -220,7 +230,8 @@ impl RetainedFiles {
     }
 }
 
-/// Keeps RocksDB from deleting files. RocksDB counts these, so several may exist at once.
+/// Keeps RocksDB from deleting files until it is dropped. RocksDB counts the requests, so several
+/// guards may exist at once.
 struct DeletionGuard(Arc<Database>);
 
 impl DeletionGuard {
@@ -294,8 +305,11 @@ impl Checkpoint for RocksCheckpoint {
     }
 }
 
-/// The files of a captured state, excluding the WAL, which is always empty, and the options, which
-/// nothing reads. Those may be a hard link, so damage in them would spread to every new snapshot.
+/// Lists the files of a captured state that belong in a snapshot.
+///
+/// The WAL is left out because it is always empty. The `OPTIONS` file is left out because nothing
+/// reads it. It may also be a hard link to the live database's file, so damage to that one file
+/// would affect every new snapshot.
 fn files_of(captured: &Path) -> Result<Vec<String>, StorageError> {
     let mut names = directory::list(captured)?;
     names.retain(|name| !name.ends_with(".log") && !name.starts_with("OPTIONS-"));

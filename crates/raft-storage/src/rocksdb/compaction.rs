@@ -3,11 +3,14 @@
 //! Here, "compaction" always means merging SST files. It is unrelated to Raft log compaction.
 //!
 //! A compaction frees the space of overwritten and deleted values. It writes new files before it
-//! removes the old ones, so it temporarily needs extra space. RocksDB compacts automatically only
-//! while there are writes. [`compact`] manually compacts all keys, in ranges of about one SST file
-//! each, and can stop between ranges. RocksDB picks the input files for a range: whole files of the
-//! upper levels, and the files that they overlap in the lower ones. A file of tombstones can
-//! overlap many, in every level on its way down, and a checkpoint keeps all replaced files on disk.
+//! removes the old ones, so it temporarily needs extra space.
+//!
+//! RocksDB compacts automatically only while there are writes. [`compact`] manually compacts all
+//! keys, in ranges of about one SST file each, and can stop between ranges.
+//!
+//! A small range can still need a lot of space. RocksDB compacts whole files of the upper levels
+//! together with all files that they overlap in the lower levels, and one file of tombstones can
+//! overlap many files in every level. In addition, a checkpoint keeps the replaced files on disk.
 //! The space check therefore assumes the largest possible compaction in each level.
 
 use std::collections::BTreeMap;
@@ -19,20 +22,24 @@ use super::database::{Database, TAILS_FAMILY, failed, invalid_input};
 use crate::error::StorageError;
 use crate::state_store::Keyspace;
 
-/// RocksDB flushes all keyspaces before it compacts one. That takes a dozen syncs, and adds about as
-/// many bytes of files as it can free in a keyspace of this size.
+/// A keyspace up to this size is compacted only if it may contain deletes.
+///
+/// RocksDB flushes all keyspaces before it compacts one. That takes a dozen syncs, and writes about
+/// as many bytes as compacting such a small keyspace could free.
 const TINY_KEYSPACE_BYTES: usize = 64 << 10;
 
-/// An inclusive key range within one keyspace. The first one has no lower bound.
+/// An inclusive key range within one keyspace. `from` is `None` for the keyspace's first range.
 #[derive(Debug, PartialEq, Eq)]
 struct KeyRange {
     from: Option<Vec<u8>>,
     to: Vec<u8>,
 }
 
-/// Compacts all keyspaces, in steps. Before each step, `has_room` is called with an upper bound on
-/// the disk space that the step needs, and the rest of a keyspace is left out if it returns false.
-/// The other keyspaces may free that space. Returns whether everything was compacted.
+/// Compacts all keyspaces in steps, and returns whether everything was compacted.
+///
+/// Before each step, `has_room` is called with an upper bound on the disk space that the step
+/// needs. If it returns false, the rest of the current keyspace is skipped. The remaining keyspaces
+/// are still tried, since compacting them may free the missing space.
 pub(super) fn compact(
     database: &Database,
     has_room: &mut dyn FnMut(u64) -> bool,
@@ -72,7 +79,8 @@ pub(super) fn compact(
 
             // That call reports failures only through the background error count.
             if database.background_errors()? > errors_before {
-                // If damage is the reason, every write fails with it from now on.
+                // If corruption made the compaction fail, every write now returns that error. Try a
+                // flush, so that the caller gets the more precise error.
                 database.flush(false)?;
                 let what = "the compaction failed; see RocksDB's LOG file there".to_owned();
                 return Err(invalid_input("compact", database.directory(), what));
@@ -89,7 +97,8 @@ fn files_of(database: &Database, keyspace: &str) -> Result<Vec<LiveFile>, Storag
     Ok(files)
 }
 
-/// Deleted rows always leave the disk. Overwritten ones stay in a keyspace that is tiny anyway.
+/// Whether a keyspace with these files should be compacted. Only a tiny keyspace without deletes is
+/// skipped. A keyspace with deletes is always compacted, so that deleted data leaves the disk.
 fn is_worth_compacting(files: &[LiveFile]) -> bool {
     let bytes: usize = files.iter().map(|file| file.size).sum();
     // After a start, RocksDB reports no rows for the files that it has not looked at yet.
@@ -98,12 +107,18 @@ fn is_worth_compacting(files: &[LiveFile]) -> bool {
 }
 
 /// Splits the keys of these files into ranges of about one file each. Files of less than
-/// `min_bytes` share a range, since each range takes several syncs however small it is.
+/// `min_bytes` share a range, because compacting even a small range costs several fsyncs.
 ///
-/// A range ends where a file of any level ends, unless that would split a file of the bottommost
-/// level, which would then be rewritten twice. The upper levels matter for appended keys: they hold
-/// a large part of the keyspace, all of it beyond the bottommost level's last key. Keys that are
-/// appended later belong to no range, since they would make the last one grow without bound.
+/// The last key of each file, in any level, is a candidate for the end of a range. A candidate is
+/// skipped if it lies within a file of the bottommost level. That file would otherwise belong to
+/// two ranges, and be rewritten twice.
+///
+/// The candidates cannot come from the bottommost level alone. If keys are written in ascending
+/// order, the upper levels hold a large part of the keyspace, all of it beyond the bottommost
+/// level's last key.
+///
+/// Keys that are appended during the compaction belong to no range. Otherwise the last range could
+/// grow without bound.
 fn key_ranges(files: &[LiveFile], min_bytes: u64) -> Vec<KeyRange> {
     let last = files.iter().map(|file| file.level).max().filter(|last| *last > 0);
     let bottommost: Vec<_> = files.iter().filter(|file| Some(file.level) == last).collect();
@@ -131,8 +146,10 @@ fn key_ranges(files: &[LiveFile], min_bytes: u64) -> Vec<KeyRange> {
     ranges.map(|(from, to)| KeyRange { from, to: to.to_vec() }).collect()
 }
 
-/// An upper bound on what one step writes, in bytes. It compacts all level 0 files into the level
-/// `base` together, and then writes at most `bound` into each other level.
+/// An upper bound on the bytes that one step of a manual compaction writes.
+///
+/// A step merges all files of level 0 into the level `base`, and then writes at most `bound` bytes
+/// into each other level.
 fn step_bytes(files: &[LiveFile], base: u64, bound: u64) -> u64 {
     let mut levels = BTreeMap::<u64, u64>::new();
     for file in files {
@@ -145,14 +162,17 @@ fn step_bytes(files: &[LiveFile], base: u64, bound: u64) -> u64 {
 }
 
 impl Database {
-    /// The most that compactions write before they free anything, in bytes. A compaction writes no
-    /// more than it reads, so a small state needs less than the bound that the options give.
+    /// An upper bound on the bytes that compactions write before they free any space.
+    ///
+    /// The bound is computed from the store's options. It is capped at the size of the state,
+    /// because a compaction writes no more than it reads.
     pub(super) fn compaction_headroom(&self) -> Result<u64, StorageError> {
         let state_bytes = self.sum("rocksdb.live-sst-files-size")? + self.memtable_bytes()?;
         Ok(state_bytes.min(self.setup.ample_bytes()))
     }
 
-    /// Enables automatic compactions only if their whole headroom is free.
+    /// Enables automatic compactions if `free_bytes` is enough for their worst case, and disables
+    /// them otherwise.
     pub(super) fn keep_compactions_within(&self, free_bytes: u64) -> Result<(), StorageError> {
         let mut allowed = lock(&self.compactions_allowed);
         // Hysteresis: each option change writes a file, so re-enabling needs some extra space.
@@ -183,7 +203,8 @@ impl Database {
     pub(super) fn bytes_in_use(&self, live: &[(Keyspace, u64)]) -> Result<u64, StorageError> {
         let files = self.files()?;
         let mut in_use = 0;
-        // The live rows that a keyspace's own files cannot hold: mostly the tails of long keys.
+        // The bytes of live rows that exceed the size of their keyspace's files. These are mostly
+        // the tails of long keys, which are stored in a separate column family.
         let mut elsewhere = 0_u64;
 
         for (number, name) in self.names.iter().enumerate() {
@@ -197,16 +218,18 @@ impl Database {
         Ok(in_use + self.stored_size(TAILS_FAMILY, &files)?.share_of(elsewhere))
     }
 
-    /// The size of the files of a column family. This reads no file, unlike the table properties,
-    /// during which RocksDB would block commits.
+    /// Estimates the compressed and uncompressed size of a column family's files.
+    ///
+    /// RocksDB's table properties would be more precise, but fetching them reads files and blocks
+    /// commits meanwhile.
     fn stored_size(&self, name: &str, files: &[LiveFile]) -> Result<StoredSize, StorageError> {
         let mut levels = BTreeMap::<i32, u64>::new();
         for file in files.iter().filter(|file| file.column_family_name == name) {
             *levels.entry(file.level).or_default() += file.size as u64;
         }
 
-        // After a start, RocksDB learns the ratios of only 20 files at a time. The other levels are
-        // assumed to be like the known ones.
+        // After a start, RocksDB loads the statistics of only 20 files at a time, so some levels
+        // have no compression ratio yet. Assume that they compress like the other levels.
         let mut known_bytes = 0.0;
         let mut known_raw_bytes = 0.0;
         for (level, bytes) in &levels {
@@ -221,7 +244,7 @@ impl Database {
         Ok(StoredSize { file_bytes, raw_bytes: (file_bytes as f64 * ratio) as u64 })
     }
 
-    /// The uncompressed size of a level, divided by that of its files; `None` if unknown.
+    /// The uncompressed size of a level divided by its size on disk; `None` if unknown.
     fn compression_ratio(&self, name: &str, level: i32) -> Result<Option<f64>, StorageError> {
         let Some(family) = self.rocks().cf_handle(name) else { return Ok(None) };
         let property = format!("rocksdb.compression-ratio-at-level{level}");
@@ -234,12 +257,12 @@ impl Database {
 /// The size of some SST files, in bytes.
 struct StoredSize {
     file_bytes: u64,
-    /// The uncompressed size of their rows, live or not; 0 if unknown.
+    /// The uncompressed size of all rows in the files, including obsolete rows; 0 if unknown.
     raw_bytes: u64,
 }
 
 impl StoredSize {
-    /// How much of the files is taken by rows of this uncompressed size.
+    /// Estimates the size on disk of rows whose uncompressed size is `raw_bytes`.
     fn share_of(&self, raw_bytes: u64) -> u64 {
         if raw_bytes >= self.raw_bytes {
             return self.file_bytes;

@@ -27,15 +27,15 @@ use crate::state_store::{Keyspace, Mutation, Order, Scan, StateView};
 /// RocksDB with a fixed set of column families.
 pub(super) type RocksHandle = DBWithThreadMode<SingleThreaded>;
 
-/// The column family that every database has. It holds the tails of [`long_keys`].
+/// The name of RocksDB's default column family. It holds the tails of long keys; see [`long_keys`].
 pub(super) const TAILS_FAMILY: &str = "default";
 
 /// A column family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Family {
-    /// That of a keyspace.
+    /// The column family of a keyspace.
     Keyspace(Keyspace),
-    /// That of the tails of long keys.
+    /// The column family that holds the tails of long keys.
     Tails,
 }
 
@@ -117,7 +117,7 @@ impl Database {
         }
     }
 
-    /// Removes the directory when the database is dropped.
+    /// Arranges for the directory to be removed when the database is dropped.
     pub(super) fn remove_on_drop(&self) {
         self.directory.remove_on_drop();
     }
@@ -130,8 +130,11 @@ impl Database {
         self.directory.path()
     }
 
-    /// Converts an error of this database, and reports it if it is damage. An old view may still
-    /// read a database that a repair has replaced, which says nothing about the current one.
+    /// Converts a RocksDB error. If the error reports corruption, this also calls the observer that
+    /// was registered with `StateStore::observe_damage`.
+    ///
+    /// The observer is not notified for a database that a repair has already replaced. An old view
+    /// may still read such a database, but its errors say nothing about the current one.
     fn failed(&self, operation: &'static str, error: &rocksdb::Error) -> StorageError {
         let error = failed(operation, self.directory(), error);
         if error.is_damage()
@@ -143,7 +146,8 @@ impl Database {
         error
     }
 
-    /// The tables, after checking that the manifest and the directory still have them.
+    /// Returns the SST files with their checksums, for the background check for corruption. Fails
+    /// if a live SST file is missing from the manifest or the directory, or has the wrong length.
     pub(super) fn checksummed_tables(&self) -> Result<Vec<ChecksummedFile>, StorageError> {
         let live = self.files()?;
         let manifest = Manifest::read(self.directory())?;
@@ -157,7 +161,7 @@ impl Database {
             let error = match path.metadata() {
                 Err(error) => StorageError::unreadable(files.describe(&name), error),
                 Ok(found) if found.len() != length => corrupt(&path, "its length has changed"),
-                Ok(_) if manifest.lacks(&name) => corrupt(&path, "the manifest has lost it"),
+                Ok(_) if manifest.lacks(&name) => corrupt(&path, "the manifest does not list it"),
                 Ok(_) => {
                     if let Some(checksum) = manifest.checksum(&name) {
                         let files = Arc::clone(&files);
@@ -199,7 +203,7 @@ impl Database {
         !self.names.get(usize::from(keyspace.0)).is_some_and(|name| self.setup.is_appended(name))
     }
 
-    /// The column family and the key of the row that has the value of a key.
+    /// Returns the column family and the RocksDB key under which the value of `key` is stored.
     fn locate<'k>(
         &self,
         keyspace: Keyspace,
@@ -286,8 +290,8 @@ impl Database {
         self.sum("rocksdb.num-immutable-mem-table")
     }
 
-    /// Whether flushes and compactions are keeping up, so that one more flush delays no commit.
-    /// RocksDB slows writes down at 20 files in level 0, and at three immutable memtables.
+    /// Whether another flush can start without making RocksDB throttle commits. RocksDB throttles
+    /// them once level 0 has 20 files, or three memtables are waiting to be flushed.
     pub(super) fn can_flush_without_stall(&self) -> Result<bool, StorageError> {
         for family in self.families() {
             if self.property_of(family, "rocksdb.num-files-at-level0")? >= 8
@@ -376,7 +380,8 @@ const READAHEAD_BYTES: usize = 256 << 10;
 /// How many keys RocksDB's `MultiGet` looks up together.
 const MULTI_GET_KEYS: usize = 32;
 
-/// A key that is greater than almost all others.
+/// The key that stands in for the end of an unbounded range when the range's size is estimated. It
+/// is greater than almost all real keys.
 const LAST_KEY: [u8; 64] = [0xff; 64];
 
 type Snapshot<'a> = SnapshotWithThreadMode<'a, RocksHandle>;
@@ -472,8 +477,9 @@ impl StateView for RocksView {
 
         let mut values = Vec::with_capacity(keys.len());
         for batch in keys.chunks(MULTI_GET_KEYS) {
-            // A read that caches no data caches no index or filter either, and would load them
-            // again for each key. So one key of each batch is read in the ordinary way.
+            // With `fill_cache` off, RocksDB does not cache index and filter blocks either, and
+            // would load them again for each key. So read the first key of each batch with an
+            // ordinary `get`, which caches them.
             values.push(self.get(keyspace, batch[0])?);
 
             let others = batch[1..].iter().copied();
@@ -527,17 +533,19 @@ pub(super) fn failed(
     }
 }
 
-/// Looks for a bad sector in the file that a message of RocksDB names. The message has no error
-/// number, and may come from a compaction that has failed earlier.
+/// Looks for a bad sector in the file that a RocksDB error message names.
+///
+/// The message alone cannot identify a bad sector: it has no error number, and may stem from a
+/// compaction that failed earlier. So the file is read again.
 fn bad_sector_in(directory: &Path, message: &str) -> Option<StorageError> {
     let (_, rest) = message.split_once(&format!("{}/", directory.display()))?;
-    // Closing the lock file would release the lock of this process.
+    // Never open RocksDB's `LOCK` file, because closing it again would release this process's lock.
     let name = rest.split([':', ' ']).next().filter(|name| *name != "LOCK")?;
     let path = directory.join(name);
     Some(StorageError::io("read", path.display().to_string(), find_bad_sector(&path)?))
 }
 
-/// Converts an error from opening a database that should exist, so a missing file is corruption.
+/// Converts an error from opening an existing database. A missing file counts as corruption.
 pub(super) fn failed_to_open(directory: &Path, error: &rocksdb::Error) -> StorageError {
     if error.kind() == ErrorKind::IOError && error.as_ref().contains("/LOCK: ") {
         return StorageError::Rejected {
@@ -555,15 +563,17 @@ pub(super) fn failed_to_open(directory: &Path, error: &rocksdb::Error) -> Storag
     if missing { corrupt(directory, error.as_ref()) } else { failed("open", directory, error) }
 }
 
-/// Whether a message reports the loss of a file that an open database needs for reads or
-/// checkpoints.
+/// Whether an error message says that an SST file or the `OPTIONS` file is missing. An open
+/// database needs these files for reads and checkpoints.
 fn is_missing_file(message: &str) -> bool {
     message.contains(".sst: No such file")
         || (message.contains("/OPTIONS-") && message.contains("No such file"))
 }
 
-/// RocksDB may wrap any error of the operating system in one that suggests damage. A limit on open
-/// files or a wrong owner must not get a healthy member replaced.
+/// Whether a message reports an operating system error other than a missing file.
+///
+/// RocksDB may report such an error as corruption. It must not be treated as damage, or hitting the
+/// limit on open files or having wrong permissions would get a healthy member replaced.
 fn is_refused_access(message: &str) -> bool {
     message.contains("IO error") && !message.contains("No such file")
 }

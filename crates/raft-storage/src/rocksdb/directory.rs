@@ -15,7 +15,7 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    /// A directory that is kept.
+    /// A directory that stays on disk when this value is dropped.
     pub(super) fn new(path: PathBuf) -> Directory {
         Directory { path, removed_on_drop: AtomicBool::new(false) }
     }
@@ -29,7 +29,7 @@ impl Directory {
         &self.path
     }
 
-    /// Removes the directory when this value is dropped.
+    /// Arranges for the directory to be removed when this value is dropped.
     pub(super) fn remove_on_drop(&self) {
         self.removed_on_drop.store(true, Ordering::Release);
     }
@@ -70,7 +70,8 @@ pub(super) fn list(directory: &Path) -> Result<Vec<String>, StorageError> {
     read().map_err(|error| failed("list", directory, error))
 }
 
-/// Moves a file to another directory, or copies it if that is on another file system.
+/// Moves a file to another directory. If the destination is on another file system, the file is
+/// copied instead.
 pub(super) fn relocate(from: &Path, to: &Path) -> Result<(), StorageError> {
     match fs::rename(from, to) {
         Err(error) if error.kind() == ErrorKind::CrossesDevices => {
@@ -90,10 +91,11 @@ pub(super) fn link(from: &Path, to: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// Whether the file system of an existing file has hard links. Only an attempt can tell.
+/// Whether the file system that holds `file` supports hard links. The only way to find out is to
+/// try to link the file.
 pub(super) fn has_hard_links(file: &Path) -> bool {
     let probe = file.with_extension("link");
-    // A crash may have left it behind.
+    // A crash may have left the probe file behind.
     let _ = fs::remove_file(&probe);
     let linked = fs::hard_link(file, &probe);
     let _ = fs::remove_file(&probe);
@@ -114,8 +116,8 @@ pub(super) fn failed(operation: &'static str, path: &Path, error: io::Error) -> 
     StorageError::io(operation, path.display().to_string(), error)
 }
 
-/// Copies a file, and syncs the copy. Unlike [`fs::copy`], this sets no permissions, which file
-/// systems without hard links often reject too.
+/// Copies a file, and syncs the copy. Unlike [`fs::copy`], this does not set permissions, because
+/// file systems without hard links often do not support permissions either.
 pub(super) fn copy(from: &Path, to: &Path) -> io::Result<()> {
     let mut source = fs::File::open(from)?;
     let mut target = fs::File::create(to)?;

@@ -23,8 +23,8 @@ const BATCH_RECORDS: usize = 1024;
 /// The block cache size for a single scan of a whole database, in bytes.
 const CACHE_BYTES: usize = 8 * 1024 * 1024;
 
-/// Creates a database in a new directory from a snapshot's files. On return, everything is durable
-/// except the directory's name.
+/// Creates a database in a new directory from a snapshot's files. On return, the contents of the
+/// directory are durable, but its parent directory has not been synced.
 ///
 /// Every file is read to verify its checksum. SST files are immutable, so they are hard-linked;
 /// other files are copied. The records of a dump are written to a new database.

@@ -5,9 +5,9 @@
 //! megabytes, and the process needs about as much memory as the keys take. Partitioning the index
 //! does not help with that, because its top level then has the same long keys.
 //!
-//! So the long keys form a trie. Only the *head* of a key is in the keyspace's own column family.
-//! Its *tail* is cut into segments, in a column family that all keyspaces share. With heads and
-//! segments of three bytes:
+//! This module therefore stores long keys as a trie. Only the first bytes of a key, its *head*, are
+//! in the keyspace's own column family. The rest, its *tail*, is cut into segments, which go into a
+//! column family that all keyspaces share. This example uses heads and segments of three bytes:
 //!
 //! ```text
 //!   keys          the keyspace       the tails
@@ -17,12 +17,14 @@
 //!                                    id(abcdef) gh    → value
 //! ```
 //!
-//! A row that ends with `…`, a zero byte, is a *link*: it says that keys continue in the node for
-//! that prefix. It sorts exactly where these keys belong, so a scan stays in order if it follows each
-//! link. The id of a node is a hash of its prefix, so a lookup or a put reads no links. A delete
-//! removes the links to the nodes that it leaves empty.
+//! A row that ends with a zero byte, shown as `…`, is a *link*. It says that longer keys with this
+//! prefix continue in a trie node among the tails. A link sorts exactly where those keys belong, so
+//! a scan stays in order if it follows each link.
 //!
-//! Keys up to the length of a head never touch the tails.
+//! The id of a node is a hash of its prefix, so a lookup or a put can compute the final row without
+//! reading any links. A delete that leaves a node empty also removes the link to that node.
+//!
+//! A key that fits into a head is stored as an ordinary row.
 
 use std::collections::BTreeMap;
 
@@ -34,14 +36,16 @@ use super::database::{Family, RocksView, corrupt};
 use crate::error::StorageError;
 use crate::state_store::{Keyspace, Order, Scan};
 
-/// A longer key is split, in bytes.
+/// The length of a key's head, in bytes. Only longer keys are split into several rows.
 pub(super) const HEAD_BYTES: usize = 1 << 10;
 
 /// The length of each further part of a key, in bytes.
 pub(super) const SEGMENT_BYTES: usize = 16 << 10;
 
-/// The id of a node is the keyspace, this many bytes of its prefix, the hash, and a zero. So the
-/// tails of a range of keys are adjacent, and their size can be estimated.
+/// How many leading bytes of a key are copied into the ids of its trie nodes.
+///
+/// A node's id consists of the keyspace, these bytes, a hash of the node's prefix, and a zero byte.
+/// The copied bytes keep the tails of a key range adjacent, so that their size can be estimated.
 const LOCALITY_BYTES: usize = 64;
 const ID_BYTES: usize = 1 + LOCALITY_BYTES + SHA256_OUTPUT_LEN + 1;
 
@@ -50,13 +54,15 @@ pub(super) fn is_long(key: &[u8]) -> bool {
     key.len() > HEAD_BYTES
 }
 
-/// An upper bound on the memtable memory for the rows of a key, without its value, in bytes.
+/// An upper bound on the memtable memory that a key takes, in bytes. It covers all rows of the key,
+/// but not the value.
 pub(super) fn stored_bytes(key: &[u8]) -> u64 {
     let tail_rows = key.len().saturating_sub(HEAD_BYTES).div_ceil(SEGMENT_BYTES) as u64;
     key.len() as u64 + ROW_OVERHEAD + tail_rows * (ROW_OVERHEAD + ID_BYTES as u64 + 1)
 }
 
-/// The key of the row among the tails that has the value of a long key.
+/// Returns the RocksDB key under which the value of a long key is stored. That row is in the column
+/// family of the tails.
 pub(super) fn value_row(keyspace: Keyspace, key: &[u8]) -> Bytes {
     rows_of(keyspace, key).pop().expect("a long key has a tail").1
 }
@@ -71,10 +77,11 @@ pub(super) fn tails_between(keyspace: Keyspace, start: &[u8], end: Option<&[u8]>
     [bound(start), upper]
 }
 
-/// Where a row is, and its key.
+/// The column family and the key of a row.
 type Row = (Family, Bytes);
 
-/// The rows of a long key: its links from the head on, and then the row with its value.
+/// Returns all rows of a long key in order: first its links, starting with the head, and last the
+/// row that holds its value.
 fn rows_of(keyspace: Keyspace, key: &[u8]) -> Vec<Row> {
     let (head, mut rest) = key.split_at(HEAD_BYTES);
     let mut rows = vec![(Family::Keyspace(keyspace), link(&[], head).into())];
@@ -95,13 +102,15 @@ fn link(id: &[u8], part: &[u8]) -> Vec<u8> {
     [id, part, &[0]].concat()
 }
 
-/// The id of the node in which the keys with this head continue.
+/// The id of the trie node that holds the next segment of all keys that start with `head`.
 fn first_id(keyspace: Keyspace, head: &[u8]) -> Vec<u8> {
     child_id(&[&[keyspace.0], &head[..LOCALITY_BYTES]].concat(), head)
 }
 
-/// Clients choose the keys, and two prefixes with the same id would share their tails. So the hash
-/// must be a cryptographic one.
+/// Derives the id of a trie node from its parent's id and the next part of the key.
+///
+/// The hash must be cryptographic. Clients choose the keys, and two prefixes with the same id would
+/// share their tails.
 fn child_id(parent: &[u8], part: &[u8]) -> Vec<u8> {
     let mut hash = Context::new(&SHA256);
     hash.update(parent);
@@ -119,7 +128,8 @@ fn end_of_node(id: &[u8]) -> Vec<u8> {
 pub(super) struct LongWrites {
     /// The new value of each row; `None` deletes it.
     rows: BTreeMap<Row, Option<Bytes>>,
-    /// The nodes that lose a row, by depth and id. With each, the links to it and that row.
+    /// The trie nodes that lose a row in this commit, keyed by depth and id. Each value is the
+    /// chain of links to the node, followed by the deleted row.
     shrinking: BTreeMap<(usize, Bytes), Vec<Row>>,
 }
 
@@ -135,8 +145,8 @@ impl LongWrites {
         self.delete_last(rows_of(keyspace, key));
     }
 
-    /// Returns the rows to write, which include the deletions of the links to empty nodes. `view`
-    /// is called for the state before the commit, if that is needed.
+    /// Returns the rows to write. They include deletes for the links to trie nodes that have become
+    /// empty. `view` must return the state before the commit, and is called only if needed.
     pub(crate) fn finish(
         mut self,
         view: impl Fn() -> RocksView,
@@ -151,7 +161,8 @@ impl LongWrites {
         Ok(self.rows)
     }
 
-    /// Deletes the last row of a path.
+    /// Deletes the last row of `path`, which lists the rows from a key's head down to that row.
+    /// Also notes that the row's trie node may have become empty.
     fn delete_last(&mut self, path: Vec<Row>) {
         let (family, key) = path.last().expect("a path begins with a head").clone();
         if family == Family::Tails {
@@ -160,7 +171,8 @@ impl LongWrites {
         self.rows.insert((family, key), None);
     }
 
-    /// Whether a node has no rows after this commit. `deleted` is one of the rows that it loses.
+    /// Whether the trie node `id` has no rows left after this commit. The search for a remaining
+    /// row starts at `deleted`, a row that the commit deletes from this node.
     fn is_empty(&self, view: &RocksView, id: &Bytes, deleted: &[u8]) -> Result<bool, StorageError> {
         let end = Bytes::from(end_of_node(id));
         let mut written =
@@ -169,8 +181,9 @@ impl LongWrites {
             return Ok(false);
         }
 
-        // A range is deleted in ascending order, over many commits. Starting at the beginning of
-        // the node would skip the tombstones of all earlier commits each time.
+        // Search from the deleted row first, and only then from the start of the node. A key range
+        // is deleted in ascending order over many commits, so a search from the start would have to
+        // skip the tombstones of all earlier commits each time.
         for (start, end) in [(deleted, &end[..]), (&id[..], deleted)] {
             for row in view.rows(Family::Tails, start, Some(end), Order::Ascending) {
                 if !self.rows.contains_key(&(Family::Tails, row?.0)) {
@@ -183,30 +196,32 @@ impl LongWrites {
     }
 }
 
-/// A scan of a keyspace that follows the links.
+/// A scan of a keyspace that reassembles long keys by following their links.
 pub(super) struct KeyScan<'a> {
     view: &'a RocksView,
     keyspace: Keyspace,
     order: Order,
     bounds: LongBounds,
     heads: Scan<'a>,
-    /// The nodes below the current head. They have no open iterators, since each would pin blocks.
+    /// The stack of trie nodes that the scan has entered below the current head. They keep no
+    /// iterators open, because each iterator would pin blocks in memory.
     nodes: Vec<Node>,
-    /// The prefix of the last of these nodes.
+    /// The key prefix of the trie node on top of `nodes`.
     prefix: Vec<u8>,
 }
 
 /// The rows of a node that a scan has yet to visit.
 struct Node {
     id: Vec<u8>,
-    /// Inclusive.
+    /// The inclusive lower bound of the remaining rows.
     lower: Vec<u8>,
-    /// Exclusive.
+    /// The exclusive upper bound of the remaining rows.
     upper: Vec<u8>,
     bounds: LongBounds,
 }
 
-/// What is left of a scan's bounds after the prefix of a node, if they continue beyond its rows.
+/// A scan's bounds with the prefix of the current trie node removed. A bound is `None` if it does
+/// not restrict the keys below that node.
 struct LongBounds {
     start: Option<Bytes>,
     end: Option<Bytes>,
@@ -238,7 +253,8 @@ impl<'a> KeyScan<'a> {
                 if !is_long(&key) {
                     return Ok(Some((key, value)));
                 }
-                // Following such a row as a link would skip its key in silence.
+                // A row with a long key must be a link. Treating anything else as a link would
+                // silently skip its key.
                 if key[HEAD_BYTES..] != [0] || !value.is_empty() {
                     let directory = self.view.database().directory();
                     return Err(corrupt(directory, "a long key is not split into rows"));
@@ -278,8 +294,10 @@ impl Iterator for KeyScan<'_> {
 }
 
 impl Node {
-    /// The node that the link for `part` leads to. A bound applies to it only if it continues with
-    /// that part; otherwise all keys of the node are within the bound.
+    /// Creates the scan state for the child node that the link for `part` leads to.
+    ///
+    /// A bound of the parent applies to the child only if it starts with `part`. Otherwise all keys
+    /// of the child are within that bound.
     fn new(id: Vec<u8>, part: &[u8], of_parent: &LongBounds) -> Node {
         let rest = |bound: &Option<Bytes>| {
             let bound = bound.as_ref().filter(|bound| bound.starts_with(part))?;
@@ -310,13 +328,15 @@ impl Node {
     }
 }
 
-/// The first row of a node that may have or lead to keys from `start` on. Its rows have up to
-/// `part_bytes` of a key.
+/// Converts a scan's inclusive lower bound into a row key of the node `id`. If `start` is longer
+/// than the `part_bytes` that fit in one row, the result is the link that leads towards `start`.
 fn lower_bound(id: &[u8], start: &[u8], part_bytes: usize) -> Vec<u8> {
     if start.len() > part_bytes { link(id, &start[..part_bytes]) } else { [id, start].concat() }
 }
 
-/// The first row of a node that neither has nor leads to keys before `end`.
+/// Converts a scan's exclusive upper bound into a row key of the node `id`. If `end` is longer than
+/// the `part_bytes` that fit in one row, the range still includes the link that leads towards
+/// `end`.
 fn upper_bound(id: &[u8], end: &[u8], part_bytes: usize) -> Vec<u8> {
     if end.len() > part_bytes {
         [&link(id, &end[..part_bytes])[..], &[0]].concat()

@@ -1,8 +1,9 @@
 //! Reads the checksums of the SST files from RocksDB's manifest.
 //!
-//! RocksDB computes the CRC-32C of a table while it writes the table, so that checksum cannot include
-//! any later damage. It covers every byte, and verifying it needs no decompression. But RocksDB's C
-//! API neither returns nor verifies it.
+//! RocksDB computes the CRC-32C of an SST file (a *table*) while it writes the file, so any later
+//! damage causes a mismatch. The checksum covers every byte, and verifying it needs no
+//! decompression. But RocksDB's C API neither returns nor verifies it, so this module parses the
+//! manifest itself.
 //!
 //! ```text
 //!   manifest   blocks of 32 KiB, each with whole records
@@ -22,7 +23,7 @@ use crate::files::bad_sectors::find_bad_sector;
 
 const BLOCK_BYTES: usize = 32 * 1024;
 const RECORD_HEADER_BYTES: usize = 7;
-/// RocksDB rotates a record's checksum, and adds this.
+/// RocksDB masks a record's checksum by rotating it and adding this constant.
 const CHECKSUM_MASK: u32 = 0xa282_ead8;
 
 // The types of the records that complete an edit.
@@ -35,23 +36,27 @@ const COMPACTION_CURSOR: u64 = 5;
 const DELETED_TABLE: u64 = 6;
 const NEW_TABLE: u64 = 103;
 const ADDED_FAMILY: u64 = 201;
-/// Counters and ids, each of which is one varint.
+/// The tags of counters and ids. Each of these tags is followed by one varint.
 const NUMBERS: [u64; 8] = [2, 3, 4, 9, 10, 200, 203, 300];
-/// A tag with this bit is followed by a string, so that older readers can skip it.
+/// If a tag has this bit set, its value is a length-prefixed string. A reader that does not know
+/// the tag can therefore skip the value.
 const SKIPPABLE: u64 = 1 << 13;
 
 // The tags in the field `NEW_TABLE`.
 const END_OF_TABLE: u64 = 1;
 const TABLE_CHECKSUM: u64 = 7;
 
-/// What a manifest says about tables.
+/// The SST files (tables) that a RocksDB manifest lists, with their checksums.
 #[derive(Debug, Default)]
 pub(super) struct Manifest {
-    /// The checksum of each table that it has ever added, by file name, if the table has one.
+    /// Maps the file name of each table in the manifest to its checksum, if it has one. Tables that
+    /// were later deleted are included.
     tables: BTreeMap<String, Option<u32>>,
-    /// Whether it has fields of a later RocksDB, behind which tables may hide.
+    /// Whether the manifest has fields that this parser does not know, from a later RocksDB
+    /// version. The rest of such an edit is skipped, so `tables` may be incomplete.
     has_unknown_fields: bool,
-    /// Whether it ends within a record, as it may after a crash or during a write.
+    /// Whether the manifest ends in the middle of a record, as it may after a crash or during a
+    /// write.
     pub is_torn: bool,
 }
 
@@ -81,12 +86,13 @@ impl Manifest {
         *self.tables.get(table)?
     }
 
-    /// Whether the manifest certainly does not know a table.
+    /// Whether a table is certainly missing from the manifest. Returns false if parts of the
+    /// manifest could not be parsed.
     pub(super) fn lacks(&self, table: &str) -> bool {
         !self.has_unknown_fields && !self.tables.contains_key(table)
     }
 
-    /// Fails with the offset of a damaged record.
+    /// Parses a manifest. The error is the offset of a damaged record.
     fn decode(bytes: &[u8]) -> Result<Manifest, usize> {
         let mut manifest = Manifest { is_torn: true, ..Manifest::default() };
         let mut edit = Vec::new();
@@ -126,7 +132,7 @@ impl Manifest {
     fn add_table(&mut self, edit: &mut &[u8]) -> Option<()> {
         let _level = take_varint(edit)?;
         let number = take_varint(edit)?;
-        // Its size, and the bounds of its keys and of its sequence numbers.
+        // Skip the table's size, its smallest and largest key, and its range of sequence numbers.
         skip(edit, 1, 2)?;
         skip(edit, 2, 0)?;
 
@@ -145,8 +151,8 @@ impl Manifest {
     }
 }
 
-/// Where the records of a manifest are, according to their headers. A torn or damaged one may reach
-/// beyond the end.
+/// Returns the byte range of each record of a manifest, according to the record headers. The range
+/// of a torn or damaged record may extend beyond the end of the manifest.
 pub(super) fn records(manifest: &[u8]) -> Vec<Range<usize>> {
     let mut records = Vec::new();
     for (number, block) in manifest.chunks(BLOCK_BYTES).enumerate() {
@@ -165,7 +171,7 @@ fn is_manifest_name(name: &str) -> bool {
     name.strip_prefix("MANIFEST-").is_some_and(|number| number.parse::<u64>().is_ok())
 }
 
-/// Skips some varints, and then some strings.
+/// Skips the given number of varints, and then the given number of length-prefixed strings.
 fn skip(bytes: &mut &[u8], varints: usize, strings: usize) -> Option<()> {
     (0..varints).try_for_each(|_| take_varint(bytes).map(drop))?;
     (0..strings).try_for_each(|_| take_string(bytes).map(drop))

@@ -8,10 +8,10 @@
 //! ```
 //!
 //! **No WAL.** The Raft log serves as the write-ahead log: after a crash, the missing entries are
-//! applied again. A commit goes to the memtables. When one of them fills up, or on a flush, the
-//! memtables of all column families are flushed atomically, between two commits. A crash therefore
-//! leaves the exact state after some commit. [`StateStore::durable_get`] reads the SST files and
-//! skips the memtables.
+//! applied again. A commit goes to the memtables. When a memtable is full or a flush is requested,
+//! the memtables of all column families are flushed atomically, between two commits. A crash
+//! therefore leaves the exact state after some commit. [`StateStore::durable_get`] reads the SST
+//! files and skips the memtables.
 //!
 //! **Views** are RocksDB snapshots. They are cheap, and any thread can read them while commits
 //! continue. A view keeps its database open even after an install has replaced it. The old
@@ -22,9 +22,9 @@
 //! checkpoint pins the state while commits continue.
 //!
 //! **An install** creates a second database from the snapshot's files, opens it, and then replaces
-//! the `current` file. A crash leaves either the old database as the state, or the new one marked
-//! as installing. If the snapshot came from an [in-memory](crate::memory) state, its records are
-//! written to a new database.
+//! the `current` file. After a crash, `current` names either the old database, or the new database
+//! with a mark that the install is unfinished. If the snapshot came from an
+//! [in-memory](crate::memory) state, its records are written to a new database.
 //!
 //! **Long keys** are split into several rows, so that they slow down no other keys; see the
 //! `long_keys` module.
@@ -33,14 +33,16 @@
 //! automatically; [`StateStore::reclaim`] runs a manual compaction.
 //!
 //! **Tombstones** stand for deleted rows until a compaction removes them, and a scan has to skip
-//! each one. In the [scanned keyspaces](RocksOptions::scanned_keyspaces), a file with a run of them
-//! is compacted at once. The memtables are flushed early once they have very many, or on
-//! [`StateStore::purge_tombstones`].
+//! each one. In the [scanned keyspaces](RocksOptions::scanned_keyspaces), an SST file with a dense
+//! run of tombstones is compacted immediately. The memtables are flushed early once they hold
+//! 10,000 such tombstones, or when [`StateStore::purge_tombstones`] is called.
 //!
-//! Corruption is detected when the database is opened (missing files, wrong lengths), when a block
-//! is read, and when a table enters a snapshot (checksums; see the `manifest` module). All return
-//! [`StorageError::Corrupt`]. After a failed write, the store rejects all further writes. If damage
-//! was the cause, it still accepts an install, which repairs it.
+//! **Corruption** is reported as [`StorageError::Corrupt`]. Opening the database detects missing
+//! files and wrong lengths. Each block is verified when it is read, and each SST file when it is
+//! added to a snapshot (see the `manifest` module).
+//!
+//! After a failed write, the store rejects all further writes. If the write failed because of
+//! corruption, the store still accepts an install, which replaces the corrupt data.
 
 mod checkpoint;
 mod compaction;
@@ -86,7 +88,8 @@ pub use self::stopped::StoppedState;
 /// The name prefixes of database and checkpoint directories.
 const DATABASE: &str = "db-";
 const CHECKPOINT: &str = "pin-";
-/// The empty database that stands in for a damaged one. No pointer ever names this number.
+/// The number of the empty database that stands in for a damaged one until it is repaired. The
+/// `current` file never names this number.
 const PLACEHOLDER: u64 = 0;
 
 /// An upper bound on the memtable overhead of a mutation beyond its key and value, in bytes.
@@ -121,7 +124,7 @@ pub struct RocksState {
     root: PathBuf,
     id: DirectoryId,
     names: Arc<Vec<String>>,
-    /// The numbers of the [`RocksOptions::scanned_keyspaces`].
+    /// The ids of the keyspaces that [`RocksOptions::scanned_keyspaces`] names.
     scanned: Vec<u8>,
     setup: StoreOptions,
     capture_method: CaptureMethod,
@@ -129,24 +132,26 @@ pub struct RocksState {
     writer: Mutex<Writer>,
     /// Held during a manual compaction.
     compaction_lock: Mutex<()>,
-    /// The number of the next directory.
+    /// The number to put into the name of the next database or checkpoint directory.
     next_dir: AtomicU64,
     _lock: Box<dyn Lock>,
 }
 
-/// The writer's state. Writes are serialized.
+/// The bookkeeping that writes to the store need. Its lock lets only one write run at a time.
 struct Writer {
     failed: bool,
-    /// What is damaged, if that has made a write fail.
+    /// A description of the corruption, if corruption has made a write fail.
     damage: Option<String>,
     pointer: Pointer,
-    /// The last pinned state, if it still exists.
+    /// The state that was last pinned for a checkpoint, unless that checkpoint has been dropped.
     pin: Weak<PinnedState>,
-    /// An upper bound on the memtable memory used by commits since the last pin, in bytes.
+    /// An upper bound on the memtable memory that commits have used since the last checkpoint was
+    /// pinned, in bytes. The checkpoint must be captured before a memtable fills up and is flushed.
     bytes_since_pin: u64,
-    /// The deletes in scanned keyspaces since they last caused a flush.
+    /// The number of deletes in [`RocksOptions::scanned_keyspaces`] since the memtables were last
+    /// flushed to get rid of tombstones.
     tombstones: usize,
-    /// Whether [`StateStore::purge_tombstones`] waits for a chance to flush.
+    /// Whether [`StateStore::purge_tombstones`] has requested a flush that has not started yet.
     is_purge_due: bool,
     /// Whether a manual compaction is running. It may flush the memtables at any time, so a pinned
     /// state is captured immediately.
@@ -175,13 +180,15 @@ impl RocksState {
         RocksState::open_database(directory, keyspaces, config, false)
     }
 
-    /// Like [`RocksState::open`], for a state that is too damaged to open. The store begins empty,
-    /// and forgets its contents when it is closed. The damaged files stay untouched until a
-    /// snapshot is [installed](StateStore::install), from when on the store is an ordinary one.
+    /// Like [`RocksState::open`], for a state that is too damaged to open.
+    ///
+    /// The store starts empty, and forgets its contents when it is closed. The damaged files stay
+    /// untouched until a snapshot is [installed](StateStore::install). After that, the store
+    /// behaves normally.
     ///
     /// # Errors
     ///
-    /// Those of [`RocksState::open`], but none for damage.
+    /// Those of [`RocksState::open`], except that damage is not an error.
     pub fn open_for_repair(
         directory: &Path,
         keyspaces: &[&str],
@@ -312,9 +319,12 @@ impl RocksState {
         self.database().commit(batch)
     }
 
-    /// Starts a flush if tombstones call for one, unless it would delay commits.
+    /// Starts a flush if the memtables hold too many tombstones, or if
+    /// [`StateStore::purge_tombstones`] has requested one. Does nothing if the flush would stall
+    /// commits.
     fn flush_tombstones(&self, writer: &mut Writer) -> Result<(), StorageError> {
-        // A purge helps only if a compaction follows, and must not fill a disk that is nearly full.
+        // Postpone a purge while compactions are paused for lack of disk space. The flush alone
+        // would remove no tombstones, and could fill the disk.
         let is_purging = writer.is_purge_due && *lock(&self.database().compactions_allowed);
         if !is_purging && writer.tombstones < MAX_TOMBSTONES {
             return Ok(());
@@ -335,7 +345,7 @@ impl RocksState {
         writer: &mut Writer,
         snapshot: &mut dyn SnapshotSource,
     ) -> Result<(), StorageError> {
-        // The loss of the whole directory may be the damage that this repairs.
+        // Recreate the store's directory, in case the damage being repaired is that it was deleted.
         self.files.create_dir("").map_err(|error| failed("create", &self.root, error))?;
         let number = self.next_number();
         let target = database_dir(&self.root, number);
@@ -343,7 +353,8 @@ impl RocksState {
         directory::sync(&self.root)?;
         let database = Database::open(received.path().to_owned(), &self.names, &self.setup)?;
 
-        // Even if the next step fails, the pointer may name this directory.
+        // Keep the new database from here on: even if writing the `current` file fails, that file
+        // may already name it.
         received.keep();
         let pointer = Pointer { database: number, installing: true };
         pointer.write(&self.files)?;
@@ -387,7 +398,8 @@ impl Writer {
         self.damage = error.damage();
     }
 
-    /// Captures the pinned state before later commits can be flushed.
+    /// Captures the files of a pending checkpoint. Call this before any flush, which would
+    /// otherwise add later commits to the checkpoint.
     fn capture_pin(&mut self) {
         if let Some(pin) = std::mem::take(&mut self.pin).upgrade() {
             pin.capture();
@@ -407,8 +419,8 @@ impl StateStore for RocksState {
         })
     }
 
-    /// Does not flush for tombstones. A large delete would otherwise cause dozens of compactions,
-    /// each of which rewrites keys that are about to be deleted.
+    /// Commits without flushing, however many tombstones have accumulated. A large delete would
+    /// otherwise cause dozens of compactions, each rewriting keys that are about to be deleted.
     fn commit_part(&self, batch: Vec<Mutation>) -> Result<(), StorageError> {
         self.guarded(|writer| self.write(writer, batch))
     }
@@ -534,11 +546,12 @@ impl StateStore for RocksState {
     fn keep_compactions_within(&self, free_bytes: u64) -> Result<(), StorageError> {
         self.database().keep_compactions_within(free_bytes)?;
 
-        // A file that has moved to the last level unchanged still has its tombstones. RocksDB looks
-        // for such files only when a snapshot is released, which a quiet store never does.
+        // Take and release a RocksDB snapshot. A file that was moved to the last level without
+        // being rewritten still has its tombstones. RocksDB looks for such files only when a
+        // snapshot is released, which never happens in an idle store.
         drop(self.view());
 
-        // A purge that had to wait would otherwise need another commit.
+        // Retry a postponed purge of tombstones, which would otherwise wait for the next commit.
         let Ok(mut writer) = self.writer.try_lock() else { return Ok(()) };
         if writer.failed || !writer.is_purge_due {
             return Ok(());
@@ -560,8 +573,8 @@ impl Drop for CompactionGuard<'_> {
     }
 }
 
-/// Creates a state in a directory that has no identity. The identity is written last, and the next
-/// attempt cleans up after a crash before that.
+/// Creates a new state in a directory that has no identity file. The identity is written last, so
+/// after a crash the next attempt removes the leftovers and starts again.
 fn create(
     files: &OsFiles,
     root: &Path,
@@ -586,7 +599,7 @@ fn create(
     id.write(files)
 }
 
-/// Creates the [`PLACEHOLDER`], after removing that of an earlier process.
+/// Creates the [`PLACEHOLDER`] database, after removing any placeholder of an earlier process.
 fn create_placeholder(
     root: &Path,
     names: &Arc<Vec<String>>,
@@ -599,7 +612,7 @@ fn create_placeholder(
     Ok(database)
 }
 
-/// The highest number of a database or a checkpoint in the directory.
+/// The highest number in the names of the database and checkpoint directories in `root`.
 fn highest_number(root: &Path) -> Result<u64, StorageError> {
     let number = |name: &String| number_of(name, DATABASE).or(number_of(name, CHECKPOINT));
     Ok(directory::list(root)?.iter().filter_map(number).max().unwrap_or(PLACEHOLDER))

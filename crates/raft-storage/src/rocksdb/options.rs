@@ -18,7 +18,7 @@ pub struct RocksOptions {
     /// The size of the block cache that all keyspaces share, in bytes.
     pub block_cache_bytes: usize,
     /// The memtable size of each keyspace, in bytes. When one memtable is full, all keyspaces are
-    /// flushed. If the disk is slow, up to four times as much is buffered.
+    /// flushed. If flushes lag, a keyspace can have up to four memtables.
     pub write_buffer_bytes: usize,
     /// The number of flush and compaction threads, at least 2.
     pub background_jobs: u32,
@@ -30,10 +30,10 @@ pub struct RocksOptions {
     /// The keyspaces whose scans must not slow down after many deletes. Their tombstones are
     /// flushed and compacted away soon, at the price of more writes. Unknown names are ignored.
     pub scanned_keyspaces: Vec<String>,
-    /// The keyspaces whose rows are large, appended in key order, and never overwritten. They are
-    /// rewritten less often, at the price of more disk space. Scans and
-    /// [`get_many`](crate::StateView::get_many) do not fill the block cache with them. Unknown names
-    /// are ignored.
+    /// The keyspaces whose rows are large, appended in key order, and never overwritten.
+    /// Compactions rewrite these keyspaces less often, at the price of more disk space. Scans and
+    /// [`get_many`](crate::StateView::get_many) do not put their rows into the block cache. Unknown
+    /// names are ignored.
     pub appended_keyspaces: Vec<String>,
     /// Whether automatic compactions are disabled until
     /// [`keep_compactions_within`](crate::StateStore::keep_compactions_within) reports enough
@@ -59,12 +59,14 @@ impl Default for RocksOptions {
 /// Bloom filter bits per key. Ten bits give a false positive rate of 1%.
 const FILTER_BITS: f64 = 10.0;
 
-/// Fewer tombstones than this are not worth a flush or a compaction: skipping them takes about as
-/// long as the rest of a small request. A file of a scanned keyspace is compacted if it has this
-/// many among twice as many adjacent rows.
+/// The smallest number of tombstones that is worth a flush or a compaction.
+///
+/// Skipping 500 tombstones roughly doubles the time of a small range request. So in a scanned
+/// keyspace, an SST file is compacted if any 1,000 adjacent rows include 500 tombstones.
 pub(super) const MIN_TOMBSTONES: usize = 500;
 
-/// The memtables are flushed once scanned keyspaces have this many tombstones in them.
+/// The memtables are flushed once they hold this many tombstones of
+/// [`RocksOptions::scanned_keyspaces`].
 pub(super) const MAX_TOMBSTONES: usize = 10_000;
 
 /// Removes the blocks of a deleted file from the cache. They would otherwise stay until the cache
@@ -73,17 +75,21 @@ const UNCACHE: &str = "uncache_aggressiveness=300";
 
 /// The options of [`RocksOptions::appended_keyspaces`] (docs/adr/0016-mvcc-layout.md).
 ///
-/// Appended files move to the last level unchanged. RocksDB would then rewrite them only to clear
-/// their sequence numbers; the first option delays that by a day. The second lets more tombstones
-/// collect in the upper levels, so that each rewrite of the last level frees more space.
+/// Files of appended keys move to the last level without being rewritten. RocksDB would then
+/// rewrite them only to clear their sequence numbers; `bottommost_file_compaction_delay` postpones
+/// that by a day. The small level multiplier lets more tombstones collect in the upper levels, so
+/// that each rewrite of the last level frees more space.
 const APPENDED: &str = "bottommost_file_compaction_delay=86400;max_bytes_for_level_multiplier=3";
 
-/// Counts the index of a file towards its size. A compaction builds that index in memory, and keys
-/// that compress well could otherwise make it a hundred times as large as the file.
+/// Makes the size limit of an SST file include the file's index. A compaction builds that index in
+/// memory. Without this option, keys that compress well could make the index a hundred times as
+/// large as the file.
 const BOUNDED_INDEX: &str = "target_file_size_is_upper_bound=true";
 
-/// While flushes lag, RocksDB limits commits to this many bytes per second, and to less if that does
-/// not help. At its default of 16 MB/s, one large commit sleeps for longer than a flush takes.
+/// The rate, in bytes per second, to which RocksDB throttles commits while flushes lag. It
+/// throttles further if that does not help.
+///
+/// At RocksDB's default of 16 MB/s, one large commit would sleep for longer than the flush takes.
 const SLOWDOWN: &str = "delayed_write_rate=268435456";
 
 /// Records the CRC-32C of each whole table in the [manifest](super::manifest).
@@ -92,25 +98,32 @@ const TABLE_CHECKSUMS: &str = "file_checksum_gen_factory=FileChecksumGenCrc32cFa
 /// The size of a partition of a file's index, in bytes. It holds 16 of the longest keys.
 const INDEX_PARTITION_BYTES: usize = 16 * HEAD_BYTES;
 
-/// The maximum number of memtables per keyspace, including the active one. A checkpoint needs an
-/// extra one, which must not stall commits.
+/// The maximum number of memtables per keyspace, including the active one. Taking a checkpoint
+/// starts a new memtable early, so the limit leaves room for that without stalling commits.
 const MAX_MEMTABLES: i32 = 4;
 
-/// The size of the base level, and the limit on one compaction between lower levels, both in
-/// memtables. The space that a compaction needs is thus proportional to the memtable size.
+/// The size of the base level, and the size limit of one compaction between lower levels, both as
+/// multiples of the memtable size. The disk space that a compaction needs is thus proportional to
+/// the memtable size.
 const LEVEL_MEMTABLES: u64 = 4;
 const COMPACTION_MEMTABLES: u64 = 12;
 
-/// The space that is enough for any compaction, in memtables. RocksDB stalls writes at 36 files in
-/// level 0, each the size of a memtable, and a manual compaction passes through six more levels.
+/// The disk space that is enough for any compaction, as a multiple of the memtable size.
+///
+/// Level 0 has at most 36 files, each the size of a memtable, before RocksDB stops writes. A manual
+/// compaction then passes through six more levels, and writes up to [`COMPACTION_MEMTABLES`] in
+/// each.
 const AMPLE_MEMTABLES: u64 = 36 + 6 * COMPACTION_MEMTABLES;
 
-/// Files are written out in steps of this many bytes.
+/// RocksDB asks the kernel to start writing an SST file to disk each time the file has grown by
+/// this many bytes.
 const BYTES_PER_SYNC: u64 = 256 * 1024;
 
-/// Makes each step wait for the previous one. So flushes and compactions go at the disk's own speed,
-/// and a sync of the log queues behind one step instead of a whole table. Other systems than Linux
-/// would need an fsync for each step.
+/// Makes each writeback of [`BYTES_PER_SYNC`] wait for the previous one.
+///
+/// Flushes and compactions then run at the speed of the disk, and an fsync of the Raft log queues
+/// behind one small writeback instead of a whole SST file. The option is set only on Linux, because
+/// other systems would need an fsync for each step.
 const PACED_WRITES: &str =
     if cfg!(target_os = "linux") { "strict_bytes_per_sync=true" } else { "" };
 
@@ -124,7 +137,7 @@ const READ_ONLY_FILES: i32 = 64;
 const INFO_LOG_FILES: usize = 2;
 const INFO_LOG_BYTES: usize = 1024 * 1024;
 
-/// The options of a store, and what all its databases share.
+/// The options of a store, with the block cache and the damage observer that its databases share.
 #[derive(Clone)]
 pub(super) struct StoreOptions {
     options: RocksOptions,
@@ -138,7 +151,8 @@ impl StoreOptions {
         StoreOptions { options, cache, damage_observer: Arc::default() }
     }
 
-    /// The same setup, except that compactions do not wait for space.
+    /// Returns a copy of the options in which automatic compactions start without waiting for a
+    /// check of the free disk space.
     pub(super) fn with_compactions(&self) -> StoreOptions {
         let options = RocksOptions { compactions_wait_for_space: false, ..self.options.clone() };
         StoreOptions { options, ..self.clone() }
@@ -176,7 +190,8 @@ impl StoreOptions {
         COMPACTION_MEMTABLES * self.memtable_size()
     }
 
-    /// The free space that is enough for any concurrent compactions, in bytes.
+    /// The free disk space that suffices even if the maximum number of compactions run at once, in
+    /// bytes.
     pub(super) fn ample_bytes(&self) -> u64 {
         AMPLE_MEMTABLES * self.memtable_size() * self.max_parallel_compactions()
     }
@@ -230,9 +245,11 @@ impl StoreOptions {
         options
     }
 
-    /// The options of the column family for the tails of long keys. Its blocks hold several
-    /// segments each, or the index would be as large as the data. None of them is pinned, so they
-    /// take no more memory than the cache has.
+    /// The options of the column family for the tails of long keys.
+    ///
+    /// Each block holds several key segments. With only one segment per block, the index would be
+    /// as large as the data. Index and filter blocks are not pinned, so the block cache bounds
+    /// their memory.
     pub(super) fn tails(&self) -> Options {
         let mut table = self.table(16 * SEGMENT_BYTES);
         table.set_block_size(4 * SEGMENT_BYTES);
@@ -240,8 +257,11 @@ impl StoreOptions {
         self.family(&table, true)
     }
 
-    /// The index of a file is partitioned, so that a lookup reads only a part of it. A whole index
-    /// can be too large for its shard of the cache, and is then read again for each lookup.
+    /// The options for the format of SST files.
+    ///
+    /// The index of each file is partitioned, so that a lookup reads only a part of it. An
+    /// unpartitioned index can be too large for a shard of the block cache, in which case every
+    /// lookup would read it from disk again.
     fn table(&self, index_partition_bytes: usize) -> BlockBasedOptions {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.cache);

@@ -1,12 +1,17 @@
-//! Reads the state of a stopped member without changing it, also from a copy of a running one.
+//! Reads the state of a stopped member without changing it. This also works on a copy of the
+//! directory that was made while the member was running.
 //!
-//! A copy lists the files first and reads the manifest later. If RocksDB flushes or compacts in
-//! between, the manifest names SST files that the copy lacks. But each prefix of the manifest is
-//! what a crash could have left, and so describes the exact state after some commit. The longest
-//! prefix whose files are all there is opened, in a temporary directory with symlinks to them.
+//! Copying a running member's directory is not atomic: the copy tool lists the files first and
+//! reads RocksDB's manifest later. If RocksDB flushes or compacts in between, the manifest names
+//! SST files that the copy lacks.
 //!
-//! A file that was deleted before the copy reached it may still be in a snapshot, under the same
-//! name. RocksDB tells by an id in the manifest whether it is the same file.
+//! The copy may still hold an older state. RocksDB must be able to recover from a crash at any
+//! point, so each prefix of the manifest describes the exact state after some commit. This module
+//! finds the longest prefix whose SST files all exist, and opens it in a temporary directory with
+//! symlinks to those files.
+//!
+//! An SST file that RocksDB deleted before it was copied may still exist under the same name in a
+//! snapshot. RocksDB verifies that it is the same file, using a unique id in the manifest.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -32,25 +37,28 @@ use crate::state_store::StateView;
 /// How many prefixes of the manifest are tried. A flush adds one record for each keyspace.
 const MAX_PREFIXES: usize = 512;
 
-/// The newest complete state in the directory of a [`RocksState`](super::RocksState) that is not in
-/// use.
+/// A read-only state, opened from the directory of a [`RocksState`](super::RocksState) that is not
+/// in use. It is the newest state whose files are all present.
 pub struct StoppedState {
     database: Arc<Database>,
-    /// The names and the lengths of its files.
+    /// The name and the length of each file of the state.
     files: Vec<(String, u64)>,
     /// Declared after `database`, so that it is removed after the database is closed.
     temporary: Directory,
 }
 
 impl StoppedState {
-    /// Opens the state in `directory`; `None` if there is none. Missing SST files are looked for in
-    /// the subdirectories of `snapshots`. The directory `temporary` is created, and removed on
-    /// drop. Damage within an SST file shows only when it is read.
+    /// Opens the state in `directory`. Returns `None` if the directory has no state.
+    ///
+    /// Missing SST files are looked for in the subdirectories of `snapshots`. The state is opened
+    /// through symlinks in the directory `temporary`, which is created here and removed on drop.
+    /// Damage within an SST file shows only when the file is read.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Corrupt`] if no state is complete, [`StorageError::Rejected`] if it has
-    /// other keyspaces, and [`StorageError::Io`] if an I/O operation fails.
+    /// [`StorageError::Corrupt`] if no state can be assembled from the available files,
+    /// [`StorageError::Rejected`] if the state has different keyspaces, and [`StorageError::Io`] if
+    /// an I/O operation fails.
     pub fn open(
         directory: &Path,
         snapshots: &Path,
@@ -94,7 +102,8 @@ impl StoppedState {
             };
 
             let Some(mut files) = complete_tables(&database)? else { continue };
-            // This is from before the first flush, and is of no use.
+            // This prefix is from before the first flush. It describes an empty state, which is of
+            // no use.
             if files.is_empty() && length < manifest.len() {
                 break;
             }
@@ -105,12 +114,13 @@ impl StoppedState {
         Err(corrupt(&source, "its manifest is damaged, or its SST files are missing or damaged"))
     }
 
-    /// A view of the state. Drop it before this value.
+    /// Returns a view of the state. Drop the view before the `StoppedState`.
     pub fn view(&self) -> Arc<dyn StateView> {
         Arc::new(RocksView::new(Arc::clone(&self.database)))
     }
 
-    /// The state as a snapshot that covers `meta`, which the caller has read from the view.
+    /// Converts the state into a snapshot. `meta` is the position and the membership of the state,
+    /// which the caller must first read from [`StoppedState::view`].
     pub fn into_snapshot(self, meta: SnapshotMeta) -> Box<dyn SnapshotSource> {
         Box::new(StateSource { state: self, meta, file_index: 0, offset: 0 })
     }
@@ -163,7 +173,8 @@ impl SnapshotSource for StateSource {
     }
 }
 
-/// The paths of the files in all snapshots that can be listed, by name.
+/// Maps the name of each file in any snapshot to its path. Directories that cannot be listed are
+/// skipped.
 fn files_in_snapshots(snapshots: &Path) -> BTreeMap<String, PathBuf> {
     let mut files = BTreeMap::new();
     for snapshot in directory::list(snapshots).unwrap_or_default() {
@@ -175,8 +186,9 @@ fn files_in_snapshots(snapshots: &Path) -> BTreeMap<String, PathBuf> {
     files
 }
 
-/// The names and lengths of a database's SST files; `None` if one is missing or partly copied.
-/// RocksDB itself opens most of them only when they are read.
+/// Returns the names and lengths of a database's SST files, or `None` if a file is missing or only
+/// partly copied. Opening the database does not check this, because RocksDB opens most files
+/// lazily.
 fn complete_tables(database: &Database) -> Result<Option<Vec<(String, u64)>>, StorageError> {
     let directory = database.directory();
     let live = database.rocks().live_files();

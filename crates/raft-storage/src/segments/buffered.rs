@@ -40,7 +40,8 @@ impl BufferedFile {
         if offset < self.start || offset + length > end {
             let wanted = length.max(self.buffer_bytes).min(self.length.saturating_sub(offset));
             let wanted = wanted.max(length) as usize;
-            // `resize` would write one byte at a time in the quick build.
+            // Allocate a new buffer, because `resize` writes one byte at a time in builds without
+            // full optimization.
             if self.bytes.len() != wanted {
                 self.bytes = vec![0; wanted];
             }

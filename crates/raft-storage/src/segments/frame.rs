@@ -81,7 +81,7 @@ pub(super) struct FrameHeader {
     pub(super) previous: u32,
 }
 
-/// What was found at an offset where a frame may start.
+/// The result of trying to read a frame at some offset of a segment.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Slot {
     /// A complete frame.
@@ -90,7 +90,7 @@ pub(super) enum Slot {
     Marker(FrameHeader),
     /// A sector of zeros, or the end of the segment.
     Empty,
-    /// Corrupt data or a frame of another segment, with a description.
+    /// Corrupt data, or a frame of another segment. The string says what is wrong.
     Bad(&'static str),
 }
 
@@ -133,7 +133,7 @@ pub(super) fn marker(header: &FrameHeader) -> Vec<u8> {
     out
 }
 
-/// Reads the slot at `offset` of a segment.
+/// Reads the frame or idle marker at `offset` of a segment, or reports why there is none.
 pub(super) fn read(file: &mut BufferedFile, offset: u64, segment: u64) -> io::Result<Slot> {
     let left = file.length().saturating_sub(offset);
     if left < SECTOR {
@@ -199,7 +199,7 @@ fn complete(out: &mut Vec<u8>, magic: &[u8; 4], header: &FrameHeader) -> u32 {
     checksum
 }
 
-/// A write of a group, or a part of an append that is split between frames.
+/// One write within a frame. A large append is split into several parts, in different frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WritePart<'a> {
     HardState(&'a HardState),

@@ -19,9 +19,9 @@
 //! Any other corruption fails recovery with an error that names the file, the byte offset and the
 //! affected entry.
 //!
-//! Neither the marker nor `progress` is synced, so there is one case in which recovery truncates a
-//! synced frame: power fails before the kernel has written either of them back, and the last frame
-//! is also corrupted on disk.
+//! Neither the marker nor `progress` is synced. So recovery can truncate a synced frame, but only
+//! if two faults coincide: power fails before the kernel has written the marker or `progress` to
+//! disk, and the last frame is also corrupted.
 //!
 //! **Why this is safe.** Each frame starts at a sector boundary, and `progress` is a separate file,
 //! so one bad block cannot destroy both a frame and the evidence that it was synced. Frames are
@@ -35,8 +35,9 @@
 //! freed gradually ([`Files::remove_gradually`]), because freeing a lot at once would delay the
 //! log's fsyncs.
 //!
-//! After a failed write the store rejects all further writes. Golden bytes in the tests pin the
-//! format, and `docs/storage-format.md` describes it.
+//! After a failed write the store rejects all further writes.
+//!
+//! `docs/storage-format.md` describes the format, and tests compare it with recorded bytes.
 
 mod buffered;
 mod frame;
@@ -69,12 +70,12 @@ pub use self::frame::SECTOR;
 /// The sequence number of a log's first frame.
 const FIRST_SEQ: u64 = 1;
 
-/// The first segment is at most this long. Each further one is twice as long as the one before it, up
-/// to the configured length, so that a log with few entries takes little space.
+/// The maximum length of the first segment. Each later segment is twice as long as the previous
+/// one, up to the configured length, so that a log with few entries takes little space.
 const FIRST_SEGMENT_BYTES: u64 = 4 * 1024 * 1024;
 
-/// A node's log preallocates at most the file system's size divided by this number: about a third
-/// of the default disk reserve.
+/// A segment is capped at the size of the file system divided by this number. Preallocating a
+/// segment then uses at most about a third of the space that a node keeps free by default.
 const SEGMENT_DIVISOR: u64 = 64;
 
 /// Opens a node's log as a [`SegmentLog`]. This is the default.
@@ -119,7 +120,7 @@ impl LogFactory for SegmentLogFactory {
         Ok(Box::new(SegmentLog::recover(directory, segment_bytes)?))
     }
 
-    /// A torn last group is skipped instead of truncated.
+    /// Opens the log without changing it. A torn last group is skipped instead of truncated.
     fn open_read_only(&self, directory: &LogDirectory) -> Result<ReadOnlyLog, StorageError> {
         let files = &*directory.files;
         let storage_id = directory.id.storage_id;
@@ -142,7 +143,8 @@ impl LogFactory for SegmentLogFactory {
         let storage_id = directory.id.storage_id;
         let committed = ProgressFile::open(files, storage_id)?.current().committed;
 
-        // Only `progress` speaks against a log that is complete without it.
+        // Scan again, ignoring `progress`. If the segments alone form an intact log, the only
+        // problem is that `progress` records more frames: the log has lost its tail.
         match recovery::scan(files, storage_id, 0) {
             Ok((Recovery { hard_state, log, index, cut_off_bytes: 0, .. }, _)) => {
                 let recovered = RecoveredLog { hard_state, log, committed, cut_off_bytes: 0 };
@@ -383,7 +385,7 @@ impl SegmentLog {
         Ok(())
     }
 
-    /// The header of a marker after the last frame.
+    /// Builds the header of the idle marker, which records that the last frame was synced.
     fn marker_header(&self) -> FrameHeader {
         let durable = self.chain.next_seq - 1;
         let segment = self.active().name.id;
@@ -543,7 +545,8 @@ impl LogStore for SegmentLog {
     }
 }
 
-/// Creates the first segment, after removing that of an interrupted attempt.
+/// Creates the first segment, after removing any segment that an interrupted attempt has left
+/// behind.
 fn create_log(
     directory: &mut LogDirectory,
     bootstrap: &SnapshotMeta,

@@ -7,9 +7,10 @@
 //!           each span ends where the next begins, or at the last entry of the log
 //! ```
 //!
-//! Within a span, each append continues the previous one. A new span starts with each segment, with
-//! each append that replaces entries, and otherwise every [`SPAN_BYTES`]. A read therefore skips at
-//! most that many bytes, and the index stays small.
+//! The index divides the log into *spans*, which are runs of consecutive entries, and stores only
+//! where each span begins. A new span starts with each segment, with each append that replaces
+//! entries, and otherwise every [`SPAN_BYTES`]. A read therefore skips at most that many bytes, and
+//! the index stays small.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -105,14 +106,17 @@ impl LogReader for LiveReader {
     }
 }
 
-/// Checks every frame, as recovery does. The oldest segment usually begins with purged entries, and
-/// some frames hold only a vote, so a read of all entries would miss damage that fails a start.
+/// Verifies every frame of the log, as recovery does.
+///
+/// Reading all entries would not be enough. The oldest segment usually begins with purged entries,
+/// and some frames hold only a vote. Damage in those frames would also make the next start fail.
 struct FrameVerifier {
     index: SharedIndex,
     storage_id: u64,
     /// The sequence numbers of the remaining frames.
     frames: Range<u64>,
-    /// The offset of the first of them, unless it is the first in its segment.
+    /// The offset of the next frame to verify. It is ignored for the first frame of a segment,
+    /// which directly follows the segment's header.
     offset: u64,
 }
 
@@ -140,7 +144,8 @@ impl Iterator for FrameVerifier {
 }
 
 impl FrameVerifier {
-    /// Checks about one buffer of the frames before `end`, and returns their size in bytes.
+    /// Verifies the next frames, about one buffer's worth, and returns their size in bytes. Stops
+    /// before the frame with the sequence number `end`.
     fn verify(&mut self, segment: &SegmentFile, end: u64) -> Result<u64, StorageError> {
         let corrupt = |offset, what: &str| segment.corrupt(offset, None, what.to_owned());
         if self.frames.start == segment.name.first_seq {
@@ -176,8 +181,8 @@ struct Collector {
 }
 
 impl Collector {
-    /// Adds an entry, unless it is before the requested ones or exceeds the limit. Returns whether
-    /// more entries are wanted.
+    /// Adds an entry to the result, unless it precedes the requested range or would exceed the size
+    /// limit. Returns whether more entries are wanted.
     fn offer(&mut self, entry: RawEntry<'_>) -> bool {
         if entry.index < self.next {
             return true;
@@ -231,8 +236,8 @@ fn read_span(located: &LocatedSpan, collector: &mut Collector) -> Result<bool, S
     }
 }
 
-/// The minimum number of bytes that a span covers, unless a replacement or the end of a segment
-/// cuts it short.
+/// A new span of the index starts after this many bytes of log. A span is shorter if its segment
+/// ends, or if an append replaces entries.
 const SPAN_BYTES: u64 = 64 * 1024;
 
 /// The location of an append.
@@ -246,14 +251,15 @@ pub(super) struct Location {
     pub(super) write_index: usize,
 }
 
-/// Consecutive entries that begin at a location.
+/// A run of consecutive entries, described by the index and the location on disk of its first
+/// entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct EntrySpan {
     pub(super) first: Index,
     pub(super) location: Location,
 }
 
-/// A span with its last entry and its segment.
+/// A span of entries, together with the index of its last entry and the segment that holds it.
 #[derive(Clone)]
 pub(super) struct LocatedSpan {
     pub(super) span: EntrySpan,
@@ -264,15 +270,16 @@ pub(super) struct LocatedSpan {
 /// Maps entries to frames: all spans of the log, and the segments that contain them.
 #[derive(Clone, Default)]
 pub(super) struct LogIndex {
-    /// The index before the first entry that can be read.
+    /// The index of the first readable entry, minus one.
     pub(super) base: Index,
     pub(super) last: Index,
-    /// The sequence number after that of the last durable frame. Only a live log sets it.
+    /// The sequence number of the last durable frame, plus one. It is set only if the log is open
+    /// for writing.
     pub(super) next_seq: u64,
     spans: VecDeque<EntrySpan>,
     segments: BTreeMap<u64, SegmentFile>,
-    /// The segment that was active when a read last met damage. It gets no further frames, so that
-    /// a purge can remove the damage.
+    /// The segment that was active when a read last found corruption. The writer moves on to a new
+    /// segment, so that a later purge can remove the damaged one.
     pub(super) suspect_segment: Option<u64>,
 }
 
@@ -281,7 +288,8 @@ impl LogIndex {
         self.segments.insert(segment.name.first_seq, segment);
     }
 
-    /// Forgets older segments. Reads that are in flight can still use them.
+    /// Removes the segments before `first_seq` from the index. Reads that are in flight can still
+    /// use them.
     pub(super) fn remove_segments_before(&mut self, first_seq: u64) {
         self.segments = self.segments.split_off(&first_seq);
     }
@@ -304,7 +312,8 @@ impl LogIndex {
         self.last = last;
     }
 
-    /// Records an entry that a read cannot reach from the previous one, because of damage.
+    /// Records an entry that follows a damaged region. The entry starts a new span, because a read
+    /// cannot reach it by scanning forward from the previous entry.
     pub(super) fn append_after_gap(&mut self, index: Index, location: Location) {
         self.append(index, index, location);
         if self.spans.back().is_none_or(|span| span.first < index) {

@@ -16,9 +16,10 @@
 //!   [frame 1][frame 2][▒▒▒▒▒▒]0000000      intact: the marker or frame 3 is truncated
 //! ```
 //!
-//! The last frame is rewritten and synced before the log is used. The previous process may have
-//! been killed between the write and the fsync. Or its fsync may have failed, in which case the
-//! page cache can hold data that is not on disk and that another fsync alone would not write.
+//! The last frame is rewritten and synced before the log is used, because it may exist only in the
+//! page cache. The previous process may have been killed before its fsync, or that fsync may have
+//! failed. After a failed fsync the kernel considers the pages clean, so another fsync without the
+//! rewrite would not write them.
 
 use balsa_raft_core::{
     BrokenLog, Entry, EntryKind, HardState, Index, LogId, LogSizes, LogSummary, SnapshotMeta, Term,
@@ -50,7 +51,7 @@ pub(super) struct Recovery {
     pub(super) cut_off_bytes: u64,
 }
 
-/// What a crash may have left to repair.
+/// The leftovers of a crash that recovery has found and must clean up.
 pub(super) struct Tail {
     end: ChainEnd,
     /// The range of the last segment that a torn write occupies.
@@ -64,8 +65,8 @@ pub(super) struct Tail {
 /// Reads all segments, truncates a tail that was never synced, and makes the rest durable. Nothing
 /// is modified until everything has been checked.
 ///
-/// Every segment header must carry `storage_id`. All frames up to the sequence number `synced` are
-/// known to be synced; it is 0 if none are.
+/// Every segment header must carry `storage_id`. `synced` is the sequence number of the last frame
+/// that is known to be synced, or 0 if there is no such frame.
 pub(super) fn recover(
     files: &dyn Files,
     storage_id: u64,
@@ -102,8 +103,9 @@ fn scan_without_purged_damage(
         scanned => return scanned,
     };
 
-    // A repair purges the entries of a damaged segment, and a crash may come before its removal.
-    // The later segments form a log without a gap only if that purge is durable.
+    // The damaged segment may be obsolete: a repair purges its entries, and the node may have
+    // crashed before it removed the file. So try again without that segment and the older ones.
+    // This succeeds only if the purge is durable; otherwise the log has a gap.
     let StorageError::Corrupt { file, .. } = &error else { return Err(error) };
     let Some(damaged) = segments.iter().position(|segment| segment.path == *file) else {
         return Err(error);
@@ -237,8 +239,9 @@ fn read_segment(
     })
 }
 
-/// Checks that a segment has every frame before the next segment's first frame. They were all
-/// synced before the next segment was created.
+/// Checks that no frame is missing between the end of a segment and the start of the next one. A
+/// crash cannot explain such a gap, because all earlier frames are synced before a segment is
+/// created.
 fn check_next_segment(
     segment: &SegmentFile,
     end: &ChainEnd,
@@ -258,8 +261,9 @@ fn check_next_segment(
     Err(segment.corrupt(end.offset, Some(replay.last_index().next()), what))
 }
 
-/// Fails if a frame follows the corruption, because that proves that the corrupt frame was synced.
-/// Otherwise returns the range to zero.
+/// Checks the rest of a segment after its last valid frame, and returns the range that must be
+/// zeroed. Fails if a later frame is intact, because that proves that the corrupt frame before it
+/// was synced.
 fn check_rest(
     segment: &SegmentFile,
     end: &ChainEnd,
@@ -310,8 +314,8 @@ fn rewrite(segment: &SegmentFile, offset: u64, length: u64) -> Result<(), Storag
     segment.file.write_at(offset, &bytes).map_err(failed)
 }
 
-/// Removes a segment, if there is one. Always syncs the directory, because the previous process may
-/// have been killed before doing so.
+/// Removes `segment`, if it is given. The directory is synced in either case, because the previous
+/// process may have been killed before it synced the directory.
 fn remove_segment(files: &dyn Files, segment: Option<SegmentName>) -> Result<(), StorageError> {
     if let Some(name) = segment {
         let file = name.file_name();
@@ -340,20 +344,22 @@ fn no_segments(files: &dyn Files) -> StorageError {
 pub(super) struct Replay {
     pub(super) hard_state: HardState,
     pub(super) index: LogIndex,
-    /// The position before the first entry of the log, and the membership there.
+    /// The position before the first entry of the log, and the cluster membership as of that
+    /// position.
     base: SnapshotMeta,
     last: LogId,
     /// The first entry whose frame still exists. Earlier entries were in removed segments.
     first: Option<Index>,
     /// The first index of each term, and the term.
     term_starts: Vec<(Index, Term)>,
-    /// The entries other than commands and no-ops. The summary needs only their payloads.
+    /// The entries other than commands and no-ops, such as membership changes. These are the only
+    /// entries whose payloads the log summary needs.
     special: Vec<Entry>,
     sizes: LogSizes,
 }
 
 impl Replay {
-    /// Starts from the header of the oldest segment.
+    /// Starts a replay with the hard state and the log positions from the oldest segment's header.
     pub(super) fn new(header: &SegmentHeader) -> Replay {
         let mut index = LogIndex::default();
         index.reset(header.last.index);
@@ -370,7 +376,7 @@ impl Replay {
         }
     }
 
-    /// The last index so far.
+    /// The index of the last entry of the log, as of the frames replayed so far.
     pub(super) fn last_index(&self) -> Index {
         self.last.index
     }

@@ -1,7 +1,9 @@
-//! Finds the entries that follow a known state in a damaged log.
+//! Recovers entries from a damaged log, so that an older copy of the state machine can be brought
+//! up to date. Only the entries after that copy's last applied entry are kept.
 //!
-//! Every intact frame is read, also after damage, and purges are ignored: a purged entry stays in
-//! its segment, and an older state needs it.
+//! Salvaging reads every intact frame, including those after a damaged region. It ignores purges,
+//! because a purged entry stays in its segment, and may be needed to bring an older state up to
+//! date.
 //!
 //! ```text
 //!                        the state ─┐
@@ -9,12 +11,14 @@
 //!                                    └──────── salvaged ─┘
 //! ```
 //!
-//! A lost frame may have replaced entries, so consecutive indexes do not prove that two entries
-//! belong to one history. Equal terms do, since one leader has then written both (the Log Matching
-//! Property, section 5.3 of the Raft paper).
+//! Consecutive indexes on both sides of a damaged region do not prove that the entries belong to
+//! the same history, because a lost frame may have replaced the earlier entries. Equal terms do
+//! prove it, since the same leader then wrote both entries (the Log Matching Property, section 5.3
+//! of the Raft paper).
 //!
-//! If the entries do not reach the end of the log, they are a log that the member once had. A lost
-//! frame or a reset may have discarded its last entries.
+//! If the salvaged entries do not reach the end of the log, the last of them may be obsolete. The
+//! member had these entries at some time, but a lost frame or a reset may have discarded them
+//! since.
 
 use std::io;
 use std::sync::Arc;
@@ -30,13 +34,14 @@ use crate::error::StorageError;
 use crate::files::bad_sectors::is_bad_sector;
 use crate::files::{File, Files};
 
-/// The entries after a state, as far as the frames that were read so far have them.
+/// The entries that have been salvaged from the frames read so far.
 pub(super) struct Salvage {
     pub(super) log: LogSummary,
     pub(super) index: LogIndex,
-    /// The sequence number after that of the last frame.
+    /// The sequence number of the last frame read, plus one.
     next_seq: u64,
-    /// Whether the log that wrote the last frame is known to end with an entry of `log`.
+    /// Whether the member's log, as of the last frame read, is known to end with an entry of `log`.
+    /// If so, the next appended entry can be trusted to continue `log`.
     is_attached: bool,
 }
 
@@ -56,7 +61,8 @@ impl Salvage {
             let segment = SegmentFile { file: Arc::new(SkipBadSectors(segment.file)), ..segment };
             match segment.header(storage_id) {
                 Ok(Ok(header)) => {
-                    // Only the log records the initial members.
+                    // At index 0 there is no snapshot, so take the initial members from the segment
+                    // header.
                     if header.last.index == Index::ZERO && salvage.log.last() == header.last {
                         salvage.log = LogSummary::new(header.base.clone());
                     }
@@ -64,9 +70,11 @@ impl Salvage {
                     salvage.next_seq = segment.name.first_seq;
                     salvage.read_frames(&segment, header.encode().len() as u64)?;
                 }
-                // Frames can be checked without the header, also in a truncated file.
+                // The header is damaged or the file is truncated. Frames have their own checksums,
+                // so they can still be read.
                 Ok(Err(_)) => salvage.read_frames(&segment, 0)?,
-                // Skipping it would continue a snapshot of one log with the entries of the other.
+                // The segment belongs to another log. Do not just skip it: the snapshot may come
+                // from that other log too, and must not be combined with this log's entries.
                 Err(StorageError::Corrupt { file, .. }) => {
                     let why = format!(
                         "it mixes the files of two members, since {file} belongs to another log. \
@@ -80,7 +88,8 @@ impl Salvage {
         Ok(salvage)
     }
 
-    /// Whether the entries reach the end of a log whose frames up to `synced` were synced.
+    /// Whether the salvaged entries reach the end of the log. `synced` is the sequence number of
+    /// the last frame that is known to have been synced.
     pub(super) fn is_complete(&self, synced: u64) -> bool {
         self.is_attached && self.next_seq > synced
     }
@@ -108,7 +117,7 @@ impl Salvage {
     }
 
     fn add_frame(&mut self, frame: &Frame, location: Location) {
-        // The next frame notices that this one is missing.
+        // Skip a frame that cannot be decoded. The next frame's sequence number reveals the gap.
         let Ok(writes) = frame::decode_payload(&frame.payload) else { return };
         self.is_attached &= frame.header.seq == self.next_seq;
         self.next_seq = frame.header.seq.saturating_add(1);
@@ -146,13 +155,13 @@ impl Salvage {
         }
     }
 
-    /// Records that the log ended at `last` at this point.
+    /// Records that the member's log ended at `last` when the current header or frame was written.
     fn end_at(&mut self, last: LogId) {
         self.truncate(last.index.next());
         self.is_attached = self.log.holds(last);
     }
 
-    /// Removes the entries from `first` on, which the log has replaced.
+    /// Removes the salvaged entries from `first` on, because a later write has replaced them.
     fn truncate(&mut self, first: Index) {
         self.log.truncate(first.max(self.log.first_index()));
     }

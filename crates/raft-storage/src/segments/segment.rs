@@ -148,7 +148,7 @@ pub(super) struct SegmentFile {
     pub(super) length: u64,
 }
 
-/// The end of the chain of frames.
+/// The values that link the next frame to the previous one: a sequence number and a checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Chain {
     /// The sequence number of the next frame.
@@ -157,7 +157,7 @@ pub(super) struct Chain {
     pub(super) previous: u32,
 }
 
-/// Where the chain of frames ends in a segment.
+/// Where the valid frames of a segment end, and what follows them.
 pub(super) struct ChainEnd {
     /// The offset of the next frame.
     pub(super) offset: u64,
@@ -165,7 +165,8 @@ pub(super) struct ChainEnd {
     pub(super) last: (u64, u64),
     /// Whether there is an idle marker at the end.
     pub(super) has_marker: bool,
-    /// What is wrong with the data at the end, if it is neither zeros nor a marker.
+    /// Why the data after the last valid frame is invalid. `None` if that data is zeros or an idle
+    /// marker.
     pub(super) damage: Option<&'static str>,
 }
 
@@ -174,7 +175,7 @@ pub(super) struct ChainEnd {
 pub(super) struct Remainder {
     /// The offset of the first complete frame or marker.
     pub(super) frame: Option<u64>,
-    /// The start of the first and the end of the last sector that is not all zeros.
+    /// The smallest byte range that covers all sectors with non-zero data.
     pub(super) nonzero: Option<(u64, u64)>,
 }
 
@@ -222,13 +223,14 @@ impl SegmentFile {
             return Err(self.corrupt(0, None, what));
         }
         if header.length != self.length {
-            return Ok(Err("its length differs from its header"));
+            return Ok(Err("its length is not the one recorded in its header"));
         }
 
         Ok(Ok(header))
     }
 
-    /// Reads the frames that continue the chain, and passes each to `take` with its offset.
+    /// Reads frames for as long as each links to the previous one, and passes each frame to `take`
+    /// with its offset.
     pub(super) fn scan(
         &self,
         header_length: u64,

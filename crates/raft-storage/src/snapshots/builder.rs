@@ -15,7 +15,8 @@ use crate::snapshot_store::is_file_name;
 /// How many bytes are read at a time to compute a checksum.
 const BUFFER_BYTES: usize = 256 * 1024;
 
-/// A file is synced in steps of this many bytes, so that the log never waits behind all of it.
+/// A snapshot file is synced each time it has grown by this many bytes. An fsync of the log then
+/// never has to wait for the whole file to be written to disk.
 const BYTES_PER_SYNC: u64 = 4 << 20;
 
 /// A snapshot directory under construction. Dropping it before [`SnapshotBuilder::close`] removes
@@ -25,7 +26,7 @@ pub(super) struct SnapshotBuilder {
     pub(super) directory: String,
     /// The files that the state machine has placed in the directory, and has synced itself.
     pub(super) synced: BTreeSet<String>,
-    /// The checksums that such files had when they were written.
+    /// The expected checksums of files that the state machine has placed in the directory.
     pub(super) expected: BTreeMap<String, u32>,
     finished: Vec<FileRecord>,
     current: Option<OpenFile>,
@@ -110,8 +111,8 @@ impl SnapshotBuilder {
     /// Adds the files that the state machine placed in the directory itself.
     ///
     /// A hard link to a file of the previous snapshot inherits that file's checksum. This avoids
-    /// rereading a large state, and keeps corruption since the previous snapshot from getting a
-    /// valid checksum.
+    /// rereading a large state. It also keeps later corruption detectable: a new checksum would be
+    /// computed from the corrupt bytes, and would match them.
     pub(super) fn add_files_in_directory(
         &mut self,
         previous: Option<&StoredSnapshot>,
@@ -149,8 +150,8 @@ impl SnapshotBuilder {
         Ok(())
     }
 
-    /// Writes the manifest. On return, everything is durable except the directory's final name,
-    /// which the caller assigns.
+    /// Writes the manifest, and makes the contents of the directory durable. The caller then gives
+    /// the directory its final name.
     pub(super) fn close(mut self, meta: SnapshotMeta) -> Result<(String, Manifest), StorageError> {
         self.end_file()?;
         if self.finished.is_empty() {

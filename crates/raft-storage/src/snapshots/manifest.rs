@@ -34,7 +34,7 @@ pub(super) struct Manifest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct FileRecord {
     pub(super) name: String,
-    /// In bytes.
+    /// The length of the file, in bytes.
     pub(super) length: u64,
     /// CRC-32C of the whole file.
     pub(super) checksum: u32,

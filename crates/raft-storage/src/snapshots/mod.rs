@@ -34,14 +34,15 @@ use crate::error::StorageError;
 use crate::files::{ChecksummedFile, File, Files};
 use crate::snapshot_store::{Chunk, ChunkSink, SnapshotSink, SnapshotSource, SnapshotStore};
 
-/// A local snapshot checks the free space each time it has grown by this many bytes. A smaller one
-/// is always attempted, since it lets the node purge its log.
+/// The free disk space is checked each time a local snapshot has grown by this many bytes. A
+/// smaller snapshot is never rejected for lack of space, because it lets the node free space by
+/// purging its log.
 const SPACE_CHECK_BYTES: u64 = 256 * 1024;
 
 /// A [`SnapshotStore`] in a directory; see the [module](self).
 pub struct FileSnapshots {
     registry: Arc<Registry>,
-    /// The disk space that must remain free next to a new snapshot, in bytes.
+    /// The disk space that must remain free after a new snapshot is written, in bytes.
     reserve: u64,
 }
 
@@ -59,13 +60,14 @@ impl FileSnapshots {
         Ok(FileSnapshots { registry: Arc::new(Registry::open(files, lock, false)?), reserve: 0 })
     }
 
-    /// Like [`FileSnapshots::open`], but ignores a newest snapshot that is corrupt. Its files stay
-    /// until another snapshot is complete, and [`SnapshotStore::checksummed_files`] fails until
-    /// then.
+    /// Like [`FileSnapshots::open`], but succeeds even if the newest snapshot is corrupt.
+    ///
+    /// The corrupt snapshot's files stay until another snapshot is complete. Until then,
+    /// [`SnapshotStore::checksummed_files`] fails.
     ///
     /// # Errors
     ///
-    /// Those of [`FileSnapshots::open`], but none for damage.
+    /// Those of [`FileSnapshots::open`], except that damage is not an error.
     pub fn open_for_repair(files: Arc<dyn Files>) -> Result<FileSnapshots, StorageError> {
         let lock = directory::lock(&*files)?;
         Ok(FileSnapshots { registry: Arc::new(Registry::open(files, lock, true)?), reserve: 0 })
@@ -88,8 +90,9 @@ impl FileSnapshots {
         Ok(Some(Box::new(FileSource::new(Arc::new(registry), newest)?)))
     }
 
-    /// Like [`FileSnapshots::read_newest`], but opens every complete snapshot, also one that a
-    /// start would remove. An item is an error if that snapshot cannot be read.
+    /// Like [`FileSnapshots::read_newest`], but opens every complete snapshot, including those that
+    /// [`FileSnapshots::open`] would remove. The iterator yields an error for each snapshot that
+    /// cannot be read.
     ///
     /// # Errors
     ///
@@ -217,7 +220,8 @@ impl FileSink {
 }
 
 impl SnapshotSink for FileSink {
-    /// Fails before the snapshot fills the disk, where the next write of the log would end the node.
+    /// Fails before the snapshot fills the disk. On a full disk, the next write to the log would
+    /// stop the node.
     fn check_space(&mut self, bytes: u64) -> Result<(), StorageError> {
         self.unchecked += bytes;
         if self.unchecked < SPACE_CHECK_BYTES {
@@ -350,7 +354,8 @@ impl ChunkSink for FileChunkSink {
 struct FileSource {
     stored: Arc<StoredSnapshot>,
     files: Vec<Arc<dyn File>>,
-    /// Declared after `stored` and `files`, so that it is dropped after them.
+    /// Removes obsolete snapshots when it is dropped. It is declared after `stored` and `files`, so
+    /// that this reader has released its snapshot by then.
     registry: CleanupGuard,
     /// The index of the current file, the offset in it, and its checksum so far.
     file_index: usize,
@@ -358,8 +363,8 @@ struct FileSource {
     checksum: u32,
 }
 
-/// A reference to the registry that, when dropped, removes replaced snapshots that no longer have
-/// readers.
+/// A guard for a reader of a snapshot. Dropping it removes the obsolete snapshots that no longer
+/// have readers.
 struct CleanupGuard(Arc<Registry>);
 
 impl Drop for CleanupGuard {

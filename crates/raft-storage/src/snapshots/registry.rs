@@ -44,20 +44,20 @@ pub(super) struct Registry {
 
 #[derive(Default)]
 struct Contents {
-    /// The number of the next directory.
+    /// The number to put into the name of the next snapshot directory.
     next_number: u64,
     /// The local snapshots by index and directory number. The last one is the newest.
     own: BTreeMap<(u64, u64), Arc<StoredSnapshot>>,
     received: BTreeMap<(NodeId, TransferId), Arc<StoredSnapshot>>,
     /// Snapshots to remove once they have no readers.
     replaced: Vec<Arc<StoredSnapshot>>,
-    /// The directories of damaged snapshots that no other one has superseded yet.
+    /// The directories of damaged snapshots. They are kept until a new snapshot is complete.
     damaged: Vec<String>,
 }
 
 impl Contents {
-    /// Keeps only the newest local snapshot. Older ones would pin files that the state no longer
-    /// needs.
+    /// Marks all local snapshots except the newest for removal. Their hard links would otherwise
+    /// keep files on disk that the state no longer needs.
     fn replace_older(&mut self) {
         while self.own.len() > 1 {
             let oldest = self.own.pop_first().map(|(_, stored)| stored);
@@ -146,8 +146,8 @@ impl Registry {
         Ok((Registry { files, _lock: lock, contents: Mutex::new(contents) }, leftovers))
     }
 
-    /// Finds every complete snapshot, also one that was being renamed or removed, for a caller that
-    /// only reads. An error stands for a local snapshot that cannot be read.
+    /// Finds every complete snapshot without changing anything, including snapshots that were being
+    /// renamed or removed. A local snapshot that cannot be read is listed as an error.
     pub(super) fn load_all(
         files: Arc<dyn Files>,
         lock: Box<dyn Lock>,
@@ -264,7 +264,7 @@ impl Registry {
         contents.replaced = in_use;
         drop(contents);
         for stored in unused {
-            // The loss of its directory may be the reason why the snapshot was replaced.
+            // The directory may be gone already: its loss may be why the snapshot was replaced.
             if self.files.exists(&stored.directory()).unwrap_or(true) {
                 self.remove(&stored.directory())?;
             }

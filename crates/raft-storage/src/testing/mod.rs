@@ -14,7 +14,7 @@ mod sim_files;
 pub use sim_disk::{Failure, Outage, SimCounters};
 pub use sim_files::SimFiles;
 
-/// Runs `read`, and returns how many tombstones its scans of RocksDB skipped on this thread.
+/// Runs `read`, and returns how many tombstones RocksDB skipped in scans on this thread meanwhile.
 #[cfg(feature = "rocksdb")]
 pub fn count_skipped_tombstones(read: impl FnOnce()) -> u64 {
     use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};

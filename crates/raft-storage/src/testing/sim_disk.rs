@@ -50,23 +50,27 @@ impl Failure {
 /// The activity counters of a simulated disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SimCounters {
-    /// Operations that change or sync something. [`crash_at`](super::SimFiles::crash_at) and
-    /// [`fail_at`](super::SimFiles::fail_at) number them from 1.
+    /// The number of operations that have changed or synced a file or a directory.
+    /// [`crash_at`](super::SimFiles::crash_at) and [`fail_at`](super::SimFiles::fail_at) identify
+    /// an operation by this count, starting at 1.
     pub operations: u64,
-    /// File reads. [`fail_read_at`](super::SimFiles::fail_read_at) numbers them from 1.
+    /// The number of file reads. [`fail_read_at`](super::SimFiles::fail_read_at) identifies a read
+    /// by this count, starting at 1.
     pub reads: u64,
     /// Bytes written to files.
     pub written_bytes: u64,
     /// Successful syncs of files and directories.
     pub syncs: u64,
-    /// Files that lost all of their unsynced data.
+    /// How many files have lost all of their unsynced data in a power loss.
     pub lost: u64,
-    /// Files that lost part of their unsynced data.
+    /// How many files have lost part of their unsynced data in a power loss.
     pub torn: u64,
 }
 
-/// The whole disk. Each operation takes the incarnation of the calling process, which is the number
-/// of restarts before it. Operations from earlier processes fail.
+/// The state of a simulated disk.
+///
+/// Each operation takes the `incarnation` of the calling process, which is the number of restarts
+/// before that process started. An operation fails if its process has since been restarted.
 #[derive(Clone, Debug)]
 pub(super) struct SimDisk {
     random: Random,
@@ -83,14 +87,14 @@ pub(super) struct SimDisk {
     failing_reads: BTreeSet<u64>,
     space_limit: Option<u64>,
     counters: SimCounters,
-    /// Whether there may be inodes without a name.
+    /// Whether some inodes may have lost their last name. Garbage collection is skipped otherwise.
     may_have_unreachable: bool,
     /// The number of inodes after the last garbage collection.
     kept_inodes: usize,
 }
 
-/// The kind of an operation. When a crash hits it, a change still takes effect, but a sync does
-/// not.
+/// The kind of a disk operation. If the machine crashes during a change, the change still takes
+/// effect. If it crashes during a sync, the sync has no effect.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OperationKind {
     Change,
@@ -388,7 +392,7 @@ impl SimDisk {
     }
 
     /// Counts an operation and injects the faults scheduled for it. Returns whether the machine
-    /// crashes at this operation, which the caller passes to [`SimDisk::end`].
+    /// crashes at this operation. The caller must pass that result to [`SimDisk::end`].
     fn begin(&mut self, incarnation: u64, kind: OperationKind) -> io::Result<bool> {
         self.check(incarnation)?;
         self.counters.operations += 1;
@@ -539,7 +543,7 @@ pub(super) struct FileInode {
     /// The durable content, without the synced changes in `changes`.
     durable: Vec<u8>,
     changes: Vec<FileChange>,
-    /// How many leading changes are synced.
+    /// How many items at the start of `changes` have been synced.
     synced: usize,
     /// The number of open handles. The inode exists as long as it has a name or a handle.
     pub(super) handles: u64,
@@ -633,8 +637,8 @@ impl FileInode {
         }
     }
 
-    /// Each sector independently keeps a prefix of the writes to it, and sometimes part of the next
-    /// write.
+    /// Computes the contents of the file after a power loss. Each sector independently keeps its
+    /// first few unsynced writes, and sometimes part of the next write.
     fn surviving_sectors(&self, random: &mut Random) -> Vec<u8> {
         let mut left = self.durable.clone();
         let mut writes_by_sector: BTreeMap<u64, Vec<(u64, &[u8])>> = BTreeMap::new();

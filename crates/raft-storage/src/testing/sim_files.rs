@@ -92,8 +92,8 @@ impl SimFiles {
         }
     }
 
-    /// An independent copy of the whole disk, including its locks and its unsynced data. Another
-    /// process gets its files from [`SimFiles::restart`] on the copy.
+    /// Returns an independent copy of the whole disk, including its locks and its unsynced data. To
+    /// use the copy as a new process would, call [`SimFiles::restart`] on it.
     pub fn fork(&self) -> SimFiles {
         let disk = self.disk().clone();
         let incarnation = disk.incarnation();
@@ -118,7 +118,7 @@ impl SimFiles {
         self.disk().damage(&self.path(name), offset, bytes)
     }
 
-    /// A poisoned lock is ignored: after a panic the simulation is over.
+    /// Locks the disk. A poisoned lock is ignored, because a panic ends the simulation anyway.
     fn disk(&self) -> MutexGuard<'_, SimDisk> {
         self.disk.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,6 +1,7 @@
 //! Runs a state machine on raw log entries.
 //!
-//! A snapshot has two files: the machine's own stream, and the rows of the [`ReplyTable`].
+//! A snapshot has two files: the bytes that the state machine writes, and the rows of the
+//! [`ReplyTable`].
 
 use std::io::{self, BufWriter, Read, Write};
 use std::path::PathBuf;
@@ -21,17 +22,19 @@ use super::{AnyProgram, AnyState, BoxError, Damaged, Release, Row, SnapshotWrite
 use crate::pipe;
 
 const STATE_FILE: &str = "replicated-state";
-/// This file comes first, so that the version is checked before the state is replaced.
+/// The snapshot file that holds the reply table and the version of the data. It is written first,
+/// so that a reader can check the version before it replaces its state.
 const TABLE_FILE: &str = "replicated-rows";
 /// How many bytes of a snapshot are read or written at a time.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// A state machine with its reply table, as the [`RawStateMachine`] that a driver runs.
+/// Wraps the user's state machine and its reply table, and implements [`RawStateMachine`] for the
+/// Raft driver.
 pub(crate) struct Applier {
     state: Box<dyn AnyState>,
     program: Arc<dyn AnyProgram>,
     pub(crate) checks: StateChecks,
-    /// Held while a snapshot is written.
+    /// Held while a snapshot is written, so that only one snapshot is written at a time.
     snapshot_turn: Arc<Mutex<()>>,
     table: ReplyTable,
     /// The applied index at the last flush.
@@ -40,13 +43,18 @@ pub(crate) struct Applier {
 }
 
 impl Applier {
-    /// Continues from the machine's rows, or from `bootstrap` if it has applied nothing.
-    /// `newest_snapshot` is where the node's newest snapshot ends.
+    /// Rebuilds the reply table from the rows that the state machine has stored.
+    ///
+    /// A state machine that has applied nothing starts from `bootstrap`.
+    ///
+    /// `newest_snapshot` is the last log entry that the node's newest snapshot covers. If the state
+    /// is at exactly that position, it is treated as just installed, so that recovery checks
+    /// whether the log still has to be reset.
     ///
     /// # Errors
     ///
-    /// If the machine fails, or does not return the rows that it was given; or if this program
-    /// cannot apply its data.
+    /// Fails if the state machine fails, if it does not return the rows that it was given, or if
+    /// this program does not support the version or the codec of the data.
     pub(crate) fn open(
         state: Box<dyn AnyState>,
         program: Arc<dyn AnyProgram>,
@@ -64,8 +72,9 @@ impl Applier {
             release.check_knows(data).map_err(rejected("the state machine"))?;
         }
 
-        // No mark is stored. A state that is exactly the newest snapshot counts as just installed,
-        // and recovery then checks whether the log still has to be reset.
+        // There is no stored flag for an unfinished install. Instead, a state that is at exactly
+        // the position of the newest snapshot is treated as just installed. Recovery then checks
+        // whether the log still has to be reset.
         let install_unfinished = newest_snapshot == Some(table.applied.position);
         let mut applier = Applier {
             state,
@@ -94,8 +103,9 @@ impl Applier {
         self.table.applied.position.index
     }
 
-    /// The highest [version](crate::StateMachine::command_version) of the applied commands and of the
-    /// [initial state](Applier::set_initial_version); 0 if there is neither.
+    /// The version of the data: the highest [version](crate::StateMachine::command_version) of any
+    /// applied command or of the [initial state](Applier::set_initial_version). It is 0 until the
+    /// node has data.
     pub(crate) fn data_version(&self) -> u32 {
         self.table.version()
     }
@@ -120,19 +130,23 @@ impl Applier {
         }))
     }
 
-    /// Records that this program has created the state, in `version`. Call it before the first
-    /// snapshot of a cluster: an initial state may hold what an older program would drop.
+    /// Records `version` as the version of the initial state.
+    ///
+    /// Call this before the first snapshot of a cluster. The initial state may contain fields that
+    /// an older program would drop, so an older program must reject that snapshot.
     pub(crate) fn set_initial_version(&mut self, version: u32) {
         self.table.set_data_version(self.release().data_version(version));
     }
 
-    /// The size of the reply table, as it counts toward its limit.
+    /// The size of the reply table in bytes, as measured for its size limit.
     pub(crate) fn table_bytes(&self) -> u64 {
         self.table.bytes()
     }
 
-    /// Makes the machine's rows equal to the reply table, and verifies them. A machine that kept its data
-    /// but not the rows would apply the log twice after a restart.
+    /// Writes the reply table to the state machine's rows, and reads the rows back to verify them.
+    ///
+    /// A state machine that kept its data but lost the rows would apply the log twice after a
+    /// restart.
     fn store_all_rows(&mut self) -> Result<(), StorageError> {
         if self.release().is_in_memory {
             return Ok(());
@@ -162,7 +176,8 @@ impl RawStateMachine for Applier {
     }
 
     fn durable(&self) -> Result<Index, StorageError> {
-        // If the machine still loses something, the newest snapshot and the log after it restore it.
+        // The state machine's `flush` may be a no-op. That is safe: whatever it loses in a crash is
+        // restored from the newest snapshot and the log after it.
         Ok(self.flushed)
     }
 
@@ -189,7 +204,9 @@ impl RawStateMachine for Applier {
         Ok(())
     }
 
-    /// Only snapshots make a state in memory durable.
+    /// Applies entries that the local log has not synced yet, but only if the state is in memory.
+    /// Such a state reaches the disk only through snapshots, so a crash cannot leave it ahead of
+    /// the log.
     fn apply_ahead(
         &mut self,
         entries: &[Entry],
@@ -222,7 +239,8 @@ impl RawStateMachine for Applier {
         let mut stream = StateStream { source, chunk: Bytes::new(), rows: Vec::new() };
         stream.fill().map_err(|error| restore_failed(error.into()))?;
         let mut table = read_table(&stream.rows, self.release()).map_err(rejected(&place))?;
-        // The first snapshot of a cluster has rows from before the cluster existed.
+        // The rows in a cluster's first snapshot were written before the cluster existed, so take
+        // the position and the membership from the snapshot's metadata.
         table.applied = stream.source.meta().clone();
 
         self.checks.known = self.state.restore_snapshot(&mut stream).map_err(restore_failed)?;
@@ -232,8 +250,9 @@ impl RawStateMachine for Applier {
             .take_if(|expected| expected.position.index <= table.applied.position.index);
         self.table = table;
         self.install_unfinished = true;
-        // After a crash before this, the machine has the snapshot's rows, or older ones or none. In
-        // the last two cases the next start restores the snapshot again.
+        // If the node crashes before the rows are stored, the state machine has the snapshot's
+        // rows, older rows or no rows. In the last two cases, the next start restores the snapshot
+        // again.
         self.store_all_rows()?;
         self.flush()
     }
@@ -248,7 +267,7 @@ impl RawStateMachine for Applier {
     }
 }
 
-/// Checks the input for an [`Applier`].
+/// Validates commands and snapshots before they reach an [`Applier`].
 struct MachineValidator(Arc<dyn AnyProgram>);
 
 impl Validator for MachineValidator {
@@ -265,8 +284,10 @@ impl Validator for MachineValidator {
         format == MARK_FORMAT || is_write()
     }
 
-    /// Only [`AnyState::restore_snapshot`] can read the machine's own stream, and that replaces
-    /// the state. So this checks the files, the reply table and the version of the data.
+    /// Checks the snapshot's files, its reply table and the version of its data.
+    ///
+    /// The state machine's own file is not decoded. The only way to decode it is
+    /// [`AnyState::restore_snapshot`], which would replace the state.
     fn check_snapshot(&self, source: &mut dyn SnapshotSource) -> Result<(), StorageError> {
         let place = format!("the snapshot at {}", source.meta().position);
         let mut stream = StateStream { source, chunk: Bytes::new(), rows: Vec::new() };
@@ -282,8 +303,10 @@ impl Validator for MachineValidator {
     }
 }
 
-/// Checks that a program can use a snapshot, without installing it. As a sink, it keeps only the
-/// reply table, and fails at the end if the data has a version or a codec that the release lacks.
+/// A snapshot sink that checks whether this program can use a snapshot, without installing it.
+///
+/// The sink keeps only the reply table. `finish` fails if this release does not support the version
+/// or the codec of the data.
 pub(crate) struct SnapshotCheck {
     is_in_table: bool,
     rows: Vec<u8>,
@@ -319,7 +342,7 @@ impl SnapshotSink for SnapshotCheck {
     }
 }
 
-/// Decodes the reply table of a snapshot, unless the program cannot use the snapshot's data.
+/// Decodes the reply table of a snapshot. Fails if this program cannot use the snapshot's data.
 fn read_table(file: &[u8], release: Release) -> Result<ReplyTable, BoxError> {
     let table = ReplyTable::from_rows(decode::<Vec<Row>>(file)?)?;
     if let Some(data) = table.data_version() {
@@ -332,7 +355,8 @@ fn failed(operation: &'static str) -> impl Fn(BoxError) -> StorageError {
     move |error| machine_error(operation, "the state machine", error)
 }
 
-/// Converts an error of the user's code, and keeps a report of damage recognizable.
+/// Converts an error from the user's state machine. A [`Damaged`] error becomes
+/// [`StorageError::Corrupt`], so that the node can repair itself.
 pub(super) fn machine_error(operation: &'static str, place: &str, error: BoxError) -> StorageError {
     match error.downcast_ref::<Damaged>() {
         Some(Damaged(what)) => StorageError::corrupt("the state machine", &what.to_string()),
@@ -349,16 +373,18 @@ fn invalid_rows(error: BoxError) -> StorageError {
     StorageError::Rejected {
         directory: "the state machine".to_owned(),
         why: format!(
-            "its rows are invalid ({error}): `StateMachine::rows` must return exactly what the \
-             changes from `Batch::apply` leave"
+            "its rows are invalid ({error}): `StateMachine::rows` must return exactly the rows \
+             that result from storing all changes that `Batch::apply` has returned"
         ),
     }
 }
 
-/// What a snapshot is for. A state machine writes one at a time.
+/// Why a snapshot is taken. A state machine writes only one snapshot at a time, and the purpose
+/// decides whether a second snapshot waits or fails.
 #[derive(Clone, Copy)]
 pub(crate) enum SnapshotPurpose {
-    /// It replaces the log. It fails instead of waiting for a backup, whose destination may hang.
+    /// A snapshot that lets the node purge its log. If a backup is being written, this snapshot
+    /// fails instead of waiting, because the backup's destination may hang.
     Log,
     Backup,
 }
@@ -399,7 +425,8 @@ impl SnapshotJob for Snapshot {
     }
 }
 
-/// Reads the machine's file of a snapshot, and collects the reply table's file on the way.
+/// Reads a snapshot, and presents the state machine's file as a stream. The snapshot's other file,
+/// the reply table, is collected in `rows` along the way.
 struct StateStream<'a> {
     source: &'a mut dyn SnapshotSource,
     chunk: Bytes,
@@ -407,7 +434,7 @@ struct StateStream<'a> {
 }
 
 impl StateStream<'_> {
-    /// Reads on until there are bytes of the machine's file, or the snapshot ends.
+    /// Reads chunks until it has some bytes of the state machine's file, or the snapshot ends.
     fn fill(&mut self) -> io::Result<()> {
         while self.chunk.is_empty() {
             let Some(chunk) = self.source.next_chunk(CHUNK_BYTES).map_err(io::Error::other)? else {

@@ -1,14 +1,18 @@
-//! The checks of a [`Replicated`] state between two snapshots (ADR 14).
+//! Checks that run on a [`Replicated`] state while commands are applied (ADR 14).
 //!
-//! They hold the state's lock. So in production they run only while the state is small, and only
-//! around the first write since the start, the second, the fourth, and so on:
+//! The checks hold the state's lock, which blocks reads and writes. In production they therefore
+//! run only while the state is small, and only for the 1st, 2nd, 4th, 8th, ... write since the node
+//! started. There are three checks:
 //!
-//! - A clone must not change with the state, or a snapshot would include later writes.
-//! - The state's fingerprint becomes a [`Checkpoint`], which a later release must reproduce.
-//! - While the data has an older version, a snapshot must be possible. So a release that changes a
-//!   [new field](super::fields) too early is reported long before its first real snapshot.
+//! - Applying a command must not change an earlier clone of the state. Otherwise a snapshot, which
+//!   is written from a clone, would include later writes.
+//! - The fingerprint (hash) of the state is recorded as a [`Checkpoint`]. A later release must
+//!   reach the same fingerprint when it replays the log.
+//! - While the data has an older version than this program, the state is written to a trial
+//!   snapshot. This reports a release that changes a [new field](super::fields) too early, long
+//!   before its first real snapshot would.
 //!
-//! In tests, the state must also survive a snapshot after each batch.
+//! In tests, the state is also encoded, decoded and compared with the original after each batch.
 
 use std::io::{self, Write};
 use std::sync::{Arc, Once, OnceLock};
@@ -22,19 +26,26 @@ use super::snapshot::{self, InvalidState};
 use super::{Batch, BoxError, Fingerprint, MessagePack, Replicated, fingerprint};
 use crate::pipe;
 
-/// A state is small while its encoding has at most this size.
+/// The largest encoded size at which a state counts as small. In production, the checks run only on
+/// a small state.
 const SMALL_STATE_BYTES: u64 = 1 << 20;
-/// On average, a test encodes at most this much for each batch. A larger state skips some.
+/// Limits how often tests check that the state survives a snapshot. A state of up to about this
+/// size is checked after every batch. A state ten times as large is checked after about every tenth
+/// batch.
 const STRICT_BYTES_PER_BATCH: u64 = 16 << 10;
 
-/// The state that one release has reached at a log entry. Without it, a release that replays the log
-/// could not tell that it builds another state, which the earlier release could not restore.
+/// The fingerprint (hash) of the state at one log position, recorded for the next start.
+///
+/// When a new release replays the log up to that position, it compares its own state with the
+/// checkpoint. This detects a release that builds a different state from the same commands, which
+/// could make a rollback fail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Checkpoint {
     pub(crate) position: LogId,
     pub(crate) version: u32,
     pub(crate) fingerprint: Fingerprint,
-    /// Encoded [`Fields`].
+    /// The encoded [`Fields`] of the state. If the fingerprints differ, the state is compared with
+    /// these field by field.
     pub(crate) fields: Arc<[u8]>,
 }
 
@@ -45,7 +56,10 @@ impl Checkpoint {
         Ok(Checkpoint { position, version, fingerprint: fingerprint(state)?, fields })
     }
 
-    /// The replay has begun with a snapshot, so equal scalars may have another representation.
+    /// Checks that `state` matches the checkpoint.
+    ///
+    /// The replay started from a decoded snapshot, so equal values may be formatted differently
+    /// (`1.50` and `1.5`). The comparison tolerates such differences.
     fn check<S: Replicated>(&self, state: &S) -> Result<(), BoxError> {
         let old =
             Migrations::<S>::new().state_of(self.version).map(|(_, old)| old.downgrade(state));
@@ -54,11 +68,11 @@ impl Checkpoint {
     }
 }
 
-/// Whether snapshots restore the state.
+/// Tracks whether snapshots of the state decode to an equal state.
 pub(crate) struct SnapshotHealth {
-    /// Why the last one has not.
+    /// Why the last snapshot failed that check; `None` if it passed.
     pub(crate) failure: watch::Sender<Option<InvalidState>>,
-    /// A test fails even if the cause is gone again.
+    /// The first failure. It is never cleared, so that a test fails even if later snapshots pass.
     pub(crate) first_failure: OnceLock<InvalidState>,
 }
 
@@ -69,7 +83,8 @@ impl Default for SnapshotHealth {
 }
 
 impl SnapshotHealth {
-    /// Records the result of writing a snapshot. An error of the disk says nothing about the state.
+    /// Records the result of writing a snapshot. Disk errors are ignored, because they do not show
+    /// whether the state is valid.
     pub(crate) fn record(&self, written: Result<(), &BoxError>) {
         match written.map_err(|error| error.downcast_ref::<InvalidState>()) {
             Ok(()) => self.failure.send_replace(None),
@@ -86,26 +101,34 @@ impl SnapshotHealth {
 #[derive(Default)]
 pub(crate) struct StateChecks {
     pub(crate) health: Arc<SnapshotHealth>,
-    /// Whether this node is a part of a test.
+    /// Whether this node runs in a `TestCluster`, which checks the state after each batch.
     pub(crate) is_strict: bool,
-    /// The checkpoint from before the start, until the replay has passed it.
+    /// The checkpoint that was recorded before this node restarted. It is cleared once the replay
+    /// of the log has reached the checkpoint's position.
     pub(crate) expected: Option<Checkpoint>,
-    /// The last checkpoint of this process.
+    /// The latest checkpoint that was computed since the node started.
     pub(crate) reached: Option<Checkpoint>,
-    /// What the last restored snapshot has told about the program of its version.
+    /// The fields that the state is known to have in the current version of the data. They come
+    /// from the last restored snapshot.
     pub(super) known: KnownFields,
     writes: u64,
-    /// The number of writes at the last check.
+    /// How many writes had been applied at the last check. The next check is due when that number
+    /// has doubled.
     checked_writes: u64,
-    /// How many batches a test still skips.
+    /// How many more batches a test skips before its next check.
     batches_to_skip: u64,
     is_large: bool,
-    /// Set once a clone has changed with the state. No snapshot can be trusted then.
+    /// Set if the state shares mutable data with its clones, which shows when a command changes an
+    /// earlier clone. Snapshots are written from clones, so from then on no snapshot can be
+    /// trusted.
     is_shared: bool,
 }
 
 impl StateChecks {
-    /// Applies a batch, with the checks that are due. No batch extends past the expected checkpoint.
+    /// Applies a batch, and runs the checks that are due.
+    ///
+    /// The state can be compared with the `expected` checkpoint only at the end of a batch, so the
+    /// caller must end a batch at that checkpoint's position.
     pub(super) fn apply<S: Replicated>(
         &mut self,
         state: &mut S,
@@ -138,8 +161,8 @@ impl StateChecks {
             tracing::error!(
                 index = position.index.0,
                 %why,
-                "the log builds another state than before the start: `apply` has changed, or is not \
-                 deterministic"
+                "replaying the log built a different state than before the restart: `apply` has \
+                 changed, or is not deterministic"
             );
             is_due = true;
         }
@@ -163,7 +186,7 @@ impl StateChecks {
         Ok(())
     }
 
-    /// Fails if a snapshot must not replace the log.
+    /// Fails if it is not safe to take a snapshot and purge the log.
     pub(crate) fn allow_snapshot(&self) -> Result<(), BoxError> {
         if self.is_shared {
             let why = "a clone of the state changes with the state, so a snapshot would include \
@@ -176,7 +199,7 @@ impl StateChecks {
         }
     }
 
-    /// Returns whether the number of writes has doubled since the last time that it had.
+    /// Counts writes, and returns whether the total has doubled since the last check.
     fn count_writes(&mut self, writes: u64) -> bool {
         self.writes += writes;
         let has_doubled = writes > 0 && self.writes >= 2 * self.checked_writes;
@@ -186,7 +209,7 @@ impl StateChecks {
         has_doubled
     }
 
-    /// Returns whether a test checks this batch.
+    /// Counts a batch, and returns whether a test should check the state after it.
     fn count_batch(&mut self) -> bool {
         let is_due = self.batches_to_skip == 0;
         self.batches_to_skip = self.batches_to_skip.saturating_sub(1);
@@ -199,8 +222,10 @@ impl StateChecks {
     }
 }
 
-/// Checks that a snapshot restores the state with which a program starts. Most starts replace that
-/// state at once, which must not drop a [`Transient`](super::Transient) in silence.
+/// Checks that the state with which a program starts survives a round trip through a snapshot.
+///
+/// On most starts, the initial state is immediately replaced by a stored snapshot. Without this
+/// check, a [`Transient`](super::Transient) field of the initial state could be lost silently.
 pub(super) fn check_initial_state<S: Replicated>(state: &S) -> Result<(), BoxError> {
     if is_small(state) {
         snapshot::round_trip(state)?;
@@ -210,22 +235,23 @@ pub(super) fn check_initial_state<S: Replicated>(state: &S) -> Result<(), BoxErr
 
 fn no_rollback(version: u32, why: &BoxError) -> BoxError {
     let why = format!(
-        "this program builds another state from the log than version {version} did ({why}), so it \
-         could not be rolled back. The data is intact. Leave the effects of old commands as they \
-         were. `Builder::verify_replay(false)` starts it anyway"
+        "this program builds a different state from the log than version {version} did ({why}), so \
+         it could not be rolled back. The data is intact. Do not change the effects of old \
+         commands. To start anyway, set `Builder::verify_replay(false)`"
     );
     InvalidState(why).into()
 }
 
-/// This takes a bounded time, however large the state is.
+/// Whether the state encodes to at most [`SMALL_STATE_BYTES`]. Encoding stops at that limit, so
+/// this is fast even for a large state.
 pub(super) fn is_small(state: &impl Replicated) -> bool {
     let mut size = 0;
-    // Any other error is for the check of a snapshot to find.
+    // Only the size matters here. Encoding errors are reported by the snapshot check.
     let _ = MessagePack.write(state, count_bytes(&mut size, SMALL_STATE_BYTES));
     size <= SMALL_STATE_BYTES
 }
 
-/// A stream that fails above a limit.
+/// Returns a writer that adds the number of bytes written to `size`, and fails above `limit`.
 fn count_bytes(size: &mut u64, limit: u64) -> impl Write {
     pipe::writer(move |bytes| {
         *size += bytes.len() as u64;

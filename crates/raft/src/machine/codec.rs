@@ -32,12 +32,16 @@ use crate::machine::state_machine::BoxError;
 /// }
 /// ```
 pub trait Codec {
-    /// The name of the encoding. A cluster records it, and rejects a program with another one.
+    /// The name of the encoding. A cluster records this name, and rejects a program whose codec has
+    /// a different name.
     const NAME: &str;
 
-    /// Whether the encoding has the names of fields. Otherwise a new field of a command needs a
-    /// [migration](crate::Migration), and a command must decode to exactly the same text on every host,
-    /// since a difference could mean that two fields were swapped.
+    /// Whether the encoding includes the names of fields.
+    ///
+    /// Without field names, adding a field to a command requires a [migration](crate::Migration).
+    /// Replicas also check decoded commands more strictly: they do not tolerate a value that is
+    /// formatted differently than on the writer's host, because that could mean that two fields
+    /// were swapped.
     const HAS_FIELD_NAMES: bool = false;
 
     /// Appends the encoding of a value to `out`.
@@ -51,13 +55,16 @@ pub trait Codec {
     ///
     /// # Errors
     ///
-    /// If they are not the encoding of a `T`.
+    /// If the bytes are not the encoding of a `T`.
     fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, BoxError>;
 }
 
-/// [Postcard](https://docs.rs/postcard). It is compact and fast, because it writes neither names
-/// nor types. So a later version can only append variants without a [migration](crate::Migration),
-/// and commands with attributes such as `tag`, `untagged` or `flatten` are rejected.
+/// The [Postcard](https://docs.rs/postcard) encoding, which is compact and fast because it writes
+/// neither names nor types.
+///
+/// The only change that a later version can make without a [migration](crate::Migration) is to
+/// append enum variants. Commands that use serde attributes such as `tag`, `untagged` or `flatten`
+/// are rejected.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Postcard;
 
@@ -118,7 +125,8 @@ impl Codec for MessagePack {
 
     fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, BoxError> {
         let deserializer = || Deserializer::from_read_ref(bytes).with_human_readable();
-        // Only a second attempt pays for tracking the path to the field.
+        // Tracking the path to the failing field is slow, so it is done only in a second attempt,
+        // after decoding has failed.
         T::deserialize(&mut deserializer())
             .or_else(|_| Ok(serde_path_to_error::deserialize(&mut deserializer())?))
     }

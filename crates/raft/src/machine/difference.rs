@@ -1,7 +1,8 @@
 //! Compares a value with its decoded copy, and names the field in which they differ.
 //!
-//! A state may be too large to turn into a tree. So the search hashes both values once for each
-//! level, and descends into a part whose hash only one of them has.
+//! A state may be too large to convert into a tree for comparison. Instead, the search descends one
+//! level at a time. At each level it hashes the children of both values, and descends into a child
+//! that has no equal counterpart in the other value.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -12,11 +13,14 @@ use serde::Serialize;
 use super::BoxError;
 use super::fingerprint::{Fingerprint, Part, Place, Probe, inspect};
 
-/// The search ends at this depth.
+/// The maximum nesting depth at which the search looks for a difference.
 const MAX_LEVELS: usize = 16;
 
-/// Checks that a value has survived its encoding. Each comes with the fingerprint of the type in
-/// which it was encoded. Returns the fingerprint to store, which is the one that readers will find.
+/// Checks that `copy`, which was decoded from the encoding of `value`, equals `value`.
+///
+/// `written` and `decoded` are the fingerprints before encoding and after decoding. If a migration
+/// downgraded the value, both are computed on the old type. Returns the fingerprint to store, which
+/// is the one that readers will compute after decoding.
 pub(super) fn check_round_trip<T: PartialEq + Serialize>(
     (value, written): (&T, Fingerprint),
     (copy, decoded): (&T, Fingerprint),
@@ -34,10 +38,10 @@ pub(super) fn check_round_trip<T: PartialEq + Serialize>(
 fn explain(path: Option<String>, is_hidden_from_serde: bool) -> BoxError {
     let place = path.map(|path| format!(" at `{path}`")).unwrap_or_default();
     let advice = if is_hidden_from_serde {
-        "look for a field with `#[serde(skip)]` that is not a `Transient` and that \
-         `Replicated::restore` or a migration does not rebuild, a `Transient` that \
-         `Replicated::inherit` does not copy, untagged variants that look alike, or a migration \
-         that loses data"
+        "look for one of these causes: a field with `#[serde(skip)]` that is not a `Transient` \
+         and that `Replicated::restore` or a migration does not rebuild; a `Transient` that \
+         `Replicated::inherit` does not copy; untagged variants that look alike; a migration that \
+         loses data"
     } else {
         "a field is dropped, a variant is taken for another, or an `Option` holds a value that is \
          encoded like `None`, such as JSON's `null`"
@@ -45,14 +49,17 @@ fn explain(path: Option<String>, is_hidden_from_serde: bool) -> BoxError {
     format!("it decodes to another value{place}: {advice}").into()
 }
 
-/// Compares a value with its decoded copy. A value that contains a NaN is not even equal to itself,
-/// and only its fingerprint protects it.
+/// Compares a value with its decoded copy.
+///
+/// A value that contains a NaN is not even equal to itself, so this returns true for it. Such a
+/// value is checked only by comparing fingerprints.
 #[expect(clippy::eq_op, reason = "this finds a NaN")]
 pub(crate) fn is_equal<T: PartialEq>(value: &T, copy: &T) -> bool {
     value == copy || value != value
 }
 
-/// The path to a difference that serde can see, such as `jobs[150].result`.
+/// Returns the path of a field in which the two values differ, such as `jobs[150].result`. Only the
+/// fields that serde serializes are compared.
 pub(crate) fn locate<T: Serialize>(value: &T, copy: &T) -> Option<String> {
     descend(&|probe| inspect(value, false, probe).is_ok(), &|probe| {
         inspect(copy, false, probe).is_ok()
@@ -79,24 +86,26 @@ fn descend(value: Inspect<'_>, copy: Inspect<'_>) -> Option<String> {
     (!path.is_empty()).then(|| path.trim_start_matches('.').to_owned())
 }
 
-/// Collects the parts of the value at one path, while the whole is hashed.
+/// While a value is being hashed, collects the hashes of the children at one path within it.
 #[derive(Clone, Copy)]
 struct Collector<'a> {
-    /// The rest of the way there; `None` within any other part.
+    /// The remaining segments of the path to the target. `None` if the part that is being hashed is
+    /// not on that path.
     path: Option<&'a [String]>,
     found: &'a RefCell<Found>,
 }
 
 #[derive(Default)]
 struct Found {
-    /// The label of each part, by its hash.
+    /// Maps the hash of each child to its path segment.
     parts: BTreeMap<u64, String>,
-    /// The label of the last key on the path.
+    /// The path segment for the map key that was hashed last.
     key: String,
 }
 
 impl Collector<'_> {
-    /// A place as a segment of a path.
+    /// Formats the position of a child within its parent as a path segment, such as `.jobs` or
+    /// `[150]`.
     fn label(self, Place { variant, part, position }: Place) -> String {
         let variant = variant.map(|name| format!(".{name}")).unwrap_or_default();
         match part {

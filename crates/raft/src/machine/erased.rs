@@ -1,4 +1,4 @@
-//! A [`StateMachine`] without its types.
+//! Type-erased wrappers around a [`StateMachine`].
 //!
 //! Generic code is compiled again for each state machine of each program. So only encoding,
 //! decoding and the calls to the machine are generic, and the rest of a node uses these trait
@@ -33,7 +33,7 @@ impl AnyReplies {
     }
 }
 
-/// The [`Program`] of any state machine.
+/// A type-erased [`Program`], which encodes and decodes the commands of a state machine.
 pub(crate) trait AnyProgram: Send + Sync {
     fn release(&self) -> Release;
 
@@ -51,7 +51,7 @@ impl<S: StateMachine> AnyProgram for Program<S> {
     }
 }
 
-/// Any state machine. The methods without a description are those of [`StateMachine`].
+/// A type-erased state machine. Its undocumented methods correspond to those of [`StateMachine`].
 pub(crate) trait AnyState: Any + Send + Sync {
     /// Decodes the commands of the entries, and applies them as one [`Batch`].
     fn apply(
@@ -82,7 +82,8 @@ pub(crate) struct TypedState<S: StateMachine> {
 }
 
 impl<S: StateMachine> TypedState<S> {
-    /// Decodes the write in an entry. The node must not skip one that other replicas apply.
+    /// Decodes the write in a log entry. A failure stops the node: skipping a write that other
+    /// replicas apply would make this replica diverge.
     fn decode_write(&self, entry: &Entry) -> Result<Proposal<S::Command>, String> {
         let unknown = |error| {
             format!(

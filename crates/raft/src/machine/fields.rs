@@ -1,12 +1,16 @@
-//! The rule for a new field (ADR 14): **a field that only one of two releases has must hold its serde
-//! default.** Then the older release loses nothing by ignoring the field, since the newer one fills in
-//! the same value again.
+//! Lets two releases exchange data when only one of them has a certain field (ADR 14).
 //!
-//! Only the release that has a field knows its default. It finds out by experiment: it removes the
-//! field from the encoding of a value, decodes the rest, and looks whether it gets the same value.
+//! The rule is that **a field that only one of two releases has must hold its serde default.** Then
+//! the older release loses nothing by ignoring the field, because the newer release fills in the
+//! same value when it reads the data back.
 //!
-//! A writer stores a table of [`Fields`] beside the [`Fingerprint`] of a value. While the data has an
-//! older version than the writer, the table also marks the fields that hold their defaults:
+//! Only the release that has a field can tell whether the field holds its default. It runs a
+//! *default test*: it removes the field from the encoded value, decodes the rest, and checks
+//! whether the result equals the original.
+//!
+//! A writer stores a table of [`Fields`] beside the [`Fingerprint`] of a value. Until an upgrade is
+//! complete, an older release may read the value, so the table also marks the fields that hold
+//! their defaults:
 //!
 //! ```text
 //!   version 2 writes                                version 1 finds
@@ -15,9 +19,12 @@
 //!   .jobs.priority   3 values   hash c   default    nothing, which the mark allows
 //! ```
 //!
-//! A reader needs the table only if its own fingerprint differs. The fields that both have must then
-//! have equal hashes. A field that only the writer has needs the mark, and for one that only the reader
-//! has, the reader makes the experiment itself.
+//! A reader consults the table only if the fingerprint that it computes differs from the stored
+//! one. It then checks each field:
+//!
+//! - A field that both releases have must have the same hash in both.
+//! - A field that only the writer has must be marked as holding its default.
+//! - A field that only the reader has must pass the reader's own default test.
 
 use std::any::type_name;
 use std::cell::RefCell;
@@ -33,26 +40,28 @@ use super::difference::scalar_text;
 use super::fingerprint::{Fingerprint, Hash, Part, Place, Probe, inspect};
 use super::{BoxError, MessagePack, decode, fingerprint};
 
-/// The segments of a path that stand for all keys and for all values of a map.
+/// The wildcard path segments that stand for any key and for any value of a map.
 const KEYS: &str = "(key)";
 const VALUES: &str = "*";
 
 type PathFilter<'a> = &'a dyn Fn(&str) -> bool;
 
-/// A command or a state, of any type.
+/// A type-erased command or state.
 pub(crate) trait Value {
     fn fingerprint(&self) -> Result<Fingerprint, BoxError>;
 
     /// The fingerprint that the value would have without the fields at these paths.
     fn fingerprint_without(&self, is_left_out: PathFilter<'_>) -> Result<Fingerprint, BoxError>;
 
-    /// If `is_ordered`, the hash of a field includes the fields within it, and the order of its lists.
+    /// Builds the tree of the value's fields. If `is_ordered`, the hash of a field also covers its
+    /// nested fields and the order of items in lists.
     fn tree(&self, is_ordered: bool) -> Result<Tree, BoxError>;
 
     /// Encodes the value in [`MessagePack`].
     fn encode(&self, out: &mut dyn Write) -> Result<(), BoxError>;
 
-    /// The fingerprint and the ordered tree of another value of this type, which is encoded likewise.
+    /// Decodes `encoding` from [`MessagePack`] as a value of the same type as `self`. Returns the
+    /// fingerprint of that value, and its tree as built by `tree(true)`.
     fn inspect_other(&self, encoding: &[u8]) -> Result<(Fingerprint, Tree), BoxError>;
 }
 
@@ -83,35 +92,39 @@ impl<T: Serialize + DeserializeOwned> Value for T {
     }
 }
 
-/// The fields of a value, by their paths. The empty path stands for what is outside of all fields.
+/// The fields of a value, keyed by path, such as `.jobs.id`. The empty path stands for the data
+/// that is not inside any field.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Fields(BTreeMap<String, Field>);
 
 #[derive(Serialize, Deserialize)]
 struct Field {
-    /// How many structs have it.
+    /// How many struct instances within the value have this field.
     places: u64,
-    /// How many values it has: those that `skip_serializing_if` does not leave out.
+    /// How many times the field was serialized: `places`, minus the times that
+    /// `skip_serializing_if` left it out.
     count: u64,
-    /// The fingerprint of those values, without the fields within them.
+    /// The fingerprint of the field's serialized values, excluding their nested fields.
     #[serde(with = "postcard::fixint::le")]
     hash: u64,
     content: Content,
 }
 
-/// What the experiment has shown for a field.
+/// Whether a field holds its serde default. This is tested by removing the field from the encoded
+/// value, and checking whether the rest decodes to an equal value.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Content {
     /// The field was not tested, or has no default.
     Unknown,
-    /// It holds its default everywhere, or is within a field that does.
+    /// Every occurrence of the field holds its default. This also applies to the fields that are
+    /// nested inside a field that holds its default.
     Default,
     NotDefault,
 }
 
 impl Fields {
-    /// Lists the fields of a value, and tests those that `may_be_new` for their defaults. Each test
-    /// decodes the whole value.
+    /// Lists the fields of a value. Each field for which `may_be_new` returns true is tested for
+    /// whether it holds its default. Each such test decodes the whole value.
     pub(super) fn of(
         value: &dyn Value,
         may_be_new: impl Fn(&str) -> bool,
@@ -134,7 +147,8 @@ impl Fields {
 
                 let mut rest = Vec::new();
                 let removed = tree.copy_without(index, Some(0), &mut &encoding[..], &mut rest)?;
-                // A fingerprint would take a list for its default in another order.
+                // Fingerprints ignore the order of lists. Compare the ordered hashes too, so that a
+                // reordered list is not mistaken for the default.
                 let is_equal = |(found, other): (Fingerprint, Tree)| {
                     found == *whole && other.hash(&node.path) == ordered.hash(&node.path)
                 };
@@ -164,13 +178,13 @@ impl Fields {
         self.0.into_keys().collect()
     }
 
-    /// The paths of the tested fields that have left their defaults.
+    /// The paths of the tested fields that do not hold their defaults.
     pub(super) fn changed(&self) -> impl Iterator<Item = &str> {
         let changed = self.0.iter().filter(|(_, field)| field.content == Content::NotDefault);
         changed.map(|(path, _)| path.as_str())
     }
 
-    /// The fields with values that the other side does not have.
+    /// The fields that have at least one value in `self`, but do not exist in `other`.
     fn missing_in<'a>(&'a self, other: &Fields) -> impl Iterator<Item = (&'a str, Content)> {
         let missing = self.0.iter().filter(|(path, _)| !other.0.contains_key(*path));
         missing
@@ -179,9 +193,13 @@ impl Fields {
     }
 }
 
-/// Checks that a decoded value is the one that was written with this fingerprint and these encoded
-/// [`Fields`], which are empty if the codec has no names. See [`Fingerprint::matches`] for `is_tolerant`.
-/// If only that tolerance makes the value match, `report` logs a warning.
+/// Checks that a decoded value is the same as the value that was written.
+///
+/// `stored` and `fields` are the writer's fingerprint and its encoded [`Fields`]. `fields` is empty
+/// if the codec has no field names.
+///
+/// If `is_tolerant` is set, differences in formatting are accepted; see [`Fingerprint::matches`].
+/// Such a difference is logged as a warning, and `report` ensures that this happens only once.
 pub(super) fn check_decoded(
     value: &dyn Value,
     (stored, fields): (Fingerprint, &[u8]),
@@ -209,7 +227,8 @@ pub(super) fn check_decoded(
     if let Some((path, _)) = found.missing_in(&written).find(is_lossy) {
         return Err(differs(&format!("the new field `{path}` does not hold a constant default")));
     }
-    // The two names may have different defaults.
+    // One field is gone and another is new, which looks like a rename. Reject it, because the two
+    // fields may have different defaults.
     if let Some((old, new)) = written.missing_in(&found).zip(found.missing_in(&written)).next() {
         return Err(differs(&format!("the field `{}` is replaced by `{}`", old.0, new.0)));
     }
@@ -226,8 +245,9 @@ pub(super) fn check_decoded(
         }
     }
 
-    // The hashes of single fields do not show that two items have swapped their values. So if the
-    // reader has all that was written, the whole value must match once its new fields are left out.
+    // The per-field hashes would not reveal that two items have swapped their values. So if the
+    // reader has every field that was written, also compare the whole value, leaving out the
+    // reader's new fields.
     let count = |path: &str| found.0.get(path).map_or(0, |field| field.count);
     if written.0.iter().all(|(path, field)| field.count == count(path)) {
         let known = value.fingerprint_without(&|path| !written.0.contains_key(path))?;
@@ -238,23 +258,26 @@ pub(super) fn check_decoded(
     Ok(())
 }
 
-/// Compares fingerprints, and logs the first time that only the tolerance makes them match.
+/// Compares two fingerprints. If they match only because a difference in formatting is tolerated,
+/// this logs a warning, but only the first time.
 fn is_same(stored: Fingerprint, found: Fingerprint, is_tolerant: bool, report: &Once) -> bool {
     let is_same = stored.matches(found, is_tolerant);
     if is_same && stored.full != found.full {
         report.call_once(|| {
             tracing::warn!(
-                "a value is formatted differently here than where it was written; it is accepted, \
-                 but another `VERSION` would reject it: look for a type that depends on the host, or \
-                 that has changed without a new `VERSION`"
+                "a value is formatted differently here than where it was written. It is accepted \
+                 only because both programs have the same `VERSION`. Look for a type that depends \
+                 on the host, or that has changed without a new `VERSION`"
             )
         });
     }
     is_same
 }
 
-/// The fields that the program of the data's version has, as far as one of its snapshots has shown
-/// them. Newer programs pass them on in their own snapshots.
+/// The fields that the state is known to have in one version of the program. They are taken from a
+/// snapshot that this version wrote.
+///
+/// Newer programs copy this list into their own snapshots.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[expect(unnameable_types, reason = "only hidden methods of `StateMachine` mention it")]
 pub struct KnownFields {
@@ -263,19 +286,26 @@ pub struct KnownFields {
 }
 
 impl KnownFields {
-    /// For a version of which no snapshot has been seen.
+    /// An empty list. It is used until a snapshot written by `version` has been read.
     pub(crate) fn none(version: u32) -> KnownFields {
         KnownFields { version, paths: BTreeSet::new() }
     }
 
-    /// What is known about this version.
+    /// Returns this list if it describes `version`, and an empty list otherwise.
     pub(super) fn of(&self, version: u32) -> KnownFields {
         if self.version == version { self.clone() } else { KnownFields::none(version) }
     }
 
-    /// Whether the version is known to lack this one of the `fields`, which is not among the known
-    /// ones. A snapshot shows all fields of a struct, unless it has no value of that struct. So another
-    /// field of the same struct must be known. It has the same parent, and occurs equally often.
+    /// Whether the field at `path` certainly did not exist in this list's version. `path` must not
+    /// be in the list.
+    ///
+    /// A field may be absent from the list only because the old snapshot had no instance of its
+    /// struct, for example in an empty `Vec`. But if the snapshot had an instance, the list has all
+    /// fields of that struct. So the field is certainly new if the list has another field of the
+    /// same struct.
+    ///
+    /// Two fields are assumed to belong to the same struct if, according to `fields`, they have the
+    /// same parent and occur equally often.
     pub(super) fn lacks(&self, path: &str, fields: &Fields) -> bool {
         let owner = |path: &str| {
             let (path, field) = fields.0.get_key_value(path)?;
@@ -285,15 +315,17 @@ impl KnownFields {
     }
 }
 
-/// The names of the fields and variants in a value. The root comes first, and a node precedes its
-/// children. All items of a collection share their nodes.
+/// The names of the fields and variants in a value, as a tree. The root comes first, and a node
+/// precedes its children. The items of a collection are merged, so a field that occurs in every
+/// item has only one node.
 pub(crate) struct Tree(Vec<Node>);
 
 #[derive(Default)]
 struct Node {
     path: String,
     children: BTreeMap<String, usize>,
-    /// As in [`Field`]; 0 for a variant or a map.
+    /// How many structs have this field; 0 if the node is a variant, or the keys or values of a
+    /// map.
     places: u64,
     count: u64,
     sum: Hash,
@@ -317,8 +349,8 @@ impl Tree {
             return child;
         }
 
-        // A recursive type would have endless paths. So a path returns to where its last two segments
-        // have occurred before.
+        // A recursive type would produce paths of unbounded length. So if the last two segments
+        // already occur earlier in the path, reuse the node of that earlier occurrence.
         let above = &self.0[parent].path;
         let mut path = format!("{above}.{name}.");
         let last_two = &path[above.rfind('.').unwrap_or(0)..];
@@ -333,8 +365,10 @@ impl Tree {
         child
     }
 
-    /// Copies the next value in MessagePack, which belongs to `node`, without the values of `field`.
-    /// Returns how many it has left out.
+    /// Copies the next MessagePack value from `input` to `out`, leaving out every occurrence of
+    /// `field`. Returns how many occurrences were left out.
+    ///
+    /// `node` is the tree node that corresponds to the value.
     fn copy_without(
         &self,
         field: usize,
@@ -351,7 +385,7 @@ impl Tree {
                 removed += self.copy_without(field, node, input, out)?;
             }
         } else if read_map_len(&mut &*start).is_ok() {
-            // The header has room for any length, which is known only at the end.
+            // The number of entries is known only at the end, so reserve a 32-bit header for it.
             out.extend([rmp::Marker::Map32.to_u8(), 0, 0, 0, 0]);
             let entries_at = out.len();
             let mut kept = 0_u32;
@@ -411,8 +445,12 @@ impl Probe for Cursor<'_> {
         }
     }
 
-    /// Serde shows a variant of a tagged enum as a struct that begins with the tag, whose type no other
-    /// field can have. Two variants may have a field of the same name, of which only one is new.
+    /// Descends into the variant's own node if `value` is the tag of an internally or adjacently
+    /// tagged enum.
+    ///
+    /// Serde presents such a variant as a struct whose first field is the tag. The tag is
+    /// recognized by its type, which no ordinary field can have. Variants need separate nodes
+    /// because two variants may have a field of the same name that is new in only one of them.
     fn after_field<T: Serialize + ?Sized>(self, value: &T) -> Self {
         let is_tag = type_name::<T>() == "str" || type_name::<T>().ends_with("TaggedEnumVariant");
         is_tag.then(|| scalar_text(value)).flatten().map_or(self, |tag| self.enter(&tag))

@@ -1,11 +1,11 @@
 //! Hashes of a user's values, which show whether two programs see the same data (ADR 14).
 //!
-//! A writer stores the *fingerprint* of a command or a state beside its encoding. The reader computes
-//! that of the value which it has decoded. If they differ, the reader has dropped a field or has
-//! taken one variant for another, whichever codec is used.
+//! A writer stores this hash, called the *fingerprint*, next to each encoded command or state. A
+//! reader computes the fingerprint of the value that it has decoded. If the two differ, the reader
+//! has dropped a field or mistaken one variant for another. This works with any codec.
 //!
-//! The hash covers what serde shows: the data, and the names of fields and variants. It ignores the
-//! changes between two releases that lose nothing:
+//! The hash covers everything that serde serializes: the data, and the names of fields and
+//! variants. It ignores the following, which may differ between two nodes without any loss of data:
 //!
 //! - the names of types, the order of fields and variants, and the width of numbers;
 //! - the UTC offset of a timestamp. A local time decodes in the time zone of its reader.
@@ -22,34 +22,39 @@ use twox_hash::XxHash3_128;
 use super::text::{is_identifier, parse_instant};
 
 /// How deeply collections, structs, variants and options may be nested. Decoding is recursive, so a
-/// deeper value could overflow the stack of every replica, again at each restart.
+/// deeper value could overflow the stack of every replica, and would do so again after each
+/// restart.
 const MAX_DEPTH: u32 = 256;
 
 /// The hash of 0, of `None`, and of a value without parts.
 const EMPTY: Hash = Hash::exact(0);
-/// Stands in for the name of a field in an option, a list or a set.
+/// Takes the place of the field name when an item of an option, a list or a set is hashed.
 const UNNAMED: Hash = Hash::exact(u64::MAX);
 
-/// What is stored beside an encoded value.
+/// The hashes that are stored next to an encoded value, so that a reader can verify what it
+/// decodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fingerprint {
     pub(crate) full: u32,
-    /// Leaves out formatted scalars, but not whether they are empty. `None` if that is not enough.
+    /// A looser hash that ignores the contents of formatted values, such as timestamps and
+    /// decimals, except for whether they are empty. `None` if readers must match `full`.
     names: Option<NonZeroU32>,
 }
 
 impl Fingerprint {
     /// Whether this stored fingerprint matches that of the decoded value.
     ///
-    /// A reader of the writer's version is tolerant: the writer has found the decoded value equal, so
-    /// another representation, such as `1.50` for `1.5`, is taken for the same value. The names still
-    /// count, since a release may forget to raise its version.
+    /// If `is_tolerant` is set, a difference in formatting is accepted, such as `1.50` for `1.5`. A
+    /// reader sets this flag if it has the same version as the writer, because the writer has
+    /// already checked that this version decodes the value correctly. The names of fields and
+    /// variants must still match, because a release may have changed a type without raising its
+    /// version.
     #[inline]
     pub(crate) fn matches(self, decoded: Fingerprint, is_tolerant: bool) -> bool {
         self.full == decoded.full || (is_tolerant && self.names == decoded.names)
     }
 
-    /// Makes readers require an exact match.
+    /// Returns a fingerprint for which readers tolerate no differences in formatting.
     pub(crate) fn exact(self) -> Fingerprint {
         Fingerprint { names: None, ..self }
     }
@@ -78,13 +83,16 @@ impl From<Hash> for Fingerprint {
     }
 }
 
-/// The fingerprint of a value. It ignores the order of sequences, since serde does not tell a list
-/// from a set, whose order may change when it is decoded.
+/// Computes the fingerprint of a value.
+///
+/// The order of items in a sequence is ignored. Serde does not distinguish a list from a set, and
+/// decoding a set may change its order.
 pub(crate) fn fingerprint(value: &(impl Serialize + ?Sized)) -> Result<Fingerprint, Error> {
     inspect(value, false, ()).map(Fingerprint::from)
 }
 
-/// Like [`fingerprint`], but the order of sequences is significant, unless they are hash sets.
+/// Like [`fingerprint`], but the hash also depends on the order of items in a sequence. Only the
+/// order of a hash set is ignored.
 pub(crate) fn digest(value: &(impl Serialize + ?Sized)) -> Result<u64, Error> {
     Ok(inspect(value, true, ())?.full)
 }
@@ -98,7 +106,7 @@ pub(super) fn inspect(
     value.serialize(Hasher { depth: 0, is_ordered, probe })
 }
 
-/// Both halves of a [`Fingerprint`], which one pass computes.
+/// The two hashes of a [`Fingerprint`], which are computed in a single pass.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Hash {
     full: u64,
@@ -106,19 +114,21 @@ pub(super) struct Hash {
 }
 
 impl Hash {
-    /// For a name or a number, which has one representation.
+    /// The hash of a name or a number. Their formatting cannot vary, so they count in both `full`
+    /// and `names`.
     #[inline]
     const fn exact(hash: u64) -> Hash {
         Hash { full: hash, names: hash }
     }
 
-    /// For the text or the bytes into which a type has formatted itself.
+    /// The hash of text or bytes whose formatting may vary. The `names` hash records only whether
+    /// they are empty.
     #[inline]
     fn loose(hash: u64) -> Hash {
         Hash { full: hash, names: u64::from(hash != 0) }
     }
 
-    /// The hash of this key with its value.
+    /// Combines the hash of a key (`self`) with the hash of its value.
     #[inline]
     fn with(self, value: Hash) -> Hash {
         Hash { full: mix(self.full, value.full), names: mix(self.names, value.names) }
@@ -130,8 +140,10 @@ impl Hash {
         self.names = self.names.wrapping_add(other.names);
     }
 
-    /// Adds one of the values of a field. One whose hash is 0 adds nothing and is only counted, so that
-    /// a release may give an old field `skip_serializing_if = "Option::is_none"`.
+    /// Adds one value of a field to the field's hash.
+    ///
+    /// A value whose hash is 0, such as `None`, adds nothing. So a release can add
+    /// `skip_serializing_if = "Option::is_none"` to an existing field without changing the hash.
     pub(super) fn add_item(&mut self, item: Hash) {
         if item != EMPTY {
             self.add(UNNAMED.with(item));
@@ -159,7 +171,10 @@ struct Hasher<P> {
     probe: P,
 }
 
-/// A value with parts. Their hashes are added, so their order matters only through their keys.
+/// Hashes a struct, a collection or another value with parts.
+///
+/// Each part is hashed with a key (its name, position or map key), and the results are summed. So
+/// the order of the parts matters only if the key is the position.
 struct Compound<P> {
     hasher: Hasher<P>,
     variant: Option<&'static str>,
@@ -167,7 +182,7 @@ struct Compound<P> {
     sum: Hash,
     /// The number of parts so far.
     parts: u64,
-    /// The current key of a map.
+    /// The hash of the key of the map entry that is being serialized.
     key: Hash,
 }
 
@@ -189,22 +204,23 @@ impl<P: Probe> Hasher<P> {
     }
 }
 
-/// Observes the parts of a value while it is hashed. `()` does not, and costs nothing.
+/// Observes the parts of a value while it is hashed. `()` is a no-op probe with no overhead.
 pub(super) trait Probe: Copy {
-    /// The probe for the parts of this part.
+    /// Returns the probe for a child of the current value, such as a field or an item of a list.
     fn within(self, _place: Place) -> Self {
         self
     }
 
-    /// Precedes each [`Part::MapValue`].
+    /// Called with the key of a map entry, before the entry's [`Part::MapValue`] is hashed.
     fn set_key(self, _key: &(impl Serialize + ?Sized), _hash: u64) {}
 
-    /// The probe for the fields that follow one with this value.
+    /// Called after each field of a struct, with its value. Returns the probe for the next fields.
     fn after_field<T: Serialize + ?Sized>(self, _value: &T) -> Self {
         self
     }
 
-    /// Offers the hash of a field to that field's probe. If it is taken, the parent leaves it out.
+    /// Called on a field's probe with the hash of that field. If this returns true, the field is
+    /// left out of its parent's hash.
     fn take(self, _hash: Hash) -> bool {
         false
     }
@@ -214,7 +230,7 @@ pub(super) trait Probe: Copy {
 
 impl Probe for () {}
 
-/// Where a part is within its parent.
+/// The position of a child value, such as a field or an item of a list, within its parent.
 #[derive(Clone, Copy)]
 pub(super) struct Place {
     pub(super) variant: Option<&'static str>,
@@ -222,7 +238,7 @@ pub(super) struct Place {
     pub(super) position: u64,
 }
 
-/// How a value is a part of another.
+/// The role of a value within its parent.
 #[derive(Clone, Copy)]
 pub(super) enum Part {
     Field(&'static str),
@@ -310,7 +326,7 @@ impl<P: Probe> Serializer for Hasher<P> {
         self.serialize_f64(value.into())
     }
 
-    /// The bits of a NaN depend on the processor.
+    /// Gives all NaNs the same hash, because the bits of a NaN depend on the processor.
     fn serialize_f64(self, value: f64) -> Result<Hash, Error> {
         self.serialize_u64(if value.is_nan() { u64::MAX } else { value.to_bits() })
     }
@@ -320,7 +336,8 @@ impl<P: Probe> Serializer for Hasher<P> {
             return Ok(Hash::loose(hash_bytes(&nanoseconds.to_le_bytes())));
         }
 
-        // Serde shows the tag of an enum, and the name of a flattened field, as a string.
+        // Serde presents enum tags and the names of flattened fields as strings. So a string that
+        // looks like an identifier must match exactly.
         let hash = hash_bytes(text.as_bytes());
         Ok(if is_identifier(text) { Hash::exact(hash) } else { Hash::loose(hash) })
     }
@@ -376,7 +393,9 @@ impl<P: Probe> Serializer for Hasher<P> {
         self.enter(None)
     }
 
-    /// The standard collections come this way, and only their types tell a set from a list.
+    /// Hashes a sequence. The standard collections serialize through this method. The order of a
+    /// hash set is arbitrary and must be ignored, and the only way to recognize a hash set here is
+    /// by the name of its type.
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<Hash, Error> {
         let is_hash_set = || {
             type_name::<I>()

@@ -14,8 +14,9 @@ use super::{BoxError, Replicated, StateMachine, fingerprint};
 /// Lets a release change the type of its commands or of its state.
 ///
 /// A migration converts in both directions. The node reads old data through `upgrade`. Until the
-/// [data has a later version](StateMachine#versions), it also writes in the old type, through
-/// `downgrade`. So the cluster is upgraded one node at a time, and can be rolled back.
+/// [version of the data is raised](StateMachine#versions), it also converts everything that it
+/// writes to the old type, through `downgrade`. Older programs can therefore still read the data,
+/// so the cluster can be upgraded one node at a time, and can be rolled back.
 ///
 /// Here version 1 had the command `struct Add(u32)` and the state `struct Total(u64)`:
 ///
@@ -71,11 +72,11 @@ use super::{BoxError, Replicated, StateMachine, fingerprint};
 ///
 /// The node checks each value that it downgrades: upgrading it must give the same value again.
 ///
-/// Old entries, snapshots and backups are not rewritten. Once you have
-/// [finalized the upgrade](crate::ReplicatedNode::finalize_upgrade), and each member has then
-/// [taken a snapshot](crate::ReplicatedNode::take_snapshot), a release can replace its migrations by
-/// [`Migration::removed`]. Do not just delete them: old data that happens to decode as the new type,
-/// such as an amount in another unit, would be taken as it is.
+/// Old entries, snapshots and backups are not rewritten. Once you have [finalized the
+/// upgrade](crate::ReplicatedNode::finalize_upgrade), and each member has then [taken a
+/// snapshot](crate::ReplicatedNode::take_snapshot), a release can replace its migrations with
+/// [`Migration::removed`]. Do not just delete the migrations. Old data that happens to decode as
+/// the new type, such as an amount in another unit, would then be accepted without conversion.
 ///
 /// Replies have no migration. If their type changes, a retry across the upgrade may get
 /// [`ReplyUnavailable`](crate::ReplicationError::ReplyUnavailable).
@@ -97,8 +98,10 @@ impl<S: StateMachine> fmt::Debug for Migration<S> {
 }
 
 impl<S: StateMachine> Migration<S> {
-    /// Declares that the commands had the type `Old` up to and including `version`. `downgrade`
-    /// returns `None` for a command that is new, which then needs a later version.
+    /// Declares that commands had the type `Old` up to and including `version`.
+    ///
+    /// `downgrade` returns `None` for a command that `Old` cannot express. Such a command can be
+    /// written only once all members have a later version.
     pub fn commands<Old: Serialize + DeserializeOwned + 'static>(
         version: u32,
         upgrade: fn(Old) -> S::Command,
@@ -108,17 +111,18 @@ impl<S: StateMachine> Migration<S> {
         Migration { version, conversion }
     }
 
-    /// Declares that this program no longer reads what `version` and earlier ones wrote. It refuses
-    /// to start on such data.
+    /// Declares that this program cannot read data of `version` or earlier. The node refuses to
+    /// start on such data.
     pub fn removed(version: u32) -> Migration<S> {
         Migration { version, conversion: Conversion::Removed }
     }
 }
 
 impl<S: Replicated> Migration<S> {
-    /// Declares that the state had the type `Old` up to and including `version`, with snapshots in
-    /// [`MessagePack`]. [`Replicated::restore`] is not called for those, so `upgrade` must also
-    /// rebuild the fields that serde skips.
+    /// Declares that the state had the type `Old` up to and including `version`.
+    ///
+    /// The old snapshots must be in [`MessagePack`]. [`Replicated::restore`] is not called for
+    /// them, so `upgrade` must also rebuild the fields that serde skips.
     pub fn state<Old: Serialize + DeserializeOwned + 'static>(
         version: u32,
         upgrade: fn(Old) -> S,
@@ -151,7 +155,8 @@ impl<S: StateMachine> Migrations<S> {
         }
     }
 
-    /// Checks that the migration for data of this version has not been removed.
+    /// Fails if the program has declared, with [`Migration::removed`], that it cannot read data of
+    /// `version`.
     pub(crate) fn check_is_kept(&self, version: u32) -> Result<(), String> {
         let is_removed = |migration: &Migration<S>| {
             matches!(migration.conversion, Conversion::Removed) && version <= migration.version
@@ -162,7 +167,8 @@ impl<S: StateMachine> Migrations<S> {
         Ok(())
     }
 
-    /// The old type of the commands in this version, and the last version that had it.
+    /// Finds the migration for commands of `version`. Returns the last version that used the old
+    /// type, and the converter for that type. Returns `None` if no migration applies.
     pub(crate) fn commands_of(&self, version: u32) -> Option<(u32, &dyn OldCommands<S>)> {
         self.0.iter().find_map(|migration| match &migration.conversion {
             Conversion::Commands(old) if version <= migration.version => {
@@ -172,7 +178,8 @@ impl<S: StateMachine> Migrations<S> {
         })
     }
 
-    /// The old type of the state in this version, and the last version that had it.
+    /// Finds the migration for a state of `version`. Returns the last version that used the old
+    /// type, and the converter for that type. Returns `None` if no migration applies.
     pub(crate) fn state_of(&self, version: u32) -> Option<(u32, &dyn OldState<S>)> {
         self.0.iter().find_map(|migration| match &migration.conversion {
             Conversion::State(old) if version <= migration.version => {
@@ -185,7 +192,8 @@ impl<S: StateMachine> Migrations<S> {
 
 /// Encodes and decodes commands in an old type.
 pub(crate) trait OldCommands<S: StateMachine>: Send + Sync {
-    /// Appends the command and returns its fingerprint, unless the old type lacks it.
+    /// Converts the command to the old type, appends its encoding to `out`, and returns its
+    /// fingerprint. Returns `None` if the old type cannot express the command.
     fn encode(
         &self,
         command: &S::Command,
@@ -195,14 +203,15 @@ pub(crate) trait OldCommands<S: StateMachine>: Send + Sync {
     fn decode(&self, bytes: &[u8]) -> Result<Box<dyn Decoded<S::Command>>, BoxError>;
 }
 
-/// Converts a state to an old type, and decodes that type.
+/// Converts a state to an old type, and decodes snapshots that were written in that type.
 pub(crate) trait OldState<S>: Send + Sync {
     fn downgrade(&self, state: &S) -> Box<dyn Value>;
 
     fn decode(&self, snapshot: &mut dyn Read) -> Result<Box<dyn Decoded<S>>, BoxError>;
 }
 
-/// A value in the type in which it was written. It is checked in that type, and then becomes a `New`.
+/// A decoded value that still has the type in which it was written. Its fingerprint is checked in
+/// that type, before it is upgraded to `New`.
 pub(crate) trait Decoded<New> {
     fn value(&self) -> &dyn Value;
 

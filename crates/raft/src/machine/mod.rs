@@ -1,4 +1,5 @@
-//! The traits that applications implement, and the deterministic half of exactly-once writes.
+//! The traits that applications implement, and the logic by which replicas apply each write exactly
+//! once.
 //!
 //! ```text
 //!   Session ── payload: write id, commands ──▶ (the log) ──▶ Applier ── Batch ──▶ StateMachine
@@ -10,9 +11,10 @@
 //! a table of the replies to recent writes, and responds to a duplicate from that table instead of
 //! applying it (Raft thesis, section 6.3).
 //!
-//! Serde can lose data without an error. So whatever is encoded is decoded again and compared, and
-//! carries a [`mod@fingerprint`] by which each reader checks its own result. [`fields`] has the rule for
-//! a field that only one of two releases has.
+//! Serde can lose data without returning an error. To detect this, the writer decodes everything
+//! that it encodes and compares the result with the original. It also stores a hash of the value (a
+//! [`mod@fingerprint`]), against which each reader checks what it has decoded. [`fields`] explains
+//! how this works when only one of two releases has a field.
 
 mod applier;
 mod checks;

@@ -1,4 +1,5 @@
-//! Which data a program may apply, and how it encodes its commands (ADR 14).
+//! Encodes and decodes commands, and checks that this release of the application supports the
+//! version of the data (ADR 14).
 //!
 //! Each command in the log has this form, with little-endian numbers:
 //!
@@ -23,11 +24,14 @@ use super::fingerprint::Fingerprint;
 use super::migration::{Decoded, Migrations};
 use super::{BoxError, Codec, StateMachine, fingerprint};
 
-/// The version that every program knows.
+/// The lowest version of an application. Every program supports it.
 pub(crate) const FIRST_VERSION: u32 = 1;
 
-/// The version that the data has reached. It is a part of the replicated state, so a program meets
-/// it before any data that it could misread: in its own rows, in a snapshot or in the log.
+/// The version and the codec of a cluster's data.
+///
+/// This value is part of the replicated state, so it is present in the stored rows, in snapshots
+/// and in the log. Whichever of them a program reads, it learns the version before it reaches any
+/// data that it could misread.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DataVersion {
     /// The highest version of the initial state and of all commands so far.
@@ -36,7 +40,7 @@ pub(crate) struct DataVersion {
     codec: String,
 }
 
-/// What a [`StateMachine`] declares about itself.
+/// The version, the codec and the kind of storage that a [`StateMachine`] type declares.
 #[derive(Clone, Copy)]
 pub(crate) struct Release {
     pub(crate) version: u32,
@@ -49,7 +53,7 @@ impl Release {
         Release { version: S::VERSION, is_in_memory: S::IN_MEMORY, codec: name_of(&S::codec()) }
     }
 
-    /// This version, as written by this release.
+    /// Describes data that has the given `version` and is encoded with this release's codec.
     pub(crate) fn data_version(self, version: u32) -> DataVersion {
         DataVersion { version, codec: self.codec.to_owned() }
     }
@@ -60,7 +64,8 @@ impl Release {
         if version < data.version {
             Err(format!(
                 "the data has version {}, and this program only version {version}: upgrade this \
-                 node. After the first command of a version, only a backup leads back to an older one",
+                 node. Once the data has a newer version, the only way to return to an older \
+                 program is to restore a backup",
                 data.version
             ))
         } else if codec != data.codec {
@@ -75,7 +80,7 @@ impl Release {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Commands {
     pub(crate) bytes: Vec<u8>,
-    /// The version that the data needs for them.
+    /// The highest version that any of these commands requires.
     pub(crate) version: u32,
 }
 
@@ -90,7 +95,7 @@ impl Commands {
 /// Encodes and decodes the commands of one release of a state machine.
 pub(crate) struct Program<S: StateMachine> {
     migrations: Migrations<S>,
-    /// Keeps the warning of [`check_decoded`] from flooding the log.
+    /// Makes [`check_decoded`] log its warning about differently formatted values only once.
     report: Once,
 }
 
@@ -106,8 +111,14 @@ impl<S: StateMachine> Program<S> {
         Ok(Program { migrations, report: Once::new() })
     }
 
-    /// Appends a command, in the oldest type that `data_version` and the command allow. Fails unless
-    /// it decodes to an equal command: the replicas would stop, or would apply another one.
+    /// Encodes a command and appends it to `out`.
+    ///
+    /// If a migration applies, the command is converted to the command type of `data_version`, so
+    /// that older members can read it. If that type cannot express the command, the oldest type
+    /// that can express it is used instead.
+    ///
+    /// Fails if decoding the result does not give an equal command. The replicas would stop at such
+    /// a command, or would apply a different one.
     pub(crate) fn encode(
         &self,
         command: &S::Command,
@@ -119,7 +130,8 @@ impl<S: StateMachine> Program<S> {
             return Err(format!("its `command_version` is {needed}: raise `VERSION`").into());
         }
 
-        // This comes first, since it also rejects a command that is too deep for any recursion.
+        // Compute the fingerprint first. It rejects a command that is nested so deeply that
+        // encoding it could overflow the stack.
         let own_fingerprint = fingerprint(command)?;
         let bytes = &mut out.bytes;
         bytes.extend([0; 8]);
@@ -185,7 +197,8 @@ impl<S: StateMachine> Program<S> {
             return old.decode(bytes);
         }
 
-        // An untagged variant has no name in the fingerprint.
+        // The fingerprint cannot tell untagged variants apart, because they have no names. So also
+        // check that the decoded command is not newer than the program that wrote it.
         let command = S::codec().decode(bytes)?;
         let version = S::command_version(&command);
         if version > type_version {
@@ -197,7 +210,7 @@ impl<S: StateMachine> Program<S> {
     }
 }
 
-/// Takes a length, and that many bytes.
+/// Splits off a byte string that is prefixed with its 32-bit length.
 fn take_prefixed<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8], BoxError> {
     let length = bytes.try_get_u32_le()? as usize;
     Ok(bytes.split_off(..length).ok_or("it is truncated")?)

@@ -1,4 +1,4 @@
-//! The short form of a [`StateMachine`], for a state in memory.
+//! [`Replicated`], a simpler alternative to [`StateMachine`] for a state that fits in memory.
 
 use std::io::{Read, Write};
 
@@ -47,26 +47,31 @@ use super::{
 /// [comparison](crate::ReplicatedNode::compare_replicas) at the same time takes two more. The node also
 /// takes a snapshot when it [stops](crate::ReplicatedNode::stop).
 ///
-/// If the two differ, the snapshot is discarded and the log is kept. The node logs an error, sets the
-/// metric `raft_snapshot_invalid` and tries again later. Writes continue until the disk is full, so
-/// a command can delete the offending value. `TestCluster` fails at the first such state.
+/// If a decoded snapshot differs from the state, the snapshot is discarded and the log is kept. The
+/// node logs an error, sets the metric `raft_snapshot_invalid` and tries again later. It keeps
+/// accepting writes until the disk is full, so you can write a command that deletes the offending
+/// value. In tests, `TestCluster` panics at the first such state.
 ///
-/// Between an upgrade and its [end](crate::ReplicatedNode::finalize_upgrade), a snapshot also finds out
-/// which fields hold their defaults. That takes a fourth copy, two encodings, and one more decoding for
-/// each field that the older release's last snapshot did not show.
+/// Snapshots cost more during an upgrade, until it is
+/// [finalized](crate::ReplicatedNode::finalize_upgrade), because the node must find out which new
+/// fields still hold their defaults. That takes a fourth copy of the state and two encodings. It
+/// also takes one more decoding for each field that was not in the older release's last snapshot.
 ///
-/// An allocator with an arena for each thread, such as glibc's, may keep the memory of a freed copy
-/// while another thread makes the next. The process then holds more than three copies' worth.
+/// The process may use more memory than these copies need. An allocator with an arena for each
+/// thread, such as glibc's, may keep the memory of a freed copy while another thread allocates the
+/// next copy.
 ///
 /// # What cannot be checked
 ///
-/// - **Derive `PartialEq`.** It is what sees a field that serde skips, and it rules out a `Mutex` or
-///   an atomic, through which a clone would see later writes. With your own implementation, a field
-///   that it ignores may be lost, and shared data is found only while the state is small. Put a cache
-///   or a channel into a [`Transient`](crate::Transient).
+/// - **Derive `PartialEq`; do not write it by hand.** The derived comparison detects the loss of a
+///   field that serde skips. It also does not compile for a `Mutex` or an atomic, through which a
+///   clone could see later writes. With a hand-written comparison, a field that it ignores may be
+///   lost, and data shared between clones is detected only while the state is small. Put a cache or
+///   a channel into a [`Transient`](crate::Transient).
 /// - A value with a NaN is not equal to itself, so only the fields that serde sees are checked.
-/// - `#[serde(deny_unknown_fields)]` is rejected on the state itself, but not found on the types
-///   within it or on commands. There it prevents the rollback of a release that adds a field.
+/// - Do not use `#[serde(deny_unknown_fields)]`: it prevents the rollback of a release that adds a
+///   field. The node rejects the attribute on the state's own type, but cannot detect it on nested
+///   types or on commands.
 /// - The [rules for versions](StateMachine#versions) list what a new release must not do.
 pub trait Replicated:
     Clone + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static
@@ -90,15 +95,17 @@ pub trait Replicated:
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
 
     /// Whether a command shrinks the state, or at least never grows it. Only such commands are
-    /// accepted while the members' disks are nearly full. By default no command does, so a state
-    /// that has filled the disk needs a larger disk.
+    /// accepted while the members' disks are nearly full.
+    ///
+    /// The default returns false for every command. The only remedy for a state that has filled the
+    /// disk is then a larger disk.
     fn frees_space(command: &Self::Command) -> bool {
         let _ = command;
         false
     }
 
-    /// The [version](StateMachine#versions) that has introduced a command; 1 by default. A `match`
-    /// without a wildcard makes the compiler ask for the version of each new variant.
+    /// The [version](StateMachine#versions) that introduced a command; 1 by default. Implement this
+    /// as a `match` without a wildcard, so that the compiler reminds you of each new variant.
     fn command_version(command: &Self::Command) -> u32 {
         let _ = command;
         1
@@ -115,9 +122,11 @@ pub trait Replicated:
         MessagePack
     }
 
-    /// What is hashed to [compare replicas](crate::ReplicatedNode::compare_replicas); by default the
-    /// whole state. The order of a map or of a `HashSet` is ignored, but that of any other sequence is
-    /// not. If the order of a collection is arbitrary, return its items in a `BTreeSet`:
+    /// Returns the value that is hashed to [compare
+    /// replicas](crate::ReplicatedNode::compare_replicas); by default the whole state.
+    ///
+    /// The hash depends on the order of items, except in maps and in a `HashSet`. If the order of
+    /// another collection can differ between replicas, return its items in a `BTreeSet`:
     ///
     /// ```
     /// # use std::collections::BTreeSet;
@@ -155,20 +164,23 @@ pub trait Replicated:
     /// }
     /// ```
     ///
-    /// This is called at startup and when a node receives a snapshot, but also **for every snapshot
-    /// that the node writes**, to verify it. That result is dropped, so the method must have no side
-    /// effects.
+    /// This is called at startup and when a node receives a snapshot. It is also called **for every
+    /// snapshot that the node writes**, to verify that snapshot. The state decoded for verification
+    /// is dropped, so this method must have no side effects.
     ///
     /// # Errors
     ///
-    /// If the snapshot cannot be decoded. A new snapshot is then discarded; otherwise the node stops.
+    /// Fails if the snapshot cannot be decoded. If the node was verifying a snapshot that it has
+    /// just written, it discards that snapshot. Otherwise the node stops.
     fn restore(snapshot: &mut impl Read) -> Result<Self, BoxError> {
         MessagePack.read(snapshot)
     }
 
-    /// Copies the [`Transient`](crate::Transient) fields that must outlive the previous state, such as
-    /// a channel, and no others. It follows each [`restore`](Replicated::restore), so it must have no
-    /// side effects either.
+    /// Copies [`Transient`](crate::Transient) fields, such as a channel, from the previous state
+    /// into a state that was just restored.
+    ///
+    /// Do not copy any other field. This is called after each [`restore`](Replicated::restore),
+    /// including those that only verify a snapshot, so it must have no side effects.
     fn inherit(&mut self, previous: &Self) {
         let _ = previous;
     }
@@ -235,11 +247,16 @@ impl<S: Replicated> StateMachine for S {
     }
 }
 
-/// The digest that a state has after a snapshot, since other replicas may have restored one. Fails
-/// if further round trips change it: equal replicas would look different.
+/// Encodes and decodes a state, and returns the digest of the decoded copy. This makes the digest
+/// comparable with that of a replica that was restored from a snapshot.
+///
+/// Fails if further round trips change the digest, since equal replicas would then look different.
 fn stable_digest<S: Replicated>(state: S) -> Result<u64, BoxError> {
-    /// A set of two items keeps its order in every second round trip, so a single one would often
-    /// miss it. After eight, the chance of that is 1 in 256.
+    /// How many extra round trips a small state gets, to detect a digest that depends on the order
+    /// of a set.
+    ///
+    /// A set of two items keeps its order in half of all round trips, so a single round trip would
+    /// often miss the problem. With eight, the chance of missing it is 1 in 256.
     const SMALL_STATE_ROUND_TRIPS: u32 = 8;
 
     let round_trip = |state: S| snapshot::round_trip(&state);

@@ -1,25 +1,32 @@
 //! The library's part of the replicated state: the applied position, the version of the data, and
 //! the reply table.
 //!
-//! The table has one record for each recent write, under the index of its entry. It has two parts,
-//! each with a size limit, and only log entries decide what leaves them:
+//! The reply table has one record for each recent write, keyed by the write's log index. A record
+//! holds the write's id and its replies. Eviction depends only on the log, so all replicas evict
+//! the same records. The table has two parts, each with its own size limit:
 //!
-//! - **Sessions.** A record is removed when its session reports that the write has finished, which
-//!   keeps this part small. Beyond the limit the oldest records are evicted. Those are the last
-//!   writes of processes that have exited, and writes that were abandoned in doubt.
-//! - **Idempotency keys.** A key is evicted only beyond the limit, and only after a writer has
-//!   reported that its window has passed. If that does not free enough, new keys are rejected.
+//! - **Sessions** holds the writes without an idempotency key. A record is removed when its session
+//!   reports that the write has finished, which keeps this part small. What remains are the last
+//!   writes of processes that have exited, and writes whose outcome the writer never learned.
+//!   Beyond the limit, the oldest records are evicted.
+//! - **Idempotency keys** holds the writes with a key. A key is evicted only if this part is full
+//!   and a writer has reported that the key's retention window has passed. If that does not free
+//!   enough room, new keys are rejected.
 //!
-//! Those limits count the ids alone. The size of a reply may differ between two releases, so it must
-//! not decide whether a write is applied. The replies of each part have a limit of the same size,
-//! beyond which they are dropped while their ids stay: first the old ones, then the largest.
+//! The size limits count only the ids, not the replies. Two releases may encode the same reply in
+//! different sizes, so replicas would disagree if that size decided whether a write is applied.
+//!
+//! The replies of each part have a separate limit of the same size. When they exceed it, some
+//! replies are dropped while their ids stay. Old replies are dropped first, and then the largest
+//! ones.
 //!
 //! After an eviction, a write that is not in the table may still have been applied. So each part
 //! remembers the index of its last evicted record, and rejects every write that was first sent
 //! before that index.
 //!
-//! As rows, key 0 holds the [`Summary`], the highest key the [`DataVersion`], and every other key
-//! the record with that index.
+//! The state machine stores the table as rows. Row 0 holds the [`Summary`], the row with the
+//! highest key holds the [`DataVersion`], and every other row holds the record whose log index is
+//! its key.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,17 +40,22 @@ use super::session::{Header, Proposal, WriteId};
 use super::{AnyReplies, BoxError, Codec, DataVersion, Row, decode, fingerprint};
 
 const SUMMARY_KEY: u64 = 0;
-/// This has a separate row because the summary changes with every batch.
+/// The key of the row that holds the [`DataVersion`]. The version is not part of the summary row,
+/// because that row is rewritten with every batch.
 const DATA_VERSION_KEY: u64 = i64::MAX as u64;
-/// The version of the rows. It also fixes [`RECORD_OVERHEAD_BYTES`].
+/// The format version of the rows. Changing [`RECORD_OVERHEAD_BYTES`] requires a new version.
 const VERSION: u8 = 1;
-/// What a record counts toward the limit in addition to its row: about its share of the maps.
+/// The number of bytes that is added to each record's size for the size limit. It approximates the
+/// record's overhead in the in-memory maps.
 const RECORD_OVERHEAD_BYTES: u64 = 200;
-/// Stands for the replies of a write without commands. It is never dropped, since it tells a
-/// resolution that its write was not applied.
+/// The encoding of an empty list of replies, which is stored for a write without commands.
+///
+/// When a write that was never applied is resolved, this value is stored under the write's id.
+/// Unlike other replies, it is never dropped to save space. It tells a later attempt to resolve the
+/// same write that the write was not applied.
 const NO_REPLIES: &[u8] = &[0];
 
-/// What became of an entry with a write.
+/// The result of applying a log entry that holds a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome<R = AnyReplies> {
     /// The commands were applied. There is one reply for each.
@@ -74,15 +86,17 @@ pub(crate) struct ReplyTable {
     pub applied: SnapshotMeta,
     /// `None` until the node has data.
     data_version: Option<DataVersion>,
-    /// Indexed by [`part_of`].
+    /// The records of writes without an idempotency key, and those with one; see [`part_of`].
     parts: [Part; 2],
     by_key: BTreeMap<Vec<u8>, u64>,
-    /// The size of the replies and the index, for each record with a key and replies. The last one
-    /// is the oldest of the largest.
+    /// Used to find the largest replies when some must be dropped. It holds the reply size and the
+    /// log index of each record that has an idempotency key and replies. The last item is the
+    /// oldest of the records with the largest replies.
     key_replies: BTreeSet<(u64, Reverse<u64>)>,
-    /// The keys of the entries up to this index have outlived their window.
+    /// The idempotency keys of the entries up to this index are past their retention window, and
+    /// may be evicted.
     expired_through: u64,
-    /// The sessions that have a record.
+    /// An index of the records of each session, by session id.
     sessions: BTreeMap<u64, SessionRecords>,
     /// The rows that have changed since the last batch; `None` if the machine stores no rows.
     changes: Option<BTreeMap<u64, Option<Vec<u8>>>>,
@@ -91,13 +105,14 @@ pub(crate) struct ReplyTable {
 #[derive(Default)]
 struct Part {
     records: BTreeMap<u64, Record>,
-    /// The size of the records, as it counts toward the limit.
+    /// The total size of the records in bytes, as measured for the size limit.
     bytes: u64,
-    /// How much of that size is replies.
+    /// How many of `bytes` are taken by replies.
     reply_bytes: u64,
-    /// The index of the last record that was evicted.
+    /// The log index of the last record that was evicted.
     evicted_through: u64,
-    /// No record up to this index has replies. This only shortens searches, and is not stored.
+    /// The replies of all records up to this index have been dropped. This only speeds up the
+    /// search for the next replies to drop, and is not stored.
     replies_dropped_through: u64,
 }
 
@@ -119,7 +134,8 @@ fn part_of(id: &WriteId) -> usize {
 
 struct Record {
     id: WriteId,
-    /// The id, followed by the replies' fingerprint and the replies, unless they were dropped or could not be encoded.
+    /// The encoded id, followed by the fingerprint of the replies and the encoded replies. The row
+    /// ends after the id if the replies were dropped or could not be encoded.
     row: Bytes,
     /// Where the replies begin in the row.
     id_bytes: usize,
@@ -134,7 +150,7 @@ impl Record {
         self.replies().len() > NO_REPLIES.len()
     }
 
-    /// The size, as it counts toward the limit.
+    /// The size of the record in bytes, as measured for the size limit.
     fn bytes(&self) -> u64 {
         self.row.len() as u64 + RECORD_OVERHEAD_BYTES
     }
@@ -142,9 +158,12 @@ impl Record {
 
 #[derive(Default)]
 struct SessionRecords {
-    /// As in the session's newest record, which is the last one to be removed.
+    /// The session has finished all writes with numbers below this one.
+    ///
+    /// The value is not stored separately. After a restart it is read from the session's newest
+    /// record, which is the last to be removed.
     finished_below: u64,
-    /// The index for each write's number.
+    /// Maps the number of each write to its log index.
     by_number: BTreeMap<u64, u64>,
 }
 
@@ -156,7 +175,7 @@ struct Summary {
     membership: Vec<u8>,
     evicted_through: [u64; 2],
     expired_through: u64,
-    /// Detects a machine that has lost or kept too many rows.
+    /// The number of records, to detect a state machine that has lost rows or kept deleted ones.
     records: usize,
 }
 
@@ -184,7 +203,7 @@ impl ReplyTable {
         };
         let summary: Summary = decode(summary)?;
         if rows.len() != summary.records {
-            return Err(format!("there are {}, not {}", rows.len() + 1, summary.records + 1).into());
+            return Err(format!("{} rows, not {}", rows.len() + 1, summary.records + 1).into());
         }
         let mut table = ReplyTable::new(SnapshotMeta {
             position: LogId::new(summary.term, summary.index),
@@ -217,7 +236,7 @@ impl ReplyTable {
         rows
     }
 
-    /// The size of the reply table, as it counts toward the limits.
+    /// The size of the reply table in bytes, as measured for its size limits.
     pub(crate) fn bytes(&self) -> u64 {
         self.parts.iter().map(|part| part.bytes).sum()
     }
@@ -238,7 +257,8 @@ impl ReplyTable {
         self.data_version = Some(version);
     }
 
-    /// Records changes from now on, for a machine that currently stores these rows.
+    /// Starts tracking which rows must be written. `stored` are the rows that the state machine has
+    /// now; any difference from the table becomes a pending change.
     pub(crate) fn track_changes(&mut self, stored: Vec<Row>) {
         let mut changes: BTreeMap<_, _> = stored.iter().map(|(key, _)| (*key, None)).collect();
         changes.extend(self.rows().into_iter().map(|(key, row)| (key, Some(row.to_vec()))));
@@ -258,7 +278,8 @@ impl ReplyTable {
         changes
     }
 
-    /// Applies the proposal of the entry at `self.applied`, unless it is or may be a duplicate.
+    /// Applies the write in the log entry at `self.applied`. The write is skipped if it is a
+    /// duplicate, or is too old to tell.
     pub(crate) fn apply<C, R: Serialize + DeserializeOwned>(
         &mut self,
         Proposal { header, commands }: Proposal<C>,
@@ -283,7 +304,8 @@ impl ReplyTable {
         Ok(Outcome::Applied(replies))
     }
 
-    /// The outcome of a write that must not be applied.
+    /// Returns the outcome of a write that must be skipped, because it is a duplicate or is too old
+    /// to tell. Returns `None` for a new write.
     fn find<R: Serialize + DeserializeOwned>(
         &self,
         id: &WriteId,
@@ -314,7 +336,8 @@ impl ReplyTable {
         (is_finished || may_be_evicted).then_some(Outcome::Expired)
     }
 
-    /// Makes room for the key of a new write, if it has one. Returns whether there is room.
+    /// Makes room in the table for the idempotency key of a new write, if the write has one.
+    /// Returns whether there is room.
     fn admit(&mut self, header: &Header) -> bool {
         let WriteId::Key(key) = &header.id else { return true };
         self.expired_through = self.expired_through.max(header.expired_through);
@@ -361,7 +384,8 @@ impl ReplyTable {
         }
     }
 
-    /// Makes a part fit its limits after a write. Keys were evicted before it.
+    /// Shrinks a part to its limits after a write. Idempotency keys are not evicted here, because
+    /// [`ReplyTable::admit`] made room before the write.
     fn shrink(&mut self, part: usize, limit_bytes: u64) {
         let before_newest = self.applied.position.index.0 - 1;
         let old = if part == KEYS { self.expired_through } else { before_newest };
@@ -374,7 +398,7 @@ impl ReplyTable {
             let Some(index) = self.next_replies_to_drop(part, old) else { return };
             let record = self.parts[part].records.get_mut(&index).expect("the record exists");
             let reply_bytes = record.replies().len() as u64;
-            // A copy, since a slice would keep the replies in memory.
+            // Copy the id, because a slice of the row would keep the replies in memory.
             record.row = Bytes::copy_from_slice(&record.row[..record.id_bytes]);
             if let Some(changes) = &mut self.changes {
                 changes.insert(index, Some(record.row.to_vec()));
@@ -386,7 +410,11 @@ impl ReplyTable {
         }
     }
 
-    /// The oldest record up to the index `old` that has replies, or else the key with the largest.
+    /// Picks the record whose replies are dropped next, and returns its log index.
+    ///
+    /// The first choice is the oldest record that still has replies, provided that its index is at
+    /// most `old`. If there is no such record and `part` holds the idempotency keys, the record
+    /// with the largest replies is picked.
     fn next_replies_to_drop(&mut self, part: usize, old: u64) -> Option<u64> {
         let Part { records, replies_dropped_through, .. } = &mut self.parts[part];
         let after = records.range(*replies_dropped_through + 1..);
@@ -409,7 +437,7 @@ impl ReplyTable {
         true
     }
 
-    /// Inserts a record that the machine does not have yet.
+    /// Inserts a new record, and queues its row for the state machine to store.
     fn store(&mut self, index: u64, record: Record) {
         if let Some(changes) = &mut self.changes {
             changes.insert(index, Some(record.row.to_vec()));

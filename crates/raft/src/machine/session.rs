@@ -11,13 +11,14 @@ use serde::{Deserialize, Serialize};
 
 use super::{BoxError, Commands};
 
-/// The format of entries with a [`PendingWrite::payload`].
+/// The entry format that identifies an ordinary write, as encoded by [`PendingWrite::payload`].
 pub(crate) const FORMAT: u8 = 101;
-/// The format of entries that only mark a place in the log, at which replicas are compared. They
-/// count as writes without commands.
+/// The format of *marks*: entries that only mark the log position at which replicas are compared. A
+/// mark is applied like a write without commands.
 pub(crate) const MARK_FORMAT: u8 = 102;
 
-/// Numbers the writes of one process. It needs no registration: the first write creates it.
+/// Assigns sequence numbers to the writes of one process. A session needs no registration: the
+/// replicas learn of it from its first write.
 #[derive(Debug)]
 pub(crate) struct Session {
     id: u64,
@@ -28,9 +29,10 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// A session with an `id` that no other process has had, such as a random number. Its writes
-    /// limit the reply table to `table_bytes`. The limit travels with each write, so replicas with
-    /// different settings still evict alike.
+    /// Creates a session. `id` must be unique among all processes, such as a random number.
+    ///
+    /// `table_bytes` is the size limit of the reply table. It is sent with each write, so that all
+    /// replicas evict the same records even if their own settings differ.
     pub(crate) fn new(id: u64, table_bytes: u64) -> Session {
         Session { id, table_bytes, next: 0, pending: BTreeSet::new() }
     }
@@ -54,14 +56,18 @@ impl Session {
         PendingWrite { number, header, commands, is_in_doubt: false }
     }
 
-    /// Ends a write, whatever its outcome. It must not be sent again: later writes tell the replicas
-    /// to forget its reply.
+    /// Ends a write, whatever its outcome. The write must not be sent again, because later writes
+    /// tell the replicas to forget it, and a retry would then not be recognized as a duplicate.
     pub(crate) fn finish(&mut self, write: &PendingWrite) {
         self.pending.remove(&write.number);
     }
 
-    /// Ends a write of `count` commands that is in doubt, so that it can be resolved later in the
-    /// cluster with this id. Returns `None` for a write with a key, which is resolved by repeating it.
+    /// Gives up on a write whose outcome is unknown, and returns a handle for finding out the
+    /// outcome later. `count` is the number of the write's commands, and `cluster` is the id of the
+    /// cluster.
+    ///
+    /// Returns `None` for a write with an idempotency key. Such a write needs no handle, because it
+    /// is safe to repeat.
     pub(crate) fn abandon(
         &mut self,
         write: &PendingWrite,
@@ -73,7 +79,8 @@ impl Session {
             return None;
         };
 
-        // The next write under this id would report this one as finished, and delete its record.
+        // Switch to a new session id. The next write under the old id would report the abandoned
+        // write as finished, and the replicas would delete its record.
         if session == self.id {
             self.id = Random::new(self.id).bits();
         }
@@ -88,12 +95,13 @@ impl Session {
         })
     }
 
-    /// Begins to resolve a write that any session has abandoned. Pass the replies to
-    /// [`UnresolvedWrite::resolution`].
+    /// Creates the request that determines the outcome of an abandoned write. The write may come
+    /// from another session. Once the request is applied, [`UnresolvedWrite::resolution`]
+    /// interprets its replies.
     ///
-    /// This is a retry without the commands. If it comes after the write in the log, it gets the
-    /// write's replies. Otherwise it takes the write's place in the reply table, so that a copy that
-    /// is still on its way is skipped as a duplicate.
+    /// The request is a retry of the write: it has the same id, but no commands. If the original
+    /// write precedes it in the log, the request gets the original's replies. Otherwise the request
+    /// is recorded under that id, so the original is skipped as a duplicate if it arrives later.
     pub(crate) fn begin_resolution(&mut self, write: &UnresolvedWrite) -> PendingWrite {
         let UnresolvedWrite { session, number, finished_below, sent_at, .. } = *write;
         let mut retry = self.begin(Commands::default(), None);
@@ -119,8 +127,10 @@ pub(crate) struct PendingWrite {
 }
 
 impl PendingWrite {
-    /// The payload for the next attempt, in [`FORMAT`]. `applied` is the index of any committed
-    /// entry, the newer the better.
+    /// Encodes the write for its next attempt, in [`FORMAT`].
+    ///
+    /// `applied` is the index of a committed entry, from which replicas judge the age of the write.
+    /// Pass the newest index that is known, so that the write is not rejected as too old.
     pub(crate) fn payload(&mut self, applied: Index) -> Bytes {
         let is_in_doubt = self.is_in_doubt;
         planted!(RetryLooksNew, let is_in_doubt = false);
@@ -133,13 +143,15 @@ impl PendingWrite {
         payload.into()
     }
 
-    /// Tells the replicas that the idempotency keys of the entries up to `index` are older than
-    /// their window, and may be evicted. Replicas have no clock, so only a writer can tell.
+    /// Makes this write tell the replicas that the idempotency keys of the entries up to `index`
+    /// have expired and may be evicted. Applying an entry must not depend on a clock, so the writer
+    /// makes this decision.
     pub(crate) fn expire_keys_through(&mut self, index: Index) {
         self.header.expired_through = index.0;
     }
 
-    /// The version that the data has once this write is applied, at least.
+    /// The version that this write requires. Applying the write raises the data to at least this
+    /// version.
     pub(crate) fn version(&self) -> u32 {
         self.header.version
     }
@@ -165,23 +177,25 @@ pub struct UnresolvedWrite {
     number: u64,
     finished_below: u64,
     sent_at: u64,
-    /// Which commands of the entry belong to the caller.
+    /// The positions of the caller's commands within the log entry, which other callers may share.
     commands: Range<usize>,
 }
 
 impl UnresolvedWrite {
-    /// The id of the cluster that the write was sent to. No other knows its outcome.
+    /// The id of the cluster that the write was sent to. No other cluster knows its outcome.
     pub(crate) fn cluster(&self) -> u64 {
         self.cluster
     }
 
-    /// The same write, for the caller of one of its commands.
+    /// Narrows this handle to the command at `position`, for a caller whose command shared a log
+    /// entry with others.
     pub(crate) fn for_command(&self, position: usize) -> UnresolvedWrite {
         let position = self.commands.start + position;
         UnresolvedWrite { commands: position..position + 1, ..*self }
     }
 
-    /// Interprets the replies to a [resolution](Session::begin_resolution).
+    /// Derives the outcome of the write from the replies to the request that
+    /// [`Session::begin_resolution`] created.
     pub(crate) fn resolution<R>(&self, mut replies: Vec<R>) -> Resolution<R> {
         if replies.is_empty() {
             return Resolution::NotApplied;
@@ -200,13 +214,14 @@ pub enum Resolution<R> {
     NotApplied,
 }
 
-/// What all attempts of a write have in common.
+/// Identifies a write. All retries of the write have the same id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum WriteId {
     Session {
         session: u64,
         number: u64,
-        /// The session will never ask for the replies to writes with lower numbers.
+        /// The session has finished all writes with numbers below this one, so replicas may forget
+        /// them.
         finished_below: u64,
     },
     Key(Vec<u8>),
@@ -215,11 +230,14 @@ pub(crate) enum WriteId {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Header {
     pub id: WriteId,
-    /// The age of the write: no attempt that this process sent was applied at or before this index.
+    /// A log index that was already committed when the write was first sent, so the write can only
+    /// have been applied after it. If the reply table has evicted records after this index,
+    /// replicas cannot tell whether the write is a duplicate.
     pub sent_at: u64,
     /// The size limit of the reply table.
     pub table_bytes: u64,
-    /// The keys of the entries up to this index have outlived their window.
+    /// The idempotency keys of the entries up to this index are past their retention window, and
+    /// may be evicted.
     pub expired_through: u64,
     /// The version of the commands. The data has at least this version afterwards.
     pub version: u32,

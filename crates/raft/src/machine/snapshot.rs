@@ -1,14 +1,16 @@
-//! The snapshots of a [`Replicated`] state, and the checks that they restore it (ADR 14).
+//! Writes and reads the snapshots of a [`Replicated`] state, and checks that each snapshot decodes
+//! to an equal state (ADR 14).
 //!
 //! ```text
 //!   length (4)   chunk   length (4)   chunk   ...   0 (4)   a `Trailer`, in postcard
 //! ```
 //!
-//! The chunks hold the version of the state's type (4), and then its encoding. The user's decoder may
-//! read to the end of its stream, so that stream must end before the trailer.
+//! The chunks hold the version of the state's type (4 bytes), followed by the encoded state. The
+//! data is split into chunks so that the user's decoder sees the end of its stream before the
+//! trailer, and cannot consume the trailer.
 //!
-//! A snapshot replaces the log, so each is decoded and compared with the state before it counts.
-//! Otherwise the log is kept, and nothing is lost.
+//! The log is purged after a snapshot, so each new snapshot is first decoded and compared with the
+//! state. If they differ, the snapshot is discarded and the log is kept, so nothing is lost.
 
 use std::convert::identity;
 use std::error::Error;
@@ -26,17 +28,20 @@ use super::migration::{Decoded, Migrations};
 use super::{BoxError, Replicated, fingerprint};
 use crate::pipe::{self, CHUNK_BYTES};
 
-/// What a reader checks the decoded state against.
+/// The last part of a snapshot. It holds the hashes with which a reader verifies the decoded state.
 #[derive(Serialize, Deserialize)]
 struct Trailer {
     fingerprint: u64,
-    /// Encoded [`Fields`].
+    /// The encoded [`Fields`] of the state. If the fingerprints differ, the reader compares the
+    /// decoded state with these field by field.
     fields: Vec<u8>,
     known: KnownFields,
 }
 
-/// Writes a snapshot for data of the `known` version, and checks that it decodes to an equal state.
-/// Returns that state. The stream is decoded while it is written, so it is never in memory.
+/// Writes a snapshot for data of version `known.version`, and checks that it decodes to an equal
+/// state. Returns the decoded copy.
+///
+/// The snapshot is decoded while it is written, so the whole encoding is never held in memory.
 ///
 /// The error is an [`InvalidState`], unless `out` has failed.
 pub(crate) fn write<S: Replicated>(
@@ -60,7 +65,8 @@ pub(crate) fn write<S: Replicated>(
     let mut encoded = None;
     let mut decoded = None;
     let mut decode = |stream: &mut dyn Read| decoded = Some(decode(stream));
-    // `tee` passes on chunks that are neither empty nor large.
+    // `tee` never passes an empty chunk, which would end the stream, or a chunk whose length
+    // overflows a `u32`.
     let chunks = |chunk: &[u8]| {
         out.write_all(&(chunk.len() as u32).to_le_bytes())?;
         out.write_all(chunk)
@@ -78,20 +84,21 @@ pub(crate) fn write<S: Replicated>(
     if let Some(path) = fields.changed().find(|path| known.lacks(path, &fields)) {
         let path = &path[1..];
         let why = format!(
-            "a command of version {version} has changed the new field `{path}`, so version {version} \
-             could not restore a snapshot. The log is kept for a rollback. Roll back, or give that \
-             up with `finalize_upgrade`"
+            "a command of version {version} has changed the new field `{path}`, so version \
+             {version} could not restore a snapshot. The log is kept for a rollback. Either roll \
+             back, or call `finalize_upgrade`, after which a rollback is impossible"
         );
         return Err(InvalidState(why).into());
     }
-    // Such a field is usually an old one, so it must not keep the log from being purged.
+    // These fields differ from their defaults, but it is unknown whether the older version has
+    // them. Usually it does, so only warn: failing would keep the log from being purged.
     let doubtful = Vec::from_iter(fields.changed().map(|path| &path[1..]));
     if !doubtful.is_empty() {
         tracing::warn!(
             fields = doubtful.join(","),
             version,
-            "no snapshot of the data's version has shown whether that version has these fields, and \
-             they have left their defaults: if one of them is new, a rollback will fail"
+            "these fields do not hold their defaults, and it is unknown whether the data's older \
+             version has them: if one of them is new, a rollback will fail"
         );
     }
 
@@ -108,7 +115,8 @@ pub(crate) fn write<S: Replicated>(
     Ok(copy)
 }
 
-/// Checks that a state survives a snapshot in this program's own type, and returns the decoded copy.
+/// Checks that a state decodes from a snapshot unchanged, and returns the decoded copy. No
+/// migration is applied.
 pub(super) fn round_trip<S: Replicated>(state: &S) -> Result<S, BoxError> {
     write(state, &KnownFields::none(<S as Replicated>::VERSION), &mut io::sink())
 }
@@ -119,7 +127,8 @@ pub(super) fn round_trip<S: Replicated>(state: &S) -> Result<S, BoxError> {
 pub(crate) fn read<S: Replicated>(snapshot: &mut dyn Read) -> Result<(S, KnownFields), BoxError> {
     let mut body = ChunkReader { chunk: Read::take(&mut *snapshot, 0), has_ended: false };
     let decoded = decode::<S>(&mut body);
-    // The stream's checksum is at its end, and damage is the better explanation.
+    // Read to the end before reporting a decoding error. The checksum is verified there, and if the
+    // snapshot is corrupt, that is the more useful error.
     io::copy(&mut body, &mut io::sink())?;
     let mut trailer = Vec::new();
     snapshot.read_to_end(&mut trailer)?;
@@ -140,7 +149,8 @@ pub(crate) fn read<S: Replicated>(snapshot: &mut dyn Read) -> Result<(S, KnownFi
         InvalidState(what)
     })?;
 
-    // No snapshot has been made of this state yet, and it must not serve reads without its indexes.
+    // A migrated state has never been through the snapshot check. Run it now, so that the node does
+    // not serve reads from a state whose skipped fields, such as indexes, were not rebuilt.
     if Migrations::<S>::new().state_of(type_version).is_some() {
         round_trip(&state)?;
     }
@@ -152,7 +162,8 @@ fn encode<S: Replicated>(
     version: u32,
     out: &mut impl Write,
 ) -> Result<Fingerprint, BoxError> {
-    // This comes first, since it also rejects a state that is too deep for any recursion.
+    // Compute the fingerprint first. It rejects a state that is nested so deeply that encoding it
+    // could overflow the stack.
     let fingerprint = fingerprint(state)?;
     if let Some((last, old)) = Migrations::<S>::new().state_of(version) {
         out.write_all(&last.to_le_bytes())?;
@@ -165,7 +176,8 @@ fn encode<S: Replicated>(
     Ok(fingerprint)
 }
 
-/// Returns the version of the type in the snapshot, and the state.
+/// Decodes the state in a snapshot, without upgrading it to the current type. Also returns the
+/// version of the type in which the state was written.
 fn decode<S: Replicated>(snapshot: &mut dyn Read) -> Result<(u32, Box<dyn Decoded<S>>), BoxError> {
     if denies_unknown_fields::<S>() {
         return Err("remove `#[serde(deny_unknown_fields)]` from the state, or no release that adds \
@@ -186,14 +198,17 @@ fn decode<S: Replicated>(snapshot: &mut dyn Read) -> Result<(u32, Box<dyn Decode
     Ok((type_version, decoded.map_err(|why| format!("version {type_version} wrote it: {why}"))?))
 }
 
-/// Whether the state's own struct rejects a field that it does not know. No data of this release
-/// can show that, and the release that adds a field is too late.
+/// Whether the state's type has `#[serde(deny_unknown_fields)]`, found by decoding a made-up field.
+///
+/// Without this test, the attribute would cause an error only when a later release adds a field and
+/// is then rolled back. By then it is too late to fix this release.
 fn denies_unknown_fields<S: Replicated>() -> bool {
     let fields = MapDeserializer::<_, serde::de::value::Error>::new(iter::once(("\0", ())));
     S::deserialize(fields).is_err_and(|error| error.to_string().starts_with("unknown field `\0`"))
 }
 
-/// A state does not match its snapshot or its checkpoint, although the disk is sound.
+/// The error for a state that differs from its decoded snapshot, or from the fingerprint recorded
+/// for it. It indicates a bug in the application, not a disk failure.
 #[derive(Clone, Debug)]
 pub(crate) struct InvalidState(pub(super) String);
 
@@ -205,7 +220,7 @@ impl fmt::Display for InvalidState {
 
 impl Error for InvalidState {}
 
-/// Reads chunks, up to the empty one.
+/// Reads a sequence of length-prefixed chunks as one stream. An empty chunk ends the stream.
 struct ChunkReader<'a> {
     chunk: Take<&'a mut dyn Read>,
     has_ended: bool,

@@ -29,10 +29,13 @@ pub type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), BoxError>
 /// Beside its own data, the machine stores some opaque [rows](Row) for the library, in the same
 /// transactions. They record which log entries the state includes, and the replies to recent
 /// writes. So a restart applies only the entries that the state lacks, and a retried write is
-/// recognized even after a crash. Transactions must be atomic, but need not be synced: the log is.
+/// recognized even after a crash.
+///
+/// Transactions must be atomic. They need not be synced to disk, because the Raft log is already
+/// durable.
 ///
 /// In this example two maps stand in for two tables of a database, and the crate `postcard` encodes
-/// the snapshot. `examples/sqlite` in Balsa's repository is a complete one.
+/// the snapshot. `examples/sqlite` in Balsa's repository is a complete example.
 ///
 /// ```
 /// use std::collections::BTreeMap;
@@ -84,8 +87,8 @@ pub type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), BoxError>
 /// }
 /// ```
 ///
-/// The library cannot see into such a state, so it cannot check that a snapshot restores it. Test
-/// that with the `TestCluster` of the feature `testing`.
+/// The library cannot inspect the data of a `StateMachine`, so it cannot check that a snapshot
+/// restores the data correctly. Test that with the `TestCluster` of the feature `testing`.
 ///
 /// # Versions
 ///
@@ -100,57 +103,73 @@ pub type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), BoxError>
 /// | widen a number up to 64 bits, reorder fields or variants, rename a type | nothing; but a command that needs the new range has the new version |
 /// | change anything else | add a [`Migration`] |
 ///
-/// Serde does not tell whose field it is beside or within `#[serde(flatten)]`, nor if another untagged
-/// variant or another struct in the same tuple has a field of that name. There, a new field also needs
-/// `skip_serializing_if`.
+/// In some places a new field also needs `skip_serializing_if`, because the library cannot tell
+/// which type the field belongs to. This applies inside or next to a `#[serde(flatten)]` field. It
+/// also applies if another untagged variant, or another struct in the same tuple, has a field of
+/// the same name.
 ///
-/// A node rejects a new command until all members have its version. Its first use raises the
-/// version of the data. Until then any node can be rolled back, and afterwards an older program
-/// refuses to start. A new cluster begins with the version of the program that has created it.
+/// A node rejects a new command until all members run a version that has it. The first new command
+/// that is written raises the version of the data. Until then, any node can be rolled back.
+/// Afterwards, an older program refuses to start. The data of a new cluster has the version of the
+/// program that created it.
 ///
-/// Mistakes are caught on the data itself. While older members are connected, a node writes a
-/// command only after one of each version has decoded it without loss. And a node stops rather than
-/// apply a command, or restore a [`Replicated`](crate::Replicated) state, of which it would lose or
-/// misread any part. An older member that is silent for an election timeout is not waited for, as
-/// long as the others are a quorum.
+/// The library detects incompatible changes at run time. Before it writes a command, a node asks
+/// one connected member of each older version to decode the command without loss. It does not wait
+/// for a member that has not responded within an election timeout, as long as the other members
+/// form a quorum. As a last defense, a node stops rather than apply a command, or restore a
+/// [`Replicated`](crate::Replicated) state, that it cannot decode without loss.
 ///
-/// A running cluster cannot check these rules in advance. The `Samples` of the feature `testing`
-/// check them in your tests:
+/// A running cluster cannot check the following rules in advance. Check them in your tests with
+/// `Samples`, from the feature `testing`:
 ///
 /// - **The effect of a command must never change**, since nodes apply the same entry with different
 ///   releases. Otherwise the replicas diverge, which they
 ///   [report](crate::Builder::compare_at_start) only afterwards. Add a new command instead.
-/// - Nor may its meaning, where the new type decodes the same data: a `Vec` that becomes a set, an
-///   untagged variant that looks like an older one, or another default for a field. Those need a
-///   [`Migration`].
-/// - Only new commands may put something new into the state, or older programs cannot restore its
-///   snapshots. A node notices that by itself only for a new field of a struct that was in the older
-///   release's last snapshot. Migrate a database in a command, not when you open it.
-/// - A release that changes a type must raise `VERSION`. Otherwise it does not ask the other members,
-///   and they stop at its first new command or field. A formatted value that they decode with a loss,
-///   such as a decimal that they round, is then only logged.
+/// - A change that decodes the same bytes with a different meaning needs a [`Migration`]. Examples
+///   are a `Vec` that becomes a set, an untagged variant that looks like an older one, and a
+///   different default for a field.
+/// - Only new commands may put something new into the state. Otherwise older programs cannot
+///   restore its snapshots. A node detects this mistake only for a new field of a struct that was
+///   in the older release's last snapshot. For the same reason, migrate a database's schema in a
+///   command, not when you open the database.
+/// - A release that changes a type must raise `VERSION`. Otherwise it writes commands without
+///   asking the other members, and they stop at its first new command or field. If they only lose
+///   precision in a formatted value, for example by rounding a decimal, they log a warning and
+///   continue.
 pub trait StateMachine: Send + Sync + Sized + 'static {
-    /// A change of the state. A write is rejected unless its command decodes to an equal one, and is
-    /// nested at most 256 deep. Derive `PartialEq`, so that the comparison sees every field. The
-    /// node's threads have stacks of 16 MiB, so do not write from a thread with a larger one.
+    /// A change of the state.
+    ///
+    /// A write is rejected unless its command decodes to an equal command and is nested at most 256
+    /// levels deep. Derive `PartialEq`, so that the comparison sees every field.
+    ///
+    /// The node's threads have 16 MiB stacks. Do not write from a thread with a larger stack: a
+    /// command that the writer can decode might then overflow the stacks of the replicas.
     type Command: PartialEq + Serialize + DeserializeOwned + Send + 'static;
 
-    /// The result of a command, for the caller who wrote it. Every node computes and encodes it,
-    /// to respond to a retry, so keep it small. That copy is checked only as far as serde sees it:
-    /// avoid skipped fields, and untagged variants that look alike.
+    /// The result of a command, for the caller who wrote it.
+    ///
+    /// Keep replies small: every node encodes and stores each reply so that it can respond to a
+    /// retry.
+    ///
+    /// The node verifies a stored reply only as far as serde serializes it. So avoid
+    /// `#[serde(skip)]` fields and untagged variants that look alike, or a retry may get a
+    /// different reply.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
 
-    /// Whether the state is empty at every start. Then it need not store rows: the node restores the
-    /// newest snapshot and replays the log after it. While the node's disk is slow, it also applies
-    /// what a majority has synced without waiting for that disk.
+    /// Whether the state is kept only in memory, and so is empty at every start.
+    ///
+    /// Such a state need not store the library's rows, because the node rebuilds it from the newest
+    /// snapshot and the log. If the node's own disk is slow, the node also applies entries as soon
+    /// as a majority has synced them, without waiting for its own fsync.
     const IN_MEMORY: bool = false;
 
     /// The [version](StateMachine#versions) of this program, from 1. Raise it in each release that
     /// changes the commands or the state.
     const VERSION: u32 = 1;
 
-    /// All rows that [`StateMachine::apply_batch`] has stored, in any order; none in a new state.
-    /// This tells the node what has survived a restart.
+    /// Returns all rows that [`StateMachine::apply_batch`] has stored, in any order. A new state
+    /// has no rows. The node uses them to find out which entries the state includes after a
+    /// restart.
     ///
     /// # Errors
     ///
@@ -166,23 +185,26 @@ pub trait StateMachine: Send + Sync + Sized + 'static {
     ///
     /// # Errors
     ///
-    /// Only for a local failure, such as a full disk: the node stops. Report an invalid command in
-    /// its reply, since an error or a panic would stop every node that applies the command.
+    /// Return an error only for a local failure, such as a full disk; the node then stops. Report
+    /// an invalid command in its reply, since an error or a panic would stop every node that
+    /// applies the command.
     ///
     /// If stored data is corrupt, return [`Damaged`]. The node then repairs itself instead of
     /// stopping.
     fn apply_batch(&mut self, batch: Batch<'_, Self>) -> Result<(), BoxError>;
 
     /// Whether a command shrinks the state, or at least never grows it. Only such commands are
-    /// accepted while the members' disks are nearly full. By default no command does, so a state that
-    /// has filled the disk needs a larger disk.
+    /// accepted while the members' disks are nearly full.
+    ///
+    /// The default returns false for every command. The only remedy for a state that has filled the
+    /// disk is then a larger disk.
     fn frees_space(command: &Self::Command) -> bool {
         let _ = command;
         false
     }
 
-    /// The [version](StateMachine#versions) that has introduced a command; 1 by default. A `match`
-    /// without a wildcard makes the compiler ask for the version of each new variant.
+    /// The [version](StateMachine#versions) that introduced a command; 1 by default. Implement this
+    /// as a `match` without a wildcard, so that the compiler reminds you of each new variant.
     fn command_version(command: &Self::Command) -> u32 {
         let _ = command;
         1
@@ -199,23 +221,27 @@ pub trait StateMachine: Send + Sync + Sized + 'static {
         Vec::new()
     }
 
-    /// Captures the current state, and returns a function that writes it to a stream. This method
-    /// blocks writes and should be fast. The function runs on another thread while later batches are
-    /// applied, and must not see them. Only one such function runs at a time. The snapshot may
-    /// include the rows or leave them out.
+    /// Captures the current state, and returns a function that writes it to a stream.
+    ///
+    /// This method blocks writes and should be fast. The returned function runs on another thread
+    /// while later batches are applied, and must not see their effects. Only one such function runs
+    /// at a time. The snapshot may include the library's rows or leave them out.
     ///
     /// # Errors
     ///
-    /// If this or the function fails, the node logs the error, keeps its log and retries later.
+    /// If this method or the returned function fails, the node logs the error, keeps its log and
+    /// retries later.
     fn prepare_snapshot(&self) -> Result<SnapshotWriter, BoxError>;
 
-    /// Like [`StateMachine::prepare_snapshot`], for data that may have an older version.
+    /// Like [`StateMachine::prepare_snapshot`], but the snapshot must be readable by the version of
+    /// the program that `known` describes, which may be older than this one.
     #[doc(hidden)]
     fn prepare_snapshot_in(&self, _known: KnownFields) -> Result<SnapshotWriter, BoxError> {
         self.prepare_snapshot()
     }
 
-    /// Like [`StateMachine::restore_snapshot`]. The result is for later snapshots.
+    /// Like [`StateMachine::restore_snapshot`], but also returns the fields that the data's version
+    /// is known to have. They are passed to `prepare_snapshot_in` for later snapshots.
     #[doc(hidden)]
     fn restore_snapshot_in(&mut self, snapshot: &mut dyn Read) -> Result<KnownFields, BoxError> {
         self.restore_snapshot(snapshot).map(|()| KnownFields::default())
@@ -231,8 +257,8 @@ pub trait StateMachine: Send + Sync + Sized + 'static {
     /// or the new one: use one transaction, or rename a new file. Read the stream to its end before
     /// you commit, since its checksum is verified there.
     ///
-    /// You may keep the old rows, delete them, or restore the snapshot's. The next batch corrects
-    /// them.
+    /// The library's rows need no special care: you may keep the old rows, delete them, or restore
+    /// those in the snapshot. The next batch corrects them.
     ///
     /// # Errors
     ///
@@ -240,24 +266,28 @@ pub trait StateMachine: Send + Sync + Sized + 'static {
     fn restore_snapshot(&mut self, snapshot: &mut dyn Read) -> Result<(), BoxError>;
 
     /// Like [`StateMachine::prepare_snapshot`], but the stream is only hashed, to compare replicas.
-    /// Equal states must give equal bytes, however they were built: write the records in the order
-    /// of their keys, and leave out the library's rows. The function may run at the same time as
-    /// others of its kind, and as that of a snapshot.
     ///
-    /// The default returns `None`. Then running replicas cannot be compared, and the initial members
-    /// of a cluster compare the bytes of their snapshots.
+    /// Equal states must give equal bytes, however they were built: write the records in the order
+    /// of their keys, and leave out the library's rows. The returned function may run concurrently
+    /// with other digest functions and with a snapshot's function.
+    ///
+    /// The default returns `None`, in which case running replicas cannot be compared. The initial
+    /// members of a new cluster then check that they start out equal by comparing the bytes of
+    /// their snapshots.
     ///
     /// # Errors
     ///
-    /// If this or the function fails, the comparison does.
+    /// If this method or the returned function fails, the comparison fails.
     fn prepare_digest(&self) -> Result<Option<SnapshotWriter>, BoxError> {
         Ok(None)
     }
 
-    /// Syncs all applied batches to disk. It is called after a snapshot, after at most 512 MiB of log,
-    /// and when the node stops. The default does nothing, which loses no write: if a power failure
-    /// leaves the state older than the newest snapshot, the next start restores that snapshot.
-    /// Implement it to avoid that delay, or if your database reuses space only after a sync.
+    /// Syncs all applied batches to disk. It is called after each snapshot, at least once for every
+    /// 512 MiB of log, and when the node stops.
+    ///
+    /// The default does nothing, which is safe: if a power failure leaves the state older than the
+    /// newest snapshot, the next start restores that snapshot. Implement this method to avoid that
+    /// slow start, or if your database reuses space only after a sync.
     ///
     /// # Errors
     ///
@@ -271,10 +301,10 @@ pub trait StateMachine: Send + Sync + Sized + 'static {
 pub struct Batch<'a, S: StateMachine> {
     pub(crate) table: &'a mut ReplyTable,
     pub(crate) entries: &'a [Entry],
-    /// One item for each entry.
+    /// The decoded write of each entry; `None` for an entry that is not a write.
     pub(crate) proposals: Vec<Option<Proposal<S::Command>>>,
     pub(crate) outcomes: &'a mut Vec<Option<Outcome>>,
-    /// A [`Replicated`](crate::Replicated) state takes them out, to run them around this batch.
+    /// The checks that a [`Replicated`](crate::Replicated) state runs before and after this batch.
     pub(crate) checks: Option<&'a mut StateChecks>,
 }
 
@@ -285,8 +315,8 @@ impl<S: StateMachine> fmt::Debug for Batch<'_, S> {
 }
 
 impl<S: StateMachine> Batch<'_, S> {
-    /// The log index that the state has reached after this batch. Nodes split the log into
-    /// different batches, so it must not influence a command.
+    /// The log index that the state has reached after this batch. Do not let this index influence
+    /// the effect of a command, because each node splits the log into batches differently.
     pub fn last_index(&self) -> Index {
         self.entries.last().map_or(self.table.applied.position.index, |entry| entry.index)
     }
@@ -330,10 +360,10 @@ impl Iterator for RowChanges {
 /// The error with which a [`StateMachine`] reports that its stored data is corrupt. It holds the
 /// cause.
 ///
-/// Return it from `apply_batch`, `flush` or a snapshot's writer. The node keeps voting, gets a
-/// snapshot from the leader, and passes it to [`StateMachine::restore_snapshot`], which must not
-/// depend on the old data. After a failed batch, reads on this node wait for that. The only voter
-/// of a cluster stops.
+/// Return this error from `apply_batch`, `flush` or a snapshot's writer. The node keeps voting,
+/// gets a snapshot from the leader, and passes it to [`StateMachine::restore_snapshot`], which must
+/// not depend on the old data. If a batch has failed, reads on this node wait until the snapshot is
+/// restored. A node that is the cluster's only voter cannot repair itself, and stops.
 ///
 /// If the files are too damaged to open, move them away and open an empty state. The node fills it
 /// from a snapshot and the log.

@@ -1,18 +1,22 @@
-//! The strings that a [fingerprint](mod@super::fingerprint) does not take as plain data.
+//! Recognizes identifiers and timestamps, the two kinds of strings that a
+//! [fingerprint](mod@super::fingerprint) treats specially.
 
 use std::ops::Range;
 
 const MAX_IDENTIFIER_BYTES: usize = 64;
 
-/// Whether a text could be the name of a field or of a variant. No number or time looks like that.
+/// Whether a string could be the name of a field or a variant, as opposed to a formatted number or
+/// time.
 pub(super) fn is_identifier(text: &str) -> bool {
     text.len() <= MAX_IDENTIFIER_BYTES
         && text.starts_with(|first: char| first.is_alphabetic() || "_$@".contains(first))
         && !text.contains(',')
 }
 
-/// The instant of a timestamp in the form of RFC 3339, in nanoseconds since the year 0. This is a
-/// part of the stored format, so it must not change with the version of a library.
+/// Parses an RFC 3339 timestamp into nanoseconds since the year 0.
+///
+/// The result goes into stored fingerprints and must never change, which is why this does not use a
+/// date library.
 pub(super) fn parse_instant(text: &str) -> Option<i128> {
     let (time, rest) = text.split_at_checked(19)?;
     if !has_form(time, "0000-00-00T00:00:00") {

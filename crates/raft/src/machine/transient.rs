@@ -1,13 +1,14 @@
-//! A part of a state that belongs to one process.
+//! Fields of a state that are local to one process, and are not replicated.
 
 use std::ops::{Deref, DerefMut};
 
 /// A field of a [`Replicated`](crate::Replicated) state that is not replicated, such as a cache or a
 /// channel. It needs `#[serde(skip)]`, and must not influence the other fields or the replies.
 ///
-/// Each start, and each snapshot from the leader, replaces the state. A cache then begins again with
-/// its default. A value from [`start_with`](crate::Builder::start_with) must be created with
-/// [`Transient::inherited`], and copied in [`inherit`](crate::Replicated::inherit):
+/// The state is replaced at every start, and whenever the leader sends a snapshot. A transient
+/// field is then reset to its default, which suits a cache. To keep a value that you pass to
+/// [`start_with`](crate::Builder::start_with), create it with [`Transient::inherited`] and copy it
+/// in [`inherit`](crate::Replicated::inherit):
 ///
 /// ```
 /// use std::sync::{OnceLock, mpsc};
@@ -52,8 +53,10 @@ use std::ops::{Deref, DerefMut};
 /// # }
 /// ```
 ///
-/// Such a channel repeats the commands that a restart replays, and misses those that a snapshot
-/// covers. To act on every change, use [`wait_for`](crate::ReplicatedNode::wait_for) instead.
+/// Do not rely on such a channel to deliver each command exactly once. A restart replays the log,
+/// which sends commands again, and the commands that the node receives as part of a snapshot are
+/// never sent. To react to changes of the state, use [`wait_for`](crate::ReplicatedNode::wait_for)
+/// instead.
 #[derive(Clone, Debug, Default)]
 pub struct Transient<T> {
     value: T,
@@ -61,15 +64,19 @@ pub struct Transient<T> {
 }
 
 impl<T> Transient<T> {
-    /// A value that every later state of this process must keep. The start fails if
-    /// [`Replicated::inherit`](crate::Replicated::inherit) does not copy it, unless a NaN makes the
-    /// state unequal to itself.
+    /// Wraps a value that must be kept when the state is replaced by a snapshot.
+    ///
+    /// The node fails to start if [`Replicated::inherit`](crate::Replicated::inherit) does not copy
+    /// the value. This check does not work if the state contains a NaN, which makes it unequal to
+    /// itself.
     pub fn inherited(value: T) -> Transient<T> {
         Transient { value, is_inherited: true }
     }
 }
 
-/// Ignores the values. An inherited one differs from a default, which is how its loss is noticed.
+/// Compares only whether each side was created with [`Transient::inherited`], and ignores the
+/// contents. If `inherit` fails to copy such a field, the restored state has a default there and is
+/// unequal to the original, so the node notices the mistake.
 impl<T> PartialEq for Transient<T> {
     fn eq(&self, other: &Transient<T>) -> bool {
         self.is_inherited == other.is_inherited

@@ -94,7 +94,8 @@ impl<S: StateMachine> Default for Builder<S> {
     }
 }
 
-/// The settings that do not depend on the state machine. `balsa-node` has the same methods.
+/// The settings that do not depend on the state machine. The builder of the crate `balsa-node` has
+/// the same methods.
 impl<S: StateMachine> Builder<S> {
     /// The member's name, which must be unique in its cluster; `default` by default.
     pub fn name(mut self, name: impl Into<String>) -> Self {
@@ -109,10 +110,13 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// The address at which the other members reach this node, such as `10.0.0.1:2380`. The node
-    /// listens there, unless [`NetworkConfig`] has other addresses. With an empty data directory,
-    /// and neither [`join`](Self::join) nor [`initial_members`](Self::initial_members), it
-    /// bootstraps a cluster that others can join. The only voter may get a new address at any start.
+    /// The address at which the other members reach this node, such as `10.0.0.1:2380`.
+    ///
+    /// The node also listens on this address, unless [`NetworkConfig`] sets other listen addresses.
+    /// If the node is the cluster's only voter, its address may change from one start to the next.
+    ///
+    /// A node with an address, an empty data directory, and neither [`join`](Self::join) nor
+    /// [`initial_members`](Self::initial_members) bootstraps a cluster that others can join.
     pub fn address(self, address: impl Display) -> Self {
         self.cluster(|cluster| cluster.addresses = vec![address.to_string()])
     }
@@ -139,7 +143,7 @@ impl<S: StateMachine> Builder<S> {
         self.cluster(|cluster| cluster.read_replica = true)
     }
 
-    /// Changes how the node finds its cluster, or repairs it.
+    /// Changes the settings for bootstrapping, joining or repairing a cluster.
     pub fn cluster(mut self, change: impl FnOnce(&mut ClusterConfig)) -> Self {
         self.settings.cluster.change(change);
         self
@@ -170,13 +174,15 @@ impl<S: StateMachine> Builder<S> {
     }
 }
 
-/// The settings of the state machine and its writes, and the start.
+/// The settings of the state machine and its writes, and the methods that start the node.
 impl<S: StateMachine> Builder<S> {
-    /// The name of what is replicated, of which the first 32 bytes are significant. A node rejects
-    /// the peers and the data directories of other applications, whose commands it could not apply.
+    /// The name of the application. Only the first 32 bytes are significant.
     ///
-    /// The default is the name of the crate that defines the state machine. Set it if that crate has
-    /// several, or when the crate is renamed.
+    /// A node rejects peers and data directories of other applications, because it could not apply
+    /// their commands.
+    ///
+    /// The default is the name of the crate that defines the state machine. Set the name explicitly
+    /// if that crate defines several state machines, or if you rename the crate.
     pub fn application(mut self, name: &str) -> Self {
         self.settings.application = Application::new(name);
         self
@@ -200,8 +206,9 @@ impl<S: StateMachine> Builder<S> {
     /// [backup](ReplicatedNode::backup). It has a new identity, so members of the old cluster cannot
     /// reach it. A node that has data, or that joins a cluster, ignores the setting.
     ///
-    /// A node with an [address](Builder::address) must be told who else belongs to the new cluster,
-    /// so that three restored nodes do not become three clusters. Use one of these:
+    /// A node with an [address](Builder::address) must be told who else belongs to the new cluster.
+    /// Otherwise three nodes that restore the same backup would form three separate clusters. There
+    /// are three ways to do so:
     ///
     /// - [`ClusterConfig::bootstrap_member`](crate::config::ClusterConfig::bootstrap_member): only that node needs the file, and sends the state to the
     ///   others.
@@ -210,46 +217,62 @@ impl<S: StateMachine> Builder<S> {
     ///   derive the identity from the backup, the addresses and the
     ///   [token](crate::config::ClusterConfig::token), so change the token to restore that backup once more.
     ///
-    /// The start fails with [`StartError::Backup`], before it writes any
-    /// data, if the file is damaged, incomplete, of another application, or of a
-    /// [version](StateMachine#versions) that this program cannot use. After a crash during the
-    /// restore, the next start repeats it; without this setting, that start fails.
+    /// The start fails with [`StartError::Backup`], before it writes any data, if the file is
+    /// damaged, incomplete, of another application, or of a [version](StateMachine#versions) that
+    /// this program cannot use.
+    ///
+    /// If the node crashes during the restore, the next start repeats the restore. That start must
+    /// have this setting too, or it fails.
     pub fn restore_from(mut self, backup: impl Into<PathBuf>) -> Self {
         self.config.backup = Some(backup.into());
         self
     }
 
-    /// The size limit of the table in which every node keeps the replies to recent writes, to
-    /// recognize retries; 32 MiB by default. A write counts with its key and 200 bytes. The limit
-    /// applies separately to writes with an [idempotency key](Builder::key_window) and to other
-    /// writes, which leave the table once they and all earlier ones have finished. The replies of each
-    /// kind may take the same amount again; beyond that, old and large ones are dropped.
+    /// The size limit of the reply table, in bytes; 32 MiB by default.
     ///
-    /// The limit of the node that receives a write applies, so use the same on all nodes.
+    /// Every node keeps the ids and replies of recent writes in this table, to recognize retries.
+    /// Each write counts as 200 bytes plus the length of its [idempotency
+    /// key](Builder::key_window), if it has one. The limit applies separately to the writes with a
+    /// key and to those without. A write without a key leaves the table once it and all earlier
+    /// writes through the same node have finished.
+    ///
+    /// The replies themselves have a second limit of the same size, again for each of the two kinds
+    /// of writes. When they exceed it, old and large replies are dropped.
+    ///
+    /// Each write carries the limit of the node that received it, so set the same limit on all
+    /// nodes.
     pub fn reply_table_bytes(mut self, bytes: u64) -> Self {
         self.config.reply_table_bytes = bytes;
         self
     }
 
-    /// For how long an [idempotency key](ReplicatedNode::write_with_key) is remembered at least; 5
-    /// minutes by default. It stays longer while the [reply table](Builder::reply_table_bytes) has
-    /// room. When the table is full, it rejects new keys.
+    /// The minimum time for which an [idempotency key](ReplicatedNode::write_with_key) is
+    /// remembered; 5 minutes by default.
     ///
-    /// So the table must hold the keys of one window. By default that is 140,000 keys of 36 bytes,
-    /// or 470 a second. Use the same window on all nodes, since the shortest one applies.
+    /// A key is kept longer while the [reply table](Builder::reply_table_bytes) has room. If the
+    /// table is full of keys that are younger than the window, writes with new keys are rejected.
+    ///
+    /// The reply table must therefore be large enough for all keys of one window. With the
+    /// defaults, it holds 140,000 keys of 36 bytes, which allows 470 new keys per second. Use the
+    /// same window on all nodes, since the shortest one applies.
     pub fn key_window(mut self, window: Duration) -> Self {
         self.config.key_window = window;
         self
     }
 
-    /// Whether a new release must build the same state from the log as the previous one did; true by
-    /// default. If it does not, the replicas would differ and a rollback could fail. So the start is
-    /// refused, or the node ends before it is ready, and the data stays as it was. If `VERSION` is
-    /// unchanged, a difference is only logged.
+    /// Whether a new release must build the same state from the log as the previous release did;
+    /// true by default.
     ///
-    /// This concerns a [`Replicated`](crate::Replicated) state after a crash: a clean stop leaves a
-    /// snapshot, which is always verified. The previous release records a fingerprint each time the
-    /// number of its writes doubles, until the state has 1 MiB. Later entries are not verified.
+    /// A release that builds a different state makes the replicas diverge, and may prevent a
+    /// rollback. The node then fails to start, or stops before it becomes ready, and leaves its
+    /// data unchanged. If `VERSION` was not raised, the difference is only logged.
+    ///
+    /// The check matters only for a [`Replicated`](crate::Replicated) state after a crash. After a
+    /// clean stop the node starts from a snapshot instead, and snapshots are always verified.
+    ///
+    /// The check is partial. The previous release records a hash of its state after its 1st, 2nd,
+    /// 4th, 8th, ... write, until the state reaches 1 MiB. Entries after the last recorded hash are
+    /// not verified.
     pub fn verify_replay(mut self, verify: bool) -> Self {
         self.config.verify_replay = verify;
         self
@@ -263,15 +286,17 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// Checks the state after each batch, for a test.
+    /// Makes the node check after each batch that a snapshot would restore the state. Used in
+    /// tests.
     #[cfg(feature = "testing")]
     pub(super) fn strict(mut self, is_strict: bool) -> Self {
         self.config.is_strict = is_strict;
         self
     }
 
-    /// Keeps the data directory in memory, for tests of a state machine that is in memory too. Such
-    /// a member must not be restarted, since its votes are lost; the other members reject it.
+    /// Keeps the data directory in memory, for tests of a state machine that is in memory too.
+    ///
+    /// Do not restart such a member. It forgets its votes, so the other members reject it.
     pub fn in_memory(self) -> Self {
         self.data_dir(DataDir::in_memory())
     }
@@ -284,15 +309,18 @@ impl<S: StateMachine> Builder<S> {
         self
     }
 
-    /// The same settings, for another version of the program.
+    /// Converts this builder into one for the state machine `T`, with the same settings. Tests use
+    /// this to restart a node as another version of the program.
     #[cfg(feature = "testing")]
     pub(super) fn cast<T>(self) -> Builder<T> {
         Builder { settings: self.settings, config: self.config, machine: PhantomData }
     }
 
-    /// Starts the node; a new cluster begins with the default state. On return the node has
-    /// replayed its log. That needs no quorum, so there may be no leader yet; writes and reads wait
-    /// for one. See also [`ReplicatedNode::wait_until_ready`].
+    /// Starts the node. A new cluster begins with the default state.
+    ///
+    /// When this returns, the node has replayed its log. Starting needs no quorum, so there may be
+    /// no leader yet; writes and reads wait until one is elected. See also
+    /// [`ReplicatedNode::wait_until_ready`].
     ///
     /// A node that has run before finds its own and its peers' addresses in its data directory.
     ///
@@ -308,16 +336,19 @@ impl<S: StateMachine> Builder<S> {
         self.start_with(|_| Ok(S::default())).await
     }
 
-    /// Like [`Builder::start`], with the state machine that `open` returns. `open` may block. It
-    /// gets a directory for the machine's files, inside the data directory, which is locked against
-    /// other processes by then.
+    /// Like [`Builder::start`], but uses the state machine that `open` returns.
     ///
-    /// If this node bootstraps a cluster, that state is the cluster's initial state, and may hold
-    /// existing data. It is stored as the first snapshot, which replaces the state of every node that
-    /// joins. Several [initial members](Builder::initial_members) must begin with
-    /// [equal](StateMachine::prepare_digest) states and the same [version](StateMachine#versions): a
-    /// node that finds a difference fails with [`StartError::NotAdmitted`], or ends if it has started
-    /// already.
+    /// `open` may block. Its argument is a directory for the state machine's files. That directory
+    /// is inside the data directory, which is already locked against other processes.
+    ///
+    /// If this node bootstraps a cluster, the state that `open` returns becomes the cluster's
+    /// initial state, and may hold existing data. It is stored as the first snapshot, which
+    /// replaces the state of every node that joins.
+    ///
+    /// If there are several [initial members](Builder::initial_members), they must begin with
+    /// [equal](StateMachine::prepare_digest) states and the same [version](StateMachine#versions).
+    /// A node that finds a difference fails with [`StartError::NotAdmitted`], or stops if it has
+    /// already started.
     ///
     /// A [`Replicated`](crate::Replicated) state is replaced by its snapshot at every start. To give
     /// it a channel or another handle, use a [`Transient`](crate::Transient).
@@ -449,7 +480,7 @@ async fn open_and_run(
     }))
 }
 
-/// Serves the calls of other members.
+/// Handles the requests of other members to hash the state or to check commands.
 struct MemberCalls {
     digests: Arc<Digests>,
     program: Arc<dyn AnyProgram>,
@@ -462,7 +493,7 @@ impl ApplicationService for MemberCalls {
         if compare::METHODS.contains(&method) {
             self.digests.call(method, &request)
         } else if method == CHECK_COMMANDS {
-            // The user's code must not delay the heartbeats on this thread.
+            // Decoding runs the user's code, which could delay heartbeats if it ran on this thread.
             let program = Arc::clone(&self.program);
             let check = move || encode_message(&Verdict::new(&*program, &request));
             let verdict = self.read_threads.spawn_blocking(check).await;

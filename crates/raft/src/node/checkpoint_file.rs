@@ -1,6 +1,7 @@
-//! Stores the last [`Checkpoint`] in the data directory, as a list of numbers.
+//! Stores the last [`Checkpoint`] (a hash of the state at one log position) in the data directory.
 //!
-//! The file only enables a check. So if it is missing or cannot be written, the node carries on.
+//! The file is needed only to verify the replay of the log. If it is missing or cannot be written,
+//! the node continues without that check.
 
 use balsa_raft_core::LogId;
 use balsa_raft_runtime::config::DataDir;
@@ -9,7 +10,7 @@ use crate::machine::{Checkpoint, Fingerprint};
 
 const NAME: &str = "checkpoint";
 
-/// The methods block.
+/// The checkpoint file and its current contents. All methods do blocking I/O.
 pub(super) struct CheckpointFile {
     data_dir: DataDir,
     pub(super) stored: Option<Checkpoint>,

@@ -1,5 +1,5 @@
-//! Rejects the settings with which a [`ReplicatedNode`](super::ReplicatedNode) would start, and
-//! then hang or fail. This happens before the data directory is touched.
+//! Validates the settings of a [`ReplicatedNode`](super::ReplicatedNode) before the data directory
+//! is touched. With invalid settings, the node would otherwise start and only later hang or fail.
 
 use std::net::SocketAddr;
 
@@ -12,7 +12,7 @@ use balsa_raft_runtime::Settings;
 
 use super::builder::MachineConfig;
 
-/// Checks the settings as the user has given them.
+/// Checks the limits and the addresses that the user has configured.
 pub(crate) fn check_settings(
     settings: &Settings,
     config: &MachineConfig,

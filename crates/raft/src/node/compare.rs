@@ -1,6 +1,7 @@
 //! Compares the replicas of a running cluster (docs/adr/0015-initial-snapshot.md).
 //!
-//! Replicas are equal only at the same log index, so a *mark* in the log tells them where to look:
+//! Replicas can be compared only at the same log index. So the caller writes a special entry, a
+//! *mark*, and each member hashes its state right after applying that entry:
 //!
 //! ```text
 //!   the caller's node                      each member
@@ -9,7 +10,8 @@
 //!     3. GetDigest, until it is done ─────▶  on another thread
 //! ```
 //!
-//! A member ignores a mark that it does not expect, so replaying old ones costs nothing.
+//! A member ignores a mark that was not announced to it with `ExpectMark`, so replaying old marks
+//! from the log costs nothing.
 //!
 //! Capturing the state may copy it, so a member hashes for one comparison at a time. A caller waits
 //! until no member is busy, and begins again if another caller's mark gets into the log first.
@@ -40,42 +42,48 @@ use balsa_raft_runtime::membership;
 
 const EXPECT_MARK: &str = "ExpectMark";
 const GET_DIGEST: &str = "GetDigest";
-/// The methods that [`Digests::call`] serves. Their request is a [`Mark`].
+/// The methods that [`Digests::call`] serves. Each method takes a [`Mark`] as its request.
 pub(crate) const METHODS: [&str; 2] = [EXPECT_MARK, GET_DIGEST];
 
-/// The pause between two `GetDigest` calls doubles from the first of these to the second.
+/// The bounds of the exponential backoff between two polls of a member.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A member counts as unreachable after the request timeout, or else after this time.
+/// The longest wait for a member's response, even if the node's request timeout is longer.
 const MAX_SILENCE: Duration = Duration::from_secs(30);
-/// How often the comparison after a start may be incomplete. A member that stays down, or runs
-/// another version, compares after its next start.
+/// How many incomplete comparisons a node makes after its start before it gives up. A comparison is
+/// incomplete if a member was skipped, for example because it is down or runs another version.
+/// Giving up is acceptable, because that member makes its own comparison when it next starts.
 const MAX_INCOMPLETE: u32 = 3;
-/// The pause before that comparison is repeated doubles from the first of these to the second.
+/// The bounds of the exponential backoff between attempts of the comparison that follows a start.
 const MIN_REPEAT_PAUSE: Duration = Duration::from_secs(2);
 const MAX_REPEAT_PAUSE: Duration = Duration::from_secs(600);
 
-/// Why [`ReplicatedNode::compare_replicas`] has not found all replicas equal.
+/// The error of [`ReplicatedNode::compare_replicas`]: the replicas differ, or not all of them could
+/// be compared.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CompareError {
     /// Replicas differ. Find the command that is not deterministic, or the part of the state that
-    /// snapshots lose. Then let the members with the wrong state join again, with empty directories.
+    /// snapshots lose. Then empty the data directories of the members with the wrong state, and let
+    /// them join again.
     ///
-    /// In a state above 1 MiB, a small set that serde sees as a list can cause a false alarm, unless
-    /// the state has a [digest](crate::Replicated::digest).
+    /// This can be a false alarm if the state is larger than 1 MiB and contains a small set that
+    /// serde serializes as a list in arbitrary order. Implement
+    /// [`digest`](crate::Replicated::digest) for such a state.
     #[error("replicas differ at log index {index}; these members agree: {groups:x?}")]
     Diverged {
-        /// The last entry that all of them had applied.
+        /// The log index at which the replicas were compared.
         index: Index,
-        /// The members with each of the states, the largest group first.
+        /// The members, grouped by equal states. The largest group comes first.
         groups: Vec<Vec<NodeId>>,
     },
-    /// Some members were not compared, such as one that is down or runs another version, or all
-    /// if their type cannot be compared. The others are equal.
+    /// Some members were skipped, and the remaining members are equal.
+    ///
+    /// A member is skipped if, for example, it is down or runs another version. All members are
+    /// skipped if the type of the state does not support comparison.
     #[error("some replicas were not compared: {skipped:x?}")]
     Incomplete {
-        /// The reason for each of them.
+        /// The skipped members, each with the reason.
         skipped: BTreeMap<NodeId, String>,
     },
     /// There is no quorum, or this node has stopped.
@@ -83,25 +91,27 @@ pub enum CompareError {
     Node(#[from] ReplicationError),
 }
 
-/// Comparing replicas.
+/// Methods that compare the replicas.
 impl<S: StateMachine> ReplicatedNode<S> {
     /// Compares the states of all members at one log index, and returns that index if they are
     /// equal. Writes continue meanwhile. Each member reads its whole state, so call this on one node,
     /// for example every hour in [`ReplicatedNode::while_leader`].
     ///
     /// A difference is also logged, and sets this node's metric `raft_replicas_diverged`. The nodes
-    /// keep running. A [`StateMachine`] must implement [`StateMachine::prepare_digest`].
+    /// keep running. If you implement [`StateMachine`] directly, the comparison requires
+    /// [`StateMachine::prepare_digest`].
     ///
     /// # Errors
     ///
-    /// [`CompareError::Diverged`] if two replicas differ. After the other variants, try again later.
+    /// [`CompareError::Diverged`] if two replicas differ. After any other error, try again later.
     pub async fn compare_replicas(&self) -> Result<Index, CompareError> {
         self.inner.catch_up().await?;
         self.inner.comparer.compare().await
     }
 }
 
-/// The side that asks. It does not keep a dropped node running.
+/// Runs the comparisons that this node initiates. It does not keep the node running after the last
+/// [`ReplicatedNode`] handle is dropped.
 pub(super) struct Comparer {
     pub node: Arc<ReplicaHandle<Outcome>>,
     pub digests: Arc<Digests>,
@@ -111,11 +121,15 @@ pub(super) struct Comparer {
 }
 
 impl Comparer {
-    /// Compares the replicas once the node is ready, since its program may have replayed the log with
-    /// another `apply`. While they differ, this repeats, so that the alarm ends with its cause.
+    /// Compares the replicas once the node is ready, because a new release may have replayed the
+    /// log with a changed `apply`.
+    ///
+    /// The comparison repeats while the replicas differ, so that the `raft_replicas_diverged`
+    /// metric is cleared once they are equal again.
     pub(super) async fn compare_after_start(self: Arc<Self>, state: Arc<SharedState>) {
         let node = &self.node;
-        // Read replicas come and go in numbers, and each would make every voter copy its state.
+        // Read replicas skip this comparison. Many of them may start in a short time, and each
+        // comparison makes every voter copy its state.
         if node.is_read_replica() || node.wait_until_ready().await.is_err() {
             return;
         }
@@ -149,13 +163,14 @@ impl Comparer {
                 }
                 Err(_) => {}
             }
-            // The attempts on a large state take at most a tenth of the time.
+            // Pause ten times as long as the attempt took, so that comparing a large state takes at
+            // most a tenth of the node's time.
             pause = backoff.next_delay().max(start.elapsed() * 10);
         }
     }
 
     async fn compare(&self) -> Result<Index, CompareError> {
-        // A member expects one mark from each node.
+        // Each member remembers only one mark per sender, so run one comparison at a time.
         let _turn = self.digests.turn.lock().await;
         loop {
             if let Some(index) = self.try_compare().await? {
@@ -164,7 +179,8 @@ impl Comparer {
         }
     }
 
-    /// Returns `None` if a member was busy with another comparison when it reached the mark.
+    /// Makes one attempt to compare the replicas. Returns `None` if the attempt must be repeated
+    /// because a member was busy with another comparison.
     async fn try_compare(&self) -> Result<Option<Index>, CompareError> {
         let node = &self.node;
         let nonce = node.runtime.environment().random().map_err(|_| ReplicationError::Stopped)?;
@@ -248,7 +264,7 @@ fn judge(
     }
 }
 
-/// Hashes what a function writes. This call blocks.
+/// Runs `write`, and returns the hash of the bytes that it writes. This call blocks.
 pub(crate) fn digest(write: SnapshotWriter) -> Result<u128, BoxError> {
     let mut hasher = XxHash3_128::new();
     write(&mut pipe::writer(|bytes| {
@@ -258,7 +274,8 @@ pub(crate) fn digest(write: SnapshotWriter) -> Result<u128, BoxError> {
     Ok(hasher.finish_128())
 }
 
-/// Identifies a comparison. It is the payload of the entry at which the states are captured.
+/// Identifies one comparison. It is written to the log as an entry, and each member hashes its
+/// state right after applying that entry.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Mark {
     sender: NodeId,
@@ -278,17 +295,19 @@ impl Mark {
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct Digest {
     index: u64,
-    /// The version of the member's program. Equal states of different types have different hashes.
+    /// The version of the member's program. Hashes from different versions cannot be compared,
+    /// because the type of the state may have changed between them.
     version: u32,
     hash: u128,
 }
 
-/// How far a member has come with a mark.
+/// A member's progress in one comparison.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 enum DigestProgress {
     Expected,
     Hashing,
-    /// It is hashing for another mark, or was when it reached this one.
+    /// The member is hashing its state for another comparison, or was doing so when it applied this
+    /// comparison's mark.
     Busy,
     Done(Digest),
 }
@@ -302,7 +321,8 @@ struct Participant {
 }
 
 impl Participant {
-    /// Waits until the member expects the mark, and is not busy.
+    /// Tells the member to expect this comparison's mark, and waits until the member is not busy
+    /// with another comparison.
     async fn announce_mark(&self) -> Result<(), PeerError> {
         let mut backoff = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         let start = Instant::now();
@@ -317,7 +337,10 @@ impl Participant {
         Ok(())
     }
 
-    /// Hashing may take any time, but the member must reach the mark soon. `None` if it was busy.
+    /// Polls the member until it has hashed its state. Returns `None` if it was busy with another
+    /// comparison.
+    ///
+    /// The member must apply the mark within the timeout, but hashing may take any time.
     async fn wait_for_digest(&self) -> Result<Option<Digest>, PeerError> {
         let start = Instant::now();
         let mut backoff = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
@@ -351,11 +374,13 @@ impl Participant {
     }
 }
 
-/// The digests that this member computes for its own and for other nodes' comparisons.
+/// Hashes this member's state for replica comparisons. It serves the comparisons that other nodes
+/// start, as well as this node's own.
 pub(crate) struct Digests {
-    /// The last request of each node.
+    /// The latest comparison that each node has announced, and this member's progress with it.
     requests: Mutex<BTreeMap<NodeId, Request>>,
-    /// Held during a comparison by this node.
+    /// Makes this node run only one comparison at a time, because each member remembers only one
+    /// mark per sender.
     turn: tokio::sync::Mutex<()>,
     tasks: Executor,
     read_threads: Executor,
@@ -402,8 +427,8 @@ impl Digests {
         progress.map(|progress| encode_message(&progress)).map_err(PeerError::Failed)
     }
 
-    /// Begins to hash the state, if `entry` is a mark that is expected. The state must have applied
-    /// exactly the entries up to that one.
+    /// Starts hashing the state if `entry` is a mark that this member expects. `entry` must be the
+    /// last applied entry.
     pub(crate) fn reach_mark(self: &Arc<Self>, entry: &Entry, applier: &Applier) {
         let Some(mark) = Mark::decode(&entry.payload) else { return };
         if self.is_hashing() {
@@ -434,7 +459,8 @@ impl Digests {
         lock(&self.requests).values().any(Request::is_hashing)
     }
 
-    /// Records the progress with a mark. Returns whether the mark is expected.
+    /// Records this member's progress in the comparison that `mark` identifies. Returns false if
+    /// the member does not expect that mark.
     fn update(&self, mark: Mark, progress: Result<DigestProgress, String>) -> bool {
         let mut requests = lock(&self.requests);
         let request = requests.get_mut(&mark.sender).filter(|request| request.mark == mark);

@@ -23,7 +23,7 @@ use balsa_raft_runtime::CallError;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReplicationError {
-    /// There was no leader until the [request timeout](crate::Builder::request_timeout).
+    /// No leader was available within the [request timeout](crate::Builder::request_timeout).
     #[error("rejected: there is no leader; try again later")]
     NoLeader,
     /// The queues of this node or of the leader were full until the request timeout.
@@ -35,20 +35,22 @@ pub enum ReplicationError {
     /// This node has ended. [`wait`](super::ReplicatedNode::wait) tells why.
     #[error("rejected: the node has stopped; try another node")]
     Stopped,
-    /// The call needs a vote, which a read replica never gets.
+    /// The call waits for this node to become a voter, but the node is a read replica.
     #[error("rejected: this node is a read replica, and never becomes a voter")]
     ReadReplica,
-    /// No majority of the voters has [room](crate::config::StorageConfig::disk_reserve) on its disk. Reads, and commands that
-    /// [free space](crate::StateMachine::frees_space), still work.
+    /// Fewer than a majority of the voters have enough [free disk
+    /// space](crate::config::StorageConfig::disk_reserve).
+    ///
+    /// Reads, and commands that [free space](crate::StateMachine::frees_space), still work.
     #[error(
         "rejected: the disk of member {member:x} is nearly full; free space on it, or delete data"
     )]
     DiskFull {
-        /// One of the voters whose disk is nearly full, which may be this one.
+        /// One of the voters whose disk is nearly full. It may be this node.
         member: NodeId,
     },
-    /// The reply table is full of idempotency keys whose [window](crate::Builder::key_window) has
-    /// not passed. Writes without a key, and with a known key, still work.
+    /// The reply table is full of idempotency keys that have not
+    /// [expired](crate::Builder::key_window) yet. Only writes with a new key are rejected.
     #[error(
         "rejected: there is no room for another idempotency key; try again later, raise \
          `Builder::reply_table_bytes` or shorten `Builder::key_window`"
@@ -66,18 +68,18 @@ pub enum ReplicationError {
         cluster: u32,
     },
 
-    /// A member with an older program would stop at the command, although the command claims a
-    /// version that the member has.
+    /// A member that runs an older program cannot decode the command, although `command_version`
+    /// claims that its version supports the command. Writing the command would stop that member.
     #[error(
         "rejected: member {member:x}, which runs version {version}, {why}; return a later version \
          for this command from `command_version`, or add a `Migration::commands`"
     )]
     Incompatible {
-        /// The member that has objected.
+        /// The member that cannot decode the command.
         member: NodeId,
         /// The version of its program.
         version: u32,
-        /// Its objection.
+        /// The error that the member reported.
         why: String,
     },
     /// The encoded commands are too large.
@@ -86,7 +88,7 @@ pub enum ReplicationError {
          raise `Builder::max_command_bytes`"
     )]
     TooLarge {
-        /// Their size.
+        /// The size of the encoded commands, in bytes.
         bytes: usize,
         /// See [`Builder::max_command_bytes`](crate::Builder::max_command_bytes).
         limit: usize,
@@ -94,7 +96,7 @@ pub enum ReplicationError {
     /// An idempotency key is empty or too long.
     #[error("rejected: a key must have 1 to {MAX_KEY_BYTES} bytes, not {bytes}")]
     InvalidKey {
-        /// Its size.
+        /// The length of the key, in bytes.
         bytes: usize,
     },
     /// A command does not survive a round trip through its encoding.
@@ -109,34 +111,42 @@ pub enum ReplicationError {
     /// The leader has rejected a membership change.
     #[error("rejected: {0}")]
     ChangeRejected(#[source] ChangeRejection),
-    /// A member cannot be added, because it could not reach this node.
+    /// No member can be added, because this node has no address at which a new member could reach
+    /// it.
     #[error("rejected: this node does not listen for peers; start it with `Builder::address`")]
     NoPeerAddress,
-    /// The other members could not reach a member at this address, for the given reason.
+    /// The address of the new member is invalid: the other members would be unable to connect to
+    /// it. The string gives the reason.
     #[error("rejected: {0}")]
     InvalidAddress(String),
     /// [`take_snapshot`](super::ReplicatedNode::take_snapshot) has failed. The node keeps running.
     #[error("snapshot failed: {0}")]
     Snapshot(#[source] ErrorSource),
 
-    /// The cluster did not respond within the request timeout, or this node stopped. The request may
-    /// have been executed, **or may still be**, so a read cannot tell whether to repeat it.
+    /// The cluster did not respond within the request timeout, or this node stopped. The request
+    /// may have been executed, **or may still be executed later**. So even if a read does not show
+    /// its effect, it is not safe to repeat the request.
     ///
-    /// Pass the value to [`resolve`](super::ReplicatedNode::resolve). There is none for a write with
-    /// an idempotency key, or for a membership change: those are safe to repeat. Nor is there one if
-    /// the runtime on which the write began has shut down.
+    /// Pass the contained [`UnresolvedWrite`] to [`resolve`](super::ReplicatedNode::resolve) to
+    /// learn the outcome. The value is `None` for a write with an idempotency key and for a
+    /// membership change, both of which are safe to repeat. It is also `None` if the async runtime
+    /// on which the write began has shut down.
     #[error(
         "the outcome is unknown: the request timed out, or the node stopped; repeat a write only \
          with its idempotency key, or after `resolve`"
     )]
     OutcomeUnknown(Option<UnresolvedWrite>),
-    /// The write may have been applied, but the [reply table](crate::Builder::reply_table_bytes) no
-    /// longer goes back that far. No copy of it will be applied from now on, so a
-    /// [read](super::ReplicatedNode::read) shows its effect if it had one.
+    /// The write may have been applied, but it is older than the oldest record in the [reply
+    /// table](crate::Builder::reply_table_bytes).
+    ///
+    /// The write will not be applied from now on, so a [read](super::ReplicatedNode::read) shows
+    /// whether it took effect.
     #[error("the outcome is unknown: the write is older than the cluster's table of replies")]
     Expired,
-    /// The write was applied once, by an earlier attempt. Its reply was dropped to make room for
-    /// others, does not survive its encoding, or has the type of another release.
+    /// An earlier attempt applied the write, but its reply is not available.
+    ///
+    /// The reply was dropped to make room for others, cannot be encoded and decoded without loss,
+    /// or was stored by a release with a different reply type.
     #[error("the write was applied, but its reply is no longer available")]
     ReplyUnavailable,
 }
@@ -161,7 +171,8 @@ impl ReplicationError {
         matches!(self, ReplicationError::OutcomeUnknown(_) | ReplicationError::Expired)
     }
 
-    /// The error for one caller, among those whose commands shared an entry.
+    /// Derives the error for one caller from the error of a log entry that several callers share.
+    /// `position` is the position of the caller's command in the entry.
     pub(super) fn for_command(&self, position: usize) -> ReplicationError {
         match self {
             ReplicationError::OutcomeUnknown(Some(write)) => {

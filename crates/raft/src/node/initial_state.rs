@@ -1,4 +1,5 @@
-//! Opens the state machine of a node, and turns it or a backup into the first snapshot of a cluster.
+//! Opens a node's state machine, and creates the first snapshot of a new cluster from that state
+//! machine or from a backup.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -21,14 +22,15 @@ use balsa_raft_runtime::{ConfigError, StartError};
 
 pub(crate) type Open = Box<dyn FnOnce(&Path) -> Result<Box<dyn AnyState>, BoxError> + Send>;
 
-/// A state machine that is opened when it is first needed. In a new cluster, that is before the log
-/// exists. The methods block.
+/// A state machine that is opened when it is first needed. In a new cluster it is needed before the
+/// log is created, to provide the initial state. All methods may block.
 pub(crate) struct LazyState {
     open: Mutex<Option<Open>>,
     applier: Mutex<Option<Applier>>,
     application: Application,
     program: Arc<dyn AnyProgram>,
-    /// The version of an imported state.
+    /// The data version to record if the state machine's contents become the cluster's initial
+    /// state.
     version: u32,
     data_dir: DataDir,
     state_dir: Option<PathBuf>,
@@ -57,8 +59,8 @@ impl LazyState {
         }
     }
 
-    /// Takes the state machine, and opens it if necessary. The arguments are those of
-    /// [`Applier::open`].
+    /// Opens the state machine if it is not open yet, and transfers it to the caller. The arguments
+    /// are passed to [`Applier::open`].
     pub(crate) fn take(
         &self,
         bootstrap: SnapshotMeta,
@@ -73,7 +75,8 @@ impl LazyState {
         Ok(Applier::open(state, Arc::clone(&self.program), bootstrap, newest_snapshot)?)
     }
 
-    /// Lends out the state machine of a node that has no log yet.
+    /// Runs `work` on the state machine of a node that has no log yet. Fails if the state machine
+    /// has already applied entries.
     fn with_new<T>(
         &self,
         bootstrap: SnapshotMeta,
@@ -91,7 +94,8 @@ impl LazyState {
         Ok(output)
     }
 
-    /// The directory for the machine's files. It is created only for a machine that has files.
+    /// Returns the directory for the state machine's files. The directory is not created if the
+    /// state is in memory.
     fn directory(&self) -> Result<PathBuf, StartError> {
         if let Some(directory) = &self.state_dir {
             return Ok(directory.clone());
@@ -102,8 +106,10 @@ impl LazyState {
         Ok(self.data_dir.state_files()?.real_path("").ok_or(ConfigError::StateNeedsDisk)?)
     }
 
-    /// The digest of an imported state. It covers the version and the codec, since each initial
-    /// member records its own in its first snapshot.
+    /// Hashes the initial state, so that the initial members can check that they start out equal.
+    ///
+    /// The hash also covers the version and the codec, because each initial member writes its own
+    /// version and codec into its first snapshot.
     fn digest_of(&self, state: &dyn AnyState) -> Result<u128, BoxError> {
         let release = self.program.release();
         let mut record = Vec::new();
@@ -147,9 +153,11 @@ impl LazyState {
             return Err(format::unusable(path, "it has changed during the restore"));
         }
 
-        // Terms continue, since a state may hold one as a fencing token. The index moves on, since a
-        // snapshot may include the machine's rows with the old membership: a node that crashes right
-        // after it has installed them must not take the installation for complete.
+        // Keep the backup's term, because the state may hold a term as a fencing token.
+        //
+        // Advance the index by one. The backup may include the state machine's rows, which record
+        // the old membership. If the node crashes right after restoring those rows, their lower
+        // index tells it that the install is incomplete.
         let position = LogId { index: backup.position.index.next(), ..backup.position };
         let covered = SnapshotMeta { position, membership: membership.clone() };
         sink.finish(covered.clone())?;

@@ -1,8 +1,9 @@
-//! Measures which idempotency keys have outlived their window.
+//! Tracks which idempotency keys have expired, that is, are older than the configured key window.
 //!
-//! A key is at least as old as the time since this process applied its entry. That needs only the
-//! monotonic clock of one node, so a wrong time of day cannot expire a key early. Entries from
-//! before the start count as applied at the start.
+//! The age of a key is measured from the time at which this process applied the key's log entry.
+//! Entries from before the process started count as applied at its start. The measured age is thus
+//! never greater than the real age. Only the local monotonic clock is used, so a wrong wall clock
+//! cannot expire a key early.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,13 +11,14 @@ use std::time::Duration;
 use balsa_raft_core::Index;
 use tokio::time::Instant;
 
-/// The window is measured in this many steps. A key may outlive it by one step.
+/// The window is divided into this many time steps. A key may be kept for one step longer than the
+/// window.
 const STEPS: u32 = 64;
 
-/// When this process applied its recent entries.
+/// Records the times at which this process applied its recent log entries.
 pub(crate) struct KeyWindow {
     window: Duration,
-    /// For each step that had entries: when it began, and its last entry.
+    /// The start time and the last applied index of each time step in which entries were applied.
     steps: VecDeque<(Instant, Index)>,
     expired_through: Index,
 }
@@ -37,7 +39,8 @@ impl KeyWindow {
         }
     }
 
-    /// The last entry that was applied more than a window ago.
+    /// The index of the last entry whose idempotency key has expired, because the entry was applied
+    /// longer ago than the key window.
     pub(crate) fn expired_through(&mut self, now: Instant) -> Index {
         let min_age = self.window.saturating_add(self.window / STEPS);
         while let Some(&(start, last)) = self.steps.front()

@@ -61,7 +61,8 @@ use writes::Groups;
 
 /// The maximum size of an idempotency key.
 const MAX_KEY_BYTES: usize = 1024;
-/// How long after its timeout a call still waits for the workers, whose errors are more precise.
+/// How much longer than the request timeout a call waits. This gives the workers time to report
+/// their own timeout, whose error is more precise.
 const TIMEOUT_GRACE: Duration = Duration::from_millis(250);
 
 /// A running node of a [`StateMachine`]. Clones are handles to the same node.
@@ -84,7 +85,8 @@ struct Inner {
     /// The [version](StateMachine::VERSION) of this program.
     version: u32,
     is_in_memory: bool,
-    /// Rejects new writes, which the last snapshot would miss.
+    /// Set while the node stops. New writes are then rejected, because the final snapshot would not
+    /// include them.
     is_stopping: AtomicBool,
     older_members: OlderMembers,
     session: Mutex<Session>,
@@ -93,7 +95,7 @@ struct Inner {
     comparer: Arc<Comparer>,
     snapshots: Weak<dyn SnapshotStore>,
     max_command_bytes: usize,
-    /// Whether the members accept only TLS.
+    /// Whether connections between members must use TLS.
     requires_tls: bool,
 }
 
@@ -117,8 +119,8 @@ impl<S: StateMachine> fmt::Debug for ReplicatedNode<S> {
     }
 }
 
-/// Gives up on a call after the request timeout. The workers have the same timeout, but the apply
-/// worker cannot act on it in the middle of a slow command.
+/// Gives up on a call after the request timeout. The node's worker threads enforce the same
+/// timeout, but the worker that applies commands cannot do so while it is running a slow command.
 async fn with_timeout<T>(
     node: &ReplicaHandle<Outcome>,
     call: impl Future<Output = T>,
@@ -146,23 +148,24 @@ impl Inner {
         with_timeout(&self.running.handle, call)
     }
 
-    /// Waits until the local state has all acknowledged writes.
+    /// Waits until the local state includes all writes that were acknowledged before this call.
     async fn read_index(&self) -> Result<(), ReplicationError> {
         let node = &self.running.handle;
-        // A read has no outcome to be in doubt about.
+        // A read changes nothing, so a node that has stopped reports `Stopped` rather than an
+        // unknown outcome.
         let result = node.read_index().await;
         result.map_err(
             |error| if node.has_ended() { ReplicationError::Stopped } else { error.into() },
         )
     }
 
-    /// Waits until the state includes all writes that were acknowledged before this call.
+    /// Like [`Inner::read_index`], but gives up after the request timeout.
     async fn catch_up(&self) -> Result<(), ReplicationError> {
         self.with_timeout(self.read_index()).await.unwrap_or(Err(ReplicationError::TimedOut))
     }
 }
 
-/// Writes.
+/// Methods that write commands.
 impl<S: StateMachine> ReplicatedNode<S> {
     /// A builder with the default settings.
     pub fn builder() -> Builder<S> {
@@ -172,15 +175,16 @@ impl<S: StateMachine> ReplicatedNode<S> {
     /// Replicates a command through the leader. Returns its reply when it is durable on a majority
     /// and applied on this node.
     ///
-    /// The call retries across lost messages and leader changes until the
-    /// [request timeout](Builder::request_timeout), and the command is **applied exactly once** if
-    /// it succeeds. If it is dropped, the command is applied once or not at all. Concurrent writes
-    /// are applied in any order.
+    /// The call retries across lost messages and leader changes until the [request
+    /// timeout](Builder::request_timeout), and the command is **applied exactly once** if it
+    /// succeeds. If the future is dropped, the command is applied once or not at all. Concurrent
+    /// writes are applied in any order.
     ///
     /// # Errors
     ///
-    /// After [`ReplicationError::OutcomeUnknown`], call [`ReplicatedNode::resolve`] before you write
-    /// the command again. [`ReplicationError::is_retryable`] tells which other errors may pass.
+    /// After [`ReplicationError::OutcomeUnknown`], call [`ReplicatedNode::resolve`] before you
+    /// write the command again. [`ReplicationError::is_retryable`] tells which other errors are
+    /// temporary.
     pub async fn write(&self, command: S::Command) -> Result<S::Reply, ReplicationError> {
         let write = async { self.groups.write(self.prepare([command]).await?).await };
         write.instrument(debug_span!("write")).await
@@ -239,9 +243,10 @@ impl<S: StateMachine> ReplicatedNode<S> {
         self.write_entry(Some(key), commands).await
     }
 
-    /// Finds out what became of a write whose outcome was unknown, through any node of the cluster.
-    /// If it has not been applied yet, this makes sure that it never will be. The call is safe to
-    /// repeat.
+    /// Finds out whether a write with an unknown outcome was applied. If it has not been applied
+    /// yet, this makes sure that it never will be.
+    ///
+    /// The call works on any node of the cluster, and is safe to repeat.
     ///
     /// ```
     /// # use balsa_raft::{ReplicatedNode, ReplicationError, Resolution, StateMachine};
@@ -283,13 +288,15 @@ impl<S: StateMachine> ReplicatedNode<S> {
     }
 }
 
-/// Reads, and waiting for changes.
+/// Methods that read the state, or wait for it to change.
 impl<S: StateMachine> ReplicatedNode<S> {
-    /// Reads the state linearizably: it includes every write that any node has acknowledged.
+    /// Reads the state linearizably. The state includes every write that was acknowledged anywhere
+    /// in the cluster before this call.
     ///
-    /// `read` runs on the caller's thread, and this node applies no command until it returns. For
-    /// slow work, clone the data or begin a read transaction, and return that. `read` must not read
-    /// the node again, which would deadlock.
+    /// The closure `read` runs on the caller's thread, and this node applies no command until the
+    /// closure returns. For slow work, let the closure return a clone of the data or a read
+    /// transaction, and do the work afterwards. The closure must not start another read on this
+    /// node, which would deadlock.
     ///
     /// # Errors
     ///
@@ -326,13 +333,14 @@ impl<S: StateMachine> ReplicatedNode<S> {
     /// Waits until `check` returns `Some` for the local state, and returns that value. There is no
     /// timeout.
     ///
-    /// `check` is called as soon as the node is [ready](ReplicatedNode::wait_until_ready) and after
-    /// changes, as in [`ReplicatedNode::read_local`]. It may miss a state that lasts only briefly.
-    /// The local state may be stale: call [`ReplicatedNode::read`] first if it must include all
-    /// acknowledged writes.
+    /// `check` is first called as soon as the node is [ready](ReplicatedNode::wait_until_ready),
+    /// and again after the state changes. It runs like the closure of
+    /// [`ReplicatedNode::read_local`], and may miss a state that lasts only briefly. The local
+    /// state may be stale: call [`ReplicatedNode::read`] first if it must include all acknowledged
+    /// writes.
     ///
-    /// If 100 or more callers wait, they see a change up to 10 µs per caller later, so that they do
-    /// not slow down writes.
+    /// With 100 or more concurrent callers, wakeups are delayed by 10 µs per caller so that the
+    /// checks do not slow down writes. For example, 1,000 callers see a change up to 10 ms late.
     ///
     /// # Errors
     ///
@@ -365,8 +373,9 @@ impl<S: StateMachine> ReplicatedNode<S> {
         *self.inner.state.applied.borrow()
     }
 
-    /// Waits until the local state has an entry after `seen`, and returns the new
-    /// [applied index](ReplicatedNode::applied_index). Not every entry has a command.
+    /// Waits until the [applied index](ReplicatedNode::applied_index) is greater than `seen`, and
+    /// returns the new index. The state may be unchanged, because not every log entry holds a
+    /// command.
     ///
     /// # Errors
     ///
@@ -384,9 +393,10 @@ impl<S: StateMachine> ReplicatedNode<S> {
     /// all earlier writes, it calls `task` with the term. The future is dropped when the node loses
     /// its leadership. Returns the output of the first future that completes.
     ///
-    /// A leader that is cut off or paused learns only later that it was replaced, so two nodes may
+    /// A leader that is cut off or paused learns only later that it was replaced. So two nodes may
     /// run the task at the same time, and a write of the old task may still be applied. If that
-    /// matters, use the term as a fencing token: reject commands with a lower term than the last.
+    /// matters, use the term as a fencing token: put it into each command, and let the state
+    /// machine reject a command whose term is lower than one that it has already seen.
     ///
     /// # Errors
     ///
@@ -424,7 +434,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
     }
 }
 
-/// The cluster, and the node itself.
+/// Methods that inspect and manage the cluster and this node.
 impl<S: StateMachine> ReplicatedNode<S> {
     /// This node's id.
     pub fn id(&self) -> NodeId {
@@ -442,9 +452,11 @@ impl<S: StateMachine> ReplicatedNode<S> {
         self.inner.state.members(&membership).unwrap_or_default()
     }
 
-    /// Waits until this node has caught up with a leader once since its start. From then on, its
-    /// local state is never older than one that it had before, even before a power failure. This
-    /// needs a quorum, and has no timeout. The node stays ready if it loses the quorum later.
+    /// Waits until this node has caught up with a leader for the first time since it started.
+    ///
+    /// From then on, local reads never return an older state than this node has returned before,
+    /// even across a power failure. Catching up needs a quorum, and there is no timeout. The node
+    /// stays ready if it loses the quorum later.
     ///
     /// # Errors
     ///
@@ -457,7 +469,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// # Errors
     ///
-    /// What the node is waiting for.
+    /// Returns [`NotReady`], which says what the node is still waiting for.
     pub fn check_ready(&self) -> Result<(), NotReady> {
         self.inner.running.handle.check_ready()
     }
@@ -484,9 +496,11 @@ impl<S: StateMachine> ReplicatedNode<S> {
         }
     }
 
-    /// Adds a member with this address or URL, such as `10.0.0.4:2380`, and returns its id. Then
-    /// start it with [`ClusterConfig::join_existing`](crate::config::ClusterConfig::join_existing). A node that is started with [`Builder::join`] needs
-    /// none of this.
+    /// Adds a member with this address or URL, such as `10.0.0.4:2380`, and returns its id.
+    ///
+    /// Afterwards, start the new node with
+    /// [`ClusterConfig::join_existing`](crate::config::ClusterConfig::join_existing). You do not
+    /// need this method for a node that is started with [`Builder::join`], which adds itself.
     ///
     /// # Errors
     ///
@@ -513,7 +527,8 @@ impl<S: StateMachine> ReplicatedNode<S> {
     /// [`ReplicationError::TimedOut`] or [`ReplicationError::OutcomeUnknown`].
     pub async fn change_members(&self, change: MemberChange) -> Result<NodeId, ReplicationError> {
         if matches!(change, MemberChange::Add { .. }) && !self.inner.running.has_transport() {
-            // The new member could not join, and without it there would be no quorum.
+            // A new member could not connect to this node, and the enlarged cluster would have no
+            // quorum without the new member.
             return Err(ReplicationError::NoPeerAddress);
         }
         if let MemberChange::Add { peer_urls, .. } | MemberChange::Update { peer_urls, .. } =
@@ -531,10 +546,13 @@ impl<S: StateMachine> ReplicatedNode<S> {
         }
     }
 
-    /// Takes a snapshot instead of waiting for [`RaftConfig::limits`](crate::config::RaftConfig::limits), and returns the index
-    /// of its last entry. The log is purged up to there, except for its last few megabytes. There is
-    /// no timeout: after a restart, this first waits until the node has applied its whole log,
-    /// which may need a leader.
+    /// Takes a snapshot now, and returns the index of its last entry.
+    ///
+    /// Normally [`RaftConfig::limits`](crate::config::RaftConfig::limits) decide when a snapshot is
+    /// taken. The log is purged up to the snapshot, except for its last few megabytes.
+    ///
+    /// There is no timeout. After a restart, the call first waits until the node has applied its
+    /// whole log, which may need a leader.
     ///
     /// # Errors
     ///
@@ -548,7 +566,8 @@ impl<S: StateMachine> ReplicatedNode<S> {
         self.replica().status()
     }
 
-    /// Transfers the leadership to this voter, or to the most suitable one. Returns the new leader.
+    /// Transfers leadership to the voter `to`, or to the most suitable voter if `to` is `None`.
+    /// Returns the new leader.
     ///
     /// # Errors
     ///
@@ -561,7 +580,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
         Ok(self.replica().workers.transfer_leadership(to, self.replica().timeout).await?)
     }
 
-    /// The runtime under this node, for Balsa's own tests.
+    /// The low-level handle to the underlying Raft node, for Balsa's own tests.
     #[doc(hidden)]
     pub fn replica(&self) -> &ReplicaHandle<impl Send + 'static + use<S>> {
         &self.inner.running.handle
@@ -571,7 +590,8 @@ impl<S: StateMachine> ReplicatedNode<S> {
     ///
     /// # Errors
     ///
-    /// Why it ended, unless it was [stopped](ReplicatedNode::stop). The node has logged that too.
+    /// Returns the error that ended the node, which the node has also logged. A node that was
+    /// [stopped](ReplicatedNode::stop) returns `Ok`.
     pub async fn wait(&self) -> Result<(), NodeError> {
         self.inner.running.wait().await
     }
@@ -579,14 +599,18 @@ impl<S: StateMachine> ReplicatedNode<S> {
     /// Stops the node: transfers leadership if this node is the leader, completes all pending
     /// calls, closes the connections, drops the state machine and releases the data directory.
     ///
-    /// A state in memory gets a last snapshot, so that the next release does not apply old commands
-    /// with its new code. It is abandoned after 20 seconds. There is none while a member is older or
-    /// [limited](crate::config::ClusterConfig::max_format_version): a rollback then replays the log,
-    /// which undoes the mistakes of this release.
+    /// If the state is in memory, the node first takes a final snapshot, so that the next release
+    /// does not replay old commands with its new code. The node gives up on that snapshot after 20
+    /// seconds.
+    ///
+    /// The final snapshot is skipped while another member runs an older version, or is
+    /// [limited](crate::config::ClusterConfig::max_format_version) to an older version. This keeps
+    /// a rollback safe: the older release rebuilds the state from the log, and so does not inherit
+    /// any mistakes that this release made in applying it.
     ///
     /// # Errors
     ///
-    /// Why the node had already ended, or could not make its state durable.
+    /// Fails if the node had already ended with an error, or if it cannot make its state durable.
     pub async fn stop(&self) -> Result<(), NodeError> {
         self.inner.stop().await
     }

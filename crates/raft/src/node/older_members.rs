@@ -1,15 +1,17 @@
-//! Lets the members with an older program check commands before they are written (ADR 14).
+//! Before a command is written, asks the members that run an older program whether they can decode
+//! it (ADR 14).
 //!
-//! A release may have forgotten to declare a change. Without this check, all older members would
-//! stop at the same entry.
+//! A new release may change a command without declaring the change. Without this check, every older
+//! member would fail to decode that command, and all of them would stop at the same log entry.
 //!
 //! ```text
 //!   writes ──▶ queue ──▶ one task ── CheckCommands, for a batch ──▶ a member of each older version
 //! ```
 //!
-//! A member has at most one call in flight. While that call is older than an election timeout, the
-//! member is *silent*, and is skipped if the others are a quorum. If it cannot decode a command
-//! later, only that member stops. Read replicas are never asked, since no write waits for them.
+//! At most one call to each member is in flight. A member that has not responded within an election
+//! timeout counts as *silent*, and is skipped if the other members form a quorum. If the skipped
+//! member later fails to decode a command, only that member stops. Read replicas are never asked,
+//! since no write waits for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,9 +31,9 @@ use crate::machine::{AnyProgram, Outcome};
 
 /// Asks a member to decode commands. The response is a [`Verdict`].
 pub(super) const CHECK_COMMANDS: &str = "CheckCommands";
-/// The longest time that one such call may take.
+/// The upper limit on the timeout of a [`CHECK_COMMANDS`] call.
 const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// A batch takes no write that would make it larger than this.
+/// The maximum size of the commands in one batch. A larger write is checked on its own.
 const BATCH_BYTES: usize = 256 << 10;
 
 type Node = Arc<ReplicaHandle<Outcome>>;
@@ -39,9 +41,9 @@ type Node = Arc<ReplicaHandle<Outcome>>;
 /// A member's response to [`CHECK_COMMANDS`].
 #[derive(Serialize, Deserialize)]
 pub(super) struct Verdict {
-    /// The version of its program.
+    /// The version of the member's program.
     version: u32,
-    /// Why it cannot decode the commands without loss; empty if it can.
+    /// Why the member cannot decode the commands without loss; empty if it can.
     objection: String,
 }
 
@@ -53,11 +55,12 @@ impl Verdict {
     }
 }
 
-/// The writers' side. The task ends when this is dropped.
+/// The handle through which writes submit their commands to the [`Checker`] task. The task ends
+/// when the handle is dropped.
 pub(super) struct OlderMembers {
     node: Node,
     version: u32,
-    /// Each caller waits for its request, which bounds the queue.
+    /// The queue needs no limit, because each caller waits for the result of its request.
     queue: mpsc::UnboundedSender<Request>,
 }
 
@@ -67,7 +70,7 @@ struct Request {
 }
 
 impl OlderMembers {
-    /// `version` is that of this program.
+    /// Spawns the [`Checker`] task. `version` is the version of this program.
     pub(super) fn spawn(node: Node, version: u32) -> OlderMembers {
         let (queue, requests) = mpsc::unbounded_channel();
         let checker = Checker {
@@ -81,7 +84,8 @@ impl OlderMembers {
         OlderMembers { node, version, queue }
     }
 
-    /// Whether a write must be checked, given that the data is older than this program.
+    /// Whether some member may run an older program, so that writes must be checked. Call this only
+    /// while the data has an older version than this program.
     pub(super) fn may_exist(&self) -> bool {
         let membership = self.node.status().membership;
         let is_current = |id| {
@@ -92,7 +96,8 @@ impl OlderMembers {
             || !membership.has_quorum(|id| id == self.node.member || is_current(id) == Some(true))
     }
 
-    /// Waits until the commands may be written. There is no timeout.
+    /// Waits until the older members have confirmed that they can decode the commands. There is no
+    /// timeout.
     pub(super) async fn check(&self, commands: Bytes) -> Result<(), ReplicationError> {
         let (caller, result) = oneshot::channel();
         // If the task is gone, the request is dropped with its sender.
@@ -101,10 +106,11 @@ impl OlderMembers {
     }
 }
 
-/// Where a connected member stands with the current batch.
+/// Whether a connected member has accepted the batch of commands that is being checked.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Standing {
-    /// It is not older, or a member of its version has decoded the batch.
+    /// The member can decode the batch. Either it does not run an older version, or a member with
+    /// the same version has already decoded the batch.
     Accepts,
     Awaited,
     Silent,
@@ -119,29 +125,31 @@ fn may_write(membership: &Membership, members: &BTreeMap<NodeId, Standing>) -> b
         && membership.has_quorum(|id| members.get(&id) == Some(&Standing::Accepts))
 }
 
-/// The task's side.
+/// The task that sends batches of commands to the older members and collects their verdicts.
 struct Checker {
     node: Node,
     version: u32,
     processes: BTreeMap<(NodeId, Incarnation), Process>,
     calls: JoinSet<Response>,
-    /// The number of the current batch.
+    /// The sequence number of the batch that is being checked. It is used to ignore late verdicts
+    /// on earlier batches.
     batch: u64,
 }
 
 #[derive(Default)]
 struct Process {
-    /// The version of its program, once it has responded. The handshake tells only a lower bound,
-    /// since an operator may have limited what a member announces there.
+    /// The version of the member's program, once it has responded. The connection handshake gives
+    /// only a lower bound, because an operator can limit the version that a member announces.
     version: Option<u32>,
-    /// When its call in flight began.
+    /// When the pending [`CHECK_COMMANDS`] call was sent to this member; `None` if no call is
+    /// pending.
     asked_at: Option<Instant>,
 }
 
 struct Response {
     process: (NodeId, Incarnation),
     batch: u64,
-    /// `None` if the process is no longer connected.
+    /// The member's response; `None` if the member has disconnected or restarted.
     verdict: Option<Verdict>,
 }
 
@@ -165,7 +173,8 @@ impl Checker {
         }
     }
 
-    /// An objection may concern only one of the writes, so a rejected batch is halved.
+    /// Checks a batch, and sends each caller its result. A rejected batch is split in half and
+    /// checked again, because only one of its writes may be at fault.
     async fn respond_to(&mut self, batch: Vec<Request>) {
         let mut parts = vec![batch];
         while let Some(mut part) = parts.pop() {
@@ -200,7 +209,7 @@ impl Checker {
             let response = tokio::select! {
                 biased;
                 Some(Ok(response)) = self.calls.join_next() => response,
-                // Members fall silent, and connect.
+                // Check again periodically, because a member may have timed out or connected.
                 () = self.node.sleep(RETRY_BACKOFF) => continue,
             };
             let member = response.process.0;
@@ -214,8 +223,9 @@ impl Checker {
         Err(ReplicationError::Stopped)
     }
 
-    /// Sends the batch to a member, if that is needed and it has no call in flight. `None` if it is
-    /// not connected.
+    /// Returns whether a member has accepted the current batch, or `None` if the member is not
+    /// connected. If the member's verdict is still needed, this also sends it the batch, unless an
+    /// earlier call is still in flight.
     fn ask(
         &mut self,
         member: NodeId,
@@ -258,7 +268,8 @@ impl Checker {
         Some(if is_silent { Standing::Silent } else { Standing::Awaited })
     }
 
-    /// Records the end of a call. Returns its verdict, if that is on the current batch.
+    /// Records that a [`CHECK_COMMANDS`] call has ended. Returns the member's verdict, unless the
+    /// call was about an earlier batch.
     fn record(&mut self, Response { process, batch, verdict }: Response) -> Option<Verdict> {
         let version = verdict.as_ref().map(|verdict| verdict.version);
         self.processes.insert(process, Process { version, asked_at: None });
@@ -266,8 +277,10 @@ impl Checker {
     }
 }
 
-/// Collects the next requests. A batch may wait for a quorum indefinitely, so those whose callers have
-/// given up are dropped, each time that their number may have doubled.
+/// Moves new requests from `queue` to `waiting` until the queue is closed.
+///
+/// The current batch may wait for a quorum indefinitely. To bound memory, requests whose callers
+/// have given up are dropped each time `waiting` has doubled in length.
 async fn receive_until_closed(
     queue: &mut mpsc::UnboundedReceiver<Request>,
     waiting: &mut Vec<Request>,
@@ -281,7 +294,8 @@ async fn receive_until_closed(
     }
 }
 
-/// Repeats a call on the existing connection, until the process responds or is disconnected.
+/// Asks a member to check the commands, and retries until it responds. Returns `None` if the member
+/// disconnects or restarts first.
 async fn call_while_connected(
     node: Node,
     (member, incarnation): (NodeId, Incarnation),
@@ -300,7 +314,7 @@ async fn call_while_connected(
         match node.peers.call(member, call).await.and_then(decode_message) {
             Ok(verdict) => return Some(verdict),
             Err(PeerError::TimedOut(_)) => {
-                tracing::warn!(member = format!("{member:x}"), "an older member is silent")
+                tracing::warn!(member = format!("{member:x}"), "timed out asking an older member")
             }
             Err(error) => tracing::debug!(%error, "an older member has not checked the commands"),
         }

@@ -9,11 +9,14 @@ use crate::machine::{
     is_equal, locate, snapshot,
 };
 
-/// Commands as a node writes them to its log, with a snapshot after each. They find the mistakes of
-/// a new release before it is deployed, including a changed effect of an old command.
+/// Recorded commands of one release, each with a snapshot of the resulting state.
 ///
-/// When you release a version, record samples with every command and with fields that differ from
-/// their defaults, and commit the file. In the next release, replay them in both directions:
+/// Replaying the samples finds incompatibilities in a new release before it is deployed, including
+/// an old command whose effect has changed.
+///
+/// When you release a version, record samples and commit the file. Include every kind of command,
+/// and give fields values other than their defaults. In the next release, check that each of the
+/// two versions can replay what the other writes:
 ///
 /// ```no_run
 /// # use balsa_raft::testing::Samples;
@@ -34,8 +37,8 @@ use crate::machine::{
 /// # }
 /// ```
 ///
-/// `Old` is a copy of the released state machine. Without one, save the samples of the new release
-/// and replay them in a checkout of the old one.
+/// `Old` is a copy of the released state machine. If you do not keep such a copy, save the samples
+/// of the new release and replay them in a checkout of the old release.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Samples {
     data: DataVersion,
@@ -50,8 +53,10 @@ struct Step {
 }
 
 impl Samples {
-    /// Applies commands to a state, in a cluster whose data has this version. Commands that need a
-    /// later version are left out, as that cluster would reject them.
+    /// Applies commands to a state, and records each command and a snapshot of the resulting state.
+    ///
+    /// They are encoded as in a cluster whose data has the version `data_version`. Commands that
+    /// need a later version are left out, since that cluster would reject them.
     ///
     /// # Errors
     ///
@@ -70,17 +75,20 @@ impl Samples {
         }
 
         if samples.steps.is_empty() {
-            return Err(format!("version {data_version} has none of the commands").into());
+            return Err(format!("every command needs a version above {data_version}").into());
         }
         Ok(samples)
     }
 
     /// Checks that `S` reads each command and each snapshot without loss, and that each command
-    /// leads to the state of the next snapshot. Returns the same samples as `S` writes them.
+    /// leads to the state of the next snapshot.
+    ///
+    /// Returns the samples encoded again by `S`, so that another release can replay what `S`
+    /// writes.
     ///
     /// # Errors
     ///
-    /// The first difference, with the position of its command.
+    /// Fails at the first difference. The error includes the position of the command.
     pub fn replay<S: Replicated>(&self) -> Result<Samples, BoxError> {
         let program = Program::<S>::new()?;
         let (mut state, _) = snapshot::read::<S>(&mut &self.first_snapshot[..])
@@ -125,7 +133,8 @@ impl Samples {
         Ok(Samples { data, first_snapshot, steps: Vec::new() })
     }
 
-    /// Applies and records a command, if the version of the data allows it. Returns whether it does.
+    /// Applies and records a command. Returns false, without applying it, if the command needs a
+    /// later version than the data has.
     fn push<S: Replicated>(
         &mut self,
         program: &Program<S>,

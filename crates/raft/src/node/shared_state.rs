@@ -23,7 +23,8 @@ use balsa_raft_runtime::panic_message;
 
 const NOT_CLOSED: &str = "a machine that has failed is not used again";
 
-/// The apply worker's side. Dropping it closes the state machine, even if there are readers.
+/// The apply worker's handle to the state machine. Dropping it closes the state machine, even if
+/// there are readers.
 pub(crate) struct Machine {
     shared: Arc<SharedState>,
     applied: watch::Sender<Index>,
@@ -32,15 +33,16 @@ pub(crate) struct Machine {
     metrics: Arc<Metrics>,
 }
 
-/// The readers' side.
+/// The readers' handle to the state machine.
 pub(crate) struct SharedState {
-    /// `None` once it is closed. The lock is held while user code runs, which may take arbitrarily
-    /// long.
+    /// The state machine; `None` once it is closed. The lock is held while user code runs, which
+    /// may take arbitrarily long.
     applier: StateLock<Option<Applier>>,
-    /// Whether damage has interrupted a change. Nobody may read the state until it is replaced.
+    /// Set when a change has failed because stored data is corrupt. The state must not be read
+    /// until a snapshot has replaced it.
     is_damaged: AtomicBool,
-    /// Locked separately, because the transport reads it: a node whose state is locked for a long
-    /// time must still talk to its peers.
+    /// A copy of the applied membership, for the transport. It has its own lock so that the node
+    /// can still talk to its peers while the state is locked for a long time.
     membership: Mutex<Membership>,
     /// The index of the last applied entry. The channel closes with the state machine.
     pub applied: watch::Receiver<Index>,
@@ -100,7 +102,8 @@ impl Machine {
         let last = last.map(|entry| entry.index.0);
         let _span = tracing::debug_span!("apply", first, last).entered();
 
-        // A comparison needs the state right after its mark.
+        // End a batch at each mark, because a comparison of replicas hashes the state right after
+        // its mark entry.
         let is_mark =
             |entry: &Entry| entry.kind == EntryKind::COMMAND && entry.format == MARK_FORMAT;
         for batch in entries.split_inclusive(is_mark) {
@@ -129,8 +132,10 @@ impl Machine {
         })
     }
 
-    /// Changes the state. After an error or a panic it may be incomplete, so it is closed, or
-    /// hidden if it can be repaired.
+    /// Runs `change` on the state under the write lock.
+    ///
+    /// A failed change may leave the state half updated. After a corruption error, the state is
+    /// hidden from readers until it is repaired. After any other error or a panic, it is closed.
     fn change(
         &self,
         changes_membership: bool,
@@ -190,7 +195,8 @@ impl RawStateMachine for Machine {
         outcomes: &mut Vec<Option<Self::Reply>>,
     ) -> Result<(), StorageError> {
         self.apply_entries(entries, is_awaited, outcomes)?;
-        // `apply_ahead` leaves this out, since it must not wait for the disk.
+        // Store the latest checkpoint. `apply_ahead` skips this step, because it must not wait for
+        // the disk.
         if let Some(checkpoint) = self.read(|applier| applier.checks.reached.clone()) {
             self.checkpoint_file.update(checkpoint);
         }
@@ -247,7 +253,8 @@ impl Drop for Machine {
 }
 
 impl SharedState {
-    /// Reads the state between two batches; `None` if it is closed. Waits while it is damaged.
+    /// Calls `read` on the state between two batches. Returns `None` if the state machine is
+    /// closed. If the state is damaged, this waits until it is repaired.
     pub(crate) async fn read<T>(&self, read: impl FnOnce(&Applier) -> T) -> Option<T> {
         let mut read = Some(read);
         loop {
@@ -263,7 +270,8 @@ impl SharedState {
         }
     }
 
-    /// Like [`SharedState::read`], on a thread that may block. Also `None` while it is damaged.
+    /// Like [`SharedState::read`], but blocks the thread. If the state is damaged, this returns
+    /// `None` instead of waiting.
     pub(crate) fn read_blocking<T>(&self, read: impl FnOnce(&Applier) -> T) -> Option<T> {
         self.applier
             .read_blocking(|applier| applier.as_ref().filter(|_| !self.is_damaged()).map(read))
@@ -273,12 +281,13 @@ impl SharedState {
         self.is_damaged.load(Ordering::Relaxed)
     }
 
-    /// The version of the local state; 0 until a node that joins has received data.
+    /// The version of the local data. On a node that joins a cluster, it is 0 until the first data
+    /// arrives.
     pub(crate) fn data_version(&self) -> u32 {
         self.data_version.load(Ordering::Acquire)
     }
 
-    /// The last entry whose idempotency key has outlived its window.
+    /// Returns the log index up to which all idempotency keys have expired.
     pub(crate) fn keys_expired_through(&self) -> Index {
         lock(&self.key_window).expired_through(self.environment.now())
     }
@@ -287,8 +296,8 @@ impl SharedState {
 impl MemberRecords for SharedState {
     fn members(&self, membership: &Membership) -> Result<Vec<MemberStatus>, StorageError> {
         let status = |(id, member): (NodeId, membership::InitialMember)| {
-            // An empty name means that a member has never started. One that has started shows its id
-            // until it has published its name.
+            // To clients, an empty name means that a member has never started. So a member that has
+            // started but not yet published its name is listed under its id.
             let has_started = membership.members[&id].storage_id.is_some();
             let name =
                 if member.name.is_empty() && has_started { format!("{id:x}") } else { member.name };

@@ -1,4 +1,5 @@
-//! The snapshots that Raft does not schedule: on request, before a stop, and after a failed check.
+//! Takes snapshots outside Raft's regular schedule: on request, before the node stops, and to retry
+//! a snapshot that has failed verification.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,17 +15,19 @@ use tokio::time::Instant;
 use super::{ErrorSource, Inner, ReplicationError};
 use crate::machine::{Outcome, SnapshotHealth};
 
-/// How long a stop waits for the writes in flight.
+/// How long a stopping node waits for the writes in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a stop waits for its snapshot. Kubernetes kills a pod after 30 seconds.
+/// How long a stopping node waits for its final snapshot. This is less than the 30 seconds after
+/// which Kubernetes kills a pod.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// The pause after a failed check doubles from the first of these to the second.
+/// The bounds of the exponential backoff for retrying a snapshot that did not decode to an equal
+/// state.
 const MIN_RETRY_PAUSE: Duration = Duration::from_secs(1);
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(60);
 
 impl Inner {
-    /// Takes a snapshot that includes the current state. If `purges_all`, the log is purged even
-    /// where a member that is catching up needs it.
+    /// Takes a snapshot that includes the current state. If `purges_all` is set, the log is purged
+    /// even if a lagging member still needs the entries.
     pub(super) async fn wait_for_snapshot(
         &self,
         purges_all: bool,
@@ -32,7 +35,8 @@ impl Inner {
         let node = &self.running.handle;
         let wanted = *self.state.applied.borrow();
         let mut last = node.workers.snapshots();
-        // The first result may be that of an older state.
+        // A snapshot of an older state may already be in progress. Its result arrives first, so if
+        // that snapshot fails, request another one instead of returning the error.
         let mut is_older_pending = node.status().takes_snapshot;
         node.workers.reclaim_space(purges_all);
         loop {
@@ -54,7 +58,8 @@ impl Inner {
     }
 
     pub(super) async fn stop(self: &Arc<Self>) -> Result<(), NodeError> {
-        // An older release may not understand this one's snapshot, but can always replay the log.
+        // Skip the final snapshot if a rollback is still possible. An older release may be unable
+        // to read this release's snapshot, but it can always replay the log.
         let may_be_rolled_back = self.check_no_member_is_older(self.version).is_err();
         if !self.is_in_memory || may_be_rolled_back || self.running.handle.has_ended() {
             return self.running.stop().await;
@@ -90,7 +95,7 @@ impl Inner {
         if *self.state.applied.borrow() <= status.snapshot {
             return Ok(());
         }
-        // Raft takes none until the log from before the start is applied.
+        // Raft takes no snapshot until the node has applied the log that it had at startup.
         if node.check_ready().is_err() && status.applied < status.last.index {
             return Err(ReplicationError::NoLeader);
         }
@@ -103,8 +108,11 @@ impl Inner {
     }
 }
 
-/// While snapshots fail their check, reports that and tries again. Raft would retry only after many
-/// more entries, so the alarm could outlive its cause.
+/// Retries snapshots that do not decode to an equal state, and keeps the `raft_snapshot_invalid`
+/// metric set until a snapshot succeeds.
+///
+/// Raft itself would retry only after many more entries, so the metric could stay set long after
+/// the state was fixed.
 pub(super) async fn retry_invalid(
     node: Arc<ReplicaHandle<Outcome>>,
     health: Arc<SnapshotHealth>,
@@ -119,7 +127,7 @@ pub(super) async fn retry_invalid(
             () = retry_until_end(&node, &health) => return,
         }
         alarm.set(0);
-        tracing::info!("snapshots restore the state again");
+        tracing::info!("snapshots of the state are valid again");
     }
 }
 
@@ -136,7 +144,8 @@ async fn retry_until_end(node: &ReplicaHandle<Outcome>, health: &SnapshotHealth)
         let mut last = node.workers.snapshots();
         node.workers.reclaim_space(false);
         let _ = last.changed().await;
-        // The attempts on a large state take at most a tenth of the time.
+        // Pause ten times as long as the attempt took, so that retries on a large state take at
+        // most a tenth of the node's time.
         pause = backoff.next_delay().max(start.elapsed() * 10);
     }
 }

@@ -1,12 +1,12 @@
 //! A reader-writer lock between one thread that writes and tasks that read.
 //!
-//! A task must not block its runtime while a slow command is applied, which rules out the standard
-//! lock. And the writer must not depend on a caller's runtime, which rules out tokio's: that hands
-//! the lock to a waiting task, and the task may never be polled again.
+//! Neither of the usual locks fits. The standard library's lock would block a reader's async
+//! runtime while a slow command is applied. Tokio's lock is handed to the next waiting task, so the
+//! writer would hang if the caller's runtime never polled that task again.
 //!
-//! So a reader only tries the lock, and tries again when the writer has released it. A busy writer
-//! would always be faster than a task that must first be woken, so it lets those readers go first,
-//! for a limited time.
+//! So a reader uses `try_read`, and tries again when the writer has released the lock. A busy
+//! writer would always take the lock again before a waiting task has woken up. To avoid starving
+//! readers, the writer lets the waiting readers go first, for a limited time.
 
 #![allow(clippy::disallowed_types, reason = "the writer waits only for readers on other threads")]
 
@@ -26,7 +26,8 @@ pub(crate) struct StateLock<T> {
     queue_emptied: Condvar,
 }
 
-/// The readers that have found the lock taken since the writer's last wait.
+/// Counts the readers that are waiting for the lock. The writer lets them go first, and then resets
+/// the count.
 #[derive(Default)]
 struct ReaderQueue {
     generation: u64,
@@ -47,7 +48,7 @@ impl<T> StateLock<T> {
     pub(crate) async fn read<R>(&self, read: impl FnOnce(&T) -> R) -> R {
         let mut _queued = None;
         loop {
-            // This comes before the attempt, so that it sees every later release.
+            // Subscribe before trying the lock, so that a release in between is not missed.
             let released = self.released.notified();
             match self.value.try_read() {
                 Ok(value) => return read(&value),
@@ -60,7 +61,7 @@ impl<T> StateLock<T> {
         }
     }
 
-    /// Reads the value on a thread that may block.
+    /// Like [`StateLock::read`], but blocks the thread while the writer holds the lock.
     pub(crate) fn read_blocking<R>(&self, read: impl FnOnce(&T) -> R) -> R {
         read(&self.value.read().unwrap_or_else(recover))
     }
@@ -83,7 +84,7 @@ impl<T> StateLock<T> {
         let waited =
             self.queue_emptied.wait_timeout_while(queue, READERS_TURN, |queue| queue.readers > 0);
         let (mut queue, _) = waited.unwrap_or_else(recover);
-        // A reader that is not polled delays only this write.
+        // Reset the queue, so that a reader whose task is never polled delays only this write.
         *queue = ReaderQueue { generation: queue.generation + 1, readers: 0 };
     }
 }

@@ -2,7 +2,7 @@
 
 use metrics::{Counter, Gauge, Histogram};
 
-/// Handles of the recorder that was installed when the node started.
+/// The node's metrics. They report to the recorder that was installed when the node started.
 pub(crate) struct Metrics {
     pub commands: Counter,
     pub failed_commands: Counter,

@@ -19,21 +19,27 @@ use balsa_raft_runtime::directory::DataDir;
 use balsa_raft_runtime::space::DiskReserve;
 use balsa_raft_runtime::{NodeError, StartError};
 
-/// How long a call or a method of the cluster may take. It is only reached if a test fails.
+/// The timeout for requests to a node, and for the methods of [`TestCluster`]. Only a failing test
+/// should reach it.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 type Open<S> = Arc<dyn Fn(&Path) -> Result<S, BoxError> + Send + Sync>;
 type Configure<S> = Box<dyn Fn(Builder<S>) -> Builder<S> + Send + Sync>;
 
-/// Real nodes, numbered from 0. They keep their logs and snapshots on simulated disks, have an
-/// election timeout of 300 ms, a request timeout of 30 s, and exchange messages by function calls.
-/// A state machine with files gets a real, temporary directory.
+/// A cluster of real nodes in one process, numbered from 0.
 ///
-/// The methods panic if a node does not exist, is not in the state that they need, or fails.
+/// The nodes keep their logs and snapshots on simulated disks, and exchange messages by function
+/// calls. The election timeout is 300 ms, and the request timeout is 30 s. A state machine with
+/// files gets a real, temporary directory.
 ///
-/// Tests are stricter than production: after each batch of writes, a [`Replicated`](crate::Replicated)
-/// state must survive a snapshot. Otherwise the next access to a node panics, or else dropping the
-/// cluster does. Above 16 KiB, a state is checked less often, in proportion to its size.
+/// The methods panic if a node does not exist or fails. They also panic if they need a running node
+/// and it is down, or the other way round.
+///
+/// Tests are stricter than production. After each batch of writes, a
+/// [`Replicated`](crate::Replicated) state is encoded to a snapshot, decoded and compared with the
+/// original. If the two differ, the test panics when it next accesses a node or drops the cluster.
+/// A state larger than 16 KiB is checked less often: a 160 KiB state, for example, after about
+/// every tenth batch.
 pub struct TestCluster<S: StateMachine> {
     hosts: Vec<Host>,
     /// How many nodes have bootstrapped the cluster. The others have joined it.
@@ -43,7 +49,7 @@ pub struct TestCluster<S: StateMachine> {
     configure: Configure<S>,
     /// Holds the files of the state machines.
     directory: TempDir,
-    /// That of every node that has run, with its number.
+    /// The snapshot health of every node that has ever run, with the node's number.
     snapshot_health: Vec<(usize, Arc<SnapshotHealth>)>,
     is_strict: bool,
 }
@@ -63,11 +69,11 @@ struct Host {
 )]
 #[non_exhaustive]
 pub struct Divergence {
-    /// The last entry that both have applied.
+    /// The last entry that both nodes have applied.
     pub index: Index,
-    /// Their numbers.
+    /// The numbers of the two nodes.
     pub nodes: [usize; 2],
-    /// Their values, formatted with `Debug`.
+    /// The values that the two nodes returned, formatted with `Debug`.
     pub values: [String; 2],
 }
 
@@ -103,12 +109,13 @@ impl<S: StateMachine> TestCluster<S> {
         cluster
     }
 
-    /// Lets a test continue with a state that does not survive a snapshot, as production does.
+    /// Keeps the test from panicking if a snapshot does not restore the state. The nodes then keep
+    /// running, as they do in production.
     pub fn allow_invalid_snapshots(&mut self) {
         self.is_strict = false;
     }
 
-    /// A running node. After a crash, the calls of its clones fail.
+    /// Returns a running node. If you clone the handle, its calls fail once the node has crashed.
     pub fn node(&self, number: usize) -> &ReplicatedNode<S> {
         self.node_as(number)
     }
@@ -136,11 +143,12 @@ impl<S: StateMachine> TestCluster<S> {
         }
     }
 
-    /// Cuts a node's power. What it has not synced to its log and its snapshots may be lost or torn,
-    /// and its state machine is not [flushed](StateMachine::flush).
+    /// Simulates a power failure on a node. Unsynced writes to its log and its snapshots may be
+    /// lost or torn, and its state machine is not [flushed](StateMachine::flush).
     ///
-    /// The state machine's own files are real, so they lose nothing. It completes the batch that it
-    /// is applying, and is dropped. This does not test how your database survives a power failure.
+    /// The state machine's own files are real, so they lose nothing. The state machine completes
+    /// the batch that it is applying, and is then dropped. So this does not test how your database
+    /// survives a power failure.
     pub async fn crash(&mut self, number: usize) {
         let host = &mut self.hosts[number];
         let node = host.node.take().unwrap_or_else(|| panic!("node {number} is down"));
@@ -160,8 +168,8 @@ impl<S: StateMachine> TestCluster<S> {
         host.disk = host.disk.restart(Outage::Kill);
     }
 
-    /// Starts a node that is down from its files, as an `S`, even if it last ran
-    /// [another version](TestCluster::restart_as).
+    /// Restarts a stopped or crashed node from its files. The node runs the state machine `S`, even
+    /// if it last ran [another version](TestCluster::restart_as).
     pub async fn restart(&mut self, number: usize) {
         let open = Arc::clone(&self.open);
         let start = |builder: Builder<S>| builder.start_with(move |path| open(path));
@@ -170,12 +178,15 @@ impl<S: StateMachine> TestCluster<S> {
         }
     }
 
-    /// Starts a node that is down as another version of the program, whose state machine is a
-    /// `T`. `start` gets the node's settings, and is usually [`Builder::start`].
+    /// Restarts a stopped or crashed node as another version of the program, with the state machine
+    /// `T`.
+    ///
+    /// `start` receives the node's builder, and is usually [`Builder::start`].
     ///
     /// # Errors
     ///
-    /// That of `start`, as for a program that is older than its data. The node stays down.
+    /// Returns the error of `start`, for example if the program is older than its data. The node
+    /// stays down.
     pub async fn restart_as<T: StateMachine>(
         &mut self,
         number: usize,
@@ -192,7 +203,7 @@ impl<S: StateMachine> TestCluster<S> {
                 host.node = Some(AnyNode::new(node));
             }
             Err(error) => {
-                // The process exits, which releases its port and its locks.
+                // Simulate the exit of the process, which releases its port and its locks.
                 self.network.kill(&url(number));
                 host.disk = host.disk.restart(Outage::Kill);
                 return Err(error);
@@ -262,8 +273,10 @@ impl<S: StateMachine> TestCluster<S> {
     }
 
     /// Waits until all running nodes have applied the same entries, and compares what `value`
-    /// returns for each. Returns the common value. Call it while no write is in flight and the
-    /// network is whole, and before a snapshot or a restart hides a difference.
+    /// returns for each node. Returns the common value.
+    ///
+    /// Call this while no write is in flight and the network is not partitioned. Call it before you
+    /// take a snapshot or restart a node, because either can hide a difference.
     ///
     /// # Errors
     ///
@@ -275,9 +288,11 @@ impl<S: StateMachine> TestCluster<S> {
         self.check_versions(&value, &value).await
     }
 
-    /// Like [`TestCluster::check_replicas`], while some nodes were
-    /// [restarted as](TestCluster::restart_as) a `T`. `other_value` is called for those. Every node
-    /// must be an `S` or a `T`, so start a new cluster for each pair of releases.
+    /// Like [`TestCluster::check_replicas`], for a cluster in which some nodes were
+    /// [restarted](TestCluster::restart_as) with the state machine `T`.
+    ///
+    /// `other_value` is called for the nodes that run `T`. Every node must run either `S` or `T`,
+    /// so start a new cluster for each pair of releases.
     ///
     /// # Errors
     ///
@@ -384,7 +399,8 @@ impl AnyNode {
         AnyNode { inner: Arc::clone(&node.inner), typed: Box::new(node) }
     }
 
-    /// Whether the node leads a quorum. If not, this waits briefly.
+    /// Whether the node is the leader and a quorum confirms it. Waits briefly before returning
+    /// false.
     async fn confirm_leadership(&self) -> bool {
         let handle = &self.inner.running.handle;
         let leads = || handle.leadership().borrow().leader == Some(handle.member);
@@ -405,7 +421,8 @@ impl AnyNode {
     }
 
     async fn crash(&self, disk: &SimFiles) {
-        // The reason comes first, so that the errors of the disk do not count as a failure.
+        // Record the reason for stopping before the disk crashes, so that the resulting I/O errors
+        // are not reported as the node's failure.
         self.inner.running.handle.workers.stop_because(NodeError::Crashed);
         disk.crash();
         let _crashed = self.inner.running.wait().await;

@@ -1,8 +1,8 @@
 //! Rolling upgrades of the application: which commands a node may write (ADR 14).
 //!
-//! While the data has an older version than this program, other members may run an older program.
-//! A command of a new version waits until none does. Any other command is first
-//! [checked](super::older_members) by those members.
+//! While the data has an older version than this program, other members may still run an older
+//! program. A command of the new version is rejected until all members are upgraded. A command of
+//! an old version is first [checked](super::older_members) by the older members.
 
 use balsa_raft_runtime::FormatVersions;
 
@@ -12,21 +12,24 @@ use crate::machine::{Commands, FIRST_VERSION, StateMachine};
 
 /// Upgrades; see the [rules for versions](StateMachine#versions).
 impl<S: StateMachine> ReplicatedNode<S> {
-    /// The versions of this program, of the cluster and of the data, as far as this node knows. A
-    /// command can be written if [its version](StateMachine::command_version) is at most the
-    /// cluster's.
+    /// The versions of this program, of the cluster and of the data, as far as this node knows.
+    ///
+    /// The cluster's version is the highest one that all members support and allow. A command can
+    /// be written only if [its version](StateMachine::command_version) is not higher than that.
     pub fn format_versions(&self) -> FormatVersions {
         self.inner.format_versions()
     }
 
-    /// Raises the data to this program's [version](StateMachine::VERSION), as the first use of a new
-    /// command would. From then on the new commands also work while a member is down, and older
-    /// programs no longer start. The call is safe to repeat.
+    /// Completes an upgrade by raising the version of the data to this program's
+    /// [version](StateMachine::VERSION).
+    ///
+    /// Writing the first new command has the same effect. From then on, new commands work even
+    /// while a member is down, and older programs refuse to start. The call is safe to repeat.
     ///
     /// # Errors
     ///
-    /// [`ReplicationError::NeedsUpgrade`] while a member is older, limited or not connected, and
-    /// those of [`ReplicatedNode::write`].
+    /// [`ReplicationError::NeedsUpgrade`] while a member runs an older version, has a lower
+    /// `max_format_version`, or is not connected. Also the errors of [`ReplicatedNode::write`].
     pub async fn finalize_upgrade(&self) -> Result<(), ReplicationError> {
         self.inner.check_version(S::VERSION).await?;
 
@@ -37,13 +40,15 @@ impl<S: StateMachine> ReplicatedNode<S> {
 }
 
 impl Inner {
-    /// Checks that all members know this version, unless the data has it already.
+    /// Checks that all members support the version `needed`. If the data already has that version,
+    /// no check is necessary.
     pub(super) async fn check_version(&self, needed: u32) -> Result<(), ReplicationError> {
         if needed <= self.state.data_version().max(FIRST_VERSION) {
             return Ok(());
         }
 
-        // A node that is behind may not know of a member, or that the version is already in use.
+        // Catch up first. A lagging node may not know about a new member, or that the data already
+        // has this version.
         Box::pin(self.catch_up()).await?;
         let cluster = self.format_versions().cluster;
         if needed > cluster {
@@ -52,7 +57,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Fails if a connected member lacks a version that the data does not have yet.
+    /// Fails if the data is older than the version `needed`, and a connected member does not
+    /// support that version.
     pub(super) fn check_no_member_is_older(&self, needed: u32) -> Result<(), ReplicationError> {
         if needed <= self.state.data_version().max(FIRST_VERSION) {
             return Ok(());

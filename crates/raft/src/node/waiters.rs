@@ -1,9 +1,10 @@
 //! Wakes the callers of [`wait_for`](super::ReplicatedNode::wait_for) when the state has changed.
 //!
-//! Any change may be the one that a caller waits for, so all of them must check again. With
-//! thousands of callers, that costs far more than the write. So a task wakes them instead of the
-//! apply worker, and delays that in proportion to their number. One check then covers many writes,
-//! and checking takes a bounded share of the time.
+//! Any change may be the one that a caller waits for, so every caller must check again after each
+//! change. With thousands of callers, that costs far more than the write itself. So the wakeups
+//! come from a separate task, not from the apply worker, and that task delays them in proportion to
+//! the number of callers: by 10 ms for 1,000 callers. One check then covers many writes, and
+//! checking takes a bounded share of the CPU time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,9 +14,11 @@ use tokio::time::sleep;
 
 use balsa_raft_runtime::environment::{Executor, watch};
 
-/// About ten times the cost of waking a task that does a small check.
+/// How much each waiter adds to the delay of a wakeup. This is about ten times the cost of waking a
+/// task that does a small check.
 const DELAY_PER_WAITER: Duration = Duration::from_micros(10);
-/// Timers are not more precise than this.
+/// If the computed delay is shorter than this, waiters are woken immediately, because timers are
+/// not precise enough for it.
 const MIN_DELAY: Duration = Duration::from_millis(1);
 
 pub(crate) struct Waiters {

@@ -1,17 +1,20 @@
 //! Sends writes until their outcome is known, and groups concurrent ones into one log entry.
 //!
-//! The cost of a small command is dominated by its entry: the bookkeeping in each worker, the
-//! record in the reply table, and waking its caller from another thread. So a write that finds
-//! others in flight joins a group. The group's task replicates all its commands as one entry, and
-//! hands out the replies.
+//! For a small command, most of the cost is overhead per log entry: the bookkeeping in each worker,
+//! the record in the reply table, and waking the caller from another thread. So if other writes are
+//! in flight, a new write joins a group. The group's task replicates all its commands as one entry,
+//! and hands out the replies.
 //!
-//! A group stays open until the previous one has its replies, and the callers that these woke have
-//! run. Otherwise callers that write in a loop would split into small groups that never merge
-//! again. If commits are slow, as between regions, groups are pipelined after [`MAX_GROUP_DELAY`].
+//! A group accepts commands until the previous group has completed and its callers have had a
+//! chance to run. Those callers can then add their next writes to the open group. Otherwise callers
+//! that write in a loop would split into small groups that never merge again. If commits are slow,
+//! as between regions, a group waits at most [`MAX_GROUP_DELAY`] and is then sent while the
+//! previous group is still in flight.
 //!
-//! The group has its own task because no caller can be relied on: any of them may be dropped, or
-//! not polled for a long time. The task runs on the callers' runtime, which wakes them fastest, so
-//! callers on different runtimes do not share a group.
+//! Each group is sent by its own task rather than by one of its callers, because a caller's future
+//! may be dropped, or not polled for a long time. The task runs on the callers' async runtime,
+//! because waking them from there is fastest. So callers on different runtimes do not share a
+//! group.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -35,18 +38,18 @@ use balsa_raft_runtime::RETRY_BACKOFF;
 use balsa_raft_runtime::environment::Executor;
 use balsa_raft_runtime::{CallError, Trace, yield_now};
 
-/// A group takes no command that would make it larger than this.
+/// The maximum size of the encoded commands in one group.
 const GROUP_BYTES: usize = 64 * 1024;
 const _: () = assert!(GROUP_BYTES <= MAX_COMMAND_BYTES, "a group becomes one entry");
 /// The longest time that a group waits for the previous one.
 const MAX_GROUP_DELAY: Duration = Duration::from_millis(5);
 
-/// When a write may be sent.
+/// Whether a write may be sent while disks are nearly full.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// Only while a majority has enough disk space.
+    /// The write is sent only while a majority of the voters has enough disk space.
     IfSpace,
-    /// Its commands free space.
+    /// The write is always sent, because none of its commands grows the state.
     Always,
 }
 
@@ -57,27 +60,30 @@ pub(crate) struct Write {
     pub admission: Admission,
 }
 
-/// The single writes of a node, whose replies have the type `R`.
+/// Combines a node's concurrent single-command writes into shared log entries. `R` is the type of a
+/// reply.
 pub(crate) struct Groups<R> {
     node: Arc<Inner>,
-    /// The groups that have not been sent, each with a task that will take one.
+    /// The groups that have not been sent yet. One [`GroupTask`] has been spawned for each.
     waiting: Mutex<VecDeque<Group<R>>>,
-    /// Held by a group's task until it has handed out the replies.
+    /// Makes each group wait for the previous group. A group's task holds this lock until it has
+    /// handed out the replies.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 struct Group<R> {
-    /// The runtime of its task.
+    /// The id of the async runtime on which the group's task runs.
     runtime: Id,
-    /// That of all its commands, which are rejected together.
+    /// Whether the group may be sent while disks are nearly full. A group is rejected as a whole,
+    /// so all commands in a group must have the same [`Admission`].
     admission: Admission,
     commands: Commands,
-    /// One for each command.
+    /// The channel for the reply to each command, in the order of the commands.
     callers: Vec<oneshot::Sender<Result<R, ReplicationError>>>,
 }
 
 impl<S: StateMachine> ReplicatedNode<S> {
-    /// Encodes commands, and checks that every member has their version.
+    /// Encodes commands, and checks that every member supports the version that they require.
     pub(crate) async fn prepare(
         &self,
         commands: impl IntoIterator<Item = S::Command>,
@@ -96,7 +102,8 @@ impl<S: StateMachine> ReplicatedNode<S> {
         Ok(write)
     }
 
-    /// Encodes commands in the types of the data's version.
+    /// Encodes commands. During an upgrade, migrations convert them to the types that the current
+    /// version of the data uses.
     fn encode(
         &self,
         commands: impl IntoIterator<Item = S::Command>,
@@ -143,7 +150,8 @@ impl Inner {
             return Err(ReplicationError::Stopped);
         }
 
-        // The write is in its session by now, so the next ones form a group meanwhile.
+        // The write is already registered in the session, so writes that arrive during the check
+        // see a busy node and form a group.
         let mut sent_at = start;
         if let Some(commands) = unchecked {
             let checked = Box::pin(self.with_timeout(self.older_members.check(commands))).await;
@@ -165,8 +173,11 @@ impl Inner {
         result
     }
 
-    /// Decides the outcome of a write that any node has abandoned. Pass the replies to
-    /// [`UnresolvedWrite::resolution`].
+    /// Finds out whether a write with an unknown outcome was applied, and makes sure that it cannot
+    /// be applied later. The write may have been sent through another node.
+    ///
+    /// The caller passes the returned replies to [`UnresolvedWrite::resolution`] to get the
+    /// outcome.
     pub(crate) async fn resolve(
         &self,
         unresolved: &UnresolvedWrite,
@@ -206,11 +217,13 @@ impl Inner {
         mut left: Duration,
     ) -> Result<AnyReplies, ReplicationError> {
         let node = &self.running.handle;
-        // A write may be lost without a leader change. The wait doubles, since it may also be slow.
+        // An attempt may be lost even if the leader does not change, so each attempt has a timeout.
+        // The timeout doubles with each retry, in case the cluster is merely slow.
         let mut patience = node.election_timeout * 2;
         loop {
-            // Each attempt checks, since any number of writes may be waiting for their turn. A write
-            // that may have been applied must still find out.
+            // Check the disk space before each attempt, because the write may have been queued for
+            // a long time. Skip the check if an earlier attempt may have been applied: the write
+            // must then be retried to learn its outcome.
             if admission == Admission::IfSpace
                 && !write.is_in_doubt()
                 && let Some(disk_pressure) = node.disk_pressure()
@@ -237,7 +250,8 @@ impl Inner {
                 Ok(Outcome::Expired) if write.is_in_doubt() => {
                     return Err(ReplicationError::Expired);
                 }
-                // This node was far behind when it sent the write. Now it has caught up.
+                // The write looked too old only because this node was lagging when it sent the
+                // write. The node has caught up by now, so retry.
                 Ok(Outcome::Expired) => RequestError::Rejected(RejectReason::TimedOut).into(),
                 Err(error) => error,
             };
@@ -271,12 +285,14 @@ impl<R: Send + 'static> Groups<R> {
         Groups { node, waiting: Mutex::default(), turn: Arc::default() }
     }
 
-    /// Replicates a single command, in a group unless it is the only write.
+    /// Replicates a single command. If other writes are in flight, it may share a log entry with
+    /// concurrent commands.
     pub(crate) async fn write(self: &Arc<Self>, write: Write) -> Result<R, ReplicationError> {
         if let Some(reply) = self.join_group(&write.commands, write.admission) {
             // The group's task is dropped if its runtime shuts down.
             match reply.await.unwrap_or(Err(ReplicationError::OutcomeUnknown(None))) {
-                // Nothing was sent, and the objection may concern another command of the group.
+                // An older member could not decode some command of the group, so nothing was sent.
+                // This command may be fine, so try it on its own.
                 Err(ReplicationError::Incompatible { .. }) => {}
                 result => return result,
             }
@@ -287,8 +303,11 @@ impl<R: Send + 'static> Groups<R> {
         Ok(reply.expect("there is a reply for each command"))
     }
 
-    /// Adds a command to a group. `None` if the caller should send it by itself: there is nothing to
-    /// share an entry with, or its [`Trace`] needs a separate entry.
+    /// Adds a command to a group, and returns the channel for its reply.
+    ///
+    /// Returns `None` if the caller should send the command itself. That is the case if no other
+    /// write is in flight, if the command is large, or if it runs in a [`Trace`], which needs a
+    /// separate entry.
     fn join_group(
         self: &Arc<Self>,
         command: &Commands,
@@ -297,7 +316,8 @@ impl<R: Send + 'static> Groups<R> {
         if command.bytes.len() > GROUP_BYTES / 2 || Trace::current().is_some() {
             return None;
         }
-        // A runtime with a single thread runs tasks only while its owner blocks on it.
+        // Use the caller's runtime only if it is multi-threaded. A single-threaded runtime runs
+        // tasks only while its owner blocks on it, so the group could stall there.
         let current = Handle::try_current().ok();
         let current =
             current.filter(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
@@ -314,7 +334,7 @@ impl<R: Send + 'static> Groups<R> {
                 group.callers.push(caller);
                 return Some(reply);
             }
-            // The new task sends the full group at once.
+            // The last group is full. The task spawned below sends it without waiting.
             Some(_) => None,
             None if lock(&self.node.session).is_idle() && self.turn.try_lock().is_ok() => {
                 return None;
@@ -333,7 +353,8 @@ impl<R: Send + 'static> Groups<R> {
     }
 }
 
-/// Finishes a write in its session, even if the caller is dropped.
+/// A guard that tells the session that a write has finished, even if the caller's future is
+/// dropped.
 struct WriteGuard<'a> {
     session: &'a Mutex<Session>,
     write: PendingWrite,
@@ -345,15 +366,17 @@ impl Drop for WriteGuard<'_> {
     }
 }
 
-/// The duty to send one group. If its runtime shuts down first, the group's callers get an error.
+/// The task that sends one group. If its runtime shuts down first, the group's callers get an
+/// error.
 struct GroupTask<R> {
-    /// `None` once the task has taken its group.
+    /// The queue from which the task takes its group; `None` once it has done so.
     groups: Option<Arc<Groups<R>>>,
     runtime: Id,
 }
 
 impl<R> GroupTask<R> {
-    /// Removes the oldest group of the task's runtime, unless the task has done so before.
+    /// Takes the oldest waiting group that belongs to this task's async runtime. Returns `None` if
+    /// the task has already taken a group.
     fn take_group(&mut self) -> Option<(Arc<Inner>, Group<R>)> {
         let groups = self.groups.take()?;
         let mut waiting = lock(&groups.waiting);
@@ -386,12 +409,13 @@ impl<R: 'static> GroupTask<R> {
         let result = tokio::select! {
             biased;
             result = node.replicate(Write { commands, count, admission }, None) => result,
-            // The task must not keep a dropped node running.
+            // Stop once all callers are gone, so that the task does not keep a dropped node
+            // running.
             () = all_are_gone => return,
         };
         drop(node);
 
-        // A caller may be gone.
+        // Errors from `send` are ignored: they only mean that the caller is gone.
         match result {
             Ok(replies) => {
                 for (caller, reply) in callers.into_iter().zip(replies.downcast()) {
@@ -413,7 +437,8 @@ impl<R> Drop for GroupTask<R> {
     }
 }
 
-/// The error for a write whose last attempt has failed. An earlier attempt may still be on its way.
+/// Picks the error for a write whose last attempt has failed. If an earlier attempt may still be
+/// applied, the outcome is unknown.
 fn give_up(write: &PendingWrite, error: ReplicationError) -> ReplicationError {
     if write.is_in_doubt() { ReplicationError::OutcomeUnknown(None) } else { error }
 }

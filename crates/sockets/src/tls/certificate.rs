@@ -1,7 +1,8 @@
-//! Parses a certificate into what [path validation](super::path) needs (RFC 5280, section 4).
+//! Parses the fields of a certificate that [path validation](super::path) needs (RFC 5280, section
+//! 4).
 //!
-//! A certificate that Go cannot parse is malformed here too, even if the flaw is in a field that
-//! Balsa does not use. Otherwise a chain that etcd rejects could be accepted.
+//! This parser rejects every certificate that Go's parser rejects, even if the flaw is in a field
+//! that Balsa does not use. Otherwise Balsa could accept a chain that etcd rejects.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -34,13 +35,13 @@ const EXTENDED_KEY_USAGE: &[u8] = &[85, 29, 37];
 const INHIBIT_ANY_POLICY: &[u8] = &[85, 29, 54];
 const AUTHORITY_INFO_ACCESS: &[u8] = &[43, 6, 1, 5, 5, 7, 1, 1];
 
-/// The tags of the forms of a `GeneralName` that are understood (section 4.2.1.6).
+/// The tags of the supported forms of a `GeneralName` (section 4.2.1.6).
 const EMAIL: u8 = primitive(1);
 const DNS_NAME: u8 = primitive(2);
 const URI: u8 = primitive(6);
 const IP_ADDRESS: u8 = primitive(7);
 
-/// P-224, P-256, P-384 and P-521.
+/// The object identifiers of the elliptic curves P-224, P-256, P-384 and P-521.
 const CURVES: [Oid<'static>; 4] =
     [oid!(1.3.132.0.33), oid!(1.2.840.10045.3.1.7), oid!(1.3.132.0.34), oid!(1.3.132.0.35)];
 
@@ -49,7 +50,8 @@ const CURVES: [Oid<'static>; 4] =
 pub(crate) struct Certificate<'a> {
     /// The fields other than extensions.
     pub fields: X509Certificate<'a>,
-    /// Whether the key is RSA, ECDSA or Ed25519. No other kind may sign anything.
+    /// Whether the key is RSA, ECDSA or Ed25519. Signatures made with any other kind of key are not
+    /// accepted.
     pub has_known_key: bool,
     pub extensions: Extensions<'a>,
 }
@@ -57,27 +59,31 @@ pub(crate) struct Certificate<'a> {
 /// The extensions of a certificate. Object identifiers are in DER.
 #[derive(Debug, Default)]
 pub(crate) struct Extensions<'a> {
-    /// `None` without basic constraints.
+    /// Whether the basic constraints mark the certificate as a CA, or `None` if it has no basic
+    /// constraints.
     pub is_ca: Option<bool>,
-    /// How many intermediate CAs may follow this one.
+    /// The maximum number of intermediate CAs between this CA and the leaf certificate.
     pub max_path_length: Option<u64>,
-    /// Whether it has a key usage that lacks `keyCertSign`.
+    /// Whether the certificate has a key usage extension that lacks `keyCertSign`.
     pub forbids_signing: bool,
-    /// The extended key usage. Empty allows every purpose.
+    /// The purposes in the extended key usage extension. An empty list allows every purpose.
     pub purposes: Vec<&'a [u8]>,
     pub names: Vec<Name<'a>>,
-    /// The encoded subject alternative names, including the forms that `names` omits.
+    /// The subject alternative names, still encoded. Unlike `names`, this includes the types of
+    /// names that are not supported.
     pub raw_names: Option<&'a [u8]>,
     pub has_name_constraints: bool,
     pub policies: BTreeSet<&'a [u8]>,
-    /// Pairs of an issuer's policy and the subject's equivalent.
+    /// The policy mappings. Each pair has a policy of the issuer, and the subject's policy that is
+    /// equivalent to it.
     pub policy_mappings: Vec<(&'a [u8], &'a [u8])>,
-    /// After how many further certificates each of these rules applies (sections 4.2.1.11 and
-    /// 4.2.1.14).
+    /// This field and the next two are policy constraints (RFC 5280, sections 4.2.1.11 and
+    /// 4.2.1.14). Each is the number of certificates that may follow in the path before the
+    /// constraint takes effect.
     pub require_explicit_policy: Option<u64>,
     pub inhibit_policy_mapping: Option<u64>,
     pub inhibit_any_policy: Option<u64>,
-    /// Whether an extension is critical, and not fully understood.
+    /// Whether the certificate has a critical extension that this parser does not fully support.
     pub has_unknown_critical: bool,
 }
 
@@ -90,7 +96,7 @@ pub(crate) enum Name<'a> {
     IpAddress(IpAddr),
 }
 
-/// The part of a certificate that is malformed.
+/// The error for a malformed certificate. It names the part that is malformed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a certificate has a malformed {0}")]
 pub(crate) struct Malformed(String);
@@ -132,23 +138,26 @@ impl<'a> Certificate<'a> {
         Ok(Certificate { fields, has_known_key, extensions })
     }
 
-    /// Whether it may sign certificates, as far as its basic constraints say. Before version 3
-    /// there was no field that marks a CA, and `webpki` accepts that only of a trusted one.
+    /// Whether the basic constraints allow this certificate to sign other certificates.
+    ///
+    /// A version 1 certificate has no field that marks a CA, so every such certificate counts as a
+    /// CA here. This is safe, because `webpki` accepts a version 1 issuer only if it is in the set
+    /// of trusted certificates.
     pub(crate) fn is_ca(&self) -> bool {
         self.extensions.is_ca.unwrap_or(self.fields.version() == X509Version::V1)
     }
 
-    /// Whether its subject is also its issuer.
+    /// Whether the certificate's subject is also its issuer.
     pub(crate) fn is_self_issued(&self) -> bool {
         self.fields.subject().as_raw() == self.fields.issuer().as_raw()
     }
 
-    /// As in Go, the last one counts if there are several.
+    /// The subject's common name. If there are several, this returns the last, as Go does.
     pub(crate) fn common_name(&self) -> Option<&str> {
         self.fields.subject().iter_common_name().last()?.as_str().ok()
     }
 
-    /// The DNS names among its alternative names.
+    /// The DNS names among the subject alternative names.
     pub(crate) fn dns_names(&self) -> impl Iterator<Item = &'a str> {
         self.extensions.names.iter().filter_map(|name| match name {
             Name::Dns(name) => Some(*name),
@@ -158,7 +167,8 @@ impl<'a> Certificate<'a> {
 }
 
 impl<'a> Extensions<'a> {
-    /// Reads one extension. Returns whether all of it is understood, or `None` if it is malformed.
+    /// Parses one extension. Returns whether the extension is fully supported, or `None` if it is
+    /// malformed.
     fn read(&mut self, id: &[u8], is_critical: bool, mut value: Reader<'a>) -> Option<bool> {
         match id {
             BASIC_CONSTRAINTS => {
@@ -169,7 +179,8 @@ impl<'a> Extensions<'a> {
                 }
             }
             KEY_USAGE => {
-                // There are nine usages, and `keyCertSign` is the sixth. Naming none allows all.
+                // There are nine usage bits, and `keyCertSign` is the sixth. If no bit is set, all
+                // usages are allowed.
                 let bits = value.bits()?;
                 let byte = |at| bits.get(at).copied().unwrap_or(0);
                 let has_usage = byte(0) != 0 || byte(1) & 0x80 != 0;
@@ -208,7 +219,8 @@ impl<'a> Extensions<'a> {
             }
             INHIBIT_ANY_POLICY => self.inhibit_any_policy = value.integer(INTEGER)?.try_into().ok(),
 
-            // The rest only helps to find issuers and revocation lists.
+            // The remaining extensions only help to find issuers and revocation lists, so they are
+            // just checked for valid syntax.
             SUBJECT_KEY_ID | AUTHORITY_KEY_ID | AUTHORITY_INFO_ACCESS if is_critical => {
                 return None;
             }
@@ -222,7 +234,8 @@ impl<'a> Extensions<'a> {
     }
 }
 
-/// Reads an alternative name. The inner `None` is a form that is not understood.
+/// Parses one subject alternative name. Returns `None` if the name is malformed, and `Some(None)`
+/// if its type is not supported.
 fn name<'a>(names: &mut Reader<'a>) -> Option<Option<Name<'a>>> {
     let (form, contents) = names.any()?;
     Some(Some(match form {
@@ -237,7 +250,8 @@ fn name<'a>(names: &mut Reader<'a>) -> Option<Option<Name<'a>>> {
     }))
 }
 
-/// Checks the syntax of name constraints (section 4.2.1.10). Returns whether all are understood.
+/// Checks the syntax of the name constraints extension (RFC 5280, section 4.2.1.10). Returns
+/// whether all its constraints are supported, or `None` if it is malformed.
 fn name_constraints(mut value: Reader<'_>) -> Option<bool> {
     let mut fields = value.nested(SEQUENCE)?;
     let mut are_understood = Vec::new();
@@ -251,7 +265,8 @@ fn name_constraints(mut value: Reader<'_>) -> Option<bool> {
     is_complete.then_some(!are_understood.contains(&false))
 }
 
-/// Checks the syntax of one constraint. Returns whether its form is understood.
+/// Checks the syntax of one name constraint. Returns whether its type of name is supported, or
+/// `None` if it is malformed.
 fn subtree(subtrees: &mut Reader<'_>) -> Option<bool> {
     let (form, base) = subtrees.nested(SEQUENCE)?.any()?;
     let is_valid = match form {
@@ -264,7 +279,7 @@ fn subtree(subtrees: &mut Reader<'_>) -> Option<bool> {
     is_valid.then_some(true)
 }
 
-/// Whether no bit is set after one that is not.
+/// Whether this is a valid network mask: a run of 1 bits, followed by a run of 0 bits.
 fn is_network_mask(mask: &[u8]) -> bool {
     let ones = mask.iter().take_while(|byte| **byte == 0xff).count();
     mask[ones..].split_first().is_none_or(|(partial, rest)| {
@@ -315,7 +330,8 @@ fn is_valid_name(name: &X509Name<'_>) -> bool {
     })
 }
 
-/// Whether an attribute of a name is a valid string of a common type.
+/// Whether an attribute of a subject or issuer name has one of the usual ASN.1 string types, and
+/// contains only characters that this type allows.
 fn is_text(value: &Any<'_>) -> bool {
     let has_only = |is_allowed: fn(&u8) -> bool| value.data.iter().all(is_allowed);
     let is_character = |pair: &[u8]| match *pair {
@@ -342,8 +358,10 @@ fn is_text(value: &Any<'_>) -> bool {
         }
 }
 
-/// Returns whether the kind of key is known, or `None` if the key is malformed. The library that
-/// verifies signatures would also accept compressed points, and keys that are wrapped twice.
+/// Returns whether the key's algorithm is supported, or `None` if the key is malformed.
+///
+/// This check is needed because the crypto library is more lenient than Go. For example, the
+/// library accepts compressed curve points, which Go rejects.
 fn check_key(key: &SubjectPublicKeyInfo<'_>) -> Option<bool> {
     let bytes = &key.subject_public_key.data[..];
     let algorithm = &key.algorithm.algorithm;

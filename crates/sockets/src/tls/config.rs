@@ -1,4 +1,4 @@
-//! TLS settings, and how their files become `rustls` configurations.
+//! TLS settings, and the code that loads the certificate files into `rustls` configurations.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,47 +22,56 @@ use super::verify::{RevokedSerials, Verifier, reason};
 pub struct TlsConfig {
     /// This side's certificate. A server needs one.
     pub cert: Option<CertFiles>,
-    /// The certificate for outgoing connections, if it is not `cert`.
+    /// The certificate for outgoing connections. With `None`, `cert` is used.
     pub client_cert: Option<CertFiles>,
-    /// A PEM file with one or more certificate authorities (CAs). Servers and clients need a
-    /// certificate from one of them. Without it, servers need one from the system's CAs, and
-    /// clients need none.
+    /// A PEM file with one or more certificate authorities (CAs).
+    ///
+    /// If it is set, both servers and clients must present a certificate from one of these CAs.
+    /// Otherwise servers are verified against the system's CAs, and clients need no certificate.
     pub trusted_ca_file: Option<PathBuf>,
-    /// A file with revocation lists: one in DER, or several in PEM. As in etcd, the signature
-    /// and the dates of a list are not checked.
+    /// A file with certificate revocation lists: either one list in DER, or any number in PEM. As
+    /// in etcd, the signature and the dates of a list are not checked.
     pub crl_file: Option<PathBuf>,
     /// If not empty, the other side's certificate must have one of these common names.
     pub allowed_common_names: Vec<String>,
     /// If not empty, the other side's certificate must be valid for one of these hosts.
     pub allowed_hostnames: Vec<String>,
-    /// Whether a client whose certificate names hosts must connect from one of them. A wildcard is
-    /// compared with the reverse names of the client's address: with all of them if the feature
-    /// `srv` is enabled, and otherwise with the first.
+    /// Whether a client must connect from one of the hosts that its certificate names. A
+    /// certificate that names no hosts is accepted from any address.
+    ///
+    /// A wildcard name is compared with the reverse DNS names of the client's address. With the
+    /// feature `srv`, all reverse names are tried; without it, only the first.
     pub checks_client_address: bool,
-    /// Whether the other side has the same settings, as the members of a cluster do. Then changed
-    /// files are rejected if they would not accept their own certificate.
+    /// Whether the other side uses the same TLS settings, as the members of a cluster do.
+    ///
+    /// If so, a reload first verifies this side's certificate against this side's trusted CAs.
+    /// Changed files that fail this check are not loaded, because the other side would reject the
+    /// certificate too.
     pub is_symmetric: bool,
-    /// Whether every server is accepted. Then TLS only protects against attackers who cannot
-    /// redirect the connection.
+    /// Whether to accept any server certificate without verifying it. TLS then protects only
+    /// against attackers who cannot redirect the connection.
     pub skips_server_verification: bool,
-    /// The name that the certificate of each server must have, in place of the server's host.
+    /// The name that every server's certificate must contain. With `None`, a certificate must
+    /// contain the host name or IP address that was dialed.
     pub server_name: Option<String>,
     /// The oldest allowed version.
     pub min_version: Option<TlsVersion>,
     /// The newest allowed version.
     pub max_version: Option<TlsVersion>,
-    /// The allowed cipher suites of TLS 1.2, by their IANA names. Empty: all with ECDHE and with
-    /// AES-GCM or ChaCha20. Older ones are never used. Those of TLS 1.3 are always allowed.
+    /// The allowed cipher suites for TLS 1.2, by their IANA names.
+    ///
+    /// An empty list allows all suites that combine ECDHE with AES-GCM or ChaCha20. Older suites
+    /// are never used, even if they are listed. The suites of TLS 1.3 are always allowed.
     pub cipher_suites: Vec<String>,
 }
 
 /// The PEM files of a certificate and its private key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertFiles {
-    /// The certificate, followed by those of intermediate CAs.
+    /// The file with the certificate, followed by the certificates of any intermediate CAs.
     pub cert_file: PathBuf,
-    /// The key, not encrypted: RSA of 2048 to 8192 bits, ECDSA on P-256, P-384 or P-521, or
-    /// Ed25519. The crypto provider `ring` lacks P-521.
+    /// The file with the unencrypted private key. The key may be RSA of 2048 to 8192 bits, ECDSA on
+    /// P-256, P-384 or P-521, or Ed25519. The crypto provider `ring` does not support P-521.
     pub key_file: PathBuf,
 }
 
@@ -103,22 +112,23 @@ pub enum TlsError {
 }
 
 impl TlsError {
-    /// An error about a file.
+    /// Creates a [`TlsError::File`] for the file at `path`.
     pub fn file(path: &Path, why: impl ToString) -> TlsError {
         TlsError::File { path: path.to_owned(), why: why.to_string() }
     }
 }
 
-/// The contents of all files that a [`TlsConfig`] names, or why they cannot be read.
+/// Maps each file in a [`TlsConfig`] to its contents, or to the error from reading it.
 pub(super) type FileContents = BTreeMap<PathBuf, Result<Vec<u8>, TlsError>>;
 
-/// What handshakes need.
+/// The `rustls` configurations and the verifier that were built from one version of the files.
 pub(super) struct HandshakeConfig {
-    /// `None` without a certificate.
+    /// The configuration for incoming connections, or `None` if this side has no certificate.
     pub server: Option<Arc<ServerConfig>>,
     pub client: Arc<ClientConfig>,
     pub verifier: Arc<Verifier>,
-    /// See [`TlsStatus::expires_at`](super::TlsStatus::expires_at).
+    /// The earliest expiry of this side's certificates; see
+    /// [`TlsStatus::expires_at`](super::TlsStatus::expires_at).
     pub expires_at: Option<i64>,
 }
 
@@ -137,11 +147,11 @@ impl TlsConfig {
         }
     }
 
-    /// Checks the settings, without the files.
+    /// Validates the settings without reading the files.
     pub(super) fn check(&self) -> Result<(), TlsError> {
         let has_names = !self.allowed_common_names.is_empty() || !self.allowed_hostnames.is_empty();
         if self.trusted_ca_file.is_none() && (has_names || self.crl_file.is_some()) {
-            let why = "allowed names and revocation lists need a file of trusted CAs";
+            let why = "a list of allowed names or a revocation list requires a trusted CA file";
             return Err(TlsError::Config(why.to_owned()));
         }
 
@@ -150,7 +160,8 @@ impl TlsConfig {
             if provider.cipher_suites.iter().any(|suite| has_name(suite, name)) {
                 continue;
             }
-            // Lists that were written for etcd often have these.
+            // Cipher lists that were written for etcd often include these outdated suites, so only
+            // warn about them.
             if !["TLS_RSA_WITH_", "_CBC_SHA", "_RC4_128_"].iter().any(|old| name.contains(old)) {
                 return Err(TlsError::Config(format!("unexpected TLS cipher suite {name:?}")));
             }
@@ -160,7 +171,8 @@ impl TlsConfig {
         Ok(())
     }
 
-    /// The files, in groups that can change without the others.
+    /// The configured files in three groups that can be reloaded independently: the revocation
+    /// lists, the trusted CAs, and this side's certificates and keys.
     pub(super) fn file_groups(&self) -> [Vec<&PathBuf>; 3] {
         let own = self.own_certs().flat_map(|files| [&files.cert_file, &files.key_file]);
         [self.crl_file.iter().collect(), self.trusted_ca_file.iter().collect(), own.collect()]
@@ -171,7 +183,8 @@ impl TlsConfig {
         self.file_groups().into_iter().flatten().map(|path| (path.clone(), read(path))).collect()
     }
 
-    /// Loads changed files, unless the other side would reject this one after the change.
+    /// Loads changed files. Fails if they are invalid, or if the change would make the other side
+    /// reject this side's certificate.
     pub(super) fn reload(
         &self,
         contents: &FileContents,
@@ -195,7 +208,8 @@ impl TlsConfig {
         Ok(loaded)
     }
 
-    /// Checks that a server with these files accepts a client with the same files.
+    /// Checks that this side's certificate passes this side's own verification. If it fails, a peer
+    /// with the same settings would reject it too.
     pub(super) fn check_own_cert(
         &self,
         loaded: &HandshakeConfig,
@@ -264,7 +278,10 @@ impl TlsConfig {
         })
     }
 
-    /// Checks that this side's certificates are valid now, unless they are in use already.
+    /// Checks that this side's certificates are within their validity period.
+    ///
+    /// A certificate file that is unchanged from `in_use` is skipped, so that an expired
+    /// certificate does not block the reload of other files.
     pub(super) fn check_dates(
         &self,
         contents: &FileContents,
@@ -290,7 +307,7 @@ impl TlsConfig {
         self.cert.iter().chain(&self.client_cert)
     }
 
-    /// The algorithms, with the allowed cipher suites.
+    /// The crypto provider, restricted to the allowed cipher suites.
     fn provider(&self) -> Result<CryptoProvider, TlsError> {
         let mut provider = default_provider()?;
         provider.cipher_suites.retain(|suite| {
@@ -301,11 +318,13 @@ impl TlsConfig {
     }
 }
 
-/// The provider that the program has installed, or else that of the feature `tls-aws-lc`. This
-/// installs none, which would decide for the rest of the program.
+/// Returns the crypto provider that the program has installed, or otherwise the provider of the
+/// feature `tls-aws-lc`.
 ///
-/// rustls can also derive a provider from its own features, but only in functions that panic unless
-/// exactly one is enabled.
+/// This never installs a provider, because that would affect the rest of the program.
+///
+/// `rustls` can also choose a provider based on its own Cargo features. This function avoids that
+/// mechanism, because it panics unless exactly one provider feature is enabled.
 fn default_provider() -> Result<CryptoProvider, TlsError> {
     let provider = CryptoProvider::get_default().map(|installed| CryptoProvider::clone(installed));
     #[cfg(feature = "tls-aws-lc")]
@@ -315,11 +334,11 @@ fn default_provider() -> Result<CryptoProvider, TlsError> {
 
 fn has_name(suite: &SupportedCipherSuite, name: &str) -> bool {
     let own = suite.suite().as_str().unwrap_or_default().replace("TLS13_", "TLS_");
-    // Go also knows the suites with ChaCha20 without their hash.
+    // Go also accepts the names of the ChaCha20 suites without the suffix `_SHA256`.
     own == name || own.replace("POLY1305_SHA256", "POLY1305") == name
 }
 
-/// As etcd logs it.
+/// Formats the settings as etcd does in its log.
 impl fmt::Display for TlsConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let show = |path: Option<&PathBuf>| path.cloned().unwrap_or_default().display().to_string();
@@ -341,7 +360,8 @@ impl fmt::Display for TlsConfig {
 }
 
 impl CertFiles {
-    /// Whether both files can be read, belong together, and are valid now.
+    /// Whether both files can be read, the key matches the certificate, and the certificate is
+    /// within its validity period.
     pub fn are_valid(&self) -> bool {
         let config = TlsConfig { cert: Some(self.clone()), ..TlsConfig::default() };
         let contents = config.read_files();
@@ -372,8 +392,8 @@ impl CertFiles {
         }
     }
 
-    /// Parses the certificate, and returns its dates and those of its intermediate CAs. Of several
-    /// certificates for one CA, that which expires last counts.
+    /// Returns the validity periods of the certificate and of its intermediate CAs. If the file has
+    /// several certificates for one CA, the one that expires last is used.
     fn dates(&self, contents: &FileContents) -> Result<Vec<Dates>, TlsError> {
         let path = &self.cert_file;
         let chain = certificates(path, contents)?;
@@ -381,7 +401,8 @@ impl CertFiles {
             parse_x509_certificate(&chain[0]).map_err(|why| TlsError::file(path, why))?;
         let mut cas: Vec<_> =
             chain[1..].iter().filter_map(|der| Some(parse_x509_certificate(der).ok()?.1)).collect();
-        // The other side uses its own copy of a root.
+        // Ignore root certificates in the file, because the other side verifies against its own
+        // copy.
         cas.retain(|ca| ca.subject() != ca.issuer());
 
         let mut dates = Vec::new();
@@ -396,13 +417,13 @@ impl CertFiles {
     }
 }
 
-/// When a certificate is valid.
+/// The validity period of a certificate.
 struct Dates {
     subject: String,
     validity: Validity,
 }
 
-/// The certificates in a file; at least one.
+/// Parses the certificates in a PEM file. Fails if the file contains no certificate.
 fn certificates(
     path: &Path,
     contents: &FileContents,

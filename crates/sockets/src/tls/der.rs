@@ -1,7 +1,8 @@
 //! Reads and writes the elements of DER (ITU-T X.690), the encoding of certificates.
 //!
-//! `x509-parser` accepts more than DER allows in some extensions, and fails on parts of others that
-//! nobody needs. Both would make Balsa's verdict differ from etcd's, so extensions are read here.
+//! Certificate extensions are parsed with this module and not with `x509-parser`, so that Balsa
+//! accepts the same certificates as etcd. `x509-parser` accepts some extensions that etcd rejects,
+//! and rejects flaws in parts of other extensions that etcd ignores.
 
 pub(crate) const BOOLEAN: u8 = 0x01;
 pub(crate) const INTEGER: u8 = 0x02;
@@ -10,18 +11,18 @@ pub(crate) const OCTET_STRING: u8 = 0x04;
 pub(crate) const OID: u8 = 0x06;
 pub(crate) const SEQUENCE: u8 = 0x30;
 
-/// The tag `[number]` of a primitive value.
+/// The context-specific tag `[number]` for a primitive value.
 pub(crate) const fn primitive(number: u8) -> u8 {
     0x80 | number
 }
 
-/// The tag `[number]` of a value that consists of elements.
+/// The context-specific tag `[number]` for a constructed value, which contains other elements.
 pub(crate) const fn constructed(number: u8) -> u8 {
     0xa0 | number
 }
 
-/// A series of elements. Each method consumes the next one, and returns `None` if it is malformed
-/// or missing.
+/// A reader for a sequence of DER elements. The reading methods consume the next element, and
+/// return `None` if it is malformed or missing.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reader<'a>(pub &'a [u8]);
 
@@ -35,7 +36,7 @@ impl<'a> Reader<'a> {
         self.0.first() == Some(&tag)
     }
 
-    /// The tag and the contents of any element.
+    /// Reads the next element, whatever its tag. Returns its tag and its contents.
     pub(crate) fn any(&mut self) -> Option<(u8, &'a [u8])> {
         let (&[tag, first], mut rest) = self.0.split_first_chunk()?;
         let length = match first {
@@ -55,19 +56,19 @@ impl<'a> Reader<'a> {
         Some((tag, contents))
     }
 
-    /// Any element, with its tag and length.
+    /// Reads the next element, and returns its whole encoding, including the tag and the length.
     pub(crate) fn whole(&mut self) -> Option<&'a [u8]> {
         let start = self.0;
         self.any()?;
         Some(&start[..start.len() - self.0.len()])
     }
 
-    /// The contents of an element with this tag.
+    /// Reads the next element, which must have this tag, and returns its contents.
     pub(crate) fn contents(&mut self, tag: u8) -> Option<&'a [u8]> {
         self.any().filter(|(found, _)| *found == tag).map(|(_, contents)| contents)
     }
 
-    /// The elements inside of one with this tag.
+    /// Reads an element with this tag, and returns a reader for the elements inside it.
     pub(crate) fn nested(&mut self, tag: u8) -> Option<Reader<'a>> {
         self.contents(tag).map(Reader)
     }
@@ -80,26 +81,27 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// An integer of up to 64 bits with this tag.
+    /// Reads an integer of up to 64 bits, which must have this tag.
     pub(crate) fn integer(&mut self, tag: u8) -> Option<i64> {
         let digits = self.contents(tag).filter(|digits| is_integer(digits) && digits.len() <= 8)?;
         let sign = i64::from(digits[0].cast_signed() >> 7);
         Some(digits.iter().fold(sign, |sum, &digit| sum << 8 | i64::from(digit)))
     }
 
-    /// The encoded numbers of an object identifier.
+    /// Reads an object identifier, and returns its contents without decoding them.
     pub(crate) fn oid(&mut self) -> Option<&'a [u8]> {
         self.contents(OID).filter(|oid| is_oid(oid))
     }
 
-    /// The bytes of a bit string, whose unused bits are zero.
+    /// Reads a bit string, and returns its bytes. The unused bits of the last byte must be zero.
     pub(crate) fn bits(&mut self) -> Option<&'a [u8]> {
         let (&unused, bytes) = self.contents(BIT_STRING)?.split_first()?;
         let allowed = bytes.last().map_or(0, |last| last.trailing_zeros().min(7));
         (u32::from(unused) <= allowed).then_some(bytes)
     }
 
-    /// Calls `read` until no element is left.
+    /// Calls `read` until no element is left, and collects the results. Returns `None` if a call
+    /// fails.
     pub(crate) fn list<T>(
         mut self,
         mut read: impl FnMut(&mut Self) -> Option<T>,
@@ -112,21 +114,21 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Whether these are the shortest contents of an integer.
+/// Whether the bytes are a valid DER integer: not empty, and without a redundant leading byte.
 pub(crate) fn is_integer(digits: &[u8]) -> bool {
     !matches!(digits, [] | [0, 0..0x80, ..] | [0xff, 0x80..=0xff, ..])
 }
 
-/// Whether these are the contents of an object identifier: numbers in base 128, none of which
-/// begins with a zero.
+/// Whether the bytes are a valid DER object identifier: a sequence of base-128 numbers without
+/// leading zeros.
 pub(crate) fn is_oid(contents: &[u8]) -> bool {
     let is_last = |digit: &u8| *digit < 0x80;
     contents.last().is_some_and(is_last)
         && contents.split_inclusive(is_last).all(|number| number[0] != 0x80)
 }
 
-/// Whether each number of an object identifier has at most 31 bits. Go requires that of all except
-/// those of policies.
+/// Whether each number of an object identifier fits in 31 bits. Go requires this of all identifiers
+/// except those of certificate policies.
 pub(crate) fn has_small_numbers(oid: &[u8]) -> bool {
     let mut numbers = oid.split_inclusive(|digit| *digit < 0x80);
     numbers.all(|number| number.len() < 5 || (number.len() == 5 && number[0] < 0x88))

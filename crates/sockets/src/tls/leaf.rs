@@ -1,18 +1,19 @@
-//! Lets `webpki` verify the certificates that Go accepts from a client or a server.
+//! Makes `webpki` accept the same client and server certificates as Go.
 //!
-//! `webpki` follows the rules of browsers, and rejects four kinds of end-entity certificates that
-//! private CAs issue. OpenSSL creates the first two by default.
+//! `webpki` follows the rules of browsers, so it rejects four kinds of end-entity certificates that
+//! are common with private CAs. OpenSSL creates the first two kinds by default. This module
+//! rewrites such a certificate into an equivalent *normal form* that `webpki` accepts:
 //!
 //! | The certificate | Its normal form |
 //! |---|---|
 //! | has X.509 version 1 | has version 3, and no extensions |
 //! | is marked `CA:TRUE` | has no basic constraints |
 //! | has `anyExtendedKeyUsage` | has no extended key usage, which means the same |
-//! | has critical certificate policies | has none |
+//! | has critical certificate policies | has no certificate policies |
 //!
-//! So `webpki` builds paths from the normal form. The issuer's signature is verified over the
-//! original bytes, from which the normal form was derived, and [`path`](super::path) checks the
-//! original too. Certificates of intermediate CAs are never changed.
+//! `webpki` sees only the normal form when it builds certification paths. The issuer's signature is
+//! still verified over the original bytes, and [`path`](super::path) checks the original
+//! certificate too. Certificates of intermediate CAs are never rewritten.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -31,16 +32,17 @@ use super::path::Purpose;
 /// The tags of two optional fields of a certificate (RFC 5280, section 4.1).
 const VERSION: u8 = constructed(0);
 const EXTENSIONS: u8 = constructed(3);
-/// The whole field for version 3.
+/// The DER encoding of the version field of an X.509 version 3 certificate.
 const VERSION_3: &[u8] = &[VERSION, 3, 2, 1, 2];
 
-/// The normal form of an end-entity certificate. Most certificates have it already.
+/// Rewrites an end-entity certificate into a form that `webpki` accepts. Most certificates are
+/// returned unchanged.
 pub(super) fn normalize<'a>(cert: &'a CertificateDer<'_>) -> CertificateDer<'a> {
     rewrite(cert).map_or_else(|| cert.as_ref().into(), Into::into)
 }
 
-/// Searches for a path from a certificate, as it was presented, to one of the anchors. Its
-/// signatures must be valid, and `check` must accept it.
+/// Searches for a certification path from `cert` to one of the trust anchors. All signatures in the
+/// path must be valid, and `check` must accept the path.
 pub(super) fn find_path(
     cert: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -64,7 +66,8 @@ pub(super) fn find_path(
         Purpose::Server => KeyUsage::server_auth(),
     };
 
-    // The search continues after a rejected path, and can only report errors of `webpki`.
+    // The callback can only return errors of `webpki`, and the search continues after it rejects a
+    // path. So save the real reason here, to report it if no path is found.
     let rejection = Cell::new(None);
     let check = |path: &VerifiedPath<'_>| {
         check(path).map_err(|error| {
@@ -81,8 +84,14 @@ pub(super) fn find_path(
     }
 }
 
-/// Verifies a signature over `original` when it is asked about `normal`. The normal form is never
-/// marked as a CA, so presenting it as an intermediate certificate gains nothing.
+/// Wraps a signature algorithm, so that `webpki` can verify a certificate that has been rewritten.
+///
+/// The issuer signed the `original` bytes, but `webpki` sees only the rewritten `normal` bytes.
+/// When asked to verify a signature over `normal`, this wrapper verifies it over `original`
+/// instead.
+///
+/// An attacker cannot exploit the substitution by presenting the rewritten bytes as an intermediate
+/// certificate, because they are never marked as a CA.
 #[derive(Debug)]
 struct OriginalSignature<'a> {
     inner: &'a dyn SignatureVerificationAlgorithm,
@@ -110,7 +119,8 @@ impl SignatureVerificationAlgorithm for OriginalSignature<'_> {
     }
 }
 
-/// Returns `None` if the certificate needs no change, or is malformed.
+/// Builds the normal form of a certificate. Returns `None` if the certificate needs no change, or
+/// is malformed.
 fn rewrite(cert: &[u8]) -> Option<Vec<u8>> {
     let [signed, algorithm, signature] = parts(cert)?;
     let fields = children(signed)?;
@@ -144,19 +154,21 @@ fn is_omitted(extension: &[u8]) -> bool {
     }
 }
 
-/// The signed part of a certificate, the signature's algorithm, and the signature.
+/// Splits a certificate into its three parts: the signed data, the signature algorithm, and the
+/// signature.
 fn parts(cert: &[u8]) -> Option<[&[u8]; 3]> {
     children(cert)?.try_into().ok()
 }
 
-/// The DER elements inside of one, each with its tag and length.
+/// The children of a DER element, each including its tag and length.
 fn children(element: &[u8]) -> Option<Vec<&[u8]>> {
     let mut reader = Reader(element);
     let (_, contents) = reader.any().filter(|_| reader.is_empty())?;
     Reader(contents).list(Reader::whole)
 }
 
-/// The variant determines the alert that the other side gets.
+/// Converts a `webpki` error to a `rustls` error. The resulting variant determines which TLS alert
+/// the other side receives.
 pub(super) fn certificate_error(error: webpki::Error) -> CertificateError {
     use webpki::Error as Pki;
     match error {

@@ -5,13 +5,16 @@
 //!                                                   └▶ connect
 //! ```
 //!
-//! Changed files are used within about a second, for new connections. If one of them is invalid,
-//! the error is logged and its previous contents stay in use. An accepted connection, or one to a
-//! peer, is closed only if the changed files revoke the other side's certificate or remove its CA.
+//! New connections use changed certificate files within about a second. If a changed file is
+//! invalid, the error is logged and the file's previous contents stay in use.
 //!
-//! Each [`Tls`] has a thread for incoming handshakes. Anyone can start a handshake, and each costs
-//! a signature. On that thread they delay neither requests nor heartbeats, and addresses take
-//! turns, so a flood does not delay the handshakes of others.
+//! A reload normally leaves open connections alone. Incoming connections and connections to peers
+//! are closed only if the new files revoke the other side's certificate or remove its CA.
+//!
+//! Each [`Tls`] runs incoming handshakes on a dedicated thread, so that they cannot delay requests
+//! or heartbeats. This matters because anyone can start a handshake, and each handshake costs the
+//! server a signature. The thread is shared fairly between IP addresses, so a flood from one
+//! address does not delay the handshakes of other addresses.
 //!
 //! # The crypto provider
 //!
@@ -68,31 +71,34 @@ const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 /// A TLS connection to a server.
 pub type ClientStream = client::TlsStream<Socket>;
 
-/// A socket that reports what it reads.
+/// A socket that passes the bytes it reads to a callback, which counts them.
 type CountedSocket = InspectReader<Socket, Box<dyn FnMut(&[u8]) + Send>>;
 
-/// Accepts and opens TLS connections with the current contents of some files. Clones share
-/// everything, and are equal.
+/// Accepts and opens TLS connections, and reloads its certificate files when they change. Clones
+/// share their state and compare equal.
 #[derive(Clone)]
 pub struct Tls(Arc<TlsState>);
 
 struct TlsState {
     config: TlsConfig,
     loaded: watch::Receiver<Arc<HandshakeConfig>>,
-    /// Why the files are not in use, if they are not.
+    /// The error of the last reload, if the files on disk could not be loaded.
     reload_error: watch::Receiver<Option<TlsError>>,
     rejected: AtomicU64,
     turns: Arc<Turns>,
-    /// `None` only during the drop.
+    /// The runtime for incoming handshakes and for reloading. This field is `None` only during
+    /// `drop`.
     runtime: Option<Runtime>,
 }
 
 /// The state of a [`Tls`], for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TlsStatus {
-    /// The earliest expiry of its certificates and their intermediate CAs, in seconds since 1970.
+    /// The earliest expiry of this side's certificates and their intermediate CAs, as a Unix
+    /// timestamp.
     pub expires_at: Option<i64>,
-    /// Whether the files are invalid now, so that their previous contents are in use.
+    /// Whether the files on disk are currently invalid. If so, their last valid contents are still
+    /// in use.
     pub has_invalid_files: bool,
     /// How many incoming handshakes have failed or timed out.
     pub rejected: u64,
@@ -103,21 +109,23 @@ impl Tls {
     ///
     /// # Errors
     ///
-    /// [`TlsError::File`] if a file is missing or invalid, [`TlsError::Config`] if the settings
-    /// contradict each other, [`TlsError::NoCryptoProvider`] if the program has not chosen one, and
-    /// [`TlsError::Thread`] if no thread can be spawned.
+    /// - [`TlsError::File`] if a file is missing or invalid.
+    /// - [`TlsError::Config`] if the settings contradict each other.
+    /// - [`TlsError::NoCryptoProvider`] if the program has not chosen a crypto provider.
+    /// - [`TlsError::Thread`] if the handshake thread cannot be spawned.
     pub fn load(config: TlsConfig) -> Result<Tls, TlsError> {
         config.check()?;
         let contents = config.read_files();
         let first = config.load(&contents)?;
 
-        // As in etcd, this does not stop a start: the clock may be wrong.
+        // As in etcd, a certificate outside its validity period does not prevent startup, because
+        // the local clock may be wrong.
         if let Err(error) = config.check_dates(&contents, &FileContents::new()) {
-            tracing::error!(%error, "others will reject this certificate");
+            tracing::error!(%error, "clients and peers will reject this certificate");
         } else if config.is_symmetric
             && let Err(error) = config.check_own_cert(&first, &contents)
         {
-            tracing::warn!(%error, "members with the same TLS settings will reject this one");
+            tracing::warn!(%error, "members with the same TLS settings will reject this member");
         }
 
         let runtime = Builder::new_multi_thread()
@@ -137,7 +145,8 @@ impl Tls {
         Ok(Tls(Arc::new(TlsState { config, loaded, reload_error, rejected, turns, runtime })))
     }
 
-    /// The current state.
+    /// Returns the certificates' expiry, whether the files are valid, and the number of failed
+    /// handshakes.
     pub fn status(&self) -> TlsStatus {
         TlsStatus {
             expires_at: self.0.loaded.borrow().expires_at,
@@ -176,7 +185,8 @@ impl Tls {
         connecting.await.map_err(explained)
     }
 
-    /// Like [`Tls::connect`] for HTTP/2, but the connection lasts only while the server is trusted.
+    /// Like [`Tls::connect`] for HTTP/2, but the connection fails if a reload revokes the server's
+    /// certificate or removes its CA.
     pub async fn connect_revocable<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         socket: S,
@@ -192,8 +202,10 @@ impl Tls {
         Ok(Revocable { stream, rejection: Some(Box::pin(rejection)) })
     }
 
-    /// Performs the handshake as a server, without a timeout. See
-    /// [`Incoming::handshake`](crate::listener::Incoming::handshake) for `reserve`.
+    /// Performs the handshake as a server, without a timeout.
+    ///
+    /// `reserve` is told how many bytes the handshake has received, and can abort it by returning
+    /// `false`; see [`Incoming::handshake`](crate::listener::Incoming::handshake).
     pub(crate) async fn accept(
         &self,
         socket: Socket,
@@ -208,7 +220,7 @@ impl Tls {
 
         let handshake = async move {
             let config = loaded.server.clone();
-            let mut config = config.ok_or_else(|| io::Error::other("there is no certificate"))?;
+            let mut config = config.ok_or_else(|| io::Error::other("no server certificate"))?;
             if prefers_http1 {
                 Arc::make_mut(&mut config).alpn_protocols.sort_by_key(|name| name != b"http/1.1");
             }
@@ -232,8 +244,12 @@ impl Tls {
         AbortOnDropHandle::new(task).await?.map_err(io::Error::other)?
     }
 
-    /// Performs the handshake as a server, within a connection that this side has opened and verified.
-    /// The other side may have another certificate as a client, which can be revoked separately.
+    /// Performs a second TLS handshake, as the server, inside a connection that this side has
+    /// opened as a TLS client.
+    ///
+    /// The first handshake verified only the other side's server certificate. This handshake
+    /// verifies its client certificate, which may be a different certificate and can be revoked
+    /// separately.
     pub async fn accept_nested<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,
@@ -241,7 +257,7 @@ impl Tls {
         let mut reloads = self.0.loaded.clone();
         let loaded = Arc::clone(&reloads.borrow_and_update());
         let config = loaded.server.clone();
-        let config = config.ok_or_else(|| io::Error::other("there is no certificate"))?;
+        let config = config.ok_or_else(|| io::Error::other("no server certificate"))?;
         let stream = TlsAcceptor::from(config).accept(stream).await?;
 
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
@@ -251,7 +267,8 @@ impl Tls {
         Ok(Revocable { stream, rejection: Some(Box::pin(rejection)) })
     }
 
-    /// Whether a client with these certificates in DER, its own first, would be accepted now.
+    /// Whether a client with this certificate chain would be accepted now. The certificates are in
+    /// DER, starting with the client's own.
     // For the fuzzer, and not part of the API.
     #[doc(hidden)]
     pub fn accepts_client(&self, chain: &[Vec<u8>]) -> bool {
@@ -267,7 +284,7 @@ impl Tls {
         self.0.rejected.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns a future that completes after the next reload.
+    /// Returns a future that completes the next time that changed TLS files are loaded.
     pub fn next_reload(&self) -> impl Future<Output = ()> + use<> {
         let mut reloads = self.0.loaded.clone();
         reloads.mark_unchanged();
@@ -295,15 +312,18 @@ impl fmt::Debug for Tls {
 
 impl Drop for TlsState {
     fn drop(&mut self) {
-        // A plain drop would block, which panics in a task.
+        // Dropping a runtime blocks, which would panic inside an async task.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
     }
 }
 
-/// Performs a handshake, unless `reserve` finds no memory for the bytes received. It is asked after
-/// each step. Steps run one at a time, so at most one handshake has more than it has reserved.
+/// Performs a server handshake, and aborts it if `reserve` finds no memory for the bytes received.
+///
+/// `reserve` is called only after each poll, so a handshake briefly holds bytes that it has not
+/// reserved. The excess is bounded, because all handshakes run on one thread and only one is polled
+/// at a time.
 async fn accept_metered(
     acceptor: TlsAcceptor,
     socket: Socket,
@@ -320,7 +340,7 @@ async fn accept_metered(
         let step = accepting.as_mut().poll(context).map_err(explained)?;
         if !reserve(received.load(Ordering::Relaxed)) {
             return Poll::Ready(Err(io::Error::other(
-                "there is no memory for so large a handshake",
+                "there is not enough memory for a TLS handshake of this size",
             )));
         }
         step.map(Ok)
@@ -332,7 +352,7 @@ fn explained(error: io::Error) -> io::Error {
     io::Error::other(explain(&error))
 }
 
-/// Polls the files, and publishes each valid change.
+/// Polls the TLS files, and puts their new contents into use after each valid change.
 async fn follow_files(
     config: TlsConfig,
     mut in_use: FileContents,
@@ -349,8 +369,9 @@ async fn follow_files(
             return;
         };
 
-        // A change counts only once it has been read twice. A half-written file can be valid: with
-        // only the first of two CAs, it would close the connections of the second.
+        // Apply a change only after two polls have read the same contents, because a half-written
+        // file can be valid. For example, a file with only the first of two CAs would close all
+        // connections that rely on the second CA.
         if read != previous {
             previous = read;
             continue;
@@ -373,7 +394,8 @@ async fn follow_files(
         let groups = config.file_groups();
         let error = take(&groups.concat()).err();
         if error.is_some() {
-            // A broken key must not delay a revocation. The error is known already.
+            // Try each group of files on its own, so that a broken key does not delay a revocation.
+            // Errors are ignored here, because `error` is logged below.
             for group in &groups {
                 let _ = take(group);
             }
@@ -386,7 +408,7 @@ async fn follow_files(
     }
 }
 
-/// Returns when changed files no longer allow the other side's certificates.
+/// Returns when a reload makes the other side's certificate chain unacceptable.
 async fn wait_until_rejected(
     chain: Vec<CertificateDer<'static>>,
     purpose: Purpose,
@@ -418,11 +440,12 @@ async fn wait_until_rejected(
 /// A TLS connection from a client.
 pub type ServerStream = Revocable<server::TlsStream<CountedSocket>>;
 
-/// A TLS connection whose reads and writes fail once the other side's certificate is no longer
-/// allowed.
+/// A TLS connection whose reads and writes start to fail if a reload revokes the other side's
+/// certificate or removes its CA.
 pub struct Revocable<S> {
     stream: S,
-    /// See [`wait_until_rejected`]. `None` after it has returned.
+    /// A future that completes when the certificate is rejected ([`wait_until_rejected`]), or
+    /// `None` after it has completed.
     rejection: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
@@ -447,7 +470,7 @@ impl ServerStream {
 }
 
 impl<S: Unpin> Revocable<S> {
-    /// The stream, if the other side is still allowed.
+    /// Returns the stream, or an error if the other side's certificate is no longer accepted.
     fn if_allowed(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut S>> {
         self.rejection.take_if(|rejection| rejection.as_mut().poll(context).is_ready());
         match self.rejection {
@@ -472,7 +495,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Revocable<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         self.if_allowed(context)?.poll_read(context, buffer).map(|read| match read {
-            // Many clients disconnect without a `close_notify`. HTTP detects a truncated request.
+            // Treat a missing `close_notify` as a normal end of the stream, because many clients
+            // omit it. HTTP detects a truncated request by itself.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(()),
             read => read,
         })

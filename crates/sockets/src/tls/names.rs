@@ -1,14 +1,17 @@
-//! The syntax of the names in a certificate (RFC 5280, section 4.2.1.6), as strict as in Go.
+//! Checks the syntax of the names in a certificate (RFC 5280, section 4.2.1.6), as strictly as Go
+//! does.
 
 use std::net::{IpAddr, Ipv6Addr};
 
-/// Whether this is a domain name, or empty. Its labels may have any visible ASCII character.
+/// Whether the text is a domain name or is empty. The labels of the name may contain any visible
+/// ASCII character.
 pub(crate) fn is_domain(name: &str) -> bool {
     let is_label = |label: &str| !label.is_empty() && label.bytes().all(|b| b.is_ascii_graphic());
     name.is_empty() || name.split('.').all(is_label)
 }
 
-/// Whether this is a domain name in a constraint, where a leading dot means its subdomains.
+/// Whether the text is valid as the domain of a name constraint. It may have a leading dot, which
+/// restricts the constraint to subdomains.
 pub(crate) fn is_domain_constraint(name: &str) -> bool {
     name != "." && is_domain(name.strip_prefix('.').unwrap_or(name))
 }
@@ -42,8 +45,8 @@ fn is_domain_in(bytes: impl Iterator<Item = u8>) -> bool {
     is_domain(&bytes.map(char::from).collect::<String>())
 }
 
-/// The host of a URI, without the port (RFC 3986, section 3). It is empty if the URI has none, and
-/// `None` if the URI is malformed.
+/// Returns the host of a URI, without the port (RFC 3986, section 3). Returns an empty string if
+/// the URI has no host, and `None` if the URI is malformed.
 pub(crate) fn uri_host(uri: &str) -> Option<&str> {
     let (uri, fragment) = uri.split_once('#').unwrap_or((uri, ""));
     if uri.bytes().any(|byte| byte.is_ascii_control()) || !has_valid_escapes(fragment) {
@@ -57,7 +60,7 @@ pub(crate) fn uri_host(uri: &str) -> Option<&str> {
         _ => ("", uri),
     };
     if !scheme.is_empty() && !rest.starts_with('/') {
-        // Such as `urn:uuid:…`, whose scheme alone defines the rest.
+        // An opaque URI, such as `urn:uuid:…`, has no host.
         return Some("");
     }
     if !has_valid_escapes(rest) {
@@ -91,7 +94,7 @@ pub(crate) fn uri_host(uri: &str) -> Option<&str> {
     is_valid.then_some(host)
 }
 
-/// Whether a URI has a host that name constraints can apply to: a domain name.
+/// Whether the host of a URI is a domain name. Name constraints cannot be applied to any other URI.
 pub(crate) fn has_domain(uri: &str) -> bool {
     let host = uri_host(uri).unwrap_or_default();
     let is_address = host.contains(':') || host.parse::<IpAddr>().is_ok();

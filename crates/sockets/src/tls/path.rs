@@ -1,16 +1,20 @@
 //! Validates a certification path (RFC 5280, section 6.1).
 //!
-//! `webpki` builds the paths from a certificate to a trusted CA. It verifies their signatures, and
-//! compares host names and addresses with name constraints. But it ignores key usages and policies,
-//! and knows nothing about a trusted CA except its name, its key and its name constraints. A client
-//! whose certificate is marked `CA:TRUE` could then issue itself any name, although its key usage,
-//! or the path length of its CA, forbids that.
+//! `webpki` builds the paths from a certificate to a trusted CA, verifies their signatures, and
+//! applies name constraints to host names and addresses. But it ignores key usages and policies.
+//! From a trusted CA's certificate, it reads only the name, the key and the name constraints.
 //!
-//! So [`check_path`] has the last word on every path. Where Go differs from the RFC, it follows Go:
+//! With `webpki` alone, a client whose certificate is marked `CA:TRUE` could issue itself a
+//! certificate for any name. This would work even if the client's key usage or the CA's path length
+//! limit forbids it.
 //!
-//! - The trusted CA is checked like an intermediate one, except for its policies.
+//! [`check_path`] therefore validates every path that `webpki` finds. Where Go differs from the
+//! RFC, it follows Go:
+//!
+//! - The trusted CA is checked like an intermediate CA, except that its policies are ignored.
 //! - A self-issued certificate counts toward the path length.
-//! - Every certificate of the path must allow the purpose.
+//! - The extended key usage of every certificate in the path must allow the purpose: client or
+//!   server authentication.
 
 use std::collections::BTreeSet;
 
@@ -24,13 +28,13 @@ use super::names::{has_domain, is_domain, is_mailbox};
 const ANY_PURPOSE: &[u8] = &[85, 29, 37, 0];
 const ANY_POLICY: &[u8] = &[85, 29, 32, 0];
 
-/// How many steps from a certificate to a possible issuer the search for a path may take. Go has
-/// the same limit on the signatures that it checks.
+/// The maximum number of candidate issuers that the search for a certification path may try. Go
+/// limits its signature checks to the same number.
 const MAX_SEARCH_STEPS: usize = 100;
 /// The longest RSA key that Go accepts in a handshake.
 const MAX_RSA_BITS: usize = 8192;
 
-/// What a certificate is presented for.
+/// Whether a certificate is presented to authenticate a client or a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Client,
@@ -58,9 +62,9 @@ enum Flaw {
          serverAuth, and a member both"
     )]
     Purpose,
-    #[error("has signed another one, but is not a CA")]
+    #[error("has signed another certificate, but is not a CA")]
     NotCa,
-    #[error("has signed another one, but its key usage lacks keyCertSign")]
+    #[error("has signed another certificate, but its key usage lacks keyCertSign")]
     KeyUsage,
     #[error("allows fewer intermediate CAs (pathlen) than the chain has")]
     PathLength,
@@ -76,10 +80,12 @@ enum Flaw {
     KeySize,
 }
 
-/// The positions of the presented certificates that a path from the first one could lead through.
+/// Finds the presented certificates that could be issuers of the first certificate, directly or
+/// indirectly, and returns their positions. Fails if there are too many possible paths.
 ///
-/// `webpki` follows names, and checks no signature until it has reached a trusted CA. A few dozen
-/// certificates that share their names would let anybody occupy it for many seconds.
+/// This check protects `webpki` from a denial of service. `webpki` builds paths by matching names,
+/// and verifies no signature until it has reached a trusted CA. With a few dozen certificates that
+/// share their names, anybody could keep it busy for many seconds.
 pub(crate) fn possible_issuers(
     presented: &[Certificate<'_>],
 ) -> Result<BTreeSet<usize>, PathError> {
@@ -110,15 +116,19 @@ pub(crate) fn possible_issuers(
     Ok(found)
 }
 
-/// Checks the size of a presented certificate's key, even if no path needs it.
+/// Rejects a certificate whose RSA key is too large. This applies to every presented certificate,
+/// even if it is not part of a certification path.
 pub(crate) fn check_key_size(cert: &Certificate<'_>) -> Result<(), PathError> {
     let Ok(PublicKey::RSA(key)) = cert.fields.public_key().parsed() else { return Ok(()) };
     let bytes = key.modulus.iter().skip_while(|byte| **byte == 0).count();
     if bytes > MAX_RSA_BITS / 8 { Err(Flaw::KeySize.of(cert)) } else { Ok(()) }
 }
 
-/// Checks a path whose signatures are valid. It leads from the presented certificate to the trusted
-/// one, and has only one element if those are the same. Without `now`, dates are not checked.
+/// Validates a certification path whose signatures have already been verified.
+///
+/// The path leads from the presented certificate to the trusted certificate. It has a single
+/// element if the presented certificate is itself trusted. If `now` is `None`, validity periods are
+/// not checked.
 pub(crate) fn check_path(
     path: &[Certificate<'_>],
     purpose: Purpose,
@@ -140,7 +150,8 @@ pub(crate) fn check_path(
         require(cert.has_known_key, Flaw::UnknownKey)?;
         require(purpose.is_allowed_by(&extensions.purposes), Flaw::Purpose)?;
 
-        // Section 6.1.3 (b) and (c). `webpki` skips a name if no constraint has its form.
+        // Section 6.1.3 (b) and (c). Check the syntax of all names here, because `webpki` skips a
+        // name if there is no constraint on names of its type.
         if above.iter().any(|ca| ca.extensions.has_name_constraints) {
             require(extensions.names.iter().all(is_comparable), Flaw::Name)?;
         }
@@ -164,7 +175,7 @@ pub(crate) fn check_path(
 }
 
 impl Purpose {
-    /// Whether an extended key usage allows it (section 4.2.1.12).
+    /// Whether a certificate's extended key usage allows this purpose (section 4.2.1.12).
     fn is_allowed_by(self, purposes: &[&[u8]]) -> bool {
         let oid: &[u8] = match self {
             Purpose::Server => &[43, 6, 1, 5, 5, 7, 3, 1],
@@ -185,27 +196,29 @@ fn is_comparable(name: &Name<'_>) -> bool {
         Name::Dns(name) => is_domain(name),
         Name::Email(address) => is_mailbox(address),
         Name::Uri(uri) => has_domain(uri),
-        // Go compares such an address with the constraints for IPv4, and `webpki` for IPv6.
+        // Reject IPv4-mapped IPv6 addresses. Go compares them with the constraints for IPv4, but
+        // `webpki` compares them with those for IPv6.
         Name::IpAddress(address) => address.to_canonical() == *address,
     }
 }
 
-/// Whether both have the same names and the same key (RFC 4158, section 5.2).
+/// Whether two certificates have the same names and the same key (RFC 4158, section 5.2).
 fn is_same_entity(one: &Certificate<'_>, other: &Certificate<'_>) -> bool {
     one.fields.subject().as_raw() == other.fields.subject().as_raw()
         && one.fields.public_key().raw == other.fields.public_key().raw
         && one.extensions.raw_names == other.extensions.raw_names
 }
 
-/// Whether some policy holds from the first intermediate CA down to the leaf, if the path requires
-/// one (sections 6.1.3 to 6.1.5).
+/// Whether the path meets its policy constraints (sections 6.1.3 to 6.1.5). If it requires an
+/// explicit policy, some policy must be valid from the first intermediate CA down to the leaf.
 ///
-/// Any policy will do. So the RFC's policy tree is reduced to what its deepest level expects of the
-/// next certificate.
+/// The RFC builds a tree of policies, with one level per certificate. Balsa does not require any
+/// particular policy, so it needs only the last level of that tree: the set of policies that are
+/// acceptable in the next certificate.
 fn meets_policies(leaf: &Certificate<'_>, intermediates: &[Certificate<'_>]) -> bool {
     let mut expected = BTreeSet::from([ANY_POLICY]);
     let mut all_have_policies = true;
-    // How many further certificates each rule spares.
+    // How many more certificates may follow before each constraint takes effect.
     let mut until_policy_required = u64::MAX;
     let mut until_mapping_inhibited = u64::MAX;
     let mut until_any_inhibited = u64::MAX;
@@ -248,7 +261,8 @@ fn meets_policies(leaf: &Certificate<'_>, intermediates: &[Certificate<'_>]) -> 
     !is_required || !valid.is_empty()
 }
 
-/// The policies that hold for a certificate that asserts these (section 6.1.3 (d)).
+/// Computes the valid policies of a certificate from the policies that its issuers accept and the
+/// policies that it lists itself (RFC 5280, section 6.1.3 (d)).
 fn valid_policies<'a>(
     expected: &BTreeSet<&'a [u8]>,
     asserted: &BTreeSet<&'a [u8]>,

@@ -36,31 +36,34 @@ use crate::dns;
 static SYSTEM_CAS: LazyLock<TrustStore> = LazyLock::new(|| {
     let mut store = TrustStore::default();
     for cert in rustls_native_certs::load_native_certs().certs {
-        // As in Go, one that is malformed is skipped.
+        // As in Go, a malformed certificate is skipped.
         let _ = store.add(&cert);
     }
     store
 });
 
-/// Revoked serial numbers, big-endian, each with the names of the CAs whose lists have it.
+/// Maps each revoked serial number, in big-endian bytes, to the names of the CAs that revoked it.
 pub(super) type RevokedSerials = BTreeMap<Vec<u8>, BTreeSet<String>>;
 
 /// Checks certificates of clients and of servers.
 #[derive(Debug)]
 pub(super) struct Verifier {
     config: TlsConfig,
-    /// The certificates in the file of trusted CAs that are not revoked.
+    /// The certificates from the file of trusted CAs, excluding any that are revoked.
     trusted: TrustStore,
-    /// Their names, by which a client chooses its certificate.
+    /// The subjects of the trusted certificates. They are sent to a client, so that it can choose a
+    /// matching certificate.
     subjects: Vec<DistinguishedName>,
     revoked: RevokedSerials,
     provider: Arc<CryptoProvider>,
 }
 
-/// Trusted certificates. As in etcd, the other side may present one of these itself.
+/// A set of trusted certificates. As in etcd, the other side may also present one of them as its
+/// own certificate.
 #[derive(Debug, Default, PartialEq)]
 struct TrustStore {
-    /// Those that are CAs, and in the same order, what `webpki` knows of them.
+    /// The trusted certificates that are CAs. `anchors` has the same CAs in the same order, in the
+    /// form that `webpki` needs.
     cas: Vec<CertificateDer<'static>>,
     anchors: Vec<TrustAnchor<'static>>,
     others: Vec<CertificateDer<'static>>,
@@ -82,8 +85,10 @@ impl TrustStore {
         self.cas.iter().chain(&self.others).any(|trusted| trusted == der)
     }
 
-    /// The certificate of one of [`TrustStore::anchors`]. Two may have equal anchors, and differ in
-    /// their dates or constraints.
+    /// Returns the certificate from which an element of [`TrustStore::anchors`] was made.
+    ///
+    /// Anchors are compared by pointer and not by value, because two certificates with different
+    /// dates or constraints may produce equal anchors.
     fn ca_of(&self, anchor: &TrustAnchor<'_>) -> &CertificateDer<'static> {
         let position = self.anchors.iter().position(|own| ptr::eq(own, anchor));
         &self.cas[position.expect("a path ends at one of the given anchors")]
@@ -105,7 +110,8 @@ impl Verifier {
     pub(crate) fn trust(&mut self, der: &CertificateDer<'static>) -> Result<(), Error> {
         let cert = parse(der)?;
 
-        // A CA often has the same number as the first certificate that it has issued.
+        // Skip the certificate if it is revoked. Compare the issuer too, because a CA often has the
+        // same serial number as the first certificate that it issued.
         let issuers = self.revoked.get(&cert.fields.serial.to_bytes_be());
         if issuers.is_some_and(|issuers| issuers.contains(&cert.fields.issuer().to_string())) {
             return Ok(());
@@ -115,7 +121,7 @@ impl Verifier {
         self.trusted.add(der)
     }
 
-    /// Whether both have the same CAs and revocations.
+    /// Whether both verifiers have the same trusted CAs and the same revocations.
     pub(crate) fn trusts_the_same(&self, other: &Verifier) -> bool {
         self.trusted == other.trusted && self.revoked == other.revoked
     }
@@ -130,8 +136,12 @@ impl Verifier {
         self.check_allowed_names(cert)
     }
 
-    /// Checks that the trust in the certificates of an open connection has not been withdrawn. They
-    /// may have expired since the handshake, and a renewed CA may not have been valid then.
+    /// Checks that the certificates of an open connection are still trusted after a reload.
+    ///
+    /// An open connection is not closed just because a certificate expires. The presented
+    /// certificates therefore only need to have been valid at `handshake`, the time when the
+    /// connection was opened. The dates of the trusted CA are not checked at all, because the CA
+    /// may have been renewed since then.
     pub(crate) fn recheck(
         &self,
         chain: &[CertificateDer<'_>],
@@ -147,8 +157,10 @@ impl Verifier {
         }
     }
 
-    /// Checks that a certificate is trusted for a purpose, and not revoked. The presented certificates
-    /// must be valid `now`, and the trusted one at `trusted_at`.
+    /// Checks that a certificate is trusted for a purpose, and is not revoked.
+    ///
+    /// The presented certificates must be valid at `now`. The trusted certificate must be valid at
+    /// `trusted_at`, if that is given.
     fn check_chain(
         &self,
         cert: &CertificateDer<'_>,
@@ -157,8 +169,8 @@ impl Verifier {
         now: UnixTime,
         trusted_at: Option<UnixTime>,
     ) -> Result<(), Error> {
-        // As in etcd, this includes the certificates that the path does not need, and a serial
-        // number alone revokes one.
+        // As in etcd, check every presented certificate, even if the path does not need it. Also as
+        // in etcd, a certificate is revoked if its serial number is listed, whichever CA issued it.
         let presented = [cert].into_iter().chain(intermediates).map(parse);
         let presented = presented.collect::<Result<Vec<_>, _>>()?;
         for cert in &presented {
@@ -211,7 +223,8 @@ impl Verifier {
 }
 
 impl ClientCertVerifier for Verifier {
-    /// If this is true, a certificate is required.
+    /// Clients are asked for a certificate only if there are trusted CAs. The certificate is then
+    /// mandatory.
     fn offer_client_auth(&self) -> bool {
         self.config.trusted_ca_file.is_some()
     }
@@ -292,7 +305,8 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-/// Checks that a client connects from one of the hosts in its certificate, if that names any.
+/// Checks that a client connects from one of the hosts that its certificate names. A certificate
+/// that names no hosts passes.
 pub(super) async fn check_address(cert: &CertificateDer<'static>, ip: IpAddr) -> io::Result<()> {
     let parsed = parse(cert).map_err(io::Error::other)?;
     let is_host = |name: &Name<'_>| matches!(name, Name::Dns(_) | Name::IpAddress(_));
@@ -331,8 +345,8 @@ pub(super) async fn check_address(cert: &CertificateDer<'static>, ip: IpAddr) ->
     }
 
     Err(io::Error::other(format!(
-        "{ip} is none of the hosts in the certificate of {:?}; add it there, or skip client SAN \
-         verification",
+        "{ip} does not match any host in the certificate of {:?}; add the address to the \
+         certificate, or skip client SAN verification",
         subject(cert)
     )))
 }
@@ -342,8 +356,10 @@ async fn resolves_to(host: String, ip: IpAddr) -> bool {
     dns::addresses(host).await.is_ok_and(|found| found.iter().any(|address| address.ip() == ip))
 }
 
-/// Whether one of the reverse names of an address ends with one of the domains. The owner of an
-/// address can give it any name, so the name must also resolve back to the address.
+/// Whether any of the `names` from a reverse lookup of `ip` belongs to one of the `domains`.
+///
+/// The name must also resolve back to `ip`, because the owner of an address can make its reverse
+/// lookup return any name.
 async fn has_name_in(domains: Vec<String>, names: Vec<String>, ip: IpAddr) -> bool {
     for name in names {
         let name = name.to_ascii_lowercase();
@@ -355,8 +371,8 @@ async fn has_name_in(domains: Vec<String>, names: Vec<String>, ip: IpAddr) -> bo
     false
 }
 
-/// The reverse name from the system's resolver. It knows sources other than DNS, but reports only
-/// the first name.
+/// Does a reverse lookup with the system's resolver. That resolver also consults sources other than
+/// DNS, but returns only the first name of an address.
 async fn first_reverse_name(ip: IpAddr) -> Vec<String> {
     dns::reverse_name(ip).await.into_iter().collect()
 }
@@ -372,7 +388,7 @@ pub(super) fn reason(error: &Error) -> String {
         Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType) => {
             "the other side does not use TLS"
         }
-        Error::NoCertificatesPresented => "the client sent no certificate of a trusted CA",
+        Error::NoCertificatesPresented => "the client sent no certificate from a trusted CA",
         Error::AlertReceived(Alert::CertificateRequired) => {
             "the server requires a client certificate"
         }
@@ -389,7 +405,8 @@ pub(super) fn reason(error: &Error) -> String {
             return format!("the other side rejects this side's certificate: {alert:?}");
         }
         Error::InvalidCertificate(error) => match error {
-            // The signature is bad if another CA has the name of a trusted one.
+            // A bad signature usually means that the issuer is an unknown CA with the same name as
+            // a trusted CA.
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
                 "the certificate is signed by an unknown authority, or an intermediate CA is missing \
                  from its file"
@@ -434,7 +451,7 @@ fn invalid(error: impl std::error::Error + Send + Sync + 'static) -> Error {
     CertificateError::Other(OtherError(Arc::new(error))).into()
 }
 
-/// Whether a certificate has a host name or an IP address, perhaps by a wildcard.
+/// Whether a certificate is valid for a host name or an IP address, directly or through a wildcard.
 fn is_valid_for(cert: &CertificateDer<'_>, host: &str) -> bool {
     ServerName::try_from(host).is_ok_and(|host| check_host(cert, &host).is_ok())
 }
@@ -442,8 +459,9 @@ fn is_valid_for(cert: &CertificateDer<'_>, host: &str) -> bool {
 fn check_host(cert: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Error> {
     let result = verify_server_name(&ParsedCertificate::try_from(&normalize(cert))?, host);
 
-    // `webpki` ignores a wildcard before a single label, because of `*.com`. But `*.etcd` is how a
-    // certificate names the pods of a Kubernetes service.
+    // `webpki` ignores a wildcard that is followed by a single label, in order to rule out `*.com`.
+    // Accept it here, because a name such as `*.etcd` is how a certificate covers the pods of a
+    // Kubernetes service.
     if result.is_err()
         && let ServerName::DnsName(host) = host
         && let Some((_, domain)) = host.as_ref().trim_end_matches('.').split_once('.')

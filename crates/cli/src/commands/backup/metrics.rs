@@ -19,11 +19,13 @@ use tokio::time::{sleep, timeout};
 use crate::commands::console::ACCEPT_BACKOFF;
 use crate::failure::{ExitKind, Failure};
 
-/// Slow clients must not take the file descriptors that the recorder needs.
+/// Limits the connections, so that slow clients cannot use up the file descriptors that the
+/// recorder needs.
 const MAX_CONNECTIONS: usize = 16;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Responds to `/readyz`, and to every other request with the metrics. Returns only if it cannot listen.
+/// Serves the recorder's readiness at `/readyz`, and its metrics at any other path. Returns only if
+/// it cannot listen on the address.
 pub(crate) async fn serve(
     address: Option<SocketAddr>,
     status: &dyn Fn() -> RecorderStatus,
@@ -69,13 +71,14 @@ pub(crate) async fn serve(
     }
 }
 
-/// The page.
+/// Renders the metrics page.
 fn render(status: &RecorderStatus, settings: &RecorderConfig) -> String {
     let seconds = |time: Timestamp| Duration::from_millis(time.0).as_secs_f64();
     let metrics = [
         (
             "recorded_timestamp_seconds",
-            "The archive has all that the source had at this time; 0 until a segment is stored.",
+            "The archive has every write that the source had at this time; 0 until a segment is \
+             stored.",
             seconds(status.recorded_at),
         ),
         ("recorded_revision", "The last stored revision.", status.revision as f64),
@@ -91,7 +94,8 @@ fn render(status: &RecorderStatus, settings: &RecorderConfig) -> String {
         ),
         (
             "generation",
-            "The current generation. Each begins after a gap.",
+            "The number of the current generation. A new generation begins after each gap in the \
+             recording.",
             status.generation as f64,
         ),
         (
@@ -100,7 +104,11 @@ fn render(status: &RecorderStatus, settings: &RecorderConfig) -> String {
             f64::from(status.is_halted),
         ),
         ("written_bytes_total", "Bytes stored in the archive.", status.written_bytes as f64),
-        ("errors_total", "Failed attempts to read the source or to store.", status.errors as f64),
+        (
+            "errors_total",
+            "Failed attempts to read the source or to write to the archive.",
+            status.errors as f64,
+        ),
     ];
 
     let lines = metrics.map(|(name, help, value)| {

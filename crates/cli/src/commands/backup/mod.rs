@@ -40,8 +40,8 @@ pub(crate) async fn run(globals: &GlobalFlags, command: BackupCommand) -> Result
                 Archive::at(&archive.location)?.accept_history(source.as_deref()).await?;
             let text = format!(
                 "Accepted {accepted}\n\
-                 The recorder goes on after its next poll. The earlier history will expire with the \
-                 retention\n"
+                 The recorder resumes after its next poll. The earlier history will expire after \
+                 the retention period\n"
             );
             terminal::print(text.as_bytes())
         }
@@ -177,9 +177,10 @@ async fn rebuild(archive: &Archive, approve: Option<u64>) -> Result<(), Failure>
     };
     archive.approve_rebuild(&plan, id).await?;
     let text = format!(
-        "Approved for the id {id:016x}. If a member waits with that id, its log shows the progress\n\
-         It begins once it has seen no new segment for {}. If the old cluster is recorded again, this \
-         approval is void\n",
+        "Approved for the id {id:016x}. If a member waits with that id, its log shows the \
+         progress\n\
+         The rebuild begins once the member has seen no new segment for {}. If the old cluster is \
+         recorded again, this approval is void\n",
         format_duration(plan.silence)
     );
     terminal::print(text.as_bytes())
@@ -211,7 +212,9 @@ async fn restore(args: &RestoreArgs) -> Result<(), Failure> {
         terminal::print_note(format_args!("{missing}"));
     }
     if report.has_outdated_users {
-        terminal::print_note(format_args!("users or roles had changed since snapshot {snapshot}"));
+        terminal::print_note(format_args!(
+            "users or roles had changed since snapshot {snapshot}; the file lacks those changes"
+        ));
     }
     if let Some(why) = report.unreserved {
         terminal::print_note(format_args!(
@@ -220,7 +223,8 @@ async fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     }
     if let Some(earlier) = report.earlier_history {
         terminal::print_note(format_args!(
-            "the source had another history before this one, which --snapshot {earlier} restores"
+            "the source had another history before this one; to restore the earlier history, use \
+             --snapshot {earlier}"
         ));
     }
     let text = format!(

@@ -1,4 +1,4 @@
-//! Describes an etcd cluster as Balsa's Monitor service would.
+//! Builds the status of an etcd cluster, in the form that Balsa's Monitor service returns.
 
 use balsa_proto::balsa::monitor::v1::member_status::Role;
 use balsa_proto::balsa::monitor::v1::{Member, MemberStatus, MembersResponse};
@@ -25,7 +25,8 @@ pub(super) async fn query(settings: &Settings, connection: &Connection) -> Resul
         let status = timeout(limit, ask(settings, connection, &member)).await;
         describe(member, status.unwrap_or_else(|_| Err(Failure::deadline())))
     }));
-    // Members that this client cannot reach, as behind a forwarded port, may still form a quorum.
+    // Test the quorum with a linearizable read. Counting responses is not enough, because this
+    // client may be unable to reach healthy members, for example through a forwarded port.
     let has_quorum =
         async { own.leader != 0 && timeout(limit, endpoint::read(connection)).await == Ok(Ok(())) };
     let (members, has_quorum) = tokio::join!(members, has_quorum);
@@ -34,7 +35,7 @@ pub(super) async fn query(settings: &Settings, connection: &Connection) -> Resul
     // Listing the alarms needs a quorum, but the status has them too, as `memberID:1 alarm:NOSPACE`.
     for (id, alarm) in own.errors.iter().filter_map(|error| error.trim().split_once("alarm:")) {
         let id = id.trim().trim_start_matches("memberID:");
-        // The base depends on etcd's version.
+        // The id is decimal or hexadecimal, depending on etcd's version.
         let is_named = |member: u64| id == format!("{member:x}") || id == member.to_string();
         match cluster.members.iter_mut().find(|member| is_named(member.id)) {
             Some(member) => member.alarms.push(alarm.to_owned()),

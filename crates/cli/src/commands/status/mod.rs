@@ -1,9 +1,11 @@
 //! `status`: shows whether the cluster is [healthy](crate::health), and one row for each member.
 //!
-//! All endpoints are asked at once. A Balsa member responds for its whole cluster, while the members
-//! of [`etcd`] are asked separately. The first [`report`] of a serving cluster is printed, so an
-//! endpoint that is hung or partitioned neither delays nor changes the verdict. A voter's report is
-//! preferred to that of a read replica, which lacks the other replicas.
+//! All endpoints are asked at once. A Balsa member reports on its whole cluster. In an [`etcd`]
+//! cluster, each member must be asked separately.
+//!
+//! The first [`report`] that shows a serving cluster is printed, so a hung or partitioned endpoint
+//! neither delays nor changes the verdict. A voter's report is preferred to a read replica's,
+//! because a read replica cannot ask the other replicas.
 
 mod etcd;
 mod report;
@@ -23,11 +25,14 @@ use crate::settings::Settings;
 use crate::terminal;
 use report::Report;
 
-/// How long the other endpoints may take once one has reported that the cluster cannot serve. A
-/// member itself waits one second for its peers, so this is also the shortest timeout.
+/// How long to wait for the other endpoints after one has reported that the cluster cannot serve.
+///
+/// This is also the minimum timeout of the command, because a member waits up to one second for its
+/// peers before it responds.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-const NOT_READY: &str = "it runs, but has not caught up with a leader since its start";
+const NOT_READY: &str =
+    "the member is running, but has not caught up with a leader since its start";
 
 /// Prints the status.
 ///
@@ -116,7 +121,8 @@ async fn query(settings: &Settings, endpoint: &str) -> Result<Report, Failure> {
     report
 }
 
-/// Whether a member runs there that is not ready. It serves only its health checks until then.
+/// Whether the endpoint is a member that is running but not ready. Such a member serves only its
+/// health checks.
 async fn is_waiting(settings: &Settings, endpoint: &str) -> bool {
     let page = timeout(settings.dial_timeout, fetch_page(settings, endpoint, "/readyz")).await;
     matches!(page, Ok(Ok(page)) if page.split(' ').nth(1) == Some("503"))

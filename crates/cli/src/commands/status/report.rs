@@ -13,8 +13,9 @@ const MAX_WIDTH: usize = 80;
 const GAP: &str = "  ";
 const HEADINGS: [&str; 6] = ["NAME", "ROLE", "ENDPOINT", "LAG", "SIZE", "PROBLEM"];
 
-/// The steps that narrow a table until it fits: a column, and its minimum width. At 0 the column is
-/// dropped. Names and roles stay whole, since scripts read them.
+/// The steps for narrowing the table, applied in order until it fits. Each step shrinks one column,
+/// at most to the given width. A width of 0 drops the column. Names and roles are never truncated,
+/// since scripts read them.
 const NARROWING: [(&str, usize); 7] = [
     ("ENDPOINT", 21),
     ("PROBLEM", 14),
@@ -33,12 +34,13 @@ pub(super) struct Report {
     pub can_serve: bool,
     pub problems: Vec<String>,
     members: Vec<Row>,
-    /// False if a read replica has reported, and could not ask the other replicas.
+    /// False if the report comes from a read replica, which could not ask the other read replicas
+    /// for their status.
     #[serde(skip)]
     pub is_complete: bool,
 }
 
-/// A member. `None` means unknown.
+/// The table row of one member. A field is `None` if its value is unknown.
 #[derive(Default, Serialize)]
 struct Row {
     id: Option<String>,
@@ -51,7 +53,7 @@ struct Row {
 }
 
 impl Report {
-    /// The arguments are those of [`health::diagnose`].
+    /// Builds a report. The arguments are the same as for [`health::diagnose`].
     pub(super) fn new(cluster: &MembersResponse, confirmed_leader: Option<u64>) -> Report {
         let verdict = health::diagnose(cluster, confirmed_leader);
         let rows = cluster.members.iter().map(|member| Row::new(member, cluster, &verdict));
@@ -68,13 +70,14 @@ impl Report {
         }
     }
 
-    /// A report with a row for each endpoint, if none of them has listed the members.
+    /// Builds a report with one row for each endpoint. It is used if no endpoint has listed the
+    /// members.
     pub(super) fn without_members(endpoints: &[String], failures: &[Failure]) -> Report {
         let lacks_leader = |failure: &Failure| failure.message() == NO_LEADER;
         let (verdict, summary) = if failures.iter().any(lacks_leader) {
-            ("No leader", "a login needs one, so only the given endpoints are shown")
+            ("No leader", "a login needs a leader, so only the given endpoints are shown")
         } else if failures.iter().any(|failure| failure.message() == NOT_READY) {
-            ("Not ready", "these members serve once a majority of the voters runs")
+            ("Not ready", "these members serve once a majority of the voters is running")
         } else {
             ("Unreachable", "no endpoint responds")
         };

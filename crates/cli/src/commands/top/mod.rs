@@ -89,7 +89,7 @@ async fn print_once(settings: &Settings, interval: Duration, depth: u32) -> Resu
     let sample = loop {
         sleep(interval).await;
         let sample = fetch_sample(&mut servers, depth).await?;
-        // The server starts measuring space on the first request.
+        // The server starts measuring space at the first request, so wait until it has a result.
         if sample.prefixes.space.is_some() || Instant::now() >= deadline {
             break sample;
         }
@@ -122,7 +122,8 @@ async fn show(settings: &Settings, interval: Duration, depth: u32) -> Result<(),
     }
 }
 
-/// Polls at an interval. Returns only if a non-retryable error precedes the first response.
+/// Polls the cluster repeatedly. Once a poll has succeeded, this function never returns. Before
+/// that, it returns any error that cannot be retried.
 async fn poll(
     mut servers: Servers,
     interval: Duration,
@@ -228,7 +229,8 @@ impl Screen {
     }
 }
 
-/// Why there is no response. If no server was reachable, only the hint gives the cause.
+/// The text that explains a failed poll. For a timeout this is the failure's hint, because the
+/// message does not say why no server was reachable.
 fn reason(failure: &Failure) -> &str {
     let is_timeout = failure.message == Failure::deadline().message;
     failure.hint.as_deref().filter(|_| is_timeout).unwrap_or(failure.message())

@@ -48,7 +48,8 @@ pub(crate) struct StatusView {
     pub quota_used_bytes: u64,
     pub quota_bytes: u64,
     pub free_disk_bytes: Option<u64>,
-    /// `None` if there is no earlier sample from the same process.
+    /// The member's activity since the previous poll. It is `None` at the first poll, and after the
+    /// member has restarted.
     pub recent: Option<Activity>,
     /// Its busiest clients.
     pub clients: Vec<ClientLoad>,
@@ -61,7 +62,8 @@ pub(crate) struct Activity {
     pub reads: f64,
     pub received_bytes: f64,
     pub sent_bytes: f64,
-    /// Revisions applied by this member, whichever member received the writes.
+    /// Revisions that this member has applied per second. This includes writes that clients sent to
+    /// other members.
     pub revisions: f64,
     pub write_time: Option<Quantiles>,
     pub read_time: Option<Quantiles>,
@@ -76,7 +78,8 @@ pub(crate) struct Quantiles {
 }
 
 impl Rates {
-    /// Compares a response with the previous ones.
+    /// Builds the view of the cluster from the response to a poll. Each member's rates are computed
+    /// by comparing its counters with those from its previous response.
     pub(crate) fn update(&mut self, response: MembersResponse) -> Cluster {
         let verdict = health::diagnose(&response, None);
         let asked = response.members.iter().filter(|member| health::was_asked(member, &response));
@@ -192,10 +195,11 @@ impl Cluster {
 /// A prefix and its share of the total.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct PrefixView {
-    /// With terminal control characters escaped.
+    /// The prefix, with terminal control characters escaped.
     pub prefix: String,
     pub keys: u64,
-    /// The size of the keys in bytes, or their changes per second (`None` if unknown).
+    /// In the space table, the size of the prefix's keys in bytes. In the writes table, their
+    /// changes per second, or `None` if the rate is unknown.
     pub amount: Option<f64>,
     /// The share of the total, from 0 to 1.
     pub part: f64,
@@ -207,8 +211,11 @@ pub(crate) fn space(response: &PrefixesResponse) -> Vec<PrefixView> {
     views(&space.prefixes, space.bytes, |bytes| Some(bytes as f64))
 }
 
-/// The prefixes that get the most writes. `revisions` is the cluster's revisions per second. The
-/// rates assume that the current writes are distributed like the sampled ones.
+/// The prefixes that get the most writes.
+///
+/// The server only reports how a sample of recent revisions is distributed over the prefixes. The
+/// rates are estimated by scaling that sample to `revisions`, the cluster's current revisions per
+/// second.
 pub(crate) fn writes(response: &PrefixesResponse, revisions: Option<f64>) -> Vec<PrefixView> {
     let Some(writes) = &response.writes else { return Vec::new() };
     let counted = (writes.last_revision - writes.first_revision + 1) as f64;

@@ -314,8 +314,11 @@ fn problems(cluster: &Cluster) -> Vec<Line<'static>> {
 /// The maximum number of clients shown.
 const CLIENTS: usize = 5;
 
-/// The leading client in each column, then the second in each, and so on. So a client with few
-/// requests is shown if it has the most bytes or watches.
+/// Selects the clients to show.
+///
+/// The clients are ranked in four ways: by requests, by bytes, by watches and by memory. The first
+/// client of each ranking is selected, then the second of each, and so on. So a client with few
+/// requests is still shown if it has the most bytes or watches.
 fn busiest_clients(cluster: &Cluster) -> Vec<(&MemberView, &ClientLoad)> {
     let measures: [fn(&ClientLoad) -> u64; 4] = [
         |load| load.requests_per_second,

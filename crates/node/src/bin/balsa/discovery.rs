@@ -1,8 +1,8 @@
 //! Finds the other members by DNS or through a discovery service, in place of `--initial-cluster`.
 //!
-//! Discovery only runs on an empty data directory, so a restart depends on neither. It yields a
-//! list of initial members, and startup continues as if the flags had named them. Only their URLs
-//! matter: each member publishes its own name once the cluster is running.
+//! Discovery only runs on an empty data directory, so a restart needs neither DNS nor the service.
+//! It yields a list of initial members, and startup continues as if the flags had named them. Only
+//! their URLs matter: each member publishes its own name once the cluster is running.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -29,7 +29,8 @@ pub(crate) enum Error {
     Lookup(#[from] LookupError),
     #[error(
         "cannot find local etcd member {name:?} in SRV records: exactly one of them must resolve \
-         to --initial-advertise-peer-urls {advertised}, with the same scheme; they name {found}"
+         to --initial-advertise-peer-urls {advertised}, with the same scheme; the records name \
+         {found}"
     )]
     NotInRecords { name: String, advertised: String, found: String },
     #[error(transparent)]
@@ -47,13 +48,13 @@ pub(crate) enum Error {
 pub(crate) async fn find_initial_members(config: &mut Settings) -> Result<(), Error> {
     let Some(discovery) = config.discovery.clone() else { return Ok(()) };
     if let Discovery::Srv(_) = discovery {
-        // The record may use another name for the advertised address. That should not trigger the
-        // warning about an ignored flag.
+        // The SRV record may use another host name for the advertised address. That difference
+        // should not trigger the warning about an ignored flag.
         config.bootstrap_flags.retain(|flag| *flag != INITIAL_ADVERTISE_PEER_URLS);
     }
 
-    // A node that may not start with an empty directory fails here, before it takes a slot among
-    // the initial members or waits for them.
+    // If the node is not allowed to start with an empty directory, it fails here. It must not first
+    // register as an initial member, or wait for the others.
     if !config.node().needs_initial_members()? {
         tracing::info!("discovery is skipped: the data directory lists the members");
         return Ok(());
@@ -94,7 +95,8 @@ pub(crate) async fn find_initial_members(config: &mut Settings) -> Result<(), Er
 
     tracing::info!(own = own.join(","), ?others, "discovery found the members");
 
-    // These names only distinguish the others from this member. They are not stored.
+    // These names are placeholders that distinguish the other members from this one. They are not
+    // stored.
     let other = |peer_urls: Vec<String>| InitialMember { name: peer_urls.join(","), peer_urls };
     config.cluster.initial_members = others.into_iter().map(other).collect();
     config
@@ -104,10 +106,11 @@ pub(crate) async fn find_initial_members(config: &mut Settings) -> Result<(), Er
     Ok(())
 }
 
-/// Removes this member's URL from the records' URLs, and returns it.
+/// Finds this member's URL among the URLs of the SRV records, removes it from `urls`, and returns
+/// it.
 ///
-/// The other members treat each record as one member. If this member claimed two records, or
-/// omitted one that it cannot resolve yet, it would bootstrap a different cluster.
+/// Exactly one record must match, because the other members treat each record as one member. If
+/// this member claimed two records, or none, it would bootstrap a different cluster than they do.
 async fn take_own(
     urls: &mut Vec<String>,
     name: &str,
@@ -138,7 +141,7 @@ async fn take_own(
     }
 }
 
-/// The addresses that a URL resolves to; none if its host is unknown.
+/// The addresses that a URL resolves to. The set is empty if the host is unknown.
 async fn addresses(url: &str) -> BTreeSet<SocketAddr> {
     let host = url.split_once("://").map_or(url, |(_, host)| host);
     lookup_host(host).await.into_iter().flatten().collect()

@@ -1,5 +1,5 @@
-//! What this binary does under the name `etcdutl`: the commands that backup scripts and runbooks
-//! use, with etcdutl's flags and output.
+//! The commands that this binary offers when it is run under the name `etcdutl`. They are the ones
+//! that backup scripts and runbooks use, with etcdutl's flags and output.
 
 use std::fs::File;
 use std::sync::LazyLock;
@@ -30,7 +30,7 @@ const TIMEOUT: Flag = flag("timeout", Kind::Text, "", Role::NoEffect);
 static FLAGS: LazyLock<Vec<Flag>> =
     LazyLock::new(|| [restore::FLAGS, &[WRITE_OUT, W, TIMEOUT]].concat());
 
-/// What to do.
+/// What is left to do after the command line has been read: print a text, or run a restore.
 pub(crate) enum Command {
     Print(String),
     Restore(Box<RestoreOptions>),
@@ -70,8 +70,11 @@ pub(crate) fn read(line: impl IntoIterator<Item = String>) -> Result<Command, Fl
     Ok(Command::Print(text))
 }
 
-/// Scripts run this between stopping and starting a member, so a failure would keep the member
-/// down. Their purpose, to stay below the quota, is met without it.
+/// Accepts `etcdutl defrag`, and changes nothing.
+///
+/// Scripts run this command between stopping and starting a member, so a failure would keep the
+/// member down. In etcd, defragmenting frees unused space that counts against the quota. Balsa's
+/// quota does not count unused space, so there is nothing to do.
 fn defrag(values: &Values) -> Result<String, FlagError> {
     let data_dir = values.text(DATA_DIR);
     std::fs::read_dir(data_dir).map_err(|error| values.get(DATA_DIR).invalid(error))?;
@@ -118,7 +121,8 @@ fn table(cells: &[String; 5]) -> String {
     [rule(["┌", "┬", "┐"]), headings, rule(["├", "┼", "┤"]), row, rule(["└", "┴", "┘"])].concat()
 }
 
-/// A size in decimal units, with one decimal place below 10. A database has at least 1 kB.
+/// Formats a size in decimal units, such as `2.5 MB` or `25 MB`. The smallest unit is kB, since no
+/// database is smaller.
 fn size(bytes: u64) -> String {
     let power = bytes.max(1000).ilog(1000).min(4);
     let value = (bytes as f64 / 1000_f64.powi(power as i32) * 10.0).round() / 10.0;

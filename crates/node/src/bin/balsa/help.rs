@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn the_usage_lists_flags_with_their_defaults() {
         let usage = usage();
-        let expected = "  --heartbeat-interval\n        ms between heartbeats (100)\n";
+        let expected = "  --heartbeat-interval\n        milliseconds between heartbeats (100)\n";
         assert!(usage.contains(expected), "{usage}");
         assert!(!usage.contains("--max-wals"), "it is not implemented");
     }

@@ -13,7 +13,7 @@ use balsa_node::{Client, Consistency};
 use crate::flags::table::*;
 use crate::flags::{FlagError, Settings};
 
-/// A flag without effect, whose value differs from the actual one.
+/// A flag that is ignored, and whose value differs from the one in the data directory.
 #[derive(Debug, PartialEq, Eq)]
 struct IgnoredFlag {
     flag: Flag,
@@ -21,7 +21,8 @@ struct IgnoredFlag {
     in_force: String,
 }
 
-/// Rejects invalid initial members if the node needs them. Otherwise returns a warning about them.
+/// Handles an error in the flags that list the initial members. Fails if the node has no data yet.
+/// Otherwise the flags are not needed, and the error is returned as a warning.
 pub(crate) fn check_bootstrap(config: &mut Settings) -> Result<Option<String>, FlagError> {
     let Some(error) = config.bootstrap_error.take() else { return Ok(None) };
 
@@ -32,13 +33,13 @@ pub(crate) fn check_bootstrap(config: &mut Settings) -> Result<Option<String>, F
     }
 
     config.bootstrap_flags.retain(|flag| *flag != INITIAL_CLUSTER);
-    Ok(Some(format!("ignored, since the data directory lists the members: {error}")))
+    Ok(Some(format!("this error is ignored, since the data directory lists the members: {error}")))
 }
 
-/// Logs a warning for each ignored flag whose value differs from the actual one.
+/// Logs a warning for each ignored flag whose value differs from the value in effect.
 pub(crate) async fn warn(config: &Settings, client: &Client) {
     if !config.cluster.join.is_empty() || !config.cluster.relocate.is_empty() {
-        // Such a node changes its address itself, and has no use for the other flags.
+        // Such a node updates its own address, and does not use the other bootstrap flags.
         return;
     }
 
@@ -64,7 +65,7 @@ pub(crate) async fn warn(config: &Settings, client: &Client) {
             given,
             in_force,
             data_dir = %config.data_dir.display(),
-            "a flag is ignored: the data directory says otherwise"
+            "a flag is ignored: it differs from the value stored in the data directory"
         );
     }
 }
@@ -103,7 +104,8 @@ fn find(
         return ignored;
     }
 
-    // If the same members have different ids, the token must have differed.
+    // The ids are derived from the peer URLs and the token. The URLs match, so different ids mean
+    // that the token differs.
     let token = &config.cluster.token;
     let ids =
         config.cluster.initial_members.iter().map(|member| member_id(&member.peer_urls, token));
@@ -113,13 +115,13 @@ fn find(
     let ids_match = members.iter().all(|member| ids.contains(&member.id));
 
     if cluster_of_flags != cluster && !ids_match {
-        let in_force = format!("the one that cluster {cluster:x} was bootstrapped with");
+        let in_force = format!("the token that cluster {cluster:x} was bootstrapped with");
         add(INITIAL_CLUSTER_TOKEN, token.clone(), in_force);
     }
     ignored
 }
 
-/// `name=url` for each URL.
+/// Formats members as in `--initial-cluster`, with one `name=url` pair for each URL.
 fn list<'a>(members: impl Iterator<Item = (&'a String, &'a Vec<String>)>) -> String {
     let urls = members.flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
     urls.collect::<Vec<_>>().join(",")

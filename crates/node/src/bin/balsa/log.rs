@@ -10,7 +10,7 @@
 //! example, `BALSA_LOG=h2=debug` logs every HTTP/2 frame.
 //!
 //! Any output may block, so each has a [`LineQueue`]. The process calls [`flush`] before it exits
-//! or aborts. If it is killed, its last lines may be lost.
+//! or aborts. If the process is killed, its last lines may be lost.
 
 use std::fmt::{self, Write as _};
 use std::fs::{File, OpenOptions};
@@ -40,7 +40,8 @@ const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
 
 /// How long the process waits for its last lines to be written before it exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same for a regular file. Unlike a pipe that nobody reads, a slow disk usually recovers.
+/// The flush timeout for a regular file. It is longer, because a slow disk usually recovers, unlike
+/// a pipe that nobody reads.
 const FILE_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The outputs of the global subscriber.
@@ -54,7 +55,7 @@ const OWN_CRATES: &str = "balsa";
 #[derive(Debug)]
 pub(crate) struct LogConfig {
     pub level: LevelFilter,
-    /// With `None`, each output has the format that suits it.
+    /// The format of all outputs. With `None`, a terminal gets text and other outputs get JSON.
     pub format: Option<LogFormat>,
     pub outputs: Vec<String>,
     pub rotation: Option<Rotation>,
@@ -112,7 +113,7 @@ pub(crate) fn flush() {
     }
 }
 
-/// How many queued lines have not reached their output.
+/// How many log lines were lost, because a queue was full or a write failed.
 pub(crate) fn lost_lines() -> u64 {
     let outputs = OUTPUTS.get().into_iter().flat_map(|outputs| &outputs.0);
     outputs.map(|output| output.queue.lost_lines()).sum()
@@ -120,7 +121,8 @@ pub(crate) fn lost_lines() -> u64 {
 
 struct LogLayer {
     level: LevelFilter,
-    /// The events that are logged in addition to those of `level`.
+    /// The filter from `BALSA_LOG`. An event that matches it is logged even if `level` would
+    /// exclude the event.
     targets: Targets,
     outputs: Outputs,
 }
@@ -173,7 +175,7 @@ pub(crate) struct LogLine {
 }
 
 impl LogLine {
-    /// Converts an event.
+    /// Converts a `tracing` event into a line.
     pub(crate) fn read(event: &Event<'_>, time: SystemTime) -> LogLine {
         let metadata = event.metadata();
         let mut line = LogLine {
@@ -187,7 +189,7 @@ impl LogLine {
         line
     }
 
-    /// The line that stands for lost ones. It is written at any log level.
+    /// The line that reports how many lines were lost. It is written at any log level.
     fn for_loss(lines: u64) -> LogLine {
         LogLine {
             level: level_name(Level::WARN),
@@ -336,7 +338,7 @@ struct Output {
 
 /// Where lines are written.
 enum Sink {
-    /// Also a pipe, a socket or a terminal.
+    /// A regular file, a pipe, a socket or a terminal.
     File(File),
     RotatingFile(RotatingFile),
     Journal(Journal),
@@ -380,7 +382,8 @@ impl Output {
         };
 
         let write = move |lines: &[Line]| match &mut sink {
-            // One write lets a slow disk catch up. In a pipe, it could mix with those of others.
+            // Write the batch at once, so that a slow disk can catch up. Pipes get one write per
+            // line, because a large write could interleave with those of other processes.
             Sink::File(file) if is_regular_file => {
                 let text: String = lines.iter().map(|(_, line)| line.as_str()).collect();
                 if file.write_all(text.as_bytes()).is_ok() { 0 } else { lines.len() }
@@ -426,7 +429,8 @@ fn duplicate(stream: impl AsFd) -> io::Result<File> {
 
 /// Sends lines to journald, each with its priority. See `systemd.journal-fields(7)`.
 struct Journal {
-    /// Not connected, so that it survives a restart of journald.
+    /// The socket is deliberately left unconnected, so that it keeps working after journald
+    /// restarts.
     socket: UnixDatagram,
     path: PathBuf,
     /// The name of the program, for `journalctl -t`.

@@ -1,8 +1,8 @@
 //! A queue between the threads that log and an output that may block.
 //!
-//! A write to a pipe blocks for as long as its reader does not read, for example while a container
-//! runtime hangs, and a write to a file for as long as its disk is busy. The Raft worker logs too,
-//! so that would freeze the member.
+//! A write to a pipe blocks while its reader does not read, for example while a container runtime
+//! hangs. A write to a file blocks while its disk is busy. The thread that runs Raft logs too, so
+//! without a queue, a blocked output would freeze the member.
 //!
 //! ```text
 //!   any thread ─▶ up to 1 MiB of lines ─▶ balsa-output ─▶ the output
@@ -16,14 +16,16 @@ use std::time::Instant;
 use balsa_panics::{lock, recover};
 use tracing::Level;
 
-/// How many bytes of lines may wait, besides those that are being written. Errors may use as much
-/// again, so that a flood of other lines does not hide why the process exits.
+/// The capacity of the queue in bytes, not counting the batch that is being written.
+///
+/// Lines at the error level may fill the queue to twice this size. That way, a flood of other lines
+/// cannot crowd out the error that explains why the process exits.
 const MAX_QUEUED_BYTES: usize = 1 << 20;
 
 /// A formatted line, and its level.
 pub(crate) type Line = (Level, String);
 
-/// The lines that wait for one output. Its thread runs until the process exits.
+/// The queue of lines for one output. A thread writes them, and runs until the process exits.
 pub(crate) struct LineQueue {
     state: Mutex<QueueState>,
     /// Notified when there is work for the thread, and when it has finished a batch.
@@ -34,16 +36,17 @@ pub(crate) struct LineQueue {
 struct QueueState {
     lines: Vec<Line>,
     bytes: usize,
-    /// The lines that were ever queued, and how many of them the thread is done with.
+    /// How many lines were ever queued, and how many of them the thread has processed.
     queued: u64,
     finished: u64,
-    /// The lines that were dropped, or whose write failed.
+    /// How many lines were dropped or could not be written.
     lost: u64,
 }
 
 impl LineQueue {
-    /// Starts a thread that passes batches of lines to `write`, which returns how many of them
-    /// failed. `describe_loss` formats the line that reports a number of lost ones.
+    /// Starts the thread that writes the lines. The thread passes each batch to `write`, which
+    /// returns how many lines it failed to write. `describe_loss` formats the message that reports
+    /// how many lines were lost.
     pub(crate) fn start(
         write: impl FnMut(&[Line]) -> usize + Send + 'static,
         describe_loss: impl Fn(u64) -> String + Send + 'static,
@@ -82,7 +85,7 @@ impl LineQueue {
         drop(self.changed.wait_timeout_while(state, timeout, |state| state.finished < queued));
     }
 
-    /// How many lines have not reached the output.
+    /// How many lines were lost, because the queue was full or a write failed.
     pub(crate) fn lost_lines(&self) -> u64 {
         self.lock().lost
     }
@@ -90,7 +93,8 @@ impl LineQueue {
     fn run(&self, mut write: impl FnMut(&[Line]) -> usize, describe_loss: impl Fn(u64) -> String) {
         let mut reported = 0;
         loop {
-            // Lines are dropped only from a full queue, so these were lost after the batch.
+            // Report lost lines after the batch. Lines are dropped only when the queue is full, so
+            // they were logged after those in the batch.
             let (batch, lost) = self.take_batch();
 
             let failed = write(&batch);

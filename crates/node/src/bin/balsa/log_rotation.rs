@@ -6,7 +6,8 @@
 //!   etcd.log ─ full ─▶ etcd-2026-01-02T03-04-05.678.log ─▶ ….log.gz ─ too old or many ─▶ deleted
 //! ```
 //!
-//! The thread that writes only renames the file. Another thread compresses and deletes the backups.
+//! The thread that writes the log only renames the full file. Another thread compresses and deletes
+//! the rotated files, which are called backups here.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -62,7 +63,7 @@ pub(crate) struct RotatingFile {
     path: PathBuf,
     file: File,
     max_bytes: u64,
-    /// Wakes the thread that cleans up, which ends when this is dropped.
+    /// Wakes the cleanup thread. The thread ends when this sender is dropped.
     cleaner: SyncSender<()>,
 }
 
@@ -110,7 +111,7 @@ fn open_for_appending(path: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).open(path)
 }
 
-/// Deletes the backups that are too old or too many, and compresses the others.
+/// Deletes the backups that exceed the maximum age or count, and compresses the others.
 fn clean_up(log: &Path, rotation: Rotation, now: SystemTime) -> io::Result<()> {
     // After a crash during its compression, a backup has two files.
     let mut backups: BTreeMap<SystemTime, Vec<PathBuf>> = BTreeMap::new();
@@ -151,7 +152,7 @@ fn backup_path(log: &Path, time: SystemTime) -> PathBuf {
     log.with_file_name(format!("{prefix}{}{suffix}", time.trim_end_matches('Z').replace(':', "-")))
 }
 
-/// The time in the name of a backup of this log; `None` for any other file.
+/// Parses the timestamp in the name of `file`. Returns `None` if the file is not a backup of `log`.
 fn backup_time(log: &Path, file: &Path) -> Option<SystemTime> {
     let (prefix, suffix) = affixes(log);
     let name = file.file_name()?.to_str()?;

@@ -36,13 +36,16 @@ use flags::{DevConfig, FlagError, Invocation};
 use restore::RestoreOptions;
 use serve::{EXIT_FAILURE, EXIT_USAGE};
 
-/// This replaces `malloc` for RocksDB too. glibc and mimalloc keep freed memory with the thread
-/// that allocated it: under mixed loads a node took nearly twice as much as with jemalloc.
+/// The allocator is jemalloc, which also replaces `malloc` for RocksDB.
+///
+/// glibc and mimalloc keep freed memory with the thread that allocated it. With either of them, a
+/// node uses nearly twice as much memory under mixed loads.
 #[cfg(feature = "rocksdb")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// mimalloc compiles much faster, and takes half the CPU time of the system allocator.
+/// The build without RocksDB uses mimalloc. It compiles much faster than jemalloc, and takes half
+/// the CPU time of the system allocator.
 #[cfg(not(feature = "rocksdb"))]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -189,7 +192,8 @@ fn reject(message: &str, code: u8) -> ExitCode {
     ExitCode::from(code)
 }
 
-/// Logs a panic. Without a scope that contains it, the process aborts next.
+/// Logs a panic. `scope` is set if the panic will be caught and the node keeps running. Otherwise
+/// the process aborts after this call.
 fn log_panic(panic: &PanicHookInfo<'_>, scope: Option<Scope>) {
     let location = panic.location().map(ToString::to_string).unwrap_or_default();
     let thread = std::thread::current().name().unwrap_or_default().to_owned();

@@ -66,7 +66,7 @@ pub(crate) fn export(line: impl IntoIterator<Item = String>) -> Result<String, F
     let options = RescueOptions { last: last.map(Index), skip_damaged };
 
     let mut bar = ProgressBar::new();
-    // The state is rebuilt before the first byte is written.
+    // Show the bar now, because no progress is reported while the state is being rebuilt.
     bar.show(0.0);
     let progress = &mut |fraction| bar.show(fraction);
     match backup::rescue(data_dir(&values)?, Path::new(file), options, progress) {
@@ -134,8 +134,8 @@ fn unreadable(error: StorageError) -> FlagError {
 
 type Fields = Vec<(&'static str, Value)>;
 
-/// What both formats show before the members. Ids are in hexadecimal, as in the logs; as JSON
-/// numbers, many tools would round them.
+/// The fields that are printed before the list of members. Ids are hexadecimal strings, as in the
+/// logs, because many JSON tools would round 64-bit numbers.
 fn fields(member: &StoppedMember) -> Result<Fields, StorageError> {
     let id = member.id();
     let cluster = member.cluster()?;

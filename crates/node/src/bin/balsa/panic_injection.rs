@@ -1,4 +1,5 @@
-//! Lets tests cause a panic wherever the code logs something. Only development builds have this.
+//! Lets tests cause a panic at any place where the code logs a message. This module is only in
+//! development builds.
 //!
 //! With `BALSA_PANIC_AT=MESSAGE`, the first event that is logged with this message panics.
 

@@ -1,4 +1,5 @@
-//! A file with a node's process id. It must not outlive the process, whose id will be reused.
+//! A file with a node's process id. The file must be removed when the process exits, because
+//! another process may get the same id.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -12,7 +13,7 @@ pub(crate) struct PidFile(PathBuf);
 
 impl PidFile {
     pub(crate) fn create(path: &Path) -> io::Result<PidFile> {
-        // A leftover may be a link to another file.
+        // Remove a leftover file instead of overwriting it, since it may be a link to another file.
         if path.is_file() {
             fs::remove_file(path)?;
         }
@@ -27,7 +28,8 @@ impl Drop for PidFile {
     }
 }
 
-/// Removes the pid file of a process that was killed, and so could not do that itself.
+/// Removes the pid file if its process is no longer running. A process that is killed cannot remove
+/// its own file.
 pub(crate) fn remove_if_stale(path: &Path) {
     let text = fs::read_to_string(path).unwrap_or_default();
     let process = text.trim().parse().ok().filter(|id| *id > 0).and_then(Pid::from_raw);

@@ -12,8 +12,12 @@ use crate::flags::{
     FlagError, Values, initial_members, log_store, node_builder, parse_args, revision_bump,
 };
 
-const FROM_DATA_DIR: Flag =
-    implemented("from-data-dir", Kind::Text, "", "the data directory of a stopped etcd, for FILE");
+const FROM_DATA_DIR: Flag = implemented(
+    "from-data-dir",
+    Kind::Text,
+    "",
+    "restore from the data directory of a stopped etcd, instead of from FILE",
+);
 const SKIP_HASH_CHECK: Flag =
     implemented("skip-hash-check", Kind::Bool, "false", "accept a wrong or missing SHA-256");
 const STANDBY: Flag =
@@ -22,7 +26,7 @@ const STANDBY: Flag =
 pub(crate) const FLAGS: &[Flag] = &[
     NAME.with_help("the name of this member"),
     DATA_DIR.with_help("the data directory to create; NAME.balsa if not set"),
-    INITIAL_CLUSTER.with_help("all members, as NAME=URL; else only this one"),
+    INITIAL_CLUSTER.with_help("all members, as NAME=URL,NAME=URL; only this member if not set"),
     INITIAL_CLUSTER_TOKEN.with_help("the cluster token, the same for all members"),
     INITIAL_ADVERTISE_PEER_URLS,
     FROM_DATA_DIR,
@@ -31,7 +35,7 @@ pub(crate) const FLAGS: &[Flag] = &[
     BUMP_REVISION.with_help("amount to add to the revision"),
     MARK_COMPACTED,
     STANDBY,
-    LOG_STORE.with_help("the Raft log: segments or rocksdb; auto: segments"),
+    LOG_STORE.with_help("where the Raft log is kept: segments or rocksdb; auto: segments"),
     flag("initial-memory-map-size", Kind::Number, "0", Role::NoEffect),
 ];
 
@@ -89,7 +93,8 @@ impl RestoreOptions {
         let advertised = values.get(urls).url_texts()?;
         let initial_members = initial_members(values)?;
 
-        // With a wrong name, two members would get the same id.
+        // Check that the URLs belong to the named member. With a wrong `--name`, two members would
+        // get the same id.
         let own = initial_members.iter().find(|initial_member| initial_member.name == name);
         if values.is_given(urls)
             && own.is_some_and(|own| !own.peer_urls.iter().all(|url| advertised.contains(url)))
@@ -174,8 +179,8 @@ mod tests {
             ("", "name either"),
             ("db --from-data-dir etcd", "name either"),
             ("db other", "\"other\" is not a valid flag"),
-            ("db --bump-revision 5", "need each other"),
-            ("db --mark-compacted", "need each other"),
+            ("db --bump-revision 5", "must be used together"),
+            ("db --mark-compacted", "must be used together"),
             ("db --standby --bump-revision 5 --mark-compacted", "keeps the revisions"),
             (
                 "db --name a --initial-cluster a=http://a:1 --initial-advertise-peer-urls http://b:1",

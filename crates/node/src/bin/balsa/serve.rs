@@ -1,8 +1,8 @@
 //! Runs a node until a signal stops it.
 //!
-//! A repair, an interrupted rebuild or a read replica that must join again ends the node. The program
-//! then executes itself again, under the same process id, so that nothing of the old node is left and
-//! no supervisor is needed.
+//! Sometimes the node must start over: after a repair, after an interrupted rebuild, or when a read
+//! replica must join again. The program then calls `exec` on itself. That discards all state of the
+//! old node, keeps the process id, and needs no supervisor.
 
 use std::future::pending;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -40,24 +40,27 @@ const EXIT_DISK: u8 = 74;
 const EXIT_NEEDS_OPERATOR: u8 = 78;
 /// The shutdown timeout. A longer shutdown means that a disk is hanging.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a successor checks whether the data directory is free.
+/// How often to retry the data directory's lock while waiting for another process to exit.
 const LOCK_POLL: Duration = Duration::from_millis(20);
-/// A signal within this time of the first one is treated as a duplicate.
+/// A signal that arrives within this time after the first request to stop is ignored as a
+/// duplicate. A later signal makes the process exit immediately.
 const SAME_REQUEST: Duration = Duration::from_secs(1);
-/// The logged reason for a stop at the end of standard input.
+/// The reason that is logged when the node stops because its standard input has closed.
 const STDIN_ENDED: &str = "standard input ended";
 /// How often a node that is not ready reports its status to systemd.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
-/// `OPEN_MAX` of macOS, which rejects a soft limit as high as its unlimited hard limit.
+/// `OPEN_MAX` of macOS. It is used if the hard limit on open files is unlimited, because macOS
+/// rejects an unlimited soft limit.
 const MACOS_OPEN_FILES: u64 = 10_240;
 /// The listen backlog.
 const BACKLOG: u32 = 4096;
-/// What to do about a damaged data directory. The node may be unable to tell whether it has peers.
+/// The advice that is logged for a damaged data directory. It covers clusters of any size, because
+/// a damaged node may not know whether it has peers.
 const REMEDY: &str = "if the other members have a quorum, remove this member from the cluster and \
-    add it again with an empty directory. If they have none but one is intact, even a learner, \
-    start that one with --force-new-cluster. If no other member is intact, save this one's data \
-    with `balsa export`, move the directory `member` aside, and run `balsa restore` \
-    (docs/operations/lost-quorum.md#rescue-a-damaged-member)";
+    add it again with an empty directory. If they have no quorum but another member is intact, \
+    even a learner, start that member with --force-new-cluster. If no other member is intact, \
+    save this member's data with `balsa export`, move the directory `member` aside, and run \
+    `balsa restore` (docs/operations/lost-quorum.md#rescue-a-damaged-member)";
 
 #[derive(Debug, thiserror::Error)]
 enum RunError {
@@ -89,7 +92,8 @@ enum RunError {
 
 impl RunError {
     fn start_error(&self) -> Option<&replica::StartError> {
-        // The check for etcd's data is the first to read the directory's record.
+        // A damaged directory can also cause an adoption error, because the check for etcd's data
+        // reads the directory first.
         match self {
             RunError::Start(NodeStartError::Replica(error))
             | RunError::Adoption(balsa_node::backup::RestoreError::Node(error)) => Some(error),
@@ -97,7 +101,7 @@ impl RunError {
         }
     }
 
-    /// What is wrong, if the reason is a damaged data directory.
+    /// Describes the damage, if the error was caused by a damaged data directory.
     fn damage(&self) -> Option<String> {
         match self {
             RunError::Ended(error) => error.damage(),
@@ -112,7 +116,7 @@ impl RunError {
         }
     }
 
-    /// Whether a read replica goes on with another start.
+    /// Whether a read replica should restart itself after this error.
     fn restarts_read_replica(&self) -> bool {
         match (self, self.start_error()) {
             (RunError::Ended(error), _) | (_, Some(replica::StartError::Ended(error))) => {
@@ -155,11 +159,12 @@ pub(crate) fn run(config: Settings) -> ExitCode {
 }
 
 async fn serve_and_repair(mut config: Settings) -> Result<ExitCode, RunError> {
-    // An upgrade may replace the file, after which the path is no longer known.
+    // Get the program's path now. It cannot be determined after an upgrade has replaced the file.
     let program = env::current_exe();
     raise_file_limit();
 
-    // No signal is handled yet, so one ends the process at once. The next start begins again.
+    // The signal handlers are not installed yet, so a signal kills the process at once. That is
+    // safe, because the next start repeats these steps.
     let prepared = prepare_data_dir(&mut config);
     let mut stop = StopRequests::new(config.stop_with_stdin).map_err(RunError::Signals)?;
     let served = match prepared {
@@ -180,7 +185,8 @@ async fn serve_and_repair(mut config: Settings) -> Result<ExitCode, RunError> {
 
     let repaired = async {
         let outcome = repair(&mut config, error.damage()).await;
-        // This may take a while, and a signal that arrives after the last check is lost.
+        // Flush the log while signals are still handled, since flushing may take a while. A signal
+        // that arrives between the last check and the `exec` is lost.
         log::flush();
         tokio::task::yield_now().await;
         outcome
@@ -207,12 +213,13 @@ async fn serve_and_repair(mut config: Settings) -> Result<ExitCode, RunError> {
 /// Executes the program again. This returns only if that fails.
 fn restart(program: io::Result<PathBuf>) -> ExitCode {
     log::flush();
-    // The name may be that of a link, such as `etcd`, and identifies the program in the journal.
+    // Keep `argv[0]`. It may be the name of a symlink, such as `etcd`, and identifies the program
+    // in the journal.
     let mut args = env::args_os();
     let name = args.next().unwrap_or_default();
     let exec = |program| Command::new(program).arg0(name).args(args).exec();
     let error = program.map_or_else(|error| error, exec);
-    tracing::error!(%error, "cannot restart by itself: start this node again");
+    tracing::error!(%error, "the process cannot restart itself: start this node again");
     ExitCode::from(EXIT_FAILURE)
 }
 
@@ -226,7 +233,7 @@ fn prepare_data_dir(config: &mut Settings) -> Result<(), RunError> {
     Ok(())
 }
 
-/// Has a damaged member replaced, and responds to probes meanwhile.
+/// Asks the cluster to replace this damaged member, and responds to health probes meanwhile.
 async fn repair(
     config: &mut Settings,
     damage: Option<String>,
@@ -242,13 +249,14 @@ async fn repair(
 
     let client_tls = load_tls(config)?;
     let sharing = config.grpc.port_sharing;
-    // The ports may not be free yet, which is no reason to give up.
+    // Repair even if the ports for the probes are not free yet.
     let listeners = bind("metrics", &config.listen_metrics, client_tls.as_ref(), sharing);
     let _probes = StartupProbes::serve(listeners.unwrap_or_default(), &Handle::current());
     Ok(config.node().replace_member(damage).await?)
 }
 
-/// Loads the certificates of both ports, and returns those for clients.
+/// Loads the certificates of the client port and the peer port. Returns the client port's TLS
+/// configuration.
 fn load_tls(config: &mut Settings) -> Result<Option<Tls>, TlsError> {
     let [client_tls, peer_tls] = [&config.client_tls, &config.peer_tls]
         .map(|port| port.as_ref().map(|port| port.load(&config.data_dir)).transpose());
@@ -268,8 +276,9 @@ async fn wait_until_unused(path: &Path) {
 }
 
 async fn serve(config: &mut Settings, stop: &mut StopRequests) -> Result<ExitCode, RunError> {
-    // With shared ports, a successor may start before its predecessor stops, as with etcd. It must
-    // not take a share of the connections while it waits.
+    // With `--socket-reuse-port`, a new process may start before the old one stops, as with etcd.
+    // It binds its ports only after the old one has released the data directory. Otherwise it would
+    // receive connections that it cannot serve.
     if config.grpc.port_sharing == PortSharing::Shared {
         tokio::select! {
             () = wait_until_unused(&config.data_dir) => {}
@@ -359,7 +368,8 @@ async fn serve(config: &mut Settings, stop: &mut StopRequests) -> Result<ExitCod
     let whole_cluster_stops = stop.has_lost_parent;
     announcing.abort();
     drop(pid_file);
-    // systemd would kill a process that stays for another start.
+    // Do not send `STOPPING=1` if the process may restart itself, because systemd would then kill
+    // it.
     let may_restart = match &ended {
         Some(Err(error)) => {
             error.may_need_replacement()
@@ -390,13 +400,16 @@ async fn serve(config: &mut Settings, stop: &mut StopRequests) -> Result<ExitCod
     stop_in_time(stopping, stop).await.unwrap_or(Ok(EXIT_FAILURE.into()))
 }
 
-/// Without `--data-dir`, uses etcd's default directory if only that one exists, or if it holds
-/// Balsa's data, as it does after an adoption or a restore under the name `etcdutl`.
+/// Chooses the data directory if `--data-dir` is not set.
+///
+/// The default is `NAME.balsa`. etcd's default, `NAME.etcd`, is used instead in two cases: if
+/// `NAME.etcd` exists and `NAME.balsa` does not, or if `NAME.etcd` holds Balsa's data, as it does
+/// after an adoption or after `etcdutl snapshot restore`.
 fn choose_data_dir(config: &mut Settings) -> Result<(), RunError> {
     let has_data = |path: &Path| Ok::<_, NodeStartError>(DataDir::from(path).identify()?.is_some());
 
     let Some(other) = &config.etcd_data_dir else { return Ok(()) };
-    // A member that joins must not adopt what etcd has left there.
+    // A member that joins a cluster must not adopt data that etcd has left in that directory.
     let joins = config.cluster.join_existing || !config.cluster.join.is_empty();
 
     let is_only_one = !joins && other.is_dir() && !config.data_dir.exists();
@@ -425,23 +438,24 @@ fn log_build(config: &Settings) {
     if !help::HAS_ROCKSDB {
         tracing::warn!(
             build,
-            "the state is kept in memory, because this build lacks RocksDB. It cannot be in a \
-             cluster with the production server, which can take over its data directory \
-             (docs/install.md). Acknowledged writes are still on disk"
+            "the state is kept in memory, because this build lacks RocksDB. This build cannot be \
+             in one cluster with the full build, but the full build can take over its data \
+             directory (docs/install.md). Acknowledged writes are still on disk"
         );
     } else if config.state_in_memory {
         tracing::info!(
             build,
-            "the state is kept in memory: it has to fit there, and each start rebuilds it from \
-             snapshot and log. Acknowledged writes are still on disk"
+            "the state is kept in memory: it must fit in memory, and each start rebuilds it from \
+             the snapshot and the log. Acknowledged writes are still on disk"
         );
     } else {
         tracing::info!(build, "the state is kept on disk and may be larger than memory");
     }
 }
 
-/// Waits for startup to finish, then stops the node. The process must not exit while one of its
-/// threads is opening or closing the state.
+/// Handles a request to stop that arrives during startup: waits for startup to finish, then stops
+/// the node. The wait is needed because the process must not exit while one of its threads is
+/// opening or closing the state store.
 async fn stop_after_start(
     starting: impl Future<Output = Result<Node, NodeStartError>>,
 ) -> ExitCode {
@@ -450,7 +464,10 @@ async fn stop_after_start(
             let _ = node.stop().await;
         }
         Err(error) => {
-            tracing::warn!(error = error.explain(&FLAGS), "the node would not have started")
+            tracing::warn!(
+                error = error.explain(&FLAGS),
+                "startup failed while the node was being stopped"
+            )
         }
     }
     tracing::info!("stopped");
@@ -525,9 +542,11 @@ fn raise_file_limit() {
     }
 }
 
-/// Disables transparent huge pages for the process. Where the kernel uses them by default, one byte
-/// in use keeps 2 MiB resident, which no budget counts. Unlike jemalloc's `thp:never`, this also
-/// covers the threads' stacks.
+/// Disables transparent huge pages for the process.
+///
+/// If the kernel uses them by default, a single byte in use can keep 2 MiB resident, which the
+/// node's memory budgets do not count. Unlike jemalloc's `thp:never`, this setting also covers the
+/// threads' stacks.
 #[cfg(target_os = "linux")]
 fn disable_huge_pages() {
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
@@ -574,7 +593,7 @@ fn failure_exit_code(error: &NodeError) -> ExitCode {
             );
             ExitCode::SUCCESS
         }
-        // etcd treats this as a removal too.
+        // A forced new cluster has left this member out. etcd treats that as a removal too.
         NodeError::Dismissed(reason @ StopReason::Superseded) => {
             tracing::error!(
                 %reason,
@@ -587,7 +606,7 @@ fn failure_exit_code(error: &NodeError) -> ExitCode {
             tracing::error!(
                 %reason,
                 "the node is exiting: put its current data directory back, or replace the member \
-                 by starting it with an empty one and --join"
+                 by starting it with an empty directory and --join"
             );
             ExitCode::from(EXIT_NEEDS_OPERATOR)
         }
@@ -595,8 +614,9 @@ fn failure_exit_code(error: &NodeError) -> ExitCode {
             tracing::error!(
                 %reason,
                 "the node is exiting: save its data with `balsa export`, since it has writes that \
-                 the cluster lacks. Then restore that backup on all members, or keep the cluster's \
-                 data and start this node with an empty directory and --join"
+                 the cluster lacks. To keep those writes, restore that backup on all members. To \
+                 keep the cluster's data instead, start this node with an empty directory and \
+                 --join"
             );
             ExitCode::from(EXIT_NEEDS_OPERATOR)
         }
@@ -612,8 +632,9 @@ fn failure_exit_code(error: &NodeError) -> ExitCode {
 struct StopRequests {
     /// The time of the first request.
     first_request: Option<Instant>,
-    /// Whether standard input has closed. Then the parent process has died or is stopping the whole
-    /// cluster, so there is no node to transfer leadership to.
+    /// Whether standard input has closed. This means that the parent process has died or is
+    /// stopping the whole cluster. The other nodes are stopping too, so leadership is not
+    /// transferred.
     has_lost_parent: bool,
     interrupt: Signal,
     terminate: Signal,
@@ -631,7 +652,7 @@ impl StopRequests {
         })
     }
 
-    /// Waits for the first request, and returns its source.
+    /// Waits for the first request to stop, and returns its source for the log.
     async fn requested(&mut self) -> &'static str {
         let stdin = async {
             match self.stdin.as_mut() {
@@ -653,8 +674,8 @@ impl StopRequests {
         why
     }
 
-    /// Waits for another signal, and returns its name. Signals right after the first request are
-    /// ignored, since they are often sent to both the process and its group.
+    /// Waits for another signal, and returns its name. A signal right after the first request is
+    /// ignored as a duplicate, since one signal is often sent to both the process and its group.
     async fn next_signal(&mut self) -> &'static str {
         loop {
             let why = tokio::select! {
@@ -687,7 +708,8 @@ pub(crate) fn notify_systemd(state: &str) {
     }
 }
 
-/// A path that begins with `@` is a name in the abstract namespace.
+/// Sends a state to systemd's socket. A path that begins with `@` is a name in the abstract
+/// namespace.
 fn send_to_systemd(path: &[u8], state: &str) -> io::Result<()> {
     let address = match path.strip_prefix(b"@") {
         Some(name) => abstract_address(name)?,

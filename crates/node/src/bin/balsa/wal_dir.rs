@@ -4,12 +4,13 @@
 //!   DATA_DIR/member/log ── symlink ──▶ WAL_DIR/balsa-log-ID
 //! ```
 //!
-//! So the offline tools find the log without the flag. The random id pairs the two directories, and
-//! either refuses to start without the other: a disk that is not mounted must not look like a new
-//! member.
+//! Because of the symlink, the offline tools find the log without the flag. The random id pairs the
+//! two directories, and the node refuses to start if only one of them is present. Otherwise a
+//! member whose disk is not mounted would look like a new member.
 //!
-//! A log in the data directory, as after a restore, is moved in these steps. After a crash, the
-//! next start repeats the first two or finishes the others.
+//! A log that is still in the data directory, for example after a restore, is moved in the
+//! following steps. After a crash in the first two steps, the next start repeats them. After a
+//! later crash, it finishes the remaining steps.
 //!
 //! ```text
 //!   link log.new ─▶ copy the log ─▶ rename log to log.old ─▶ rename log.new to log ─▶ delete log.old
@@ -34,9 +35,9 @@ const OLD_LOG: &str = "log.old";
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WalDirError {
     #[error(
-        "{0} holds a log that does not belong to this data directory: mount or name the data \
-         directory of that log. If that member's data was deleted or restored on purpose, delete \
-         the log too"
+        "{0} holds a log that does not belong to this data directory: mount the data directory \
+         that the log belongs to, or correct --data-dir. If that member's data was deleted or \
+         restored on purpose, delete the log too"
     )]
     OtherLog(PathBuf),
     #[error(
@@ -45,13 +46,13 @@ pub(crate) enum WalDirError {
     )]
     Elsewhere { found: PathBuf, wanted: PathBuf },
     #[error(
-        "the member's log is in {0}: name its directory with --wal-dir. A copy of a data directory \
-         must not use the log of its original; restore a backup instead"
+        "the member's log is in {0}: name its directory with --wal-dir. If this data directory is \
+         a copy, it must not share the log with the original; restore a backup instead"
     )]
     NoFlag(PathBuf),
     #[error(
-        "--wal-dir holds etcd's log {0}, but the data directory is empty: mount or name etcd's \
-         data directory. To start without that data, move etcd's log away"
+        "--wal-dir holds etcd's log {0}, but the data directory is empty: mount etcd's data \
+         directory, or correct --data-dir. To start without that data, move etcd's log away"
     )]
     EtcdLog(PathBuf),
     #[error("--wal-dir must not be within member/log of the data directory")]
@@ -62,7 +63,7 @@ pub(crate) enum WalDirError {
     Io(#[from] io::Error),
 }
 
-/// Makes `member/log` lead into `wal_dir`.
+/// Makes `member/log` a symlink into `wal_dir`, and moves an existing log there.
 pub(crate) fn place_log(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), WalDirError> {
     let member = member_dir(data_dir);
     if member.join(OLD_LOG).exists()
@@ -86,13 +87,14 @@ pub(crate) fn place_log(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), W
     }
 }
 
-/// Whether `member/log` is a symlink that [`place_log`] has not made, and would not make again.
+/// Whether `member/log` is a symlink that Balsa did not create. [`place_log`] would not recreate
+/// such a link in a new data directory.
 pub(crate) fn has_foreign_link(data_dir: &Path) -> bool {
     let name = linked_name(&member_dir(data_dir).join(LOG));
     name.is_some_and(|name| !name.to_string_lossy().starts_with(PREFIX))
 }
 
-/// Corrects the link if the disk is mounted at a new path.
+/// Updates the symlink `member/log` if the log's disk is now mounted at a different path.
 fn follow_log(member: &Path, wanted: &Path) -> Result<(), WalDirError> {
     match (member.join(LOG).canonicalize().ok(), wanted.canonicalize().ok()) {
         (Some(found), there) if there.as_ref() != Some(&found) => {
@@ -103,14 +105,16 @@ fn follow_log(member: &Path, wanted: &Path) -> Result<(), WalDirError> {
             create_new_link(member, wanted)?;
             Ok(switch_to_new_link(member)?)
         }
-        // The start reports a log that is missing.
+        // The link is correct, or the log is missing. The node reports a missing log when it
+        // starts.
         _ => Ok(()),
     }
 }
 
 fn move_log(data_dir: &Path, wal_dir: &Path) -> Result<(), WalDirError> {
     let member = &member_dir(data_dir);
-    // A member that the node or the operator has set aside keeps its log.
+    // Member directories that were set aside may still link to their logs in the WAL directory.
+    // Those logs are not foreign.
     let set_aside = OsFiles::new(data_dir)?.list("")?.into_iter();
     let kept: Vec<_> =
         set_aside.filter_map(|name| linked_name(&data_dir.join(name).join(LOG))).collect();
@@ -135,7 +139,8 @@ fn move_log(data_dir: &Path, wal_dir: &Path) -> Result<(), WalDirError> {
         return Err(WalDirError::WithinLog);
     }
     let _member_lock = lock(member, "")?;
-    // A new log must stay empty, or it would keep etcd's data from being adopted.
+    // Do not create a lock file in a new log directory. It must stay empty, or etcd's data would
+    // not be adopted.
     let _log_lock = log.join("lock").exists().then(|| lock(&log, "lock")).transpose()?;
     if log.is_symlink() {
         return Err(WalDirError::InUse);

@@ -96,7 +96,7 @@ fn an_application_is_called_on_a_new_connection() {
     for (addresses, cluster, method, why) in [
         (&addresses[..], CLUSTER, "Fail", "out of order"),
         (&addresses, CLUSTER, "Hang", "within 20 ms"),
-        (&addresses, CLUSTER, "Unknown", "not served"),
+        (&addresses, CLUSTER, "Unknown", "does not serve"),
         (&addresses, 0xbad, "Echo", "belongs to cluster"),
         (&[], CLUSTER, "Echo", "no address is known"),
     ] {

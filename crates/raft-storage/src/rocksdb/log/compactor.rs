@@ -11,10 +11,10 @@ use super::rows;
 use crate::error::StorageError;
 use crate::rocksdb::directory;
 
-/// A thread that compacts the rows before the log's first entry. That takes too long for the
-/// thread that writes the log. Dropping this waits for a running compaction.
+/// A background thread that compacts the rows of purged entries. Compacting them on the thread that
+/// writes the log would delay writes. Dropping this value waits for a running compaction.
 pub(super) struct Compactor {
-    /// `None` only while this is dropped.
+    /// The thread and the channel that wakes it. It is `None` only during `drop`.
     running: Option<(SyncSender<()>, JoinHandle<()>)>,
 }
 
@@ -51,7 +51,7 @@ impl Drop for Compactor {
     fn drop(&mut self) {
         if let Some((sender, thread)) = self.running.take() {
             drop(sender);
-            // The thread keeps the database open.
+            // Wait for the thread, because it keeps the database open until it exits.
             let _ = thread.join();
         }
     }

@@ -20,18 +20,23 @@
 //! last entry.
 //!
 //! A group's checksum covers the previous group, the head and the checksums of the entries, so the
-//! groups form a chain. Recovery checks all rows against the head: the groups must be linked,
-//! starting with the first entry's group; every entry from the base to the end must exist and
-//! belong to a group in the chain; and the last group's checksum is recomputed. This detects
-//! missing, corrupt and stale rows.
+//! groups form a chain. To detect missing, corrupt and stale rows, recovery checks three things:
+//!
+//! - The groups form an unbroken chain, from the group of the first entry to the head.
+//! - Every entry from the base to the end exists, and belongs to a group in that chain.
+//! - The checksum of the last group matches when it is computed again.
 //!
 //! **Torn writes.** A power loss may leave any part of the last, unsynced group in the WAL. So
-//! RocksDB replays its WAL up to the first damaged record, and drops the rest. The shorter chain is
-//! valid, and only `progress` tells whether a dropped group was synced, in which case recovery
-//! fails. That file is written after each sync but is never synced itself. So synced groups are
-//! lost unnoticed if power fails before the kernel has written it back, and the WAL is also
-//! corrupted within the groups that it would have covered. [`RecoveredLog::cut_off_bytes`] is always
-//! zero, because RocksDB does not report it.
+//! RocksDB replays its WAL up to the first damaged record, and drops the rest. What remains is
+//! always a valid chain of groups, so the database itself does not show whether a synced group was
+//! dropped. Recovery therefore compares it with the `progress` file, and fails if a synced group is
+//! missing. [`RecoveredLog::cut_off_bytes`] is always zero, because RocksDB does not report how
+//! much it has dropped.
+//!
+//! **Undetected loss.** `progress` is written after each sync, but is never synced itself. Synced
+//! groups can therefore be lost unnoticed if two faults coincide: power fails before the kernel has
+//! written `progress` back, and the WAL is corrupted within the groups that the lost update
+//! covered.
 //!
 //! **Purging** only writes a tombstone. A background thread then compacts the range, since RocksDB
 //! by itself would keep the space until much more has been written.
@@ -64,8 +69,9 @@ use crate::rocksdb::directory;
 /// The name of the database's directory.
 const DATABASE: &str = "db";
 
-/// A node's memtable is at most the file system's size divided by this number. The disk may hold
-/// the WALs of two memtables and the file of one that is being flushed.
+/// The memtable size is capped at the size of the file system divided by this number. At any time,
+/// the disk may hold the WALs of two memtables, plus the SST file of a memtable that is being
+/// flushed.
 const WRITE_BUFFER_DIVISOR: u64 = 256;
 
 /// Opens a node's log as a [`RocksLog`]. It needs a directory on a real file system.
@@ -81,7 +87,8 @@ impl RocksLogFactory {
         scaled(&*directory.files, self.write_buffer_bytes as u64, WRITE_BUFFER_DIVISOR) as usize
     }
 
-    /// Opens a log for reading only. It must be as long as `progress` says.
+    /// Opens a log for reading only. Fails if the log lacks a group that `progress` records as
+    /// synced.
     fn read(
         &self,
         directory: &LogDirectory,
@@ -125,8 +132,9 @@ impl LogFactory for RocksLogFactory {
         self.read(directory, progress.current())
     }
 
-    /// Never reports [`LogLoss::Tail`]. RocksDB drops its WAL from the first damaged record on, so
-    /// damage in the middle looks the same.
+    /// Reports every loss as [`LogLoss::Damage`], never as [`LogLoss::Tail`]. RocksDB discards
+    /// everything after the first damaged record of its WAL, so damage in the middle looks the same
+    /// as a missing tail.
     fn rescue(
         &self,
         directory: &LogDirectory,
@@ -181,7 +189,7 @@ pub struct RocksLog {
     committed: Index,
     failed: bool,
     compactor: Compactor,
-    /// Declared last, so that it is unlocked after the database is closed.
+    /// This field is declared last, so that the directory is unlocked after the database is closed.
     directory: LogDirectory,
 }
 
@@ -339,7 +347,8 @@ impl RocksLog {
         Ok(())
     }
 
-    /// The number of the group that wrote an entry, or of the new group if there is no such entry.
+    /// Returns the number of the group that wrote the entry at `index`. If `index` is beyond the
+    /// end of the log, returns the number of `group`, which is about to be written.
     fn group_of(&self, index: Index, group: &GroupBuilder) -> Result<u64, StorageError> {
         if index > self.log.last().index || group.written.contains_key(&index) {
             return Ok(group.number);
@@ -402,7 +411,7 @@ impl LogStore for RocksLog {
     }
 }
 
-/// A group that is not yet written.
+/// A group of writes that is being assembled into a RocksDB write batch.
 struct GroupBuilder {
     number: u64,
     batch: WriteBatch,
@@ -424,7 +433,7 @@ impl GroupBuilder {
     }
 }
 
-/// Creates the database, after removing that of an interrupted attempt.
+/// Creates the database, after removing any database that an interrupted attempt has left behind.
 fn create(
     directory: &LogDirectory,
     bootstrap: &SnapshotMeta,
@@ -450,7 +459,7 @@ fn create(
     directory::sync(directory.path()?)
 }
 
-/// Removes a database without groups, left behind by an interrupted creation.
+/// Removes the empty database that a crash during the creation of the log has left behind.
 fn remove_empty_database(path: &Path, write_buffer_bytes: usize) -> Result<(), StorageError> {
     let failed = |error| directory::failed("remove", path, error);
     if !path.try_exists().map_err(failed)? {

@@ -62,7 +62,8 @@ impl SharedLog {
         *readable = VersionedRange { range, changes: readable.changes + 1 };
     }
 
-    /// The index of the first entry, or of the next one if the log is empty.
+    /// The index of the first entry. If the log is empty, this is the index that the next entry
+    /// will get.
     pub(super) fn first_index(&self) -> Index {
         self.readable().range.first
     }

@@ -1,5 +1,5 @@
-//! Opens the log's database and checks all rows against the head, the row that holds the state of
-//! the log after its last group.
+//! Opens the log's database, and checks that all rows agree with the head. The head is the row that
+//! describes the log as of the last write.
 
 use std::path::Path;
 
@@ -23,10 +23,10 @@ pub(super) struct Recovery {
 /// What a database is opened for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum AccessMode {
-    /// It must not exist yet.
+    /// Creates the database, which must not exist yet.
     Create,
     Write,
-    /// No file is changed.
+    /// Opens the database without changing any file.
     ReadOnly,
 }
 
@@ -59,13 +59,13 @@ pub(super) fn recover(
     progress: LogProgress,
 ) -> Result<Recovery, StorageError> {
     let head = rocks.get(HEAD).map_err(|error| failed("read", directory, &error))?;
-    let head = head.ok_or_else(|| corrupt(directory, "it has no head"))?;
+    let head = head.ok_or_else(|| corrupt(directory, "its head row is missing"))?;
     let mut head = Head::decode(&head).map_err(|what| corrupt(directory, what))?;
     let oldest = check_groups(rocks, directory, &mut head)?;
     let log = check_entries(rocks, directory, &head, oldest)?;
 
     if progress.synced > head.group.number {
-        return Err(corrupt(directory, "its last groups are missing, although they were synced"));
+        return Err(corrupt(directory, "its last writes are missing, although they were synced"));
     }
 
     let committed = progress.committed.clamp(log.base().index, log.last().index);
@@ -73,7 +73,8 @@ pub(super) fn recover(
     Ok(Recovery { head, recovered })
 }
 
-/// Whether nothing has been written to the database since its (possibly incomplete) creation.
+/// Whether no group of writes was ever stored in the database. This is also true if the creation of
+/// the database was interrupted.
 pub(super) fn has_no_groups(rocks: &RocksHandle, directory: &Path) -> Result<bool, StorageError> {
     let head = rocks.get(HEAD).map_err(|error| failed("read", directory, &error))?;
     let head = head.map(|row| Head::decode(&row)).transpose();
@@ -93,8 +94,10 @@ fn configure(options: &mut Options, write_buffer_bytes: usize) {
     options.set_compression_type(DBCompressionType::None);
 }
 
-/// Follows the chain of groups to the head, and fills in the field of the head that is stored only
-/// in its group's row. Returns the number of the oldest group.
+/// Checks that the groups form a chain that ends at the head, and returns the number of the oldest
+/// group.
+///
+/// Also fills in `head.group.previous`, which is stored in the group's row but not in the head's.
 fn check_groups(
     rocks: &RocksHandle,
     directory: &Path,

@@ -44,7 +44,7 @@ pub(super) const ENTRIES_END: &[u8] = &[ENTRY + 1];
 /// The first key after all groups.
 pub(super) const GROUPS_END: &[u8] = &[GROUP + 1];
 
-/// A group of the chain.
+/// The record of one group of writes. Its checksums link it to the previous group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Group {
     pub(super) number: u64,
@@ -53,14 +53,14 @@ pub(super) struct Group {
     pub(super) checksum: u32,
 }
 
-/// The state of the log after its last group.
+/// The row that describes the log as of the last group of writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Head {
     pub(super) group: Group,
     pub(super) hard_state: HardState,
     /// The position of the last entry.
     pub(super) end: LogId,
-    /// The position before the first entry, and the membership there.
+    /// The position before the first entry, and the cluster membership as of that position.
     pub(super) base: SnapshotMeta,
 }
 
@@ -73,8 +73,8 @@ pub(super) struct EntryRow {
 }
 
 impl Head {
-    /// Computes the checksum of the group that produced this head. `written` yields the index and
-    /// checksum of each of the group's entries that still exists, in order.
+    /// Computes the checksum of the last group of writes. `written` yields the index and checksum
+    /// of each entry that the group wrote and that is still in the log, in order.
     pub(super) fn group_checksum(&self, written: impl Iterator<Item = (Index, u32)>) -> u32 {
         let mut covered = Vec::new();
         covered.put_u32_le(self.group.previous);

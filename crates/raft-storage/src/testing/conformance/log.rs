@@ -1,9 +1,11 @@
 //! The conformance suite for log stores.
 //!
-//! After a crash, the store must hold the result of a prefix of the writes that includes every
+//! After a crash, the store must hold a prefix of the writes, and that prefix must include every
 //! acknowledged write. The hard state is therefore never older than the last acknowledged one, and
-//! no acknowledged entry is missing. The store must not report an entry as committed unless it was
-//! told so: the node would apply it, although the next leader may replace it.
+//! no acknowledged entry is missing.
+//!
+//! The store must also not report an entry as committed unless it was told that the entry is
+//! committed. Otherwise the node would apply an entry that the next leader may still replace.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,8 +44,12 @@ pub trait LogFixture {
     fn restart(&mut self);
 }
 
-/// A store may tolerate an error, for example in a file of hints. So the suite assumes that it has
-/// passed the last operation of a run only after this many errors in a row had no effect.
+/// How many injected errors in a row must have no effect before the suite stops injecting them.
+///
+/// The suite makes the first disk operation of a run fail, then the second, and so on. It should
+/// stop after the run's last operation, where an injected error has no effect. But a store may also
+/// tolerate some errors, for example in a file that only holds hints. So the suite stops only after
+/// several such errors in a row.
 const TOLERATED_ERRORS: u64 = 8;
 
 /// Runs the log store suite. `make` returns an empty disk for a seed.
@@ -152,7 +158,8 @@ fn invalid_writes_are_rejected(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>)
     }
 }
 
-/// Notes each possible commit index of a log with five entries, including one beyond its end.
+/// Calls `note_committed` with each possible index of a log with five entries, including an index
+/// beyond its end, and checks the commit index after reopening.
 fn only_noted_entries_are_committed(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>) {
     for noted in (0..=6).map(Index) {
         let mut fixture = make(5);
@@ -169,7 +176,8 @@ fn only_noted_entries_are_committed(make: &mut dyn FnMut(u64) -> Box<dyn LogFixt
         store.write(&[hard_state(2)]).and_then(|()| store.idle()).expect("write to log");
         drop(store);
 
-        // Without a restart first, since that may lose the hint.
+        // Reopen once before simulating a restart, because a restart may lose the unsynced commit
+        // index.
         for _ in 0..2 {
             let store = fixture.open(&bootstrap()).expect("reopen store");
             assert_eq!(model.difference(&*store), None, "seed 5: after noting {noted}");
@@ -179,7 +187,8 @@ fn only_noted_entries_are_committed(make: &mut dyn FnMut(u64) -> Box<dyn LogFixt
     }
 }
 
-/// Makes the writes that a short random run may miss, each on a log with five entries and a vote.
+/// Tests the kinds of writes that a short random run may miss, each on a log with five entries and
+/// a vote.
 fn rare_writes_match_the_model(make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>) {
     let meta = |term, index| SnapshotMeta { position: LogId::new(term, index), ..bootstrap() };
     let no_vote = LogWrite::HardState(HardState { term: Term(2), vote: None });
@@ -262,7 +271,8 @@ fn reads_work_during_writes(groups: u64, fixture: &mut dyn LogFixture) {
     assert_eq!(model.difference_in_entries(&*store.reader()), None, "after all writes");
 }
 
-/// Returns a function that makes one read of a log that is being written.
+/// Returns a function that performs one random read of the log each time it is called. The log may
+/// be written concurrently.
 fn random_reads(seed: u64, reader: Arc<dyn LogReader>) -> impl FnMut() + Send {
     let mut random = Random::new(seed);
     let mut first = 1;
@@ -302,10 +312,10 @@ struct Script {
 }
 
 struct Group {
-    /// The commit index that is noted before the writes.
+    /// The index to pass to [`LogStore::note_committed`] before the writes.
     committed: Option<Index>,
     writes: Vec<LogWrite>,
-    /// The states after none of the writes, after the first one, and so on.
+    /// The expected state of the log before the first write of the group, and after each write.
     states: Vec<Model>,
     /// Whether [`LogStore::idle`] is called after the group.
     idle_after: bool,
@@ -369,7 +379,8 @@ impl Group {
     }
 }
 
-/// Crashes the machine at the first operation, at the second, and so on.
+/// Repeats a script of writes with a crash at the first disk operation, then at the second, and so
+/// on.
 fn a_crash_at_any_operation_loses_nothing(
     seed: u64,
     make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>,
@@ -426,8 +437,8 @@ fn a_crash_during_recovery_loses_nothing(
     }
 }
 
-/// Fails each operation once. The store must then reject all writes even though the disk works
-/// again, and every acknowledged write must survive a restart.
+/// Injects an error into each disk operation in turn. The store must then reject all writes even
+/// though the disk works again, and every acknowledged write must survive a restart.
 fn after_an_error_all_writes_are_rejected_until_a_restart(
     seed: u64,
     make: &mut dyn FnMut(u64) -> Box<dyn LogFixture>,
@@ -462,7 +473,8 @@ fn after_an_error_all_writes_are_rejected_until_a_restart(
     }
 }
 
-/// Returns the allowed state that the store recovered to.
+/// Returns the state in `allowed` that matches what the store has recovered. Panics if none
+/// matches.
 fn find_model(allowed: &[Model], store: &dyn LogStore, context: &str) -> Model {
     let differences: Vec<_> = allowed.iter().map(|model| model.difference(store)).collect();
     match differences.iter().position(Option::is_none) {
@@ -494,7 +506,7 @@ fn check_further_writes(
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Model {
     hard_state: HardState,
-    /// The position before the first entry, and the membership there.
+    /// The position before the first entry, and the cluster membership as of that position.
     base: SnapshotMeta,
     entries: BTreeMap<u64, Entry>,
     /// The last index that was passed to [`LogStore::note_committed`].
@@ -555,7 +567,7 @@ impl Model {
         self.noted.clamp(self.base.position.index, self.last().index)
     }
 
-    /// Sometimes commits more entries, and returns the new commit index.
+    /// Randomly decides whether to commit more entries. Returns the new commit index if it does.
     fn draw_commit(&mut self, random: &mut Random) -> Option<Index> {
         let uncommitted = self.last().index.distance_from(self.committed());
         (uncommitted > 0 && random.one_in(4)).then(|| {

@@ -30,11 +30,12 @@ pub trait MachineFixture {
     /// A snapshot store for the state machine.
     fn snapshots(&mut self) -> Arc<dyn SnapshotStore>;
 
-    /// Returns the format and payload of the given command. Must be deterministic.
+    /// Generates the format and the payload of a test command. The same `number` must always give
+    /// the same command.
     fn command(&self, number: u64) -> (u8, Bytes);
 
-    /// Bytes that are equal if and only if the states are equal. They need not include the last
-    /// applied position.
+    /// Returns a digest of the machine's state. Two digests must be equal if and only if the states
+    /// are equal. The digest need not cover the last applied position.
     fn digest(&self, machine: &Self::Machine) -> Vec<u8>;
 }
 
@@ -73,7 +74,8 @@ pub fn state_machine_with_seeds<F: MachineFixture>(seeds: u64, make: &mut dyn Fn
     the_validator_predicts_which_commands_fail(make, &log[0]);
 }
 
-/// The digests before the first entry and after each entry, applied one at a time.
+/// Applies the entries one at a time. Returns the digest of the initial state, followed by the
+/// digest after each entry.
 fn digests<F: MachineFixture>(fixture: &mut F, log: &[Entry]) -> Vec<Vec<u8>> {
     let mut machine = fixture.open(&bootstrap()).expect("open store");
     assert_eq!(machine.applied(), bootstrap(), "a new machine");
@@ -244,7 +246,7 @@ fn a_failed_install_changes_nothing<F: MachineFixture>(
     apply(&mut other, &log[..10], true);
     other.flush().expect("flush state");
     let mut snapshot = CorruptAtEnd(snapshots.open_newest().expect("open newest snapshot"));
-    // It may succeed if the machine does not need the last chunk.
+    // The install may succeed if the machine does not need the corrupt last chunk.
     let is_installed = other.install(&mut snapshot).is_ok();
     drop(other);
     there.restart();
@@ -255,7 +257,8 @@ fn a_failed_install_changes_nothing<F: MachineFixture>(
     assert_eq!(other.install_unfinished(), is_installed, "{context}: the mark");
 }
 
-/// A snapshot job runs on another thread, so a later flush may overtake it.
+/// Checks that running an older snapshot job does not undo a later flush. The job runs on another
+/// thread, so this order can occur.
 fn a_snapshot_never_undoes_a_flush<F: MachineFixture>(seed: u64, fixture: &mut F, log: &[Entry]) {
     let mut machine = fixture.open(&bootstrap()).expect("open store");
     apply(&mut machine, &log[..10], true);
@@ -272,7 +275,8 @@ fn a_snapshot_never_undoes_a_flush<F: MachineFixture>(seed: u64, fixture: &mut F
     assert_eq!(applied_count(&machine), 20, "seed {seed}: an older snapshot has undone a flush");
 }
 
-/// Applies entries ahead of the log, and crashes after the log has synced none, some or all of them.
+/// Checks that entries applied with `apply_ahead` are not durable until the log has synced them. It
+/// crashes the machine after none, some or all of these entries were reported as synced.
 fn entries_ahead_of_the_log_are_not_durable<F: MachineFixture>(
     seed: u64,
     fixture: &mut F,
@@ -316,8 +320,11 @@ fn entries_ahead_of_the_log_are_not_durable<F: MachineFixture>(
     }
 }
 
-/// A committed command that fails stops every member, so the validator must reject it first. And a
-/// machine that skips a command of an unknown format diverges from those that know it.
+/// Checks that every command that the validator accepts can be applied, because a committed command
+/// that fails stops every member.
+///
+/// Also checks that `apply` rejects a command of an unknown format. A machine that skipped such a
+/// command would diverge from the machines that know the format.
 fn the_validator_predicts_which_commands_fail<F: MachineFixture>(
     make: &mut dyn FnMut(u64) -> F,
     valid: &Entry,
@@ -348,7 +355,7 @@ fn the_validator_predicts_which_commands_fail<F: MachineFixture>(
     }
 }
 
-/// Checks that the position, the membership and the state belong to the same entry.
+/// Checks that the machine's membership and state are the expected ones for its applied position.
 fn check<F: MachineFixture>(
     fixture: &F,
     machine: &F::Machine,
@@ -392,7 +399,8 @@ fn applied_count<M: RawStateMachine>(machine: &M) -> usize {
     machine.applied().position.index.0 as usize
 }
 
-/// Mostly commands, with some no-ops and membership changes.
+/// Generates the log that the checks apply: mostly commands, with some no-ops and membership
+/// changes.
 fn entries<F: MachineFixture>(fixture: &F) -> Vec<Entry> {
     let entry = |index: u64| {
         let (kind, (format, payload)) = match index % 13 {

@@ -25,15 +25,16 @@
 //! - **Corruption that is not reported.** No fixture damages stored bytes.
 //! - **A log that exposes entries before they are durable**, to a reader during a write, or by
 //!   recovering a killed process's unsynced writes without syncing them.
-//! - **A crash within one call of a state store or a state machine.** They crash only between calls.
-//!   An installation is also interrupted by an error of its snapshot.
-//! - **Nondeterminism that two runs in one process do not show**, such as a dependence on the date or
-//!   the platform. Replies are not compared, nor is state that the fixture's digest leaves out.
+//! - **A crash within one call of a state store or a state machine.** The suites crash them only
+//!   between calls. The one interruption that they test is an install whose snapshot returns an
+//!   error.
+//! - **Nondeterminism that two runs in one process do not show**, such as a dependence on the date
+//!   or the platform. Replies are not compared, nor is state that the fixture's digest leaves out.
 //! - **A checkpoint or a snapshot job that reports from memory** instead of reading its files back.
 //! - **A validator that accepts a bad snapshot**, or whose verdicts depend on the state.
 //! - **Rare races.** The checks with several threads are brief.
-//! - **Costs**: the time of a call, the number of fsyncs, estimated sizes, checks of the free space,
-//!   and files that are never removed.
+//! - **Costs**: the time of a call, the number of fsyncs, estimated sizes, checks of the free
+//!   space, and files that are never removed.
 //! - **The other methods of a [`LogFactory`](crate::LogFactory)**, which read a stopped node's log.
 
 mod log;
@@ -60,7 +61,8 @@ fn bootstrap() -> SnapshotMeta {
     SnapshotMeta::bootstrap(Membership::from_voters([NodeId(1), NodeId(2), NodeId(3)]))
 }
 
-/// Calls `read` repeatedly on another thread while `write` runs, and at least once before.
+/// Calls `read` repeatedly on another thread while `write` runs. `write` starts only after the
+/// first read has completed.
 fn read_during(mut read: impl FnMut() + Send, write: impl FnOnce()) {
     /// Ends the reads even if `write` panics.
     struct StopGuard<'a>(&'a AtomicBool);
@@ -94,7 +96,8 @@ fn read_during(mut read: impl FnMut() + Send, write: impl FnOnce()) {
     });
 }
 
-/// A snapshot that is read in several chunks, of which the last one is corrupt.
+/// Wraps a snapshot so that it is read in several chunks, and reading the last chunk reports
+/// corruption.
 struct CorruptAtEnd(Box<dyn SnapshotSource>);
 
 impl SnapshotSource for CorruptAtEnd {

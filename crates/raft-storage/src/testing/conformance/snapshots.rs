@@ -271,8 +271,8 @@ fn a_crash_at_any_operation_leaves_a_complete_snapshot(
     }
 }
 
-/// Creates snapshots at indexes 1 to 5, alternating between local and received ones. Sets `done` to
-/// the index of the last acknowledged one.
+/// Creates snapshots at indexes 1 to 5, alternating between local and received snapshots. Sets
+/// `done` to the index of the last snapshot that the store has acknowledged.
 fn run(fixture: &mut dyn SnapshotFixture, done: &mut u64) -> Result<(), StorageError> {
     let store = fixture.open()?;
     for index in 1..=5 {

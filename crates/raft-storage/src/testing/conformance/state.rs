@@ -30,7 +30,7 @@ pub trait StateFixture {
 
 const KEYSPACES: [&str; 3] = ["one", "two", "three"];
 
-/// The key, in the first keyspace, whose value is the number of commits so far.
+/// A key in the first keyspace. Its value is the number of commits so far.
 const COUNTER: &[u8] = b"counter";
 
 /// The expected keys and values of each keyspace.
@@ -63,7 +63,8 @@ pub fn state_store_with_seeds(seeds: u64, make: &mut dyn FnMut(u64) -> Box<dyn S
     }
 }
 
-/// Each batch writes its number to all keyspaces, while another thread compares them.
+/// Checks that a view never sees part of a batch. Each batch writes its number to all keyspaces,
+/// while another thread checks that the keyspaces agree.
 fn views_see_whole_batches(fixture: &mut dyn StateFixture) {
     let store = fixture.open(&KEYSPACES).expect("open store");
     let keyspaces = [0, 1, 2].map(Keyspace);
@@ -95,7 +96,8 @@ fn a_foreign_snapshot_is_rejected(fixture: &mut dyn StateFixture) {
     assert!(store.install(&mut *open()).is_err(), "a foreign snapshot must be rejected");
 }
 
-/// A checkpoint is written on another thread, so a later flush may overtake it.
+/// Checks that writing an older checkpoint does not undo a later flush. A checkpoint is written on
+/// another thread, so this order can occur.
 fn a_checkpoint_never_undoes_a_flush(fixture: &mut dyn StateFixture) {
     let mut random = Random::new(3);
     let mut states = vec![empty()];
@@ -285,7 +287,7 @@ fn a_failed_install_changes_nothing(
     let there = other.open(&KEYSPACES).expect("open store");
     let old = fill(&*there, &mut random);
     let mut snapshot = CorruptAtEnd(snapshots.open_newest().expect("open newest snapshot"));
-    // It may succeed if the store does not need the last chunk.
+    // The install may succeed if the store does not need the corrupt last chunk.
     let is_installed = there.install(&mut snapshot).is_ok();
     drop(there);
     other.restart();
@@ -307,7 +309,7 @@ fn fill(store: &dyn StateStore, random: &mut Random) -> Maps {
     states.pop().expect("there is a state")
 }
 
-/// Commits a random batch, sometimes after a part.
+/// Commits a random batch. One time in five, another batch is first committed with `commit_part`.
 fn commit(store: &dyn StateStore, states: &mut Vec<Maps>, random: &mut Random) {
     if random.one_in(5) {
         store.commit_part(random_batch(states, random)).expect("commit part");
@@ -315,7 +317,8 @@ fn commit(store: &dyn StateStore, states: &mut Vec<Maps>, random: &mut Random) {
     store.commit(random_batch(states, random)).expect("commit batch");
 }
 
-/// Generates a batch, which also increments the counter, and adds the state after it to `states`.
+/// Generates a random batch that also increments [`COUNTER`]. Appends the expected state after the
+/// batch to `states`.
 fn random_batch(states: &mut Vec<Maps>, random: &mut Random) -> Vec<Mutation> {
     let mut state = states[states.len() - 1].clone();
     let count = (states.len() as u64).to_be_bytes();
@@ -365,7 +368,7 @@ fn check(view: &dyn StateView, state: &Maps, random: &mut Random, context: &str)
         let found = view.get(keyspace, &key).expect("read state").map(|value| value.to_vec());
         assert_eq!(found, map.get(&key).cloned(), "{context}: {key:?}");
 
-        // Out of order, repeated, and missing.
+        // Request keys that are out of order, repeated, and possibly missing.
         let keys = map.keys().rev().chain(map.keys().take(40)).chain([&key]);
         let keys: Vec<&[u8]> = keys.map(Vec::as_slice).collect();
         let found = view.get_many(keyspace, &keys).expect("read state");

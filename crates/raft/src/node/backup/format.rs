@@ -10,7 +10,7 @@
 //!   a block    its length (4), and that many bytes
 //! ```
 //!
-//! The reply table's file has the version of the data.
+//! The header has no data version, because the snapshot's reply table file already records it.
 
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Read};
@@ -38,11 +38,11 @@ const _: () = assert!(CHUNK_BYTES <= BLOCK_BYTES, "each chunk of a pipe becomes 
 
 /// Encodes a snapshot as a backup, a block at a time.
 pub(crate) struct Encoder {
-    /// `None` once it is read to its end.
+    /// The snapshot to encode; `None` once it has been read to the end.
     source: Option<Source>,
     /// The last entry that the backup includes.
     pub position: LogId,
-    /// The bytes that are not returned yet.
+    /// Encoded bytes that `next_bytes` has not returned yet.
     buffer: Vec<u8>,
     hasher: XxHash3_128,
 }
@@ -51,7 +51,7 @@ pub(crate) struct Encoder {
 pub(crate) enum Source {
     /// A snapshot on the node's disk.
     Stored(Box<dyn SnapshotSource>),
-    /// The state machine itself.
+    /// A snapshot that the state machine writes directly to the backup, without storing it.
     Streamed(SnapshotPipe),
 }
 
@@ -67,10 +67,10 @@ impl Source {
     }
 }
 
-/// What a verified backup says about itself.
+/// The header fields and the checksum of a verified backup.
 pub(crate) struct Summary {
     pub application: Application,
-    /// The last entry that it includes.
+    /// The last log entry that the backup includes.
     pub position: LogId,
     pub checksum: u128,
 }
@@ -145,7 +145,7 @@ fn put_block(out: &mut Vec<u8>, bytes: &[u8]) {
 struct Decoder<'a> {
     path: &'a Path,
     file: BufReader<File>,
-    /// Has all bytes that were read.
+    /// The running hash of all bytes read so far.
     hasher: XxHash3_128,
 }
 

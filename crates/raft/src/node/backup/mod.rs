@@ -1,8 +1,9 @@
 //! Backups of a [`ReplicatedNode`] (docs/adr/0015-initial-snapshot.md).
 //!
-//! A backup is a copy of a snapshot that was taken after a linearizable read. So a slow destination
-//! keeps only the snapshot's files alive, and no transaction of the state machine. If the disk has no
-//! room for that snapshot, the state machine writes it straight to the destination instead.
+//! To make a backup, the node performs a linearizable read, writes a snapshot to its own disk, and
+//! copies that snapshot to the destination. A slow destination therefore only delays the removal of
+//! the snapshot's files; it does not keep a transaction of the state machine open. If the disk has
+//! no room for the snapshot, the state machine writes straight to the destination instead.
 
 pub(super) mod format;
 
@@ -21,7 +22,7 @@ use super::{Inner, ReplicatedNode, ReplicationError};
 use crate::pipe::SnapshotPipe;
 use format::{Encoder, Source};
 
-/// Why a backup failed. The node keeps running, and what was written cannot be restored.
+/// Why a backup failed. The node keeps running, and the partial backup cannot be restored.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
@@ -31,35 +32,40 @@ pub enum BackupError {
     /// The node cannot read its snapshot, or the state machine cannot write one.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The destination has failed.
+    /// Writing to the destination has failed.
     #[error("cannot write the backup: {0}")]
     Write(#[from] io::Error),
 }
 
-/// Backups.
+/// Methods that write backups.
 impl<S: StateMachine> ReplicatedNode<S> {
     /// Writes a backup for [`Builder::restore_from`](crate::Builder::restore_from) to a stream, and
     /// flushes the stream. Returns the index of the last log entry in it.
     ///
-    /// The backup includes every write that any node has acknowledged before this call, with the
-    /// [idempotency keys](ReplicatedNode::write_with_key), and ends with a checksum. The node takes a
-    /// snapshot and copies it a megabyte at a time, while writes continue. If the disk is too full for
-    /// the snapshot, it goes directly to `out`. Only the wait for a quorum has a timeout.
+    /// The backup includes every write that was acknowledged anywhere in the cluster before this
+    /// call. It also holds the [idempotency keys](ReplicatedNode::write_with_key), and ends with a
+    /// checksum.
+    ///
+    /// The node takes a snapshot and copies it to `out` a megabyte at a time, while writes
+    /// continue. If the disk is too full to store the snapshot, the node writes it directly to
+    /// `out`. The call times out if there is no quorum, but the copying has no timeout.
     ///
     /// # Errors
     ///
-    /// [`BackupError::Write`] if `out` fails. After the other variants, retry on another node.
+    /// [`BackupError::Write`] if `out` fails. After any other error, retry on another node.
     pub async fn backup(&self, out: impl AsyncWrite + Unpin) -> Result<Index, BackupError> {
         self.inner.backup(out).await
     }
 
-    /// Like [`ReplicatedNode::backup`], into a file that only its owner may read. An existing file is
-    /// replaced once the new one, `PATH.part`, is complete and synced.
+    /// Like [`ReplicatedNode::backup`], but writes a file that only its owner can read.
+    ///
+    /// The backup is written to `PATH.part`, synced, and then renamed to `PATH`, replacing any
+    /// existing file.
     ///
     /// # Errors
     ///
     /// [`BackupError::Write`] if the file cannot be written, or another backup is writing it. After
-    /// the other variants, retry on another node.
+    /// any other error, retry on another node.
     pub async fn backup_to_file(&self, path: impl AsRef<Path>) -> Result<Index, BackupError> {
         self.inner.backup_to_file(std::path::absolute(path)?).await
     }
@@ -100,7 +106,8 @@ impl Inner {
     async fn begin_backup(&self) -> Result<Encoder, BackupError> {
         self.catch_up().await?;
 
-        // A regular backup must not purge the entries that a slow member still needs.
+        // Pass `false`, so that frequent backups do not purge log entries that a lagging member
+        // still needs.
         let (position, source) = match self.wait_for_snapshot(false).await {
             Ok(_) => self.open_snapshot().await?,
             Err(ReplicationError::Snapshot(_)) => self.stream_snapshot().await?,
@@ -137,7 +144,8 @@ impl Inner {
             .map_err(|_| ReplicationError::Stopped)
     }
 
-    /// An open snapshot locks a part of the data directory, which a stopped node must release.
+    /// Runs `copy`, and cancels it if the node stops. The open snapshot holds a lock in the data
+    /// directory, which a stopped node must release.
     async fn while_running(
         &self,
         copy: impl Future<Output = Result<Index, BackupError>>,

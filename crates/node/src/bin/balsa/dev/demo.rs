@@ -14,18 +14,19 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 const SERVICES: [&str; 5] = ["cart", "checkout", "inventory", "payments", "search"];
-/// The key that is written last, and shows that the sample data is complete.
+/// The last key of the sample data to be written. If this key exists, the sample data is complete.
 const README: &str = "/README";
 /// How many jobs stay in the queue.
 const QUEUE_LENGTH: u64 = 40;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Writes the sample data unless it is there, and starts a client of each member.
+/// Writes the sample data unless it exists, and starts one client for each member.
 pub(crate) async fn start(members: &[SocketAddr]) -> io::Result<()> {
     let mut gateway = Gateway::connect(members[0]).await?;
 
     if gateway.call("kv/range", json!({ "key": base64(README) })).await?["kvs"].is_null() {
-        // Authentication stays off. These fail if they exist from an interrupted start.
+        // Create users and roles, but leave authentication off. Errors are ignored, because an
+        // interrupted start may have created them already.
         for (user, role, prefix) in [("deployer", "config", "/config"), ("worker", "jobs", "/jobs")]
         {
             let key = base64(format!("{prefix}/"));
@@ -49,7 +50,7 @@ pub(crate) async fn start(members: &[SocketAddr]) -> io::Result<()> {
 
     for (number, &member) in members.iter().enumerate() {
         tokio::spawn(async move {
-            // Users are invited to kill members, and to revoke leases.
+            // Reconnect after any error, since users are invited to kill members and revoke leases.
             loop {
                 let _ = run_client(member, number).await;
                 sleep(Duration::from_secs(1)).await;
@@ -59,7 +60,8 @@ pub(crate) async fn start(members: &[SocketAddr]) -> io::Result<()> {
     Ok(())
 }
 
-/// Registers a service under a lease, reads its configuration, and works on a queue.
+/// Simulates an application: registers services under a lease, then keeps reading configuration
+/// keys and adding and deleting jobs.
 async fn run_client(member: SocketAddr, number: usize) -> io::Result<()> {
     let mut gateway = Gateway::connect(member).await?;
     let lease = gateway.call("lease/grant", json!({ "TTL": 30 })).await?["ID"].take();
@@ -96,7 +98,8 @@ async fn run_client(member: SocketAddr, number: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// Keys with values of all kinds. Some occur several times, which gives them a history.
+/// The sample keys, with values in various formats. Some keys are listed several times, so that
+/// they have a history.
 fn sample_data() -> Vec<(String, Vec<u8>)> {
     let mut data = Vec::new();
     let mut add = |key: &str, value: &[u8]| data.push((key.to_owned(), value.to_vec()));
@@ -141,8 +144,8 @@ fn sample_data() -> Vec<(String, Vec<u8>)> {
     data
 }
 
-/// A pod as a Kubernetes API server stores it. The numbers are those of the fields in its `.proto`
-/// files.
+/// Encodes a pod as a Kubernetes API server stores it. The field numbers come from Kubernetes'
+/// `.proto` files.
 fn pod(name: &str, service: &str, node: u32) -> Vec<u8> {
     let text = |number, text: &str| field(number, &[text.into()]);
     let label = field(11, &[text(1, "app"), text(2, service)]);
@@ -183,7 +186,8 @@ impl Gateway {
         self.call("kv/put", request).await.map(drop)
     }
 
-    /// Calls a method. The response of a stream is discarded.
+    /// Calls an API method through the gateway. If the method streams its response, the response is
+    /// discarded.
     async fn call(&mut self, path: &str, request: Value) -> io::Result<Value> {
         timeout(REQUEST_TIMEOUT, self.exchange(path, &request.to_string())).await?
     }

@@ -10,8 +10,8 @@
 //!     .restoring  the cluster's data, while it is being restored into new directories
 //! ```
 //!
-//! No node starts while `.restoring` exists. So if a restore is interrupted, that file still has all
-//! data, and the next start repeats the restore, whatever its flags are.
+//! No node starts while `.restoring` exists. So if a restore is interrupted, that file still has
+//! all the data. The next start repeats the restore, regardless of its flags.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -37,7 +37,8 @@ const BACKUP_FILE: &str = ".restoring";
 /// The directory of a cluster, locked by this process.
 pub(super) struct ClusterDirectory<'a> {
     settings: &'a DevConfig,
-    /// The lock is held while this is open. The children do not inherit it.
+    /// The lock file. The directory stays locked while this file is open. Child processes do not
+    /// inherit the lock.
     _lock: File,
 }
 
@@ -66,7 +67,7 @@ impl<'a> ClusterDirectory<'a> {
         Ok(ClusterDirectory { settings, _lock: file })
     }
 
-    /// Whether a node has run here before.
+    /// Whether any node has run in this directory before.
     pub(super) fn is_used(&self) -> bool {
         self.names().next().is_some()
     }
@@ -85,11 +86,13 @@ impl<'a> ClusterDirectory<'a> {
         ))
     }
 
-    /// Leaves every node a data directory that it can start with, and says what has changed.
+    /// Brings the data directories into a state in which every node can start, and prints the
+    /// changes.
     pub(super) fn prepare(&self) -> Result<(), DevError> {
         if self.path(BACKUP_FILE).exists() {
             print_line(
-                "The last start was interrupted while it restored the data. Repeating that.",
+                "The last start was interrupted while it restored the data. Repeating the \
+                 restore.",
             );
             return self.restore();
         }
@@ -137,7 +140,8 @@ impl<'a> ClusterDirectory<'a> {
                 ));
                 match self.export(&source) {
                     Ok(()) => self.restore(),
-                    // Only the export reads the whole snapshot.
+                    // The plan could not see this damage, because only the export reads the whole
+                    // snapshot. Plan again without this node.
                     Err(ExportError::Replay(ReplayError::Storage(error))) if error.is_damage() => {
                         directories.insert(source, Contents::Unreadable(error.without_advice()));
                         self.follow_plan(directories)
@@ -154,7 +158,8 @@ impl<'a> ClusterDirectory<'a> {
         self.settings.data_dir.join(name)
     }
 
-    /// The nodes that have a data directory, whether or not this start runs them.
+    /// The names of all nodes that have a data directory, including nodes that the current flags do
+    /// not ask for.
     fn names(&self) -> impl Iterator<Item = String> {
         DevConfig::all_names().filter(|name| member_dir(&self.path(name)).exists())
     }
@@ -200,7 +205,8 @@ impl<'a> ClusterDirectory<'a> {
         if !external.is_empty() {
             print_line(&format!(
                 "These voters count for the quorum too, but this command does not run them: {}. \
-                 Start them yourself, or drop them and any writes that only they have with:\n\n  {}\n",
+                 Start them yourself. To remove them instead, and lose any writes that only they \
+                 have, run:\n\n  {}\n",
                 external.join(", "),
                 start_command(&self.settings.forced())
             ));
@@ -208,14 +214,14 @@ impl<'a> ClusterDirectory<'a> {
     }
 
     fn export(&self, name: &str) -> Result<(), ExportError> {
-        // An interrupted export leaves this behind. If it stays, this export reports it.
+        // Remove what an interrupted export has left. If that fails, the export below reports it.
         let _ = fs::remove_dir_all(self.path(&format!("{BACKUP_FILE}.part")));
 
         let member = StoppedMember::open(self.path(name))?;
         backup::export(member, &self.path(BACKUP_FILE), None, &mut |_| {}).map(drop)
     }
 
-    /// Replaces all data directories with those of a new cluster that has the data of the backup.
+    /// Sets all data directories aside, and restores the backup into new ones.
     fn restore(&self) -> Result<(), DevError> {
         self.set_all_aside()?;
 
@@ -236,7 +242,8 @@ impl<'a> ClusterDirectory<'a> {
             })?;
         }
 
-        // If a power loss brought the file back, the next start would undo all later writes.
+        // Sync the removal. If a power loss brought the file back, the next start would restore it
+        // again and lose all later writes.
         let removed =
             fs::remove_file(&backup).and_then(|()| File::open(&settings.data_dir)?.sync_all());
         removed.map_err(system(format!("cannot remove {}", backup.display())))

@@ -1,8 +1,11 @@
 //! `balsa dev`: a local cluster for experiments.
 //!
-//! While the cluster runs, this command only reports what happens to its nodes, and undoes no
-//! experiment. The next start brings back the cluster that the flags describe, with its data:
-//! [`plan`] decides how, [`directory`] prepares the files, and each node runs as a [`process`].
+//! While the cluster runs, this command only reports what happens to the nodes. It does not restart
+//! a node that the user has killed.
+//!
+//! The next `balsa dev` starts all nodes that its flags ask for, and keeps the cluster's data.
+//! [`plan`] decides what to do with the existing data directories, [`directory`] carries that out,
+//! and [`process`] runs each node.
 
 mod demo;
 mod directory;
@@ -26,19 +29,21 @@ use crate::serve::{self, EXIT_FAILURE};
 
 /// The cluster token of all nodes.
 const TOKEN: &str = "balsa-dev";
-/// `make run` puts its own command line into this variable, so that advice can name it.
+/// `make run` puts its own command line into this variable, so that messages can suggest a `make`
+/// command.
 const MAKE_COMMAND: &str = "BALSA_DEV_MAKE_COMMAND";
 
-/// How often to check the children.
+/// How often to check the state of the child processes.
 const POLL: Duration = Duration::from_millis(50);
 /// How long to wait for the children of a killed `balsa dev` to stop.
 const RELEASE_TIMEOUT: Duration = serve::STOP_TIMEOUT;
 /// A node that is not ready after this time is reported, and the cluster goes on without it.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the children may take to stop. They give up by themselves before that.
+/// How long the children may take to stop before they are killed. This is longer than their own
+/// shutdown timeout.
 const STOP_TIMEOUT: Duration = serve::STOP_TIMEOUT.saturating_add(Duration::from_secs(5));
 
-/// Why the cluster is not running.
+/// Why the cluster could not start, or has stopped.
 #[derive(Debug, thiserror::Error)]
 enum DevError {
     #[error("{what}: {error}")]
@@ -79,9 +84,9 @@ enum DevError {
     Unreadable { path: PathBuf, error: String },
     #[error("cannot export the data of {path}, so nothing has been changed: {error}")]
     Export { path: PathBuf, error: String },
-    #[error("cannot restore {backup}, which the next start tries again: {error}")]
+    #[error("cannot restore {backup}: {error}. The next start tries again")]
     Restore { backup: PathBuf, error: String },
-    #[error("all nodes that it started have ended")]
+    #[error("all nodes that this command started have ended")]
     AllEnded,
 }
 
@@ -103,7 +108,8 @@ pub(crate) fn run(settings: DevConfig) -> ExitCode {
 }
 
 async fn run_cluster(settings: &DevConfig) -> Result<(), DevError> {
-    // No signal is handled yet, so one ends the process at once. The next start begins again.
+    // The signal handlers are not installed yet, so a signal kills the process at once. That is
+    // safe, because the next start repeats these steps.
     let directory = ClusterDirectory::lock(settings)?;
     wait_for_release(settings, &directory).await?;
     directory.prepare()?;
@@ -123,8 +129,10 @@ async fn run_cluster(settings: &DevConfig) -> Result<(), DevError> {
     ended
 }
 
-/// Checks that the data directories and the ports are free. The children of a killed `balsa dev`
-/// take a moment to stop, so this waits for them, unless no cluster has run in this directory.
+/// Checks that the data directories and the ports are free.
+///
+/// If a cluster has run in this directory before, the function waits for them to become free. The
+/// nodes of a `balsa dev` that was just killed take a moment to stop.
 async fn wait_for_release(
     settings: &DevConfig,
     directory: &ClusterDirectory<'_>,
@@ -150,7 +158,7 @@ async fn wait_for_release(
     Err(system(format!("cannot listen on {address}; check --host and --base-port"))(error))
 }
 
-/// Fails with the first address that a node could not listen on.
+/// Checks that the nodes can listen on their addresses. The error has the first address that fails.
 fn try_ports(settings: &DevConfig) -> Result<(), (SocketAddr, io::Error)> {
     for node in 0..settings.members() {
         for port in [settings.client_port(node), settings.peer_port(node)] {
@@ -164,7 +172,7 @@ fn try_ports(settings: &DevConfig) -> Result<(), (SocketAddr, io::Error)> {
 struct LocalCluster(Vec<NodeProcess>);
 
 impl LocalCluster {
-    /// Starts the nodes and reports on them, until all have ended.
+    /// Starts the nodes, and reports changes in their state until all have exited.
     async fn run(&mut self, settings: &DevConfig) -> Result<(), DevError> {
         for index in 0..settings.members() {
             self.0.push(NodeProcess::start(settings, index)?);
@@ -186,7 +194,8 @@ impl LocalCluster {
         }
     }
 
-    /// Waits for all nodes, and after [`START_TIMEOUT`] for any. A node that serves has a quorum.
+    /// Waits until all nodes are serving. After [`START_TIMEOUT`], one serving node is enough,
+    /// since it proves that there is a quorum.
     async fn wait_until_it_serves(&mut self) -> Result<(), DevError> {
         let start = Instant::now();
         while self.nodes(State::Starting).count() > 0 && start.elapsed() < START_TIMEOUT {
@@ -205,15 +214,17 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Waits a moment, reports the nodes that have ended, and returns those that have become ready.
+    /// Sleeps briefly, then prints which nodes have exited. Returns the names of the nodes that
+    /// have become ready.
     async fn poll(&mut self) -> Result<Vec<String>, DevError> {
         sleep(POLL).await;
         let mut ready = Vec::new();
         for node in &mut self.0 {
             if let Some(path) = node.poll_set_aside() {
                 print_line(&format!(
-                    "\n{} copies the data again, because its own is damaged or differs from the voters'. \
-                     That is now in {}.",
+                    "\n\
+                     {} copies the data again, because its own copy is damaged or differs from \
+                     the voters' data. Its old data is now in {}.",
                     node.name,
                     path.display()
                 ));
@@ -241,7 +252,8 @@ impl LocalCluster {
         self.0.iter().filter(move |node| node.state == state)
     }
 
-    /// The addresses of the nodes, and a command to try. At least one node must be serving.
+    /// Returns a text with the nodes' addresses and an example command. At least one node must be
+    /// serving.
     fn describe(&self) -> String {
         let mut text = String::from("The cluster is ready.\n\n");
         for NodeProcess { name, client, log, child, state, .. } in &self.0 {
@@ -271,7 +283,7 @@ impl LocalCluster {
 
     /// Stops all nodes, and kills those that do not stop in time.
     async fn stop(&mut self) {
-        // They stop when the pipe closes.
+        // A node stops when its standard input closes.
         for node in &mut self.0 {
             node.child.stdin = None;
         }
@@ -292,7 +304,8 @@ impl LocalCluster {
     }
 }
 
-/// The command that starts a cluster with these settings, in the way in which this one was started.
+/// Builds the command that starts a cluster with these settings. It uses `make run` if this process
+/// was started that way.
 fn start_command(settings: &DevConfig) -> String {
     let flags = shell_line(&settings.to_flags());
     match std::env::var(MAKE_COMMAND) {
@@ -309,8 +322,8 @@ fn shell_line(words: &[impl AsRef<str>]) -> String {
     shlex::try_join(words.iter().map(AsRef::as_ref)).expect("paths and arguments contain no NUL")
 }
 
-/// Like `println!`, but does not panic if nobody reads: Ctrl-C also ends the reader of a pipe, and
-/// the nodes must still be stopped.
+/// Like `println!`, but does not panic on a closed pipe. Ctrl-C also kills the pipe's reader, and
+/// this process must survive to stop the nodes.
 fn print_line(text: &str) {
     let _ = writeln!(io::stdout(), "{text}");
 }

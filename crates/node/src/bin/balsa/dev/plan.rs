@@ -1,12 +1,14 @@
-//! Decides how a start gets from the data directories that it finds to the cluster that its flags
-//! describe. There is no I/O here.
+//! Decides how to turn the existing data directories into the cluster that the flags describe. This
+//! module does no I/O.
 //!
-//! The nodes run with `--join`, so a new or wiped one adds itself. What they cannot do is drop other
-//! members, and an online change would need a login once authentication is enabled. So for fewer
-//! nodes or other addresses, the data is restored into a new cluster while no node runs.
+//! The nodes run with `--join`, so a new or wiped node adds itself to the cluster. But nodes cannot
+//! remove other members, and removing them through the API would need a login once authentication
+//! is enabled. So if the flags ask for fewer nodes or other addresses, the data is restored into a
+//! new cluster while no node runs.
 //!
-//! That loses nothing. If the directories of a quorum are present, the most up-to-date log among
-//! them could win an election, and so has every committed entry (Raft paper, section 5.4.1).
+//! The restore loses no committed write. If the directories of a quorum are present, the most
+//! up-to-date log among them could win an election, and so has every committed entry (Raft paper,
+//! section 5.4.1).
 
 use std::collections::BTreeMap;
 
@@ -24,7 +26,7 @@ pub(super) enum Contents {
     Member(Box<Member>),
     /// The node was stopped before it had found a cluster.
     NoLog,
-    /// Reading it has failed with this error.
+    /// The directory cannot be read, because of this error.
     Unreadable(String),
 }
 
@@ -34,40 +36,43 @@ pub(super) struct Member {
     pub id: NodeId,
     pub cluster: u64,
     pub epoch: Epoch,
-    /// The last entry of its log.
+    /// The id of the last entry in the member's log.
     pub last: LogId,
-    /// The commit index that it has recorded.
+    /// The commit index that the member has stored.
     pub committed: Index,
-    /// The term and a hash of each entry in its log.
+    /// The term and a hash of each entry in the member's log.
     pub entries: BTreeMap<Index, (Term, u64)>,
-    /// The membership as of its last entry.
+    /// The latest membership in the member's log.
     pub membership: Membership,
-    /// The names and addresses in that membership.
+    /// The name and the addresses of each node in `membership`.
     pub members: BTreeMap<NodeId, InitialMember>,
-    /// Why it must not run again.
+    /// Why the member must not run again, for example because it was removed.
     pub dismissal: Option<StopReason>,
 }
 
 /// What happens before the nodes start.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Plan {
-    /// No node has any data, so they begin an empty cluster.
+    /// No node has any data, so the nodes bootstrap an empty cluster.
     Bootstrap,
-    /// The cluster continues.
+    /// The existing cluster is started again.
     Continue {
-        /// The directories that no node can run with, and the reasons. They are set aside.
+        /// The directories that cannot be used, each with the reason. They are set aside before the
+        /// nodes start.
         unusable: BTreeMap<String, String>,
-        /// The names or ids of the voters that this command does not run.
+        /// The names or ids of the voters that belong to the cluster, but that `balsa dev` does not
+        /// start.
         external: Vec<String>,
     },
     /// The data of the node `source` is restored into a new cluster.
     Restore { source: String },
 }
 
-/// Why going on could lose data.
+/// Why the cluster is not started: continuing could lose data.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Obstacle {
-    /// Only the voters in `intact` have their data. The node `newest` has the most.
+    /// The voters that still have their data, listed in `intact`, are too few for a quorum. The
+    /// node `newest` has the most up-to-date log.
     NoQuorum { intact: Vec<String>, voters: usize, newest: String },
     /// These two directories belong to different clusters.
     TwoClusters(String, String),
@@ -77,7 +82,8 @@ pub(super) enum Obstacle {
     Unreadable { name: String, error: String },
 }
 
-/// Compares the directories with the membership in the most up-to-date log, and with the settings.
+/// Decides what to do before the nodes start. The membership in the most up-to-date log is compared
+/// with the existing directories and with the settings.
 pub(super) fn decide(settings: &DevConfig, directories: &Directories) -> Result<Plan, Obstacle> {
     let Some((source, newest)) = find_newest(directories)? else { return Ok(Plan::Bootstrap) };
 
@@ -120,8 +126,9 @@ pub(super) fn decide(settings: &DevConfig, directories: &Directories) -> Result<
     let mut intact: Vec<String> = intact.map(|(name, _)| name.to_string()).collect();
     intact.sort();
 
-    // The user may have added members, which may be running. But the nodes find those only through
-    // a voter of their own, and would otherwise begin an empty cluster.
+    // The user may have added external members, which may be running and complete the quorum. At
+    // least one of this command's own voters must be intact too. Otherwise the nodes would not find
+    // the external members, and would bootstrap an empty cluster.
     let is_external = |id| {
         let InitialMember { name, peer_urls } = &members[&id];
         let is_at = |node| peer_urls.contains(&settings.peer_url(node));
@@ -141,7 +148,7 @@ pub(super) fn decide(settings: &DevConfig, directories: &Directories) -> Result<
     Err(Obstacle::NoQuorum { intact, voters, newest: source.clone() })
 }
 
-/// A sentence for each directory that no node can run with.
+/// Returns one sentence for each unusable directory, saying what is wrong with it.
 pub(super) fn describe_unusable(directories: &Directories) -> Vec<String> {
     let Ok(Some((_, newest))) = find_newest(directories) else { return Vec::new() };
     let describe = |(name, contents): (&String, _)| {
@@ -150,8 +157,9 @@ pub(super) fn describe_unusable(directories: &Directories) -> Vec<String> {
     directories.iter().filter_map(describe).collect()
 }
 
-/// Whether members that lack a committed entry could elect one of themselves, and overwrite it. Raft
-/// rules that out, unless somebody has put back an old copy of a directory.
+/// Whether the members that lack a committed entry form a quorum. Such a quorum could elect a
+/// leader and overwrite the entry. This can only happen if somebody has put back an old copy of a
+/// data directory.
 fn may_fork<'a>(members: impl Iterator<Item = &'a Member> + Clone) -> bool {
     let committed = members.clone().map(|member| member.committed).max().unwrap_or_default();
     let behind: Vec<_> = members.filter(|member| member.last.index < committed).collect();
@@ -161,8 +169,10 @@ fn may_fork<'a>(members: impl Iterator<Item = &'a Member> + Clone) -> bool {
     })
 }
 
-/// Whether two logs differ where Raft guarantees that they agree: in committed entries, or in entries
-/// of one term (Raft paper, figure 3). The nodes would not notice the latter.
+/// Whether two logs differ where Raft guarantees that they agree: in a committed entry, or in an
+/// entry with the same index and term (Raft paper, figure 3).
+///
+/// Running nodes would not notice the second kind of difference.
 fn has_forked(one: &Member, other: &Member) -> bool {
     let committed = one.committed.min(other.committed);
     one.entries.iter().any(|(index, (term, hash))| {
@@ -179,7 +189,7 @@ fn find_newest(directories: &Directories) -> Result<Option<(&String, &Member)>, 
         _ => None,
     });
 
-    // `max_by_key` returns the last of equal logs, and this should be the first by name.
+    // `max_by_key` returns the last of equal logs. Reverse the order to get the first by name.
     let newest = members.clone().rev().max_by_key(|(_, member)| (member.epoch.0, member.last));
     let Some((name, newest)) = newest else {
         for (name, contents) in directories {
@@ -196,7 +206,8 @@ fn find_newest(directories: &Directories) -> Result<Option<(&String, &Member)>, 
     }
 }
 
-/// Returns the member that the node `name` can run as, or why there is none.
+/// Checks that the node `name` can start with its data directory. Returns the member stored there,
+/// or the reason why the directory is unusable.
 fn check_usable<'a>(
     name: &str,
     contents: &'a Contents,

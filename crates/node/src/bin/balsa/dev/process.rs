@@ -27,17 +27,21 @@ use crate::serve::READY;
 
 /// How many lines of a node's log are shown when it fails.
 const LAST_LINES: usize = 5;
-/// The health check that a joining node passes last. The node logs each failure of it.
+/// The name of the readiness check that is polled to see whether a node serves. It is the last
+/// check that a joining node passes.
+///
+/// The node logs every failed check. To keep that noise out of `describe_log`, log lines that
+/// contain this name are skipped there.
 const PROBE: &str = "non_learner";
-/// How long to wait for the response to a probe. The node may be paused.
+/// How long to wait for the response to a probe. A paused node would never respond.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How far a node has come.
+/// The state of a node's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     Starting,
     Serving,
-    /// It runs, but its directory was deleted.
+    /// The process is running, but its data directory was deleted.
     Wiped,
     Ended(ExitStatus),
 }
@@ -51,9 +55,9 @@ pub(super) struct NodeProcess {
     data_dir: PathBuf,
     /// The command to restart the node by hand.
     command: String,
-    /// The log offset at which this run starts.
+    /// The offset in the log file at which the output of this process starts.
     log_start: u64,
-    /// The directories that the node has set aside.
+    /// The old data directories that the node has renamed in order to start over.
     set_aside: Vec<PathBuf>,
 }
 
@@ -69,7 +73,7 @@ impl NodeProcess {
         let file = opened.map_err(system(format!("cannot open {}", log.display())))?;
         let log_start = file.metadata().map_or(0, |data| data.len());
 
-        // After a power loss, the id in a leftover file may be that of another process.
+        // Remove a leftover pid file. After a power loss, its id may belong to another process.
         let _ = fs::remove_file(data_dir.with_extension("pid"));
 
         let program = std::env::current_exe().map_err(system("cannot find the balsa binary"))?;
@@ -94,7 +98,8 @@ impl NodeProcess {
         Ok(NodeProcess { name, client, log, child, state, data_dir, command, log_start, set_aside })
     }
 
-    /// Returns a directory that the node has set aside since the last call. It is then starting again.
+    /// Returns the directory that the node has set aside since the last call, if any. Such a node
+    /// starts over with an empty directory, so its state is reset to starting.
     pub(super) fn poll_set_aside(&mut self) -> Option<PathBuf> {
         let known = std::mem::replace(&mut self.set_aside, list_set_aside(&self.data_dir));
         let new = self.set_aside.iter().find(|path| !known.contains(path))?;
@@ -104,7 +109,8 @@ impl NodeProcess {
         Some(new.clone())
     }
 
-    /// Updates the state, and returns it if it has changed.
+    /// Checks on the node's process and its data directory. Returns the new `State` if it has
+    /// changed since the last check.
     pub(super) async fn poll(&mut self) -> Option<State> {
         let before = self.state;
         if let Some(status) = self.exit_status() {
@@ -120,7 +126,8 @@ impl NodeProcess {
     /// The exit status, if the node has exited.
     pub(super) fn exit_status(&mut self) -> Option<ExitStatus> {
         let status = self.child.try_wait().ok()??;
-        // The user may have started it again by hand, and killed that process too.
+        // Remove the pid file only if its process is gone, since the user may have restarted the
+        // node by hand.
         pid_file::remove_if_stale(&self.data_dir.with_extension("pid"));
         Some(status)
     }
@@ -156,7 +163,7 @@ impl NodeProcess {
         )
     }
 
-    /// Shows the last log lines of this run.
+    /// Returns a message with the last lines that the node has logged since it was started.
     pub(super) fn describe_log(&self) -> String {
         let log = self.log_since_start();
         let lines = log.lines().filter(|line| !line.contains(PROBE));
@@ -165,8 +172,11 @@ impl NodeProcess {
         format!("The log {} ends with:\n  {}", self.log.display(), lines.join("\n  "))
     }
 
-    /// The log shows that it is this process which has the port. But a node that joins is ready
-    /// shortly before its promotion, and rejects most requests until then.
+    /// Whether the node serves requests.
+    ///
+    /// The ready line in the log proves that this process, and not another, owns the port. The
+    /// probe is needed too, because a joining node logs that line while it is still a learner,
+    /// which rejects most requests.
     async fn serves(&self) -> bool {
         let is_promoted = async {
             let mut stream = TcpStream::connect(self.client).await?;
@@ -205,14 +215,14 @@ fn flags(settings: &DevConfig, index: u16, data_dir: &Path) -> Vec<String> {
         (table::ADVERTISE_CLIENT_URLS, client),
         (table::INITIAL_ADVERTISE_PEER_URLS, settings.peer_url(index)),
         (table::JOIN, voters.join(",")),
-        // Each node would otherwise keep a ballast file of 128 MiB on the same disk.
+        // Without this, each node would keep a ballast file of 128 MiB, all on the same disk.
         (table::DISK_RESERVE_BYTES, "0".to_owned()),
         (table::INITIAL_CLUSTER_TOKEN, TOKEN.to_owned()),
     ];
     if index == 0 {
         flags.push((table::BOOTSTRAP_MEMBER, settings.name(index)));
     }
-    // The demo's load would grow the history forever.
+    // Without compaction, the demo's load would grow the history forever.
     if settings.is_demo {
         flags.push((table::AUTO_COMPACTION_RETENTION, "1h".to_owned()));
     }

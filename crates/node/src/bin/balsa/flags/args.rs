@@ -12,8 +12,8 @@ pub(crate) enum FlagError {
     /// A value is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// The flags may be right, but a file or a host that they name cannot be used. Unlike the other
-    /// errors, this one may be gone at the next attempt.
+    /// A file or a host that the flags name cannot be used. Unlike the other errors, this one may
+    /// be temporary.
     #[error("{0}")]
     Unavailable(String),
 }

@@ -30,13 +30,13 @@ const BOOTSTRAP_FLAGS: [Flag; 3] =
 /// Listen addresses, and whether each uses TLS.
 pub(crate) type Sockets = Vec<(ListenAddress, Encryption)>;
 
-/// The library's configuration, which the flags change in place, and that of the process.
+/// The settings of a server: the library's configuration, and the settings of the process itself.
 #[derive(Debug, Default)]
 pub(crate) struct Settings {
     // The arguments of `NodeBuilder`.
     pub name: String,
     pub data_dir: PathBuf,
-    /// The directory that etcd would use without `--data-dir`.
+    /// etcd's default data directory, `NAME.etcd`. It is `None` if `--data-dir` is set.
     pub etcd_data_dir: Option<PathBuf>,
     pub wal_dir: Option<PathBuf>,
     pub cluster: ClusterConfig,
@@ -48,12 +48,13 @@ pub(crate) struct Settings {
     pub corruption_checks: CorruptionChecks,
     pub auto_compaction: Option<AutoCompaction>,
     pub memory_limit: MemoryLimit,
-    /// As in etcd, 0 is the default, and a negative number means no limit.
+    /// As in etcd, 0 selects the default quota, and a negative number means no limit.
     pub quota_bytes: i64,
     pub client_urls: Vec<String>,
     pub restore_from: Option<PathBuf>,
     pub waits_for_backup: bool,
-    /// Set if `restore_from` is an archive.
+    /// The archive from which to rebuild a lost cluster, and how. It is set if `--restore-from`
+    /// names an archive.
     pub rebuild: Option<(Archive, RebuildConfig)>,
     pub revision_bump: u64,
     pub state_in_memory: bool,
@@ -66,17 +67,19 @@ pub(crate) struct Settings {
     pub client_tls: Option<PortTls>,
     pub peer_tls: Option<PortTls>,
 
-    /// Where to find the other initial members. Until then, `cluster` lists only this one.
+    /// Where to discover the other initial members. Until discovery has run, `cluster` lists only
+    /// this member.
     pub discovery: Option<Discovery>,
-    /// Those of [`BOOTSTRAP_FLAGS`] that are set.
+    /// The flags of [`BOOTSTRAP_FLAGS`] that are set.
     pub bootstrap_flags: Vec<Flag>,
-    /// Why the flags name no valid initial members. That matters only to a node without data.
+    /// The error in the flags that list the initial members, if any. A node that already has data
+    /// ignores those flags, so the error is fatal only for a node without data.
     pub bootstrap_error: Option<FlagError>,
 
     // The process.
     pub log: LogConfig,
     pub metrics_level: MetricsLevel,
-    /// The result of [`otlp::traces`].
+    /// The trace collector and the sampling rate, from [`otlp::traces`].
     pub traces: Option<(Collector, Option<u32>)>,
     pub stop_with_stdin: bool,
     pub pid_file: Option<PathBuf>,
@@ -104,7 +107,11 @@ impl Settings {
             config.cluster.force_new_cluster = survivor.text == config.name;
             if !config.cluster.force_new_cluster {
                 config.cluster.force_from_epoch = None;
-                warnings.push(format!("{FORCE_MEMBER} names another node, {:?}", survivor.text));
+                warnings.push(format!(
+                    "{FORCE_MEMBER} names another node, {:?}, so this node does not force a new \
+                     cluster",
+                    survivor.text
+                ));
             }
         }
 
@@ -137,7 +144,7 @@ impl Settings {
         Ok(config)
     }
 
-    /// A builder with this configuration.
+    /// Creates a `NodeBuilder` that is configured with these settings.
     pub(crate) fn node(&self) -> NodeBuilder {
         let mut builder = node_builder()
             .name(&self.name)
@@ -180,8 +187,8 @@ impl Settings {
         builder
     }
 
-    /// Reads the flags that say how a node with an empty data directory finds its cluster. Without
-    /// a valid list of members, the node knows only itself.
+    /// Reads the flags that say how a node with an empty data directory finds its cluster. If they
+    /// yield no valid list of members, `initial_members` has only this node.
     fn read_initial_members(&mut self, values: &Values) -> Result<(), FlagError> {
         let cluster = &mut self.cluster;
         cluster.initial_members = vec![InitialMember::new(&self.name, &cluster.addresses)];
@@ -198,7 +205,8 @@ impl Settings {
     }
 }
 
-/// A password that cannot be used is an error, since the store would otherwise be open to everyone.
+/// Reads the root password. An unusable password is an error rather than a warning, since the store
+/// would otherwise be open to everyone.
 fn root_password(values: &Values) -> Result<Option<RootPassword>, FlagError> {
     let (flag, text) = match (values.given(ROOT_PASSWORD), values.given(ROOT_PASSWORD_FILE)) {
         (None, None) => return Ok(None),
@@ -219,14 +227,16 @@ fn root_password(values: &Values) -> Result<Option<RootPassword>, FlagError> {
     RootPassword::new(&text).map(Some).ok_or_else(invalid)
 }
 
-/// The archive of `--restore-from`, if that names one. A mistake must show now, not after a disaster.
+/// Returns the archive in `--restore-from`, if the flag names one. The flags are validated at every
+/// start, so that a mistake is found before the archive is needed.
 fn rebuild(values: &Values) -> Result<Option<(Archive, RebuildConfig)>, FlagError> {
     let location = values.get(RESTORE_FROM);
     let is_first_installation = values.get(FIRST_INSTALLATION).switch()?;
     let may_rebuild = values.is_given(BOOTSTRAP_MEMBER);
     let waits_for_file = values.get(WAIT_FOR_BACKUP).switch()?;
 
-    // The directory of an archive may be missing or hang, while its mount is down.
+    // While the archive's mount is down, its directory may be missing or hang. In that case, infer
+    // from the other flags whether the path is an archive.
     let is_archive = !location.text.is_empty()
         && (location.text.contains("://")
             || is_directory(location.text.into()).unwrap_or(may_rebuild && !waits_for_file));
@@ -251,15 +261,19 @@ fn rebuild(values: &Values) -> Result<Option<(Archive, RebuildConfig)>, FlagErro
     Ok(Some((archive, RebuildConfig { is_first_installation })))
 }
 
-/// `None` if the path does not exist, or its file system does not respond within two seconds.
+/// Whether a path is a directory. Returns `None` if the path does not exist, or its file system
+/// does not respond within two seconds.
 fn is_directory(path: PathBuf) -> Option<bool> {
     let (sender, result) = mpsc::channel();
     thread::spawn(move || sender.send(path.metadata().map(|found| found.is_dir())));
     result.recv_timeout(Duration::from_secs(2)).ok()?.ok()
 }
 
-/// The members in `--initial-cluster`, or else only this one. This member must be among them. Its
-/// URLs are compared with the advertised ones at bootstrap.
+/// Returns the members in `--initial-cluster`, which must include this member. If the flag is not
+/// set, returns only this member.
+///
+/// This function does not check that the URLs listed for this member match its advertised URLs.
+/// That check runs at bootstrap.
 pub(crate) fn initial_members(values: &Values) -> Result<Vec<InitialMember>, FlagError> {
     let name = values.text(NAME);
     let listed = values.get(INITIAL_CLUSTER);
@@ -272,7 +286,8 @@ pub(crate) fn initial_members(values: &Values) -> Result<Vec<InitialMember>, Fla
         return Ok(members);
     }
 
-    // Custom URLs without a name suggest a larger cluster whose members are missing.
+    // Peer URLs without `--name` suggest that the operator wants a larger cluster, and has
+    // forgotten `--initial-cluster`.
     let urls = values.get(INITIAL_ADVERTISE_PEER_URLS).url_texts()?;
     if urls.iter().any(|url| url != INITIAL_ADVERTISE_PEER_URLS.default) && !values.is_given(NAME) {
         return Err(FlagError::Invalid(
@@ -284,11 +299,11 @@ pub(crate) fn initial_members(values: &Values) -> Result<Vec<InitialMember>, Fla
     Ok(vec![InitialMember::new(name, urls)])
 }
 
-/// The amount of `--bump-revision`, for a restore or a forced new cluster.
+/// Reads `--bump-revision`: how much a restore or a forced new cluster adds to the revision.
 pub(crate) fn revision_bump(values: &Values) -> Result<u64, FlagError> {
     let amount = values.get(BUMP_REVISION).number_up_to(1_u64 << 60)?;
     if (amount > 0) != values.get(MARK_COMPACTED).switch()? {
-        let text = "--bump-revision and --mark-compacted need each other";
+        let text = "--bump-revision and --mark-compacted must be used together";
         return Err(FlagError::Usage(text.to_owned()));
     }
     Ok(amount)
@@ -301,10 +316,12 @@ fn check_urls(values: &Values, warnings: &mut Vec<String>) -> Result<(), FlagErr
         }
     }
 
-    // A node cannot know how others reach its listen addresses.
+    // The node cannot derive from its listen addresses how clients reach it.
     if values.is_given(LISTEN_CLIENT_URLS) && !values.is_given(ADVERTISE_CLIENT_URLS) {
         let default = ADVERTISE_CLIENT_URLS.default;
-        warnings.push(format!("without --advertise-client-urls clients get the address {default}"));
+        warnings.push(format!(
+            "--advertise-client-urls is not set, so this member advertises {default} to clients"
+        ));
     }
     Ok(())
 }
@@ -323,8 +340,8 @@ fn check_timing(values: &Values, raft: &RaftConfig) -> Result<(), FlagError> {
     Ok(())
 }
 
-/// With the feature `SetMemberLocalAddr`, the first advertised IP address that is neither loopback
-/// nor unspecified.
+/// The source address for connections to peers, if the feature gate `SetMemberLocalAddr` is on. It
+/// is the first advertised IP address that is neither loopback nor unspecified.
 fn peer_local_address(
     values: &Values,
     warnings: &mut Vec<String>,
@@ -342,8 +359,11 @@ fn peer_local_address(
     Ok(found)
 }
 
-/// As in etcd, a plain number means hours or revisions, and 0 keeps everything. So does a
-/// duration with revisions: etcd keeps one revision for each of its nanoseconds.
+/// Reads the flags for automatic compaction. As in etcd, a plain number means hours or revisions,
+/// depending on the mode, and 0 turns compaction off.
+///
+/// In the mode `revision`, a duration such as `1h` also turns compaction off. etcd converts such a
+/// duration to nanoseconds and keeps that many revisions, which in practice is all of them.
 fn auto_compaction(
     values: &Values,
     warnings: &mut Vec<String>,

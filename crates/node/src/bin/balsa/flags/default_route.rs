@@ -1,7 +1,9 @@
-//! The advertised URLs of a member that listens on `0.0.0.0` and would advertise `localhost`.
+//! Chooses the advertised URLs of a member that listens on `0.0.0.0` and would otherwise advertise
+//! `localhost`.
 //!
-//! etcd then advertises the address of the machine's default route, even if the flag spells out the
-//! default. Clients that take their endpoints from the member list, such as Patroni, depend on it.
+//! Like etcd, such a member advertises the IP address of the machine's default route, even if the
+//! flag is explicitly set to its default value. Clients that take their endpoints from the member
+//! list, such as Patroni, depend on this.
 
 use std::net::SocketAddr;
 
@@ -10,10 +12,12 @@ use super::join::local_ip_towards;
 use super::table::*;
 use super::values::Values;
 
-/// Addresses that are reserved for documentation, so that only a default route leads to them.
+/// Destinations that are used to look up the default route. These addresses are reserved for
+/// documentation, so a machine should have no more specific route to them.
 const UNASSIGNED: [&str; 2] = ["203.0.113.1", "2001:db8::1"];
 
-/// The flags to replace, with their new values. There are none without a default route.
+/// Builds new advertised URLs from the IP address of the default route. Returns each flag that must
+/// change, together with its new URL. The list is empty if the machine has no default route.
 pub(crate) fn advertised_urls(values: &Values) -> Result<Vec<(Flag, String)>, FlagError> {
     let mut ports = vec![(ADVERTISE_CLIENT_URLS, LISTEN_CLIENT_URLS)];
     if !is_known_as_localhost(values) {
@@ -36,8 +40,11 @@ pub(crate) fn advertised_urls(values: &Values) -> Result<Vec<(Flag, String)>, Fl
     Ok(replaced)
 }
 
-/// Whether a list of members has the default peer URL, so that replacing it would fail the start.
-/// Without a name, the default of `--initial-cluster` has it.
+/// Whether a list of members in the flags contains the default peer URL, `http://localhost:2380`.
+///
+/// If it does, the node must keep advertising that URL, or it would not find itself in the list.
+/// With neither `--name` nor `--initial-cluster` set, the default list applies, and it contains the
+/// URL.
 fn is_known_as_localhost(values: &Values) -> bool {
     let lists = [INITIAL_CLUSTER, JOIN, RELOCATE];
     lists.into_iter().any(|list| values.text(list).contains(INITIAL_ADVERTISE_PEER_URLS.default))

@@ -7,11 +7,11 @@ use super::args::{FlagError, parse_args};
 use super::table::{Flag, Kind, implemented};
 use super::values::Values;
 
-/// The distance between the ports of two nodes.
+/// The difference between the port numbers of consecutive nodes.
 const PORT_DISTANCE: u16 = 10;
 /// The maximum number of nodes. More would only be slower on one machine.
 const MAX_NODES: u16 = 9;
-/// The same for read replicas.
+/// The maximum number of read replicas.
 const MAX_READ_REPLICAS: u16 = 16;
 
 const NODES: Flag = implemented("nodes", Kind::Number, "3", "number of nodes: odd, at most 9");
@@ -27,8 +27,12 @@ const HOST: Flag =
     implemented("host", Kind::Text, "127.0.0.1", "IP address that all nodes listen on");
 const DATA_DIR: Flag =
     implemented("data-dir", Kind::Text, "balsa-dev", "directory for the nodes' data and logs");
-const DEMO: Flag =
-    implemented("demo", Kind::Bool, "false", "add sample data and a light load, in balsa-demo");
+const DEMO: Flag = implemented(
+    "demo",
+    Kind::Bool,
+    "false",
+    "add sample data and a light load; the default directory is then balsa-demo",
+);
 const FORCE_NEW_CLUSTER: Flag = implemented(
     "force-new-cluster",
     Kind::Bool,
@@ -54,7 +58,7 @@ pub(crate) struct DevConfig {
     pub data_dir: PathBuf,
     /// Whether to add sample data and a light load.
     pub is_demo: bool,
-    /// Whether to continue even without the data directories of a quorum.
+    /// Whether to start the cluster even if a majority of the voters have lost their data.
     pub force_new_cluster: bool,
 }
 
@@ -107,7 +111,7 @@ impl DevConfig {
         }))
     }
 
-    /// The command line with these settings, without the flags that have their defaults.
+    /// Returns the flags that produce these settings. Flags with their default values are left out.
     pub(crate) fn to_flags(&self) -> Vec<String> {
         let mut words = Vec::new();
         for (flag, value) in [
@@ -119,7 +123,7 @@ impl DevConfig {
             (DEMO, self.is_demo.to_string()),
             (FORCE_NEW_CLUSTER, self.force_new_cluster.to_string()),
         ] {
-            // The demo has another default directory.
+            // With `--demo` the default directory differs, so always include the flag.
             if value != flag.default || (flag == DATA_DIR && self.is_demo) {
                 words.push(flag.to_string());
                 words.extend((flag.kind != Kind::Bool).then_some(value));
@@ -140,7 +144,7 @@ impl DevConfig {
         ports.map(|base_port| DevConfig { base_port, ..self.clone() })
     }
 
-    /// The names that nodes can have with any settings.
+    /// Every name that a node can have, up to the maximum numbers of voters and read replicas.
     pub(crate) fn all_names() -> impl Iterator<Item = String> {
         (0..MAX_NODES + MAX_READ_REPLICAS).map(|node| name(node, MAX_NODES))
     }
@@ -155,7 +159,7 @@ impl DevConfig {
         name(node, self.nodes)
     }
 
-    /// The node with this name, if these settings have one.
+    /// The index of the node with this name, or `None` if these settings have no such node.
     pub(crate) fn index_of(&self, name: &str) -> Option<u16> {
         (0..self.members()).find(|node| self.name(*node) == name)
     }

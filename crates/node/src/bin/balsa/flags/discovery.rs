@@ -22,14 +22,16 @@ const NO_V2_DISCOVERY: &str = "v2 discovery (--discovery) is removed, as in etcd
 /// Where a node with an empty data directory finds the other members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Discovery {
-    /// In the SRV records of a domain.
+    /// The SRV records of a domain list the members.
     Srv(Domain),
-    /// In another cluster, with the TLS settings for its endpoints.
+    /// The members register with a discovery service, which is another cluster. The TLS settings
+    /// are for connecting to that service.
     Service(DiscoveryService, Box<TlsConfig>),
 }
 
 impl Discovery {
-    /// Reads and validates the flags. `None` without discovery. The error messages are etcd's.
+    /// Reads and validates the flags. Returns `None` if they do not ask for discovery. The error
+    /// messages are etcd's.
     pub(crate) fn read(values: &Values) -> Result<Option<Discovery>, FlagError> {
         let is_set = |flag| values.is_given(flag);
         let why = if is_set(DISCOVERY) {

@@ -1,9 +1,14 @@
 //! The configuration file: YAML with the flags' names as keys.
 //!
-//! It is read as in etcd, so that etcd's files work here: only the first document counts, the case
-//! of keys does not matter, a key without a value is ignored, the last of duplicate keys wins, and
-//! unknown keys are ignored. The last two cases cause warnings. An unknown key is an error only if
-//! it may be a mistyped protection that the node would otherwise lack.
+//! The file is read as in etcd, so that etcd's files work unchanged:
+//!
+//! - Only the first YAML document is used.
+//! - Keys are case-insensitive, and a key without a value is ignored.
+//! - If a key appears twice, the last value is used, with a warning.
+//! - An unknown key is ignored, with a warning.
+//!
+//! An unknown key is an error if it may be a typo that leaves a port unprotected, or that turns off
+//! discovery.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,7 +25,8 @@ use super::table::*;
 /// The sections for the TLS settings of clients and of peers.
 const TLS_SECTIONS: [&str; 2] = ["client-transport-security", "peer-transport-security"];
 
-/// The keys of the TLS sections, each with its flag for clients and for peers.
+/// The keys that a TLS section may have. Each key stands for one flag in the client section, and
+/// for another in the peer section.
 const TLS_KEYS: [(&str, [&str; 2]); 11] = [
     ("cert-file", [CERT_FILE.name, PEER_CERT_FILE.name]),
     ("key-file", [KEY_FILE.name, PEER_KEY_FILE.name]),
@@ -32,20 +38,23 @@ const TLS_KEYS: [(&str, [&str; 2]); 11] = [
     ("crl-file", [CLIENT_CRL_FILE.name, PEER_CRL_FILE.name]),
     ("allowed-cn", [CLIENT_CERT_ALLOWED_CN.name, PEER_CERT_ALLOWED_CN.name]),
     ("allowed-hostname", [CLIENT_CERT_ALLOWED_HOSTNAME.name, PEER_CERT_ALLOWED_HOSTNAME.name]),
-    // The addresses of clients are never checked.
+    // This key has no flag for clients, because their addresses are never checked.
     ("skip-client-san-verification", ["", PEER_SKIP_CLIENT_SAN_VERIFICATION.name]),
 ];
 
-/// The flags that make a port require certificates.
+/// The names of the flags for the trusted CAs of the client port and of the peer port. Setting such
+/// a flag makes its port require certificates.
 const TRUSTED_CA: [&str; 2] = [TRUSTED_CA_FILE.name, PEER_TRUSTED_CA_FILE.name];
 
-/// A key with one of these words is probably meant to restrict who may connect.
+/// A key in the file whose name contains one of these words is probably meant to restrict who may
+/// connect.
 const AUTHENTICATION_WORDS: [&str; 6] = ["allowed", "auth", "ca", "cacert", "crl", "trusted"];
 
 /// The section for a discovery service.
 const DISCOVERY_SECTION: &str = "discovery-config";
 
-/// The section whose keys are the flags that begin with `socket-`.
+/// The section for socket options. Each key stands for the flag of the same name with the prefix
+/// `socket-`.
 const SOCKET_SECTION: &str = "socket-options";
 
 /// The flags in a file.
@@ -128,7 +137,8 @@ fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Flags, String> {
 
     for key in unknown_discovery {
         let unknown = format!("{DISCOVERY_SECTION}: the key {key} is not known");
-        // Without discovery, the node would bootstrap a cluster of its own.
+        // The key may be a typo for the endpoints. Without them, the node would bootstrap a cluster
+        // of its own.
         if !flags.contains_key(DISCOVERY_ENDPOINTS.name) {
             return Err(format!("{unknown}, and the endpoints are missing"));
         }
@@ -137,14 +147,15 @@ fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Flags, String> {
     Ok(flags)
 }
 
-/// Adds the flag of a key; `false` if there is no such flag.
+/// Adds the flag that `key` stands for to `flags`. Returns `false` if there is no such flag.
 fn add(key: &str, value: &Yaml, flags: &mut Flags) -> Result<bool, String> {
     let is_key = |flag| !matches!(flag, CONFIG_FILE | VERSION);
     let Some(flag) = find(FLAGS, key).filter(|flag| is_key(**flag)) else {
         return Ok(false);
     };
 
-    // The value of a flag without effect is only compared with the default.
+    // Accept a value of any type for a flag that has no effect. It is only compared with the
+    // default.
     let any = || (!matches!(flag.role, Role::Implemented(_))).then(|| format!("{value:?}"));
     let text = value.text(flag.kind).or_else(any).ok_or_else(|| {
         format!("{key}: the value must be a string, a number, a boolean or a list of these")
@@ -156,8 +167,8 @@ fn add(key: &str, value: &Yaml, flags: &mut Flags) -> Result<bool, String> {
     Ok(true)
 }
 
-/// Adds the flags in the section for a discovery service, or in a section within it. Returns the
-/// unknown keys.
+/// Adds the flags from the section `discovery-config`, or from one of its subsections, to `flags`.
+/// Returns the unknown keys.
 fn add_discovery(
     section: &str,
     value: Yaml,
@@ -194,10 +205,12 @@ enum Yaml {
 }
 
 impl Yaml {
-    /// The entries of the mapping called `name`, each key once and in lower case.
+    /// Returns the entries of this mapping, which is called `name`. The keys are converted to lower
+    /// case and deduplicated.
     ///
-    /// A merge key (`<<`) adds the entries of other mappings. As in etcd's YAML library, they
-    /// replace the entries before it, and the first of several merged mappings wins.
+    /// A merge key (`<<`) adds the entries of other mappings. As in etcd's YAML library, merged
+    /// entries override the entries that precede the merge key. If several mappings are merged, the
+    /// first one wins.
     fn entries(
         self,
         name: &str,
@@ -230,7 +243,7 @@ impl Yaml {
         Ok(entries)
     }
 
-    /// Whether the value has any effect.
+    /// Whether the value is anything other than empty, false or 0.
     fn is_set(&self) -> bool {
         match self {
             Yaml::Nothing => false,
@@ -241,7 +254,8 @@ impl Yaml {
         }
     }
 
-    /// The value as on the command line. For a duration, a plain number means nanoseconds.
+    /// Converts the value to the text that it would have on the command line. For a duration, a
+    /// plain number means nanoseconds.
     fn text(&self, kind: Kind) -> Option<String> {
         match self {
             Yaml::Nothing => Some(String::new()),
@@ -283,7 +297,7 @@ impl<'de> Visitor<'de> for YamlVisitor {
         f.write_str("a value of a flag")
     }
 
-    /// An empty file.
+    /// Handles an empty file.
     fn visit_none<E>(self) -> Result<Yaml, E> {
         Ok(Yaml::Nothing)
     }

@@ -12,14 +12,18 @@ use super::values::{Url, Values};
 /// The port of etcd's default peer URL.
 const PEER_PORT: u16 = 2380;
 
-/// Rejects these flags if they are incomplete.
+/// Rejects `--join`, `--bootstrap-member`, `--instance-id` or `--relocate` if a flag that it
+/// depends on is missing.
 pub(crate) fn check(values: &Values) -> Result<(), FlagError> {
     let joins = !values.get(JOIN).urls()?.is_empty();
     let relocated = parse::members(values.get(RELOCATE))?;
 
     let fail = |text: &str| Err(FlagError::Invalid(text.to_owned()));
     if joins && !values.is_given(NAME) {
-        return fail("--join needs --name: a node replaces the member that has its name");
+        return fail(
+            "--join needs --name: a joining node replaces any member with the same name, so each \
+             node needs a name of its own",
+        );
     }
     if !joins && values.is_given(BOOTSTRAP_MEMBER) {
         return fail("--bootstrap-member needs --join, with the peer URLs of all nodes");
@@ -28,16 +32,16 @@ pub(crate) fn check(values: &Values) -> Result<(), FlagError> {
         return fail("--instance-id needs --join");
     }
     if !relocated.is_empty() && !relocated.iter().any(|member| member.name == values.text(NAME)) {
-        return fail("--relocate must have the member given by --name");
+        return fail("--relocate must include the member given by --name");
     }
     Ok(())
 }
 
-/// The defaults of the peer URLs with `--join` or `--relocate`, as flags and their values. etcd's
-/// default, `localhost`, would be of no use to other machines.
+/// Chooses values for the peer URL flags that are not set, on a node with `--join` or `--relocate`.
+/// Other machines could not reach etcd's default, `localhost`.
 ///
-/// The node advertises its entry in `--relocate`, or the address on which it listens, or else the
-/// local address from which it reaches the other members.
+/// The node advertises the first of these that is available: its own URLs in `--relocate`, the
+/// address on which it listens, or the local address from which it reaches the other members.
 pub(crate) fn default_peer_urls(values: &Values) -> Result<Vec<(Flag, String)>, FlagError> {
     const ADVERTISE: Flag = INITIAL_ADVERTISE_PEER_URLS;
     const LISTEN: Flag = LISTEN_PEER_URLS;

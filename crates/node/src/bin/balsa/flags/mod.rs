@@ -3,8 +3,8 @@
 //! A command-line flag overrides the environment (`ETCD_NAME` for `--name`). A configuration file
 //! replaces both. The root password and OpenTelemetry's variables (`OTEL_…`) apply in either case.
 //!
-//! Settings that etcd starts with are rejected only if going on would leave data or a port
-//! unprotected. All others are accepted, with a warning if they have no effect or are adjusted.
+//! A configuration that etcd accepts is rejected only if it would leave data or a port unprotected.
+//! Otherwise it is accepted, with a warning for each setting that has no effect or is adjusted.
 
 mod args;
 mod config;
@@ -79,7 +79,7 @@ pub(crate) fn read(
         warnings.push(format!("using only {path}; flags and environment are ignored"));
         let mut from_file = Values::new(file::read(Path::new(&path), &mut warnings)?);
 
-        // Ignoring these would leave the store open.
+        // Keep the root password flags. Ignoring them would leave the store without authentication.
         for flag in [table::ROOT_PASSWORD, table::ROOT_PASSWORD_FILE] {
             if let Some(value) = values.given(flag) {
                 warnings.push(format!("{flag} applies in addition to {path}"));
@@ -165,7 +165,7 @@ mod tests {
             ["--bump-revision has no effect without --force-new-cluster or --restore-from"]
         );
         let alone = task("--force-new-cluster --bump-revision 5", &[]);
-        assert!(alone.is_err_and(|error| error.to_string().contains("need each other")));
+        assert!(alone.is_err_and(|error| error.to_string().contains("must be used together")));
     }
 
     #[test]
@@ -354,7 +354,7 @@ tls-max-version: 'TLS1.3'
             (
                 "--listen-client-urls=http://127.0.0.1:1 --advertise-client-urls=",
                 "--listen-client-urls=http://127.0.0.1:1",
-                "clients get the address http://localhost:2379",
+                "this member advertises http://localhost:2379",
             ),
             (
                 "--peer-auto-tls --self-signed-cert-validity=0",

@@ -8,7 +8,7 @@ pub(crate) fn node_builder() -> NodeBuilder {
     Node::builder().setting_names(&FLAGS)
 }
 
-/// The names with which every error is explained.
+/// The flag names that the library's errors use to refer to settings.
 pub(crate) const FLAGS: NodeSettingNames = NodeSettingNames {
     replica: replica::SettingNames {
         name: "--name",

@@ -1,8 +1,11 @@
 //! The export of traces and metrics, from the flags and OpenTelemetry's standard variables.
 //!
-//! A flag overrides the variable for one signal, such as `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT`,
-//! which overrides the one for both, `OTEL_EXPORTER_OTLP_ENDPOINT`. An invalid variable never keeps
-//! a node from starting: it is ignored, or turns the export off, with a warning.
+//! A flag overrides the variable for traces or for metrics, such as
+//! `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT`. That variable in turn overrides the common one,
+//! `OTEL_EXPORTER_OTLP_ENDPOINT`.
+//!
+//! An invalid variable never keeps a node from starting. The node logs a warning, and either
+//! ignores the variable or turns the export off.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,12 +17,12 @@ use super::args::FlagError;
 use super::table::*;
 use super::values::Values;
 
-/// OpenTelemetry's default for a collector, which is also etcd's.
+/// The default address of a collector, in both OpenTelemetry and etcd.
 const DEFAULT_ADDRESS: &str = DISTRIBUTED_TRACING_ADDRESS.default;
 /// The shortest interval between two pushes of the metrics.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The trace collector, and how many calls per million are sampled. Without that number,
+/// Returns the trace collector, and how many calls per million are sampled. If the rate is `None`,
 /// `OTEL_TRACES_SAMPLER` decides.
 pub(crate) fn traces(
     values: &Values,
@@ -72,10 +75,10 @@ pub(crate) fn pushed_metrics(
     Ok(signal.collector(warnings)?.map(|collector| (collector, interval)))
 }
 
-/// The settings of traces, or those of metrics.
+/// Reads the settings of one OpenTelemetry signal: traces or metrics.
 struct Signal<'a> {
     values: &'a Values,
-    /// As in the names of its variables.
+    /// `TRACES` or `METRICS`, as in the names of the variables.
     name: &'static str,
     address_flag: Flag,
 }
@@ -89,7 +92,10 @@ impl Signal<'_> {
         is_disabled
     }
 
-    /// `None` if a variable is invalid, and going on could expose or misdirect the data.
+    /// Reads the collector's settings.
+    ///
+    /// Returns `None`, which turns the export off, if a variable is invalid and falling back to its
+    /// default could expose the data or send it to the wrong place.
     fn collector(&self, warnings: &mut Vec<String>) -> Result<Option<Collector>, FlagError> {
         let flag = self.address_flag;
         let endpoint = self.variable("ENDPOINT").filter(|_| !self.values.is_given(flag));
@@ -113,7 +119,8 @@ impl Signal<'_> {
             return Ok(None);
         };
 
-        // Without a scheme, OpenTelemetry's variables default to TLS, and etcd's flag to none.
+        // An address without a scheme uses TLS if it comes from an OpenTelemetry variable, and
+        // plaintext if it comes from etcd's flag.
         let has_files = files != TlsConfig::default();
         let is_secure = self.variable("INSECURE").map(|(_, text)| !is_true(text));
         let uses_tls = address.uses_tls().or(is_secure).unwrap_or(endpoint.is_some() || has_files);
@@ -139,7 +146,8 @@ impl Signal<'_> {
         }))
     }
 
-    /// `None` if only one of the client's certificate and key is set.
+    /// Reads the TLS files. Returns `None` if the client certificate is set without its key, or the
+    /// other way round.
     fn tls_files(&self) -> Option<TlsConfig> {
         let path = |setting| self.variable(setting).map(|(_, text)| PathBuf::from(text));
         let cert = match (path("CLIENT_CERTIFICATE"), path("CLIENT_KEY")) {
@@ -155,13 +163,14 @@ impl Signal<'_> {
             return ExportHeaders::default();
         };
         text.parse().unwrap_or_else(|why| {
-            // The value may be a secret.
+            // Do not log the value, which may be a secret.
             warnings.push(format!("{variable} is invalid: {why}"));
             ExportHeaders::default()
         })
     }
 
-    /// Warns if a setting has another value than the only supported one.
+    /// Warns if the variable for `setting` is set to anything but `supported`, the only value that
+    /// Balsa implements.
     fn expect(&self, setting: &str, supported: &str, warnings: &mut Vec<String>) {
         if let Some((variable, text)) = self.variable(setting)
             && !text.eq_ignore_ascii_case(supported)
@@ -179,7 +188,8 @@ impl Signal<'_> {
         self.values.given(flag).map(|value| value.text)
     }
 
-    /// The name and the value of the variable that decides a setting of this signal.
+    /// The name and the value of the environment variable for `setting`. The variable for this
+    /// signal takes precedence over the one that all signals share.
     fn variable(&self, setting: &str) -> Option<(String, &str)> {
         let own = format!("OTEL_EXPORTER_OTLP_{}_{setting}", self.name);
         let common = format!("OTEL_EXPORTER_OTLP_{setting}");

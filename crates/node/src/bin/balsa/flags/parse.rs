@@ -32,8 +32,8 @@ pub(super) const LOG_LEVELS: &[(&str, LevelFilter)] = &[
     ("fatal", LevelFilter::ERROR),
 ];
 
-/// An address that is listed twice is one socket. If it is listed both with and without TLS, the
-/// socket serves both.
+/// Parses listen URLs. An address that is listed twice gets one socket. If it is listed both with
+/// and without TLS, the socket serves both.
 pub(super) fn sockets(value: Value<'_>) -> Result<Sockets, FlagError> {
     let mut sockets = Sockets::new();
     for url in value.urls()? {
@@ -58,7 +58,8 @@ pub(super) fn port_sharing(value: Value<'_>) -> Result<PortSharing, FlagError> {
     Ok(if value.switch()? { PortSharing::Shared } else { PortSharing::Exclusive })
 }
 
-/// `name=url,name=url`. A member with several URLs appears once for each.
+/// Parses a list of members, `name=url,name=url`. A member with several URLs has one `name=url`
+/// pair for each URL.
 pub(super) fn members(value: Value<'_>) -> Result<Vec<InitialMember>, FlagError> {
     let fault = |why: String| Err(value.invalid(why));
 
@@ -91,13 +92,14 @@ pub(super) fn epoch(value: Value<'_>) -> Result<Epoch, FlagError> {
     value.text.parse().map_err(|error| value.invalid(format!("{error}; see `balsa inspect`")))
 }
 
-/// The interval of a watch's progress notifications. As in etcd, it is 0 or at least 100 ms.
+/// Parses the interval between a watch's progress notifications. As in etcd, an interval below 100
+/// ms is raised to 100 ms, unless it is 0.
 pub(super) fn progress(value: Value<'_>) -> Result<Duration, FlagError> {
     let interval = value.time()?;
     Ok(if interval.is_zero() { interval } else { interval.max(Duration::from_millis(100)) })
 }
 
-/// `None` for `auto`.
+/// Parses `--log-store`. Returns `None` for `auto`.
 pub(crate) fn log_store(value: Value<'_>) -> Result<Option<Arc<dyn LogFactory>>, FlagError> {
     let choices = [("auto", None), ("segments", Some("segments")), ("rocksdb", Some("rocksdb"))];
     let missing = || value.invalid("this program was built without RocksDB; use `make build`");
@@ -108,7 +110,8 @@ pub(super) fn disk_reserve(value: Value<'_>) -> Result<DiskReserve, FlagError> {
     Ok(if value.text == "auto" { DiskReserve::Auto } else { DiskReserve::Bytes(value.number()?) })
 }
 
-/// A number of bytes, with a unit as Kubernetes writes it (`512Mi`) or with a `B` after that.
+/// Parses `auto` or a size. The unit is written as in Kubernetes (`512Mi`), optionally followed by
+/// `B` (`512MiB`).
 pub(super) fn memory_limit(value: Value<'_>) -> Result<MemoryLimit, FlagError> {
     let text = value.text;
     if text == "auto" {
@@ -148,7 +151,7 @@ pub(super) fn allowed_hosts(value: Value<'_>) -> Vec<String> {
     if hosts.iter().any(|host| host == "*") { vec![] } else { hosts }
 }
 
-/// As in etcd, an origin needs its port.
+/// Parses `--cors`. As in etcd, each origin must include its port.
 pub(super) fn allowed_origins(value: Value<'_>) -> Result<Vec<String>, FlagError> {
     if value.text == "*" {
         return Ok(vec![]);
@@ -158,7 +161,7 @@ pub(super) fn allowed_origins(value: Value<'_>) -> Result<Vec<String>, FlagError
     origins.map_err(|why| value.invalid(why))
 }
 
-/// Reads `--auth-token`, and the keys that it names. `None` for simple tokens.
+/// Parses `--auth-token`, and loads the key files that it names. Returns `None` for simple tokens.
 pub(super) fn jwt(value: Value<'_>, warnings: &mut Vec<String>) -> Result<Option<Jwt>, FlagError> {
     let mut parts = value.text.split(',');
     match parts.next() {

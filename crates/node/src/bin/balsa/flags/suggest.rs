@@ -1,9 +1,12 @@
-//! Finds the flags that a user may have meant by an unknown name.
+//! Suggests similar flags when a user passes an unknown one.
 
 use super::table::{Flag, Role};
 
-/// Names that other programs use, in the singular, and the flags for the same purpose. Their
-/// spelling would lead elsewhere: `--endpoint` to `--discovery-endpoints`, for example.
+/// Flag names that users know from other programs, each with Balsa's flags for the same purpose.
+/// The names are listed without a plural `s`.
+///
+/// Matching by spelling would suggest the wrong flag, such as `--discovery-endpoints` for
+/// `--endpoint`.
 const SYNONYMS: &[(&[&str], &[&str])] = &[
     (&["cluster", "member", "node", "peer", "seed"], &["initial-cluster", "join", "nodes"]),
     (&["endpoint", "port"], &["listen-client-urls", "base-port"]),
@@ -21,7 +24,8 @@ pub(super) fn did_you_mean(unknown: &str, flags: &[Flag]) -> String {
     }
 }
 
-/// The matches of the first rule that has any.
+/// Returns the flags that resemble `unknown`. The rules for similarity are tried from strictest to
+/// loosest, until one of them matches a flag.
 fn similar(unknown: &str, flags: &[Flag]) -> Vec<&'static str> {
     let is_word = |word: &&str| matches!(unknown.strip_prefix(word), Some("" | "s"));
     let synonyms = SYNONYMS.iter().find(|(words, _)| words.iter().any(is_word));

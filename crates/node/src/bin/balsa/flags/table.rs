@@ -2,10 +2,11 @@
 //!
 //! A declaration has the flag's help, type, name and default, and says where its value goes:
 //!
-//! - `given =>` runs only if the flag is set, so that the library's default stays otherwise. A test
-//!   checks that the help shows that default.
-//! - `always =>` also stores the flag's default, for a setting without a library default.
-//! - A flag with neither means something only together with others, as those for TLS do.
+//! - `given =>` runs only if the flag is set. Otherwise the library's default applies, and a test
+//!   checks that the help shows the same default.
+//! - `always =>` also runs with the flag's default value. It is for settings that have no library
+//!   default.
+//! - A flag with neither is read together with related flags, such as those for TLS.
 //!   [`Settings::new`] reads each such group through the flags' constants.
 
 use std::fmt;
@@ -50,11 +51,11 @@ pub(crate) enum Role {
     Implemented(&'static str),
     /// It has no effect here. It is accepted with a warning.
     NoEffect,
-    /// It asks for something unimplemented, but ignoring it is harmless. It is accepted, with this
-    /// text in a warning.
+    /// The flag asks for a feature that Balsa lacks, but ignoring it is harmless. It is accepted
+    /// with a warning that includes this text.
     Ignored(&'static str),
-    /// It is removed, and ignoring it could bootstrap the wrong cluster. The code that reads its
-    /// replacement rejects it.
+    /// The flag was removed from etcd, and ignoring it could bootstrap the wrong cluster. It is
+    /// rejected by the code that reads the flags that have replaced it.
     Removed,
 }
 
@@ -79,7 +80,7 @@ pub(crate) const fn implemented(
 }
 
 impl Flag {
-    /// The same flag, for a command in which it needs another description.
+    /// Returns a copy of the flag with a different help text, for use in a subcommand.
     pub(crate) const fn with_help(self, help: &'static str) -> Flag {
         Flag { role: Implemented(help), ..self }
     }
@@ -108,7 +109,7 @@ macro_rules! flags {
         /// All flags of a node.
         pub(crate) const FLAGS: &[Flag] = &[$($flag,)* $($unimplemented,)*];
 
-        /// Stores the values of the flags whose declarations say where.
+        /// Runs the `given =>` and `always =>` clauses of all declarations.
         pub(super) fn apply(
             values: &Values,
             $config: &mut Settings,
@@ -153,13 +154,13 @@ flags! {
     /// set SO_REUSEPORT, so that listen addresses may overlap
     SOCKET_REUSE_PORT: Bool("socket-reuse-port", "false"),
         given => config.grpc.port_sharing = parse::port_sharing(value)?;
-    /// entries between snapshots; 0: the default
+    /// log entries between snapshots; 0: the default
     SNAPSHOT_COUNT: Number("snapshot-count", ""),
         given => set_nonzero(&mut config.raft.limits.snapshot_entries, value.number()?);
-    /// ms between heartbeats
+    /// milliseconds between heartbeats
     HEARTBEAT_INTERVAL: Number("heartbeat-interval", "100"),
         given => config.raft.heartbeat_interval = value.milliseconds()?;
-    /// ms without a heartbeat before a follower starts an election
+    /// milliseconds without a heartbeat before a follower starts an election
     ELECTION_TIMEOUT: Number("election-timeout", "1000"),
         given => config.raft.election_timeout = value.milliseconds()?;
     /// maximum operations in each branch of a transaction
@@ -183,8 +184,9 @@ flags! {
     /// minimum interval between a client's pings
     GRPC_KEEPALIVE_MIN_TIME: Time("grpc-keepalive-min-time", "5s"),
         given => config.api.keepalive_min_time = value.time()?;
-    /// uncompressed size of the keys, values and history, in bytes, at which puts are rejected;
-    /// negative: no limit; 0: no limit on disk, 1/8 of --memory-limit in memory
+    /// reject puts once the keys, values and history reach this uncompressed size, in bytes;
+    /// negative: no limit; 0: no limit for a state on disk, and 1/8 of --memory-limit for a state
+    /// in memory
     QUOTA_BACKEND_BYTES: Text("quota-backend-bytes", "0"),
         given => config.quota_bytes = value.number()?;
 
@@ -201,8 +203,8 @@ flags! {
     /// new, or existing to join a running cluster
     INITIAL_CLUSTER_STATE: Text("initial-cluster-state", "new"),
         given => config.cluster.join_existing = value.choose(parse::IS_EXISTING)?;
-    /// distinguishes clusters; with --join, a node joins or moves only with the token of its
-    /// cluster
+    /// a token that distinguishes this cluster from others; with --join, a node needs its cluster's
+    /// token to join or to change its address
     INITIAL_CLUSTER_TOKEN: Text("initial-cluster-token", "etcd-cluster"),
         given => config.cluster.token = value.text.to_owned();
     /// run a PreVote round before each election
@@ -226,15 +228,15 @@ flags! {
     DISCOVERY_USER: Text("discovery-user", "");
     /// password of --discovery-user
     DISCOVERY_PASSWORD: Text("discovery-password", "");
-    /// a certificate for --discovery-endpoints
+    /// client certificate for --discovery-endpoints
     DISCOVERY_CERT: Text("discovery-cert", "");
-    /// its private key
+    /// private key for --discovery-cert
     DISCOVERY_KEY: Text("discovery-key", "");
-    /// the CAs of --discovery-endpoints
+    /// CA bundle for verifying --discovery-endpoints
     DISCOVERY_CACERT: Text("discovery-cacert", "");
-    /// false: use TLS for endpoints without a scheme
+    /// if false, discovery endpoints without a scheme use TLS
     DISCOVERY_INSECURE_TRANSPORT: Bool("discovery-insecure-transport", "true");
-    /// accept every certificate
+    /// do not verify the certificates of --discovery-endpoints
     DISCOVERY_INSECURE_SKIP_TLS_VERIFY: Bool("discovery-insecure-skip-tls-verify", "false");
     /// timeout for connecting to --discovery-endpoints
     DISCOVERY_DIAL_TIMEOUT: Time("discovery-dial-timeout", "2s");
@@ -243,36 +245,37 @@ flags! {
 
     // Security.
 
-    /// the certificate for https URLs of clients, in PEM
+    /// server certificate for https client URLs, in PEM
     CERT_FILE: Text("cert-file", "");
-    /// its private key
+    /// private key for --cert-file
     KEY_FILE: Text("key-file", "");
     /// clients need a certificate from one of these CAs
     TRUSTED_CA_FILE: Text("trusted-ca-file", "");
-    /// require client certificates, whose common names are users; needs --trusted-ca-file
+    /// require client certificates, and use their common names as user names; needs
+    /// --trusted-ca-file
     CLIENT_CERT_AUTH: Bool("client-cert-auth", "false"),
         given => config.api.has_cert_users = value.switch()?;
-    /// revoked certificates of clients
+    /// revocation list for client certificates
     CLIENT_CRL_FILE: Text("client-crl-file", "");
     /// allowed common names of client certificates
     CLIENT_CERT_ALLOWED_CN: Text("client-cert-allowed-cn", "");
     /// allowed host names of client certificates
     CLIENT_CERT_ALLOWED_HOSTNAME: Text("client-cert-allowed-hostname", "");
-    /// generate a self-signed certificate for clients
+    /// generate a self-signed certificate for the client port
     AUTO_TLS: Bool("auto-tls", "false");
-    /// the certificate for https URLs of members, in PEM
+    /// certificate for https peer URLs, in PEM
     PEER_CERT_FILE: Text("peer-cert-file", "");
-    /// its private key
+    /// private key for --peer-cert-file
     PEER_KEY_FILE: Text("peer-key-file", "");
-    /// another certificate for outgoing connections
+    /// certificate for outgoing connections to peers; --peer-cert-file if not set
     PEER_CLIENT_CERT_FILE: Text("peer-client-cert-file", "");
-    /// its private key
+    /// private key for --peer-client-cert-file
     PEER_CLIENT_KEY_FILE: Text("peer-client-key-file", "");
     /// members need a certificate from one of these CAs
     PEER_TRUSTED_CA_FILE: Text("peer-trusted-ca-file", "");
     /// require peer certificates; needs --peer-trusted-ca-file
     PEER_CLIENT_CERT_AUTH: Bool("peer-client-cert-auth", "false");
-    /// revoked certificates of members
+    /// revocation list for peer certificates
     PEER_CRL_FILE: Text("peer-crl-file", "");
     /// allowed common names of peer certificates
     PEER_CERT_ALLOWED_CN: Text("peer-cert-allowed-cn", "");
@@ -284,9 +287,9 @@ flags! {
     PEER_AUTO_TLS: Bool("peer-auto-tls", "false");
     /// allowed cipher suites of TLS 1.2: NAME,NAME
     CIPHER_SUITES: Text("cipher-suites", "");
-    /// TLS1.2 or TLS1.3
+    /// minimum TLS version: TLS1.2 or TLS1.3
     TLS_MIN_VERSION: Text("tls-min-version", "TLS1.2");
-    /// TLS1.2 or TLS1.3
+    /// maximum TLS version: TLS1.2 or TLS1.3
     TLS_MAX_VERSION: Text("tls-max-version", "");
     /// years that a self-signed certificate is valid
     SELF_SIGNED_CERT_VALIDITY: Number("self-signed-cert-validity", "1");
@@ -296,7 +299,7 @@ flags! {
     /// allowed host names of HTTP requests, comma-separated; * or empty: all
     HOST_WHITELIST: Text("host-whitelist", "*"),
         given => config.api.allowed_hosts = parse::allowed_hosts(value);
-    /// simple, or jwt,sign-method=RS256,priv-key=FILE[,pub-key=FILE][,ttl=5m]
+    /// type of auth tokens: simple, or jwt,sign-method=RS256,priv-key=FILE[,pub-key=FILE][,ttl=5m]
     AUTH_TOKEN: Text("auth-token", "simple"),
         given => config.api.jwt = parse::jwt(value, warnings)?;
     /// seconds after which an unused simple token expires
@@ -307,8 +310,8 @@ flags! {
         given => if let cost @ 4..=31_u64 = value.number()? {
             config.auth.bcrypt_cost = cost as u32;
         };
-    /// if there is no user root, create it with this password and enable authentication; set this
-    /// in the environment, since other users can see a command line
+    /// if there is no user root, create it with this password and enable authentication; prefer the
+    /// variable ETCD_ROOT_PASSWORD, since other users can see a command line
     ROOT_PASSWORD: Text("root-password", "");
     /// like --root-password, with the password in this file
     ROOT_PASSWORD_FILE: Text("root-password-file", "");
@@ -329,7 +332,8 @@ flags! {
         always => config.log.outputs = value.text.split(',').map(str::to_owned).collect();
     /// rotate the files in --log-outputs
     ENABLE_LOG_ROTATION: Bool("enable-log-rotation", "false");
-    /// MiB per log file; days and number of old files to keep, 0: all; whether to gzip them
+    /// rotation settings: maxsize in MiB per file, maxage in days, maxbackups as a number of files,
+    /// and compress for gzip; a maxage or maxbackups of 0 keeps all files
     LOG_ROTATION_CONFIG_JSON: Text(
         "log-rotation-config-json",
         r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "compress": false}"#
@@ -360,20 +364,21 @@ flags! {
     AUTO_COMPACTION_MODE: Text("auto-compaction-mode", "periodic");
     /// history to keep: a duration such as 1h30m, or a number of hours or revisions; 0: all
     AUTO_COMPACTION_RETENTION: Text("auto-compaction-retention", "0");
-    /// how often the leader compares all data; 0: never
+    /// how often the leader compares the members' data to detect corruption; 0: never
     CORRUPT_CHECK_TIME: Time("corrupt-check-time", "0s");
-    /// how often the leader compares data after compactions, with --feature-gates
-    /// CompactHashCheck=true
+    /// how often the leader compares the members' hashes from the last compaction; needs
+    /// --feature-gates CompactHashCheck=true
     COMPACT_HASH_CHECK_TIME: Time("compact-hash-check-time", "1m");
     /// serve the API as JSON over HTTP too, under /v3/
     ENABLE_GRPC_GATEWAY: Bool("enable-grpc-gateway", "true"),
         given => config.api.has_gateway = value.switch()?;
-    /// InitialCorruptCheck=true compares the data before a start, CompactHashCheck=true after
-    /// compactions; SetMemberLocalAddr=true dials peers from the advertised address
+    /// comma-separated features: InitialCorruptCheck=true compares the data with other members at
+    /// startup; CompactHashCheck=true compares it after compactions; SetMemberLocalAddr=true dials
+    /// peers from the advertised address
     FEATURE_GATES: Text("feature-gates", "");
-    /// same as InitialCorruptCheck=true
+    /// same as --feature-gates InitialCorruptCheck=true
     EXPERIMENTAL_INITIAL_CORRUPT_CHECK: Bool("experimental-initial-corrupt-check", "false");
-    /// same as CompactHashCheck=true
+    /// same as --feature-gates CompactHashCheck=true
     EXPERIMENTAL_COMPACT_HASH_CHECK_ENABLED: Bool(
         "experimental-compact-hash-check-enabled",
         "false"
@@ -384,18 +389,22 @@ flags! {
     /// form a new single-member cluster, after quorum is permanently lost
     FORCE_NEW_CLUSTER: Bool("force-new-cluster", "false"),
         given => config.cluster.force_new_cluster = value.switch()?;
-    /// like --force-new-cluster, but only if the member is in this epoch; works after a force too
+    /// like --force-new-cluster, but only if the member is in this epoch (see `balsa inspect`);
+    /// also works if the previous start was forced
     FORCE_FROM_EPOCH: Text("force-from-epoch", ""),
         given => config.cluster.force_from_epoch = Some(parse::epoch(value)?);
-    /// like --force-new-cluster, but only on the node with this name, for nodes that share their flags
+    /// like --force-new-cluster, but only on the node with this name; use it if all nodes share
+    /// their flags
     FORCE_MEMBER: Text("force-member", "");
-    /// a backup file for a new cluster, or an archive from which `kvctl backup rebuild` can rebuild it
+    /// a backup file with the initial data of a new cluster, or an archive from which a lost
+    /// cluster is rebuilt after `kvctl backup rebuild`
     RESTORE_FROM: Text("restore-from", ""),
         given => config.restore_from = value.path();
-    /// with --bootstrap-member: --restore-from names a file, and the new cluster waits until it exists
+    /// wait until the file in --restore-from exists before bootstrapping; needs --bootstrap-member
     WAIT_FOR_BACKUP: Bool("wait-for-backup", "false"),
         given => config.waits_for_backup = value.switch()?;
-    /// with an archive in --restore-from: begin without data if it is empty; remove this afterwards
+    /// start an empty cluster if the archive in --restore-from is empty; remove this flag after the
+    /// first start
     FIRST_INSTALLATION: Bool("first-installation", "false");
     /// with --force-new-cluster or --restore-from: amount to add to the revision
     BUMP_REVISION: Number("bump-revision", "0");
@@ -404,22 +413,23 @@ flags! {
 
     // The process.
 
-    /// a YAML file that replaces all flags and variables
+    /// a YAML configuration file; if set, other flags and ETCD_ variables are ignored, except for
+    /// the root password
     CONFIG_FILE: Text("config-file", "");
     /// print the versions
     VERSION: Bool("version", "false");
 
     // Balsa's own.
 
-    /// peer URLs of members: join their cluster, replace this member if its data is lost, and
-    /// follow a change of its address
+    /// peer URLs of a cluster to join; the node adds itself as a member, replaces its own old
+    /// membership after losing its data, and updates its address after a move
     JOIN: Text("join", ""),
         given => config.cluster.join = value.url_texts()?;
-    /// with --join: identifies this deployment, such as a pod's UID; a removed member joins again
-    /// once the id has changed
+    /// with --join: an id that changes with each deployment, such as a pod's UID; a member that was
+    /// removed joins again only when it is started with a different id
     INSTANCE_ID: Text("instance-id", ""),
         given => config.cluster.instance_id = Some(value.text.to_owned());
-    /// with --join: serve the whole API, but never vote
+    /// with --join: run as a read replica, which serves the whole API but never votes
     READ_REPLICA: Bool("read-replica", "false"),
         given => config.cluster.read_replica = value.switch()?;
     /// the leader evicts a read replica that is silent for this long; 0: never
@@ -428,14 +438,16 @@ flags! {
     /// name of the node that bootstraps a cluster of all nodes in --join, if none of them has data
     BOOTSTRAP_MEMBER: Text("bootstrap-member", ""),
         given => config.cluster.bootstrap_member = Some(value.text.to_owned());
-    /// NAME=URL,... of all members after their addresses have changed; no copy may run at an old
+    /// the new addresses of all members, as NAME=URL,NAME=URL; use it if the cluster has lost its
+    /// quorum because too many members have moved; make sure that no member still runs at its old
     /// address
     RELOCATE: Text("relocate", ""),
         given => config.cluster.relocate = parse::members(value)?;
-    /// the leadership moves to the healthy member with the highest priority
+    /// leadership moves to the healthy member with the highest priority
     LEADER_PRIORITY: Number("leader-priority", "0"),
         given => config.raft.leader_priority = value.number_up_to(u32::MAX)?;
-    /// a leader with a slow CPU or network hands over to a faster member of the same priority
+    /// transfer leadership from a leader with a slow CPU or network to a faster member of the same
+    /// priority
     TRANSFER_SLOW_LEADER: Bool("transfer-slow-leader", "true"),
         given => config.raft.transfer_slow_leader = value.switch()?;
     /// log bytes retained while a member catches up from a snapshot; at most 25% of the disk
@@ -445,29 +457,29 @@ flags! {
     ENABLE_CONSOLE: Bool("enable-console", "true");
     /// hide the console's operations that change anything
     CONSOLE_READ_ONLY: Bool("console-read-only", "false");
-    /// memory that the process may use, at least 128MiB; auto: that of its cgroup or machine
+    /// memory that the process may use, at least 128MiB; auto: the cgroup's limit or the machine's
+    /// memory
     MEMORY_LIMIT: Text("memory-limit", "auto"),
         given => config.memory_limit = parse::memory_limit(value)?;
-    /// puts are rejected with less free disk space than this; auto: 5% of the disk, at most 256
-    /// MiB; 0: never
+    /// reject puts when fewer bytes than this are free on the disk; auto: 5% of the disk, at most
+    /// 256 MiB; 0: no reserve
     DISK_RESERVE_BYTES: Text("disk-reserve-bytes", "auto"),
         given => config.storage.disk_reserve = parse::disk_reserve(value)?;
     /// how fast the member reads its data in the background to find damage; 0: never
     SCRUB_BYTES_PER_SECOND: Number("scrub-bytes-per-second", "65536"),
         given => config.storage.scrub_bytes_per_second = value.number()?;
-    /// newest format version the cluster may use, so that an upgrade can be rolled back; 0: no
-    /// limit
+    /// newest format version the cluster may use; set it to keep an upgrade reversible; 0: no limit
     MAX_FORMAT_VERSION: Number("max-format-version", "0"),
         given => set_nonzero(&mut config.cluster.max_format_version, value.number_up_to(u32::MAX)?);
     /// HOST:PORT or URL of an OpenTelemetry collector to push all metrics to
     OTLP_METRICS_ADDRESS: Text("otlp-metrics-address", "");
     /// interval between metrics pushes
     OTLP_METRICS_INTERVAL: Time("otlp-metrics-interval", "60s");
-    /// where the Raft log is kept: segments or rocksdb; auto: as the data directory records, or
-    /// segments in a new one
+    /// where the Raft log is kept: segments or rocksdb; auto: the store that the data directory
+    /// already uses, or segments for a new directory
     LOG_STORE: Text("log-store", "auto"),
         given => config.storage.log_store = parse::log_store(value)?;
-    /// keep the state in memory, and restore it from snapshot and log at each start
+    /// keep the state in memory, and rebuild it from the snapshot and the log at each start
     STATE_IN_MEMORY: Bool("state-in-memory", "false"),
         given => config.state_in_memory = value.switch()?;
     /// stop when standard input closes, without a leader transfer
@@ -494,7 +506,8 @@ flags! {
         flag("discovery-keepalive-timeout", Time, "6s", NoEffect),
         flag("discovery-fallback", Text, "exit", NoEffect),
         DISCOVERY,
-        // etcd's gateway connects to its own server with these. Ours needs no connection.
+        // etcd's JSON gateway uses these to connect to its own server. Balsa's gateway needs no
+        // connection.
         flag("client-cert-file", Text, "", NoEffect),
         flag("client-key-file", Text, "", NoEffect),
         flag("logger", Text, "zap", NoEffect),
@@ -524,7 +537,8 @@ flags! {
 
 pub(crate) const DISCOVERY: Flag = flag("discovery", Text, "", Removed);
 
-/// etcd's feature gates, and whether each has an effect here. All that have one are alpha features.
+/// etcd's feature gates, and whether each has an effect in Balsa. Every gate that has an effect is
+/// an alpha feature, so `AllAlpha` enables it.
 pub(crate) const FEATURES: [(&str, bool); 11] = [
     ("InitialCorruptCheck", true),
     ("CompactHashCheck", true),
@@ -542,14 +556,14 @@ pub(crate) const FEATURES: [(&str, bool); 11] = [
 /// The prefix of etcd's experimental flags.
 pub(crate) const EXPERIMENTAL: &str = "experimental-";
 
-/// Finds a flag by its name. Later versions of etcd have removed the prefix from most experimental
-/// flags, and scripts still use the old names.
+/// Finds a flag by its name, with or without the prefix `experimental-`. Later versions of etcd
+/// have removed that prefix from most flags, but scripts still use the old names.
 pub(crate) fn find(flags: &'static [Flag], name: &str) -> Option<&'static Flag> {
     let named = |name| flags.iter().find(|flag| flag.name == name);
     named(name).or_else(|| named(name.strip_prefix(EXPERIMENTAL)?))
 }
 
-/// For the flags where 0 selects the default, as in etcd.
+/// Stores a value unless it is 0. As in etcd, 0 selects the default for many flags.
 fn set_nonzero<T: Default + PartialEq>(setting: &mut T, value: T) {
     if value != T::default() {
         *setting = value;

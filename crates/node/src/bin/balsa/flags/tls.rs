@@ -25,9 +25,9 @@ const MAX_YEARS: usize = 1000;
 pub(crate) struct PortFlags {
     /// `client` or `peer`.
     port: &'static str,
-    /// Certificate and key.
+    /// The flags for the certificate and its key.
     cert: [Flag; 2],
-    /// The same for outgoing connections.
+    /// The flags for the certificate and key of outgoing connections.
     client_cert: Option<[Flag; 2]>,
     auto_tls: Flag,
     cert_auth: Flag,
@@ -35,7 +35,8 @@ pub(crate) struct PortFlags {
     crl: Flag,
     allowed_cn: Flag,
     allowed_hostname: Flag,
-    /// `None` if client addresses are never checked.
+    /// The flag that turns off the check of a client's address against its certificate. It is
+    /// `None` for a port that never makes this check.
     skip_address_check: Option<Flag>,
     listen_urls: &'static [Flag],
     advertise_urls: Flag,
@@ -133,8 +134,8 @@ impl PortFlags {
         let a_cert = format!("{} and {}", self.cert[0], self.cert[1]);
 
         if is_self_signed && self.port == PEER.port {
-            // No CA has signed the certificates of the other members, so checking them would reject
-            // them all. etcd drops these settings too.
+            // No CA has signed the other members' self-signed certificates, so verifying them would
+            // reject every peer. etcd ignores these settings too.
             let ignored = self.protections(values)?;
             if !ignored.is_empty() {
                 warnings.push(format!(
@@ -149,7 +150,7 @@ impl PortFlags {
             config.allowed_common_names.clear();
             config.allowed_hostnames.clear();
         } else if config.trusted_ca_file.is_none() {
-            // These flags could protect the port, and would only seem to.
+            // Without a trusted CA, these flags would protect nothing while seeming to.
             if let Some(&flag) = self.protections(values)?.last() {
                 return needs(flag, self.trusted_ca.to_string());
             }
@@ -175,9 +176,11 @@ impl PortFlags {
         Ok(has_tls.then_some(PortTls { port: self.port, config, self_signed, plain_urls }))
     }
 
-    /// The flags that are set although the port has no TLS. Templates often set them regardless, and
-    /// their files need not exist. A peer certificate is always used, since other members may have
-    /// `https` URLs.
+    /// Returns the TLS flags that are set although no URL of the port uses TLS.
+    ///
+    /// Configuration templates often set these flags whether or not TLS is used, so the files that
+    /// they name need not exist. A peer certificate always counts as used, since other members may
+    /// have `https` URLs.
     fn unused_flags(&self, values: &Values) -> Result<Vec<Flag>, FlagError> {
         let is_set = |flag: &Flag| values.is_given(*flag);
         let has_cert = self.cert.iter().any(is_set) || values.get(self.auto_tls).switch()?;
@@ -202,9 +205,11 @@ impl PortFlags {
 }
 
 impl PortTls {
-    /// For servers found through a domain's SRV records. A forged record could name any host that
-    /// has a certificate from the system's CAs. So, as in etcd, unless other CAs are configured,
-    /// the certificate must cover the domain.
+    /// Requires each server's certificate to be valid for `domain`. This is for servers that were
+    /// found through SRV records.
+    ///
+    /// Otherwise a forged record could name any host that has a certificate from the system's CAs.
+    /// As in etcd, the check is skipped if other CAs are configured.
     pub(crate) fn expect_domain(&mut self, domain: &str) {
         if self.config.trusted_ca_file.is_none() {
             self.config.server_name = Some(domain.to_owned());
@@ -242,8 +247,8 @@ impl SelfSignedCert {
         Ok(SelfSignedCert { hosts, years: years as u32 })
     }
 
-    /// Reuses the files in `directory` if they are valid. A crash can leave invalid ones, which the
-    /// next start replaces.
+    /// Reuses the certificate and key in `directory` if they are valid, and generates new ones
+    /// otherwise. A crash during generation can leave invalid files.
     fn find_or_create(&self, directory: &Path) -> Result<CertFiles, TlsError> {
         let files = CertFiles {
             cert_file: directory.join("cert.pem"),
@@ -254,7 +259,8 @@ impl SelfSignedCert {
         }
 
         let (cert, key) = self.generate().map_err(|error| TlsError::file(directory, error))?;
-        // This may create the data directory, which must survive a power loss.
+        // Create the directory durably. It may be the first thing to create the data directory,
+        // which must survive a power loss.
         OsFiles::new(directory).map_err(|error| TlsError::file(directory, error))?;
         for (path, pem, mode) in [(&files.key_file, key, 0o600), (&files.cert_file, cert, 0o644)] {
             let mut options = OpenOptions::new();

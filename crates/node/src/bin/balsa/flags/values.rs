@@ -14,11 +14,12 @@ use balsa_raft_net::endpoint::{Address, EndpointParts};
 use super::args::FlagError;
 use super::table::*;
 
-/// etcd's default of `--initial-cluster`. Its packages spell it out, and etcd replaces it if the
-/// member has another name.
+/// etcd's default for `--initial-cluster`. This value is treated as if the flag were not set.
+/// etcd's packages pass it explicitly, and etcd too disregards it if the member is not named
+/// `default`.
 const ETCD_DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 
-/// The values that are set, and the defaults of the others.
+/// The values of the flags. A flag that is not set has its default.
 #[derive(Debug)]
 pub(crate) struct Values {
     given: BTreeMap<&'static str, String>,
@@ -27,17 +28,20 @@ pub(crate) struct Values {
 }
 
 impl Values {
-    /// The values of a node's flags. Templates leave unused settings empty, so an empty text counts
-    /// as not set. An empty boolean stays an error: it may stand for a protection.
+    /// Collects the values of a node's flags.
+    ///
+    /// An empty text counts as not set, because templates leave unused settings empty. An empty
+    /// boolean is still an error, because it may be a security setting that was meant to be on.
     pub(crate) fn new(mut given: BTreeMap<&'static str, String>) -> Values {
-        // Ids are derived from the token, even from an empty one.
+        // An empty cluster token is kept, because the member ids are derived from it.
         let may_be_empty = |flag: &Flag| flag.kind != Kind::Text || *flag == INITIAL_CLUSTER_TOKEN;
         given.retain(|name, value| !value.is_empty() || find(FLAGS, name).is_none_or(may_be_empty));
         given.retain(|name, value| *name != INITIAL_CLUSTER.name || value != ETCD_DEFAULT_CLUSTER);
         Values::verbatim(given)
     }
 
-    /// The values of another command's flags. The last of duplicates counts.
+    /// Collects the values of a subcommand's flags. Unlike [`Values::new`], this keeps empty
+    /// values. If a flag is repeated, its last value is used.
     pub(crate) fn verbatim(given: impl IntoIterator<Item = (&'static str, String)>) -> Values {
         Values { given: given.into_iter().collect(), variables: BTreeMap::new() }
     }
@@ -48,12 +52,12 @@ impl Values {
         Values { variables, ..self }
     }
 
-    /// The value of such a variable.
+    /// The value of a variable that was added with [`Values::with_variables`].
     pub(crate) fn variable(&self, name: &str) -> Option<&str> {
         self.variables.get(name).map(String::as_str)
     }
 
-    /// Whether a variable with a list of OpenTelemetry exporters has `otlp`.
+    /// Whether `variable`, a list of OpenTelemetry exporters, includes `otlp`.
     pub(crate) fn selects_otlp(&self, variable: &str) -> bool {
         let mut exporters = self.variable(variable).unwrap_or_default().split(',');
         exporters.any(|exporter| exporter.trim().eq_ignore_ascii_case("otlp"))
@@ -65,7 +69,7 @@ impl Values {
         self.given(ENABLE_DISTRIBUTED_TRACING).map_or(Ok(selected), Value::switch)
     }
 
-    /// Warns about flags without effect. Their values are not validated.
+    /// Warns about flags that are set but have no effect in Balsa. Their values are not validated.
     pub(crate) fn check(&self, warnings: &mut Vec<String>) -> Result<(), FlagError> {
         let for_traces = [DISTRIBUTED_TRACING_ADDRESS, DISTRIBUTED_TRACING_SAMPLING_RATE];
         for flag in FLAGS.iter().filter(|flag| !self.is_default(**flag)) {
@@ -159,7 +163,8 @@ impl Value<'_> {
         Value { name: flag.name, text: flag.default }
     }
 
-    /// The error that rejects this value.
+    /// Builds the error for an invalid flag. The message has the flag's name, its value and the
+    /// reason `why`.
     pub(crate) fn invalid(self, why: impl fmt::Display) -> FlagError {
         FlagError::Invalid(format!("--{} {:?}: {why}", self.name, self.text))
     }
@@ -181,7 +186,8 @@ impl Value<'_> {
         self.number()
     }
 
-    /// A number outside the range is replaced by the nearest one within it, with a warning.
+    /// Parses a number and clamps it to the range. Adds a warning if the number was outside the
+    /// range.
     pub(crate) fn clamped(
         self,
         range: RangeInclusive<usize>,
@@ -204,7 +210,7 @@ impl Value<'_> {
         self.number().map(Duration::from_millis)
     }
 
-    /// One of `choices`, in upper or lower case.
+    /// Returns the element of `choices` that the value names, ignoring case.
     pub(crate) fn choose<T: Copy>(self, choices: &[(&str, T)]) -> Result<T, FlagError> {
         let found = choices.iter().find(|(word, _)| word.eq_ignore_ascii_case(self.text));
         found.map(|(_, value)| *value).ok_or_else(|| {
@@ -213,7 +219,7 @@ impl Value<'_> {
         })
     }
 
-    /// `None` if the value is empty.
+    /// The value as a path; `None` if it is empty.
     pub(crate) fn path(self) -> Option<PathBuf> {
         (!self.text.is_empty()).then(|| self.text.into())
     }
@@ -223,20 +229,21 @@ impl Value<'_> {
         Url::parse_all(self.text).map_err(|why| self.invalid(why))
     }
 
-    /// The same, in their canonical spelling.
+    /// Comma-separated URLs, each in its canonical spelling.
     pub(crate) fn url_texts(self) -> Result<Vec<String>, FlagError> {
         Ok(self.urls()?.iter().map(Url::to_string).collect())
     }
 }
 
-/// Parses an integer of either a signed or an unsigned flag. `None` if it is invalid.
+/// Parses an integer into an `i128`, which fits the values of both signed and unsigned flags.
+/// Returns `None` if the text is invalid.
 fn parse_integer(text: &str) -> Option<i128> {
     let signed = parse_flag_int(text).map(i128::from);
     signed.or_else(|_| parse_flag_uint(text).map(i128::from)).ok()
 }
 
-/// Parses a duration such as `300ms` or `1h2m3.5s`. `None` if it is invalid. A negative duration
-/// becomes zero, which etcd treats alike.
+/// Parses a duration such as `300ms` or `1h2m3.5s`. Returns `None` if it is invalid. A negative
+/// duration becomes zero, because etcd treats the two alike.
 pub(crate) fn parse_time(text: &str) -> Option<Duration> {
     let nanoseconds = parse_signed_duration(text).ok()?;
     Some(Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(0)))
