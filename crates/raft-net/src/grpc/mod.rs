@@ -344,8 +344,12 @@ impl Transport for GrpcTransport {
                     let is_large = request.len() > MAX_URGENT_CALL_BYTES;
                     let lane = if is_large { Lane::Bulk } else { Lane::Urgent };
                     let channel = self.link(peer).and_then(|link| link.channel(lane));
-                    let why = "there is no connection to it";
-                    channel.ok_or_else(|| PeerError::Unreachable(why.to_owned()))?
+                    channel.ok_or_else(|| {
+                        PeerError::Unreachable(match self.dial_error(peer) {
+                            Some(error) => format!("cannot connect to it: {error}"),
+                            None => "there is no connection to it".to_owned(),
+                        })
+                    })?
                 }
             };
             calls::call(channel, &self.options, method, request).await

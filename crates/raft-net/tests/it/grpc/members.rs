@@ -121,6 +121,12 @@ fn an_application_is_called_on_the_connection_of_a_lane() {
         echo(2) == Err(PeerError::UnknownMethod)
     });
     assert_eq!(echo(1), Ok(call_to("Echo").request));
+
+    // An operator reads this error in the cluster's status, so it must give the cause.
+    one.kill();
+    until_blocking("the error of the failed dial", || {
+        echo(1).is_err_and(|error| error.to_string() == "cannot connect to it: connection refused")
+    });
 }
 
 fn start(node: u64) -> TestNode {
