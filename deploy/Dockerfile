@@ -6,7 +6,7 @@
 ARG BASE=debian:trixie-slim
 
 FROM $BASE AS files
-# For buckets and collectors behind https.
+# The public CA certificates are needed to reach S3 buckets and OpenTelemetry collectors over https.
 RUN test -s /etc/ssl/certs/ca-certificates.crt \
     || { apt-get update && apt-get install -y --no-install-recommends ca-certificates; }
 RUN install -D -m 644 -t /image/etc/ssl/certs /etc/ssl/certs/ca-certificates.crt
@@ -19,7 +19,8 @@ RUN cd /image && usr/bin/balsa --version && usr/bin/kvctl version \
     && echo 'balsa:x:65532:' >etc/group \
     && chown 65532:65532 var/lib/balsa
 
-# Hard links instead of symbolic ones, because some installers copy the programs out of the image.
+# Use hard links instead of symbolic links, because some installers copy the programs out of the
+# image.
 FROM files AS etcd-files
 RUN cd /image && mkdir -p usr/local/bin && ln usr/bin/balsa usr/local/bin/etcd \
     && ln usr/bin/balsa usr/local/bin/etcdutl && ln usr/bin/kvctl usr/local/bin/etcdctl \
@@ -38,10 +39,11 @@ FROM scratch
 LABEL org.opencontainers.image.source=https://github.com/balsa-kv/balsa \
       org.opencontainers.image.licenses="MIT OR Apache-2.0"
 COPY --from=files /image /
-# Numeric, so that Kubernetes can verify runAsNonRoot.
+# The user is numeric, so that Kubernetes can verify runAsNonRoot.
 USER 65532:65532
-# Use a subdirectory of the volume, because the root of a file system is not empty (lost+found).
-# `localhost` would be replaced by the container's address, which the host may not reach.
+# The data is in a subdirectory of the volume, because the root of a file system is not empty
+# (lost+found). The advertised URL has 127.0.0.1, because the server would replace `localhost` with
+# the container's address, which the host may be unable to reach.
 ENV ETCD_DATA_DIR=/var/lib/balsa/data \
     ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379 \
     ETCD_ADVERTISE_CLIENT_URLS=http://127.0.0.1:2379

@@ -1,7 +1,9 @@
-# Adds a recorder to compose.yaml. If all members lose their volumes, they wait until
-# `kvctl backup rebuild` brings the cluster back from the directory $ARCHIVE. See docs/deploy.md.
+# Adds a recorder to compose.yaml, which keeps a continuous backup in the directory $ARCHIVE. If all
+# members lose their volumes, they wait until `kvctl backup rebuild` brings the cluster back from
+# that archive. See docs/deploy/compose.md.
 services:
-  # The bootstrap member rebuilds. The others only check that they have no outdated volume.
+  # Only n1, the bootstrap member, restores from the archive. The other members read the archive to
+  # check that their volumes are not left over from before a rebuild.
   n1: &member
     environment:
       ETCD_RESTORE_FROM: /archive
@@ -20,6 +22,7 @@ services:
     entrypoint: [kvctl, backup, record, /archive]
     environment:
       KVCTL_ENDPOINTS: n1:2379,n2:2379,n3:2379
-      # The image's volume. `kvctl backup verify` replays a snapshot there.
+      # `kvctl backup verify` replays a snapshot in TMPDIR. The image's volume is writable, unlike
+      # the root file system.
       TMPDIR: /var/lib/balsa
     volumes: [*archive]

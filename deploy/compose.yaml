@@ -1,4 +1,4 @@
-# Three members, Prometheus, Jaeger and Grafana on one machine. See docs/deploy.md.
+# Three members, Prometheus, Jaeger and Grafana on one machine. See docs/deploy/compose.md.
 # Nothing here has TLS or passwords, so the ports are published on 127.0.0.1 only.
 name: balsa
 
@@ -12,17 +12,19 @@ x-member: &member
   security_opt: [no-new-privileges]
   environment:
     ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
-    # A member with an empty volume joins the others. If all are empty, n1 makes all three voters.
+    # A member with an empty volume joins the others. If all volumes are empty, n1 bootstraps a
+    # cluster with all three members as voters.
     ETCD_JOIN: http://n1:2380,http://n2:2380,http://n3:2380
     ETCD_BOOTSTRAP_MEMBER: n1
-    # Keeps out the nodes of other projects.
+    # The token keeps the nodes of other Compose projects from joining this cluster.
     ETCD_INITIAL_CLUSTER_TOKEN: ${COMPOSE_PROJECT_NAME:-balsa}
     ETCD_AUTO_COMPACTION_RETENTION: 1h
     ETCD_METRICS: extensive
     ETCD_ENABLE_DISTRIBUTED_TRACING: "true"
     ETCD_DISTRIBUTED_TRACING_ADDRESS: jaeger:4317
     ETCD_DISTRIBUTED_TRACING_SERVICE_NAME: balsa
-    # Per million, so one call in ten. A busy cluster needs far fewer.
+    # The number of calls per million that are traced, here one in ten. Use a far lower rate on a
+    # busy cluster.
     ETCD_DISTRIBUTED_TRACING_SAMPLING_RATE: ${SAMPLING_RATE:-100000}
 
 services:
@@ -50,7 +52,7 @@ services:
       - ./monitoring/prometheus.yaml:/etc/prometheus/prometheus.yml:ro
       - ./monitoring/alerts.yaml:/etc/prometheus/alerts.yaml:ro
 
-  # An OpenTelemetry Collector with a UI for traces. It keeps the last 100,000 in memory.
+  # Jaeger receives the traces, and has a UI for them. It keeps the last 100,000 traces in memory.
   jaeger:
     image: ${JAEGER_IMAGE:-jaegertracing/jaeger:2.12.0}
     restart: unless-stopped

@@ -170,7 +170,7 @@ long-move: build $(addprefix $(TARGET_DIR)/etcd/,etcd kubebench)
 	tests/compat/move/recorder $(MOVE_FLAGS) --source etcd
 	tests/compat/move/rebuild $(MOVE_FLAGS)
 
-# Follow docs/deploy.md with Docker, systemd and Kubernetes, as root. Packages and releases contain
+# Follow docs/deploy/ with Docker, systemd and Kubernetes, as root. Packages and releases contain
 # RocksDB, so these two parts compile it even if there is a prebuilt one.
 long-deploy:
 	env -u ROCKSDB_LIB_DIR $(MAKE) --no-print-directory build

@@ -1,10 +1,12 @@
-# See docs/deploy.md before you change any of these on a running cluster.
+# Read docs/deploy/kubernetes.md before you change any of these values on a running cluster.
 
-# For the `condition` of a parent chart.
+# A parent chart can name this value in the `condition` of its dependency, to turn Balsa off.
 enabled: true
 
-# The objects are named RELEASE-NAME, or just RELEASE if that contains NAME. NAME is the chart's name
-# or its alias. Do not change these later: other names mean other volumes, and so an empty cluster.
+# By default, the objects are named RELEASE-NAME, where NAME is the chart's name or its alias. If
+# the release's name already contains NAME, they are named RELEASE. nameOverride replaces NAME, and
+# fullnameOverride the whole name. Do not change either after the installation: pods with new names
+# get new volumes, and would start an empty cluster.
 nameOverride: ""
 fullnameOverride: ""
 
@@ -12,9 +14,9 @@ fullnameOverride: ""
 global:
   # Replaces image.registry.
   imageRegistry: ""
-  # Added to image.pullSecrets.
+  # These Secrets are added to image.pullSecrets.
   imagePullSecrets: []
-  # The default of storage.className. global.storageClass works too.
+  # The default for storage.className. You can also set global.storageClass.
   defaultStorageClass: ""
 
 image:
@@ -23,84 +25,93 @@ image:
   # Defaults to the chart's version.
   tag: ""
   pullPolicy: IfNotPresent
-  # The names of Secrets. Under Argo CD, the hook needs them before the first sync.
+  # The names of Secrets for pulling the image. Under Argo CD, create them before the first sync,
+  # because the scale-down hook runs before anything else is created.
   pullSecrets: []
 
-# The number of voters. Change it at any time: new pods join, and a hook removes the surplus members.
+# The number of voters. You can change it at any time. New pods join the cluster by themselves, and
+# the scale-down hook removes surplus members before their pods are deleted.
 members: 3
 scaleDownHook:
-  # Without the hook, you must remove the surplus members before you lower their number.
+  # If you disable the hook, you must remove the surplus members yourself before you lower
+  # `members`.
   enabled: true
   resources:
     requests: {cpu: 10m, memory: 32Mi}
-  # Use these to turn off a sidecar that a service mesh injects, if it keeps the Job from finishing.
+  # Labels and annotations for the hook's pod. If a service mesh injects a sidecar that keeps the
+  # hook's Job from finishing, use these to turn the injection off.
   podLabels: {}
   podAnnotations: {}
 
-# If the store has no user root, the members create it with this password and enable authentication.
-# Backups, the recorder, the hook and `kubectl exec POD -- kvctl` log in with it.
+# If the store has no user root, the members create that user with this password, and enable
+# authentication. Backups, the recorder, the scale-down hook and `kubectl exec POD -- kvctl` log in
+# with this password.
 rootPassword:
-  # An existing Secret. Here, and in tls, backup and recorder, the name of a Secret may be a template
-  # such as "{{ .Release.Name }}-root".
+  # The name of an existing Secret. The name may be a template such as "{{ .Release.Name }}-root".
+  # So may the names of the Secrets under tls, backup and recorder.
   secret: ""
   key: password
 
-# Pods that serve clients at the service RELEASE-NAME-replicas, but do not vote. They share the members'
-# other values, such as flags and tls.
+# Read replicas serve clients at the Service RELEASE-NAME-replicas, but do not vote. Values that are
+# not listed here, such as flags and tls, are the same as for the members.
 readReplicas:
-  # Change it at any time. A replica's volume is deleted when it is scaled away.
+  # You can change the number at any time. Lowering it deletes the volumes of the surplus replicas.
   count: 0
   service:
     type: ClusterIP
     annotations: {}
     loadBalancerSourceRanges: []
   affinity: {}
-  # These default to the members' values. Each replica stores all data.
+  # resources and storage default to the members' values. Each replica stores a full copy of the
+  # data.
   resources: {}
   storage:
     size: ""
     className: ""
 
-# Flags for balsa, without "--".
+# Flags for balsa, without the leading "--".
 flags:
   auto-compaction-retention: 1h
   metrics: extensive
 
 storage:
-  # Kubernetes does not allow changing these later.
+  # Kubernetes does not allow changing the values under storage after the installation.
   size: 10Gi
-  # "-" selects volumes without a class.
+  # The storage class. "-" selects volumes that have no class.
   className: ""
-  # The name of each claim is this, followed by the name of its pod.
+  # The prefix of each claim's name. The pod's name follows, as in data-balsa-0.
   name: data
 
 tls:
-  # A Secret with ca.crt, tls.crt and tls.key. Enables TLS for clients and members.
+  # A Secret with ca.crt, tls.crt and tls.key. Setting it enables TLS on the client and peer ports.
   secret: ""
-  # The common name in that certificate. Only its holders may use the peer port.
+  # The common name in tls.crt. The peer port accepts only certificates with this name.
   commonName: member
-  # Whether clients need a certificate from that CA. Members always do.
+  # Whether clients must present a certificate from the CA in ca.crt. Members always present one to
+  # each other.
   clientCertificates: true
 
 service:
   # NodePort and LoadBalancer need tls.secret, and either client certificates or a root password.
   type: ClusterIP
   annotations: {}
-  # The networks that may use a LoadBalancer, such as 10.0.0.0/8. By default, all.
+  # The networks that may connect to a LoadBalancer, such as 10.0.0.0/8. An empty list allows all.
   loadBalancerSourceRanges: []
 
-# It needs no permissions in Kubernetes. The hook uses it only if the chart does not create it.
+# The pods' service account, which needs no permissions in Kubernetes. The scale-down hook can run
+# before the chart has created the account, so the hook uses it only if `create` is false.
 serviceAccount:
   create: true
-  # Defaults to RELEASE-NAME, or without `create` to the namespace's default account.
+  # Defaults to RELEASE-NAME. If `create` is false, it defaults to the namespace's default account.
   name: ""
   annotations: {}
 
 backup:
-  # A PersistentVolumeClaim for backups; without it, none are taken. It needs the access mode
-  # ReadWriteMany if you use it for `restore` or for the recorder too.
+  # The PersistentVolumeClaim to which nightly backups are written. If this is empty, there are no
+  # nightly backups. The claim needs the access mode ReadWriteMany if `restore` or the recorder also
+  # uses it.
   claim: ""
-  # Each schedule overwrites its own file, NAME.db. Set a schedule to null to disable it.
+  # Each schedule overwrites its own file, such as monday.db. Set a schedule to null to disable it.
   schedules:
     monday: 0 3 * * 1
     tuesday: 0 3 * * 2
@@ -109,54 +120,61 @@ backup:
     friday: 0 3 * * 5
     saturday: 0 3 * * 6
     sunday: 0 3 * * 0
-  # A Secret in the format of tls.secret, which is the default. The hook uses it too. With
-  # authentication but without rootPassword, its certificate must name a user with the root role.
+  # A Secret with the client certificate for backups, the recorder and the scale-down hook. It has
+  # the same files as tls.secret, and defaults to tls.secret. If authentication is enabled and
+  # rootPassword is not set, the certificate must name a user with the root role.
   secret: ""
   resources:
     requests: {cpu: 50m, memory: 64Mi}
 
-# Continuous backup, by one pod that runs `kvctl backup record`. It uses backup.secret too.
+# The recorder is a pod that keeps a continuous backup with `kvctl backup record`. It connects with
+# the certificate in backup.secret.
 recorder:
   enabled: false
   # A PersistentVolumeClaim, which is mounted at /backups. Defaults to backup.claim.
   claim: ""
-  # s3://BUCKET/PREFIX. Without it, the archive is the directory /backups/archive.
+  # Set this to s3://BUCKET/PREFIX to keep the archive in a bucket. By default, the archive is the
+  # directory /backups/archive.
   bucket: ""
   # A Secret with the bucket's variables: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and,
   # except for Amazon S3, AWS_ENDPOINT.
   bucketSecret: ""
-  # Members that have all lost their volumes wait until `kvctl backup rebuild` lets them rebuild the cluster
-  # from the bucket. Without this, they begin an empty cluster.
+  # Decides what happens if all members lose their volumes. If true, they wait until you approve a
+  # rebuild from the bucket with `kvctl backup rebuild`. If false, they start an empty cluster.
   rebuild: false
-  # With rebuild: begin without data if the bucket has no archive. Set it only for the first install.
+  # If rebuild is true, this lets a new cluster start empty while the bucket has no archive yet. Set
+  # it only for the first installation.
   firstInstallation: false
-  # Flags for `kvctl backup record`, without "--", such as `retention: 168h`.
+  # Flags for `kvctl backup record`, without the leading "--", such as `retention: 168h`.
   flags: {}
   resources:
     requests: {cpu: 100m, memory: 256Mi}
-# A file in backup.claim to restore a new installation from. It has no effect while any member has data.
-# It takes precedence over recorder.rebuild.
+# The name of a backup file on the volume backup.claim, from which a new installation is restored.
+# The file is ignored if any member has data. While this is set, recorder.rebuild has no effect.
 restore: ""
-# Like restore, without a shared volume: a new installation waits until you upload a snapshot.
+# If true, a new installation waits until you upload a snapshot, and is restored from it. Unlike
+# `restore`, this needs no shared volume.
 restoreFromUpload: false
 
-# Restricts who may connect. Only members and read replicas may use the peer port. It needs a
-# network plugin that enforces policies.
+# A NetworkPolicy that restricts who may connect. It opens the peer port only to members and read
+# replicas. Your cluster needs a network plugin that enforces policies.
 networkPolicy:
   enabled: false
-  # Who may use the client port, besides members and backups, as in a policy's `from`. By default,
-  # all pods of this namespace. Clients behind a load balancer need an ipBlock.
+  # Who may connect to the client port besides the chart's own pods, in the format of a policy's
+  # `from`. The default allows all pods in this namespace. Clients that connect through a load
+  # balancer need an ipBlock.
   clients:
     - podSelector: {}
-  # The same for the metrics port. By default, all pods.
+  # Who may connect to the metrics port, in the same format. The default allows all pods.
   metrics:
     - namespaceSelector: {}
-  # What the pods may connect to besides each other, as in a policy's `egress`. By default,
-  # anything. They need at least DNS, and the recorder's bucket.
+  # What the pods may connect to besides each other, in the format of a policy's `egress`. The
+  # default allows everything. If you restrict it, allow at least DNS and the recorder's bucket.
   egress:
     - {}
 
-# These two need the Prometheus Operator. Set the labels that your Prometheus selects them by.
+# serviceMonitor and prometheusRule need the Prometheus Operator. Set `labels` to the labels by
+# which your Prometheus selects such objects.
 serviceMonitor:
   enabled: false
   labels: {}
@@ -165,11 +183,11 @@ prometheusRule:
   enabled: false
   labels: {}
 
-# For all objects and pods.
+# Labels that are added to all objects and pods.
 commonLabels: {}
 
-# For all pods, and for all containers. Set a field to null to remove it, such as the three ids on
-# OpenShift.
+# The security contexts of all pods and of their containers. Set a field to null to remove it. On
+# OpenShift, remove runAsUser, runAsGroup and fsGroup.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 65532
@@ -182,7 +200,7 @@ securityContext:
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
 
-# Added to the pods of members and read replicas.
+# These are added to the pods of members and read replicas.
 extraEnv: []
 extraEnvFrom: []
 extraVolumes: []
@@ -190,7 +208,8 @@ extraVolumeMounts: []
 extraContainers: []
 extraInitContainers: []
 
-# The probes of members and read replicas. Each takes Kubernetes' fields for times and thresholds.
+# The probes of members and read replicas. Each accepts Kubernetes' fields for timing and
+# thresholds.
 startupProbe: {enabled: true, periodSeconds: 2, failureThreshold: 900}
 livenessProbe: {enabled: true, timeoutSeconds: 10, failureThreshold: 6}
 readinessProbe: {enabled: true, periodSeconds: 3, timeoutSeconds: 3}
@@ -199,12 +218,14 @@ readinessProbe: {enabled: true, periodSeconds: 3, timeoutSeconds: 3}
 resources:
   requests: {cpu: 200m, memory: 512Mi}
 
-# For all pods, except that the hook has no priority class.
+# These settings apply to all pods, except that the scale-down hook ignores priorityClassName.
 podLabels: {}
 podAnnotations: {}
 priorityClassName: ""
 nodeSelector: {}
 tolerations: []
-# For the members. To keep only them apart, select app.kubernetes.io/component: member.
+# The affinity of the members' pods. In an anti-affinity rule, select the label
+# `app.kubernetes.io/component: member`, so that the rule does not also match the chart's other
+# pods.
 affinity: {}
 clusterDomain: cluster.local

@@ -38,7 +38,8 @@ app.kubernetes.io/component: {{ . }}
 
 {{/*
 An object's labels. Takes a list of the root context and any further maps of labels. The user's
-labels cannot replace those that selectors rely on, and are in no selector, which is immutable.
+labels cannot replace those that selectors rely on. They are left out of selectors, because a
+selector cannot be changed later.
 */}}
 {{- define "balsa.labels" -}}
 {{- $root := first . }}
@@ -56,12 +57,12 @@ namespace: {{ (first .).Release.Namespace | quote }}
 labels: {{- include "balsa.labels" (prepend (slice . 2) (first .)) | nindent 2 }}
 {{- end }}
 
-{{/* The label `job` of the members' metrics. Alerts and dashboard need one for each cluster. */}}
+{{/* The label `job` of the members' metrics. The alerts and the dashboard need one job per cluster. */}}
 {{- define "balsa.job" -}}
 balsa/{{ .Release.Namespace }}/{{ include "balsa.fullname" . }}
 {{- end }}
 
-{{/* The same for the recorder. The prefix tells the alerts that it is not a member. */}}
+{{/* The label `job` of the recorder's metrics. Its prefix tells the alerts that this is not a member. */}}
 {{- define "balsa.recorderJob" -}}
 balsa-recorder/{{ .Release.Namespace }}/{{ include "balsa.fullname" . }}
 {{- end }}

@@ -55,7 +55,8 @@ pod:
   serviceAccountName: {{ include "balsa.serviceAccount" .root | quote }}
   {{- end }}
   automountServiceAccountToken: false
-  # For a Service named etcd or kvctl, Kubernetes would set variables that the binaries read.
+  # Otherwise a Service named etcd or kvctl would make Kubernetes set ETCD_* or KVCTL_* variables,
+  # which the binaries read as settings.
   enableServiceLinks: false
   securityContext: {{ toJson $values.podSecurityContext }}
   imagePullSecrets:
@@ -87,7 +88,8 @@ pod:
         {{- end }}
     {{- end }}
     {{- with $values.rootPassword.secret }}
-    # Unlike a variable, a file follows the changes of its Secret.
+    # The password is mounted as a file, because a file is updated when its Secret changes. An
+    # environment variable is not.
     - name: root-password
       secret:
         secretName: {{ tpl . $.root | quote }}
@@ -168,7 +170,7 @@ container:
   envFrom: {{ toJson $values.extraEnvFrom }}
   env:
     - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-    # For `kubectl exec POD -- kvctl`.
+    # This lets `kubectl exec POD -- kvctl` reach the pod's own node.
     - {name: KVCTL_ENDPOINTS, value: "{{ $url }}:2379"}
     {{- range $values.extraEnv }}
     - {{ toJson . }}
@@ -177,7 +179,7 @@ container:
     - {name: client, containerPort: 2379}
     - {name: peer, containerPort: 2380}
     - {name: metrics, containerPort: 2381}
-  # /livez does not need a majority, so a lost quorum restarts no member.
+  # /livez succeeds without a quorum, so Kubernetes does not restart members that have lost theirs.
   {{- range $probe, $path := dict "startupProbe" "/livez" "livenessProbe" "/livez" "readinessProbe" "/readyz" }}
   {{- $settings := get $values $probe | default dict }}
   {{- if $settings.enabled }}

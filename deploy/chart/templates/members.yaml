@@ -2,7 +2,7 @@
 {{- $selector := include "balsa.selector" (list . "member") }}
 {{- $peers := include "balsa.memberUrls" (list . 2380) }}
 
-{{- /* This is only a guard. `lookup` finds nothing under `helm template` and Argo CD. */}}
+{{- /* Rejects a change of the members' URLs. `helm template` and Argo CD skip this check, because `lookup` finds nothing there. */}}
 {{- with lookup "v1" "ConfigMap" .Release.Namespace $name | dig "data" "ETCD_JOIN" "" }}
 {{- if ne (splitList "," . | first) (splitList "," $peers | first) }}
 {{- fail "the members know each other by their URLs: to switch TLS or change clusterDomain, restore a backup into a new installation" }}
@@ -30,7 +30,7 @@ data:
   MEMBERS: {{ int .Values.members | quote }}
   ETCD_JOIN: {{ $peers }}
   ETCD_BOOTSTRAP_MEMBER: {{ $name }}-0
-  # Keeps out the pods of other installations.
+  # The token keeps pods of other installations from joining this cluster.
   ETCD_INITIAL_CLUSTER_TOKEN: {{ .Release.Namespace }}/{{ $name }}
   {{- if and .Values.recorder.rebuild .Values.recorder.firstInstallation (not (include "balsa.restoreFile" .)) }}
   ETCD_FIRST_INSTALLATION: "true"
@@ -98,7 +98,8 @@ container:
     # Only the pod that bootstraps the cluster reads the file.
     - {{ printf "--restore-from=%s" . | quote }}
     - --wait-for-backup
-    # Clients may have seen later revisions. This forces them to list everything again.
+    # Clients may have seen revisions that the backup lacks. These flags force them to list
+    # everything again.
     - --bump-revision=1000000000
     - --mark-compacted
     {{- end }}
@@ -107,14 +108,15 @@ container:
     {{- end }}
   envFrom:
     - configMapRef: {name: {{ $name }}}
-    # An operator creates this to force a new cluster. It is not a Helm value, since a rollback
-    # could then force the cluster again.
+    # An operator creates this ConfigMap to force a new cluster. The setting is not a Helm value,
+    # because a rollback could then force the cluster again.
     - configMapRef: {name: {{ $name }}-recovery, optional: true}
     {{- if and $rebuilds .Values.recorder.bucketSecret }}
     - secretRef: {name: {{ tpl .Values.recorder.bucketSecret . | quote }}}
     {{- end }}
   env:
-    # A removed member joins again in a new pod, but not when its container restarts.
+    # A removed member may join again only under a new instance id. With the pod's UID as that id, a
+    # new pod joins, but a restarted container stays out.
     - {name: ETCD_INSTANCE_ID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
   resources: {{ toJson .Values.resources }}
   volumeMounts:

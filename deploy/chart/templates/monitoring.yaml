@@ -3,7 +3,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata: {{- include "balsa.metadata" (list . "" .Values.serviceMonitor.labels) | nindent 2 }}
 spec:
-  # The headless service, which also lists the members that are not ready.
+  # This selects the headless Service, which also lists the members that are not ready.
   selector:
     matchLabels: {{- include "balsa.selector" (list . "member") | nindent 6 }}
   endpoints:
@@ -11,7 +11,7 @@ spec:
       interval: {{ .Values.serviceMonitor.interval }}
       relabelings:
         - {action: replace, targetLabel: job, replacement: {{ include "balsa.job" . }}}
-        # A pod's address changes with each restart.
+        # Use the pod's name as the instance, because its address changes with each restart.
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
 {{- if .Values.readReplicas.count }}
 ---
@@ -27,7 +27,7 @@ spec:
       relabelings:
         - {action: replace, targetLabel: job, replacement: {{ include "balsa.job" . }}}
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
-        # Tells the alerts not to count them towards the quorum.
+        # This label tells the alerts not to count read replicas towards the quorum.
         - {action: replace, targetLabel: component, replacement: read-replica}
 {{- end }}
 {{- if .Values.recorder.enabled }}
@@ -47,7 +47,7 @@ spec:
 {{- end }}
 {{- if .Values.prometheusRule.enabled }}
 {{- $rules := .Files.Get "alerts.yaml" }}
-{{- /* Otherwise each release would alert about all clusters. */}}
+{{- /* Limit the rules to this release's jobs, or each release would alert about all clusters. */}}
 {{- if .Values.serviceMonitor.enabled }}
 {{- $rules = replace `job=~".*balsa.*"` (printf "job=%q" (include "balsa.job" .)) $rules }}
 {{- $rules = replace `job=~"balsa-recorder.*"` (printf "job=%q" (include "balsa.recorderJob" .)) $rules }}

@@ -6,7 +6,8 @@ spec:
   replicas: {{ int .Values.readReplicas.count }}
   serviceName: {{ include "balsa.objectName" (list . "-replica-pods") }}
   podManagementPolicy: Parallel
-  # A restore begins with an uninstall, and a replica may then have the last copy of some writes.
+  # Keep the volumes when the chart is uninstalled. A restore begins with an uninstall, and a
+  # replica may then have the last copy of some writes.
   persistentVolumeClaimRetentionPolicy: {whenScaled: Delete, whenDeleted: Retain}
   selector:
     matchLabels: {{- include "balsa.selector" (list . "read-replica") | nindent 6 }}
@@ -21,7 +22,7 @@ pod:
 container:
   args: [--read-replica]
   env:
-    # The other settings in the ConfigMap are for bootstrapping.
+    # Replicas take only these two settings from the ConfigMap. The others are for bootstrapping.
     {{- range list "ETCD_JOIN" "ETCD_INITIAL_CLUSTER_TOKEN" }}
     - {name: {{ . }}, valueFrom: {configMapKeyRef: {name: {{ include "balsa.fullname" $ }}, key: {{ . }}}}}
     {{- end }}

@@ -5,7 +5,7 @@ apiVersion: apps/v1
 kind: Deployment
 metadata: {{- $metadata | nindent 2 }}
 spec:
-  # An archive has only one recorder, also during an update.
+  # Only one recorder may write to an archive, so an update stops the old pod first.
   replicas: 1
   strategy: {type: Recreate}
   selector:
@@ -13,7 +13,7 @@ spec:
   {{- $parts := list (include "balsa.recorderPod" .) }}
   template: {{- include "balsa.podTemplate" (dict "root" . "component" "recorder" "parts" $parts) | nindent 4 }}
 ---
-# For Prometheus, which must also find a recorder that is not ready.
+# This Service lets Prometheus find the recorder, even while the recorder is not ready.
 apiVersion: v1
 kind: Service
 metadata: {{- $metadata | nindent 2 }}
@@ -48,7 +48,8 @@ container:
     - secretRef: {name: {{ tpl . $ | quote }}}
   {{- end }}
   env:
-    # Not the service: the recorder's watch and its snapshot must come from the same member.
+    # List the members instead of the Service, because the recorder's watch and its snapshot must
+    # come from the same member.
     - {name: KVCTL_ENDPOINTS, value: {{ include "balsa.memberUrls" (list . 2379) | quote }}}
   ports:
     - {name: metrics, containerPort: 2381}

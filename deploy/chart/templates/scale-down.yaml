@@ -1,19 +1,21 @@
 {{- if .Values.scaleDownHook.enabled }}
-# Removes the members whose pods are about to be deleted (docs/adr/0028-chart.md). It runs once more
-# afterwards, since such a pod may have joined in between, and after an installation, which may have
-# found the volumes of a larger cluster. Argo CD runs it as PreSync and PostSync.
+# This hook removes the members whose pods are about to be deleted (docs/adr/0028-chart.md). It runs
+# again after the upgrade, because a surplus pod may have joined in between. It also runs after an
+# installation, which may have found the volumes of a larger cluster. Argo CD runs it as PreSync and
+# PostSync.
 apiVersion: batch/v1
 kind: Job
 metadata: {{- include "balsa.metadata" (list . "-scale-down") | nindent 2 }}
   annotations:
     helm.sh/hook: pre-upgrade,pre-rollback,post-upgrade,post-rollback,post-install
-    # After the hooks of a parent chart, so that a surplus pod has little time to join.
+    # Run after the hooks of a parent chart, so that a surplus pod has little time to join.
     helm.sh/hook-weight: "1000"
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
     helm.sh/hook-output-log-policy: hook-failed
 spec:
   backoffLimit: 2
-  # Less than Helm's default timeout, so that the Job removes no member after Helm has given up.
+  # This is less than Helm's default timeout, so that the Job removes no member after Helm has given
+  # up.
   activeDeadlineSeconds: 240
   # Helm does not delete a failed hook when the release is uninstalled.
   ttlSecondsAfterFinished: 86400
@@ -32,7 +34,8 @@ container:
   command: [kvctl, member, scale-down, {{ quote $name }}, --to={{ int .Values.members }}]
   env:
     - {name: KVCTL_ENDPOINTS, value: {{ include "balsa.memberUrls" (list . 2379) | quote }}}
-    # Before the upgrade, the ConfigMap still has the old number. Before a first sync, it is missing.
+    # The old number of members, which the ConfigMap still has before the upgrade. The ConfigMap
+    # does not exist before Argo CD's first sync.
     - {name: KVCTL_SCALE_FROM, valueFrom: {configMapKeyRef: {name: {{ $name }}, key: MEMBERS, optional: true}}}
   resources: {{ toJson .Values.scaleDownHook.resources }}
 {{- end }}

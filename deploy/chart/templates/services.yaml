@@ -12,7 +12,7 @@
 {{- fail "loadBalancerSourceRanges needs a service of the type LoadBalancer" }}
 {{- end }}
 ---
-# For clients. Routes to the pods that are ready.
+# The Service for clients. It routes only to pods that are ready.
 apiVersion: v1
 kind: Service
 metadata: {{- include "balsa.metadata" (list $ .suffix) | nindent 2 }}
@@ -26,7 +26,8 @@ spec:
   ports:
     - {name: client, port: 2379}
 ---
-# Gives each pod a host name. The members must reach a pod before it can be ready.
+# The headless Service gives each pod a host name. It includes pods that are not ready, because a
+# pod becomes ready only after the other members have reached it.
 apiVersion: v1
 kind: Service
 metadata: {{- include "balsa.metadata" (list $ .headless (fromYaml $selector)) | nindent 2 }}
