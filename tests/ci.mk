@@ -55,6 +55,10 @@ test-docs: docs
 	scripts/tutorial $(TARGET_DIR)/debug docs/tutorials/cluster.md
 	scripts/tutorial $(TARGET_DIR)/debug docs/operations/backups.md 'balsa 2>source.log &' \
 		'until kvctl endpoint health; do sleep 1; done'
+	scripts/tutorial $(TARGET_DIR)/debug docs/operations/deleted-keys.md 'balsa 2>source.log &' \
+		'kvctl backup record archive 2>record.log &' 'until kvctl backup verify archive; do sleep 1; done' \
+		'kvctl put /app/orders/1 apple && kvctl put /app/orders/2 pear && kvctl del --prefix /app/orders/' \
+		'until kvctl backup verify archive | grep "restored is 4"; do sleep 1; done'
 	scripts/tutorial $(TARGET_DIR)/debug docs/operations/standby.md
 	scripts/tutorial $(TARGET_DIR)/debug docs/tutorials/embedding.md embed \
 		'$(abspath $(TARGET_DIR))/debug/examples/serve &' 'until kvctl endpoint health; do sleep 1; done'

@@ -12,7 +12,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is down."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/members.md#replace-a-member
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/troubleshooting.md#a-member-does-not-respond
       # Service discovery drops the targets of deleted pods, so no `up` is left to be 0. The first
       # part finds one cluster among several, for a day; the second finds that there is none at all.
       - alert: BalsaMembersAbsent
@@ -36,21 +36,21 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} has no majority of its members up."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/lost-quorum.md
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/lost-quorum.md#recovering-from-a-lost-quorum
       - alert: BalsaNoLeader
         expr: etcd_server_has_leader{job=~".*balsa.*", component!="read-replica"} == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has no leader."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/lost-quorum.md
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/lost-quorum.md#recovering-from-a-lost-quorum
       - alert: BalsaReadReplicaStalled
         expr: etcd_server_has_leader{job=~".*balsa.*", component="read-replica"} == 0 or balsa_read_replica_lagging{job=~".*balsa.*"} == 1 or balsa_member_degraded{job=~".*balsa.*", cause="hung_disk", component="read-replica"} == 1
         for: 3m
         labels: {severity: warning}
         annotations:
           summary: "The read replica {{ $labels.instance }} has no leader, is far behind, or cannot sync its log."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/read-replicas.md
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/read-replicas.md#failures
       - alert: BalsaLeaderChangesOften
         expr: increase(etcd_server_leader_changes_seen_total{job=~".*balsa.*"}[15m]) > 5
         for: 5m
@@ -64,7 +64,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Member {{ $labels.server_id }} has the {{ $labels.alarm_type }} alarm. Puts are rejected."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/errors.md#membership-and-startup-errors
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/troubleshooting.md#by-symptom
       # The remaining space dips during compactions and before the log is purged, and the first
       # dip to 0 rejects puts. So this looks at the lowest value, and does not wait.
       - alert: BalsaSpaceLow
@@ -117,7 +117,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "More than 1 % of the log writes on {{ $labels.instance }} take over 250 ms."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-failures.md#a-stalled-disk
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-failures.md#a-slow-disk
       - alert: BalsaDiskFails
         expr: increase(balsa_disk_failures_total{job=~".*balsa.*"}[15m]) > 0
         labels: {severity: warning}
@@ -137,7 +137,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Writes on {{ $labels.instance }} are timing out."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/errors.md#client-errors
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/troubleshooting.md#by-symptom
       - alert: BalsaOverloaded
         expr: rate(balsa_requests_refused_total{job=~".*balsa.*"}[2m]) > 0
         for: 5m
@@ -156,14 +156,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.port }} certificate of {{ $labels.instance }} expires within 14 days."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/tls.md#renew-or-revoke-a-certificate
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/tls.md#renew-a-certificate
       - alert: BalsaTlsFilesInvalid
         expr: balsa_tls_files_invalid{job=~".*balsa.*"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.port }} TLS files of {{ $labels.instance }} are invalid. It cannot be restarted with them."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/tls.md#renew-or-revoke-a-certificate
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/tls.md#renew-a-certificate
       # The lag is infinite before the first replay, and 0 in a cluster that is not a standby.
       - alert: BalsaStandbyLags
         expr: min by (job) (balsa_standby_lag_seconds{job=~".*balsa.*"}) > 60 unless max by (job) (balsa_standby_diverged) == 1
@@ -171,13 +171,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The standby {{ $labels.job }} is more than a minute behind its source."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#alerts-for-backups-and-standbys
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/standby.md#if-the-standby-lags-or-stops
       - alert: BalsaStandbyDiverged
         expr: max by (job) (balsa_standby_diverged{job=~".*balsa.*"}) == 1
         labels: {severity: critical}
         annotations:
           summary: "The standby {{ $labels.job }} differs from its source, and has stopped following it."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#alerts-for-backups-and-standbys
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/standby.md#if-the-standby-lags-or-stops
 
   # This group also works alone, for a recorder of etcd.
   - name: balsa-recorder
@@ -189,7 +189,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The recorder {{ $labels.job }} is down or gone. New writes are not backed up."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#alerts-for-backups-and-standbys
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/backups.md#monitor-the-backup
       # The timestamps are 0 while they are unknown. The ranges keep the restarts of a recorder
       # from resetting the wait.
       - alert: BalsaArchiveStale
@@ -198,7 +198,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The archive of {{ $labels.job }} is more than a minute behind its source."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#alerts-for-backups-and-standbys
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/backups.md#monitor-the-backup
       - alert: BalsaRecorderHalted
         expr: max by (job) (max_over_time(balsa_backup_halted{job=~"balsa-recorder.*"}[2m])) == 1
         labels: {severity: critical}
@@ -211,4 +211,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The archive of {{ $labels.job }} has no recent snapshot. Its latest writes may not be restorable."
-          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/monitoring.md#alerts-for-backups-and-standbys
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/backups.md#monitor-the-backup

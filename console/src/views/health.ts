@@ -195,7 +195,7 @@ function problemsOf(member: Member, cluster: Cluster): Problem[] {
         "Degraded",
         "does not respond",
         "Start it again. If its disk is lost, replace the member.",
-        "members.md#replace-a-member",
+        "troubleshooting.md#a-member-does-not-respond",
       );
     else
       warn(
@@ -265,7 +265,7 @@ function slowness(member: Member, { members }: Cluster): Problem[] {
     tone: "warn" as const,
     state: "Damaged",
     title: `${name} has damaged data`,
-    advice: "With --join it replaces itself once the others are healthy. Otherwise, replace it.",
+    advice: "It usually repairs itself. If this lasts, its log says what it is waiting for.",
     remedy: "operations/disk-failures.md#damaged-data",
   };
   const hungDisk = {

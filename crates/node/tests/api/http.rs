@@ -28,7 +28,8 @@ async fn a_healthy_node_passes_all_health_checks() {
 async fn the_pages_in_the_operations_guide_exist() {
     let guide = include_str!("../../../../docs/operations/README.md");
     let section = guide.split("\n## ").find(|section| section.starts_with("At a glance\n"));
-    let words = section.expect("the guide has the section").split('`');
+    let rows = section.expect("the guide has the section").lines();
+    let words = rows.filter(|row| row.contains("http://HOST")).flat_map(|row| row.split('`'));
     let paths = words.filter_map(|word| {
         let path = word.strip_prefix("http://HOST:2379").unwrap_or(word);
         path.starts_with('/').then_some(path)

@@ -4,6 +4,7 @@ use balsa_testkit::repository::{self, Source};
 
 /// Prefixes that identify a path in this repository.
 const DIRECTORIES: &[&str] = &["crates/", "docs/", "proto/", "scripts/", "tests/", ".ci/"];
+const ALERTS: &str = "deploy/monitoring/alerts.yaml";
 
 #[test]
 fn files_named_in_documents_exist() {
@@ -23,6 +24,46 @@ fn tests_named_in_documents_exist() {
             let exists = repository::read(path).text.contains(&format!("fn {function}("));
             assert!(exists, "{} names {path}::{function}, which does not exist", document.path);
         }
+    }
+}
+
+/// An operator follows these links at night. `make docs` checks only the links between documents.
+#[test]
+fn alerts_errors_and_the_console_link_to_existing_sections() {
+    let mut sources = repository::files(&["crates"], "rs");
+    sources.retain(|source| source.path.contains("/src/"));
+    sources.extend(repository::files(&["console/src/views"], "ts"));
+    sources.extend(repository::files(&["console/src/views"], "tsx"));
+    sources.push(repository::read(ALERTS));
+    let pages = repository::files(&["docs"], "md");
+
+    let mut checked = 0;
+    for source in &sources {
+        let words = source.text.split(|c: char| !c.is_alphanumeric() && !"-./#".contains(c));
+        for (path, section) in words.filter_map(|word| word.split_once(".md#")) {
+            // The console and the alerts name a page by different prefixes.
+            let name = format!("/{}.md", path.rsplit("docs/").next().unwrap_or(path));
+            let exists = pages
+                .iter()
+                .filter(|page| page.path.ends_with(&name))
+                .flat_map(anchors)
+                .any(|anchor| anchor == section.trim_end_matches('.'));
+            assert!(exists, "{} links to {path}.md#{section}, which does not exist", source.path);
+            checked += 1;
+        }
+    }
+    assert!(checked > 30, "only {checked} links were found");
+}
+
+#[test]
+fn the_troubleshooting_page_lists_every_alert() {
+    let page = repository::read("docs/operations/troubleshooting.md");
+    let alerts = repository::read(ALERTS).text;
+    let names: Vec<_> =
+        alerts.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
+    assert!(!names.is_empty(), "{ALERTS} has no alerts");
+    for name in names {
+        assert!(page.text.contains(&format!("`{name}`")), "{} lacks {name}", page.path);
     }
 }
 
@@ -101,6 +142,14 @@ fn missing(document: &Source, exists: &dyn Fn(&str) -> bool) -> Vec<String> {
         .filter(|path| !exists(path))
         .map(|path| format!("{} names {path}, which does not exist", document.path))
         .collect()
+}
+
+/// The anchors of a document's headings, as GitHub and mdBook derive them.
+fn anchors(document: &Source) -> impl Iterator<Item = String> {
+    document.text.lines().filter(|line| line.starts_with('#')).map(|heading| {
+        let words = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        words.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).collect()
+    })
 }
 
 /// The spans of each line between two delimiters.
