@@ -6,7 +6,7 @@ use crate::rows::{self, Goal, Row};
 use crate::run::RECOVERY;
 
 pub(crate) const HEADER: &str = "\
-| Balsa/etcd | Failed calls | From 10 s on | Outage (s) | p99 (ms) | p99 at all (ms) | Elections | Recovery (s) | Named |
+| Balsa/etcd | Failed calls | Failed after 10 s | Outage (s) | p99 (ms) | p99, all members (ms) | Elections | Recovery (s) | Reported unhealthy |
 |---|--:|--:|--:|--:|--:|--:|--:|---|";
 
 /// An outage is clearly worse than etcd's if it is this much longer.

@@ -239,11 +239,11 @@ impl Group {
 
     pub(crate) fn title(self) -> &'static str {
         match self {
-            Self::Kubernetes => "The load of Kubernetes",
+            Self::Kubernetes => "A Kubernetes workload",
             Self::Small => "Small requests",
             Self::Everyday => "Everyday operations",
             Self::Large => "A large store",
-            Self::Aged => "A store with a past",
+            Self::Aged => "A store with a long history",
             Self::Readers => "Readers at read replicas",
             Self::FanOut => "What read replicas cost the leader",
         }
@@ -252,14 +252,14 @@ impl Group {
     /// The size of the clusters, and the members that the clients connect to.
     pub(crate) fn endpoints(self) -> &'static str {
         match self {
-            Self::Kubernetes => "three members, each with one API server",
-            Self::Small => "three members; each row names those that the clients connect to",
+            Self::Kubernetes => "three members, each serving one simulated API server",
+            Self::Small => "three members; each row says which ones the clients connect to",
             Self::Everyday => {
-                "one member for 1 GB and for 500,000 keys; otherwise three, with clients at all"
+                "one member for 1 GB and 500,000 keys; otherwise three, which all serve clients"
             }
             Self::Large | Self::Aged => "one member",
-            Self::Readers => "200 writes/s at three voters; readers there, or at four replicas",
-            Self::FanOut => "50 puts/s at the leader of three voters; etcd's replicas are learners",
+            Self::Readers => "three voters at 200 writes/s, with or without four read replicas",
+            Self::FanOut => "three voters at 50 puts/s; etcd has learners in place of replicas",
         }
     }
 

@@ -111,8 +111,6 @@ fn generated_part(results: &Results) -> String {
         blocks.push(format!("![{}]({CHARTS_DIRECTORY}/{})", group.title(), group.chart_file()));
     }
 
-    blocks.extend(missed_bounds(results));
-
     let records = results.records().iter();
     let records = records.filter(|record| record.sides() == BALSA_AND_ETCD);
     let rows = records.flat_map(|record| &record.rows);
@@ -148,9 +146,8 @@ fn measured_groups(results: &Results) -> impl Iterator<Item = (Group, Vec<&Recor
 fn section(group: Group, records: &[&Record]) -> Vec<String> {
     let setup = [
         format!("Machine: {}", describe(records, |record| record.setup.machine.clone())),
-        format!("Build: {}", describe(records, build)),
         format!("Rounds: {}", describe(records, rounds)),
-        format!("Endpoints: {}", group.endpoints()),
+        format!("Cluster: {}", group.endpoints()),
     ];
     let rows: Vec<&Row> = records.iter().flat_map(|record| &record.rows).collect();
     let mut blocks =
@@ -173,11 +170,6 @@ fn describe(records: &[&Record], property: impl Fn(&Record) -> String) -> String
 
     let with_load = |record: &&Record| format!("{} for `{}`", property(record), record.load);
     records.iter().map(with_load).collect::<Vec<_>>().join("; ")
-}
-
-fn build(record: &Record) -> String {
-    let [balsa, etcd] = &record.setup.servers;
-    format!("{balsa} ({}) and {etcd}", record.setup.build)
 }
 
 fn rounds(record: &Record) -> String {
@@ -267,12 +259,11 @@ mod tests {
         record.problems.push("etcd, round 1: pods: a watcher ended".into());
 
         let expected = "\
-## The load of Kubernetes
+## A Kubernetes workload
 
 - Machine: 2 cores
-- Build: Balsa 1 (commit abc) and etcd 2
 - Rounds: 2
-- Endpoints: three members, each with one API server
+- Cluster: three members, each serving one simulated API server
 
 | Load | Figure | Balsa | etcd | Ratio | Range |
 |---|---|--:|--:|--:|--:|
