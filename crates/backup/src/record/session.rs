@@ -54,7 +54,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of watch responses whose leases are looked up together.
 const RESPONSES_PER_BATCH: usize = 256;
 
-/// The reason why revisions are missing, so that a new generation must begin.
+/// Why some revisions could not be recorded. After such a gap, a new generation begins.
 pub(super) type Gap = String;
 
 struct QueuedSegment {

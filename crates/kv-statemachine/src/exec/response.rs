@@ -6,14 +6,17 @@
 //!
 //! For a larger response, the apply thread returns an *outline*, which records only the branches
 //! that were taken and the number of keys that each step deleted. The client's task then waits for
-//! memory like any other reader, and fills in the outline from the history ([`read_deferred`]):
+//! memory like any other reader, and fills in the outline from the history ([`read_deferred`]).
 //!
-//! ```text
-//!   step          range       put a    delete b c    range       put d
-//!   changes                   8.0      8.1  8.2                  8.3
-//!   is read from  revision 7  the versions that      revision 8,
-//!                             these changes ended    up to 8.2
-//! ```
+//! For example, the following transaction creates revision 8. Its changes are numbered 8.0 to 8.3.
+//!
+//! | step | changes | its part of the response is read from |
+//! |---|---|---|
+//! | range | | revision 7 |
+//! | put `a` | 8.0 | the version of `a` that 8.0 has replaced |
+//! | delete `b` and `c` | 8.1, 8.2 | the versions that 8.1 and 8.2 have deleted |
+//! | range | | revision 8, with only the changes up to 8.2 |
+//! | put `d` | 8.3 | the version of `d` that 8.3 has replaced |
 
 use balsa_memory_budget::Meter;
 use balsa_raft_storage::{StateView, StorageError};

@@ -28,7 +28,7 @@ pub enum Response {
     Compact(CompactResponse),
     /// A member's attributes were set.
     MemberAttributes,
-    /// An alarm request ran. Contains the alarm if it is now active or was just cleared.
+    /// An alarm request ran. Contains the alarm that the request has raised or cleared, if any.
     Alarm(Option<Alarm>),
     /// A lease was granted.
     GrantLease(GrantLeaseResponse),
