@@ -180,7 +180,12 @@ fn member_problems(member: &Member, cluster: &MembersResponse) -> Vec<Problem> {
             "CORRUPT" => ("Inconsistent", "inconsistent"),
             _ => ("Alarm", "alarm"),
         };
-        let details = format!("has an active {alarm} alarm");
+        let mut details = format!("has an active {alarm} alarm");
+        if alarm == "NOSPACE"
+            && member.status.iter().any(|status| is_degraded_by(status, Cause::Space))
+        {
+            details += ", because its disk is full";
+        }
         problems.push(Problem { is_critical: true, state, ..warning(state, label, &details) });
     }
 
@@ -197,9 +202,7 @@ fn member_problems(member: &Member, cluster: &MembersResponse) -> Vec<Problem> {
         return problems;
     };
 
-    let has_cause = |cause: Cause| {
-        status.diagnosis.as_ref().is_some_and(|found| found.causes.contains(&cause.into()))
-    };
+    let has_cause = |cause| is_degraded_by(status, cause);
     if has_cause(Cause::Damage) {
         problems.push(warning("Damaged", "damaged", "has damaged data; its log says what to do"));
     }
@@ -245,6 +248,10 @@ fn member_problems(member: &Member, cluster: &MembersResponse) -> Vec<Problem> {
         problems.push(warning("Low on space", "low on disk", &details));
     }
     problems
+}
+
+fn is_degraded_by(status: &MemberStatus, cause: Cause) -> bool {
+    status.diagnosis.as_ref().is_some_and(|found| found.causes.contains(&cause.into()))
 }
 
 #[cfg(test)]

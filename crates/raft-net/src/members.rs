@@ -328,7 +328,7 @@ impl fmt::Display for JoinStatus {
                  a read replica never takes a voter's place; correct the settings, or remove that \
                  member first"
             }
-            JoinStatus::NotLeader => "no leader responds",
+            JoinStatus::NotLeader => "no leader responds; the other members may have no quorum",
             JoinStatus::Busy => "the leader is busy with another change, or has no quorum",
             JoinStatus::OtherLearners => "another learner must catch up first",
             JoinStatus::RecentlyInUse => {

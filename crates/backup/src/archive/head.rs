@@ -183,15 +183,20 @@ impl Archive {
             return Err(Error::Rejected(why.to_owned()));
         };
 
-        let accepted = head.halted_at().unwrap_or_default().describe();
+        let found = head.halted_at().unwrap_or_default();
+        let accepted = found.describe();
         let cluster = halt.source_cluster;
         let description =
             format!("the cluster {cluster:x} at {accepted}, instead of {}", head.describe());
         let id = format!("{:x}", halt.id);
         if seen != Some(&id) {
+            let is_empty = found.fingerprint.is_some_and(|found| found.key_count == 0);
+            let warning = if is_empty { " THAT CLUSTER IS EMPTY." } else { "" };
             return Err(Error::Rejected(format!(
-                "nothing is accepted yet. When the recorder halted, it found {description}. If \
-                 that is the right source, repeat the command with --source {id}"
+                "please confirm the cluster. When it halted, the recorder found \
+                 {description}.{warning} If you have restored the cluster just now, try again \
+                 after the next poll. If this is the right cluster, repeat the command with \
+                 --source {id}"
             )));
         }
 

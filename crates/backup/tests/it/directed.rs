@@ -355,7 +355,9 @@ fn consent_holds_only_for_the_source_that_the_operator_has_seen() {
 
         world.wipe_source();
         world.until("the next halt", async || world.halted_source().await != seen).await;
-        assert_fails(&world.archive().accept_history(seen.as_deref()).await, "with 0 keys");
+        let outdated = world.archive().accept_history(seen.as_deref()).await;
+        assert_fails(&outdated, "with 0 keys");
+        assert_fails(&outdated, "THAT CLUSTER IS EMPTY");
     });
 }
 

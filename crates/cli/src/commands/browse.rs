@@ -148,9 +148,11 @@ pub(crate) async fn run_history(globals: &GlobalFlags, args: &HistoryArgs) -> Re
         }
 
         match page.versions.last() {
-            None => {
-                terminal::print_note("the key never existed, or its history has been compacted")
-            }
+            None if page.oldest_revision <= 1 => terminal::print_note("the key has never existed"),
+            None => terminal::print_note(format_args!(
+                "the key has not existed since revision {}; older history has been compacted",
+                page.oldest_revision
+            )),
             Some(oldest) if page.next == 0 && oldest.version != 1 => {
                 terminal::print_note("older versions have been compacted");
             }

@@ -71,7 +71,7 @@ async fn find_endpoints(
 
     for member in list.members.iter().filter(|member| member.client_ur_ls.is_empty()) {
         let id = member.id;
-        terminal::print_note(format_args!("member {id:x} is skipped: it has never joined"));
+        terminal::print_note(format_args!("member {id:x} is skipped: it has not started yet"));
     }
 
     Ok(list.members.into_iter().flat_map(|member| member.client_ur_ls).collect())

@@ -260,6 +260,7 @@ fn systemd_is_notified() {
     let flags = format!("--initial-cluster {members} {FAST_ELECTIONS}");
     node.process.spec_mut().env.push(("NOTIFY_SOCKET".into(), path.into()));
     node.start_node(&flags);
+    assert!(notification().starts_with("STATUS=opening the data"));
     assert!(notification().starts_with("STATUS=waiting for a leader"));
 
     other.start_node(&format!("--name n2 {flags}"));

@@ -378,6 +378,13 @@ pub(super) fn why_unreachable(error: &(dyn Error + 'static)) -> PeerError {
         deepest = source;
     }
 
+    // A TLS server responds to plaintext with an alert, which reads as an oversized HTTP/2 frame.
+    let reason = deepest.downcast_ref::<h2::Error>().and_then(h2::Error::reason);
+    if reason == Some(h2::Reason::FRAME_SIZE_ERROR) {
+        let why = "the response is not HTTP/2; if that member uses TLS, its URL needs https://";
+        return PeerError::Unreachable(why.to_owned());
+    }
+
     match deepest.downcast_ref::<io::Error>() {
         // Connecting to a Unix socket that does not exist fails with `NotFound`.
         Some(error)

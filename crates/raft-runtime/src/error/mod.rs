@@ -56,9 +56,12 @@ pub enum StartError {
     /// because it would forget its votes and acknowledged entries (docs/rules.md, rule 13).
     #[error(
         "member {member:x} was in the cluster before with the data directory {recorded:016x}, \
-         as member {responder:x} reports, and {directory} is a new one: restore the old directory, \
-         or remove the member and add it again. To begin a new cluster, as from a backup, first \
-         stop all members of the old one and empty their directories"
+         as member {responder:x} reports, but {directory} is a new one. If its volume is only \
+         unmounted, restore the old directory by mounting it. If the data is lost and the other \
+         members have a quorum, let this node join as a replacement, or remove the member and add \
+         it again (docs/operations/members.md#replace-a-member). If they have no quorum, recover \
+         from their data (docs/operations/lost-quorum.md). If you are restoring a backup, first \
+         stop all members of the old cluster"
     )]
     DataDirectoryLost {
         /// This member.

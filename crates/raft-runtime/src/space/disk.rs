@@ -224,7 +224,7 @@ fn log_change(report: &SpaceReport) {
             free_bytes,
             reserve_bytes,
             headroom_bytes,
-            "the disk is nearly full: free space on it, or delete data"
+            "the disk is nearly full: free space on it, or delete data and compact its history"
         );
     } else {
         tracing::info!(free_bytes, "enough disk space again");

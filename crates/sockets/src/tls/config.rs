@@ -347,7 +347,7 @@ impl fmt::Display for TlsConfig {
         write!(
             f,
             "cert = {}, key = {}, client-cert={}, client-key={}, trusted-ca = {}, \
-             client-cert-auth = {}, crl-file = {}",
+             requires-client-cert = {}, crl-file = {}",
             show(own.map(|files| &files.cert_file)),
             show(own.map(|files| &files.key_file)),
             show(client.map(|files| &files.cert_file)),

@@ -135,8 +135,8 @@ async fn verify(archive: &Archive) -> Result<(), Failure> {
 
     if report.is_stale && report.last_revision.is_some() {
         terminal::print_error(format_args!(
-            "Warning: nothing was recorded for {}. The recorder has stopped, or cannot reach the source \
-             or the archive",
+            "Warning: nothing was recorded for {}. The recorder is not running, has halted, or \
+             cannot reach the source or the archive",
             age(report.recorded_at)
         ));
     }

@@ -322,6 +322,7 @@ async fn serve(config: &mut Settings, stop: &mut StopRequests) -> Result<ExitCod
         runtime.observer = metrics.clone();
         runtime.cancel_start = cancel.clone();
     });
+    notify_systemd("STATUS=opening the data or joining the cluster; the log has the details");
     let mut starting = pin!(builder.launch());
     let node = tokio::select! {
         node = &mut starting => node?,

@@ -51,16 +51,21 @@ fn a_member_with_tls_gets_no_tunnel_through_a_plaintext_connection() {
 }
 
 #[test]
-fn a_port_that_requires_tls_serves_no_plaintext_within_a_tunnel() {
-    let directory = tempfile::tempdir().unwrap();
-    let [cert, key] = ["cert.pem", "key.pem"].map(|name| directory.path().join(name));
-    let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-    std::fs::write(&cert, issued.cert.pem()).unwrap();
-    std::fs::write(&key, issued.signing_key.serialize_pem()).unwrap();
-    // This fails if a feature has already installed the same one.
-    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-    let tls = Tls::load(TlsConfig::mutual(&cert, &key, &cert)).unwrap();
+fn a_plaintext_dial_to_a_port_with_tls_suggests_https() {
+    let (tls, _directory) = self_signed_tls();
+    let one = TestNode::start(listen(), identity(1, 101), test_options());
+    let two = start_with_tls(2, &tls);
+    one.set_peers(vec![Peer { addresses: vec![two.address.into()], ..two.as_peer() }]);
 
+    until_blocking("the advice", || {
+        let error = one.transport.dial_error(two.id()).map(|error| error.to_string());
+        error.is_some_and(|error| error.contains("its URL needs https://"))
+    });
+}
+
+#[test]
+fn a_port_that_requires_tls_serves_no_plaintext_within_a_tunnel() {
+    let (tls, _directory) = self_signed_tls();
     let [one, two] = [1, 2].map(|id| start_with_tls(id, &tls));
     two.set_peers(vec![Peer { addresses: vec![https(one.address.port())], ..one.as_peer() }]);
     one.transport.set_trust(BTreeMap::from([(two.id(), Trust::Only(two.identity.incarnation))]));
@@ -171,4 +176,16 @@ fn wait_for_failed_dials(node: &TestNode, peer: &Peer) {
     let failed = || node.transport.stats().peers[&peer.id].dials_failed;
     let before = failed();
     until_blocking("dials to fail", || failed() > before + 12);
+}
+
+/// The directory holds the files, and must outlive their use.
+fn self_signed_tls() -> (Tls, tempfile::TempDir) {
+    let directory = tempfile::tempdir().unwrap();
+    let [cert, key] = ["cert.pem", "key.pem"].map(|name| directory.path().join(name));
+    let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    std::fs::write(&cert, issued.cert.pem()).unwrap();
+    std::fs::write(&key, issued.signing_key.serialize_pem()).unwrap();
+    // This fails if a feature has already installed the same one.
+    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+    (Tls::load(TlsConfig::mutual(&cert, &key, &cert)).unwrap(), directory)
 }

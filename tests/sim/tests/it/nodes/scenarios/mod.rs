@@ -212,7 +212,7 @@ fn one_member_cannot_be_restored_into_an_earlier_restore_of_its_backup() {
         scene.machine(1).wipe(scene.world);
         restore(scene.world, scene.machine(1), &scene.operator(3).members(), &backup);
 
-        scene.assert_reports(1, &[LOST_DIRECTORY, "stop all members of the old one"]).await;
+        scene.assert_reports(1, &[LOST_DIRECTORY, "stop all members of the old cluster"]).await;
         scene.put(2).await;
     });
 }
