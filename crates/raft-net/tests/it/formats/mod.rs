@@ -1,7 +1,7 @@
 //! Tests with frames that the previous release has encoded.
 //!
-//! `previous.txt` has one frame per line: its bytes in hex, and what that version decoded. Before the
-//! first change to the frames after a release, regenerate the file with `UPDATE_PREVIOUS_FORMAT=1`.
+//! `previous.txt` has one frame per line: its bytes in hex, and what that version decoded. Each
+//! release regenerates the file with `UPDATE_PREVIOUS_FORMAT=1` (docs/releasing.md).
 
 use std::fmt::Write as _;
 
