@@ -40,7 +40,7 @@ MOVE_FLAGS = --build "$(TARGET_DIR)/compat" --binaries "$(TARGET_DIR)/release" -
 # What `make test-long` runs: these parts, or all.
 PARTS ?=
 LONG_PARTS := lints release types libraries nodes timings sim instructions console kubebench \
-	platforms fuzz faults compat move deploy dist
+	platforms packages fuzz faults compat move deploy dist
 # What its part `deploy` runs: these sections of deploy/test, or all.
 DEPLOYMENTS ?=
 
@@ -191,6 +191,9 @@ long-console: build simulator
 
 long-kubebench: $(TARGET_DIR)/etcd/etcd
 	go=$$(scripts/go "$(abspath $(<D))"); CGO_ENABLED=0 "$$go" test -C tests/bench/kubebench -mod=readonly .
+
+long-packages:
+	scripts/check-packages
 
 long-platforms:
 	scripts/cross-check
