@@ -1,5 +1,6 @@
 # Publishes the binaries, packages, image, chart and crates for a tag such as v0.2.0, once the tests
-# have passed. Needs the secret CARGO_REGISTRY_TOKEN.
+# have passed. Needs the secret CARGO_REGISTRY_TOKEN. Every job can be repeated, so after a failure,
+# "Re-run failed jobs" completes the release (docs/releasing.md).
 name: release
 
 on:
@@ -41,14 +42,18 @@ jobs:
       - name: Run cargo semver-checks against the latest release
         run: scripts/semver
       - run: cargo publish --dry-run --workspace --locked
+      - run: scripts/check-packages
 
   build:
     needs: [test, test-optimized, check-crates]
     strategy:
+      fail-fast: false
       matrix:
         include:
-          - {architecture: amd64, runner: ubuntu-24.04}
-          - {architecture: arm64, runner: ubuntu-24.04-arm}
+          - {architecture: amd64, runner: ubuntu-24.04, optional: false}
+          - {architecture: arm64, runner: ubuntu-24.04-arm, optional: true}
+    # If an optional architecture fails, the release goes ahead without it.
+    continue-on-error: ${{ matrix.optional }}
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 180
     steps:
@@ -77,10 +82,10 @@ jobs:
           deploy/package etcd-image target/dist
           docker run --rm --user 1234 "$IMAGE:${GITHUB_REF_NAME#v}-etcd" etcd --version
           docker save --output image.tar "$IMAGE:${GITHUB_REF_NAME#v}"{,-etcd}
+      # One artifact, so that an architecture is published either completely or not at all.
+      - run: mkdir built && cp image.tar target/dist/balsa*_* built
       - uses: actions/upload-artifact@v4
-        with: {name: "files-${{ matrix.architecture }}", path: "target/dist/balsa*_*"}
-      - uses: actions/upload-artifact@v4
-        with: {name: "image-${{ matrix.architecture }}", path: image.tar}
+        with: {name: "${{ matrix.architecture }}", path: built, overwrite: true}
 
   publish:
     needs: build
@@ -95,40 +100,47 @@ jobs:
       - uses: actions/checkout@v5
         with: {persist-credentials: false}
       - uses: actions/download-artifact@v5
-        with: {path: artifacts}
-      - name: Publish each image for both architectures, and the chart
+        with: {name: amd64, path: artifacts/amd64}
+      - uses: actions/download-artifact@v5
+        with: {name: arm64, path: artifacts/arm64}
+        continue-on-error: true
+      - name: Publish each image for the architectures that were built, and the chart
         run: |
           version=${GITHUB_REF_NAME#v}
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
-          for architecture in amd64 arm64; do
-              docker load --input "artifacts/image-$architecture/image.tar"
+          architectures=()
+          for images in artifacts/*/image.tar; do
+              architecture=$(basename "${images%/*}")
+              architectures+=("$architecture")
+              docker load --input "$images"
               for tag in "$IMAGE:$version"{,-etcd}; do
                   docker tag "$tag" "$tag-$architecture"
                   docker push "$tag-$architecture"
               done
           done
           for tag in "$IMAGE:$version"{,-etcd}; do
-              docker buildx imagetools create --tag "$tag" "$tag"-{amd64,arm64}
+              docker buildx imagetools create --tag "$tag" "${architectures[@]/#/$tag-}"
           done
           helm package deploy/chart
           helm push "balsa-$version.tgz" oci://ghcr.io/balsa-kv/charts
       - name: Publish the binaries and the packages
         run: |
-          mkdir files && mv artifacts/files-*/* files && cd files
+          mkdir files && mv artifacts/*/balsa*_* files && cd files
           sha256sum balsa*_* >SHA256SUMS
-          gh release create "$GITHUB_REF_NAME" --verify-tag --notes "See CHANGELOG.md." ./*
+          gh release view "$GITHUB_REF_NAME" ||
+              gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md."
+          gh release upload "$GITHUB_REF_NAME" --clobber ./*
+          gh release edit "$GITHUB_REF_NAME" --draft=false
 
   # Last, because publishing a crate cannot be undone.
   crates:
     needs: publish
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    # The first release waits for hours for the rate limit on new crates.
+    timeout-minutes: 240
     steps:
       - uses: actions/checkout@v5
         with: {persist-credentials: false}
-      - run: sudo scripts/deps
-      - run: scripts/console --required
-      # The bundle is in the package, but not in Git.
-      - run: cargo publish --workspace --locked --allow-dirty
+      - run: scripts/publish
         env:
           CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}
