@@ -187,8 +187,8 @@ func TestAResumedWatcherMustReceiveItsChange(t *testing.T) {
 func TestAnOpenLoopDoesNotWaitForCalls(t *testing.T) {
 	// No call returns before the last one has begun, which a closed loop would never reach.
 	last := make(chan struct{})
-	o := operation{load: &load{config: config{duration: 100 * time.Millisecond}, servers: make([]apiServer, 3)}}
-	calls := o.openLoop(context.Background(), "put", 100, func(_ context.Context, _ apiServer, number int) error {
+	clients := pacedClients{duration: 100 * time.Millisecond, pinned: make([]apiServer, 3)}
+	calls := clients.openLoop(context.Background(), "put", 100, func(_ context.Context, _ apiServer, number int) error {
 		if number == 9 {
 			close(last)
 		}

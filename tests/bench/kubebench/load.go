@@ -68,15 +68,23 @@ func (f *failures) problems() []string {
 	return []string{fmt.Sprintf("%d requests failed, the first: %v", f.count.Load(), f.first)}
 }
 
-// connect opens one client per endpoint, and checks that each member serves reads.
-func connect(cfg config, endpoints []string) ([]apiServer, error) {
-	options := clientv3.Config{DialTimeout: connectTimeout, Logger: zap.NewNop()}
+// clientOptions returns the options of every client, without endpoints.
+func clientOptions(cfg config) (options clientv3.Config, err error) {
+	options = clientv3.Config{DialTimeout: connectTimeout, Logger: zap.NewNop()}
 	if cfg.cacert != "" || cfg.cert != "" {
 		files := transport.TLSInfo{TrustedCAFile: cfg.cacert, CertFile: cfg.cert, KeyFile: cfg.key}
-		var err error
 		if options.TLS, err = files.ClientConfig(); err != nil {
-			return nil, fmt.Errorf("cannot load the TLS files: %w", err)
+			return options, fmt.Errorf("cannot load the TLS files: %w", err)
 		}
+	}
+	return options, nil
+}
+
+// connect opens one client per endpoint, and checks that each member serves reads.
+func connect(cfg config, endpoints []string) ([]apiServer, error) {
+	options, err := clientOptions(cfg)
+	if err != nil {
+		return nil, err
 	}
 	var servers []apiServer
 	for _, endpoint := range endpoints {

@@ -14,6 +14,8 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
 )
 
 const (
@@ -28,21 +30,72 @@ const (
 	callTimeout = 5 * time.Second
 	// verifyTimeout is how long the cluster may take to recover after the last call.
 	verifyTimeout = time.Minute
+	// redialDelay replaces gRPC's exponential backoff. With that backoff, a client can take ten
+	// seconds to notice that a member is back, which would be blamed on the member.
+	redialDelay = 250 * time.Millisecond
 )
 
 // timedCall is one call of an open loop, or the event of a put. It is timed from when it was due.
 type timedCall struct {
-	Kind   string `json:"kind"`
-	Member int    `json:"member"`
-	DueMs  int64  `json:"due_ms"`
-	TookMs int64  `json:"took_ms"`
-	Failed bool   `json:"failed"`
+	Kind string `json:"kind"`
+	// Member is the member to which the client is pinned, or nil if the client knows all endpoints.
+	Member *int  `json:"member"`
+	DueMs  int64 `json:"due_ms"`
+	TookMs int64 `json:"took_ms"`
+	Failed bool  `json:"failed"`
 	number int
 }
 
-// pacedCalls sends puts, linearizable gets and lease renewals to all members in turn, and watches
-// the puts at each. Failed calls are a result. A lost write, or a lease that never ends, is a problem.
+// pacedClients are the clients that share the calls of paced-calls.
+type pacedClients struct {
+	// balanced knows all endpoints, as etcd's maintainers recommend. It sends half of the calls.
+	balanced apiServer
+	// pinned has one client for each member. They take turns to send the other half.
+	pinned   []apiServer
+	duration time.Duration
+}
+
+func connectPaced(cfg config) (*pacedClients, error) {
+	options, err := clientOptions(cfg)
+	if err != nil {
+		return nil, err
+	}
+	options.DialOptions = append(options.DialOptions, grpc.WithConnectParams(grpc.ConnectParams{
+		Backoff:           backoff.Config{BaseDelay: redialDelay, Multiplier: 1, MaxDelay: redialDelay},
+		MinConnectTimeout: connectTimeout,
+	}))
+
+	clients := &pacedClients{duration: cfg.duration}
+	for _, endpoint := range cfg.endpoints {
+		options.Endpoints = []string{endpoint}
+		client, err := clientv3.New(options)
+		if err != nil {
+			return nil, err
+		}
+		clients.pinned = append(clients.pinned, apiServer{client, endpoint})
+	}
+	options.Endpoints = cfg.endpoints
+	clients.balanced.Client, err = clientv3.New(options)
+	return clients, err
+}
+
+// sender returns the client that sends the call with this number, and the member to which that
+// client is pinned, if any.
+func (c *pacedClients) sender(number int) (apiServer, *int) {
+	if number%2 == 0 {
+		return c.balanced, nil
+	}
+	member := number / 2 % len(c.pinned)
+	return c.pinned[member], &member
+}
+
+// pacedCalls sends puts, linearizable gets and lease renewals, and watches the puts at each member.
+// Failed calls are a result. A lost write, or a lease that never ends, is a problem.
 func (o *operation) pacedCalls(ctx context.Context) error {
+	clients, err := connectPaced(o.config)
+	if err != nil {
+		return err
+	}
 	live, err := o.server.Grant(ctx, liveTTLSeconds)
 	if err != nil {
 		return err
@@ -57,8 +110,8 @@ func (o *operation) pacedCalls(ctx context.Context) error {
 	}
 
 	// For each member, the time of each key's event.
-	arrivals := make([]sync.Map, len(o.servers))
-	for member, server := range o.servers {
+	arrivals := make([]sync.Map, len(clients.pinned))
+	for member, server := range clients.pinned {
 		events := server.Watch(ctx, pacedKeyPrefix, clientv3.WithPrefix(), clientv3.WithRev(live.Revision+1))
 		go func() {
 			for response := range events {
@@ -75,7 +128,7 @@ func (o *operation) pacedCalls(ctx context.Context) error {
 	var puts, gets, renewals []timedCall
 	var loops sync.WaitGroup
 	loops.Go(func() {
-		puts = o.openLoop(ctx, "put", o.rate, func(ctx context.Context, server apiServer, number int) error {
+		puts = clients.openLoop(ctx, "put", o.rate, func(ctx context.Context, server apiServer, number int) error {
 			value := make([]byte, o.podBytes)
 			rand.Read(value)
 			_, err := server.Put(ctx, pacedKey(number), string(value))
@@ -86,7 +139,7 @@ func (o *operation) pacedCalls(ctx context.Context) error {
 		})
 	})
 	loops.Go(func() {
-		gets = o.openLoop(ctx, "get", getsPerSecond, func(ctx context.Context, server apiServer, _ int) error {
+		gets = clients.openLoop(ctx, "get", getsPerSecond, func(ctx context.Context, server apiServer, _ int) error {
 			response, err := server.Get(ctx, deadClientKey)
 			if err == nil && response.Count == 0 && !hasEnded.Swap(true) {
 				hasEndedEarly.Store(time.Now().Before(earliestEnd))
@@ -95,7 +148,7 @@ func (o *operation) pacedCalls(ctx context.Context) error {
 		})
 	})
 	loops.Go(func() {
-		renewals = o.openLoop(ctx, "renewal", renewalsPerSecond, func(ctx context.Context, server apiServer, _ int) error {
+		renewals = clients.openLoop(ctx, "renewal", renewalsPerSecond, func(ctx context.Context, server apiServer, _ int) error {
 			_, err := server.KeepAliveOnce(ctx, live.ID)
 			return err
 		})
@@ -107,13 +160,13 @@ func (o *operation) pacedCalls(ctx context.Context) error {
 	}
 
 	o.report.Calls = append(append(gets, renewals...), puts...)
-	for member := range o.servers {
+	for member := range clients.pinned {
 		o.report.Calls = append(o.report.Calls, awaitEvents(puts, member, &arrivals[member])...)
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, verifyTimeout)
 	defer cancel()
-	for member, server := range o.servers {
+	for member, server := range clients.pinned {
 		if err := verify(ctx, server, &checksums, &arrivals[member]); err != nil {
 			o.report.Problems = append(o.report.Problems, fmt.Sprintf("%s: %v", server.endpoint, err))
 		}
@@ -126,9 +179,9 @@ func pacedKey(number int) string {
 }
 
 // openLoop starts calls at a fixed rate, whether or not earlier ones have returned.
-func (o *operation) openLoop(ctx context.Context, kind string, rate int, call func(context.Context, apiServer, int) error) []timedCall {
+func (c *pacedClients) openLoop(ctx context.Context, kind string, rate int, call func(context.Context, apiServer, int) error) []timedCall {
 	start := time.Now()
-	measured := make([]timedCall, o.duration*time.Duration(rate)/time.Second)
+	measured := make([]timedCall, c.duration*time.Duration(rate)/time.Second)
 	var calls sync.WaitGroup
 	for number := range measured {
 		due := start.Add(time.Duration(number) * time.Second / time.Duration(rate))
@@ -136,8 +189,8 @@ func (o *operation) openLoop(ctx context.Context, kind string, rate int, call fu
 		calls.Go(func() {
 			ctx, cancel := context.WithDeadline(ctx, due.Add(callTimeout))
 			defer cancel()
-			member := number % len(o.servers)
-			err := call(ctx, o.servers[member], number)
+			client, member := c.sender(number)
+			err := call(ctx, client, number)
 			measured[number] = timedCall{kind, member, due.UnixMilli(), time.Since(due).Milliseconds(), err != nil, number}
 		})
 	}
@@ -163,7 +216,7 @@ func awaitEvents(puts []timedCall, member int, arrivals *sync.Map) []timedCall {
 		if ok {
 			took = min(max(arrival.(time.Time).Sub(due), 0), callTimeout)
 		}
-		events = append(events, timedCall{"event", member, due.UnixMilli(), took.Milliseconds(), took == callTimeout, put.number})
+		events = append(events, timedCall{"event", &member, due.UnixMilli(), took.Milliseconds(), took == callTimeout, put.number})
 	}
 	return events
 }
