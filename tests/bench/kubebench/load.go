@@ -3,6 +3,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -21,6 +22,9 @@ const (
 	requestTimeout = 30 * time.Second
 	// drainTimeout is how long watchers may take to catch up after the last write.
 	drainTimeout = 30 * time.Second
+
+	// baselineTime is how long the writes are measured for comparison with those during a compaction.
+	baselineTime = 5 * time.Second
 
 	podsPerPage = 500
 	// eventTTLSeconds is the TTL of the lease that the API server attaches to events.
@@ -122,30 +126,20 @@ func run(cfg config, servers []apiServer) (report, error) {
 	if err := l.fill(writers); err != nil {
 		return report{}, err
 	}
-	watchers, err := startWatchers(l)
+	history, err := l.writeHistory(writers)
 	if err != nil {
 		return report{}, err
 	}
-
-	// The measurement includes the drain, so that a member gains nothing by delivering events late.
-	stopMeasuring := measureProcesses(cfg.pids)
-	result := l.churn(writers)
-	watchers.drain(l)
-	cpu, peakBytes, err := stopMeasuring()
-	if err != nil {
-		result.Problems = append(result.Problems, fmt.Sprintf("cannot measure the processes: %v", err))
+	if err := awaitQuiet(cfg.pids); err != nil {
+		return report{}, err
 	}
-	for _, used := range cpu {
-		perWrite := float64(used.Microseconds()) / float64(max(result.Write.Count, 1))
-		result.CPUMicrosPerWrite += perWrite
-		result.ProcessCPUMicrosPerWrite = append(result.ProcessCPUMicrosPerWrite, perWrite)
-	}
-	result.PeakMemoryMB = float64(peakBytes) / 1e6
 
-	result.FailedRequests = l.failures.count.Load()
+	result, err := l.measureWrites(writers, l.listAndCompact)
+	if err == nil && cfg.history > 0 {
+		err = l.compactHistory(writers, history, &result)
+	}
 	result.Problems = append(result.Problems, l.failures.problems()...)
-	result.addWatchers(watchers.all, writers)
-	return result, nil
+	return result, err
 }
 
 // prepare deletes the keys of an earlier run and grants the lease for events.
@@ -180,8 +174,62 @@ func (l *load) fill(writers []*writer) error {
 	return nil
 }
 
-// churn runs writes, lists and compactions for the configured duration.
-func (l *load) churn(writers []*writer) report {
+// writeHistory sends --history writes at full speed, and returns the revision after them.
+func (l *load) writeHistory(writers []*writer) (int64, error) {
+	var group sync.WaitGroup
+	for _, w := range writers {
+		group.Go(func() {
+			for number := w.id; number < l.history && l.failures.count.Load() == 0; number += l.writers {
+				if _, err := w.commit(w.nextWrite()); err != nil {
+					l.failures.add(err)
+				}
+			}
+		})
+	}
+	group.Wait()
+	if l.failures.first != nil {
+		return 0, fmt.Errorf("cannot write the history: %w", l.failures.first)
+	}
+	return l.servers[0].revision()
+}
+
+// measureWrites runs the writers and the watchers until meanwhile returns, and verifies the watchers.
+// The report of meanwhile is completed with their figures.
+func (l *load) measureWrites(writers []*writer, meanwhile func() report) (report, error) {
+	watchers, err := startWatchers(l)
+	if err != nil {
+		return report{}, err
+	}
+	stopProcesses, stopMachine := measureProcesses(l.pids), measureMachine()
+
+	start := time.Now()
+	ctx, cancel := context.WithCancel(context.Background())
+	var writing sync.WaitGroup
+	for _, w := range writers {
+		writing.Go(func() { w.churn(ctx, start) })
+	}
+	result := meanwhile()
+	cancel()
+	writing.Wait()
+	result.Seconds, result.MachineBusy = time.Since(start).Seconds(), stopMachine()
+
+	// A member must gain nothing by delivering events late, or by leaving work for later.
+	watchers.drain(l)
+	quietErr := awaitQuiet(l.pids)
+	cpu, peakBytes, err := stopProcesses()
+	if err := cmp.Or(quietErr, err); err != nil {
+		result.Problems = append(result.Problems, fmt.Sprintf("cannot measure the processes: %v", err))
+	}
+
+	result.FailedRequests = l.failures.count.Load()
+	result.PeakMemoryMB = float64(peakBytes) / 1e6
+	result.addWrites(writers, cpu)
+	result.addWatchers(watchers.all, writers)
+	return result, nil
+}
+
+// listAndCompact runs the lists and the regular compactions for the configured duration.
+func (l *load) listAndCompact() report {
 	start := time.Now()
 	l.acknowledged.Store(0)
 	defer showProgress("load", func() (float64, string) {
@@ -191,28 +239,45 @@ func (l *load) churn(writers []*writer) report {
 	ctx, cancel := context.WithDeadline(context.Background(), start.Add(l.duration))
 	defer cancel()
 
-	var writing, background sync.WaitGroup
-	var writes, pages, compactions []time.Duration
-	background.Go(func() { pages = l.listRegularly(ctx) })
-	background.Go(func() { compactions = l.compactRegularly(ctx) })
-	for _, w := range writers {
-		writing.Go(func() { w.churn(start) })
-	}
-	writing.Wait()
-	seconds := max(time.Since(start), l.duration).Seconds()
+	var background sync.WaitGroup
+	result := report{Problems: []string{}}
+	background.Go(func() { result.ListPage = summarize(l.listRegularly(ctx)) })
+	background.Go(func() { result.Compaction = summarize(l.compactRegularly(ctx)) })
+	<-ctx.Done()
 	background.Wait()
+	return result
+}
 
-	for _, w := range writers {
-		writes = append(writes, w.latencies...)
+// compactHistory compacts up to a revision while the writes continue, and adds the figures to result.
+//
+// Nobody lists meanwhile, because only the server with the longer compaction might meet a list. The
+// writes are therefore measured without lists before the compaction too.
+func (l *load) compactHistory(writers []*writer, revision int64, result *report) error {
+	before, err := l.measureWrites(writers, func() report {
+		time.Sleep(min(baselineTime, l.duration))
+		return report{Problems: []string{}}
+	})
+	if err != nil {
+		return err
 	}
-	return report{
-		Seconds:         seconds,
-		WritesPerSecond: float64(len(writes)) / seconds,
-		Write:           summarize(writes),
-		ListPage:        summarize(pages),
-		Compaction:      summarize(compactions),
-		Problems:        []string{},
-	}
+
+	during, err := l.measureWrites(writers, func() report {
+		ctx, cancel := context.WithTimeout(context.Background(), operationTimeout)
+		defer cancel()
+		// The API server does not ask for a physical compaction. The members do the same work either
+		// way, but this response tells when the work has ended.
+		sent := time.Now()
+		if _, err := l.servers[0].Compact(ctx, revision, clientv3.WithCompactPhysical()); err != nil {
+			l.failures.add(fmt.Errorf("compaction on %s: %w", l.servers[0].endpoint, err))
+		}
+		return report{Compaction: summarize([]time.Duration{time.Since(sent)}), Problems: []string{}}
+	})
+
+	result.BeforeCompaction, result.DuringCompaction = &before, &during
+	result.FailedRequests = during.FailedRequests
+	result.CancelledWatchers += before.CancelledWatchers + during.CancelledWatchers
+	result.Problems = append(append(result.Problems, before.Problems...), during.Problems...)
+	return err
 }
 
 // listRegularly lists pods until ctx is done, and returns the latency of each page.

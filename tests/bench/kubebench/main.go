@@ -7,7 +7,10 @@
 //     delete (3 %) pods. Each write is a transaction that compares the object's revision.
 //   - Each API server watches all three resources, with previous values.
 //   - Every 5 seconds, one API server lists pods in pages of 500, all at one revision.
-//   - One API server regularly compacts the history.
+//   - Every five minutes, one API server compacts the history that is older than five minutes.
+//
+// A short run therefore contains no compaction. With --history, it writes the history of a longer
+// run first, and ends by compacting that history while the writes continue.
 //
 // With --readers, separate clients do the watching and listing, for example at read replicas.
 //
@@ -63,6 +66,7 @@ type config struct {
 	rate              int
 	duration          time.Duration
 	compactInterval   time.Duration
+	history           int
 	listPages         int
 	listInterval      time.Duration
 	// readers is nil without the flag, and empty if nobody reads.
@@ -74,6 +78,7 @@ type config struct {
 	versions       int
 	deletedKeys    int
 	repeatFor      time.Duration
+	seed           uint64
 }
 
 func main() {
@@ -131,7 +136,8 @@ func parseFlags(args []string) (config, error) {
 	flags.IntVar(&cfg.writers, "writers", 96, "the number of concurrent writers")
 	flags.IntVar(&cfg.rate, "rate", 0, "writes per second, with latency counted from when each write was due; 0 runs a closed loop")
 	flags.DurationVar(&cfg.duration, "duration", 30*time.Second, "the duration of the load, without the fill")
-	flags.DurationVar(&cfg.compactInterval, "compact-interval", 10*time.Second, "the time between compactions, and the history that they keep; 0 disables them")
+	flags.DurationVar(&cfg.compactInterval, "compact-interval", 5*time.Minute, "the time between compactions, and the history that they keep; 0 disables them")
+	flags.IntVar(&cfg.history, "history", 0, "send this many writes at full speed before the load, and measure their compaction after it")
 	flags.IntVar(&cfg.listPages, "list-pages", 20, "the maximum number of pages in a list; 0 disables lists")
 	flags.DurationVar(&cfg.listInterval, "list-interval", 5*time.Second, "the time from the start of one list to that of the next")
 	flags.Func("readers", "watch and list with one client for each of these `members`, instead of with the API servers; may repeat a member, or be empty", func(list string) error {
@@ -142,6 +148,7 @@ func parseFlags(args []string) (config, error) {
 	flags.BoolVar(&cfg.json, "json", false, "print the result as JSON")
 	flags.StringVar(&cfg.operation, "operation", "", "time one operation instead of running the load: "+operationNames())
 	flags.IntVar(&cfg.keys, "keys", 500_000, "the number of keys of put-keys, get-keys and delete-keys")
+	flags.Uint64Var(&cfg.seed, "seed", 0, "selects the values that put-pods and compact-under-load write, and that get-pods and verify-pods expect")
 	flags.IntVar(&cfg.pageSize, "page-size", podsPerPage, "the number of pods in a page of the operation list")
 	flags.IntVar(&cfg.versions, "versions", 1_000_000, "the number of old versions of put-past and put-distinct")
 	flags.IntVar(&cfg.deletedKeys, "deleted-keys", 100_000, "their number of deleted keys and ended leases")
@@ -197,6 +204,7 @@ func (cfg config) validate() error {
 		inRange("rate", cfg.rate, 0, maxRate),
 		inRange("duration", cfg.duration, time.Millisecond, maxDuration),
 		inRange("compact-interval", cfg.compactInterval, 0, maxDuration),
+		inRange("history", cfg.history, 0, maxObjects),
 		inRange("list-pages", cfg.listPages, 0, maxObjects),
 		inRange("list-interval", cfg.listInterval, time.Millisecond, maxDuration),
 		inRange("keys", cfg.keys, 1, maxObjects),

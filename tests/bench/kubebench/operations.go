@@ -18,14 +18,12 @@ import (
 	"sync/atomic"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
 const (
-	operationTimeout = 10 * time.Minute
-	// compact-under-load waits for its compaction for at most this many times --duration. A member
-	// that the compaction overloads may need many minutes, and its latency is known by then.
-	compactionDurations = 3
+	operationTimeout = time.Hour
 
 	// A batch stays within etcd's default limits: 128 operations and 1.5 MiB per request.
 	maxBatchPuts  = 128
@@ -40,18 +38,22 @@ const (
 
 // operations maps the values of --operation to their functions.
 var operations = map[string]func(*operation, context.Context) error{
-	"fill":               (*operation).createPods,
+	"fill":         (*operation).createPods,
+	"list":         (*operation).listPods,
+	"replay":       (*operation).replayPods,
+	"put-keys":     (*operation).putKeys,
+	"get-keys":     (*operation).getKeys,
+	"delete-keys":  (*operation).deleteKeys,
+	"hash":         (*operation).hash,
+	"start-backup": (*operation).startBackup,
+	"compact":      (*operation).compact,
+	"paced-calls":  (*operation).pacedCalls,
+
+	// A large store; see large.go.
 	"put-pods":           (*operation).putPods,
-	"list":               (*operation).listPods,
-	"replay":             (*operation).replayPods,
-	"put-keys":           (*operation).putKeys,
-	"get-keys":           (*operation).getKeys,
-	"delete-keys":        (*operation).deleteKeys,
-	"hash":               (*operation).hash,
-	"start-backup":       (*operation).startBackup,
-	"compact":            (*operation).compact,
+	"get-pods":           (*operation).getPods,
+	"verify-pods":        (*operation).verifyPods,
 	"compact-under-load": (*operation).compactUnderLoad,
-	"paced-calls":        (*operation).pacedCalls,
 
 	// A store with a past; see aged.go and resume.go.
 	"put-past":          (*operation).putPast,
@@ -96,9 +98,16 @@ type operationReport struct {
 	// Only resume-watchers has these: the latency of another client's lists before and meanwhile.
 	ListBefore latency `json:"list_before,omitzero"`
 	ListDuring latency `json:"list_during,omitzero"`
-	// Only compact-under-load has these: the latency of writes before and during the compaction.
+	// Only compact-under-load has these: the latency of writes before, during and after the compaction,
+	// and the share of all cores' time that was not idle before it.
 	WriteBefore latency `json:"write_before,omitzero"`
 	WriteDuring latency `json:"write_during,omitzero"`
+	WriteAfter  latency `json:"write_after,omitzero"`
+	MachineBusy float64 `json:"machine_busy,omitzero"`
+	// Only get-pods has this: the latency of its reads.
+	Read latency `json:"read,omitzero"`
+	// PeakMemoryMB is the most anonymous memory that one of the --pids had resident.
+	PeakMemoryMB float64 `json:"peak_memory_mb,omitzero"`
 	// Only paced-calls has these, and prints them only with --json. Its failed calls are a result, not a problem.
 	Calls []timedCall `json:"calls,omitzero"`
 	// LeaseEnded is whether the dead client's lease ended before those calls did.
@@ -136,6 +145,7 @@ func runOperation(cfg config, servers []apiServer) (operationReport, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), operationTimeout)
 	defer cancel()
 
+	stopMeasuring := measureProcesses(cfg.pids)
 	start := time.Now()
 	if err := operations[cfg.operation](o, ctx); err != nil {
 		return operationReport{}, fmt.Errorf("%s failed: %w", cfg.operation, err)
@@ -145,8 +155,10 @@ func runOperation(cfg config, servers []apiServer) (operationReport, error) {
 		o.report.Seconds = time.Since(start).Seconds()
 	}
 
+	_, peakBytes, err := stopMeasuring()
+	o.report.PeakMemoryMB = float64(peakBytes) / 1e6
 	o.report.Problems = append(l.failures.problems(), o.report.Problems...)
-	return o.report, nil
+	return o.report, err
 }
 
 // measure reports the time and the members' CPU time of the work alone, without its preparation.
@@ -184,14 +196,6 @@ func (o *operation) createPods(context.Context) error {
 	return o.fill(newWriters(o.load))
 }
 
-// putPods creates or overwrites all pods in batches, which fills a large store faster.
-func (o *operation) putPods(ctx context.Context) error {
-	largestPod := o.podBytes * 3 / 2
-	return o.putInBatches(ctx, o.pods, largestPod, func(w *writer, number int) clientv3.Op {
-		return clientv3.OpPut(podKey(number), w.podValue())
-	})
-}
-
 // listPods reads all pods in pages, at one revision.
 func (o *operation) listPods(ctx context.Context) error {
 	count, err := o.listInPages(ctx, pods.prefix(), o.pageSize)
@@ -203,6 +207,11 @@ func (o *operation) listPods(ctx context.Context) error {
 
 // listInPages reads a prefix at one revision, and returns its number of keys.
 func (o *operation) listInPages(ctx context.Context, prefix string, pageSize int) (int, error) {
+	return o.visitInPages(ctx, prefix, pageSize, func(*mvccpb.KeyValue) error { return nil })
+}
+
+// visitInPages is like listInPages, but also calls visit for each key. It stops at the first error.
+func (o *operation) visitInPages(ctx context.Context, prefix string, pageSize int, visit func(*mvccpb.KeyValue) error) (int, error) {
 	from := prefix
 	end := clientv3.GetPrefixRangeEnd(from)
 	var revision int64
@@ -213,6 +222,11 @@ func (o *operation) listInPages(ctx context.Context, prefix string, pageSize int
 			return 0, err
 		}
 
+		for _, kv := range page.Kvs {
+			if err := visit(kv); err != nil {
+				return 0, err
+			}
+		}
 		count += len(page.Kvs)
 		if !page.More || len(page.Kvs) == 0 {
 			return count, nil
@@ -295,68 +309,6 @@ func (o *operation) compact(ctx context.Context) error {
 	}
 	_, err = o.server.Compact(ctx, response.Header.Revision, clientv3.WithCompactPhysical())
 	return err
-}
-
-// compactUnderLoad updates pods at a fixed rate: first for the configured duration, and then for as
-// long as a compaction takes. It reports the time of the compaction.
-func (o *operation) compactUnderLoad(ctx context.Context) error {
-	w := newWriter(o.load, 0)
-	before, cancel := context.WithTimeout(ctx, o.duration)
-	defer cancel()
-	o.report.WriteBefore = summarize(o.updatePods(before, w))
-
-	limit := compactionDurations * o.duration
-	during, stop := context.WithTimeout(ctx, limit)
-	var updating sync.WaitGroup
-	updating.Go(func() { o.report.WriteDuring = summarize(o.updatePods(during, w)) })
-
-	start := time.Now()
-	err := o.compact(during)
-	o.report.Seconds = time.Since(start).Seconds()
-	deadline, _ := during.Deadline()
-	isLate := !time.Now().Before(deadline)
-	stop()
-	updating.Wait()
-
-	if err != nil && isLate {
-		problem := fmt.Sprintf("the compaction had not ended after %v, so its time is a lower bound", limit)
-		o.report.Problems = append(o.report.Problems, problem)
-		return nil
-	}
-	return err
-}
-
-// updatePods overwrites random pods at the configured rate until ctx is done, and returns the
-// latencies. A write does not wait for earlier ones, and its latency counts from when it was due.
-// A write that fails counts too: otherwise, timeouts would improve the p99.
-func (o *operation) updatePods(ctx context.Context, w *writer) []time.Duration {
-	var inFlight sync.WaitGroup
-	var mutex sync.Mutex
-	var latencies []time.Duration
-	put := func(key, value string, due time.Time) {
-		request, cancel := requestContext()
-		defer cancel()
-		if _, err := o.server.Put(request, key, value); err != nil {
-			o.failures.add(fmt.Errorf("write of %s: %w", key, err))
-		}
-
-		mutex.Lock()
-		defer mutex.Unlock()
-		latencies = append(latencies, time.Since(due))
-	}
-
-	interval := time.Second / time.Duration(o.rate)
-	for due := time.Now(); ; due = due.Add(interval) {
-		key := podKey(w.random.IntN(o.pods))
-		value := w.podValue()
-		inFlight.Go(func() { put(key, value, due) })
-		if !sleep(ctx, time.Until(due.Add(interval))) {
-			break
-		}
-	}
-
-	inFlight.Wait()
-	return latencies
 }
 
 // putInBatches sends count puts with values of at most valueBytes, in transactions that are as

@@ -21,6 +21,10 @@ const (
 	// clockTick is the unit of CPU time in /proc (USER_HZ).
 	clockTick = 10 * time.Millisecond
 	barWidth  = 30
+
+	// A member has finished its background work once it uses less than quietCPU in quietTime.
+	quietTime, quietCPU = time.Second, 40 * time.Millisecond
+	settleTimeout       = 3 * time.Minute
 )
 
 // report is the result of a run. `kvbench compare` parses its JSON form.
@@ -31,7 +35,8 @@ type report struct {
 	WatchLag        latency `json:"watch_lag"`
 	ListPage        latency `json:"list_page"`
 	Compaction      latency `json:"compaction"`
-	// CPUMicrosPerWrite is the CPU time of all --pids, including watches, lists and compactions.
+	// CPUMicrosPerWrite is the CPU time of all --pids, including watches, lists, compactions and
+	// the background work that follows the last write.
 	CPUMicrosPerWrite float64 `json:"cpu_us_per_write,omitempty"`
 	// ProcessCPUMicrosPerWrite is the same for each of the --pids.
 	ProcessCPUMicrosPerWrite []float64 `json:"process_cpu_us_per_write,omitempty"`
@@ -43,6 +48,11 @@ type report struct {
 	// CancelledWatchers counts the watches that ended before the last write, mostly because they
 	// fell behind a compaction.
 	CancelledWatchers int `json:"cancelled_watchers"`
+	// MachineBusy is the share of all cores' time that was not idle during the writes, from 0 to 1.
+	MachineBusy float64 `json:"machine_busy"`
+	// With --history, these are the writes right before its compaction, and those during it.
+	BeforeCompaction *report `json:"before_compaction,omitempty"`
+	DuringCompaction *report `json:"during_compaction,omitempty"`
 	// Problems is empty if no request failed and every watcher received every write.
 	Problems []string `json:"problems"`
 }
@@ -54,6 +64,21 @@ type latency struct {
 	P99Ms  float64 `json:"p99_ms"`
 	P999Ms float64 `json:"p999_ms"`
 	MaxMs  float64 `json:"max_ms"`
+}
+
+// addWrites adds the writers' rate and latency, and each process's CPU time per write.
+func (r *report) addWrites(writers []*writer, cpu []time.Duration) {
+	var writes []time.Duration
+	for _, w := range writers {
+		writes = append(writes, w.latencies...)
+	}
+	r.Write, r.WritesPerSecond = summarize(writes), float64(len(writes))/r.Seconds
+
+	for _, used := range cpu {
+		perWrite := float64(used.Microseconds()) / float64(max(len(writes), 1))
+		r.CPUMicrosPerWrite += perWrite
+		r.ProcessCPUMicrosPerWrite = append(r.ProcessCPUMicrosPerWrite, perWrite)
+	}
 }
 
 // addWatchers adds the watchers' lag, and a problem for each watcher that fails verification.
@@ -93,6 +118,10 @@ func (r report) String() string {
 	row("watch lag", r.WatchLag)
 	row("list page", r.ListPage)
 	row("compaction", r.Compaction)
+	if during := r.DuringCompaction; during != nil {
+		row("compaction", during.Compaction)
+		row("its writes", during.Write)
+	}
 	out.WriteString("\n")
 	for _, problem := range r.Problems {
 		fmt.Fprintf(&out, "FAILED: %s\n", problem)
@@ -135,6 +164,40 @@ func measureProcesses(pids []int) func() (cpu []time.Duration, peakBytes int64, 
 		}
 		return used, peak, cmp.Or(firstErr, err)
 	}
+}
+
+// measureMachine starts measuring. The returned function returns the share of all cores' time that
+// has not been idle since, or 0 on a system without /proc/stat.
+func measureMachine() func() float64 {
+	busyBefore, idleBefore := machineTicks()
+	return func() float64 {
+		busy, idle := machineTicks()
+		busy, idle = busy-busyBefore, idle-idleBefore
+		return float64(busy) / float64(max(busy+idle, 1))
+	}
+}
+
+// machineTicks returns the time of all cores; see proc_stat(5). Time that a hypervisor took is busy.
+func machineTicks() (busy, idle int64) {
+	stat, _ := os.ReadFile("/proc/stat")
+	var user, nice, system, ioWait, irq, softIRQ, steal int64
+	fmt.Sscanf(string(stat), "cpu %d %d %d %d %d %d %d %d", &user, &nice, &system, &idle, &ioWait, &irq, &softIRQ, &steal)
+	return user + nice + system + irq + softIRQ + steal, idle + ioWait
+}
+
+// awaitQuiet waits until all processes have finished their background work.
+func awaitQuiet(pids []int) error {
+	if len(pids) == 0 {
+		return nil
+	}
+	for start := time.Now(); time.Since(start) < settleTimeout; {
+		stop := measureProcesses(pids)
+		time.Sleep(quietTime)
+		if cpu, _, err := stop(); err != nil || slices.Max(cpu) < quietCPU {
+			return err
+		}
+	}
+	return fmt.Errorf("a member was still busy after %v of rest", settleTimeout)
 }
 
 // cpuTimes returns each process's user and system time; see proc_pid_stat(5). After an error, the

@@ -3,6 +3,7 @@
 package main
 
 import (
+	"context"
 	"encoding/binary"
 	"fmt"
 	"math"
@@ -60,7 +61,7 @@ type writer struct {
 	random *rand.Rand
 	// revisions holds the mod revision of each pod and node lease, or 0 if it does not exist.
 	revisions map[string]int64
-	// changes and latencies record the acknowledged writes after the fill.
+	// changes and latencies record the acknowledged writes of the latest call of churn.
 	changes   map[resource][]change
 	latencies []time.Duration
 }
@@ -80,7 +81,6 @@ func newWriter(l *load, id int) *writer {
 		server:    l.servers[id%len(l.servers)],
 		random:    rand.New(rand.NewPCG(uint64(id), 0)),
 		revisions: map[string]int64{},
-		changes:   map[resource][]change{},
 	}
 }
 
@@ -93,20 +93,19 @@ func (w *writer) fill() {
 	}
 }
 
-// churn writes until the load's duration has passed.
+// churn writes until ctx is done.
 //
 // At a fixed rate, latency counts from when a write was due. Otherwise a stall would delay only the
 // writes in flight, and hide the wait of all those behind them (coordinated omission).
-func (w *writer) churn(start time.Time) {
-	end := start.Add(w.load.duration)
-	for number := w.id; time.Now().Before(end); number += w.load.writers {
+func (w *writer) churn(ctx context.Context, start time.Time) {
+	w.changes, w.latencies = map[resource][]change{}, nil
+	for number := w.id; ctx.Err() == nil; number += w.load.writers {
 		due := time.Now()
 		if w.load.rate > 0 {
 			due = start.Add(time.Duration(float64(number) / float64(w.load.rate) * float64(time.Second)))
-			if !due.Before(end) {
+			if !sleep(ctx, time.Until(due)) {
 				return
 			}
-			time.Sleep(time.Until(due))
 		}
 		kind, op := w.nextWrite()
 		made, err := w.commit(kind, op)
