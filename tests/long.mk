@@ -11,7 +11,7 @@ NODE_SEEDS ?= 2000
 # What `make bench` runs: the number of rounds, the loads (see `kvbench compare --help`), a factor
 # for their sizes, and the program that it compares with etcd.
 ROUNDS ?= 3
-LOADS ?= kubernetes,small,everyday,large,aged,replicas
+LOADS ?= kubernetes,100kb,small,everyday,large,aged,replicas
 SCALE ?= 1
 BALSA ?= $(TARGET_DIR)/release/balsa
 # An earlier build of it, which takes etcd's place. The results are then only printed.
@@ -20,7 +20,8 @@ EARLIER ?=
 # binary's directory after its profile.
 REPORT ?= $(if $(filter 1,$(SCALE)),docs,$(TARGET_DIR)/bench)
 UNCOMMITTED = $(if $(shell git status --porcelain -- crates proto tests/bench Cargo.*), with changes)
-BUILD_NAME ?= commit $(shell git rev-parse --short HEAD)$(UNCOMMITTED), profile $(notdir $(abspath $(dir $(BALSA))))
+ROCKSDB_BUILD = $(if $(shell ldd $(BALSA) 2>&1 | grep librocksdb),prebuilt RocksDB,RocksDB compiled from source)
+BUILD_NAME ?= commit $(shell git rev-parse --short HEAD)$(UNCOMMITTED), profile $(notdir $(abspath $(dir $(BALSA)))), $(ROCKSDB_BUILD)
 
 # What `make faults` runs: these rows, or all fixed ones, and how many at once.
 ROWS ?=

@@ -25,6 +25,11 @@ struct Cli {
 enum Command {
     /// Run the same loads of real clients on Balsa and etcd in turn, and show the ratios
     Compare(CompareArgs),
+    /// Write performance.md and its charts again from performance.jsonl, without measuring
+    Report {
+        /// The directory with those files
+        directory: PathBuf,
+    },
     /// Measure the Raft engine alone: three nodes in this process, and commands of 16 bytes
     Engine(EngineArgs),
 }
@@ -52,7 +57,7 @@ struct CompareArgs {
     clients: PathBuf,
     /// The groups or single loads to run, separated by commas
     #[arg(long, value_enum, value_delimiter = ',')]
-    #[arg(default_value = "kubernetes,small,everyday,large,aged,replicas")]
+    #[arg(default_value = "kubernetes,100kb,small,everyday,large,aged,replicas")]
     loads: Vec<Selection>,
     /// The number of rounds; each runs every load once on Balsa and once on etcd
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=100))]
@@ -60,7 +65,7 @@ struct CompareArgs {
     /// A factor from 0.01 to 10 for the numbers of keys and requests, and for durations
     #[arg(long, default_value_t = 1.0, value_parser = parse_scale)]
     scale: f64,
-    /// How the balsa binary was built, for the report: its commit and profile
+    /// How the balsa binary was built, for the report: its commit, profile and RocksDB
     #[arg(long, value_name = "TEXT", default_value = "unknown build")]
     build: String,
     /// Update performance.md, performance.jsonl and images/ in this directory; loads that do not
@@ -107,6 +112,10 @@ impl Cli {
 
         match self.command {
             Command::Compare(args) => runtime.block_on(args.run()),
+            Command::Report { directory } => match compare::rewrite_report(&directory) {
+                Ok(()) => ExitCode::SUCCESS,
+                Err(error) => fail(&error.to_string()),
+            },
             Command::Engine(args) => match args.run() {
                 Ok(table) => finish(&table, true),
                 Err(error) => fail(&error.to_string()),

@@ -17,12 +17,12 @@
 //! the load still ends soon on a slow one. All sizes in this file are for a scale of 1.
 
 use std::mem::replace;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use balsa_testkit::process::Cluster;
 
 use super::CompareError;
-use super::generators::{OperationReport, Target, total_cpu};
+use super::generators::{OperationReport, Target};
 use super::loads::{Load, RESUME_ROW};
 use super::results::Metric;
 use super::steps::{CPU_TICK, Runner, START_TIMEOUT};
@@ -38,8 +38,6 @@ const SMALL_VALUES: u64 = 200_000;
 const REPEAT_SECONDS: u64 = 2;
 /// The least such time at any scale.
 const MIN_REPEAT_TIME: Duration = Duration::from_millis(400);
-/// For how long a member must be quiet. Its background work may pause, or start with a delay.
-const QUIET_TIME: Duration = Duration::from_secs(3);
 
 /// The name of a row, and the operation of `kubebench` that it measures.
 type Call = (&'static str, &'static str);
@@ -66,7 +64,8 @@ const SCANS: [Call; 8] = [
 ];
 
 /// The calls that read every version. They must cost about as much as with as many different keys.
-const FULL_READS: [Call; 2] = [("HashKV", "hash"), ("backup", "backup")];
+const FULL_READS: [Call; 2] = [HASH, ("backup", "backup")];
+const HASH: Call = ("HashKV", "hash");
 
 /// The watches that need the history.
 const REPLAYS: [Call; 2] = [
@@ -92,16 +91,16 @@ impl Runner<'_> {
         self.target.operation("put-live", "")?;
         // This removes nothing, but gives the calls at an old revision one to read.
         self.target.operation("compact", "")?;
-        self.settle("no past", QUIET_TIME)?;
+        self.settle("no past")?;
         self.calls(&SCANS, "no past", None)?;
 
         let (_running, no_past) = self.replace_cluster().await?;
         self.target.operation("put-live", "")?;
-        self.time_until_quiet("fill, different keys", "put-distinct", &past)?;
+        self.time_operation("fill, different keys", "put-distinct", &past)?;
         self.calls(&FULL_READS, "different keys", None)?;
 
         let (_running, different_keys) = self.replace_cluster().await?;
-        self.time_until_quiet("fill, aged", "put-past", &past)?;
+        self.time_operation("fill, aged", "put-past", &past)?;
         self.calls_with_history("aged", &different_keys)?;
 
         self.restart("restart, aged").await?;
@@ -110,21 +109,24 @@ impl Runner<'_> {
 
         // The contended lock leaves deleted keys in both stores.
         no_past.operation("compact", "")?;
-        self.time_until_quiet("compaction, aged", "compact", "")?;
+        self.time_operation("compaction, aged", "compact", "")?;
         self.calls_without_history("compacted", &no_past)?;
 
         no_past.operation("compact", "")?;
         self.target.operation("compact", "")?;
         self.restart("restart, compacted").await?;
         self.calls_without_history("compacted and restarted", &no_past)?;
-        self.time_until_quiet("defragmentation, compacted", "defragment", "")
+
+        // A backup copies etcd's whole file, which a compaction alone does not shrink.
+        self.time_operation("defragmentation, compacted", "defragment", "")?;
+        self.calls(&FULL_READS, "defragmented", None)
     }
 
     fn hash_small_values(&mut self) -> Result<(), CompareError> {
         let name = "HashKV, small values";
         let values = self.count(SMALL_VALUES);
         self.target.operation("put-keys", &format!("--keys={values} --writers=8"))?;
-        self.settle(name, QUIET_TIME)?;
+        self.settle(name)?;
 
         let report = self.repeat(&self.target, "hash")?;
         let figures = [(Metric::CpuPerValue, cpu_us_per_call(&report) / values as f64)];
@@ -136,11 +138,11 @@ impl Runner<'_> {
         let calls = [&LOOKUPS[..], &SCANS, &FULL_READS, &REPLAYS].concat();
         self.calls(&calls, state, Some((fresh, &FULL_READS)))?;
         // A member may still be busy with the last watch.
-        self.settle(state, QUIET_TIME)
+        self.settle(state)
     }
 
     fn calls_without_history(&mut self, state: &str, fresh: &Target) -> Result<(), CompareError> {
-        self.calls(&[&LOOKUPS[..], &SCANS, &FULL_READS].concat(), state, Some((fresh, &SCANS)))
+        self.calls(&[&LOOKUPS[..], &SCANS, &[HASH]].concat(), state, Some((fresh, &SCANS)))
     }
 
     /// Adds a row for each call. Those that `fresh` has are also compared with it.
@@ -179,38 +181,12 @@ impl Runner<'_> {
             (Metric::MedianSlowdown, during.p50_ms / report.list_before.p50_ms),
         ];
         self.sample.add("another client's list, meanwhile", &figures, &[]);
-        self.settle(RESUME_ROW, QUIET_TIME)
+        self.settle(RESUME_ROW)
     }
 
-    /// Times the start until the member serves reads. Its CPU time counts until it is quiet.
     async fn restart(&mut self, name: &str) -> Result<(), CompareError> {
         self.cluster.process(0).stop(START_TIMEOUT)?;
-
-        let start = Instant::now();
-        self.cluster.spawn()?;
-        self.cluster.ready(START_TIMEOUT).await?;
-        let seconds = start.elapsed().as_secs_f64();
-
-        self.target.pids = self.cluster.pids();
-        self.settle(name, QUIET_TIME)?;
-        self.add_times(name, seconds, total_cpu(&self.target.pids)?, &[]);
-        Ok(())
-    }
-
-    /// Times an operation. Its CPU time includes the background work that follows it.
-    fn time_until_quiet(
-        &mut self,
-        name: &str,
-        operation: &str,
-        flags: &str,
-    ) -> Result<(), CompareError> {
-        let before = total_cpu(&self.target.pids)?;
-        let report = self.target.operation(operation, flags)?.report;
-        self.settle(name, QUIET_TIME)?;
-
-        let cpu = total_cpu(&self.target.pids)?.saturating_sub(before);
-        self.add_times(name, report.seconds, cpu, &report.problems);
-        Ok(())
+        self.time_start(name).await
     }
 
     fn repeat(&self, target: &Target, operation: &str) -> Result<OperationReport, CompareError> {

@@ -28,15 +28,15 @@ const CHARACTER_WIDTH: f64 = 7.2;
 /// The space to the right of the longest bar, for its value and the ratio.
 const VALUE_WIDTH: f64 = 106.0;
 
-/// Draws the chart of a group from its records. The legend and the footer describe the first.
-///
-/// # Panics
-///
-/// If there is no record.
-pub(crate) fn draw(group: Group, records: &[&Record]) -> String {
+/// Draws the chart of a group from its records, unless they have nothing to draw. The legend and the
+/// footer describe the first record.
+pub(crate) fn draw(group: Group, records: &[&Record]) -> Option<String> {
     let metrics = group.chart_metrics();
-    let all_rows = records.iter().flat_map(|record| &record.rows);
+    let all_rows = records.iter().flat_map(|record| record.published_rows());
     let rows: Vec<&Row> = all_rows.filter(|row| metrics.contains(&row.metric)).collect();
+    if rows.is_empty() {
+        return None;
+    }
     let lines: Vec<&[&Row]> = rows.chunk_by(|a, b| a.name == b.name).collect();
 
     let line_top = |line: usize| HEADER_HEIGHT + line as f64 * ROW_HEIGHT;
@@ -74,7 +74,7 @@ pub(crate) fn draw(group: Group, records: &[&Record]) -> String {
 
     let footer = format!("Medians; {}. Each pair of bars has its own scale.", setup.machine);
     elements.extend([rule(bottom), text(MARGIN, bottom + 20.0, r#"font-size="11""#, &footer)]);
-    elements.join("\n") + "\n</svg>\n"
+    Some(elements.join("\n") + "\n</svg>\n")
 }
 
 fn legend(servers: &[String; 2]) -> Vec<String> {
@@ -176,7 +176,8 @@ mod tests {
             Row::example("a<b, c&d", Metric::Time, &[[1.0, 2.0]]),
             Row::example("idle", Metric::IdleCpu, &[[1.0, 2.0]]),
         ];
-        let svg = draw(Group::Everyday, &[&Record::example(Load::Gigabyte, rows)]);
+        let svg =
+            draw(Group::Everyday, &[&Record::example(Load::Gigabyte, rows)]).expect("draw chart");
 
         assert!(svg.contains(">a&lt;b<") && svg.contains(">c&amp;d<"), "{svg}");
         assert!(!svg.contains("idle"), "{svg}");

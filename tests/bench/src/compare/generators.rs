@@ -14,8 +14,8 @@ use serde::de::DeserializeOwned;
 
 use super::CompareError;
 
-/// How long a program may run.
-const TIMEOUT: Duration = Duration::from_secs(900);
+/// How long a program may run. `kubebench` gives up on an operation a little earlier.
+const TIMEOUT: Duration = Duration::from_secs(3900);
 
 /// The cluster that programs run against.
 #[derive(Debug)]
@@ -59,6 +59,15 @@ pub(crate) struct KubernetesReport {
     pub watch_lag: Latency,
     pub peak_memory_mb: f64,
     pub cancelled_watchers: u32,
+    /// The share of all cores' time that was not idle, from 0 to 1.
+    #[serde(default)]
+    pub machine_busy: f64,
+    #[serde(default)]
+    pub compaction: Latency,
+    /// With `--history`, the writes right before its compaction.
+    pub before_compaction: Option<Box<Self>>,
+    /// The writes during that compaction.
+    pub during_compaction: Option<Box<Self>>,
     pub problems: Vec<String>,
 }
 
@@ -84,6 +93,18 @@ pub(crate) struct OperationReport {
     /// The writes during that compaction.
     #[serde(default)]
     pub write_during: Latency,
+    /// The writes after it.
+    #[serde(default)]
+    pub write_after: Latency,
+    /// The share of all cores' time that was not idle before it, from 0 to 1.
+    #[serde(default)]
+    pub machine_busy: f64,
+    /// The reads of `get-pods`.
+    #[serde(default)]
+    pub read: Latency,
+    /// The most anonymous memory that one of `--pids` had.
+    #[serde(default)]
+    pub peak_memory_mb: f64,
     pub problems: Vec<String>,
 }
 

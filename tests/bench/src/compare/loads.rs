@@ -20,9 +20,9 @@ pub(crate) const RESUME_ROW: &str = "1,000 watchers resume, restarted";
 pub(crate) const VOTERS_ROW: &str = "watchers and lists, all voters";
 /// The row that shows what read replicas cost the leader.
 pub(crate) const ADDED_ROW: &str = "eight replicas, added to the leader";
-
-/// A problem of the machine, and not of a server.
-pub(crate) const SATURATED: &str = "the machine is saturated, so the CPU times are not comparable";
+/// The rows of the Kubernetes load at a fixed rate, without a compaction and during one.
+pub(crate) const PACED_ROW: &str = "8 KB pods, 300 writes/s";
+pub(crate) const COMPACTING_ROW: &str = "8 KB pods, during a compaction";
 
 /// The sides of most comparisons.
 pub(crate) const BALSA_AND_ETCD: [&str; 2] = ["Balsa", "etcd"];
@@ -30,15 +30,13 @@ pub(crate) const BALSA_AND_ETCD: [&str; 2] = ["Balsa", "etcd"];
 /// A name for one or more loads on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Selection {
-    /// The next four loads
+    /// The next two loads
     Kubernetes,
     /// Kubernetes with 8 KB pods, as fast as possible
     #[value(name = "8kb")]
     Pods8Kb,
-    /// The same at 500 writes per second
+    /// The same at 300 writes per second, and the compaction of five minutes of that
     FixedRate,
-    /// The same at 300 writes per second
-    LowRate,
     /// Kubernetes with 100 KB pods, as fast as possible
     #[value(name = "100kb")]
     Pods100Kb,
@@ -57,9 +55,11 @@ pub enum Selection {
     ManyKeys,
     /// Writes during a compaction of 8 GB, and the start of a backup; needs 24 GB of disk space
     Large,
+    /// Balsa alone with 30 GB of live values, for one round; needs 45 GB of disk space
+    Huge,
     /// Reads, watches and maintenance on a store with a million old versions
     Aged,
-    /// The next two loads, and 100kb
+    /// The next two loads
     Replicas,
     /// Watchers and lists at four read replicas, compared with the same at the voters
     Readers,
@@ -72,7 +72,6 @@ pub enum Selection {
 pub(crate) enum Load {
     Pods8Kb,
     FixedRate,
-    LowRate,
     Pods100Kb,
     Small,
     Idle,
@@ -80,6 +79,7 @@ pub(crate) enum Load {
     Gigabyte,
     ManyKeys,
     Large,
+    Huge,
     Aged,
     Readers,
     FanOut,
@@ -92,6 +92,7 @@ pub(crate) enum Group {
     Small,
     Everyday,
     Large,
+    Huge,
     Aged,
     Readers,
     FanOut,
@@ -121,12 +122,9 @@ pub(crate) fn selected(selections: &[Selection]) -> Vec<Load> {
 impl Selection {
     fn loads(self) -> Vec<Load> {
         match self {
-            Self::Kubernetes => {
-                vec![Load::Pods8Kb, Load::FixedRate, Load::LowRate, Load::Pods100Kb]
-            }
+            Self::Kubernetes => vec![Load::Pods8Kb, Load::FixedRate],
             Self::Pods8Kb => vec![Load::Pods8Kb],
             Self::FixedRate => vec![Load::FixedRate],
-            Self::LowRate => vec![Load::LowRate],
             Self::Pods100Kb => vec![Load::Pods100Kb],
             Self::Small => vec![Load::Small],
             Self::Everyday => vec![Load::Idle, Load::Mixed, Load::Gigabyte, Load::ManyKeys],
@@ -135,8 +133,9 @@ impl Selection {
             Self::Gigabyte => vec![Load::Gigabyte],
             Self::ManyKeys => vec![Load::ManyKeys],
             Self::Large => vec![Load::Large],
+            Self::Huge => vec![Load::Huge],
             Self::Aged => vec![Load::Aged],
-            Self::Replicas => vec![Load::Pods100Kb, Load::Readers, Load::FanOut],
+            Self::Replicas => vec![Load::Readers, Load::FanOut],
             Self::Readers => vec![Load::Readers],
             Self::FanOut => vec![Load::FanOut],
         }
@@ -146,10 +145,11 @@ impl Selection {
 impl Load {
     pub(crate) fn group(self) -> Group {
         match self {
-            Self::Pods8Kb | Self::FixedRate | Self::LowRate | Self::Pods100Kb => Group::Kubernetes,
+            Self::Pods8Kb | Self::FixedRate | Self::Pods100Kb => Group::Kubernetes,
             Self::Small => Group::Small,
             Self::Idle | Self::Mixed | Self::Gigabyte | Self::ManyKeys => Group::Everyday,
             Self::Large => Group::Large,
+            Self::Huge => Group::Huge,
             Self::Aged => Group::Aged,
             Self::Readers => Group::Readers,
             Self::FanOut => Group::FanOut,
@@ -158,38 +158,56 @@ impl Load {
 
     /// The number of voters in the load's cluster.
     pub(crate) fn members(self) -> usize {
-        if matches!(self, Self::Gigabyte | Self::ManyKeys | Self::Large | Self::Aged) {
-            1
-        } else {
-            3
+        match self {
+            Self::Gigabyte | Self::ManyKeys | Self::Large | Self::Huge | Self::Aged => 1,
+            _ => 3,
         }
     }
 
     /// The disk space that the load may need at a scale of 1, including logs and backups.
     pub(crate) fn disk_gb(self) -> f64 {
-        if self == Self::Large { 24.0 } else { 8.0 }
-    }
-
-    /// Whether the row's bound has never been met reliably, so that missing it is no regression.
-    pub(crate) fn is_goal(self, row: &Row) -> bool {
-        match (self, row.metric) {
-            (Self::Pods8Kb | Self::FixedRate, Metric::Rate | Metric::CpuPerRequest) => true,
-            (Self::Small, _) => {
-                row.name.starts_with("linearizable get") || row.name == "put, at one follower"
-            }
-            (Self::Readers, _) => row.name == VOTERS_ROW,
-            _ => [RESTORE_ROW, RANGES_ROW].contains(&row.name.as_str()),
+        match self {
+            Self::Large => 24.0,
+            Self::Huge => 45.0,
+            _ => 8.0,
         }
     }
 
-    /// The bound for one of the load's rows, unless the baseline is an earlier build.
-    pub(crate) fn bound(self, row: &Row) -> Option<Bound> {
-        let bound = match (self, row.metric) {
-            (_, Metric::CancelledWatchers) => Bound::MaxValue(0.0),
+    /// A limit that the row has never met reliably, so that missing it is no regression.
+    pub(crate) fn goal(self, row: &Row) -> Option<Bound> {
+        let goal = match (self, row.metric) {
             (Self::Pods8Kb, Metric::Rate) => Bound::MinRatio(1.7),
             (Self::Pods8Kb, Metric::CpuPerRequest) => Bound::MaxRatio(0.5),
             (Self::FixedRate, Metric::CpuPerRequest) => Bound::MaxRatio(0.7),
-            (Self::FixedRate, Metric::P99 | Metric::WatchLag) => Bound::MaxRatio(0.5),
+            (Self::FixedRate, Metric::P99 | Metric::WatchLag) if row.name == PACED_ROW => {
+                Bound::MaxRatio(0.5)
+            }
+            (Self::Small, Metric::Rate)
+                if row.name.starts_with("linearizable get")
+                    || row.name == "put, at one follower" =>
+            {
+                Bound::MinRatio(1.3)
+            }
+            (_, Metric::Time) if [RESTORE_ROW, RANGES_ROW].contains(&row.name.as_str()) => {
+                Bound::MaxRatio(1.0)
+            }
+            (Self::Readers, _) if row.name == VOTERS_ROW => Bound::MaxRatio(0.333),
+            _ => return None,
+        };
+        Some(goal)
+    }
+
+    /// The limit that the row must meet, unless the baseline is an earlier build.
+    pub(crate) fn bound(self, row: &Row) -> Option<Bound> {
+        let bound = match (self, row.metric) {
+            (_, Metric::CancelledWatchers) => Bound::MaxValue(0.0),
+            // The headline ratios. These limits leave room only for the spread between rounds.
+            (Self::Pods8Kb, Metric::Rate) => Bound::MinRatio(1.4),
+            (Self::Pods8Kb, Metric::CpuPerRequest) => Bound::MaxRatio(0.7),
+            _ if self.goal(row).is_some() => return None,
+            (Self::FixedRate, Metric::P99 | Metric::WatchLag) if row.name == COMPACTING_ROW => {
+                Bound::MaxRatio(0.5)
+            }
             (Self::Pods100Kb, Metric::Rate) => Bound::MinRatio(1.4),
             (Self::Pods100Kb, Metric::WatchLag) => Bound::MaxUsualRatio(1.0),
             (Self::Small, Metric::Rate) => Bound::MinRatio(1.3),
@@ -200,7 +218,6 @@ impl Load {
             (Self::Aged, Metric::CpuTime) if row.name == RESUME_ROW => Bound::MaxRatio(1.5),
             (Self::Aged, Metric::MedianSlowdown) => Bound::MaxValue(3.0),
             (Self::Aged, Metric::CpuOverFreshStore) => Bound::MaxValue(1.5),
-            (Self::Readers, _) if row.name == VOTERS_ROW => Bound::MaxRatio(0.333),
             (Self::FanOut, _) if row.name == ADDED_ROW => Bound::MaxRatio(0.5),
             _ => return None,
         };
@@ -218,20 +235,31 @@ impl fmt::Display for Load {
 }
 
 impl Group {
-    pub(crate) const ALL: [Self; 7] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::Kubernetes,
         Self::Small,
         Self::Everyday,
         Self::Large,
+        Self::Huge,
         Self::Aged,
         Self::Readers,
         Self::FanOut,
     ];
 
+    pub(crate) fn loads(self) -> impl Iterator<Item = Load> {
+        selected(Selection::value_variants()).into_iter().filter(move |load| load.group() == self)
+    }
+
+    /// Whether Balsa is compared with anything. Otherwise it runs alone, and for one round.
+    pub(crate) fn has_baseline(self) -> bool {
+        self != Self::Huge
+    }
+
     /// The names of what is measured, and of its baseline.
     pub(crate) fn sides(self, setup: &Setup) -> [&'static str; 2] {
         match self {
             Self::Readers => ["With replicas", "Voters alone"],
+            Self::Huge => ["Balsa", "nothing"],
             _ if setup.has_earlier_baseline => ["Balsa", "Earlier build"],
             _ => BALSA_AND_ETCD,
         }
@@ -243,6 +271,7 @@ impl Group {
             Self::Small => "Small requests",
             Self::Everyday => "Everyday operations",
             Self::Large => "A large store",
+            Self::Huge => "A store of 30 GB",
             Self::Aged => "A store with a long history",
             Self::Readers => "Readers at read replicas",
             Self::FanOut => "What read replicas cost the leader",
@@ -252,13 +281,14 @@ impl Group {
     /// The size of the clusters, and the members that the clients connect to.
     pub(crate) fn endpoints(self) -> &'static str {
         match self {
-            Self::Kubernetes => "three members, each serving one simulated API server",
+            Self::Kubernetes => "three members, with one simulated API server pinned to each",
             Self::Small => "three members; each row says which ones the clients connect to",
             Self::Everyday => {
-                "one member for 1 GB and 500,000 keys; otherwise three, which all serve clients"
+                "one member for 1 GB and 500,000 keys; otherwise three, with each connection pinned \
+                 to one of them in turn, unless the row names the leader"
             }
-            Self::Large | Self::Aged => "one member",
-            Self::Readers => "three voters at 200 writes/s, with or without four read replicas",
+            Self::Large | Self::Huge | Self::Aged => "one member",
+            Self::Readers => "three voters at 50 writes/s, with or without four read replicas",
             Self::FanOut => "three voters at 50 puts/s; etcd has learners in place of replicas",
         }
     }
@@ -269,6 +299,7 @@ impl Group {
             Self::Small => "small-requests.svg",
             Self::Everyday => "everyday.svg",
             Self::Large => "large-store.svg",
+            Self::Huge => "huge-store.svg",
             Self::Aged => "aged-store.svg",
             Self::Readers => "readers.svg",
             Self::FanOut => "fan-out.svg",
@@ -279,11 +310,11 @@ impl Group {
     pub(crate) fn chart_metrics(self) -> &'static [Metric] {
         use Metric::{CpuOverFreshStore, CpuPerRequest, CpuTime, P99, PeakMemory, Rate, Time};
         match self {
-            // The tail latencies of this short load would mislead without the page's explanation.
             Self::Kubernetes => &[Rate, CpuPerRequest, PeakMemory],
             Self::Small => &[Rate, CpuPerRequest, P99],
             Self::Everyday => &[Time, CpuTime],
             Self::Large => &[P99, Time],
+            Self::Huge => &[],
             Self::Aged => &[CpuTime, CpuOverFreshStore],
             Self::Readers | Self::FanOut => &[CpuPerRequest],
         }
@@ -292,16 +323,14 @@ impl Group {
 
 impl Bound {
     /// The bound if the baseline is an earlier build. Latencies are steady enough for one only at the
-    /// low rate, since the other loads saturate a small machine.
-    pub(crate) fn against_earlier_build(load: Load, row: &Row) -> Option<Self> {
-        match (load, row.metric) {
-            (
-                _,
-                Metric::CpuPerRequest | Metric::CpuPerValue | Metric::CpuTime | Metric::IdleCpu,
-            )
-            | (Load::LowRate, Metric::P50 | Metric::P99) => Some(Self::MaxRatio(1.15)),
-            _ => None,
-        }
+    /// fixed rate, since the other loads saturate a small machine.
+    pub(crate) fn against_earlier_build(row: &Row) -> Option<Self> {
+        let is_steady = match row.metric {
+            Metric::CpuPerRequest | Metric::CpuPerValue | Metric::CpuTime | Metric::IdleCpu => true,
+            Metric::P50 | Metric::P99 => row.name == PACED_ROW,
+            _ => false,
+        };
+        is_steady.then_some(Self::MaxRatio(1.15))
     }
 
     /// Describes how the row misses the bound, if it does. A row without a ratio misses every bound
@@ -358,12 +387,19 @@ mod tests {
     }
 
     #[test]
+    fn the_headline_ratios_have_bounds_as_well_as_goals() {
+        for (metric, round) in [(Metric::Rate, [1.3, 1.0]), (Metric::CpuPerRequest, [0.8, 1.0])] {
+            let row = Row::example("pods", metric, &[round]);
+            for limit in [Load::Pods8Kb.bound(&row), Load::Pods8Kb.goal(&row)] {
+                assert!(limit.and_then(|limit| limit.violation(&row)).is_some(), "{row:?}");
+            }
+        }
+    }
+
+    #[test]
     fn each_load_runs_once_and_in_a_fixed_order() {
         let loads = selected(&[Selection::Small, Selection::FixedRate, Selection::Kubernetes]);
-        assert_eq!(
-            loads,
-            [Load::Pods8Kb, Load::FixedRate, Load::LowRate, Load::Pods100Kb, Load::Small]
-        );
+        assert_eq!(loads, [Load::Pods8Kb, Load::FixedRate, Load::Small]);
     }
 
     #[test]
@@ -372,8 +408,7 @@ mod tests {
         let names: Vec<String> = loads.iter().map(Load::to_string).collect();
         assert_eq!(
             names.join(" "),
-            "8kb fixed-rate low-rate 100kb small idle mixed 1gb many-keys large aged readers \
-             fan-out"
+            "8kb fixed-rate 100kb small idle mixed 1gb many-keys large huge aged readers fan-out"
         );
     }
 }

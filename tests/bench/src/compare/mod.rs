@@ -19,13 +19,19 @@
 //! Each load gets a fresh cluster. Otherwise it would inherit the memory and the pending background
 //! work of the previous load, in which the faster server wrote more.
 //!
-//! `loads` names the loads, `steps` and `aged` define what they do, and `generators` runs the
-//! clients. `results` computes medians and ratios, which `report` and `chart` turn into a page.
+//! A run starts only on an idle machine. If a load with a fixed rate saturates the machine, the
+//! figures that this distorts are recorded, but not published.
+//!
+//! `loads` names the loads. `steps`, `large` and `aged` define what they do, and `generators` runs
+//! the clients. `results` computes medians and ratios, which `report`, `overview` and `chart` turn
+//! into a page.
 
 mod aged;
 mod chart;
 mod generators;
+mod large;
 mod loads;
+mod overview;
 mod report;
 mod results;
 mod steps;
@@ -34,6 +40,8 @@ use std::fmt::Display;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::thread;
+use std::time::Duration;
 
 use balsa_testkit::process::ProcessError;
 use thiserror::Error;
@@ -47,6 +55,11 @@ use results::{BALSA, BASELINE, Sample, Setup};
 
 /// The programs in [`Comparison::clients`].
 const CLIENT_PROGRAMS: [&str; 4] = ["kubebench", "benchmark", "etcdctl", "etcdutl"];
+
+/// The machine is idle if all its programs together keep less than this many cores busy for a second.
+const MAX_IDLE_CORES: f64 = 0.15;
+/// How long a run waits for that.
+const IDLE_TIMEOUT_SECONDS: u32 = 60;
 
 /// The options of a comparison.
 #[derive(Clone, Debug)]
@@ -66,9 +79,9 @@ pub struct Comparison {
     /// The number of rounds. Each runs every load once per server.
     pub rounds: u8,
     /// A factor for the numbers of keys and requests, and for durations. The names of the rows
-    /// describe a scale of 1.
+    /// describe a scale of 1. A smaller scale is a trial, which may run on a busy machine.
     pub scale: f64,
-    /// How Balsa was built: its commit and profile.
+    /// How Balsa was built: its commit and profile, and where its RocksDB came from.
     pub build: String,
     /// The parent of the temporary data directories.
     pub directory: PathBuf,
@@ -110,7 +123,7 @@ pub enum CompareError {
     /// The data would not fit on the disk.
     #[error(
         "the loads need {needed_gb:.1} GB in {directory}, but {free_gb:.1} GB are free; \
-         use --data-dir, or leave out the load `large`"
+         use --data-dir, or leave out the loads `large` and `huge`"
     )]
     NoSpace {
         /// The parent of the data directories.
@@ -120,6 +133,12 @@ pub enum CompareError {
         /// The available space.
         free_gb: f64,
     },
+    /// Other programs would distort the results.
+    #[error(
+        "other programs keep {0:.2} cores busy, so nothing more is measured or written; \
+         stop them, and run the remaining loads again"
+    )]
+    NotIdle(f64),
     /// A file is missing, malformed or not writable.
     #[error("cannot use {path}: {reason}")]
     File {
@@ -146,8 +165,8 @@ pub enum CompareError {
 /// # Errors
 ///
 /// [`CompareError`], if the comparison cannot start. A load that fails later does not stop the
-/// others, and is listed in [`Outcome::errors`]. Failed requests and missed watch events are listed
-/// in [`Results::failures`].
+/// others, and is listed in [`Outcome::errors`]. So is a busy machine, which stops all loads. Failed
+/// requests and missed watch events are listed in [`Results::failures`].
 pub async fn run(
     comparison: &Comparison,
     mut progress: impl FnMut(&str),
@@ -171,11 +190,19 @@ pub async fn run(
     let mut outcome = Outcome::default();
     for round in 1..=comparison.rounds {
         for (&load, setup) in loads.iter().zip(&setups) {
+            if round > 1 && !load.group().has_baseline() {
+                continue;
+            }
+
             match run_on_both(comparison, load, setup, round, &mut progress).await {
                 Ok(samples) => outcome.results.add_round(load, setup, samples),
-                Err(message) => {
+                Err((run, error)) => {
+                    let message = format!("{run}: {error}");
                     progress(&message);
                     outcome.errors.push(message);
+                    if matches!(error, CompareError::NotIdle(_)) {
+                        return Ok(outcome);
+                    }
                     continue;
                 }
             }
@@ -191,6 +218,15 @@ pub async fn run(
     Ok(outcome)
 }
 
+/// Writes the page and the charts in `directory` again, from the results that it has stored.
+///
+/// # Errors
+///
+/// [`CompareError::File`].
+pub fn rewrite_report(directory: &Path) -> Result<(), CompareError> {
+    Report::open(directory)?.update(&Results::default())
+}
+
 impl Comparison {
     /// The path of the server at index `side`.
     fn program(&self, group: Group, side: usize) -> &Path {
@@ -201,7 +237,9 @@ impl Comparison {
     }
 
     fn earlier_for(&self, group: Group) -> Option<&Path> {
-        self.earlier.as_deref().filter(|_| !matches!(group, Group::Readers | Group::FanOut))
+        self.earlier
+            .as_deref()
+            .filter(|_| !matches!(group, Group::Huge | Group::Readers | Group::FanOut))
     }
 
     fn setup(&self, group: Group) -> Result<Setup, CompareError> {
@@ -209,6 +247,7 @@ impl Comparison {
         let has_earlier_baseline = self.earlier_for(group).is_some();
         let baseline = match group {
             Group::Readers => "its voters alone".to_owned(),
+            Group::Huge => "nothing".to_owned(),
             // Two builds may have the same version, so the file's name tells them apart.
             _ if has_earlier_baseline => {
                 version("Balsa", program)?;
@@ -233,26 +272,59 @@ impl CompareError {
     }
 }
 
-/// Runs a load on both servers, in the order of this round. An error names the run that failed.
+/// Runs a load on both servers, in the order of this round. An error comes with the run's name.
 async fn run_on_both(
     comparison: &Comparison,
     load: Load,
     setup: &Setup,
     round: u8,
     progress: &mut impl FnMut(&str),
-) -> Result<[Sample; 2], String> {
+) -> Result<[Sample; 2], (String, CompareError)> {
     let order = if round.is_multiple_of(2) { [BALSA, BASELINE] } else { [BASELINE, BALSA] };
 
     let mut samples = <[Sample; 2]>::default();
-    for side in order {
+    for side in order.into_iter().filter(|side| *side == BALSA || load.group().has_baseline()) {
         let server = load.group().sides(setup)[side];
         let run = format!("round {round} of {}, {load}, {server}", comparison.rounds);
+        if comparison.scale >= 1.0 {
+            wait_until_idle().map_err(|error| (run.clone(), error))?;
+        }
         let sample = steps::run(comparison, side, load).await;
-        samples[side] = sample.map_err(|error| format!("{run}: {error}"))?;
+        samples[side] = sample.map_err(|error| (run.clone(), error))?;
         progress(&format!("{run}:{}", samples[side]));
     }
 
     Ok(samples)
+}
+
+/// Waits until the machine is idle. The kernel may still be writing or deleting the previous run's
+/// files.
+fn wait_until_idle() -> Result<(), CompareError> {
+    let path = Path::new("/proc/stat");
+    let read = || {
+        let text = fs::read_to_string(path).map_err(|error| CompareError::file(path, &error))?;
+        busy_ticks(&text).ok_or_else(|| CompareError::file(path, &"it has no CPU times"))
+    };
+
+    rustix::fs::sync();
+    let mut cores = 0.0;
+    for _ in 0..IDLE_TIMEOUT_SECONDS {
+        let before = read()?;
+        thread::sleep(Duration::from_secs(1));
+        cores = read()?.saturating_sub(before) as f64 * steps::CPU_TICK.as_secs_f64();
+        if cores < MAX_IDLE_CORES {
+            return Ok(());
+        }
+    }
+    Err(CompareError::NotIdle(cores))
+}
+
+/// The time for which the cores were busy, or taken by a hypervisor; see `proc_stat(5)`.
+fn busy_ticks(stat: &str) -> Option<u64> {
+    let fields = stat.lines().next()?.split_whitespace().skip(1);
+    let ticks: Vec<u64> = fields.map(|field| field.parse().ok()).collect::<Option<_>>()?;
+    let [user, nice, system, _idle, _io_wait, irq, soft_irq, steal] = *ticks.first_chunk()?;
+    Some(user + nice + system + irq + soft_irq + steal)
 }
 
 /// A server's version: the last word of the `--version` line that starts with the server's name.
@@ -311,7 +383,7 @@ fn check_program(path: &Path) -> Result<(), CompareError> {
 
 /// Describes the machine, to put the results in context.
 fn machine() -> String {
-    let cores = std::thread::available_parallelism().map_or(0, usize::from);
+    let cores = thread::available_parallelism().map_or(0, usize::from);
     let model = proc_field("/proc/cpuinfo", "model name");
     let model = model.unwrap_or_else(|| std::env::consts::ARCH.to_owned());
 
@@ -344,6 +416,12 @@ mod tests {
         assert!(error("/nowhere/balsa").starts_with("/nowhere/balsa --version failed"));
         assert!(error("false").contains("exit status: 1"));
         assert!(error("echo").contains("no line begins with Balsa"));
+    }
+
+    #[test]
+    fn waiting_for_a_disk_is_not_busy() {
+        assert_eq!(busy_ticks("cpu  1 2 4 1000 2000 8 16 32 0 0\ncpu0 1 1"), Some(63));
+        assert_eq!(busy_ticks("cpu  1 2"), None);
     }
 
     // Only Linux has these file systems.

@@ -4,21 +4,21 @@
 //!
 //! ```text
 //! performance.jsonl   the values of every round; one line for each load
-//! performance.md      the tables, between two markers; the rest is written by hand
+//! performance.md      the summary and the tables, between two markers; the rest is written by hand
 //! images/*.svg        one chart for each group of loads
 //! ```
 //!
 //! The tables and charts are generated from the first file. A comparison replaces only the lines of
 //! the loads that it ran, so groups can be measured separately, and the list of the rows that etcd
-//! wins still covers all of them.
+//! wins still covers all of them. Figures that the machine limited appear only in the first file.
 
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::loads::{BALSA_AND_ETCD, Group};
-use super::results::{Record, Results, Row};
-use super::{CompareError, chart};
+use super::results::{BALSA, Record, Results, Row};
+use super::{CompareError, chart, overview};
 
 const RECORDS_FILE: &str = "performance.jsonl";
 const PAGE_FILE: &str = "performance.md";
@@ -80,7 +80,9 @@ impl Report {
 
         for (group, records) in measured_groups(&self.results) {
             let path = self.directory.join(CHARTS_DIRECTORY).join(group.chart_file());
-            write(&path, &chart::draw(group, &records))?;
+            if let Some(chart) = chart::draw(group, &records) {
+                write(&path, &chart)?;
+            }
         }
 
         write(&self.directory.join(PAGE_FILE), &self.page()?)
@@ -103,23 +105,29 @@ impl Report {
     }
 }
 
-/// The sections of all groups with their charts, and then the rows that etcd wins.
+/// The summary, the sections of all groups with their charts, and then the rows that etcd wins.
 fn generated_part(results: &Results) -> String {
-    let mut blocks = Vec::new();
-    for (group, records) in measured_groups(results) {
+    let mut blocks = overview::blocks(results);
+    for group in Group::ALL {
+        let records = results.group(group);
         blocks.extend(section(group, &records));
-        blocks.push(format!("![{}]({CHARTS_DIRECTORY}/{})", group.title(), group.chart_file()));
+        blocks.extend(overview::unmeasured(group.loads(), results));
+        if chart::draw(group, &records).is_some() {
+            blocks.push(format!("![{}]({CHARTS_DIRECTORY}/{})", group.title(), group.chart_file()));
+        }
     }
 
     let records = results.records().iter();
     let records = records.filter(|record| record.sides() == BALSA_AND_ETCD);
-    let rows = records.flat_map(|record| &record.rows);
+    let rows = records.flat_map(Record::published_rows);
     let lost: Vec<&Row> = rows.filter(|row| row.is_won_by_baseline()).collect();
     blocks.push("## Where etcd wins".to_owned());
     blocks.push(if lost.is_empty() {
         "In none of these rows.".to_owned()
     } else {
-        table(BALSA_AND_ETCD, &lost)
+        let scope = "These are all rows in which etcd has the better median, however small its lead. \
+                     The tables above name their builds and machines.";
+        format!("{scope}\n\n{}", table(BALSA_AND_ETCD, &lost))
     });
 
     blocks.join("\n\n")
@@ -144,14 +152,34 @@ fn measured_groups(results: &Results) -> impl Iterator<Item = (Group, Vec<&Recor
 
 /// The Markdown blocks of a group: its heading, setup, table and problems.
 fn section(group: Group, records: &[&Record]) -> Vec<String> {
-    let setup = [
+    let mut blocks = vec![format!("## {}", group.title())];
+    let Some(first) = records.first() else { return blocks };
+
+    blocks.push(list(&[
+        format!("Build: {}", describe(records, build)),
         format!("Machine: {}", describe(records, |record| record.setup.machine.clone())),
         format!("Rounds: {}", describe(records, rounds)),
         format!("Cluster: {}", group.endpoints()),
-    ];
-    let rows: Vec<&Row> = records.iter().flat_map(|record| &record.rows).collect();
-    let mut blocks =
-        vec![format!("## {}", group.title()), list(&setup), table(records[0].sides(), &rows)];
+    ]));
+
+    let rows = records.iter().flat_map(|record| &record.rows);
+    let (withheld, rows): (Vec<&Row>, Vec<&Row>) = rows.partition(|row| row.is_saturated);
+    if !group.has_baseline() {
+        blocks.push(table_of_balsa(&rows));
+    } else if !rows.is_empty() {
+        blocks.push(table(first.sides(), &rows));
+    }
+
+    if !withheld.is_empty() {
+        let step = |rows: &[&Row]| {
+            let metrics: Vec<&str> = rows.iter().map(|row| row.metric.name()).collect();
+            format!("{}: {}", rows[0].name, metrics.join(", "))
+        };
+        let steps: Vec<String> = withheld.chunk_by(|a, b| a.name == b.name).map(step).collect();
+        let note =
+            "The machine was saturated in at least one round, so these figures are left out:";
+        blocks.extend([note.to_owned(), list(&steps)]);
+    }
 
     let problems: Vec<String> = records.iter().flat_map(|record| record.problems.clone()).collect();
     if !problems.is_empty() {
@@ -172,6 +200,12 @@ fn describe(records: &[&Record], property: impl Fn(&Record) -> String) -> String
     records.iter().map(with_load).collect::<Vec<_>>().join("; ")
 }
 
+fn build(record: &Record) -> String {
+    let [balsa, baseline] = &record.setup.servers;
+    let balsa = format!("{balsa} ({})", record.setup.build);
+    if record.load.group().has_baseline() { format!("{balsa} against {baseline}") } else { balsa }
+}
+
 fn rounds(record: &Record) -> String {
     if record.setup.scale == 1.0 {
         record.rounds.to_string()
@@ -180,22 +214,21 @@ fn rounds(record: &Record) -> String {
     }
 }
 
-/// A Markdown table. A name is not repeated, and the ratio is bold where the baseline wins.
+/// A Markdown table. The ratio is bold where the baseline wins.
 fn table(sides: [&str; 2], rows: &[&Row]) -> String {
     let mut lines = vec![
         format!("| Load | Figure | {} | Ratio | Range |", sides.join(" | ")),
         "|---|---|--:|--:|--:|--:|".to_owned(),
     ];
 
-    let mut previous_name = "";
-    for row in rows {
-        let name = if row.name == previous_name { "" } else { &row.name };
-        previous_name = &row.name;
-
+    for (name, row) in with_names(rows) {
         let metric = row.metric.name();
         let [balsa, etcd] = row.values().map(|value| row.metric.format(value));
         let emphasis = if row.is_won_by_baseline() { "**" } else { "" };
         let ratio = match row.ratio() {
+            Some(ratio) if row.rounds.len() == 1 => {
+                format!("{emphasis}{:.2}{emphasis} | one round", ratio.median)
+            }
             Some(ratio) => format!(
                 "{emphasis}{:.2}{emphasis} | {:.2} to {:.2}",
                 ratio.median, ratio.min, ratio.max
@@ -207,6 +240,23 @@ fn table(sides: [&str; 2], rows: &[&Row]) -> String {
     }
 
     lines.join("\n")
+}
+
+/// A Markdown table for a load without a baseline.
+fn table_of_balsa(rows: &[&Row]) -> String {
+    let mut lines = vec!["| Load | Figure | Balsa |".to_owned(), "|---|---|--:|".to_owned()];
+    for (name, row) in with_names(rows) {
+        let value = row.metric.format(row.values()[BALSA]);
+        lines.push(format!("| {name} | {} | {value} |", row.metric.name()));
+    }
+    lines.join("\n")
+}
+
+/// Each row with the name that a table shows for it. A name is not repeated.
+fn with_names<'a>(rows: &'a [&'a Row]) -> impl Iterator<Item = (&'a str, &'a Row)> {
+    let steps = rows.chunk_by(|a, b| a.name == b.name);
+    let numbered = steps.flat_map(|step| step.iter().enumerate());
+    numbered.map(|(index, row)| (if index == 0 { row.name.as_str() } else { "" }, *row))
 }
 
 fn list(items: &[String]) -> String {
@@ -261,9 +311,10 @@ mod tests {
         let expected = "\
 ## A Kubernetes workload
 
+- Build: Balsa 1 (commit abc) against etcd 2
 - Machine: 2 cores
 - Rounds: 2
-- Cluster: three members, each serving one simulated API server
+- Cluster: three members, with one simulated API server pinned to each
 
 | Load | Figure | Balsa | etcd | Ratio | Range |
 |---|---|--:|--:|--:|--:|
@@ -299,6 +350,36 @@ The clients reported these problems:
         assert!(!page.contains("stale") && !page.contains("8.00"), "{page}");
         assert!(directory.join("images/large-store.svg").exists());
         assert!(!directory.join("images/kubernetes.svg").exists());
+    }
+
+    #[test]
+    fn a_saturated_figure_is_named_but_not_shown() {
+        let directory = tempfile::tempdir().expect("create temp dir");
+        let row = Row { is_saturated: true, ..Row::example("put", Metric::P99, &[[77.0, 1.0]]) };
+        let mut results = Results::default();
+        results.insert(Record::example(Load::Large, vec![row]));
+
+        let page = update(directory.path(), &results);
+        assert!(page.contains("left out:\n\n- put: p99 latency (ms)\n"), "{page}");
+        assert!(!page.contains("77") && !page.contains(".svg"), "{page}");
+    }
+
+    #[test]
+    fn a_load_without_a_baseline_is_not_compared() {
+        let directory = tempfile::tempdir().expect("create temp dir");
+        let page = update(directory.path(), &timed(Load::Huge, "fill", &[[2.0, 0.0]]));
+
+        assert!(page.contains("| fill | Time (s) | 2.00 |\n"), "{page}");
+        assert!(page.contains("In none of these rows."), "{page}");
+        assert!(page.contains("## A large store\n\nNot measured yet: `large`."), "{page}");
+    }
+
+    #[test]
+    fn the_published_page_shows_the_published_results() {
+        let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
+        let generated = Report::open(&docs).expect("open report").page().expect("generate page");
+        let page = fs::read_to_string(docs.join(PAGE_FILE)).expect("read page");
+        assert!(page == generated, "run `cargo run --bin kvbench -- report docs`");
     }
 
     #[test]

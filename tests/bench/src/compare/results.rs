@@ -17,12 +17,15 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::loads::{Bound, Group, Load, SATURATED};
+use super::loads::{Bound, Group, Load};
 
 /// The index of Balsa in an array with one element per server.
 pub(crate) const BALSA: usize = 0;
 /// The index of what Balsa is compared with, which is etcd for most loads.
 pub(crate) const BASELINE: usize = 1;
+
+/// The factor by which every round must favor one server for a clear verdict.
+pub(crate) const CLEAR_FACTOR: f64 = 1.1;
 
 /// The results of both servers under each load that ran.
 #[derive(Debug, Default)]
@@ -47,7 +50,7 @@ pub(crate) struct Record {
 pub(crate) struct Setup {
     /// The servers' names and versions.
     pub servers: [String; 2],
-    /// Balsa's commit and profile.
+    /// Balsa's commit and profile, and where its RocksDB came from.
     pub build: String,
     pub machine: String,
     pub scale: f64,
@@ -62,8 +65,20 @@ pub(crate) struct Row {
     /// The step's name, such as `1 GB, backup`.
     pub name: String,
     pub metric: Metric,
-    /// Both servers' values in each round. There is at least one round.
+    /// Both servers' values in each round. There is at least one round. A load without a baseline
+    /// has 0 in the baseline's place.
     pub rounds: Vec<[f64; 2]>,
+    /// Whether the machine limited this figure in any round, so that it must not be published.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_saturated: bool,
+}
+
+/// How Balsa compares with the baseline in a row, given the spread between the rounds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Worse,
+    Same,
+    Better,
 }
 
 /// The ratios of Balsa's value to etcd's, over the rounds.
@@ -104,6 +119,8 @@ pub(crate) enum Metric {
     CpuTime,
     IdleCpu,
     ResidentMemory,
+    /// The size of the members' files.
+    DiskSpace,
     /// The p99 during a compaction, divided by the p99 before it.
     Slowdown,
     /// The median latency while watchers catch up, divided by the median before.
@@ -115,18 +132,22 @@ struct Figure {
     name: String,
     metric: Metric,
     value: f64,
+    is_saturated: bool,
 }
 
 impl Results {
-    /// Describes each regression: a missed bound that is more than a goal, or a problem of Balsa in
-    /// any round.
+    /// Describes each regression: a missed bound, or a problem of Balsa in any round.
     pub fn failures(&self) -> Vec<String> {
-        let mut failures = self.missed_bounds(false);
+        let mut failures = self.missed(|record, row| {
+            if record.setup.has_earlier_baseline {
+                Bound::against_earlier_build(row)
+            } else {
+                record.load.bound(row)
+            }
+        });
         for record in &self.records {
-            let is_balsa_on_both_sides = record.load == Load::Readers;
             let is_balsas = |problem: &&String| {
-                (is_balsa_on_both_sides || problem.starts_with(record.sides()[BALSA]))
-                    && !problem.ends_with(SATURATED)
+                record.load == Load::Readers || problem.starts_with(record.sides()[BALSA])
             };
             failures.extend(record.problems.iter().filter(is_balsas).cloned());
         }
@@ -134,22 +155,18 @@ impl Results {
     }
 
     pub(super) fn missed_goals(&self) -> Vec<String> {
-        self.missed_bounds(true)
+        self.missed(|record, row| {
+            record.load.goal(row).filter(|_| !record.setup.has_earlier_baseline)
+        })
     }
 
-    fn missed_bounds(&self, of_goals: bool) -> Vec<String> {
+    fn missed(&self, limit: impl Fn(&Record, &Row) -> Option<Bound>) -> Vec<String> {
         let mut missed = Vec::new();
-        for Record { load, setup, rows, .. } in &self.records {
-            for row in rows {
-                let (bound, is_goal) = if setup.has_earlier_baseline {
-                    (Bound::against_earlier_build(*load, row), false)
-                } else {
-                    (load.bound(row), load.is_goal(row))
-                };
-                if is_goal == of_goals
-                    && let Some(violation) = bound.and_then(|bound| bound.violation(row))
-                {
-                    missed.push(format!("{}: {} {violation}", row.name, row.metric.name()));
+        for record in &self.records {
+            for row in &record.rows {
+                if let Some(violation) = limit(record, row).and_then(|bound| bound.violation(row)) {
+                    let note = if row.is_saturated { ", on a saturated machine" } else { "" };
+                    missed.push(format!("{}: {} {violation}{note}", row.name, row.metric.name()));
                 }
             }
         }
@@ -171,14 +188,17 @@ impl Results {
         self.records.sort_by_key(|record| record.load);
     }
 
-    /// Adds both servers' samples of a round. All samples of a load have the same figures.
+    /// Adds both servers' samples of a round. All samples of a load have the same figures, except
+    /// that the sample of a missing baseline is empty.
     pub(super) fn add_round(&mut self, load: Load, setup: &Setup, samples: [Sample; 2]) {
         let earlier = self.records.iter().find(|record| record.load == load).cloned();
         let mut record = earlier.unwrap_or_else(|| Record::new(load, setup, &samples[BALSA]));
         record.rounds += 1;
 
         for (index, row) in record.rows.iter_mut().enumerate() {
-            row.rounds.push(samples.each_ref().map(|sample| sample.figures[index].value));
+            let figures = samples.each_ref().map(|sample| sample.figures.get(index));
+            row.rounds.push(figures.map(|figure| figure.map_or(0.0, |figure| figure.value)));
+            row.is_saturated |= figures.iter().flatten().any(|figure| figure.is_saturated);
         }
 
         let round = record.rounds;
@@ -196,12 +216,18 @@ impl Record {
         self.load.group().sides(&self.setup)
     }
 
+    /// The rows that the machine did not limit.
+    pub(super) fn published_rows(&self) -> impl Iterator<Item = &Row> {
+        self.rows.iter().filter(|row| !row.is_saturated)
+    }
+
     /// A record without rounds, with a row for each figure of the sample.
     fn new(load: Load, setup: &Setup, sample: &Sample) -> Self {
         let row = |figure: &Figure| Row {
             name: figure.name.clone(),
             metric: figure.metric,
             rounds: Vec::new(),
+            is_saturated: false,
         };
 
         let rows = sample.figures.iter().map(row).collect();
@@ -235,6 +261,23 @@ impl Row {
         let [balsa, etcd] = self.ratio().map_or_else(|| self.values(), in_percent);
         if self.metric.is_higher_better() { balsa < etcd } else { balsa > etcd }
     }
+
+    /// One side is better only if it leads by more than [`CLEAR_FACTOR`] in every round. For a
+    /// count of failures, the totals decide.
+    pub(crate) fn verdict(&self) -> Verdict {
+        let totals = [self.values()];
+        let rounds = if self.metric.is_count() { &totals[..] } else { &self.rounds };
+        let is_always_higher = |side: usize, other: usize| {
+            rounds.iter().all(|round| round[side] > round[other] * CLEAR_FACTOR)
+        };
+
+        let sides = (is_always_higher(BALSA, BASELINE), is_always_higher(BASELINE, BALSA));
+        match (sides, self.metric.is_higher_better()) {
+            ((true, _), true) | ((_, true), false) => Verdict::Better,
+            ((true, _), false) | ((_, true), true) => Verdict::Worse,
+            _ => Verdict::Same,
+        }
+    }
 }
 
 impl Sample {
@@ -243,10 +286,17 @@ impl Sample {
         for &(metric, value) in figures {
             // More digits would only be noise in the stored results.
             let value = (value * 1e4).round() / 1e4;
-            self.figures.push(Figure { name: name.to_owned(), metric, value });
+            self.figures.push(Figure { name: name.to_owned(), metric, value, is_saturated: false });
         }
 
         self.problems.extend(problems.iter().map(|problem| format!("{name}: {problem}")));
+    }
+
+    /// Marks figures so far as limited by the machine. `affected` gets a step's name and a metric.
+    pub(crate) fn mark_saturated(&mut self, affected: impl Fn(&str, Metric) -> bool) {
+        for figure in &mut self.figures {
+            figure.is_saturated |= affected(&figure.name, figure.metric);
+        }
     }
 }
 
@@ -257,6 +307,9 @@ impl fmt::Display for Sample {
             write!(formatter, "\n  {}", step[0].name)?;
             for Figure { metric, value, .. } in step {
                 write!(formatter, "; {} {}", metric.name(), metric.format(*value))?;
+            }
+            if step.iter().any(|figure| figure.is_saturated) {
+                write!(formatter, "; the machine was saturated")?;
             }
         }
 
@@ -282,6 +335,7 @@ impl Metric {
             Self::CpuTime => "CPU time (s)",
             Self::IdleCpu => "CPU per second (ms)",
             Self::ResidentMemory => "Resident memory (MB)",
+            Self::DiskSpace => "Disk space (GB)",
             Self::Slowdown => "p99 relative to that before",
             Self::MedianSlowdown => "Median relative to that before",
         }
@@ -289,6 +343,21 @@ impl Metric {
 
     pub(crate) fn is_higher_better(self) -> bool {
         self == Self::Rate
+    }
+
+    pub(crate) fn is_latency(self) -> bool {
+        matches!(self, Self::P50 | Self::P99 | Self::WatchLag)
+    }
+
+    /// Whether the metric only relates another figure to a reference.
+    pub(crate) fn is_relative(self) -> bool {
+        matches!(
+            self,
+            Self::CpuOverBareServer
+                | Self::CpuOverFreshStore
+                | Self::Slowdown
+                | Self::MedianSlowdown
+        )
     }
 
     pub(crate) fn format(self, value: f64) -> String {
@@ -349,7 +418,7 @@ mod tests {
 
     impl Row {
         pub(in crate::compare) fn example(name: &str, metric: Metric, rounds: &[[f64; 2]]) -> Self {
-            Self { name: name.into(), metric, rounds: rounds.to_vec() }
+            Self { name: name.into(), metric, rounds: rounds.to_vec(), is_saturated: false }
         }
     }
 
@@ -371,6 +440,33 @@ mod tests {
         assert!(etcd_wins(Metric::Rate, [1.0, 2.0]) && !etcd_wins(Metric::Rate, [2.0, 1.0]));
         assert!(!etcd_wins(Metric::Time, [1.004, 1.0]), "the table shows a ratio of 1.00");
         assert!(etcd_wins(Metric::CpuTime, [0.1, 0.0]), "a row without a ratio can be lost");
+    }
+
+    #[test]
+    fn a_verdict_needs_a_clear_lead_in_every_round() {
+        let verdict = |metric, rounds: &[[f64; 2]]| Row::example("put", metric, rounds).verdict();
+
+        assert_eq!(verdict(Metric::Time, &[[1.0, 1.2], [1.0, 3.0]]), Verdict::Better);
+        assert_eq!(verdict(Metric::Rate, &[[1.0, 1.2], [1.0, 3.0]]), Verdict::Worse);
+        assert_eq!(verdict(Metric::Time, &[[1.0, 1.05], [1.0, 3.0]]), Verdict::Same);
+        assert_eq!(verdict(Metric::CancelledWatchers, &[[0.0, 0.0]]), Verdict::Same);
+        assert_eq!(verdict(Metric::CancelledWatchers, &[[0.0, 0.0], [1.0, 0.0]]), Verdict::Worse);
+    }
+
+    #[test]
+    fn one_saturated_run_withholds_the_figures_that_it_affects() {
+        let sample = |is_saturated: bool| {
+            let mut sample = Sample::default();
+            sample.add("put", &[(Metric::P99, 1.0), (Metric::PeakMemory, 1.0)], &[]);
+            sample.mark_saturated(|_, metric| is_saturated && metric.is_latency());
+            sample
+        };
+
+        let mut results = Results::default();
+        results.add_round(Load::FixedRate, &Setup::example(), [sample(false), sample(true)]);
+        results.add_round(Load::FixedRate, &Setup::example(), [sample(false), sample(false)]);
+        let published: Vec<_> = results.records[0].published_rows().map(|row| row.metric).collect();
+        assert_eq!(published, [Metric::PeakMemory]);
     }
 
     #[test]

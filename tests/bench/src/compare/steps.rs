@@ -13,10 +13,9 @@ use std::time::{Duration, Instant};
 
 use balsa_testkit::process::{Cluster, Options, Process, Spec, cpu_time, joining, memory};
 
-use super::generators::total_cpu;
-use super::generators::{BenchmarkReport, KubernetesReport, Run, Target};
+use super::generators::{BenchmarkReport, KubernetesReport, Run, Target, total_cpu};
 use super::loads::{
-    ADDED_ROW, FIRST_BYTE_ROW, Group, HASH_ROW, Load, RANGES_ROW, RESTORE_ROW, SATURATED,
+    ADDED_ROW, COMPACTING_ROW, Group, HASH_ROW, Load, PACED_ROW, RANGES_ROW, RESTORE_ROW,
     VOTERS_ROW,
 };
 use super::results::{BALSA, BASELINE, Metric, Sample};
@@ -28,8 +27,16 @@ pub(super) const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// The storage quota, which no load reaches at any scale.
 const QUOTA_BYTES: u64 = 200 << 30;
 
-/// The writes per second of the loads with a fixed rate. Most Kubernetes clusters stay below it.
-const FIXED_RATE: u64 = 500;
+/// The writes per second of the loads with a fixed rate, which must not saturate two cores.
+pub(super) const FIXED_RATE: u64 = 300;
+/// The time between two compactions by Kubernetes.
+const COMPACTION_INTERVAL_SECONDS: u64 = 300;
+/// The duration of a Kubernetes load.
+const KUBERNETES_SECONDS: u64 = 30;
+
+/// A load with a fixed rate has saturated the machine if its cores were busy for more than this
+/// share of the time. Requests then mostly wait for a core.
+pub(super) const MAX_MACHINE_BUSY: f64 = 0.85;
 
 /// The least number of keys or requests at any scale. Each writer of `kubebench` needs a pod.
 const MIN_COUNT: u64 = 100;
@@ -48,18 +55,21 @@ const VOTERS: usize = 3;
 /// The number of clients that watch everything. Three voters or four replicas get equal shares.
 const READERS: usize = 24;
 /// How often one of them lists 500 pods.
-const LIST_INTERVAL_MS: u64 = 50;
+const LIST_INTERVAL_MS: u64 = 200;
+/// The writes per second that they watch. Seven members and the readers must fit on two cores.
+const READERS_RATE: u64 = 50;
 /// The number of read replicas, or of etcd's learners, whose cost to the leader is measured.
 const FAN_OUT: usize = 8;
 
 /// The resolution of CPU times. At a small scale, the bare server may need less.
 pub(super) const CPU_TICK: Duration = Duration::from_millis(10);
 
-/// A member has finished its background work if it uses less CPU time than this while it is
-/// observed, which takes a second or a few.
+/// A member has finished its background work once it uses less than `QUIET_CPU` in this time. That
+/// work may pause, or start with a delay.
+const QUIET_TIME: Duration = Duration::from_secs(3);
 const QUIET_CPU: Duration = Duration::from_millis(100);
 /// How often it is observed at most.
-const MAX_SETTLE_ATTEMPTS: u32 = 60;
+const MAX_SETTLE_ATTEMPTS: u32 = 200;
 
 /// Runs a load on the server at index `side`. The cluster is then killed and deleted.
 pub(crate) async fn run(
@@ -70,16 +80,16 @@ pub(crate) async fn run(
     let mut runner = Runner::start(comparison, side, load).await?;
 
     let outcome = match load {
-        Load::Pods8Kb => runner.kubernetes(8, None),
-        Load::FixedRate => runner.kubernetes(8, Some(FIXED_RATE)),
-        Load::LowRate => runner.kubernetes(8, Some(300)),
-        Load::Pods100Kb => runner.kubernetes(100, None),
+        Load::Pods8Kb => runner.maximum_rate(8),
+        Load::FixedRate => runner.fixed_rate(),
+        Load::Pods100Kb => runner.maximum_rate(100),
         Load::Small => runner.small_requests().await,
         Load::Idle => runner.idle(),
         Load::Mixed => runner.mixed(),
         Load::Gigabyte => runner.gigabyte(),
         Load::ManyKeys => runner.many_keys(),
         Load::Large => runner.large_store(),
+        Load::Huge => runner.huge_store().await,
         Load::Aged => runner.aged().await,
         Load::Readers => runner.readers().await,
         Load::FanOut => runner.fan_out().await,
@@ -129,19 +139,58 @@ impl<'a> Runner<'a> {
         Ok(Self { comparison, side, cluster, target, sample: Sample::default() })
     }
 
-    /// The load of Kubernetes, at `rate` writes per second or else in a closed loop.
-    fn kubernetes(&mut self, pod_kb: u64, rate: Option<u64>) -> Result<(), CompareError> {
-        // Pods of every size add up to 160 MB. The first compaction runs after two intervals, so
-        // with the default interval of 10 s there would be none.
-        let report = self.target.kubernetes(&format!(
-            "--pods={} --pod-bytes={} --rate={} --duration={}ms --compact-interval=5s",
+    /// The load of Kubernetes in a closed loop. It ends before the first compaction is due.
+    fn maximum_rate(&mut self, pod_kb: u64) -> Result<(), CompareError> {
+        let name = format!("{pod_kb} KB pods, maximum rate");
+        let report = self.kubernetes(pod_kb, "")?;
+        self.sample.add(&name, &[(Metric::Rate, report.writes_per_second)], &[]);
+        self.add_kubernetes(&name, &report);
+        Ok(())
+    }
+
+    /// The load of Kubernetes at a fixed rate, on a store with the history of five minutes of that
+    /// load. That history is then compacted while the load continues.
+    fn fixed_rate(&mut self) -> Result<(), CompareError> {
+        let history = self.count(FIXED_RATE * COMPACTION_INTERVAL_SECONDS);
+        let report = self.kubernetes(8, &format!("--rate={FIXED_RATE} --history={history}"))?;
+        self.add_kubernetes(PACED_ROW, &report);
+
+        let before = report.before_compaction.expect("--history reports on a compaction");
+        let during = report.during_compaction.expect("--history reports on a compaction");
+        for (name, phase) in
+            [("8 KB pods, before a compaction", &before), (COMPACTING_ROW, &during)]
+        {
+            let figures =
+                [(Metric::P99, phase.write.p99_ms), (Metric::WatchLag, phase.watch_lag.p99_ms)];
+            self.sample.add(name, &figures, &[]);
+        }
+
+        // A server that spreads its compaction over a longer time must not pay for more writes.
+        let added_us = (during.cpu_us_per_write - before.cpu_us_per_write) * during.write.count;
+        let cpu = Duration::from_secs_f64(added_us.max(0.0) / 1e6);
+        self.add_times("compaction of 5 minutes", during.compaction.p50_ms / 1000.0, cpu, &[]);
+
+        // If it takes the compaction to saturate the machine, that is a result.
+        if report.machine_busy.max(before.machine_busy) > MAX_MACHINE_BUSY {
+            self.sample.mark_saturated(|_, metric| {
+                metric.is_latency() || matches!(metric, Metric::Time | Metric::CpuTime)
+            });
+        }
+        Ok(())
+    }
+
+    fn kubernetes(&self, pod_kb: u64, flags: &str) -> Result<KubernetesReport, CompareError> {
+        // Pods of every size add up to 160 MB.
+        self.target.kubernetes(&format!(
+            "--pods={} --pod-bytes={} --duration={}ms {flags}",
             self.count(160_000 / pod_kb),
             pod_kb * 1024,
-            rate.unwrap_or(0),
-            self.seconds(12).as_millis(),
-        ))?;
+            self.seconds(KUBERNETES_SECONDS).as_millis(),
+        ))
+    }
 
-        let mut figures = vec![
+    fn add_kubernetes(&mut self, name: &str, report: &KubernetesReport) {
+        let figures = [
             (Metric::CpuPerRequest, report.cpu_us_per_write),
             (Metric::P50, report.write.p50_ms),
             (Metric::P99, report.write.p99_ms),
@@ -149,13 +198,7 @@ impl<'a> Runner<'a> {
             (Metric::CancelledWatchers, f64::from(report.cancelled_watchers)),
             (Metric::PeakMemory, report.peak_memory_mb),
         ];
-        if rate.is_none() {
-            figures.insert(0, (Metric::Rate, report.writes_per_second));
-        }
-
-        let pace = rate.map_or_else(|| "maximum rate".into(), |rate| format!("{rate} writes/s"));
-        self.sample.add(&format!("{pod_kb} KB pods, {pace}"), &figures, &report.problems);
-        Ok(())
+        self.sample.add(name, &figures, &report.problems);
     }
 
     /// Gets and puts with the clients at different members. All gets read one key.
@@ -271,11 +314,6 @@ impl<'a> Runner<'a> {
                  --val-size=256 --total",
                 1500,
             ),
-            (
-                "puts of 1 MB",
-                "--conns=4 --clients=8 put --val-size=1000000 --key-space-size=50 --total",
-                200,
-            ),
             ("lease renewals", "--conns=10 --clients=100 lease-keepalive --total", 20_000),
             (
                 "1,000 watchers of one key",
@@ -288,7 +326,12 @@ impl<'a> Runner<'a> {
         for (name, args, total) in steps {
             self.time_benchmark(name, &format!("{args}={}", self.count(total)))?;
         }
-        Ok(())
+
+        // Concurrent puts of this size overload etcd on two cores, until requests time out.
+        self.target.endpoints.truncate(1);
+        let puts =
+            format!("put --val-size=1000000 --key-space-size=50 --total={}", self.count(200));
+        self.time_benchmark("puts of 1 MB, one at a time at the leader", &puts)
     }
 
     /// The operations that read a whole store, on 60,000 pods of 16 KB.
@@ -317,7 +360,7 @@ impl<'a> Runner<'a> {
         let args =
             vec![self.target.endpoints_flag(), "snapshot".into(), "save".into(), backup.clone()];
         let run = self.target.command(&etcdctl, args)?;
-        self.add_times("1 GB, backup", run.elapsed.as_secs_f64(), run.cpu, &[]);
+        self.finish_step("1 GB, backup", run.elapsed.as_secs_f64(), run.cpu, &[])?;
 
         let mut program = self.comparison.program(Group::Everyday, self.side).to_owned();
         let mut args = vec!["restore".into(), backup, "--data-dir".into(), restored];
@@ -348,32 +391,6 @@ impl<'a> Runner<'a> {
         self.time_operation("500,000 keys, compact", "compact", "")
     }
 
-    /// A store of 250,000 pods of 16 KB with two versions each. A compaction removes the older.
-    fn large_store(&mut self) -> Result<(), CompareError> {
-        let pods = format!("--pods={} --pod-bytes=16000 --writers=8", self.count(250_000));
-        for _version in 0..2 {
-            self.target.operation("put-pods", &pods)?;
-        }
-        self.settle("8 GB", Duration::from_secs(1))?;
-
-        // The backup comes first, while the store has its full size.
-        let backup = self.target.operation("start-backup", "")?.report;
-        self.sample.add(FIRST_BYTE_ROW, &[(Metric::Time, backup.seconds)], &backup.problems);
-        self.settle("8 GB", Duration::from_secs(1))?;
-
-        let duration_ms = self.seconds(15).as_millis();
-        let flags = format!("{pods} --rate={FIXED_RATE} --duration={duration_ms}ms");
-        let report = self.target.operation("compact-under-load", &flags)?.report;
-
-        let before = report.write_before.p99_ms;
-        let during = report.write_during.p99_ms;
-        let figures = [(Metric::P99, during), (Metric::Slowdown, during / before)];
-        self.sample.add("8 GB, writes before a compaction", &[(Metric::P99, before)], &[]);
-        self.sample.add("8 GB, writes during a compaction", &figures, &report.problems);
-        self.sample.add("8 GB, compaction of half", &[(Metric::Time, report.seconds)], &[]);
-        Ok(())
-    }
-
     /// The load of Kubernetes without readers, with watchers, and with lists too. The differences
     /// between these steps are the costs of an event and of a list.
     async fn readers(&mut self) -> Result<(), CompareError> {
@@ -399,12 +416,8 @@ impl<'a> Runner<'a> {
             [(Metric::P99, lists.write.p99_ms), (Metric::WatchLag, lists.watch_lag.p99_ms)];
         self.sample.add("watchers and lists", &figures, &lists.problems);
 
-        // With fewer lists, the two sides would not have done the same work.
         let list_rate = lists.list_page.count / lists.write.count * lists.writes_per_second;
         self.sample.add("a list of 500 pods", &[(Metric::Rate, list_rate)], &[]);
-        if list_rate < 0.9 * 1000.0 / LIST_INTERVAL_MS as f64 {
-            self.sample.add("watchers and lists", &[], &[SATURATED.to_owned()]);
-        }
 
         let added_us = |with: &KubernetesReport, without: &KubernetesReport| {
             (with.cpu_us_per_write - without.cpu_us_per_write) * with.write.count
@@ -418,6 +431,12 @@ impl<'a> Runner<'a> {
             added_us(&watches, &writes) / watches.events.max(1.0),
         );
         self.sample.add("watchers", &[], &watches.problems);
+
+        // With fewer lists, the two sides would not have done the same work.
+        let is_behind = list_rate < 0.9 * 1000.0 / LIST_INTERVAL_MS as f64;
+        if is_behind || lists.machine_busy.max(watches.machine_busy) > MAX_MACHINE_BUSY {
+            self.sample.mark_saturated(|_, _| true);
+        }
         Ok(())
     }
 
@@ -428,10 +447,10 @@ impl<'a> Runner<'a> {
     ) -> Result<KubernetesReport, CompareError> {
         self.target_voters().await?;
         let report = self.target.kubernetes(&format!(
-            "--pods={} --rate=200 --duration={}ms --compact-interval=0 --readers={readers} \
+            "--pods={} --rate={READERS_RATE} --duration={}ms --readers={readers} \
              --list-pages={list_pages} --list-interval={LIST_INTERVAL_MS}ms",
             self.count(1000),
-            self.seconds(8).as_millis(),
+            self.seconds(15).as_millis(),
         ))?;
         self.check_leader().await?;
         Ok(report)
@@ -536,20 +555,45 @@ impl<'a> Runner<'a> {
         self.sample.add(name, &[(Metric::CpuPerRequest, cpu_us)], &[]);
     }
 
-    fn time_operation(
+    pub(super) fn time_operation(
         &mut self,
         name: &str,
         operation: &str,
         flags: &str,
     ) -> Result<(), CompareError> {
         let run = self.target.operation(operation, flags)?;
-        self.add_times(name, run.report.seconds, run.cpu, &run.report.problems);
-        Ok(())
+        self.finish_step(name, run.report.seconds, run.cpu, &run.report.problems)
     }
 
     fn time_benchmark(&mut self, name: &str, args: &str) -> Result<(), CompareError> {
         let run = self.target.benchmark(args)?;
-        self.add_times(name, run.elapsed.as_secs_f64(), run.cpu, &run.report.problems);
+        self.finish_step(name, run.elapsed.as_secs_f64(), run.cpu, &run.report.problems)
+    }
+
+    /// Starts the stopped member, and times it until it serves reads.
+    pub(super) async fn time_start(&mut self, name: &str) -> Result<(), CompareError> {
+        let start = Instant::now();
+        self.cluster.spawn()?;
+        self.cluster.ready(START_TIMEOUT).await?;
+        let seconds = start.elapsed().as_secs_f64();
+
+        self.target.pids = self.cluster.pids();
+        self.finish_step(name, seconds, total_cpu(&self.target.pids)?, &[])
+    }
+
+    /// Waits for the background work that a step has left, and adds the step's times. Its CPU time
+    /// includes that work.
+    pub(super) fn finish_step(
+        &mut self,
+        name: &str,
+        seconds: f64,
+        cpu: Duration,
+        problems: &[String],
+    ) -> Result<(), CompareError> {
+        let before = total_cpu(&self.target.pids)?;
+        self.settle(name)?;
+        let deferred = total_cpu(&self.target.pids)?.saturating_sub(before);
+        self.add_times(name, seconds, cpu + deferred, problems);
         Ok(())
     }
 
@@ -564,16 +608,17 @@ impl<'a> Runner<'a> {
         self.sample.add(name, &figures, problems);
     }
 
-    /// Waits until the background work of the previous step has ended. That work would raise the
-    /// latency before a compaction, and so make the compaction look harmless.
-    pub(super) fn settle(&mut self, name: &str, quiet_time: Duration) -> Result<(), CompareError> {
+    /// Waits until the background work of the previous step has ended, including the kernel's
+    /// writeback. That work would slow down the next step.
+    pub(super) fn settle(&mut self, name: &str) -> Result<(), CompareError> {
         for _ in 0..MAX_SETTLE_ATTEMPTS {
-            if self.cpu_during(quiet_time)? < QUIET_CPU {
+            if self.cpu_during(QUIET_TIME)? < QUIET_CPU * self.target.pids.len() as u32 {
+                rustix::fs::sync();
                 return Ok(());
             }
         }
 
-        let seconds = (quiet_time * MAX_SETTLE_ATTEMPTS).as_secs();
+        let seconds = (QUIET_TIME * MAX_SETTLE_ATTEMPTS).as_secs();
         let problem = format!("the member was still busy after {seconds} s of rest");
         self.sample.add(name, &[], &[problem]);
         Ok(())
