@@ -41,7 +41,7 @@ MOVE_FLAGS = --build "$(TARGET_DIR)/compat" --binaries "$(TARGET_DIR)/release" -
 # What `make test-long` runs: these parts, or all.
 PARTS ?=
 LONG_PARTS := lints release types libraries nodes timings sim instructions console kubebench \
-	platforms packages fuzz faults compat move deploy dist
+	platforms arm64 packages fuzz faults compat move deploy dist
 # What its part `deploy` runs: these sections of deploy/test, or all.
 DEPLOYMENTS ?=
 
@@ -198,3 +198,25 @@ long-packages:
 
 long-platforms:
 	scripts/cross-check
+
+# Cross-compile the server for arm64, and run it under qemu-user in a cluster with x86-64 members.
+# Then run the tests of the storage crate there. Both cargo commands select the same packages and a
+# test, so that the dependencies are compiled only once.
+ARM64 := aarch64-unknown-linux-gnu
+ARM64_DIR := $(abspath $(TARGET_DIR))/arm64
+ARM64_BUILD := --locked --target $(ARM64) --target-dir $(ARM64_DIR) --package balsa-node \
+	--package balsa-raft-storage --features balsa-node/rocksdb --test stores
+# jemalloc is built for pages of 64 KiB, as in a release for arm64.
+FOR_ARM64 := env -u CXX ROCKSDB_LIB_DIR=$(ARM64_DIR)/rocksdb ROCKSDB_STATIC=1 JEMALLOC_SYS_WITH_LG_PAGE=16 \
+	CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
+	CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER=$(CURDIR)/tests/arm64/emulate \
+	QEMU_LD_PREFIX=/usr/aarch64-linux-gnu
+
+long-arm64: build
+	@scripts/deps arm64
+	rustup target add $(ARM64)
+	tests/arm64/rocksdb $(ARM64_DIR)/rocksdb
+	$(FOR_ARM64) cargo build $(ARM64_BUILD) --bin balsa
+	$(FOR_ARM64) tests/arm64/cluster --build $(ARM64_DIR) --x86-64 $(TARGET_DIR)/release/balsa \
+		--arm64 $(ARM64_DIR)/$(ARM64)/debug/balsa
+	$(FOR_ARM64) cargo test $(ARM64_BUILD) --lib --no-fail-fast

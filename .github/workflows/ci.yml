@@ -21,7 +21,7 @@ env:
 
 jobs:
   # Installs nothing but Rust: `make test` must work for anybody. The job `full` covers x86-64.
-  # Nobody has run Balsa on these platforms, so a failure here blocks neither a change nor a release.
+  # Nobody has run Balsa on such machines, so a failure here blocks neither a change nor a release.
   test:
     continue-on-error: true
     strategy:

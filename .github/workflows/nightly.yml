@@ -22,7 +22,7 @@ jobs:
       fail-fast: false
       matrix:
         # `sim`, `compat` and `fuzz` are jobs below. The workflow `ci` covers `platforms`, and
-        # `release` covers `packages` and `dist`. `faults`, `move` and `deploy` are run by hand.
+        # `release` covers `packages` and `dist`. `arm64`, `faults`, `move` and `deploy` are run by hand.
         part: [lints, release, types, libraries, nodes, timings, instructions, console, kubebench]
     runs-on: ubuntu-24.04
     timeout-minutes: 300
