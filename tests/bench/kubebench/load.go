@@ -23,8 +23,9 @@ const (
 	// drainTimeout is how long watchers may take to catch up after the last write.
 	drainTimeout = 30 * time.Second
 
-	// baselineTime is how long the writes are measured for comparison with those during a compaction.
-	baselineTime = 5 * time.Second
+	// compactionWindow is how long the writes are measured before a compaction, and for at least how
+	// long from its start. A member may still be rewriting its files after it has responded.
+	compactionWindow = 10 * time.Second
 
 	podsPerPage = 500
 	// eventTTLSeconds is the TTL of the lease that the API server attaches to events.
@@ -254,7 +255,7 @@ func (l *load) listAndCompact() report {
 // writes are therefore measured without lists before the compaction too.
 func (l *load) compactHistory(writers []*writer, revision int64, result *report) error {
 	before, err := l.measureWrites(writers, func() report {
-		time.Sleep(min(baselineTime, l.duration))
+		time.Sleep(min(compactionWindow, l.duration))
 		return report{Problems: []string{}}
 	})
 	if err != nil {
@@ -270,7 +271,9 @@ func (l *load) compactHistory(writers []*writer, revision int64, result *report)
 		if _, err := l.servers[0].Compact(ctx, revision, clientv3.WithCompactPhysical()); err != nil {
 			l.failures.add(fmt.Errorf("compaction on %s: %w", l.servers[0].endpoint, err))
 		}
-		return report{Compaction: summarize([]time.Duration{time.Since(sent)}), Problems: []string{}}
+		took := time.Since(sent)
+		time.Sleep(min(compactionWindow, l.duration) - took)
+		return report{Compaction: summarize([]time.Duration{took}), Problems: []string{}}
 	})
 
 	result.BeforeCompaction, result.DuringCompaction = &before, &during

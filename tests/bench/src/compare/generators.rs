@@ -62,8 +62,6 @@ pub(crate) struct KubernetesReport {
     /// The share of all cores' time that was not idle, from 0 to 1.
     #[serde(default)]
     pub machine_busy: f64,
-    #[serde(default)]
-    pub compaction: Latency,
     /// With `--history`, the writes right before its compaction.
     pub before_compaction: Option<Box<Self>>,
     /// The writes during that compaction.

@@ -167,14 +167,13 @@ impl<'a> Runner<'a> {
 
         // A server that spreads its compaction over a longer time must not pay for more writes.
         let added_us = (during.cpu_us_per_write - before.cpu_us_per_write) * during.write.count;
-        let cpu = Duration::from_secs_f64(added_us.max(0.0) / 1e6);
-        self.add_times("compaction of 5 minutes", during.compaction.p50_ms / 1000.0, cpu, &[]);
+        let figures = [(Metric::CpuTime, added_us.max(0.0) / 1e6)];
+        self.sample.add("compaction of 5 minutes", &figures, &[]);
 
         // If it takes the compaction to saturate the machine, that is a result.
         if report.machine_busy.max(before.machine_busy) > MAX_MACHINE_BUSY {
-            self.sample.mark_saturated(|_, metric| {
-                metric.is_latency() || matches!(metric, Metric::Time | Metric::CpuTime)
-            });
+            self.sample
+                .mark_saturated(|_, metric| metric.is_latency() || metric == Metric::CpuTime);
         }
         Ok(())
     }
