@@ -23,9 +23,9 @@ UNCOMMITTED = $(if $(shell git status --porcelain -- crates proto tests/bench Ca
 ROCKSDB_BUILD = $(if $(shell ldd $(BALSA) 2>&1 | grep librocksdb),prebuilt RocksDB,RocksDB compiled from source)
 BUILD_NAME ?= commit $(shell git rev-parse --short HEAD)$(UNCOMMITTED), profile $(notdir $(abspath $(dir $(BALSA)))), $(ROCKSDB_BUILD)
 
-# What `make faults` runs: these rows, or all fixed ones, and how many at once.
+# What `make faults` runs: these rows, or all fixed ones. With TARGET=balsa it only checks Balsa's
+# bounds, and leaves the page as it is.
 ROWS ?=
-JOBS ?= 1
 
 # What `make compat` runs: these suites, or all, against one program or both; without TLS, with
 # TLS, with mutual TLS and with authentication.
@@ -69,7 +69,8 @@ faults: build $(addprefix $(TARGET_DIR)/etcd/,etcd kubebench) ## Compare Balsa w
 	@scripts/deps faults
 	cargo test $(TOOLS) --package balsa-faults
 	cargo run $(TOOLS) --package balsa-faults -- --balsa $(BALSA) --tools $(TARGET_DIR)/etcd \
-		--logs $(TARGET_DIR)/faults --page docs/faults.md --jobs $(JOBS) $(ROWS)
+		--logs $(TARGET_DIR)/faults $(ROWS) \
+		$(if $(filter etcd,$(TARGET)),--page docs/faults.md --build "$(BUILD_NAME)",--without-etcd)
 
 # The parts of test-long.
 
@@ -182,7 +183,10 @@ long-dist:
 
 long-sim: sim sim-nodes
 
-long-instructions long-fuzz long-faults long-compat: long-%: %
+long-instructions long-fuzz long-compat: long-%: %
+
+long-faults:
+	$(MAKE) --no-print-directory faults TARGET=balsa
 
 # One test at a time, because some of them measure latencies.
 long-console: build simulator

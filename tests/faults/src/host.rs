@@ -117,6 +117,12 @@ impl Host {
         ))
     }
 
+    /// Resets the connections that the member has opened to its peers. Fails if there are none, or
+    /// if the kernel cannot do that.
+    pub(crate) fn break_outgoing_connections(&self) -> Result<()> {
+        self.shell("ss --kill --tcp --numeric dport = :2380 | grep ESTAB")
+    }
+
     /// Fills the volume until only the blocks that are reserved for root are left.
     pub(crate) fn fill_volume(&self) -> Result<()> {
         let path = self.mount_point.display();

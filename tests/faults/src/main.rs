@@ -1,5 +1,6 @@
 //! The fault matrix: runs Balsa and etcd through the same faults of disks, links and CPUs, and
-//! through routine operations. It compares what their clients notice (docs/faults.md). It needs Linux and root.
+//! through routine operations. It compares what their clients notice (docs/faults.md). It needs
+//! Linux and root.
 //!
 //! ```text
 //!                ┌─ host: a network and a mount namespace ─┐
@@ -10,10 +11,13 @@
 //!
 //! `rows` lists the faults. For each row and server, this program starts a copy of itself in new
 //! namespaces, so that the kernel removes everything when the copy ends. The copy performs a `run`,
-//! and prints its `outcome`. `report` judges the two outcomes, and writes the table.
+//! and prints its `outcome`. Only one cluster runs at a time. `verdict` checks Balsa's outcome
+//! against the `bounds` and compares it with etcd's, and `report` writes the page.
 
+mod bounds;
 mod dns;
 mod host;
+mod machine;
 mod operator;
 mod outcome;
 mod quota;
@@ -21,17 +25,17 @@ mod report;
 mod router;
 mod rows;
 mod run;
+mod verdict;
 mod volume;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
-use std::sync::Mutex;
-use std::{env, fs, thread};
+use std::{env, fs};
 
 use clap::Parser;
 
 use outcome::Outcome;
-use report::Comparison;
+use report::Record;
 use rows::Row;
 
 /// Errors are only printed.
@@ -39,8 +43,11 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>
 
 /// A run that takes longer than this is killed.
 const RUN_TIMEOUT: &str = "600s";
+/// The load needs a small part of two cores. If the machine is busier than this, a lack of CPU time
+/// may have delayed the calls, so the row is not published.
+const MAX_BUSY_PERCENT: u64 = 50;
 
-/// Runs Balsa and etcd through the same faults, and fails if Balsa does clearly worse
+/// Runs Balsa and etcd through the same faults, and fails if Balsa exceeds a bound
 #[derive(Debug, Parser)]
 struct Cli {
     /// The rows to run, such as mtu-leader or seed-7; all fixed rows by default
@@ -55,12 +62,15 @@ struct Cli {
     /// Keep the logs of the members, and the calls of the clients, below this directory
     #[arg(long, value_name = "DIR")]
     logs: PathBuf,
-    /// Update the lines of the fixed rows in the table of this page
-    #[arg(long, value_name = "PATH")]
+    /// Record the results of the fixed rows, and write them to this page
+    #[arg(long, value_name = "PATH", requires = "build")]
     page: Option<PathBuf>,
-    /// How many rows run at once; each needs about one core
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
-    jobs: u8,
+    /// How the page describes the build of Balsa
+    #[arg(long, value_name = "TEXT")]
+    build: Option<String>,
+    /// Only check Balsa's bounds, which takes half as long
+    #[arg(long, conflicts_with = "page")]
+    without_etcd: bool,
     /// Makes this process the copy that runs the first row on this server.
     #[arg(long, hide = true)]
     run_on: Option<PathBuf>,
@@ -85,50 +95,51 @@ impl Cli {
         )?;
 
         let rows = if self.rows.is_empty() { rows::fixed() } else { self.rows.clone() };
-        let waiting = Mutex::new(rows.iter());
-        let next = || waiting.lock().expect("no job panics").next();
-        let failures = Mutex::new(Vec::new());
+        let mut failures = Vec::new();
+        for row in &rows {
+            let found = self.compare(row).unwrap_or_else(|error| vec![error.to_string()]);
+            failures.extend(found.iter().map(|what| format!("{}: {what}", row.name)));
+        }
 
-        println!("{}", report::HEADER);
-        thread::scope(|scope| {
-            for _ in 0..self.jobs {
-                scope.spawn(|| {
-                    while let Some(row) = next() {
-                        let comparison = self.compare(row);
-                        // The lock also protects the page.
-                        let mut failures = failures.lock().expect("no job panics");
-                        let found = comparison.and_then(|comparison| self.publish(&comparison));
-                        let found = found.unwrap_or_else(|error| vec![error.to_string()]);
-                        failures.extend(found.iter().map(|what| format!("{}: {what}", row.name)));
-                    }
-                });
-            }
-        });
-
-        let failures = failures.into_inner()?;
         failures.iter().for_each(|failure| println!("FAILED {failure}"));
         println!("The logs are in {}.", self.logs.display());
         Ok(if failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
-    /// Runs both servers at the same time, so that a busy machine affects them equally.
-    fn compare<'a>(&self, row: &'a Row) -> Result<Comparison<'a>> {
-        thread::scope(|scope| {
-            let etcd =
-                scope.spawn(|| self.run_in_namespaces(row, "etcd", &self.tools.join("etcd")));
-            let balsa = self.run_in_namespaces(row, "balsa", &self.balsa)?;
-            Ok(Comparison { row, balsa, etcd: etcd.join().expect("no job panics")? })
-        })
+    /// Runs a row on one server after the other, and publishes it. Returns why it has failed.
+    fn compare(&self, row: &Row) -> Result<Vec<String>> {
+        let Row { name, members, faults, kill, value_bytes, .. } = row;
+        match row.bound() {
+            Some(_) => println!("{name}"),
+            None => println!("{name}: {members} voters, {faults:?}, {kill:?}, {value_bytes} bytes"),
+        }
+        let run = |name, server: &Path| {
+            let outcome = self.run_in_namespaces(row, name, server);
+            outcome.inspect(|outcome| println!("  {name:5}  {}", report::describe(outcome)))
+        };
+        let balsa = run("balsa", &self.balsa)?;
+        let etcd =
+            (!self.without_etcd).then(|| run("etcd", &self.tools.join("etcd"))).transpose()?;
+
+        let mut failures = verdict::failures(row, &balsa, etcd.as_ref());
+        if let (Some(page), Some(build), Some(etcd)) = (&self.page, &self.build, etcd) {
+            if balsa.busy_percent.max(etcd.busy_percent) > MAX_BUSY_PERCENT {
+                failures.push("the machine was too busy, so the row is not published".to_owned());
+            } else {
+                let conditions = self.conditions(build)?;
+                report::publish(Record { row: name.clone(), conditions, balsa, etcd }, page)?;
+            }
+        }
+        failures.iter().for_each(|failure| println!("  failed: {failure}"));
+        Ok(failures)
     }
 
-    /// Prints and records a row, and returns its failures.
-    fn publish(&self, comparison: &Comparison<'_>) -> Result<Vec<String>> {
-        let line = comparison.line();
-        println!("{line}");
-        if let Some(page) = &self.page {
-            fs::write(page, report::with_line(&fs::read_to_string(page)?, &line)?)?;
-        }
-        Ok(comparison.failures())
+    fn conditions(&self, build: &str) -> Result<String> {
+        let output = stdout_of(Command::new(self.tools.join("etcd")).arg("--version"))?;
+        let output = String::from_utf8(output)?;
+        let version = output.lines().find_map(|line| line.strip_prefix("etcd Version: "));
+        let version = version.ok_or("etcd does not print its version")?;
+        Ok(format!("Balsa at {build}; etcd {version}; {}", machine::description()?))
     }
 
     fn run_in_namespaces(&self, row: &Row, name: &str, server: &Path) -> Result<Outcome> {

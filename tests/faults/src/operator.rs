@@ -1,5 +1,6 @@
 //! Performs the routine operations. Their members have host names and mutual TLS.
 
+use std::path::Path;
 use std::time::Duration;
 use std::{env, fs};
 
@@ -9,18 +10,23 @@ use balsa_testkit::process::Watches;
 use balsa_testkit::process::certificates::{Ca, expire_in};
 use balsa_testkit::process::{STEP_TIMEOUT, connect};
 use balsa_testkit::{Random, wait};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::dns::NameServers;
 use crate::host::{Host, endpoint, host_name, peer_ip};
 use crate::rows::{FOLLOWER, LEADER, MEMBERS, Operation};
+use crate::run::is_ready;
 use crate::{Result, shell};
 
 /// The time between two steps of an operation.
 const STEP: Duration = Duration::from_secs(5);
+/// When an operation on certificates breaks the members' connections, unless its steps take longer.
+const RECONNECT_AFTER: Duration = Duration::from_secs(16);
 
 pub(crate) struct Operator {
     operation: Operation,
+    /// Whether the server reads its trusted CAs only when it starts, as etcd does.
+    needs_restart_for_ca: bool,
     ca: Ca,
     dns: NameServers,
     /// They stay open until the run ends.
@@ -29,7 +35,7 @@ pub(crate) struct Operator {
 
 impl Operator {
     /// Issues the certificates and starts the name servers, once the hosts exist.
-    pub(crate) fn new(operation: Operation) -> Result<Operator> {
+    pub(crate) fn new(operation: Operation, server: &Path) -> Result<Operator> {
         let ca = Ca::new(&env::temp_dir(), "ca");
         for member in 0..MEMBERS {
             let file = format!("n{member}");
@@ -42,11 +48,38 @@ impl Operator {
                 _ => ca.issue(&file, &[&name]),
             }
         }
-        Ok(Operator { operation, ca, dns: NameServers::start()?, watches: Vec::new() })
+        let needs_restart_for_ca = server.ends_with("etcd");
+        Ok(Operator {
+            operation,
+            needs_restart_for_ca,
+            ca,
+            dns: NameServers::start()?,
+            watches: Vec::new(),
+        })
     }
 
     /// Performs the operation, and fails if it has no effect.
+    ///
+    /// TLS checks a certificate only when a connection is opened. An operation on certificates
+    /// therefore ends by breaking all connections between the members.
     pub(crate) async fn perform(&mut self, hosts: &mut [Host]) -> Result<()> {
+        use Operation::*;
+        let start = Instant::now();
+        self.perform_steps(hosts).await?;
+        if let RenewedCertificates
+        | RenewalDuringSnapshot
+        | WrongCertificates
+        | ExpiredCertificates
+        | RenewedCa
+        | ReplacedCa = self.operation
+        {
+            sleep_until(start + RECONNECT_AFTER).await;
+            hosts.iter().try_for_each(Host::break_outgoing_connections)?;
+        }
+        Ok(())
+    }
+
+    async fn perform_steps(&mut self, hosts: &mut [Host]) -> Result<()> {
         match self.operation {
             // The router does that.
             Operation::Firewall => {}
@@ -70,7 +103,6 @@ impl Operator {
                 let has_expired =
                     r#"openssl x509 -checkend 0 -in "$TMPDIR/n2.pem" | grep "will expire""#;
                 wait_for_script("the expiry", has_expired).await;
-                sleep(STEP / 2).await;
                 self.renew([LEADER], host_name).await;
             }
             Operation::RenewedCa => {
@@ -81,6 +113,9 @@ impl Operator {
             Operation::ReplacedCa => {
                 let old = std::mem::replace(&mut self.ca, Ca::new(&env::temp_dir(), "new-ca"));
                 self.ca.write("ca.pem", old.pem() + &self.ca.pem());
+                if self.needs_restart_for_ca {
+                    restart_one_by_one(hosts).await?;
+                }
                 sleep(STEP).await;
                 self.renew(0..MEMBERS, host_name).await;
                 sleep(STEP).await;
@@ -158,8 +193,11 @@ impl Operator {
 
     /// Replaces the certificates of these members, and waits until they present the new ones.
     async fn renew(&self, members: impl IntoIterator<Item = usize>, name: fn(usize) -> String) {
-        for member in members {
+        let members = Vec::from_iter(members);
+        for &member in &members {
             self.ca.issue(&format!("n{member}"), &[&name(member)]);
+        }
+        for member in members {
             let port = endpoint(member).replace(":2379", ":2380");
             let is_presented = format!(
                 r#"openssl s_client -connect {port} -servername {} </dev/null | openssl x509 | cmp - "$TMPDIR/n{member}.pem""#,
@@ -178,6 +216,15 @@ impl Operator {
         }
         Ok(())
     }
+}
+
+async fn restart_one_by_one(hosts: &mut [Host]) -> Result<()> {
+    for (member, host) in hosts.iter_mut().enumerate().rev() {
+        tokio::task::block_in_place(|| host.process.stop(STEP_TIMEOUT))?;
+        host.start()?;
+        wait::until("a ready member", async || is_ready(member).await.then_some(())).await;
+    }
+    Ok(())
 }
 
 async fn wait_for_script(what: &str, script: &str) {

@@ -1,12 +1,13 @@
 //! What the clients of one run have noticed. All times are milliseconds.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
 use crate::rows::Row;
 
-/// For how long a cluster may react to a fault.
+/// For how long a cluster may react to a fault, or to the kill of a member.
 const REACTION_MS: i64 = 10_000;
 /// A cluster has recovered once no call takes longer than this.
 const RECOVERED_MS: i64 = 1000;
@@ -23,25 +24,38 @@ pub(crate) struct LoadReport {
 #[derive(Clone, Debug, Deserialize)]
 struct Call {
     kind: String,
-    member: usize,
+    /// The member to which the client is pinned; `None` if the client knows all endpoints.
+    member: Option<usize>,
     /// Since 1970.
     due_ms: i64,
     took_ms: i64,
     failed: bool,
 }
 
-/// The figures of a run. Unless stated otherwise, they cover the [counted](Row::counted) members.
+/// The figures of some of the clients.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(crate) struct Figures {
+    /// The calls that returned an error or timed out.
+    pub failed: usize,
+    /// The events that arrived too late, counted once for each member at which they did.
+    pub late_events: usize,
+    /// The failed calls and late events that were due after the time to react.
+    pub failures_after_reaction: usize,
+    /// The longest time for which a client completed none of its waiting calls of one kind.
+    pub outage_ms: i64,
+    /// Of the slowest kind of call, from the end of the time to react until the end of the faults.
+    pub p99_ms: i64,
+}
+
+/// The figures of a run.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub(crate) struct Outcome {
-    pub failed: usize,
-    /// The failed calls that were due after the time to react.
-    pub failed_late: usize,
-    pub failed_anywhere: usize,
-    /// The longest time for which a member completed none of the waiting calls of one kind.
-    pub outage_ms: i64,
-    /// Of the slowest kind of call, from the time to react until the end of the faults.
-    pub p99_ms: i64,
-    pub p99_anywhere_ms: i64,
+    /// The client that knows all endpoints.
+    pub balanced: Figures,
+    /// The clients that are pinned to the [healthy](Row::healthy) members, if there are any.
+    pub healthy: Option<Figures>,
+    /// All pinned clients.
+    pub everywhere: Figures,
     /// From the end of the faults until the last slow or failed call at any member was due.
     pub recovery_ms: i64,
     /// The number of new terms.
@@ -55,31 +69,60 @@ pub(crate) struct Outcome {
     pub degraded: BTreeSet<usize>,
     /// Lost data, a lease that did not end, or a member that exited.
     pub problems: Vec<String>,
+    /// How busy the machine's cores were during the faults.
+    pub busy_percent: u64,
+}
+
+impl Figures {
+    /// The failed calls and the late events together.
+    pub(crate) fn failures(&self) -> usize {
+        self.failed + self.late_events
+    }
+
+    /// `steady` is the time from the end of the time to react until the end of the faults.
+    fn new(calls: &[&Call], steady: &Range<i64>) -> Figures {
+        let calls = || calls.iter().copied();
+        let failed = || calls().filter(|call| call.failed);
+        let in_steady_state = calls().filter(|call| steady.contains(&call.due_ms));
+        Figures {
+            failed: failed().filter(|call| call.kind != "event").count(),
+            late_events: failed().filter(|call| call.kind == "event").count(),
+            failures_after_reaction: failed().filter(|call| call.due_ms >= steady.start).count(),
+            outage_ms: worst(calls(), |call| (call.member, &call.kind), longest_outage),
+            p99_ms: worst(in_steady_state, |call| &call.kind, p99),
+        }
+    }
 }
 
 impl Outcome {
     /// The figures that follow from the calls. The faults began at `start_ms`.
     pub(crate) fn new(row: &Row, start_ms: i64, report: LoadReport) -> Outcome {
         let LoadReport { calls, lease_ended, problems } = report;
-        let reacted_ms = start_ms + REACTION_MS;
         let end_ms = start_ms + row.duration.as_millis() as i64;
+        let kill_ms = row.kill.map_or(0, |_| row.kill_time().as_millis() as i64);
+        let steady = start_ms + kill_ms + REACTION_MS..end_ms;
+        let figures = |includes: &dyn Fn(Option<usize>) -> bool| {
+            let calls: Vec<&Call> = calls.iter().filter(|call| includes(call.member)).collect();
+            Figures::new(&calls, &steady)
+        };
 
-        let members = row.counted();
-        let counted = || calls.iter().filter(|call| members.contains(&call.member));
-        let is_steady = |call: &&Call| (reacted_ms..end_ms).contains(&call.due_ms);
+        let healthy = row.healthy();
+        let is_healthy = |member: Option<usize>| member.is_some_and(|it| healthy.contains(&it));
         let bad = calls.iter().filter(|call| call.failed || call.took_ms > RECOVERED_MS);
         Outcome {
-            failed: counted().filter(|call| call.failed).count(),
-            failed_late: counted().filter(|call| call.failed && call.due_ms >= reacted_ms).count(),
-            failed_anywhere: calls.iter().filter(|call| call.failed).count(),
-            outage_ms: worst(counted(), |call| (call.member, &call.kind), longest_outage),
-            p99_ms: worst(counted().filter(is_steady), |call| &call.kind, p99),
-            p99_anywhere_ms: worst(calls.iter().filter(is_steady), |call| &call.kind, p99),
+            balanced: figures(&|member| member.is_none()),
+            healthy: (!healthy.is_empty()).then(|| figures(&is_healthy)),
+            everywhere: figures(&|member| member.is_some()),
             recovery_ms: bad.map(|call| call.due_ms - end_ms).fold(0, i64::max),
             lease_ended,
             problems,
             ..Outcome::default()
         }
+    }
+
+    /// The figures by which the servers are compared.
+    pub(crate) fn clients(&self) -> impl Iterator<Item = &Figures> {
+        [&self.balanced].into_iter().chain(&self.healthy)
     }
 }
 
@@ -112,24 +155,25 @@ fn longest_outage(calls: Vec<&Call>) -> i64 {
 }
 
 #[test]
-fn only_the_healthy_members_count_except_for_the_recovery() {
+fn each_kind_of_client_has_its_own_figures() {
     let mut calls = Vec::new();
     for second in 0..36 {
-        for (member, outage) in [(0, 0..28), (1, 5..12), (2, 0..0)] {
-            let failed = outage.contains(&second);
-            calls.push(Call {
-                kind: "put".to_owned(),
-                member,
-                due_ms: second * 1000,
-                took_ms: 5,
-                failed,
-            });
+        for (kind, member, outage) in [
+            ("put", Some(0), 0..28),
+            ("put", Some(1), 5..12),
+            ("event", Some(2), 1..2),
+            ("put", None, 0..3),
+        ] {
+            let (due_ms, failed) = (second * 1000, outage.contains(&second));
+            calls.push(Call { kind: kind.to_owned(), member, due_ms, took_ms: 5, failed });
         }
     }
 
     let row = Row::by_name("cut-leader").expect("find row");
-    let outcome =
-        Outcome::new(&row, 0, LoadReport { calls, lease_ended: true, problems: Vec::new() });
-    assert_eq!((outcome.failed, outcome.failed_late, outcome.failed_anywhere), (7, 2, 35));
-    assert_eq!((outcome.outage_ms, outcome.recovery_ms, outcome.p99_ms), (7005, 3000, 5));
+    let report = LoadReport { calls, lease_ended: true, problems: Vec::new() };
+    let Outcome { balanced, healthy, everywhere, recovery_ms, .. } = Outcome::new(&row, 0, report);
+    let healthy = healthy.expect("two members are healthy");
+    assert_eq!((balanced.failed, healthy.failed, everywhere.failed), (3, 7, 35));
+    assert_eq!((healthy.late_events, healthy.failures_after_reaction), (1, 2));
+    assert_eq!((healthy.outage_ms, healthy.p99_ms, recovery_ms), (7005, 5, 3000));
 }

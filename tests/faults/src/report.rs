@@ -1,142 +1,229 @@
-//! Judges a row, and writes its line of the table.
+//! Keeps the results of the fixed rows, and writes the summary and the tables of their page.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
 
 use crate::Result;
-use crate::outcome::Outcome;
-use crate::rows::{self, Goal, Row};
+use crate::outcome::{Figures, Outcome};
+use crate::rows::{self, Row};
 use crate::run::RECOVERY;
+use crate::verdict::{clearly_behind, failures};
 
-pub(crate) const HEADER: &str = "\
-| Balsa/etcd | Failed calls | Failed after 10 s | Outage (s) | p99 (ms) | p99, all members (ms) | Elections | Recovery (s) | Reported unhealthy |
-|---|--:|--:|--:|--:|--:|--:|--:|---|";
-
-/// An outage is clearly worse than etcd's if it is this much longer.
-const OUTAGE_MARGIN_MS: i64 = 5000;
-/// The highest p99 of calls that a fault does not affect. They share the machine with six members.
-const MASKED_MS: i64 = 80;
-
-pub(crate) struct Comparison<'a> {
-    pub row: &'a Row,
+/// The result of one row: a line of the file `faults.jsonl` beside the page.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Record {
+    pub row: String,
+    /// The build of Balsa, the version of etcd, and the machine.
+    pub conditions: String,
     pub balsa: Outcome,
     pub etcd: Outcome,
 }
 
-impl Comparison<'_> {
-    /// Where Balsa is clearly worse than etcd, or misses a goal.
-    pub(crate) fn failures(&self) -> Vec<String> {
-        let Comparison { row, balsa, etcd } = self;
-        let mut failures = balsa.problems.clone();
-        if balsa.outage_ms > etcd.outage_ms + OUTAGE_MARGIN_MS {
-            failures.push("the outage is over 5 s longer than etcd's".to_owned());
-        }
-        if balsa.failed > 0 && etcd.failed == 0 {
-            failures.push("calls fail, but none of etcd's".to_owned());
-        }
+/// The records of the fixed rows, in the order of their names.
+struct Matrix(Vec<(Row, Record)>);
 
-        let missed = row.goals.iter().filter(|goal| !self.meets(**goal));
-        failures.extend(missed.map(|goal| format!("the goal {goal:?} is missed")));
-        failures
+/// Replaces the recorded result of a row, and writes the page again. Ignores a random row.
+pub(crate) fn publish(record: Record, page: &Path) -> Result<()> {
+    let file = page.with_extension("jsonl");
+    let earlier = if file.exists() { fs::read_to_string(&file)? } else { String::new() };
+    let matrix = Matrix::new(&earlier, Some(record))?;
+
+    let mut lines = String::new();
+    for (_, record) in &matrix.0 {
+        lines += &(serde_json::to_string(record)? + "\n");
+    }
+    fs::write(file, lines)?;
+    Ok(fs::write(page, matrix.fill_in(&fs::read_to_string(page)?)?)?)
+}
+
+/// The figures of one run, for the terminal.
+pub(crate) fn describe(outcome: &Outcome) -> String {
+    let clients = |figures: &Figures| {
+        let [failed, late_events, outage, p99] = cells(figures);
+        format!("{failed:>4} failed, {late_events:>4} late, outage {outage:>4} s, p99 {p99:>4} ms")
+    };
+    format!(
+        "all endpoints: {}; pinned: {}; {} elections, recovery {} s, machine {} % busy",
+        clients(&outcome.balanced),
+        outcome.healthy.as_ref().map_or("none".to_owned(), clients),
+        outcome.elections,
+        recovery(outcome),
+        outcome.busy_percent
+    )
+}
+
+impl Matrix {
+    fn new(lines: &str, newest: Option<Record>) -> Result<Matrix> {
+        let mut records = BTreeMap::new();
+        for record in lines.lines().map(serde_json::from_str).chain(newest.map(Ok)) {
+            let record: Record = record?;
+            records.insert(record.row.clone(), record);
+        }
+        let rows = rows::fixed().into_iter();
+        Ok(Matrix(rows.filter_map(|row| records.remove(&row.name).map(|it| (row, it))).collect()))
     }
 
-    fn meets(&self, goal: Goal) -> bool {
-        let Comparison { row, balsa, etcd } = self;
-        match goal {
-            Goal::Serves => balsa.failed_late == 0 && balsa.lease_ended,
-            Goal::Masked => balsa.p99_ms <= MASKED_MS,
-            Goal::MaskedEverywhere => balsa.p99_anywhere_ms <= MASKED_MS,
-            Goal::LeaderStays => balsa.elections == 0,
-            Goal::LeaderIsReplaced => balsa.has_new_leader,
-            Goal::KeepsUp => {
-                balsa.failed_anywhere == 0 && balsa.p99_anywhere_ms <= etcd.p99_anywhere_ms
+    /// The page, with new text between the marks of each generated section.
+    fn fill_in(&self, page: &str) -> Result<String> {
+        let mut page = page.to_owned();
+        for (name, text) in [("summary", self.summary()), ("results", self.results())] {
+            let start = format!("<!-- Start of the {name}, which `make faults` writes. -->\n");
+            let end = format!("<!-- End of the {name}. -->");
+            let (from, to) = (page.find(&start).zip(page.find(&end)))
+                .ok_or_else(|| format!("the page lacks the marks around its {name}"))?;
+            page.replace_range(from + start.len()..to, &format!("\n{text}\n"));
+        }
+        Ok(page)
+    }
+
+    fn summary(&self) -> String {
+        let [mut worse, mut mixed, mut same, mut faster, mut better] = [const { Vec::new() }; 5];
+        for (row, Record { balsa, etcd, .. }) in &self.0 {
+            let name = &row.name;
+            let losses = clearly_behind(row, balsa, etcd).join(", ");
+            let wins = clearly_behind(row, etcd, balsa);
+            match (losses.is_empty(), wins.is_empty()) {
+                (false, true) => worse.push(format!("`{name}` ({losses})")),
+                (false, false) => mixed.push(format!("`{name}` (worse in: {losses})")),
+                (true, true) => same.push(format!("`{name}`")),
+                (true, false) if wins.contains(&"failures") => better.push(format!("`{name}`")),
+                (true, false) => faster.push(format!("`{name}` ({})", wins.join(", "))),
             }
-            Goal::Unready => balsa.unready == row.faulty(),
-            Goal::Degraded => balsa.degraded == row.faulty(),
         }
+        let unmeasured = rows::fixed().into_iter().map(|row| row.name);
+        let unmeasured = unmeasured.filter(|name| self.0.iter().all(|(row, _)| row.name != *name));
+
+        let mut text = "| Balsa is | Rows | Which |\n|---|--:|---|\n".to_owned();
+        for (verdict, rows) in [
+            ("worse than etcd", worse),
+            ("partly worse and partly better", mixed),
+            ("about the same", same),
+            ("better, but with about as many failures", faster),
+            ("better, with fewer failures", better),
+            ("not measured yet", unmeasured.map(|name| format!("`{name}`")).collect()),
+        ] {
+            if !rows.is_empty() {
+                text += &format!("| {verdict} | {} | {} |\n", rows.len(), rows.join(", "));
+            }
+        }
+        text
     }
 
-    /// The line of the table. The line of a seed ends with its faults.
-    pub(crate) fn line(&self) -> String {
-        let Comparison { row, balsa, etcd } = self;
-        let mark = if self.failures().is_empty() { "" } else { " **failed**" };
-        let mut line = format!("| `{}`{mark} |", row.name);
-        for (balsa, etcd) in self.cells(balsa).iter().zip(self.cells(etcd)) {
-            line += &format!(" {balsa}/{etcd} |");
+    fn results(&self) -> String {
+        let mut balanced = "### A client that knows all endpoints\n\n\
+            | Balsa/etcd | Failed calls | Outage (s) | p99 (ms) | Elections | Recovery (s) | Balsa's bound |\n\
+            |---|--:|--:|--:|--:|--:|--:|\n".to_owned();
+        let mut pinned = "### Clients that are pinned to the healthy members\n\n\
+            | Balsa/etcd | Failed calls | Late events | Outage (s) | p99 (ms) | Balsa's bound |\n\
+            |---|--:|--:|--:|--:|--:|\n"
+            .to_owned();
+        let mut notes = String::new();
+
+        for (row, Record { balsa, etcd, .. }) in &self.0 {
+            let name = &row.name;
+            let bound = row.bound().expect("a fixed row has a bound");
+            let limits = |failures: usize| format!("{failures}, {} s", bound.outage_ms / 1000);
+
+            let [failed, _, outage, p99] = side_by_side(row, &balsa.balanced, &etcd.balanced);
+            balanced += &format!(
+                "| `{name}` | {failed} | {outage} | {p99} | {}/{} | {}/{} | {} |\n",
+                balsa.elections,
+                etcd.elections,
+                recovery(balsa),
+                recovery(etcd),
+                limits(bound.balanced_failures)
+            );
+            if let (Some(balsa), Some(etcd)) = (&balsa.healthy, &etcd.healthy) {
+                let cells = side_by_side(row, balsa, etcd).join(" | ");
+                pinned += &format!("| `{name}` | {cells} | {} |\n", limits(bound.pinned_failures));
+            }
+
+            for failure in failures(row, balsa, Some(etcd)) {
+                notes += &format!("- **Balsa fails `{name}`:** {failure}.\n");
+            }
+            for problem in &etcd.problems {
+                notes += &format!("- etcd did not pass the final check of `{name}`: {problem}.\n");
+            }
         }
-        if row.name.starts_with("seed-") {
-            let Row { members, faults, kill, value_bytes, .. } = row;
-            line += &format!(" {members} voters, {faults:?}, {kill:?}, {value_bytes} bytes");
-        }
-        line
+        format!("{}{notes}\n{balanced}\n{pinned}", self.conditions())
     }
 
-    fn cells(&self, outcome: &Outcome) -> [String; 8] {
-        let seconds = |ms: i64| format!("{:.1}", ms as f64 / 1000.0);
-        let measurable = RECOVERY.as_secs() as i64 - 1;
-        let recovery = if !outcome.problems.is_empty() {
-            "broken".to_owned()
-        } else if outcome.recovery_ms > measurable * 1000 {
-            format!(">{measurable}")
-        } else {
-            seconds(outcome.recovery_ms)
-        };
-        let named = &outcome.unready | &outcome.degraded;
-        let named = if named.is_empty() {
-            "none"
-        } else if named.is_subset(&self.row.faulty()) {
-            "faulty"
-        } else {
-            "others"
-        };
+    /// A list of the conditions under which the rows were measured. It names the rows, except for
+    /// those of the most common conditions.
+    fn conditions(&self) -> String {
+        let mut groups = BTreeMap::<&str, Vec<String>>::new();
+        for (row, record) in &self.0 {
+            groups.entry(&record.conditions).or_default().push(format!("`{}`", row.name));
+        }
+        let mut groups = Vec::from_iter(groups);
+        groups.sort_by_key(|(_, rows)| std::cmp::Reverse(rows.len()));
 
-        [
-            outcome.failed.to_string(),
-            outcome.failed_late.to_string(),
-            seconds(outcome.outage_ms),
-            outcome.p99_ms.to_string(),
-            outcome.p99_anywhere_ms.to_string(),
-            outcome.elections.to_string(),
-            recovery,
-            named.to_owned(),
-        ]
+        let mut text = String::new();
+        for (position, (conditions, rows)) in groups.into_iter().enumerate() {
+            let rows = if position == 0 { format!("{} rows", rows.len()) } else { rows.join(", ") };
+            text += &format!("- {rows}: {conditions}.\n");
+        }
+        text
     }
 }
 
-/// The page with a new line in the table at its end. The table has only the fixed rows.
-pub(crate) fn with_line(page: &str, line: &str) -> Result<String> {
-    let (text, table) = page.split_once(HEADER).ok_or("the page lacks the header of the table")?;
-    let mut page = format!("{text}{HEADER}\n");
-    for row in rows::fixed() {
-        let start = format!("| `{}`", row.name);
-        if let Some(line) =
-            [line].into_iter().chain(table.lines()).find(|line| line.starts_with(&start))
-        {
-            page += &format!("{line}\n");
-        }
+fn side_by_side(row: &Row, balsa: &Figures, etcd: &Figures) -> [String; 4] {
+    let (balsa, etcd) = (cells(balsa), cells(etcd));
+    let [failed, late_events, outage, p99] =
+        std::array::from_fn(|column| format!("{}/{}", balsa[column], etcd[column]));
+    [failed, late_events, outage, if row.has_steady_state() { p99 } else { "–".to_owned() }]
+}
+
+fn cells(figures: &Figures) -> [String; 4] {
+    let Figures { failed, late_events, outage_ms, p99_ms, .. } = figures;
+    [failed.to_string(), late_events.to_string(), seconds(*outage_ms), p99_ms.to_string()]
+}
+
+fn recovery(outcome: &Outcome) -> String {
+    let measurable = RECOVERY.as_secs() as i64 - 1;
+    if outcome.recovery_ms > measurable * 1000 {
+        format!(">{measurable}")
+    } else {
+        seconds(outcome.recovery_ms)
     }
-    Ok(page)
+}
+
+fn seconds(ms: i64) -> String {
+    format!("{:.1}", ms as f64 / 1000.0)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_row_fails_if_balsa_is_clearly_worse_or_misses_a_goal() {
-        let row = &Row::by_name("mtu-leader").expect("find row");
-        let perfect = || Outcome { lease_ended: true, ..Outcome::default() };
-        let fails = |balsa, etcd| !Comparison { row, balsa, etcd }.failures().is_empty();
-
-        assert!(!fails(Outcome { outage_ms: 5000, ..perfect() }, perfect()));
-        assert!(fails(Outcome { outage_ms: 5001, ..perfect() }, perfect()));
-        assert!(fails(Outcome { failed: 1, ..perfect() }, perfect()));
-        assert!(!fails(Outcome { failed: 9, ..perfect() }, Outcome { failed: 1, ..perfect() }));
-        assert!(fails(Outcome { failed_late: 1, ..perfect() }, Outcome { failed: 1, ..perfect() }));
-        assert!(fails(Outcome { problems: vec!["lost".to_owned()], ..perfect() }, perfect()));
+    fn record(row: &str, balsa: usize, etcd: usize) -> Record {
+        let with_failed = |failed| Outcome {
+            balanced: Figures { failed, ..Figures::default() },
+            ..Outcome::default()
+        };
+        let (balsa, etcd) = (with_failed(balsa), with_failed(etcd));
+        Record { row: row.to_owned(), conditions: String::new(), balsa, etcd }
     }
 
     #[test]
-    fn a_row_replaces_only_its_own_line() {
-        let page = format!("text\n{HEADER}\n| `kill` | 1 |\n| `mtu-all` | 2 |\n");
-        assert_eq!(with_line(&page, "| `kill` | 3 |").unwrap(), page.replace("| 1 |", "| 3 |"));
-        assert_eq!(with_line(&page, "| `seed-1` | 3 |").unwrap(), page);
+    fn a_new_result_replaces_only_that_of_its_own_row() {
+        let earlier = [record("kill", 0, 90), record("move", 0, 90)];
+        let earlier = earlier.map(|record| serde_json::to_string(&record).unwrap()).join("\n");
+
+        let summary = Matrix::new(&earlier, Some(record("kill", 90, 0))).unwrap().summary();
+        assert!(summary.contains("| worse than etcd | 1 | `kill` (failures) |"), "{summary}");
+        assert!(summary.contains("| better, with fewer failures | 1 | `move` |"), "{summary}");
+        assert_eq!(Matrix::new(&earlier, Some(record("seed-1", 0, 0))).unwrap().0.len(), 2);
+    }
+
+    #[test]
+    fn the_page_shows_the_recorded_results() {
+        let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/faults.md");
+        let records = fs::read_to_string(page.with_extension("jsonl")).unwrap();
+        let page = fs::read_to_string(page).unwrap();
+        assert_eq!(Matrix::new(&records, None).unwrap().fill_in(&page).unwrap(), page);
     }
 }

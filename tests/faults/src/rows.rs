@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use balsa_testkit::Random;
 
+use crate::bounds::{self, Bound};
+
 /// The size of the cluster in the fixed rows.
 pub(crate) const MEMBERS: usize = 3;
 /// The members, by their role when the faults begin.
@@ -17,13 +19,13 @@ pub(crate) struct Row {
     pub name: String,
     pub members: usize,
     pub faults: Vec<(Fault, Target)>,
-    /// The member that is killed after a third of the duration.
+    /// The member that is killed at the [kill time](Row::kill_time).
     pub kill: Option<Kill>,
     pub operation: Option<Operation>,
     pub duration: Duration,
     pub puts_per_second: u64,
     pub value_bytes: u64,
-    /// What Balsa must achieve, besides doing about as well as etcd.
+    /// What Balsa must achieve, besides keeping the [bound](Row::bound).
     pub goals: Vec<Goal>,
 }
 
@@ -72,7 +74,7 @@ pub(crate) enum LinkFault {
     Firewall,
 }
 
-/// Something that happens to clusters routinely. No member is at fault, so all clients count.
+/// Something that happens to clusters routinely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
     /// A rolling restart to new addresses.
@@ -124,17 +126,24 @@ pub(crate) struct Kill {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Goal {
-    /// No call fails once the cluster has had time to react, and the dead client's lease ends soon.
+    /// Once the cluster has had time to react, no call at a healthy member fails. The dead client's
+    /// lease ends soon.
     Serves,
-    /// Nor are the calls at the healthy members slow.
+    /// Like [`Goal::Serves`], but for the calls at all members.
+    ServesEverywhere,
+    /// Calls fail, because the members must not accept each other's certificates.
+    Refuses,
+    /// The calls at the healthy members are as fast as usual.
     Masked,
-    /// Not even those at the faulty member.
+    /// The calls at all members are as fast as usual.
     MaskedEverywhere,
     LeaderStays,
     /// Another member leads before the faults end.
     LeaderIsReplaced,
-    /// At all members together, no call fails, and the p99 is no worse than etcd's.
-    KeepsUp,
+    /// No call at any member fails, and their p99 is at most this long.
+    KeepsUp {
+        p99_ms: i64,
+    },
     /// Only the faulty member fails `/readyz`.
     Unready,
     /// Only its metrics call it degraded.
@@ -164,7 +173,8 @@ pub(crate) fn fixed() -> Vec<Row> {
         };
 
         let volume = Disk(DiskFault::Throttle { iops: 150, mb_per_second: 12 });
-        let volume = row("volume", volume, &[LeaderStays, KeepsUp], &[LeaderStays, KeepsUp]);
+        let keeps_up = |p99_ms| [LeaderStays, KeepsUp { p99_ms }];
+        let volume = row("volume", volume, &keeps_up(100), &keeps_up(500));
         let narrow = row("narrow", Link(LinkFault::Bandwidth { kbit_per_second: 2000 }), &[], &[]);
         let if_lossy: &[Goal] = if place == "leader" { &[LeaderIsReplaced] } else { &[] };
         rows.extend([
@@ -178,12 +188,7 @@ pub(crate) fn fixed() -> Vec<Row> {
                 puts_per_second: 2,
                 ..row("hang", Disk(DiskFault::Hang), &[Unready, Degraded], &[])
             },
-            // gRPC redials after about 16, 26 and 43 s. If the members returned near one of these
-            // times, its jitter would decide which server has the longer outage.
-            Row {
-                duration: Duration::from_secs(18),
-                ..row("errors", Disk(DiskFault::WriteErrors), &[Unready], &[])
-            },
+            row("errors", Disk(DiskFault::WriteErrors), &[Unready], &[]),
             row("delay", Link(LinkFault::Delay { ms: 200 }), &[Masked], &[LeaderStays, Serves]),
             Row { value_bytes: 10_000, ..narrow },
             row("loss", Link(LinkFault::Loss { percent: 10 }), if_lossy, &[]),
@@ -198,6 +203,7 @@ pub(crate) fn fixed() -> Vec<Row> {
         ("mtu-from-leader", MTU, Target::Outbound(LEADER)),
         ("cut-to-leader", CUT, Target::Inbound(LEADER)),
         ("cut-one-link", CUT, Target::OneLink),
+        ("loss-5pct-leader", Link(LinkFault::Loss { percent: 5 }), Target::Member(LEADER)),
     ] {
         rows.push(Row::new(name.to_owned(), vec![(fault, target)], None));
     }
@@ -222,9 +228,10 @@ fn operations() -> Vec<Row> {
         goals: goals.to_vec(),
         ..Row::new(name.to_owned(), faults, None)
     };
-    let unnoticed = |name, operation| row(name, operation, vec![], &[Serves, LeaderStays]);
+    let unnoticed =
+        |name, operation| row(name, operation, vec![], &[ServesEverywhere, LeaderStays]);
     let firewall = |name, target| {
-        row(name, Firewall, vec![(Fault::Link(LinkFault::Firewall), target)], &[Serves])
+        row(name, Firewall, vec![(Fault::Link(LinkFault::Firewall), target)], &[ServesEverywhere])
     };
 
     let throttle = Fault::Disk(DiskFault::Throttle { iops: 150, mb_per_second: 2 });
@@ -235,16 +242,19 @@ fn operations() -> Vec<Row> {
             duration: Duration::from_secs(80),
             ..row("cert-snapshot", RenewalDuringSnapshot, slow_follower, &[LeaderStays])
         },
-        // etcd takes 7 s to stop while it has watchers.
-        Row { duration: Duration::from_secs(40), ..row("move", Move, vec![], &[]) },
-        row("dns-stale", StaleDns, vec![], &[Serves]),
+        // These rows allow time for etcd, which takes 7 s to stop while it has watchers.
+        Row { duration: Duration::from_secs(50), ..unnoticed("ca-replaced", ReplacedCa) },
+        Row { duration: Duration::from_secs(50), ..row("move", Move, vec![], &[]) },
+        Row {
+            duration: Duration::from_secs(35),
+            ..row("dns-stale", StaleDns, vec![], &[ServesEverywhere])
+        },
         unnoticed("dns-slow", SlowDns),
         unnoticed("dns-dead", DeadDns),
         unnoticed("cert-renewed", RenewedCertificates),
-        unnoticed("cert-expired", ExpiredCertificates),
-        unnoticed("cert-wrong", WrongCertificates),
+        row("cert-expired", ExpiredCertificates, vec![], &[Refuses]),
+        row("cert-wrong", WrongCertificates, vec![], &[Refuses]),
         unnoticed("ca-renewed", RenewedCa),
-        unnoticed("ca-replaced", ReplacedCa),
         firewall("firewall-to-leader", Target::Inbound(LEADER)),
         firewall("firewall-from-follower", Target::Outbound(FOLLOWER)),
         unnoticed("low-files", FewFiles),
@@ -271,12 +281,34 @@ impl Row {
         hit.chain(self.kill.map(|kill| kill.member)).collect()
     }
 
-    /// The members whose clients count: the healthy ones, or else all that are not killed.
-    pub(crate) fn counted(&self) -> BTreeSet<usize> {
-        let all: BTreeSet<usize> = (0..self.members).collect();
-        let healthy = &all - &self.faulty();
-        let killed = self.kill.iter().map(|kill| kill.member).collect();
-        if healthy.is_empty() || self.operation.is_some() { &all - &killed } else { healthy }
+    /// The members that no fault hits, and that are never stopped. If the faults hit all members,
+    /// or belong to an operation, these are all members that are never stopped.
+    pub(crate) fn healthy(&self) -> BTreeSet<usize> {
+        let is_stopped = |member: usize| match self.operation {
+            Some(Operation::Move | Operation::ReplacedCa) => true,
+            Some(Operation::StaleDns) => member != LEADER,
+            Some(Operation::SlowDns | Operation::RenewalDuringSnapshot) => member == FOLLOWER,
+            _ => self.kill.is_some_and(|kill| kill.member == member),
+        };
+        let running: BTreeSet<usize> = (0..self.members).filter(|it| !is_stopped(*it)).collect();
+        let unharmed = &running - &self.faulty();
+        if unharmed.is_empty() || self.operation.is_some() { running } else { unharmed }
+    }
+
+    /// How long after the start of the faults a member is killed, if one is.
+    pub(crate) fn kill_time(&self) -> Duration {
+        self.duration / 3
+    }
+
+    /// Whether the servers' p99 latencies can be compared. An operation consists of brief events,
+    /// so its p99 would only show which calls happened to be in flight during those events.
+    pub(crate) fn has_steady_state(&self) -> bool {
+        self.operation.is_none()
+    }
+
+    /// The limits that Balsa must keep; `None` for a random row.
+    pub(crate) fn bound(&self) -> Option<Bound> {
+        (!self.name.starts_with("seed-")).then(|| bounds::of(&self.name))
     }
 
     fn new(name: String, faults: Vec<(Fault, Target)>, kill: Option<Kill>) -> Row {
@@ -380,10 +412,12 @@ impl Target {
 }
 
 #[test]
-fn the_clients_of_the_healthy_members_count() {
-    let counted = |name| Vec::from_iter(Row::by_name(name).expect("find row").counted());
-    assert_eq!(counted("mtu-leader"), [1, 2]);
-    assert_eq!(counted("mtu-all"), [0, 1, 2]);
-    assert_eq!(counted("cut-one-link"), [0, 1, 2]);
-    assert_eq!(counted("kill-sync-2s"), [1, 2]);
+fn a_member_that_is_faulty_or_stopped_is_not_healthy() {
+    let healthy = |name| Vec::from_iter(Row::by_name(name).expect("find row").healthy());
+    assert_eq!(healthy("mtu-leader"), [1, 2]);
+    assert_eq!(healthy("mtu-all"), [0, 1, 2]);
+    assert_eq!(healthy("cut-one-link"), [0, 1, 2]);
+    assert_eq!(healthy("kill-sync-2s"), [1, 2]);
+    assert_eq!(healthy("dns-stale"), [0]);
+    assert!(healthy("move").is_empty());
 }

@@ -17,6 +17,7 @@ use balsa_testkit::wait;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::host::{Host, endpoint};
+use crate::machine::CpuTime;
 use crate::operator::Operator;
 use crate::outcome::{LoadReport, Outcome};
 use crate::router::Router;
@@ -48,6 +49,7 @@ pub(crate) async fn run(
     let first_term = leading_term(members).await.ok_or("there is no leader before the faults")?;
     let start_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as i64;
     let start = Instant::now();
+    let cpu_at_start = CpuTime::now()?;
     cluster.set_faults(true)?;
     let probes = tokio::spawn(probe_at(start + PROBE_AFTER, members));
     let term_near_end = start + row.duration - PROBE_TIMEOUT;
@@ -57,6 +59,7 @@ pub(crate) async fn run(
     });
 
     let exits = cluster.supervise(start).await?;
+    let busy_percent = CpuTime::now()?.busy_percent_since(cpu_at_start);
     cluster.end_faults()?;
     if let Some(operator) = &cluster.operator {
         operator.repair(&cluster.hosts).await;
@@ -71,6 +74,7 @@ pub(crate) async fn run(
     let mut outcome = Outcome::new(row, start_ms, report);
     (outcome.unready, outcome.degraded) = probes.await?;
     outcome.has_new_leader = late_term.await? > Some(first_term);
+    outcome.busy_percent = busy_percent;
     outcome.problems.extend(exits);
     match leading_term(members).await {
         Some(term) => outcome.elections = term - first_term,
@@ -92,7 +96,7 @@ impl<'a> Cluster<'a> {
         let router = Router::start(row.members)?;
         let hosts = (0..row.members).map(|member| Host::new(member, row, server, logs));
         let mut hosts = hosts.collect::<Result<Vec<_>>>()?;
-        let operator = row.operation.map(Operator::new).transpose()?;
+        let operator = row.operation.map(|it| Operator::new(it, server)).transpose()?;
         hosts.iter_mut().try_for_each(Host::start)?;
 
         for (member, host) in hosts.iter_mut().enumerate() {
@@ -133,15 +137,18 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Performs the row's operation or kill, and waits until the faults should end. Returns the exits of members
-    /// that nothing excuses.
+    /// Performs the row's operation or kill, and waits until the faults should end. Returns the
+    /// exits of members that nothing excuses.
     async fn supervise(&mut self, start: Instant) -> Result<Vec<String>> {
         let end = start + self.row.duration;
         if let Some(operator) = &mut self.operator {
             operator.perform(&mut self.hosts).await?;
+            if Instant::now() > end {
+                return Err("the operation has taken longer than the row allows".into());
+            }
         }
         if let Some(kill) = self.row.kill {
-            sleep_until(start + self.row.duration / 3).await;
+            sleep_until(start + self.row.kill_time()).await;
             let host = &mut self.hosts[kill.member];
             shell(&format!("kill -KILL {}", host.process.pid().expect("process is running")))?;
             // It cannot end while its disk hangs.
@@ -241,7 +248,7 @@ async fn probe_at(time: Instant, members: usize) -> (BTreeSet<usize>, BTreeSet<u
     tokio::join!(unready, degraded)
 }
 
-async fn is_ready(member: usize) -> bool {
+pub(crate) async fn is_ready(member: usize) -> bool {
     http_get(&endpoint(member), "/readyz", PROBE_TIMEOUT).await.is_ok()
 }
 
