@@ -233,6 +233,7 @@ mod tests {
             loads(""),
             [
                 Selection::Kubernetes,
+                Selection::Pods100Kb,
                 Selection::Small,
                 Selection::Everyday,
                 Selection::Large,
