@@ -9,6 +9,8 @@
 //! Half of each value is random, so the values compress to about half their size. No backup is
 //! saved. All sizes in this file are for a scale of 1.
 
+use std::collections::HashSet;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{fs, io};
 
@@ -137,8 +139,8 @@ impl Runner<'_> {
 
     fn add_disk_space(&mut self, name: &str) -> Result<(), CompareError> {
         let directory = self.cluster.directory();
-        let bytes =
-            size_of_files(directory).map_err(|error| CompareError::file(directory, &error))?;
+        let bytes = size_of_files(directory, &mut HashSet::new())
+            .map_err(|error| CompareError::file(directory, &error))?;
         self.sample.add(name, &[(Metric::DiskSpace, bytes as f64 / 1e9)], &[]);
         Ok(())
     }
@@ -155,12 +157,32 @@ impl Runner<'_> {
 }
 
 /// The total size of the files below a directory. A file that is deleted meanwhile does not count.
-fn size_of_files(directory: &Path) -> io::Result<u64> {
+///
+/// A snapshot consists of hard links to the files of the state. `seen` collects the inodes, so that
+/// such a file counts only once.
+fn size_of_files(directory: &Path, seen: &mut HashSet<u64>) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let Ok(metadata) = entry.metadata() else { continue };
-        bytes += if metadata.is_dir() { size_of_files(&entry.path())? } else { metadata.len() };
+        if metadata.is_dir() {
+            bytes += size_of_files(&entry.path(), seen)?;
+        } else if seen.insert(metadata.ino()) {
+            bytes += metadata.len();
+        }
     }
     Ok(bytes)
+}
+
+#[test]
+fn a_file_with_two_links_counts_once() -> io::Result<()> {
+    let directory = tempfile::tempdir()?;
+    let path = |name| directory.path().join(name);
+    fs::create_dir(path("snapshot"))?;
+    fs::write(path("table"), [0; 100])?;
+    fs::write(path("snapshot/manifest"), [0; 7])?;
+    fs::hard_link(path("table"), path("snapshot/table"))?;
+
+    assert_eq!(size_of_files(directory.path(), &mut HashSet::new())?, 107);
+    Ok(())
 }
