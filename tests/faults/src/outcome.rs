@@ -107,7 +107,8 @@ impl Outcome {
         };
 
         let healthy = row.healthy();
-        let is_healthy = |member: Option<usize>| member.is_some_and(|it| healthy.contains(&it));
+        let is_healthy =
+            |member: Option<usize>| member.is_some_and(|index| healthy.contains(&index));
         let bad = calls.iter().filter(|call| call.failed || call.took_ms > RECOVERED_MS);
         Outcome {
             balanced: figures(&|member| member.is_none()),

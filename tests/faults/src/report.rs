@@ -63,7 +63,9 @@ impl Matrix {
             records.insert(record.row.clone(), record);
         }
         let rows = rows::fixed().into_iter();
-        Ok(Matrix(rows.filter_map(|row| records.remove(&row.name).map(|it| (row, it))).collect()))
+        Ok(Matrix(
+            rows.filter_map(|row| records.remove(&row.name).map(|record| (row, record))).collect(),
+        ))
     }
 
     /// The page, with new text between the marks of each generated section.

@@ -290,7 +290,8 @@ impl Row {
             Some(Operation::SlowDns | Operation::RenewalDuringSnapshot) => member == FOLLOWER,
             _ => self.kill.is_some_and(|kill| kill.member == member),
         };
-        let running: BTreeSet<usize> = (0..self.members).filter(|it| !is_stopped(*it)).collect();
+        let running: BTreeSet<usize> =
+            (0..self.members).filter(|member| !is_stopped(*member)).collect();
         let unharmed = &running - &self.faulty();
         if unharmed.is_empty() || self.operation.is_some() { running } else { unharmed }
     }

@@ -96,7 +96,8 @@ impl<'a> Cluster<'a> {
         let router = Router::start(row.members)?;
         let hosts = (0..row.members).map(|member| Host::new(member, row, server, logs));
         let mut hosts = hosts.collect::<Result<Vec<_>>>()?;
-        let operator = row.operation.map(|it| Operator::new(it, server)).transpose()?;
+        let operator =
+            row.operation.map(|operation| Operator::new(operation, server)).transpose()?;
         hosts.iter_mut().try_for_each(Host::start)?;
 
         for (member, host) in hosts.iter_mut().enumerate() {
