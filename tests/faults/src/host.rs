@@ -1,4 +1,4 @@
-//! The machine of a member: its namespaces, its volume, its CPU quota and its process.
+//! The machine of a member: its namespaces, its volumes, its CPU quota and its process.
 
 use std::env;
 use std::ffi::OsString;
@@ -19,8 +19,8 @@ pub(crate) struct Host {
     pub quota: Option<Quota>,
     /// Keeps the namespaces while the member is down.
     holder: Process,
-    pub volume: Volume,
-    mount_point: PathBuf,
+    /// Each with its mount point. The first holds the data directory.
+    volumes: Vec<(Volume, PathBuf)>,
     /// Whether it has its second address.
     pub has_moved: bool,
 }
@@ -49,10 +49,21 @@ impl Host {
         }
         script.push(r#"exec "$0" "$@""#.to_owned());
 
-        // With a journal, a sync takes either one flush or two.
-        let has_journal = !has(|fault| matches!(fault, Fault::Disk(DiskFault::SlowFlush { .. })));
-        let mount_point = env::temp_dir().join(&name);
-        let volume = Volume::new(&mount_point.with_extension("img"), has_journal)?;
+        // A slow flush must delay a sync of the log by the stated time, and no longer. With a
+        // journal, a sync takes either one flush or two. On a shared volume, it would also wait
+        // for the flushes of the database, which etcd syncs much more often than Balsa does.
+        let has_slow_flushes =
+            has(|fault| matches!(fault, Fault::Disk(DiskFault::SlowFlush { .. })));
+        let directories: &[&str] = if has_slow_flushes { &["data", "wal"] } else { &["data"] };
+        let mut volumes = Vec::new();
+        let mut directory_flags: Vec<OsString> = Vec::new();
+        for directory in directories {
+            let mount_point = env::temp_dir().join(format!("{name}-{directory}"));
+            let volume = Volume::new(&mount_point.with_extension("img"), !has_slow_flushes)?;
+            directory_flags.push(format!("--{directory}-dir").into());
+            directory_flags.push(mount_point.join(directory).into());
+            volumes.push((volume, mount_point));
+        }
 
         let spec = |program: &str, args: Vec<OsString>, log| Spec {
             name: name.clone(),
@@ -65,7 +76,7 @@ impl Host {
         let mut holder = Process::new(spec(
             "unshare",
             hold.map(Into::into).into(),
-            mount_point.with_extension("log"),
+            env::temp_dir().join(format!("{name}.log")),
         ));
         holder.start()?;
         wait::until_blocking("the namespaces", || holder.log_end() == "ready");
@@ -74,11 +85,8 @@ impl Host {
         let mut args: Vec<OsString> =
             vec!["--net".into(), "--mount".into(), format!("--target={pid}").into()];
         args.extend(["sh", "-ec", &script.join("; ")].map(Into::into));
-        args.extend([
-            server.canonicalize()?.into(),
-            "--data-dir".into(),
-            mount_point.join("data").into(),
-        ]);
+        args.push(server.canonicalize()?.into());
+        args.extend(directory_flags);
         args.extend(flags(member, row).into_iter().map(Into::into));
         let process = Process::new(spec("nsenter", args, logs.join(format!("{name}.log"))));
 
@@ -87,7 +95,7 @@ impl Host {
              ip link add clients{member} up type veth peer name clients netns {pid}
              ip address add 10.8.{member}.1/24 dev clients{member}"
         ))?;
-        let mut host = Host { process, quota, holder, volume, mount_point, has_moved: false };
+        let mut host = Host { process, quota, holder, volumes, has_moved: false };
         host.shell(&format!(
             r#"ip address add 10.8.{member}.2/16 dev clients
              ip link set lo up; ip link set clients up; ip link set peers{member} up txqueuelen 10000
@@ -123,22 +131,34 @@ impl Host {
         self.shell("ss --kill --tcp --numeric dport = :2380 | grep ESTAB")
     }
 
-    /// Fills the volume until only the blocks that are reserved for root are left.
+    /// Begins or ends a fault of all volumes.
+    pub(crate) fn set_disk_fault(&self, fault: Option<DiskFault>) {
+        self.volumes.iter().for_each(|(volume, _)| volume.set_fault(fault));
+    }
+
+    /// Whether a fault has delayed or failed a request to any volume.
+    pub(crate) fn has_disk_fault_taken_effect(&self) -> bool {
+        self.volumes.iter().any(|(volume, _)| volume.has_taken_effect())
+    }
+
+    /// Fills the data directory's volume until only the blocks that are reserved for root are left.
     pub(crate) fn fill_volume(&self) -> Result<()> {
-        let path = self.mount_point.display();
+        let path = self.volumes[0].1.display();
         self.shell(&format!(r#"cd "{path}"; fallocate -l $(($(stat -fc "%a * %S" .))) other"#))
     }
 
-    /// Kills the member and mounts its volume again, as is needed after errors. Whatever has not
-    /// reached the volume is lost, as after a power loss.
+    /// Kills the member and mounts its volumes again, as is needed after errors. Whatever has not
+    /// reached a volume is lost, as after a power loss.
     pub(crate) fn reboot(&mut self) -> Result<()> {
         self.process.kill()?;
         self.mount_after("umount")
     }
 
     fn mount_after(&self, command: &str) -> Result<()> {
-        let path = self.mount_point.display();
-        self.shell(&format!(r#"{command} "{path}"; mount -t ext4 -o loop,noatime,noinit_itable "{path}.img" "{path}""#))
+        self.volumes.iter().try_for_each(|(_, mount_point)| {
+            let path = mount_point.display();
+            self.shell(&format!(r#"{command} "{path}"; mount -t ext4 -o loop,noatime,noinit_itable "{path}.img" "{path}""#))
+        })
     }
 
     pub(crate) fn shell(&self, script: &str) -> Result<()> {
@@ -150,7 +170,7 @@ impl Host {
 impl Drop for Host {
     fn drop(&mut self) {
         // A process cannot end while it waits for its disk.
-        self.volume.set_fault(None);
+        self.set_disk_fault(None);
     }
 }
 

@@ -41,7 +41,9 @@ pub(crate) struct Figures {
     pub late_events: usize,
     /// The failed calls and late events that were due after the time to react.
     pub failures_after_reaction: usize,
-    /// The longest time for which a client completed none of its waiting calls of one kind.
+    /// The longest time for which a client completed none of its waiting calls of one kind. The
+    /// lease renewals of the client that knows all endpoints do not count. They are so rare that
+    /// a few in a row, sent by chance to a faulty member, would look like an outage.
     pub outage_ms: i64,
     /// Of the slowest kind of call, from the end of the time to react until the end of the faults.
     pub p99_ms: i64,
@@ -84,11 +86,13 @@ impl Figures {
         let calls = || calls.iter().copied();
         let failed = || calls().filter(|call| call.failed);
         let in_steady_state = calls().filter(|call| steady.contains(&call.due_ms));
+        let showing_outages =
+            calls().filter(|call| call.member.is_some() || call.kind != "renewal");
         Figures {
             failed: failed().filter(|call| call.kind != "event").count(),
             late_events: failed().filter(|call| call.kind == "event").count(),
             failures_after_reaction: failed().filter(|call| call.due_ms >= steady.start).count(),
-            outage_ms: worst(calls(), |call| (call.member, &call.kind), longest_outage),
+            outage_ms: worst(showing_outages, |call| (call.member, &call.kind), longest_outage),
             p99_ms: worst(in_steady_state, |call| &call.kind, p99),
         }
     }
@@ -164,6 +168,7 @@ fn each_kind_of_client_has_its_own_figures() {
             ("put", Some(1), 5..12),
             ("event", Some(2), 1..2),
             ("put", None, 0..3),
+            ("renewal", None, 0..5),
         ] {
             let (due_ms, failed) = (second * 1000, outage.contains(&second));
             calls.push(Call { kind: kind.to_owned(), member, due_ms, took_ms: 5, failed });
@@ -174,7 +179,8 @@ fn each_kind_of_client_has_its_own_figures() {
     let report = LoadReport { calls, lease_ended: true, problems: Vec::new() };
     let Outcome { balanced, healthy, everywhere, recovery_ms, .. } = Outcome::new(&row, 0, report);
     let healthy = healthy.expect("two members are healthy");
-    assert_eq!((balanced.failed, healthy.failed, everywhere.failed), (3, 7, 35));
+    assert_eq!((balanced.failed, healthy.failed, everywhere.failed), (8, 7, 35));
+    assert_eq!(balanced.outage_ms, 3005);
     assert_eq!((healthy.late_events, healthy.failures_after_reaction), (1, 2));
     assert_eq!((healthy.outage_ms, healthy.p99_ms, recovery_ms), (7005, 5, 3000));
 }

@@ -307,6 +307,14 @@ impl Row {
         self.operation.is_none()
     }
 
+    /// Whether the servers' recovery times can be compared. TCP retransmits at doubling intervals,
+    /// so after a link has stalled, the recovery time shows only when the next attempt was due.
+    pub(crate) fn has_comparable_recovery(&self) -> bool {
+        use LinkFault::*;
+        let stalls = |fault| matches!(fault, Fault::Link(Loss { .. } | Mtu { .. } | Firewall));
+        !self.faults.iter().any(|(fault, _)| stalls(*fault))
+    }
+
     /// The limits that Balsa must keep; `None` for a random row.
     pub(crate) fn bound(&self) -> Option<Bound> {
         (!self.name.starts_with("seed-")).then(|| bounds::of(&self.name))

@@ -126,7 +126,7 @@ impl<'a> Cluster<'a> {
                 target.members(self.row.members).into_iter().map(|member| &self.hosts[member]);
             match fault {
                 Fault::Disk(fault) => {
-                    hosts.for_each(|host| host.volume.set_fault(are_active.then_some(fault)))
+                    hosts.for_each(|host| host.set_disk_fault(are_active.then_some(fault)))
                 }
                 Fault::Link(fault) => self.router.set_fault(are_active.then_some((fault, target))),
                 Fault::Cpu(percent) => {
@@ -157,7 +157,7 @@ impl<'a> Cluster<'a> {
                 sleep(wait::POLL_INTERVAL).await;
             }
             if host.process.is_started() {
-                host.volume.set_fault(None);
+                host.set_disk_fault(None);
                 host.process.kill()?;
             }
             if kill.restarts {
@@ -179,7 +179,7 @@ impl<'a> Cluster<'a> {
             let mut hosts =
                 target.members(self.row.members).into_iter().map(|member| &self.hosts[member]);
             let has_taken_effect = match fault {
-                Fault::Disk(_) => hosts.any(|host| host.volume.has_taken_effect()),
+                Fault::Disk(_) => hosts.any(Host::has_disk_fault_taken_effect),
                 Fault::Link(_) => self.router.has_taken_effect(),
                 Fault::Cpu(_) => {
                     hosts.flat_map(|host| &host.quota).any(|quota| quota.has_taken_effect())

@@ -16,11 +16,12 @@ pub(crate) fn clearly_behind(row: &Row, server: &Outcome, other: &Outcome) -> Ve
             .zip(other.clients())
             .any(|(own, other)| exceeds(figure(own), figure(other), margin))
     };
+    let recovers_later = exceeds(server.recovery_ms, other.recovery_ms, 2000);
     let figures = [
         ("failures", at_any_client(|figures| figures.failures() as i64, 5)),
         ("outage", at_any_client(|figures| figures.outage_ms, 500)),
         ("p99", row.has_steady_state() && at_any_client(|figures| figures.p99_ms, 50)),
-        ("recovery", exceeds(server.recovery_ms, other.recovery_ms, 2000)),
+        ("recovery", row.has_comparable_recovery() && recovers_later),
         ("final check", !server.problems.is_empty() && other.problems.is_empty()),
     ];
     figures.into_iter().filter_map(|(name, is_behind)| is_behind.then_some(name)).collect()
@@ -106,6 +107,15 @@ mod tests {
         assert!(clearly_behind(row, &with_p99(100), &with_p99(160)).is_empty());
         assert!(clearly_behind(row, &with_p99(40), &with_p99(4)).is_empty());
         assert!(clearly_behind(row, &with_p99(1400), &with_p99(1000)).is_empty());
+    }
+
+    #[test]
+    fn a_recovery_that_waits_for_tcp_does_not_count() {
+        let quick = Outcome::default();
+        let late = Outcome { recovery_ms: 3000, ..Outcome::default() };
+        let behind = |name| clearly_behind(&Row::by_name(name).expect("find row"), &late, &quick);
+        assert!(behind("cut-follower").is_empty());
+        assert_eq!(behind("hang-follower"), ["recovery"]);
     }
 
     #[test]
