@@ -256,9 +256,8 @@ func (o *operation) replayPods(ctx context.Context) error {
 
 // putKeys writes numbered keys with small values, in batches.
 func (o *operation) putKeys(ctx context.Context) error {
-	value := strings.Repeat("v", smallValueBytes)
-	return o.putInBatches(ctx, o.keys, smallValueBytes, func(_ *writer, number int) clientv3.Op {
-		return clientv3.OpPut(numbered(smallKeyPrefix, number), value)
+	return o.putInBatches(ctx, o.keys, smallValueBytes, func(w *writer, number int) clientv3.Op {
+		return clientv3.OpPut(numbered(smallKeyPrefix, number), w.value(smallValueBytes))
 	})
 }
 

@@ -109,7 +109,7 @@ impl Runner<'_> {
 
         // The contended lock leaves deleted keys in both stores.
         no_past.operation("compact", "")?;
-        self.time_operation("compaction, aged", "compact", "")?;
+        self.measure_compaction("compaction, aged")?;
         self.calls_without_history("compacted", &no_past)?;
 
         no_past.operation("compact", "")?;

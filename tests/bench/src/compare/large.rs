@@ -2,8 +2,9 @@
 //!
 //! ```text
 //!         live values   history   then
-//! large       4 GB       4 GB     start of a backup, compaction under load
-//! huge       30 GB       3 GB     the same, and reads, HashKV, kill -9 and a check of every value
+//! large       4 GB       4 GB     start of a backup, compaction under load, defragmentation
+//! huge       30 GB       3 GB     reads, HashKV, start of a backup, compaction under load, kill -9,
+//!                                 a check of every value
 //! ```
 //!
 //! Half of each value is random, so the values compress to about half their size. No backup is
@@ -27,6 +28,11 @@ const LARGE_PODS: u64 = 250_000;
 /// The number of pods in the huge store. One in ten has two versions.
 const HUGE_PODS: u64 = 30_000_000_000 / POD_BYTES;
 
+/// The number of tiny puts after the large store has been filled. etcd keeps its last 5,000 log
+/// entries in memory, and up to 10,000 on disk. These puts replace the unusually large entries of
+/// the fill, which would otherwise take gigabytes of both.
+const TINY_PUTS: u64 = 12_000;
+
 /// How long the point reads last, and the writes before and after a compaction.
 const PHASE_SECONDS: u64 = 15;
 
@@ -36,12 +42,18 @@ impl Runner<'_> {
         let pods = self.pod_flags(LARGE_PODS);
         self.target.operation("put-pods", &format!("{pods} --seed=1"))?;
         self.target.operation("put-pods", &pods)?;
+        self.target.benchmark(&format!("--clients=100 put --total={}", self.count(TINY_PUTS)))?;
         self.settle("8 GB")?;
 
         // The backup comes first, while the store has its full size.
         self.start_backup(FIRST_BYTE_ROW)?;
         self.compact_under_load("8 GB", &pods)?;
-        Ok(())
+        self.settle("8 GB, compacted")?;
+        self.add_disk_space("8 GB, compacted")?;
+
+        // The compaction alone may have left either server with the work of freeing the space.
+        self.time_operation("8 GB, defragmentation", "defragment", "")?;
+        self.add_disk_space("8 GB, defragmented")
     }
 
     /// Runs the load `huge`.
@@ -60,7 +72,8 @@ impl Runner<'_> {
         self.start_backup("30 GB, first byte of a backup")?;
 
         let report = self.compact_under_load("30 GB", &pods)?;
-        self.sample.add("30 GB, compaction", &[(Metric::PeakMemory, report.peak_memory_mb)], &[]);
+        let figures = [(Metric::Time, report.seconds), (Metric::PeakMemory, report.peak_memory_mb)];
+        self.sample.add("30 GB, compaction", &figures, &[]);
 
         // The member gets no rest before it is killed, so it has recent writes to recover.
         self.cluster.kill()?;
@@ -111,7 +124,6 @@ impl Runner<'_> {
                 &[(Metric::P99, during), (Metric::Slowdown, during / before)],
             ),
             ("writes after a compaction", &[(Metric::P99, report.write_after.p99_ms)]),
-            ("compaction", &[(Metric::Time, report.seconds)]),
         ];
         for (name, figures) in rows {
             let name = format!("{store}, {name}");

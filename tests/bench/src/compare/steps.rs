@@ -217,10 +217,11 @@ impl<'a> Runner<'a> {
         let args = vec![self.target.endpoints_flag(), "put".into(), (&key).into(), value.into()];
         self.target.command(&self.target.clients.join("etcdctl"), args)?;
 
+        // Each run of puts must be long enough for Balsa to flush its state and take a snapshot.
         let requests = [
-            ("serializable get", format!("range {key} --consistency=s"), self.count(40_000)),
-            ("linearizable get", format!("range {key} --consistency=l"), self.count(40_000)),
-            ("put", put, self.count(20_000)),
+            ("serializable get", format!("range {key} --consistency=s"), self.count(100_000)),
+            ("linearizable get", format!("range {key} --consistency=l"), self.count(100_000)),
+            ("put", put, self.count(100_000)),
         ];
         let placements = [("the leader", 0..1), ("one follower", 1..2), ("all members", 0..3)];
 
@@ -387,7 +388,7 @@ impl<'a> Runner<'a> {
         self.time_operation("500,000 keys, read at once", "get-keys", &keys)?;
         self.time_benchmark(RANGES_ROW, &ranges)?;
         self.time_operation("500,000 keys, delete", "delete-keys", &keys)?;
-        self.time_operation("500,000 keys, compact", "compact", "")
+        self.measure_compaction("500,000 keys, compact")
     }
 
     /// The load of Kubernetes without readers, with watchers, and with lists too. The differences
@@ -564,6 +565,15 @@ impl<'a> Runner<'a> {
         self.finish_step(name, run.report.seconds, run.cpu, &run.report.problems)
     }
 
+    /// Compacts the whole history, and adds only the CPU time. The duration says little: etcd
+    /// pauses between its batches, and Balsa responds before RocksDB has rewritten its files.
+    pub(super) fn measure_compaction(&mut self, name: &str) -> Result<(), CompareError> {
+        let run = self.target.operation("compact", "")?;
+        let cpu = run.cpu + self.deferred_cpu(name)?;
+        self.sample.add(name, &[(Metric::CpuTime, cpu.as_secs_f64())], &run.report.problems);
+        Ok(())
+    }
+
     fn time_benchmark(&mut self, name: &str, args: &str) -> Result<(), CompareError> {
         let run = self.target.benchmark(args)?;
         self.finish_step(name, run.elapsed.as_secs_f64(), run.cpu, &run.report.problems)
@@ -589,11 +599,16 @@ impl<'a> Runner<'a> {
         cpu: Duration,
         problems: &[String],
     ) -> Result<(), CompareError> {
-        let before = total_cpu(&self.target.pids)?;
-        self.settle(name)?;
-        let deferred = total_cpu(&self.target.pids)?.saturating_sub(before);
+        let deferred = self.deferred_cpu(name)?;
         self.add_times(name, seconds, cpu + deferred, problems);
         Ok(())
+    }
+
+    /// Waits for the background work that a step has left, and returns its CPU time.
+    fn deferred_cpu(&mut self, name: &str) -> Result<Duration, CompareError> {
+        let before = total_cpu(&self.target.pids)?;
+        self.settle(name)?;
+        Ok(total_cpu(&self.target.pids)?.saturating_sub(before))
     }
 
     pub(super) fn add_times(
