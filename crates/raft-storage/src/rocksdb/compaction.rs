@@ -161,6 +161,12 @@ fn step_bytes(files: &[LiveFile], base: u64, bound: u64) -> u64 {
     into_base + levels.values().map(|bytes| bound.min(*bytes)).sum::<u64>()
 }
 
+/// Whether both lists have the same files in the same levels.
+fn is_same_layout(before: &[LiveFile], after: &[LiveFile]) -> bool {
+    let after = after.iter().map(|file| (&file.name, file.level));
+    before.iter().map(|file| (&file.name, file.level)).eq(after)
+}
+
 impl Database {
     /// An upper bound on the bytes that compactions write before they free any space.
     ///
@@ -201,21 +207,38 @@ impl Database {
     /// Estimates the size of the SST files without overwritten and deleted rows, in bytes. Assumes
     /// that the live rows of a keyspace compress as well as its other rows.
     pub(super) fn bytes_in_use(&self, live: &[(Keyspace, u64)]) -> Result<u64, StorageError> {
-        let files = self.files()?;
+        // The files and their compression ratios come from separate queries, so they do not match
+        // if a flush or a compaction ends in between. That is rare, and the estimate is repeated.
+        let mut files = self.files()?;
+        loop {
+            let in_use = self.bytes_in_use_of(&files, live)?;
+            let files_after = self.files()?;
+            if is_same_layout(&files, &files_after) {
+                return Ok(in_use);
+            }
+            files = files_after;
+        }
+    }
+
+    fn bytes_in_use_of(
+        &self,
+        files: &[LiveFile],
+        live: &[(Keyspace, u64)],
+    ) -> Result<u64, StorageError> {
         let mut in_use = 0;
         // The bytes of live rows that exceed the size of their keyspace's files. These are mostly
         // the tails of long keys, which are stored in a separate column family.
         let mut elsewhere = 0_u64;
 
         for (number, name) in self.names.iter().enumerate() {
-            let stored = self.stored_size(name, &files)?;
+            let stored = self.stored_size(name, files)?;
             let known = live.iter().find(|(keyspace, _)| usize::from(keyspace.0) == number);
             let live_bytes = known.map_or(stored.raw_bytes, |(_, bytes)| *bytes);
             in_use += stored.share_of(live_bytes);
             elsewhere = elsewhere.saturating_add(live_bytes.saturating_sub(stored.raw_bytes));
         }
 
-        Ok(in_use + self.stored_size(TAILS_FAMILY, &files)?.share_of(elsewhere))
+        Ok(in_use + self.stored_size(TAILS_FAMILY, files)?.share_of(elsewhere))
     }
 
     /// Estimates the compressed and uncompressed size of a column family's files.

@@ -210,14 +210,18 @@ fn the_bytes_in_use_are_those_that_a_compaction_leaves() {
         store.flush().unwrap();
 
         let live = u64::from(kept.0) * Keyspace::row_bytes(key_bytes + kept.1 + kept.2);
-        let in_use = store.bytes_in_use(&[(Keyspace(1), live)]).unwrap();
+        // The deletes start a background compaction, which should end during one of these calls.
+        let estimate = |_| store.bytes_in_use(&[(Keyspace(1), live)]).unwrap();
+        let estimates: Vec<u64> = (0..2_000).map(estimate).collect();
         let before = store.size_bytes();
         drop(view);
         assert!(store.reclaim(&mut |_| true).unwrap());
 
         let left = store.size_bytes();
-        let sizes = format!("{in_use} of {before} bytes were in use, and {left} are left");
-        assert!(left < before / 4 * 3 && in_use.abs_diff(left) < left / 10, "{sizes}");
+        for in_use in estimates {
+            let sizes = format!("{in_use} of {before} bytes were in use, and {left} are left");
+            assert!(left < before / 4 * 3 && in_use.abs_diff(left) < left / 10, "{sizes}");
+        }
     }
 }
 
