@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::loads::{BALSA_AND_ETCD, Group, Load};
+use super::loads::{ADDED_ROW, BALSA_AND_ETCD, Group, Load};
 use super::results::{CLEAR_FACTOR, Record, Results, Row, Verdict, figure};
 
 /// The number of figures that a cell names.
@@ -24,7 +24,7 @@ pub(crate) fn blocks(results: &Results) -> Vec<String> {
         "Balsa counts as worse or better in a figure if the two servers differed by more than \
          {:.0} %, in the same direction, in every round. Each cell counts the figures, and names \
          those with the largest differences, with Balsa's value divided by etcd's. Figures that are \
-         relative to another figure are not counted.",
+         derived from other figures are not counted.",
         (CLEAR_FACTOR - 1.0) * 100.0
     );
 
@@ -42,8 +42,8 @@ pub(crate) fn unmeasured(loads: impl Iterator<Item = Load>, results: &Results) -
 }
 
 fn line(record: &Record) -> String {
-    let mut rows: Vec<&Row> =
-        record.published_rows().filter(|row| !row.metric.is_relative()).collect();
+    let is_derived = |row: &Row| row.metric.is_relative() || row.name == ADDED_ROW;
+    let mut rows: Vec<&Row> = record.published_rows().filter(|row| !is_derived(row)).collect();
     let difference = |row: &Row| row.ratio().map_or(0.0, |ratio| ratio.median.ln().abs());
     rows.sort_by(|a, b| difference(b).total_cmp(&difference(a)));
     let has_one_step = rows.iter().all(|row| row.name == rows[0].name);

@@ -80,9 +80,10 @@ pub(crate) async fn run(
     let mut runner = Runner::start(comparison, side, load).await?;
 
     let outcome = match load {
-        Load::Pods8Kb => runner.maximum_rate(8),
+        Load::Pods8Kb => runner.maximum_rate(8, 96),
         Load::FixedRate => runner.fixed_rate(),
-        Load::Pods100Kb => runner.maximum_rate(100),
+        // More writers do not raise etcd's rate on two cores. They only make its requests time out.
+        Load::Pods100Kb => runner.maximum_rate(100, 24),
         Load::Small => runner.small_requests().await,
         Load::Idle => runner.idle(),
         Load::Mixed => runner.mixed(),
@@ -140,9 +141,9 @@ impl<'a> Runner<'a> {
     }
 
     /// The load of Kubernetes in a closed loop. It ends before the first compaction is due.
-    fn maximum_rate(&mut self, pod_kb: u64) -> Result<(), CompareError> {
+    fn maximum_rate(&mut self, pod_kb: u64, writers: u32) -> Result<(), CompareError> {
         let name = format!("{pod_kb} KB pods, maximum rate");
-        let report = self.kubernetes(pod_kb, "")?;
+        let report = self.kubernetes(pod_kb, &format!("--writers={writers}"))?;
         self.sample.add(&name, &[(Metric::Rate, report.writes_per_second)], &[]);
         self.add_kubernetes(&name, &report);
         Ok(())
@@ -341,7 +342,9 @@ impl<'a> Runner<'a> {
         let large_pages = format!("{pods} --page-size=10000");
 
         self.time_operation("1 GB, fill", "fill", &pods)?;
+        self.warm_up("list", &small_pages)?;
         self.time_operation("1 GB, list in pages of 500", "list", &small_pages)?;
+        self.warm_up("list", &large_pages)?;
         self.time_operation("1 GB, list in pages of 10,000", "list", &large_pages)?;
         with_busy_cores(|| {
             self.time_operation("1 GB, list while all cores are busy", "list", &small_pages)
@@ -385,6 +388,7 @@ impl<'a> Runner<'a> {
         );
 
         self.time_operation("500,000 keys, fill", "put-keys", &keys)?;
+        self.warm_up("get-keys", &keys)?;
         self.time_operation("500,000 keys, read at once", "get-keys", &keys)?;
         self.time_benchmark(RANGES_ROW, &ranges)?;
         self.time_operation("500,000 keys, delete", "delete-keys", &keys)?;
@@ -411,13 +415,11 @@ impl<'a> Runner<'a> {
         let watches = self.with_readers(&readers, 0).await?;
         let lists = self.with_readers(&readers, 1).await?;
         self.add_cpu(VOTERS_ROW, lists.process_cpu_us_per_write[..VOTERS].iter().sum());
+        self.add_cpu("watchers and lists, all members", lists.cpu_us_per_write);
         self.add_cpu_by_role("watchers and lists", &lists.process_cpu_us_per_write);
         let figures =
             [(Metric::P99, lists.write.p99_ms), (Metric::WatchLag, lists.watch_lag.p99_ms)];
         self.sample.add("watchers and lists", &figures, &lists.problems);
-
-        let list_rate = lists.list_page.count / lists.write.count * lists.writes_per_second;
-        self.sample.add("a list of 500 pods", &[(Metric::Rate, list_rate)], &[]);
 
         let added_us = |with: &KubernetesReport, without: &KubernetesReport| {
             (with.cpu_us_per_write - without.cpu_us_per_write) * with.write.count
@@ -433,6 +435,7 @@ impl<'a> Runner<'a> {
         self.sample.add("watchers", &[], &watches.problems);
 
         // With fewer lists, the two sides would not have done the same work.
+        let list_rate = lists.list_page.count / lists.write.count * lists.writes_per_second;
         let is_behind = list_rate < 0.9 * 1000.0 / LIST_INTERVAL_MS as f64;
         if is_behind || lists.machine_busy.max(watches.machine_busy) > MAX_MACHINE_BUSY {
             self.sample.mark_saturated(|_, _| true);
@@ -553,6 +556,12 @@ impl<'a> Runner<'a> {
 
     fn add_cpu(&mut self, name: &str, cpu_us: f64) {
         self.sample.add(name, &[(Metric::CpuPerRequest, cpu_us)], &[]);
+    }
+
+    /// Runs a read without measuring it. Only the first read of etcd's memory-mapped file pays for
+    /// the page faults, and only the first large response grows a server's heap.
+    pub(super) fn warm_up(&self, operation: &str, flags: &str) -> Result<(), CompareError> {
+        self.target.operation(operation, flags).map(drop)
     }
 
     pub(super) fn time_operation(
