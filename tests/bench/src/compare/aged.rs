@@ -128,7 +128,7 @@ impl Runner<'_> {
         self.target.operation("put-keys", &format!("--keys={values} --writers=8"))?;
         self.settle(name)?;
 
-        self.warm_up("hash", "")?;
+        self.target.warm_up("hash", "")?;
         let report = self.repeat(&self.target, "hash")?;
         let figures = [(Metric::CpuPerValue, cpu_us_per_call(&report) / values as f64)];
         self.sample.add(name, &figures, &report.problems);
@@ -154,7 +154,10 @@ impl Runner<'_> {
         fresh: Option<Reference<'_>>,
     ) -> Result<(), CompareError> {
         // HashKV reads every version.
-        self.warm_up("hash", "")?;
+        self.target.warm_up("hash", "")?;
+        if let Some((target, _)) = fresh {
+            target.warm_up("hash", "")?;
+        }
 
         for call @ (name, operation) in calls {
             let fresh = fresh.filter(|(_, compared)| compared.contains(call));

@@ -50,9 +50,6 @@ pub(crate) struct KubernetesReport {
     /// The same for each process, in the order of [`Target::pids`].
     #[serde(default)]
     pub process_cpu_us_per_write: Vec<f64>,
-    /// The number of events that all watchers received.
-    #[serde(default)]
-    pub events: f64,
     #[serde(default)]
     pub list_page: Latency,
     pub write: Latency,
@@ -139,6 +136,12 @@ impl Target {
     ) -> Result<Run<OperationReport>, CompareError> {
         let flags = format!("--json --operation={name} {flags}");
         self.run_generator("kubebench", &flags, parse_kubebench)
+    }
+
+    /// Runs a read without measuring it. Only the first read of etcd's memory-mapped file pays for
+    /// the page faults, and only the first large response grows a server's heap.
+    pub(crate) fn warm_up(&self, operation: &str, flags: &str) -> Result<(), CompareError> {
+        self.operation(operation, flags).map(drop)
     }
 
     /// Runs etcd's `benchmark`. Spaces separate the arguments.

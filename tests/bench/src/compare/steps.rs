@@ -342,9 +342,9 @@ impl<'a> Runner<'a> {
         let large_pages = format!("{pods} --page-size=10000");
 
         self.time_operation("1 GB, fill", "fill", &pods)?;
-        self.warm_up("list", &small_pages)?;
+        self.target.warm_up("list", &small_pages)?;
         self.time_operation("1 GB, list in pages of 500", "list", &small_pages)?;
-        self.warm_up("list", &large_pages)?;
+        self.target.warm_up("list", &large_pages)?;
         self.time_operation("1 GB, list in pages of 10,000", "list", &large_pages)?;
         with_busy_cores(|| {
             self.time_operation("1 GB, list while all cores are busy", "list", &small_pages)
@@ -388,15 +388,14 @@ impl<'a> Runner<'a> {
         );
 
         self.time_operation("500,000 keys, fill", "put-keys", &keys)?;
-        self.warm_up("get-keys", &keys)?;
+        self.target.warm_up("get-keys", &keys)?;
         self.time_operation("500,000 keys, read at once", "get-keys", &keys)?;
         self.time_benchmark(RANGES_ROW, &ranges)?;
         self.time_operation("500,000 keys, delete", "delete-keys", &keys)?;
         self.measure_compaction("500,000 keys, compact")
     }
 
-    /// The load of Kubernetes without readers, with watchers, and with lists too. The differences
-    /// between these steps are the costs of an event and of a list.
+    /// The load of Kubernetes, first without readers, and then with watchers and lists.
     async fn readers(&mut self) -> Result<(), CompareError> {
         let mut members = self.cluster.endpoints();
         if self.side == BALSA {
@@ -412,7 +411,6 @@ impl<'a> Runner<'a> {
         self.add_cpu_by_role("no readers", &writes.process_cpu_us_per_write);
         self.sample.add("no readers", &[], &writes.problems);
 
-        let watches = self.with_readers(&readers, 0).await?;
         let lists = self.with_readers(&readers, 1).await?;
         self.add_cpu(VOTERS_ROW, lists.process_cpu_us_per_write[..VOTERS].iter().sum());
         self.add_cpu("watchers and lists, all members", lists.cpu_us_per_write);
@@ -421,23 +419,10 @@ impl<'a> Runner<'a> {
             [(Metric::P99, lists.write.p99_ms), (Metric::WatchLag, lists.watch_lag.p99_ms)];
         self.sample.add("watchers and lists", &figures, &lists.problems);
 
-        let added_us = |with: &KubernetesReport, without: &KubernetesReport| {
-            (with.cpu_us_per_write - without.cpu_us_per_write) * with.write.count
-        };
-        self.add_cpu(
-            "a list of 500 pods",
-            added_us(&lists, &watches) / lists.list_page.count.max(1.0),
-        );
-        self.add_cpu(
-            "an event for one watcher",
-            added_us(&watches, &writes) / watches.events.max(1.0),
-        );
-        self.sample.add("watchers", &[], &watches.problems);
-
         // With fewer lists, the two sides would not have done the same work.
         let list_rate = lists.list_page.count / lists.write.count * lists.writes_per_second;
         let is_behind = list_rate < 0.9 * 1000.0 / LIST_INTERVAL_MS as f64;
-        if is_behind || lists.machine_busy.max(watches.machine_busy) > MAX_MACHINE_BUSY {
+        if is_behind || lists.machine_busy > MAX_MACHINE_BUSY {
             self.sample.mark_saturated(|_, _| true);
         }
         Ok(())
@@ -556,12 +541,6 @@ impl<'a> Runner<'a> {
 
     fn add_cpu(&mut self, name: &str, cpu_us: f64) {
         self.sample.add(name, &[(Metric::CpuPerRequest, cpu_us)], &[]);
-    }
-
-    /// Runs a read without measuring it. Only the first read of etcd's memory-mapped file pays for
-    /// the page faults, and only the first large response grows a server's heap.
-    pub(super) fn warm_up(&self, operation: &str, flags: &str) -> Result<(), CompareError> {
-        self.target.operation(operation, flags).map(drop)
     }
 
     pub(super) fn time_operation(
