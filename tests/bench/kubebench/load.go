@@ -127,7 +127,7 @@ func run(cfg config, servers []apiServer) (report, error) {
 	if err := l.fill(writers); err != nil {
 		return report{}, err
 	}
-	history, err := l.writeHistory(writers)
+	history, err := l.writeHistory(writers, cfg.warmUp+cfg.history)
 	if err != nil {
 		return report{}, err
 	}
@@ -175,12 +175,12 @@ func (l *load) fill(writers []*writer) error {
 	return nil
 }
 
-// writeHistory sends --history writes at full speed, and returns the revision after them.
-func (l *load) writeHistory(writers []*writer) (int64, error) {
+// writeHistory sends unmeasured writes at full speed, and returns the revision after them.
+func (l *load) writeHistory(writers []*writer, count int) (int64, error) {
 	var group sync.WaitGroup
 	for _, w := range writers {
 		group.Go(func() {
-			for number := w.id; number < l.history && l.failures.count.Load() == 0; number += l.writers {
+			for number := w.id; number < count && l.failures.count.Load() == 0; number += l.writers {
 				if _, err := w.commit(w.nextWrite()); err != nil {
 					l.failures.add(err)
 				}

@@ -66,7 +66,7 @@ type config struct {
 	rate              int
 	duration          time.Duration
 	compactInterval   time.Duration
-	history           int
+	warmUp, history   int
 	listPages         int
 	listInterval      time.Duration
 	// readers is nil without the flag, and empty if nobody reads.
@@ -137,6 +137,7 @@ func parseFlags(args []string) (config, error) {
 	flags.IntVar(&cfg.rate, "rate", 0, "writes per second, with latency counted from when each write was due; 0 runs a closed loop")
 	flags.DurationVar(&cfg.duration, "duration", 30*time.Second, "the duration of the load, without the fill")
 	flags.DurationVar(&cfg.compactInterval, "compact-interval", 5*time.Minute, "the time between compactions, and the history that they keep; 0 disables them")
+	flags.IntVar(&cfg.warmUp, "warm-up", 0, "send this many unmeasured writes at full speed after the fill")
 	flags.IntVar(&cfg.history, "history", 0, "send this many writes at full speed before the load, and measure their compaction after it")
 	flags.IntVar(&cfg.listPages, "list-pages", 20, "the maximum number of pages in a list; 0 disables lists")
 	flags.DurationVar(&cfg.listInterval, "list-interval", 5*time.Second, "the time from the start of one list to that of the next")
@@ -204,6 +205,7 @@ func (cfg config) validate() error {
 		inRange("rate", cfg.rate, 0, maxRate),
 		inRange("duration", cfg.duration, time.Millisecond, maxDuration),
 		inRange("compact-interval", cfg.compactInterval, 0, maxDuration),
+		inRange("warm-up", cfg.warmUp, 0, maxObjects),
 		inRange("history", cfg.history, 0, maxObjects),
 		inRange("list-pages", cfg.listPages, 0, maxObjects),
 		inRange("list-interval", cfg.listInterval, time.Millisecond, maxDuration),

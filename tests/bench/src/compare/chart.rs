@@ -56,7 +56,10 @@ pub(crate) fn draw(group: Group, records: &[&Record]) -> Option<String> {
         format!("<title>{}</title>", escape(group.title())),
         text(MARGIN, 22.0, r#"font-size="17" font-weight="600""#, group.title()),
     ];
-    elements.extend(legend(&setup.servers));
+    elements.extend(legend(match group {
+        Group::Readers => group.sides(setup),
+        _ => setup.servers.each_ref().map(String::as_str),
+    }));
 
     for (line, cells) in lines.iter().enumerate() {
         elements.extend(row_heading(&cells[0].name, line_top(line)));
@@ -77,12 +80,12 @@ pub(crate) fn draw(group: Group, records: &[&Record]) -> Option<String> {
     Some(elements.join("\n") + "\n</svg>\n")
 }
 
-fn legend(servers: &[String; 2]) -> Vec<String> {
-    let entry = |(side, server): (usize, &String)| {
+fn legend(servers: [&str; 2]) -> Vec<String> {
+    let entry = |(side, server): (usize, &str)| {
         let left = WIDTH - 220.0 + side as f64 * 115.0;
         [bar(left, 10.0, BAR_HEIGHT, side), text(left + 20.0, 21.5, r#"font-size="13""#, server)]
     };
-    servers.iter().enumerate().flat_map(entry).collect()
+    servers.into_iter().enumerate().flat_map(entry).collect()
 }
 
 /// The two lines of a row's name: what is sent, and how. The second may be empty.

@@ -125,7 +125,7 @@ fn generated_part(results: &Results) -> String {
     blocks.push(if lost.is_empty() {
         "In none of these rows.".to_owned()
     } else {
-        let scope = "These are all rows in which etcd has the better median, however small its lead. \
+        let scope = "These are all rows whose median ratio favours etcd, however small its lead. \
                      The tables above name their builds and machines.";
         format!("{scope}\n\n{}", table(BALSA_AND_ETCD, &lost))
     });

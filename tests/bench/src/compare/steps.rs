@@ -33,6 +33,9 @@ pub(super) const FIXED_RATE: u64 = 300;
 const COMPACTION_INTERVAL_SECONDS: u64 = 300;
 /// The duration of a Kubernetes load.
 const KUBERNETES_SECONDS: u64 = 30;
+/// The unmeasured writes before such a load. etcd keeps its last 5,000 log entries in memory, and
+/// those of the fill are three times as large as those of the load.
+const WARM_UP_WRITES: u64 = 15_000;
 
 /// A load with a fixed rate has saturated the machine if its cores were busy for more than this
 /// share of the time. Requests then mostly wait for a core.
@@ -143,7 +146,8 @@ impl<'a> Runner<'a> {
     /// The load of Kubernetes in a closed loop. It ends before the first compaction is due.
     fn maximum_rate(&mut self, pod_kb: u64, writers: u32) -> Result<(), CompareError> {
         let name = format!("{pod_kb} KB pods, maximum rate");
-        let report = self.kubernetes(pod_kb, &format!("--writers={writers}"))?;
+        let flags = format!("--writers={writers} --warm-up={}", self.count(WARM_UP_WRITES));
+        let report = self.kubernetes(pod_kb, &flags)?;
         self.sample.add(&name, &[(Metric::Rate, report.writes_per_second)], &[]);
         self.add_kubernetes(&name, &report);
         Ok(())
