@@ -33,8 +33,8 @@ pub(super) const FIXED_RATE: u64 = 300;
 const COMPACTION_INTERVAL_SECONDS: u64 = 300;
 /// The duration of a Kubernetes load.
 const KUBERNETES_SECONDS: u64 = 30;
-/// The unmeasured writes before such a load. etcd keeps its last 5,000 log entries in memory, and
-/// those of the fill are three times as large as those of the load.
+/// The unmeasured writes before a load at maximum rate. etcd keeps its last 5,000 log entries in
+/// memory, and those of the fill are three times as large as those of the load.
 const WARM_UP_WRITES: u64 = 15_000;
 
 /// A load with a fixed rate has saturated the machine if its cores were busy for more than this
