@@ -10,7 +10,7 @@ use crate::Result;
 use crate::outcome::{Figures, Outcome};
 use crate::rows::{self, Row};
 use crate::run::RECOVERY;
-use crate::verdict::{clearly_behind, failures};
+use crate::verdict::{clearly_behind, failures, without_wait_for_tcp};
 
 /// The result of one row: a line of the file `faults.jsonl` beside the page.
 #[derive(Debug, Deserialize, Serialize)]
@@ -86,7 +86,7 @@ impl Matrix {
         for (row, Record { balsa, etcd, .. }) in &self.0 {
             let name = &row.name;
             let losses = clearly_behind(row, balsa, etcd).join(", ");
-            let wins = clearly_behind(row, etcd, balsa);
+            let wins = clearly_behind(row, &without_wait_for_tcp(row, etcd, balsa), balsa);
             match (losses.is_empty(), wins.is_empty()) {
                 (false, true) => worse.push(format!("`{name}` ({losses})")),
                 (false, false) => mixed.push(format!("`{name}` (worse in: {losses})")),

@@ -27,6 +27,26 @@ pub(crate) fn clearly_behind(row: &Row, server: &Outcome, other: &Outcome) -> Ve
     figures.into_iter().filter_map(|(name, is_behind)| is_behind.then_some(name)).collect()
 }
 
+/// etcd's outcome, scaled as if it had recovered as early as Balsa from a fault that stalls links.
+///
+/// etcd's calls go on failing until TCP retransmits. That wait follows from the length that we
+/// chose for the fault, so it must not decide a row in Balsa's favour.
+pub(crate) fn without_wait_for_tcp(row: &Row, etcd: &Outcome, balsa: &Outcome) -> Outcome {
+    let mut scaled = etcd.clone();
+    if row.has_comparable_recovery() || etcd.recovery_ms <= balsa.recovery_ms {
+        return scaled;
+    }
+
+    let disturbed_ms = |outcome: &Outcome| row.duration.as_millis() as i64 + outcome.recovery_ms;
+    let scale = |figure: i64| figure * disturbed_ms(balsa) / disturbed_ms(etcd);
+    for figures in [&mut scaled.balanced].into_iter().chain(&mut scaled.healthy) {
+        figures.failed = scale(figures.failed as i64) as usize;
+        figures.late_events = scale(figures.late_events as i64) as usize;
+        figures.outage_ms = scale(figures.outage_ms);
+    }
+    scaled
+}
+
 /// Why Balsa fails the row; empty if it passes.
 ///
 /// A random row has no bound. In its place, Balsa must not be clearly behind etcd, if etcd has run.
@@ -116,6 +136,18 @@ mod tests {
         let behind = |name| clearly_behind(&Row::by_name(name).expect("find row"), &late, &quick);
         assert!(behind("cut-follower").is_empty());
         assert_eq!(behind("hang-follower"), ["recovery"]);
+    }
+
+    #[test]
+    fn failures_during_the_wait_for_tcp_do_not_count_against_etcd() {
+        let failed = |failed| pinned(Figures { failed, ..Figures::default() });
+        let (balsa, etcd) = (failed(620), Outcome { recovery_ms: 3000, ..failed(990) });
+        let behind = |name| {
+            let row = &Row::by_name(name).expect("find row");
+            clearly_behind(row, &without_wait_for_tcp(row, &etcd, &balsa), &balsa)
+        };
+        assert!(behind("mtu-all").is_empty());
+        assert_eq!(behind("hang-all"), ["failures", "recovery"]);
     }
 
     #[test]
