@@ -154,7 +154,7 @@ impl MemoryLimit {
         // Requests and responses can wait for memory, so they leave headroom in the shared part for
         // new connections and calls. Requests may borrow only a quarter of it, because a flood of
         // requests fills whatever it is given, and the allocator keeps the freed buffers for
-        // several seconds.
+        // about a second.
         let [calls, requests, responses] = Pool::sharing(
             shared,
             [
