@@ -1,20 +1,70 @@
-//! With a prebuilt, shared RocksDB in `ROCKSDB_LIB_DIR`, adds that directory to the rpath of this
-//! package's executables, so that they run without `LD_LIBRARY_PATH`.
-
-use std::env;
+//! Prepares the build with RocksDB: configures the server's allocator, and lets the executables
+//! find a prebuilt RocksDB. The other builds need neither.
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
-    if env::var_os("CARGO_FEATURE_ROCKSDB").is_none() {
-        return;
+
+    #[cfg(feature = "rocksdb")]
+    {
+        full_build::configure_jemalloc();
+        full_build::add_rpath();
+    }
+}
+
+#[cfg(feature = "rocksdb")]
+mod full_build {
+    use std::path::PathBuf;
+    use std::{env, fs};
+
+    /// The settings of jemalloc, without which a member can exceed its memory limit
+    /// (docs/adr/0018-memory.md).
+    const JEMALLOC_SETTINGS: [&str; 3] = [
+        // jemalloc keeps freed memory for ten seconds by default. When the load changes quickly,
+        // that comes on top of what the memory budget allows.
+        "dirty_decay_ms:1000",
+        // By default there are four arenas for each core, so on a large host each thread keeps
+        // freed memory that no other can reuse. Threads rarely contend for eight arenas, since each
+        // thread caches its small allocations.
+        "narenas:8",
+        // Buffers of 256 KiB or more share one further arena, so that any thread can reuse them.
+        // The threshold cannot be lower, because jemalloc ignores one below four pages, and a page
+        // has 64 KiB on arm64. This setting needs jemalloc's feature `background_threads`, or each
+        // of these buffers would be returned to the kernel as soon as it is freed.
+        "oversize_threshold:262144",
+    ];
+
+    /// Links the settings into the server, as the variable `malloc_conf` that jemalloc reads.
+    ///
+    /// The variable is defined in C, because exporting a symbol from Rust counts as `unsafe`. A
+    /// setting in `.cargo/config.toml` would not reach anyone who installs the published crate.
+    pub fn configure_jemalloc() {
+        let settings = JEMALLOC_SETTINGS.join(",");
+        // jemalloc's symbols have a prefix on the platforms where it cannot take the name `malloc`.
+        let code = ["malloc_conf", "_rjem_malloc_conf"]
+            .map(|name| format!("const char *{name} = \"{settings}\";\n"))
+            .concat();
+
+        let directory = env::var_os("OUT_DIR").expect("cargo sets OUT_DIR");
+        let source = PathBuf::from(directory).join("malloc_conf.c");
+        fs::write(&source, code).expect("write the settings of jemalloc");
+
+        // The linker would skip a library, since jemalloc has a weak definition of the variable.
+        for object in cc::Build::new().file(source).compile_intermediates() {
+            println!("cargo:rustc-link-arg-bins={}", object.display());
+        }
     }
 
-    println!("cargo:rerun-if-env-changed=ROCKSDB_LIB_DIR");
-    println!("cargo:rerun-if-env-changed=ROCKSDB_STATIC");
-    if let (Ok(directory), None) = (env::var("ROCKSDB_LIB_DIR"), env::var_os("ROCKSDB_STATIC")) {
-        // `scripts/install` copies the library there, so that an installation does not need the
-        // directory that it was built with.
-        println!("cargo:rustc-link-arg=-Wl,-rpath,$ORIGIN/../lib/balsa-rocksdb");
-        println!("cargo:rustc-link-arg=-Wl,-rpath,{directory}");
+    /// With a prebuilt, shared RocksDB in `ROCKSDB_LIB_DIR`, adds that directory to the rpath of
+    /// this package's executables, so that they run without `LD_LIBRARY_PATH`.
+    pub fn add_rpath() {
+        println!("cargo:rerun-if-env-changed=ROCKSDB_LIB_DIR");
+        println!("cargo:rerun-if-env-changed=ROCKSDB_STATIC");
+        if let (Ok(directory), None) = (env::var("ROCKSDB_LIB_DIR"), env::var_os("ROCKSDB_STATIC"))
+        {
+            // `scripts/install` copies the library there, so that an installation does not need the
+            // directory that it was built with.
+            println!("cargo:rustc-link-arg=-Wl,-rpath,$ORIGIN/../lib/balsa-rocksdb");
+            println!("cargo:rustc-link-arg=-Wl,-rpath,{directory}");
+        }
     }
 }

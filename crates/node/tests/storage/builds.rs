@@ -98,6 +98,27 @@ async fn a_node_that_is_stopped_at_any_moment_is_not_aborted() {
     }
 }
 
+/// jemalloc would silently use its defaults if `build.rs` defined the wrong symbol.
+#[cfg(target_os = "linux")]
+#[test]
+fn the_allocator_has_the_settings_that_the_memory_limit_relies_on() {
+    let mut command = std::process::Command::new(balsa());
+    command.arg("--version").env("MALLOC_CONF", "stats_print:true");
+    let output = command.output().expect("run balsa");
+    let report = String::from_utf8_lossy(&output.stderr);
+
+    for setting in [
+        "opt.background_thread: true",
+        "opt.dirty_decay_ms: 1000",
+        "opt.narenas: 8",
+        "opt.oversize_threshold: 262144",
+    ] {
+        // Some lines go on with the current value, in parentheses.
+        let mut settings = report.lines().filter_map(|line| line.trim().split(" (").next());
+        assert!(settings.any(|found| found == setting), "{setting} is missing in: {report}");
+    }
+}
+
 /// The binary of this test's own build, which `make test-full` compiles without RocksDB.
 fn small_build() -> PathBuf {
     PathBuf::from(env!("CARGO_BIN_EXE_balsa"))

@@ -36,7 +36,8 @@ use flags::{DevConfig, FlagError, Invocation};
 use restore::RestoreOptions;
 use serve::{EXIT_FAILURE, EXIT_USAGE};
 
-/// The allocator is jemalloc, which also replaces `malloc` for RocksDB.
+/// The allocator is jemalloc, which also replaces `malloc` for RocksDB. `build.rs` has its
+/// settings.
 ///
 /// glibc and mimalloc keep freed memory with the thread that allocated it. With either of them, a
 /// node uses nearly twice as much memory under mixed loads.
