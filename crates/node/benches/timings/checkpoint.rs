@@ -16,11 +16,11 @@ const KEYS: u64 = 1 << 18;
 const VALUE_BYTES: usize = 4 << 10;
 
 /// How many clients write while the checkpoint is taken.
-const CLIENTS: u64 = 8;
+const CLIENTS: u32 = 8;
 
 /// The number of entries between two checkpoints. The writes before the measured checkpoint are
 /// compared with those during it.
-const SNAPSHOT_COUNT: &str = "40000";
+const SNAPSHOT_COUNT: u32 = 40_000;
 
 /// Writes within this time before and after the end of the checkpoint count as affected by it.
 const AROUND: Duration = Duration::from_secs(2);
@@ -41,7 +41,7 @@ const SNAPSHOTS_TAKEN: &str = "balsa_snapshots_taken_total";
 /// the seconds before.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_checkpoint_at_most_doubles_the_p99_of_writes() {
-    let mut cluster = Cluster::start(3, &["--snapshot-count", SNAPSHOT_COUNT]).await;
+    let mut cluster = Cluster::start(3, &[&format!("--snapshot-count={SNAPSHOT_COUNT}")]).await;
     let leader = cluster.wait_leader().await;
     cluster.connection(leader).put_all((0..KEYS).map(filling_put)).await;
     let must_stop = Arc::new(AtomicBool::new(false));
@@ -101,11 +101,16 @@ struct Call {
 
 async fn write(
     mut connection: balsa_testkit::client::Connection,
-    client: u64,
+    client: u32,
     must_stop: Arc<AtomicBool>,
 ) -> Vec<Call> {
+    // Without a limit on the rate, a fast machine takes checkpoints too often for a quiet period.
+    let between_checkpoints = AROUND + QUIET + Duration::from_secs(1);
+    let mut pace = tokio::time::interval(between_checkpoints * CLIENTS / SNAPSHOT_COUNT);
+
     let mut calls = Vec::new();
     while !must_stop.load(Ordering::Relaxed) {
+        pace.tick().await;
         let key = format!("written/{client}/{}", calls.len()).into();
         let put = PutRequest { key, value: vec![b'v'; 256].into(), ..PutRequest::default() };
         let start = Instant::now();
