@@ -13,7 +13,7 @@
 use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::{fs, io};
+use std::{fs, io, thread};
 
 use super::CompareError;
 use super::generators::OperationReport;
@@ -32,6 +32,9 @@ const HUGE_PODS: u64 = 30_000_000_000 / POD_BYTES;
 /// entries in memory, and up to 10,000 on disk. These puts replace the unusually large entries of
 /// the fill, which would otherwise take gigabytes of both.
 const TINY_PUTS: u64 = 12_000;
+/// The pause after those puts. etcd deletes its obsolete log files only every 30 s, and would
+/// otherwise delete gigabytes of them during the measured writes.
+const LOG_PURGE_SECONDS: u64 = 35;
 
 /// How long the point reads last, and the writes before and after a compaction.
 const PHASE_SECONDS: u64 = 15;
@@ -43,6 +46,7 @@ impl Runner<'_> {
         self.target.operation("put-pods", &format!("{pods} --seed=1"))?;
         self.target.operation("put-pods", &pods)?;
         self.target.benchmark(&format!("--clients=100 put --total={}", self.count(TINY_PUTS)))?;
+        thread::sleep(self.seconds(LOG_PURGE_SECONDS));
         self.settle("8 GB")?;
 
         // The backup comes first, while the store has its full size.

@@ -267,8 +267,11 @@ impl Row {
     pub(crate) fn verdict(&self) -> Verdict {
         let totals = [self.values()];
         let rounds = if self.metric.is_count() { &totals[..] } else { &self.rounds };
+        // CPU times are whole clock ticks, so a ratio can equal the factor. The stored values are
+        // rounded, and that must not break such a tie.
+        let is_clear = |ratio: f64| (ratio * 1e3).round() / 1e3 > CLEAR_FACTOR;
         let is_always_higher = |side: usize, other: usize| {
-            rounds.iter().all(|round| round[side] > round[other] * CLEAR_FACTOR)
+            rounds.iter().all(|round| is_clear(round[side] / round[other]))
         };
 
         let sides = (is_always_higher(BALSA, BASELINE), is_always_higher(BASELINE, BALSA));
@@ -449,6 +452,7 @@ mod tests {
         assert_eq!(verdict(Metric::Time, &[[1.0, 1.2], [1.0, 3.0]]), Verdict::Better);
         assert_eq!(verdict(Metric::Rate, &[[1.0, 1.2], [1.0, 3.0]]), Verdict::Worse);
         assert_eq!(verdict(Metric::Time, &[[1.0, 1.05], [1.0, 3.0]]), Verdict::Same);
+        assert_eq!(verdict(Metric::IdleCpu, &[[19.9994, 21.9994]]), Verdict::Same);
         assert_eq!(verdict(Metric::CancelledWatchers, &[[0.0, 0.0]]), Verdict::Same);
         assert_eq!(verdict(Metric::CancelledWatchers, &[[0.0, 0.0], [1.0, 0.0]]), Verdict::Worse);
     }
