@@ -20,8 +20,9 @@ mod full_build {
     /// (docs/adr/0018-memory.md).
     const JEMALLOC_SETTINGS: [&str; 3] = [
         // jemalloc keeps freed memory for ten seconds by default. When the load changes quickly,
-        // that comes on top of what the memory budget allows.
-        "dirty_decay_ms:1000",
+        // that comes on top of what the memory budget allows. A much shorter time than this one
+        // costs CPU time for page faults.
+        "dirty_decay_ms:250",
         // By default there are four arenas for each core, so on a large host each thread keeps
         // freed memory that no other can reuse. Threads rarely contend for eight arenas, since each
         // thread caches its small allocations.

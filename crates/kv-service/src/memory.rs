@@ -153,8 +153,8 @@ impl MemoryLimit {
 
         // Requests and responses can wait for memory, so they leave headroom in the shared part for
         // new connections and calls. Requests may borrow only a quarter of it, because a flood of
-        // requests fills whatever it is given, and the allocator keeps the freed buffers for
-        // about a second.
+        // requests fills whatever it is given, and the allocator keeps the freed buffers for a
+        // short time.
         let [calls, requests, responses] = Pool::sharing(
             shared,
             [

@@ -109,7 +109,7 @@ fn the_allocator_has_the_settings_that_the_memory_limit_relies_on() {
 
     for setting in [
         "opt.background_thread: true",
-        "opt.dirty_decay_ms: 1000",
+        "opt.dirty_decay_ms: 250",
         "opt.narenas: 8",
         "opt.oversize_threshold: 262144",
     ] {
