@@ -38,7 +38,7 @@ mod full_build {
     ///
     /// The variable is defined in C, because exporting a symbol from Rust counts as `unsafe`. A
     /// setting in `.cargo/config.toml` would not reach anyone who installs the published crate.
-    pub fn configure_jemalloc() {
+    pub(super) fn configure_jemalloc() {
         let settings = JEMALLOC_SETTINGS.join(",");
         // jemalloc's symbols have a prefix on the platforms where it cannot take the name `malloc`.
         let code = ["malloc_conf", "_rjem_malloc_conf"]
@@ -57,7 +57,7 @@ mod full_build {
 
     /// With a prebuilt, shared RocksDB in `ROCKSDB_LIB_DIR`, adds that directory to the rpath of
     /// this package's executables, so that they run without `LD_LIBRARY_PATH`.
-    pub fn add_rpath() {
+    pub(super) fn add_rpath() {
         println!("cargo:rerun-if-env-changed=ROCKSDB_LIB_DIR");
         println!("cargo:rerun-if-env-changed=ROCKSDB_STATIC");
         if let (Ok(directory), None) = (env::var("ROCKSDB_LIB_DIR"), env::var_os("ROCKSDB_STATIC"))
