@@ -187,8 +187,8 @@ impl DataDir {
     ///
     /// # Errors
     ///
-    /// [`StorageError::Rejected`] if it holds an unfinished restore or conversion, or links to a log
-    /// that is missing; other variants if it cannot be read.
+    /// [`StorageError::Rejected`] if it holds an unfinished restore or conversion, is in another
+    /// format, or links to a log that is missing; other variants if it cannot be read.
     pub fn identify(&self) -> Result<Option<DirectoryId>, StorageError> {
         self.check_is_no_member_dir()?;
         self.check_log_is_mounted()?;
@@ -359,6 +359,11 @@ impl DataDir {
         name: &str,
     ) -> Result<Option<T>, StorageError> {
         read_value(&*ReadOnlyFiles::protect(Arc::clone(&self.files)), &member(name))
+    }
+
+    /// Reads a metadata file without checking or parsing it.
+    pub(crate) fn read_metadata_text(&self, name: &str) -> Result<Option<String>, StorageError> {
+        read_text(&*ReadOnlyFiles::protect(Arc::clone(&self.files)), &member(name))
     }
 
     /// Durably deletes a metadata file written by [`DataDir::write_metadata`], if it exists.
@@ -712,7 +717,7 @@ fn with_checksum(line: &str) -> String {
 
 /// Parses the output of [`with_checksum`], and returns its first line; `None` if the text is
 /// damaged.
-fn checked_text(text: &str) -> Option<&str> {
+pub(crate) fn checked_text(text: &str) -> Option<&str> {
     text.lines().next().filter(|line| with_checksum(line) == text)
 }
 

@@ -127,7 +127,10 @@ impl From<ApplicationName> for Application {
 
 impl Record {
     pub(crate) fn read(data_dir: &DataDir) -> Result<Record, StorageError> {
-        Ok(data_dir.read_metadata(RECORD)?.unwrap_or_default())
+        match data_dir.read_metadata(RECORD) {
+            Ok(record) => Ok(record.unwrap_or_default()),
+            Err(error) => data_dir.check_format().and(Err(error)),
+        }
     }
 
     /// Durably writes the record, if it has changed.

@@ -30,6 +30,7 @@ mod damage;
 pub mod directory;
 pub mod environment;
 mod error;
+mod format;
 mod health;
 pub mod identity;
 pub mod membership;

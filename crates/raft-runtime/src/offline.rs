@@ -147,6 +147,7 @@ impl StoppedMember {
     /// log.
     fn lock_log(data_dir: &DataDir) -> Result<Option<LogDirectory>, StorageError> {
         data_dir.check_is_no_member_dir()?;
+        data_dir.check_format()?;
         data_dir.check_log_is_own()?;
         // Ignore an unreadable record here, because the member's data may still be intact.
         if let Ok(Some(work)) = data_dir.pending_operation() {

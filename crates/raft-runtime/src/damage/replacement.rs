@@ -92,6 +92,7 @@ impl Settings {
         damage: Option<String>,
     ) -> BoxFuture<Result<ReplacementOutcome, StartError>> {
         Box::pin(async move {
+            self.data_dir.check_format()?;
             let Some(mut replacement) = Replacement::new(&self) else {
                 return Ok(ReplacementOutcome::Declined);
             };

@@ -74,6 +74,7 @@ pub(crate) async fn open(
     mut settings: Settings,
     runtime: NodeRuntime,
 ) -> Result<OpenedNode, StartError> {
+    settings.data_dir.check_format()?;
     space::free_space_for_start(&settings.data_dir, settings.storage.disk_reserve);
     settings.data_dir.sync_metadata()?;
     if !settings.cluster.join.is_empty() {

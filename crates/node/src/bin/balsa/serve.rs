@@ -225,6 +225,7 @@ fn restart(program: io::Result<PathBuf>) -> ExitCode {
 
 fn prepare_data_dir(config: &mut Settings) -> Result<(), RunError> {
     choose_data_dir(config)?;
+    DataDir::from(&config.data_dir).check_format().map_err(NodeStartError::from)?;
     config.cluster.replace_if_damaged =
         !config.cluster.join.is_empty() && !wal_dir::has_foreign_link(&config.data_dir);
 
