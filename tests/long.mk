@@ -40,7 +40,7 @@ MOVE_FLAGS = --build "$(TARGET_DIR)/compat" --binaries "$(TARGET_DIR)/release" -
 
 # What `make test-long` runs: these parts, or all.
 PARTS ?=
-LONG_PARTS := lints release types libraries nodes timings sim instructions console kubebench \
+LONG_PARTS := lints release types libraries nodes upgrade timings sim instructions console kubebench \
 	platforms arm64 packages fuzz faults compat move deploy dist
 # What its part `deploy` runs: these sections of deploy/test, or all.
 DEPLOYMENTS ?=
@@ -75,6 +75,7 @@ faults: build $(addprefix $(TARGET_DIR)/etcd/,etcd kubebench) ## Compare Balsa w
 # The parts of test-long.
 
 ONE_AT_A_TIME := --no-fail-fast -- --test-threads=1 --nocapture
+UPGRADE_TEST := a_cluster_is_upgraded_from_the_latest_release
 
 # The binaries without test support, the library without the server, and the remaining packages.
 long-lints: doc-check proto-check
@@ -112,8 +113,15 @@ long-libraries: deps announce
 long-nodes long-timings: export PROCESS_TESTS_ON := $(abspath $(TARGET_DIR))/release/balsa
 
 long-nodes: build $(TARGET_DIR)/etcd/etcd
-	cargo test $(FULL) --test '*' $(ONE_AT_A_TIME) --ignored
+	cargo test $(FULL) --test '*' $(ONE_AT_A_TIME) --ignored --skip $(UPGRADE_TEST)
 	PROCESS_TESTS_FLAGS=--log-store=rocksdb cargo test $(FULL) --test process $(ONE_AT_A_TIME) --ignored crashes:: durability::
+
+# Upgrade a cluster from the latest release and roll it back, then build that release's examples on
+# the current crates. RELEASED_BALSA may name the release's server, which is otherwise built once.
+long-upgrade: extended
+	[[ -n $${RELEASED_BALSA:-} ]] || scripts/released
+	PROCESS_TESTS_ON="$(EXTENDED_DIR)/balsa" cargo test --locked --test storage $(ONE_AT_A_TIME) --ignored $(UPGRADE_TEST)
+	scripts/released --programs
 
 long-timings: build $(TARGET_DIR)/etcd/benchmark
 	cargo test $(FULL) --bench timings $(ONE_AT_A_TIME)

@@ -23,12 +23,13 @@ jobs:
       matrix:
         # `sim`, `compat` and `fuzz` are jobs below. The workflow `ci` covers `platforms`, and
         # `release` covers `packages` and `dist`. `arm64`, `faults`, `move` and `deploy` are run by hand.
-        part: [lints, release, types, libraries, nodes, timings, instructions, console, kubebench]
+        part: [lints, release, types, libraries, nodes, upgrade, timings, instructions, console, kubebench]
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     steps:
       - uses: actions/checkout@v5
-        with: {persist-credentials: false}
+        # The part `upgrade` builds the latest release from the history.
+        with: {persist-credentials: false, fetch-depth: 0}
       - uses: ./.github/actions/setup
         with: {packages: true, rocksdb: true, namespaces: true}
       - run: sudo scripts/deps instructions

@@ -1,37 +1,35 @@
-//! Tests of what an upgrade relies on (docs/upgrades.md): old data stays readable, and a rolling
-//! restart does not disturb clients.
+//! Tests of what an upgrade relies on (docs/upgrades.md): old data stays readable, and a cluster
+//! changes its release one member at a time.
+
+mod older_format;
+mod rolling;
 
 use std::path::Path;
 use std::process::Command;
 use std::{env, fs};
 
-use balsa_kv_statemachine::FIRST_FORMAT;
 use balsa_testkit::binaries;
 use balsa_testkit::etcd::tools as etcd_tools;
-use balsa_testkit::process::snapshots::INSTALLED;
-use balsa_testkit::process::{Cluster, Load, STEP_TIMEOUT};
+use balsa_testkit::process::Cluster;
 
 use crate::clusters;
 
 /// This directory.
 const HERE: &str = "tests/storage/upgrades";
-/// The releases whose files `sample write` has recorded, and the format versions of those files.
-const RELEASES: [(&str, u32); 1] = [("0.1.0", FIRST_FORMAT)];
-const CLIENTS: usize = 6;
 
 #[test]
 fn this_release_has_recorded_its_files() {
     let version = env!("CARGO_PKG_VERSION");
-    assert!(RELEASES.iter().any(|(release, _)| *release == version), "see docs/releasing.md");
+    assert!(releases().iter().any(|(release, _)| *release == version), "see docs/releasing.md");
 }
 
 /// With the state in memory, a node reads everything from the snapshot and the log.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_data_directory_of_every_release_is_read() {
-    for (release, format) in RELEASES {
+    for (release, format) in releases() {
         for flags in [&[][..], &["--state-in-memory"]] {
             let mut cluster = clusters::unstarted(1, flags);
-            unpack(release, "data.tar.xz", &cluster);
+            unpack(&format!("releases/{release}/data.tar.xz"), &cluster);
             cluster.spawn().expect("start node");
             cluster.wait_for_log(0, &["ready to serve client requests"]).await;
 
@@ -44,9 +42,9 @@ async fn the_data_directory_of_every_release_is_read() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_archive_of_every_release_is_restored() {
-    for (release, _) in RELEASES {
+    for (release, _) in releases() {
         let mut cluster = clusters::unstarted(1, &[]);
-        unpack(release, "archive.tar.xz", &cluster);
+        unpack(&format!("releases/{release}/archive.tar.xz"), &cluster);
         for command in ["backup verify archive", "backup restore archive restored.db"] {
             let mut kvctl = Command::new(binaries::kvctl());
             output_of(kvctl.args(command.split(' ')).current_dir(cluster.directory()));
@@ -59,39 +57,19 @@ async fn the_archive_of_every_release_is_restored() {
     }
 }
 
-/// Each member is down for so long that it needs a snapshot. Its clients use the others meanwhile.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes half a minute; run by `make test-long`"]
-async fn a_rolling_restart_fails_writes_only_when_the_leader_changes() {
-    let mut cluster = clusters::start_stable(3, &["--snapshot-count=100"]).await;
-    let load =
-        Load::start_with_timeout("rolling", &cluster.endpoints(), CLIENTS, STEP_TIMEOUT).paced();
-    load.wait_for_writes(100).await;
-
-    let leader = cluster.wait_leader().await;
-    for node in cluster.others(leader).into_iter().chain([leader]) {
-        let mut others = cluster.endpoints();
-        others.remove(node);
-        load.move_to(&others).await;
-        let ended = cluster.process(node).stop(STEP_TIMEOUT).expect("stop node");
-        assert!(ended.success(), "{ended}");
-        cluster.write_past_snapshots(&cluster.running()).await;
-
-        cluster.start_node(node).await;
-        assert!(cluster.metric(node, INSTALLED).await > 0.0, "the node needed no snapshot");
-        load.move_to(&cluster.endpoints()).await;
-        load.wait_for_more_writes(100).await;
-
-        // Each client has one write in flight when the leader changes.
-        let may_fail = if node == leader { CLIENTS } else { 0 };
-        assert!(load.failed() <= may_fail, "{:?}", load.failures());
-    }
-    cluster.verify(&load.stop().await).await;
+/// The releases whose files `sample write` has recorded, and the format versions of those files.
+fn releases() -> Vec<(&'static str, u32)> {
+    let lines = include_str!("releases/list.txt").lines().filter(|line| !line.starts_with('#'));
+    let release = |line: &'static str| {
+        let mut columns = line.split_whitespace();
+        Some((columns.next()?, columns.next()?.parse().ok()?))
+    };
+    lines.map(|line| release(line).expect("a line has a version and a format")).collect()
 }
 
-/// Unpacks one of a release's files into the cluster's directory.
-fn unpack(release: &str, file: &str, cluster: &Cluster) {
-    let file = format!("{HERE}/releases/{release}/{file}");
+/// Unpacks a file below this directory into the cluster's directory.
+fn unpack(file: &str, cluster: &Cluster) {
+    let file = format!("{HERE}/{file}");
     output_of(Command::new("tar").args(["-xf", &file, "-C"]).arg(cluster.directory()));
 }
 
