@@ -3,12 +3,11 @@
 //!
 //! `cargo run -p balsa-examples --bin custom_storage`
 
-use std::collections::BTreeMap;
 use std::error::Error;
 use std::path::Path;
 use std::sync::Arc;
 
-use balsa_raft_runtime::{Replica, Settings};
+use balsa_raft_runtime::{Replica, Settings, StateAccess};
 use custom_storage::counters::{FORMAT, Reply, add};
 use custom_storage::{Counters, CountersReader, FileLogFactory};
 
@@ -39,7 +38,7 @@ async fn start(directory: &Path) -> Result<(Replica<Reply>, CountersReader), Box
 
     let machine = Counters::open(opened.settings.data_dir.state_files()?, opened.bootstrap())?;
     let reader = machine.reader();
-    let records = Arc::new(reader.clone());
-    let started = opened.run(Box::new(machine), records, &mut || Ok(BTreeMap::new())).await?;
+    let recovered = opened.recover(Box::new(machine)).await?;
+    let started = recovered.run(StateAccess::new(Arc::new(reader.clone()))).await?;
     Ok((started.listen(None).await?, reader))
 }

@@ -12,18 +12,14 @@
 //! use balsa_etcd_api::Server;
 //! use balsa_proto::etcdserverpb::PutRequest;
 //! use balsa_proto::etcdserverpb::kv_client::KvClient;
-//! # use balsa_kv_service::kv_statemachine::KvStateMachine;
-//! # use balsa_kv_service::raft_storage::memory::{MemoryDisk, MemoryState};
-//! # use balsa_kv_service::{KvService, KvConfig};
+//! # use balsa_kv_service::{KvConfig, KvService, StartUntil, StateInMemory};
 //!
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let directory = tempfile::tempdir()?;
-//! # let opened = balsa_raft_runtime::Settings::new(directory.path()).open().await?;
-//! # let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?;
-//! # let store = std::sync::Arc::new(store);
-//! # let machine = KvStateMachine::open(store.clone(), opened.bootstrap())?;
-//! # let node = KvService::start(opened, machine, store, KvConfig::default()).await?;
+//! # let settings = balsa_raft_runtime::Settings::new(directory.path());
+//! # let config = KvConfig::default();
+//! # let node = KvService::start(settings, StateInMemory, config, StartUntil::Replayed).await?;
 //! let server = Server::bind("127.0.0.1:0", node.client())?;
 //!
 //! let mut remote = KvClient::connect(format!("http://{}", server.addresses()[0])).await?;

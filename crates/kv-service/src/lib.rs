@@ -8,24 +8,19 @@
 //!
 //! # Example
 //!
-//! These are the steps that `balsa-node` takes: open the log, open the state, start the service.
-//!
 //! ```
-//! use std::sync::Arc;
 //! use std::time::Duration;
 //!
-//! use balsa_kv_service::kv_statemachine::{KvStateMachine, PutRequest};
+//! use balsa_kv_service::kv_statemachine::PutRequest;
 //! use balsa_kv_service::raft_runtime::Settings;
-//! use balsa_kv_service::raft_storage::memory::{MemoryDisk, MemoryState};
-//! use balsa_kv_service::{KvService, KvConfig};
+//! use balsa_kv_service::{KvConfig, KvService, StartUntil, StateInMemory};
 //!
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let directory = tempfile::tempdir()?;
-//! let opened = Settings::new(directory.path()).open().await?;
-//! let store = Arc::new(MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?);
-//! let machine = KvStateMachine::open(store.clone(), opened.bootstrap())?;
-//! let service = KvService::start(opened, machine, store, KvConfig::default()).await?;
+//! let settings = Settings::new(directory.path());
+//! let config = KvConfig::default();
+//! let service = KvService::start(settings, StateInMemory, config, StartUntil::Replayed).await?;
 //!
 //! // A key with a lease is deleted when the lease ends.
 //! let client = service.client();
@@ -43,7 +38,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `service`, `bump` | start and stop; bumping the revision of a forced new cluster |
+//! | `start`, `service`, `bump` | start and stop; bumping the revision of a forced new cluster |
 //! | `client` | every request, one file for each feature; follow a write from `client/mod.rs` |
 //! | `memory` | the memory budget: how it is sized and divided |
 //! | `background` | automatic compaction, corruption checks, the alarm `NOSPACE` |
@@ -69,8 +64,9 @@ mod planted;
 mod quota;
 mod service;
 mod space;
+mod start;
 
-pub use background::corruption::{CorruptionChecks, InconsistencyError, find_inconsistency};
+pub use background::corruption::{CorruptionChecks, InconsistencyError};
 pub use balsa_raft_runtime::{Cause, Condition, Diagnosis};
 pub use client::{
     Auth, AuthConfig, Backup, Client, ClientLimits, Cluster, Consistency, ElectionObserver,
@@ -84,6 +80,7 @@ pub use planted::Bug;
 pub use quota::Quota;
 pub use service::{KvConfig, KvService};
 pub use space::SpaceLimit;
+pub use start::{KvStartError, StartUntil, StateCondition, StateFactory, StateInMemory};
 
 // The crates whose types appear in this crate's signatures.
 pub use {

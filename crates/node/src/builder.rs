@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use balsa_kv_service::{
     AuthConfig, ClientLimits, CorruptionChecks, InconsistencyError, KvConfig, KvService,
-    MemoryLimit, Quota, RootPassword, find_inconsistency,
+    KvStartError, MemoryLimit, Quota, RootPassword, StartUntil, StateCondition, StateFactory,
 };
 use balsa_kv_statemachine::KvStateMachine;
 use balsa_kv_statemachine::background::AutoCompaction;
@@ -20,7 +20,7 @@ use balsa_raft_runtime::directory::{DataDir, Owner, PendingOperation};
 use balsa_raft_runtime::environment::BoxFuture;
 use balsa_raft_runtime::{ConfigError, ReplacementOutcome, Settings, StartError};
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
-use balsa_raft_storage::{RawStateMachine, StateStore, StorageError};
+use balsa_raft_storage::{StateStore, StorageError};
 
 use crate::etcd_files;
 use crate::node::Node;
@@ -134,6 +134,15 @@ impl From<StartError> for NodeStartError {
                 NodeStartError::NeedsRocksDb { directory }
             }
             error => NodeStartError::Replica(error),
+        }
+    }
+}
+
+impl From<KvStartError> for NodeStartError {
+    fn from(error: KvStartError) -> NodeStartError {
+        match error {
+            KvStartError::Replica(error) => error.into(),
+            KvStartError::Inconsistent(error) => error.into(),
         }
     }
 }
@@ -461,8 +470,7 @@ impl NodeBuilder {
     /// - [`NodeStartError::Replica`] for all other causes, such as an invalid setting, a locked or
     ///   corrupt data directory, a peer port that is in use, or a cluster that rejects this node.
     pub async fn start(self) -> Result<Node, NodeStartError> {
-        let Node(service) = self.launch().await?;
-        Ok(Node(service.recovered().await?))
+        self.start_until(StartUntil::Replayed).await
     }
 
     /// Like [`NodeBuilder::start`], but returns while the node is still replaying its log, so that
@@ -475,7 +483,7 @@ impl NodeBuilder {
     /// The same as for [`NodeBuilder::start`], except that a failure of the replay is reported by
     /// [`Node::wait`].
     pub fn launch(self) -> BoxFuture<Result<Node, NodeStartError>> {
-        Box::pin(self.open_and_run())
+        self.start_until(StartUntil::Listening)
     }
 
     /// Asks the cluster to replace this member because its data is damaged.
@@ -493,9 +501,16 @@ impl NodeBuilder {
         Ok(self.settings.replace_member(damage).await?)
     }
 
-    async fn open_and_run(mut self) -> Result<Node, NodeStartError> {
-        self.check_no_etcd_data()?;
+    fn start_until(self, until: StartUntil) -> BoxFuture<Result<Node, NodeStartError>> {
+        Box::pin(async move {
+            self.check_no_etcd_data()?;
+            let (settings, state, config) = self.into_parts()?;
+            Ok(Node(KvService::start(settings, state, config, until).await?))
+        })
+    }
 
+    /// Completes the settings, and returns them as the arguments of [`KvService::start`].
+    fn into_parts(mut self) -> Result<(Settings, NodeState, KvConfig), NodeStartError> {
         match self.backup.take() {
             None => {}
             Some(BackupSource::File { path, is_awaited }) => {
@@ -514,48 +529,7 @@ impl NodeBuilder {
         }
         self.kv.quota = self.quota.unwrap_or_else(|| self.default_quota());
         let NodeBuilder { settings, kv, in_memory, store, .. } = self;
-        let opened = settings.open().await?;
-
-        let open = |purpose| {
-            let data_dir = opened.settings.data_dir.clone();
-            let owner = opened.owner.clone();
-            let seed = opened.seed;
-            let bootstrap = opened.bootstrap();
-            let memory = kv.memory_limit;
-            let store = store.clone();
-            move || {
-                etcd_files::create_guard(&data_dir)?;
-                let store = match store {
-                    Some(store) => store,
-                    None => open_store(&data_dir, &owner, seed, memory, in_memory, purpose)?,
-                };
-                let machine = KvStateMachine::open(Arc::clone(&store), bootstrap)?;
-                Ok::<_, StorageError>((store, machine))
-            }
-        };
-        let [open, open_for_repair] = [StorePurpose::Node, StorePurpose::Repair].map(open);
-        let (store, machine) = match opened.runtime.blocking(open).await {
-            Err(StartError::Storage(error)) => {
-                opened.tolerate_damage(error)?;
-                opened.runtime.blocking(open_for_repair).await?
-            }
-            result => result?,
-        };
-
-        // An incomplete state is about to be replaced by a snapshot, so it is not compared.
-        if kv.corruption_checks.at_start && !machine.install_unfinished() {
-            match find_inconsistency(&opened, machine.reader().view()).await {
-                Ok(None) => {}
-                Ok(Some(_)) if opened.settings.cluster.read_replica => {
-                    return Err(opened.yield_to_voters().into());
-                }
-                Ok(Some(inconsistent)) => return Err(inconsistent.into()),
-                Err(StartError::Storage(error)) => opened.tolerate_damage(error)?,
-                Err(error) => return Err(error.into()),
-            }
-        }
-
-        Ok(Node(KvService::start(opened, machine, store, kv).await?))
+        Ok((settings, NodeState { custom: store, in_memory, memory: kv.memory_limit }, kv))
     }
 
     /// The quota if none is configured.
@@ -597,6 +571,33 @@ impl NodeBuilder {
             }
         }
         Ok(())
+    }
+}
+
+/// Where a node keeps its state.
+struct NodeState {
+    custom: Option<Arc<dyn StateStore>>,
+    in_memory: bool,
+    memory: MemoryLimit,
+}
+
+impl StateFactory for NodeState {
+    fn open(
+        &self,
+        data_dir: &DataDir,
+        owner: &Owner,
+        seed: u64,
+        condition: StateCondition,
+    ) -> Result<Arc<dyn StateStore>, StorageError> {
+        etcd_files::create_guard(data_dir)?;
+        let purpose = match condition {
+            StateCondition::Intact => StorePurpose::Node,
+            StateCondition::Damaged => StorePurpose::Repair,
+        };
+        match &self.custom {
+            Some(store) => Ok(Arc::clone(store)),
+            None => open_store(data_dir, owner, seed, self.memory, self.in_memory, purpose),
+        }
     }
 }
 

@@ -4,8 +4,8 @@
 //! This is the runtime under the crates `balsa-raft` and `balsa-node`; begin with one of those. Its
 //! API is internal, and may change in any release.
 //!
-//! A node starts in three steps: [`Settings::open`], [`OpenedNode::run`] and
-//! [`StartedNode::listen`]. Between the steps, the application opens its state machine and builds
+//! A node starts in four steps: [`Settings::open`], [`OpenedNode::recover`], [`RecoveredNode::run`]
+//! and [`StartedNode::listen`]. Between the steps, the application opens its state machine and builds
 //! its services. The result is a [`Replica`], which owns the threads, and a [`ReplicaHandle`],
 //! through which all requests pass.
 //!
@@ -39,6 +39,7 @@ pub mod offline;
 mod planted;
 mod replica;
 mod runtime;
+mod set_aside;
 mod settings;
 pub mod space;
 mod start;
@@ -49,7 +50,7 @@ pub use balsa_raft_net::DiskPressure;
 pub use damage::ReplacementOutcome;
 pub use directory::DataDir;
 pub use error::{
-    AdmissionError, ConfigError, ForceError, JoinError, MemberMismatch, NodeError, Rival,
+    AdmissionError, ConfigError, ForceError, JoinError, MemberMismatch, NodeError, Restart, Rival,
     StartError,
 };
 pub use health::{Cause, ClusterHealth, Condition, Diagnosis};
@@ -61,7 +62,10 @@ pub use runtime::{NodeRuntime, READ_THREADS};
 #[doc(hidden)]
 pub use runtime::OwnedRuntime;
 pub use settings::{SettingNames, Settings};
-pub use start::{Availability, InitialState, LostTail, OpenedNode, StartReport, StartedNode};
+pub use start::{
+    Availability, InitialState, LostTail, OpenedNode, RecoveredNode, StartReport, StartedNode,
+    StateAccess,
+};
 pub use workers::{
     CallError, Guard, Leadership, NoopObserver, Observer, Span, Trace, WorkerHandle, WorkerSet,
     panic_message, yield_now,

@@ -167,7 +167,7 @@ impl Settings {
 
     /// Identifies the data directory, checks this node's identity with its peers, and opens the log
     /// and the snapshots. The caller then opens its state machine and passes it to
-    /// [`OpenedNode::run`].
+    /// [`OpenedNode::recover`].
     ///
     /// # Errors
     ///

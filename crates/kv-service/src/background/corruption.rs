@@ -161,7 +161,7 @@ pub struct InconsistencyError {
 /// # Errors
 ///
 /// If the state cannot be read.
-pub fn find_inconsistency(
+pub(crate) fn find_inconsistency(
     opened: &OpenedNode,
     view: KvView,
 ) -> impl Future<Output = Result<Option<InconsistencyError>, StartError>> + Send {

@@ -237,6 +237,11 @@ impl MemberRecords for PublishedMembers {
         members(&self.0.view(), membership)
     }
 
+    fn names(&self) -> Result<BTreeMap<NodeId, String>, StorageError> {
+        let published = self.0.view().member_attributes()?;
+        Ok(published.into_iter().map(|(id, member)| (id, member.name)).collect())
+    }
+
     fn state_version(&self) -> Option<i64> {
         Some(self.0.view().revision())
     }

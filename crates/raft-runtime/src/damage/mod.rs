@@ -30,8 +30,7 @@ use crate::settings::Settings;
 pub(crate) use repair::Repairer;
 pub use replacement::ReplacementOutcome;
 pub(crate) use replacement::{
-    Replacement, delete_replaced_member, has_replaced_member, has_room_for_copy, is_movable,
-    peers_of_replaced_member,
+    Replacement, delete_replaced_member, has_replaced_member, peers_of_replaced_member,
 };
 pub(crate) use scrub::{FileLister, Scrub};
 

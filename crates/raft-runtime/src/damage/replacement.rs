@@ -14,10 +14,8 @@
 //! whether the leader has already granted it. If the node crashes right after the directory is
 //! renamed, it joins under a random id, like any member whose disk was wiped.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -38,22 +36,17 @@ use super::{
 use crate::directory::{DIVERGED, DataDir, LOG, MEMBER, SET_ASIDE, STATE, read_value};
 use crate::environment::{BoxFuture, Executor};
 use crate::error::StartError;
-use crate::identity::{self, ClusterRecord, Record};
+use crate::identity::{self, ClusterRecord};
 use crate::membership::{self, short_hash};
 use crate::offline::Rescue;
 use crate::replica::ReplicaHandle;
 use crate::runtime::NodeRuntime;
+use crate::set_aside::{
+    DELETED, Immovable, PEERS, REPLACED_IN, Reason, find_obstacle, history, set_aside,
+};
 use crate::settings::Settings;
 use crate::space::DiskReserve;
 use crate::start::{Survey, poll_interval};
-
-/// The name to which the damaged member's directory is renamed just before it is deleted.
-const DELETED: &str = "member.deleted";
-/// A file in [`SET_ASIDE`] that records the cluster id and the epoch in which the member was
-/// replaced.
-const REPLACED_IN: &str = "replaced-in";
-/// A file in [`SET_ASIDE`] that holds the URLs of the other members, for the successor to join.
-const PEERS: &str = "peers";
 
 /// The result of [`Settings::replace_member`]. If a replacement was attempted and failed, the
 /// reason is in the node's log.
@@ -123,8 +116,8 @@ impl Settings {
                     // A read that outlived the stopped node may still have the state's files open.
                     Response::Replaced(request) if !self.data_dir.is_in_use() => {
                         let data_dir = self.data_dir.clone();
-                        let urls = replacement.join_urls;
-                        runtime.blocking(move || set_aside(&data_dir, *request, &urls)).await?;
+                        let reason = Reason::Damaged { request, urls: replacement.join_urls };
+                        runtime.blocking(move || set_aside(&data_dir, reason)).await?;
                         return Ok(ReplacementOutcome::Replaced);
                     }
                     Response::Never => return Ok(ReplacementOutcome::Declined),
@@ -176,9 +169,8 @@ pub(super) struct Remains {
     /// When the last repair finished, as time since the Unix epoch.
     repaired_at: Option<Duration>,
     has_replaced_member: bool,
-    /// Whether the directory `member` can be moved aside by a rename; see [`is_movable`].
-    is_movable: bool,
-    has_room_for_copy: bool,
+    /// What prevents setting the data aside; `None` if nothing does.
+    immovable: Option<Immovable>,
 }
 
 /// Why a member cannot be repaired or replaced now.
@@ -216,8 +208,8 @@ pub(super) enum Obstacle {
          {MEMBER}/{REPAIRED}"
     )]
     Returned,
-    #[error("the directory {MEMBER} cannot be renamed, or has symlinks or mount points")]
-    NotMovable,
+    #[error(transparent)]
+    Immovable(Immovable),
     #[error("the disk has no room for a second copy of the data")]
     NoRoom,
 }
@@ -382,15 +374,13 @@ impl Remains {
             }
         }
 
-        let has_room = has_room_for_copy(data_dir.files(), reserve);
         Ok(Remains {
             id,
             record: unless_damaged(ClusterRecord::read(data_dir))?,
             dismissal: identity::dismissal(data_dir)?,
             repaired_at: last_repair(data_dir)?,
             has_replaced_member: has_replaced_member(data_dir),
-            is_movable: is_movable(data_dir),
-            has_room_for_copy: has_room.map_err(data_dir.failed("measure", MEMBER))?,
+            immovable: find_obstacle(data_dir, reserve)?,
         })
     }
 
@@ -405,13 +395,13 @@ impl Remains {
             None => {}
         }
 
-        let obstacles = [
-            (Obstacle::Unfinished, self.has_replaced_member),
-            (Obstacle::Returned, has_returned(self.repaired_at, found_at)),
-            (Obstacle::NoRoom, !self.has_room_for_copy),
-            (Obstacle::NotMovable, !self.is_movable),
-        ];
-        obstacles.into_iter().find_map(|(obstacle, holds)| holds.then_some(obstacle))
+        if self.has_replaced_member {
+            Some(Obstacle::Unfinished)
+        } else if has_returned(self.repaired_at, found_at) {
+            Some(Obstacle::Returned)
+        } else {
+            self.immovable.map(Obstacle::Immovable)
+        }
     }
 }
 
@@ -465,38 +455,6 @@ fn recorded_urls(data_dir: &DataDir) -> Vec<String> {
     voters.flat_map(|(_, voter)| voter.peer_urls).collect()
 }
 
-/// Moves the damaged member's directory aside, and prepares an empty directory for the new member.
-///
-/// The new member's id and name come from `request`, which the leader has granted. `urls` are saved
-/// so that the new member can find the cluster.
-fn set_aside(
-    data_dir: &DataDir,
-    request: JoinRequest,
-    urls: &[String],
-) -> Result<(), StorageError> {
-    let files = data_dir.files();
-    let lock = data_dir.lock_member()?;
-    // Another process with the same settings may already have replaced the member. Do not move the
-    // successor's data aside.
-    if !data_dir.has(super::DAMAGED)? && data_dir.has(LOG)? {
-        return Err(data_dir
-            .rejected("another process has changed it during the repair: start the node again"));
-    }
-
-    data_dir.write_metadata(REPLACED_IN, &history(request.lineage))?;
-    data_dir.write_metadata(PEERS, &urls)?;
-    files.rename(MEMBER, SET_ASIDE).map_err(data_dir.failed("rename", MEMBER))?;
-    data_dir.sync("")?;
-    drop(lock);
-
-    tracing::warn!(
-        path = files.describe(SET_ASIDE),
-        "the damaged member is removed and its data is set aside; this node joins as a new member"
-    );
-    Record { announced: Some((request.member.0, request.name)), ..Record::default() }
-        .write(data_dir)
-}
-
 /// Keeps the directory of a replaced read replica as `member.diverged-N`, instead of deleting it.
 ///
 /// No leader has compared the damaged replica's history with its own, so the directory may hold
@@ -548,79 +506,6 @@ fn delete_set_aside(
     finish_deleting().map_err(&failed)
 }
 
-fn history(lineage: Lineage) -> (u64, u64) {
-    (lineage.cluster, lineage.epoch.0)
-}
-
-/// Whether renaming the directory `member` is possible, and would move all of the member's data.
-///
-/// A rename leaves behind any data that is reached through a symlink or a mount point. A symlink at
-/// `member/log` is allowed nevertheless, because the application creates a new link for the next
-/// member.
-pub(crate) fn is_movable(data_dir: &DataDir) -> bool {
-    let Some(root) = data_dir.path() else { return true };
-    let device = root.metadata().map(|root| root.dev()).ok();
-    let is_plain = |name: &str| match root.join(name).symlink_metadata() {
-        Ok(found) if found.is_symlink() => name == "member/log",
-        Ok(found) => Some(found.dev()) == device,
-        Err(error) => error.kind() == ErrorKind::NotFound,
-    };
-
-    // The only reliable test of whether the parent directory is writable is to write to it.
-    let files = data_dir.files();
-    [MEMBER, "member/log", "member/snapshots", "member/state"].into_iter().all(is_plain)
-        && files.create_dir(DELETED).and_then(|()| files.remove_all(DELETED)).is_ok()
-}
-
-/// Whether the disks have room for a second copy of the log, the snapshots and the state.
-pub(crate) fn has_room_for_copy(files: &dyn Files, reserve: DiskReserve) -> io::Result<bool> {
-    let log_bytes = size_bytes(files, &["member/log"])?;
-    let mut member_bytes = size_bytes(files, &["member/snapshots", "member/state"])?;
-    if !files.real_path("member/log").is_some_and(|log| log.is_symlink()) {
-        member_bytes += log_bytes;
-    }
-    Ok(fits(files, reserve, "member/log", log_bytes)?
-        && fits(files, reserve, MEMBER, member_bytes)?)
-}
-
-fn fits(files: &dyn Files, reserve: DiskReserve, directory: &str, bytes: u64) -> io::Result<bool> {
-    let disk = if files.exists(directory)? { files.disk_space(directory)? } else { None };
-    Ok(disk.is_none_or(|disk| {
-        bytes.saturating_add(reserve.bytes(disk.total_bytes)) <= disk.free_bytes
-    }))
-}
-
-/// The total size of the files below `directories`. Hard links to the same file are counted once if
-/// they have the same file name.
-fn size_bytes(files: &dyn Files, directories: &[&str]) -> io::Result<u64> {
-    let mut pending: Vec<String> = directories.iter().map(|name| (*name).to_owned()).collect();
-    let mut paths_by_name = BTreeMap::new();
-    let mut bytes = 0;
-    while let Some(path) = pending.pop() {
-        match files.list(&path) {
-            Ok(names) => pending.extend(names.iter().map(|name| format!("{path}/{name}"))),
-            Err(error) if error.kind() == ErrorKind::NotADirectory => {
-                let name = path.rsplit('/').next().unwrap_or_default().to_owned();
-                // Avoid opening real files. Closing any handle to RocksDB's lock file would release
-                // this process's POSIX lock on it.
-                let length = match files.real_path(&path) {
-                    Some(real) => real.metadata().map(|file| file.len()),
-                    None => files.open(&path).and_then(|file| file.length()),
-                };
-                let namesake = paths_by_name.insert(name, path.clone());
-                if !namesake.is_some_and(|other| files.is_same_file(&other, &path).unwrap_or(false))
-                {
-                    bytes += length.unwrap_or(0);
-                }
-            }
-            // The running node may have deleted the file since it was listed.
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(bytes)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -630,8 +515,7 @@ mod tests {
     fn a_repair_waits_for_the_operator_if_it_could_do_harm() {
         let now = PROBATION * 10;
         let obstacle = |change: &dyn Fn(&mut Remains)| {
-            let mut remains =
-                Remains { is_movable: true, has_room_for_copy: true, ..Remains::default() };
+            let mut remains = Remains::default();
             change(&mut remains);
             remains.obstacle(now)
         };
@@ -643,22 +527,14 @@ mod tests {
             Some(Obstacle::Returned)
         );
         assert_eq!(obstacle(&|found| found.has_replaced_member = true), Some(Obstacle::Unfinished));
-        assert_eq!(obstacle(&|found| found.has_room_for_copy = false), Some(Obstacle::NoRoom));
+        assert_eq!(
+            obstacle(&|found| found.immovable = Some(Immovable::NoRoom)),
+            Some(Obstacle::Immovable(Immovable::NoRoom))
+        );
         assert_eq!(
             obstacle(&|found| found.dismissal = Some(StopReason::Forked)),
             Some(Obstacle::OtherHistory)
         );
-    }
-
-    #[test]
-    fn a_state_on_another_disk_is_not_moved() {
-        let root = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::from(root.path());
-        data_dir.part(LOG).unwrap();
-        assert!(is_movable(&data_dir));
-
-        std::os::unix::fs::symlink(root.path(), root.path().join("member/state")).unwrap();
-        assert!(!is_movable(&data_dir));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Why a node fails to start, and why it ends.
 
 mod refusals;
+mod restart;
 
 use std::io;
 use std::path::PathBuf;
@@ -13,6 +14,7 @@ use balsa_raft_storage::StorageError;
 
 use crate::settings::SettingNames;
 pub use refusals::{AdmissionError, ConfigError, ForceError, JoinError, MemberMismatch, Rival};
+pub use restart::Restart;
 
 /// The names by which the `Display` messages of the errors refer to settings.
 const NAMES: &SettingNames = &SettingNames::BUILDER_METHODS;

@@ -1,6 +1,7 @@
 //! The application's interface to a running node. It sends requests with retries, and exposes the
 //! node's health, disk space and damage. It works with any state machine.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,6 +75,16 @@ pub trait MemberRecords: Send + Sync {
     ///
     /// [`StorageError::Io`] or [`StorageError::Corrupt`] if the state cannot be read.
     fn members(&self, membership: &Membership) -> Result<Vec<MemberStatus>, StorageError>;
+
+    /// The names that the members have published, for log messages. The default knows none, so that
+    /// messages use the names in the membership.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`MemberRecords::members`].
+    fn names(&self) -> Result<BTreeMap<NodeId, String>, StorageError> {
+        Ok(BTreeMap::new())
+    }
 
     /// Whether this id belongs to a removed member, as of the locally applied entries.
     fn is_removed(&self, id: NodeId) -> bool;

@@ -8,7 +8,7 @@
 //! - The *headroom* is the temporary space that the state needs before it can free any, for example
 //!   to write a new snapshot next to the old one, or to compact its files. By default it is the
 //!   size of the newest snapshot plus the log after it; see
-//!   [`measure_state_with`](crate::OpenedNode::measure_state_with).
+//!   [`StateAccess::space_needs`](crate::StateAccess::space_needs).
 //!
 //! ```text
 //!   free space

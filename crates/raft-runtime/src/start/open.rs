@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use balsa_raft_core::{Incarnation, Index, NodeId, StopReason};
+use balsa_raft_driver::join::GONE_TIMEOUTS;
 use balsa_raft_net::{Identity, NodeReport, Peer};
 use balsa_raft_storage::{DirectoryId, LogStore, RecoveredLog};
 
@@ -16,17 +17,16 @@ use super::join::JoinTask;
 use super::live_copy::{self, LostTail, OpenedLog};
 use super::port::PeerPort;
 use super::rejoin::{self, Instance};
-use super::{
-    OpenedNode, address, checks, force_new_cluster, initial_members, join, set_aside, sole_voter,
-};
+use super::{OpenedNode, address, checks, force_new_cluster, initial_members, join, sole_voter};
 use crate::damage::{DamageMonitor, Part, Replacement, peers_of_replaced_member};
 use crate::directory::{Origin, Owner};
 use crate::error::{ConfigError, ForceError, StartError};
 use crate::identity::{self, ClusterRecord, Force, Record, Stage};
 use crate::membership::{self, InitialMember, peers, peers_of};
 use crate::runtime::NodeRuntime;
+use crate::set_aside::{self, Reason};
 use crate::settings::{DEFAULT_PEER_URL, Settings};
-use crate::space::{self, StateMeter};
+use crate::space;
 
 /// A member whose log is open.
 pub(crate) struct Member {
@@ -105,7 +105,7 @@ pub(crate) async fn open(
             Step::SetAside => {
                 // Dropping the old value closes the log, which must happen before the rename.
                 start.directory = Directory::default();
-                set_aside::set_aside(&start.runtime, &start.settings).await?;
+                start.set_aside().await?;
                 start.read_directory().await?;
             }
             Step::Dismiss(StopReason::Removed) if start.directory.deployment.is_some() => {
@@ -342,6 +342,32 @@ impl Start {
         Ok(record.save(&data_dir)?)
     }
 
+    /// Moves the member's data aside, so that the start continues with an empty directory.
+    ///
+    /// If the data cannot be moved, this logs why, waits for a while and returns `Ok`. The start
+    /// then repeats its checks.
+    async fn set_aside(&mut self) -> Result<(), StartError> {
+        let Start { settings, runtime, .. } = &*self;
+        let data_dir = settings.data_dir.clone();
+        let reserve = settings.storage.disk_reserve;
+        let find_obstacle = move || set_aside::find_obstacle(&data_dir, reserve);
+        if let Some(obstacle) = runtime.blocking(find_obstacle).await? {
+            tracing::error!(
+                remedy = %obstacle,
+                "this node must join again, but cannot keep its old data next to a new copy"
+            );
+            let pause = settings.raft.election_timeout * GONE_TIMEOUTS;
+            return settings.wait(&runtime.handle(), pause).await;
+        }
+
+        let data_dir = settings.data_dir.clone();
+        let has_linked_log =
+            data_dir.files().real_path("member/log").is_some_and(|log| log.is_symlink());
+        let reason = if settings.cluster.read_replica { Reason::Diverged } else { Reason::Removed };
+        runtime.blocking(move || set_aside::set_aside(&data_dir, reason)).await?;
+        if has_linked_log { Err(StartError::SetAside) } else { Ok(()) }
+    }
+
     /// Builds the error that explains a refusal to start. Returns `Err` if the directory cannot be
     /// read.
     fn error(&self, refusal: Refusal) -> Result<StartError, StartError> {
@@ -432,8 +458,6 @@ impl Start {
             replacement,
             damage,
             log,
-            state_files: Box::new(|| Ok(Vec::new())),
-            state_meter: StateMeter::Snapshots { store: Arc::clone(&snapshots), measured: None },
             snapshots,
         })
     }

@@ -1,6 +1,5 @@
 //! Configures and starts a [`ReplicatedNode`].
 
-use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
@@ -15,7 +14,7 @@ use balsa_raft_runtime::config::{
     ClusterConfig, DataDir, InitialMember, NetworkConfig, RaftConfig, RuntimeConfig, StorageConfig,
 };
 use balsa_raft_runtime::environment::{BoxFuture, Executor};
-use balsa_raft_runtime::{Settings, StartError};
+use balsa_raft_runtime::{Settings, StartError, StateAccess};
 use bytes::Bytes;
 
 use super::checkpoint_file::CheckpointFile;
@@ -422,8 +421,8 @@ async fn open_and_run(
         Arc::clone(&digests),
         Arc::clone(&metrics),
     );
-    let records = Arc::clone(&state);
-    let started = opened.run(Box::new(machine), records, &mut || Ok(BTreeMap::new())).await?;
+    let recovered = opened.recover(Box::new(machine)).await?;
+    let started = recovered.run(StateAccess::new(Arc::clone(&state) as _)).await?;
 
     let settings = started.settings();
     let node = &started.node.handle;

@@ -9,12 +9,11 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use balsa_etcd_api::kv_service::server::Backend;
-use balsa_etcd_api::kv_service::{KvConfig, KvService};
+use balsa_etcd_api::kv_service::{KvConfig, KvService, StartUntil, StateInMemory};
 use balsa_etcd_api::{
     Collector, DiscoveryService, ExportHeaders, Listeners, Metrics, Server, ServerConfig,
     push_metrics,
 };
-use balsa_kv_statemachine::KvStateMachine;
 use balsa_proto::balsa::raft::v1 as wire;
 use balsa_proto::checksummed::{self, CHECKSUM_BYTES, StreamChecksum};
 use balsa_proto::gateway::GATEWAY_ROUTES;
@@ -26,7 +25,6 @@ use balsa_raft_net::{
     Transport as _,
 };
 use balsa_raft_runtime::config::InitialMember;
-use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use prost::Message as _;
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -88,12 +86,10 @@ impl Node {
             settings.cluster.initial_members = vec![InitialMember::new("default", [&peer_url])];
             settings.cluster.addresses = vec![peer_url];
             settings.network.listen(socket("peer"));
-            let opened = settings.open().await.expect("open a node");
 
-            let store = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES);
-            let store = Arc::new(store.expect("open a state"));
-            let machine = KvStateMachine::open(store.clone(), opened.bootstrap()).expect("open");
-            let service = KvService::start(opened, machine, store, KvConfig::default()).await;
+            let config = KvConfig::default();
+            let service =
+                KvService::start(settings, StateInMemory, config, StartUntil::Listening).await;
             let service = service.expect("start the node");
             service.client().wait_until_ready().await.expect("the node becomes ready");
 

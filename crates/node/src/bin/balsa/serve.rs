@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 use std::{env, io};
 
 use balsa_node::api::{Listener, Listeners, Metrics, ServeError, Server, StartupProbes, Traces};
-use balsa_node::config::{Encryption, ListenAddress, PortSharing, Tls, TlsError};
-use balsa_node::replica::{self, DataDir, NodeError, ReplacementOutcome};
+use balsa_node::config::{ClusterConfig, Encryption, ListenAddress, PortSharing, Tls, TlsError};
+use balsa_node::replica::{self, DataDir, NodeError, ReplacementOutcome, Restart};
 use balsa_node::{Client, Node, NodeStartError};
 use balsa_raft_core::StopReason;
 use balsa_raft_driver::FatalError;
@@ -109,20 +109,10 @@ impl RunError {
         }
     }
 
-    fn may_need_replacement(&self) -> bool {
+    fn restart(&self, cluster: &ClusterConfig) -> Option<Restart> {
         match self {
-            RunError::Ended(error) => error.may_need_replacement(),
-            error => error.start_error().is_some_and(replica::StartError::may_need_replacement),
-        }
-    }
-
-    /// Whether a read replica should restart itself after this error.
-    fn restarts_read_replica(&self) -> bool {
-        match (self, self.start_error()) {
-            (RunError::Ended(error), _) | (_, Some(replica::StartError::Ended(error))) => {
-                error.restarts_read_replica()
-            }
-            _ => false,
+            RunError::Ended(error) => error.restart(cluster),
+            error => error.start_error()?.restart(cluster),
         }
     }
 
@@ -171,17 +161,12 @@ async fn serve_and_repair(mut config: Settings) -> Result<ExitCode, RunError> {
         Ok(()) => serve(&mut config, &mut stop).await,
         Err(error) => Err(error),
     };
-    let error = match served {
-        Err(error) if config.cluster.read_replica && error.restarts_read_replica() => {
-            return Ok(restart(program));
-        }
-        Err(error) if config.cluster.replace_if_damaged && error.may_need_replacement() => error,
-        Err(
-            RunError::Ended(NodeError::ClusterLost)
-            | RunError::Start(NodeStartError::Replica(replica::StartError::SetAside)),
-        ) => return Ok(restart(program)),
-        served => return served,
-    };
+    let Err(error) = served else { return served };
+    match error.restart(&config.cluster) {
+        None => return Err(error),
+        Some(Restart::AtOnce) => return Ok(restart(program)),
+        Some(Restart::AfterReplacement) => {}
+    }
 
     let repaired = async {
         let outcome = repair(&mut config, error.damage()).await;
@@ -372,14 +357,8 @@ async fn serve(config: &mut Settings, stop: &mut StopRequests) -> Result<ExitCod
     drop(pid_file);
     // Do not send `STOPPING=1` if the process may restart itself, because systemd would then kill
     // it.
-    let may_restart = match &ended {
-        Some(Err(error)) => {
-            error.may_need_replacement()
-                || matches!(error, NodeError::ClusterLost)
-                || (config.cluster.read_replica && error.restarts_read_replica())
-        }
-        _ => false,
-    };
+    let may_restart =
+        matches!(&ended, Some(Err(error)) if error.restart(&config.cluster).is_some());
     if !may_restart {
         notify_systemd("STOPPING=1");
     }
