@@ -305,7 +305,7 @@ impl<'a> Cutover<'a> {
         revision: i64,
     ) -> Result<(), Error> {
         let cluster = self.standby.cluster.connect().await?.header().await?.cluster_id;
-        let claim = Some(Claim { cluster, revision, is_promotion: true, approval: 0 });
+        let claim = Some(Claim { cluster, revision, is_promotion: true, ..Claim::default() });
         let append = async {
             loop {
                 let End { head, damage } = archive.end().await?;

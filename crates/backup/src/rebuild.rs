@@ -19,6 +19,7 @@
 //! recognizes the new cluster by the claim, and continues recording.
 //!
 //! The claim contains the approval, so a member that crashes can repeat the rebuild without a new
+//! one. It also names the cluster that it replaces, so that the repeated rebuild replaces the same
 //! one. The step *finish* removes the approval.
 //!
 //! A rebuilt cluster can itself be lost before the recorder has stored any of its writes. The next
@@ -269,7 +270,8 @@ impl Rebuild {
             return Ok(false);
         };
         let revision = *first_revision;
-        let claim = Some(Claim { cluster, revision, is_promotion: false, approval: *id });
+        let replaced = head.replaced_cluster();
+        let claim = Some(Claim { cluster, revision, is_promotion: false, approval: *id, replaced });
         let is_claimed =
             match self.archive.append(Head { claim, lockout: String::new(), ..head.clone() }).await
             {
@@ -278,7 +280,7 @@ impl Rebuild {
                 Err(error) => return Err(error),
             };
         if is_claimed {
-            self.archive.supersede(head.replaced_cluster()).await?;
+            self.archive.supersede(replaced).await?;
             self.archive.supersede(head.current_cluster()).await?;
         }
         self.restored = None;

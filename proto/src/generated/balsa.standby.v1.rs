@@ -643,6 +643,11 @@ pub struct Claim {
     /// the rebuild after a crash. 0 once the rebuild has finished.
     #[prost(uint64, tag = "4")]
     pub approval: u64,
+    /// The cluster that the rebuild replaces. It differs from the recorded source if that source was
+    /// itself replaced by a rebuild, and the recorder has not run since. 0 for a promotion, and in a
+    /// claim that release 0.1.0 has written.
+    #[prost(uint64, tag = "5")]
+    pub replaced: u64,
 }
 /// The number of keys and a sample of them. The recorder uses this to check that a source still has
 /// the recorded history; see crates/backup/src/history.rs.

@@ -78,8 +78,11 @@ impl Head {
     /// The id of the cluster that a new rebuild would replace. If an earlier rebuild is unfinished,
     /// its cluster is skipped, because that cluster has never served clients.
     pub(crate) fn replaced_cluster(&self) -> u64 {
-        let is_unfinished = self.claim.is_some_and(|claim| claim.approval != 0);
-        if is_unfinished { self.generation.source_cluster } else { self.current_cluster() }
+        match self.claim.filter(|claim| claim.approval != 0) {
+            Some(Claim { replaced: 0, .. }) => self.generation.source_cluster,
+            Some(unfinished) => unfinished.replaced,
+            None => self.current_cluster(),
+        }
     }
 
     /// How long the archive must go without a new segment before the recorder or its source is

@@ -202,6 +202,27 @@ fn a_source_that_is_recorded_again_voids_an_approval_and_is_not_superseded() {
     }
 }
 
+#[test]
+fn a_second_rebuild_that_crashes_after_its_claim_still_replaces_the_first() {
+    simulate(async {
+        let mut world = World::with_standby().await;
+        let archive = world.archive();
+        world.recorder = None;
+        world.source.lock().kill();
+        assert!(world.prepare_rebuild().await.unwrap().claim(7).await.unwrap());
+        assert!(archive.finish_rebuild(7).await.unwrap());
+
+        // The crash leaves the claim without the marker that follows it.
+        assert!(world.prepare_rebuild().await.unwrap().claim(8).await.unwrap());
+        assert!(world.objects.all.lock().unwrap().remove("rebuilds/superseded-7").is_some());
+
+        assert!(!restores(&world, 1, &[Survivor::Voter { cluster: 7, member: 5 }]).await);
+        assert!(world.prepare_rebuild().await.unwrap().claim(9).await.unwrap());
+        assert!(archive.may_be_superseded(7).await.unwrap());
+        assert!(archive.may_be_superseded(8).await.unwrap());
+    });
+}
+
 /// Whether a member that starts with this id restores the archive within a simulated minute.
 async fn restores(world: &World, id: u64, survivors: &[Survivor]) -> bool {
     let mut rebuild = Rebuild::new(world.archive(), RebuildConfig::default());
