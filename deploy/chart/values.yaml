@@ -150,7 +150,8 @@ recorder:
   resources:
     requests: {cpu: 100m, memory: 256Mi}
 # The name of a backup file on the volume backup.claim, from which a new installation is restored.
-# The file is ignored if any member has data. While this is set, recorder.rebuild has no effect.
+# The file is ignored if any member has data. Otherwise the first pod waits until you run
+# `balsa approve-restore` in it. While this is set, recorder.rebuild has no effect.
 restore: ""
 # If true, a new installation waits until you upload a snapshot, and is restored from it. Unlike
 # `restore`, this needs no shared volume.

@@ -4,7 +4,7 @@
 
 use std::fmt::{self, Display};
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex};
 
 use balsa_kv_service::{
     AuthConfig, ClientLimits, CorruptionChecks, InconsistencyError, KvConfig, KvService,
@@ -323,9 +323,12 @@ impl NodeBuilder {
 
     /// Sets a backup or an etcd snapshot as the initial data of a new cluster.
     ///
-    /// The file is read only if this node bootstraps a cluster. A node that has data or joins a
+    /// The file is restored only if this node bootstraps a cluster. A node that has data or joins a
     /// cluster ignores it, so the setting can stay in place. After a crash during the restore, the
     /// next start repeats the restore.
+    ///
+    /// The member leaves a marker beside the file. If it finds its marker from an earlier restore of
+    /// the same contents, or cannot write one, the start waits for [`DataDir::approve_restore`].
     ///
     /// With [`ClusterConfig::bootstrap_member`], only that node needs the file. With
     /// [`NodeBuilder::initial_members`], every member needs the same file and the same [revision
@@ -511,15 +514,19 @@ impl NodeBuilder {
 
     /// Completes the settings, and returns them as the arguments of [`KvService::start`].
     fn into_parts(mut self) -> Result<(Settings, NodeState, KvConfig), NodeStartError> {
+        #[cfg(feature = "server")]
+        if !matches!(self.backup, Some(BackupSource::Archive(..))) {
+            crate::supersession::forget(&self.settings.data_dir)?;
+        }
         match self.backup.take() {
             None => {}
             Some(BackupSource::File { path, is_awaited }) => {
                 let revision_bump = self.kv.revision_bump;
                 let importer = self.importer(ClusterRole::Primary { revision_bump })?;
                 let names = self.names;
-                let file = OnceLock::new();
+                let verified = Mutex::new(None);
                 let backup =
-                    InitialBackup { path, is_awaited, revision_bump, importer, names, file };
+                    InitialBackup { path, is_awaited, revision_bump, importer, names, verified };
                 self.settings.initial_state = Some(Arc::new(backup));
             }
             #[cfg(feature = "server")]

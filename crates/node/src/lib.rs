@@ -63,6 +63,8 @@ mod node;
 #[cfg(feature = "server")]
 mod rebuild;
 mod restore;
+#[cfg(feature = "server")]
+mod supersession;
 
 pub use balsa_kv_service::{Client, Consistency, Error, SharedError};
 pub use builder::{NodeBuilder, NodeStartError};

@@ -13,13 +13,15 @@ use balsa_kv_statemachine::backup::BackupError;
 use balsa_raft_core::{Membership, NodeId, SnapshotMeta};
 use balsa_raft_net::Caller;
 use balsa_raft_runtime::directory::{DataDir, Origin, member_dir};
+use balsa_raft_runtime::environment::BoxFuture;
 use balsa_raft_runtime::{Availability, InitialState, StartError};
 use balsa_raft_storage::SnapshotStore;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::builder::{BackupSource, NodeBuilder};
 use crate::restore::{ClusterRole, Importer};
+use crate::supersession::SupersessionCheck;
 
 /// The pause between two attempts to use the archive.
 const BACKOFF: Duration = Duration::from_millis(500);
@@ -27,10 +29,6 @@ const BACKOFF: Duration = Duration::from_millis(500);
 /// How many times the node tries to record its rebuild in the archive. If all attempts fail,
 /// startup begins again with the check that no other node has data.
 const CLAIM_ATTEMPTS: u32 = 5;
-
-/// The timeout for checking the archive when a member starts with data. The member then starts
-/// without the check.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 const NEEDS_JOIN: &str =
     "a rebuild from an archive requires that the members are configured with addresses to join";
@@ -47,7 +45,8 @@ impl NodeBuilder {
     /// empty data directories. That member needs write access to the archive.
     ///
     /// A member that starts with data uses the archive too. It checks that its cluster has not been
-    /// replaced by a rebuild, and withdraws any unused approvals.
+    /// replaced by a rebuild, and withdraws any unused approvals. If the archive is unreachable, the
+    /// member starts, keeps asking, and stops if it learns that its cluster was replaced.
     pub fn rebuild_from(mut self, archive: Archive, config: RebuildConfig) -> NodeBuilder {
         self.backup = Some(BackupSource::Archive(archive, config));
         self
@@ -63,6 +62,8 @@ impl NodeBuilder {
             location: archive.location(),
             rebuild: Mutex::new(Rebuild::new(archive.clone(), config)),
             archive,
+            data_dir: self.settings.data_dir.clone(),
+            open_check: Mutex::new(None),
             has_claimed: AtomicBool::new(false),
             is_empty: AtomicBool::new(false),
             scratch: data_dir.map_or_else(std::env::temp_dir, |root| member_dir(&root)),
@@ -81,6 +82,9 @@ struct InitialArchive {
     location: String,
     rebuild: Mutex<Rebuild>,
     archive: Archive,
+    data_dir: DataDir,
+    /// The check that the start could not complete, if there is one.
+    open_check: Mutex<Option<SupersessionCheck>>,
     /// Whether this node has recorded a rebuild of its own in the archive since it started.
     has_claimed: AtomicBool,
     /// Whether the last poll found that this is a first installation: the archive is empty, and the
@@ -123,38 +127,6 @@ impl InitialArchive {
             }
             sleep(BACKOFF).await;
         }
-    }
-
-    /// Whether the archive says that another cluster has replaced `cluster`. Returns `false` if the
-    /// archive does not respond to the first request, because a cluster must be able to start
-    /// without its archive.
-    async fn is_superseded(&self, cluster: u64, is_new: bool) -> Result<bool, StartError> {
-        let deadline = Instant::now() + CHECK_TIMEOUT;
-        match until(deadline, self.archive.may_be_superseded(cluster)).await {
-            Ok(false) => {}
-            Ok(true) => {
-                let current = self.archive.current_cluster().await;
-                if current.map_err(|error| self.unusable(error))? != cluster {
-                    return Ok(true);
-                }
-            }
-            Err(error) => {
-                tracing::warn!(error, "starting without checking the archive for a rebuild");
-                return Ok(false);
-            }
-        }
-
-        let spend_approvals = async {
-            // The node may have crashed after a rebuild, before it marked the rebuild as finished.
-            if is_new {
-                self.archive.finish_rebuild(cluster).await?;
-            }
-            self.archive.withdraw_approvals().await
-        };
-        if let Err(error) = until(deadline, spend_approvals).await {
-            tracing::warn!(error, "cannot withdraw the approvals of rebuilds from the archive");
-        }
-        Ok(false)
     }
 
     fn rebuild(&self) -> MutexGuard<'_, Rebuild> {
@@ -239,25 +211,20 @@ impl InitialState for InitialArchive {
     }
 
     fn confirm(&self, cluster: u64, is_new: bool) -> Result<(), StartError> {
-        let is_superseded = if self.has_claimed.load(Ordering::Relaxed) {
-            !self.run(self.finish(cluster))?
-        } else {
-            self.run(self.is_superseded(cluster, is_new))??
-        };
-        if !is_superseded {
-            return Ok(());
+        let (archive, data_dir) = (self.archive.clone(), self.data_dir.clone());
+        let check = SupersessionCheck { archive, data_dir, cluster, is_new };
+        if self.has_claimed.load(Ordering::Relaxed) {
+            return if self.run(self.finish(cluster))? { Ok(()) } else { Err(check.give_up()) };
         }
-        Err(StartError::Superseded(self.archive.explain_superseded(cluster)))
+        *balsa_panics::lock(&self.open_check) = self.run(check.before_start())??;
+        Ok(())
     }
-}
 
-async fn until<T>(
-    deadline: Instant,
-    call: impl Future<Output = Result<T, balsa_backup::Error>>,
-) -> Result<T, String> {
-    match timeout_at(deadline, call).await {
-        Ok(result) => result.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("no response within {CHECK_TIMEOUT:?}")),
+    fn finish_confirmation(&self) -> BoxFuture<Result<(), StartError>> {
+        match balsa_panics::lock(&self.open_check).take() {
+            Some(check) => Box::pin(check.while_running()),
+            None => Box::pin(async { Ok(()) }),
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use std::io::{self, BufReader, Cursor, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt as _;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::Mutex;
 use std::thread;
 
 use aws_lc_rs::digest::{self, SHA256, SHA256_OUTPUT_LEN};
@@ -21,6 +21,7 @@ use balsa_kv_statemachine::Revision;
 use balsa_kv_statemachine::backup::{
     BackupError, EtcdMember, ImportedStore, import, import_standby,
 };
+use balsa_panics::lock;
 use balsa_raft_core::{Membership, NodeId, SnapshotMeta};
 use balsa_raft_net::Caller;
 use balsa_raft_runtime::directory::{DataDir, Origin, Owner, Restore, member_dir};
@@ -317,26 +318,28 @@ pub(crate) struct InitialBackup {
     pub revision_bump: u64,
     pub importer: Importer,
     pub names: &'static NodeSettingNames,
-    /// The open backup file. It is opened only once, because a newer backup could be renamed to the
-    /// same path between the verification and the import.
-    pub file: OnceLock<File>,
+    /// The file that was verified last. It is kept open, because a newer backup could be renamed to
+    /// the same path between the verification and the import.
+    pub verified: Mutex<Option<File>>,
 }
 
 impl InitialBackup {
     fn is_pending(&self) -> bool {
-        self.is_awaited && self.file.get().is_none() && is_missing(&self.path)
+        self.is_awaited && is_missing(&self.path)
     }
 
+    /// Opens the file that is at the path now.
     fn open(&self) -> Result<File, StartError> {
-        let file = match self.file.get() {
-            Some(file) => file,
-            None => {
-                let file = open_unused(&self.path).map_err(|why| self.unusable(why))?;
-                self.file.get_or_init(|| file)
-            }
-        };
-        check_length(file, self.names).map_err(|error| self.unusable(error))?;
-        file.try_clone().map_err(|error| self.unusable(error))
+        let file = open_unused(&self.path).map_err(|why| self.unusable(why))?;
+        check_length(&file, self.names).map_err(|error| self.unusable(error))?;
+        Ok(file)
+    }
+
+    /// Returns the file that was verified last, positioned at its start.
+    fn verified(&self) -> Result<File, StartError> {
+        let file = lock(&self.verified).as_ref().map(File::try_clone);
+        let file = file.ok_or_else(|| self.unusable("it was deleted during the restore"))?;
+        file.and_then(|mut file| file.rewind().map(|()| file)).map_err(|error| self.unusable(error))
     }
 
     fn unusable(&self, why: impl ToString) -> StartError {
@@ -347,6 +350,10 @@ impl InitialBackup {
 impl InitialState for InitialBackup {
     fn origin(&self) -> Origin {
         Origin::Backup
+    }
+
+    fn file(&self) -> Option<&Path> {
+        Some(&self.path)
     }
 
     fn fetch(&self, _: NodeId, _: &[Caller]) -> Result<Availability, StartError> {
@@ -365,13 +372,17 @@ impl InitialState for InitialBackup {
         if self.is_pending() {
             return Ok(());
         }
-        HashedBytes::File(self.open()?).check().map_err(|error| self.unusable(error))
+        let file = self.open()?;
+        let checked = file.try_clone().and_then(|file| HashedBytes::File(file).check());
+        checked.map_err(|error| self.unusable(error))?;
+        *lock(&self.verified) = Some(file);
+        Ok(())
     }
 
     /// Returns a fingerprint of the initial data: the last 16 bytes of the backup's SHA-256,
     /// combined with the revision bump.
     fn digest(&self, _: &SnapshotMeta) -> Result<u128, StartError> {
-        let mut file = self.open()?;
+        let mut file = self.verified()?;
         let mut hash = [0; 16];
         let read = file.seek(SeekFrom::End(-16)).and_then(|_| file.read_exact(&mut hash));
         read.map_err(|error| self.unusable(error))?;
@@ -384,7 +395,7 @@ impl InitialState for InitialBackup {
         membership: Membership,
         temporary: &DataDir,
     ) -> Result<SnapshotMeta, StartError> {
-        let written = self.importer.write(self.open()?, snapshots, membership, temporary);
+        let written = self.importer.write(self.verified()?, snapshots, membership, temporary);
         let (_, covered) = written.map_err(|error| match error {
             BackupError::Storage(error) => error.into(),
             error => self.unusable(error),

@@ -49,6 +49,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::identity::{self, ClusterRecord, Record, Stage};
 use crate::membership::short_hash;
+use crate::restore_guard::{APPROVAL, ATTEMPT};
 use crate::settings::Settings;
 use crate::space::DiskReserve;
 
@@ -98,6 +99,8 @@ pub fn state_dir(data_dir: &Path) -> PathBuf {
 #[derive(Clone)]
 pub struct DataDir {
     files: Arc<dyn Files>,
+    /// Whether the files end with the process, so that each run of a program begins without data.
+    is_transient: bool,
 }
 
 impl<P: Into<PathBuf>> From<P> for DataDir {
@@ -156,13 +159,23 @@ impl PendingOperation {
 impl DataDir {
     /// A data directory at the root of `files`, such as a simulated disk.
     pub fn new(files: impl Files + 'static) -> DataDir {
-        DataDir { files: Arc::new(files) }
+        DataDir { files: Arc::new(files), is_transient: false }
+    }
+
+    /// Like [`DataDir::new`], for files that end with the process. A node restores its backup into
+    /// such a directory at every run, and needs no [approval](DataDir::approve_restore).
+    pub fn transient(files: impl Files + 'static) -> DataDir {
+        DataDir { files: Arc::new(files), is_transient: true }
+    }
+
+    pub(crate) fn is_transient(&self) -> bool {
+        self.is_transient
     }
 
     /// Creates an empty directory in memory. Its files exist until the last clone of the `DataDir`
     /// is dropped.
     pub fn in_memory() -> DataDir {
-        DataDir::new(MemoryFiles::new())
+        DataDir::transient(MemoryFiles::new())
     }
 
     /// The files of the directory. The node touches only those whose names begin with `member`.
@@ -637,10 +650,13 @@ impl DataDir {
             }
             names => names.map_err(self.failed("list", path))?,
         };
-        // A node that is waiting for its cluster has written only the `record` file, which holds no
-        // user data.
-        let ignored = [LOST_AND_FOUND, identity::RECORD, &unfinished_metadata(identity::RECORD)];
-        for name in names.iter().filter(|name| !ignored.contains(&name.as_str())) {
+        // A node that is waiting for its cluster or for an approval has written only these files,
+        // which hold no user data.
+        let is_from_waiting = |name: &str| {
+            let files = [identity::RECORD, ATTEMPT, APPROVAL];
+            files.iter().any(|file| name == *file || name == unfinished_metadata(file))
+        };
+        for name in names.iter().filter(|name| *name != LOST_AND_FOUND && !is_from_waiting(name)) {
             if self.has_files(&format!("{path}/{name}"))? {
                 return Ok(true);
             }
@@ -691,7 +707,11 @@ fn unfinished_metadata(name: &str) -> String {
     format!("{name}.part")
 }
 
-fn write_value(files: &dyn Files, name: &str, value: &impl Serialize) -> Result<(), StorageError> {
+pub(crate) fn write_value(
+    files: &dyn Files,
+    name: &str,
+    value: &impl Serialize,
+) -> Result<(), StorageError> {
     write_line(files, name, &serde_json::to_string(value).expect("metadata has a form in JSON"))
 }
 
@@ -863,7 +883,8 @@ impl Restore {
             Some(snapshots) => Arc::clone(snapshots),
             None => data_dir.open_snapshots(self.disk_reserve)?,
         };
-        let written = write(&*snapshots, &DataDir { files: data_dir.part(TEMPORARY)? });
+        let written =
+            write(&*snapshots, &DataDir { files: data_dir.part(TEMPORARY)?, ..*data_dir });
         let deleted = data_dir.remove_metadata(TEMPORARY);
         let written = written?;
         deleted?;

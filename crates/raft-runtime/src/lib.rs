@@ -38,6 +38,7 @@ pub mod offline;
 #[cfg(feature = "planted-bugs")]
 mod planted;
 mod replica;
+mod restore_guard;
 mod runtime;
 mod set_aside;
 mod settings;
@@ -57,6 +58,7 @@ pub use health::{Cause, ClusterHealth, Condition, Diagnosis};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
 pub use replica::{FormatVersions, MemberRecords, NotReady, RETRY_BACKOFF, Replica, ReplicaHandle};
+pub use restore_guard::PendingRestore;
 pub use runtime::{NodeRuntime, READ_THREADS};
 // Exported for the API server, which runs on a tokio runtime of its own.
 #[doc(hidden)]

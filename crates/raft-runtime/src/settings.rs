@@ -9,11 +9,12 @@ use balsa_raft_core::{Config, Incarnation, NodeId, SnapshotMeta};
 use balsa_raft_net::{Application, PeerAddress, PeerClient, Transport};
 
 use crate::config::{ClusterConfig, NetworkConfig, RaftConfig, RuntimeConfig, StorageConfig};
-use crate::directory::{DataDir, Owner};
+use crate::directory::{DataDir, MEMBER, Owner};
 use crate::environment::BoxFuture;
 use crate::environment::Executor;
 use crate::error::{ConfigError, ForceError, StartError};
 use crate::membership::{self, InitialMember};
+use crate::restore_guard::APPROVAL;
 use crate::runtime::NodeRuntime;
 use crate::start::{self, InitialState, OpenedNode};
 
@@ -105,6 +106,9 @@ pub struct SettingNames {
     pub force_from_epoch: &'static str,
     pub peer_tls: &'static str,
     pub catch_up_log_bytes: &'static str,
+    /// Takes the path of a data directory, and returns the instructions for
+    /// [approving a restore](DataDir::approve_restore) into it.
+    pub approve_restore: fn(&str) -> String,
     /// Returns the instructions for adding the given member to a running cluster, for use in an
     /// error message.
     pub add_member: fn(&InitialMember) -> String,
@@ -125,6 +129,11 @@ impl SettingNames {
         force_from_epoch: "`ClusterConfig::force_from_epoch`",
         peer_tls: "`NetworkConfig::grpc.tls`",
         catch_up_log_bytes: "`RaftConfig::limits.catch_up_bytes`",
+        approve_restore: |directory| {
+            format!(
+                "create the file {directory}/{MEMBER}/{APPROVAL}, or call `DataDir::approve_restore`"
+            )
+        },
         add_member: |member| format!("`add_member` with {}", member.peer_urls.join(",")),
     };
 }

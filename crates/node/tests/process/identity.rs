@@ -353,7 +353,7 @@ async fn initial_members_restore_the_same_backup_and_reject_a_damaged_one() {
 }
 
 /// A backup of another cluster, in which the key has this value.
-async fn backup_with(value: &'static str) -> Vec<u8> {
+pub(crate) async fn backup_with(value: &'static str) -> Vec<u8> {
     let mut cluster = Cluster::start(1, &[]).await;
     put(&mut cluster, 0, value).await;
     download_backup(&cluster).await

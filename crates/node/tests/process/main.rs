@@ -64,6 +64,7 @@ mod read_replicas;
 mod readiness;
 mod reads;
 mod rebuilds;
+mod restores;
 mod revision_bump;
 mod traces;
 mod versions;

@@ -8,7 +8,7 @@ use balsa_testkit::binaries::kvctl;
 use balsa_testkit::client::http_get;
 use balsa_testkit::process::cli::{self, Running};
 use balsa_testkit::process::joining::{add_read_replica, set, unset};
-use balsa_testkit::process::{CALL_TIMEOUT, Cluster};
+use balsa_testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT};
 use balsa_testkit::wait::{until, until_blocking};
 
 use crate::identity::{get, put};
@@ -208,6 +208,63 @@ async fn a_member_with_data_starts_with_a_warning_while_its_archive_is_missing_o
         assert_eq!(get(&mut cluster, 0).await, "kept");
         cluster.wait_for_log(0, &["without checking the archive", why]).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn old_disks_that_start_without_the_archive_stop_once_it_is_back() {
+    let (mut cluster, recorder) = recorded_cluster().await;
+    put_and_archive(&mut cluster, "old").await;
+    cluster.kill().expect("kill all nodes");
+    (1..=3).for_each(|n| copy_directory(&cluster, &format!("n{n}"), &format!("volume{n}")));
+    lose_volumes(&mut cluster);
+    start(&mut cluster, &[0, 1, 2]);
+    approve(&cluster);
+    wait_for_voters(&mut cluster, 3).await;
+    drop(recorder);
+
+    lose_volumes(&mut cluster);
+    (1..=3).for_each(|n| copy_directory(&cluster, &format!("volume{n}"), &format!("n{n}")));
+    rename(&cluster, "archive", "away");
+    start(&mut cluster, &[0, 1, 2]);
+    assert_eq!(get(&mut cluster, 0).await, "old");
+
+    rename(&cluster, "away", "archive");
+    (0..3).for_each(|node| assert_exits(&mut cluster, node, 78, &["cluster has replaced it"]));
+
+    // The members remember it during the archive's next outage.
+    rename(&cluster, "archive", "away");
+    (0..3).for_each(|node| assert_exits(&mut cluster, node, 78, &["cluster has replaced it"]));
+
+    // A start without the archive is the operator's decision for the old cluster.
+    for flag in ["--restore-from= --first-installation=false", FLAGS] {
+        (0..3).for_each(|node| cluster.add_flags(node, flag));
+        start(&mut cluster, &[0, 1, 2]);
+        cluster.ready(STEP_TIMEOUT).await.expect("the old cluster runs");
+        cluster.kill().expect("kill all nodes");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_that_starts_without_its_archive_goes_on_and_withdraws_approvals_later() {
+    let (mut cluster, recorder) = recorded_cluster().await;
+    put_and_archive(&mut cluster, "kept").await;
+    drop(recorder);
+    cluster.kill().expect("kill all nodes");
+    backup(&cluster, "rebuild --approve 0123456789abcdef").finish();
+
+    rename(&cluster, "archive", "away");
+    cluster.start_all().await;
+    rename(&cluster, "away", "archive");
+    for node in 0..3 {
+        cluster.wait_for_log(node, &["this cluster was not replaced"]).await;
+        assert_eq!(get(&mut cluster, node).await, "kept");
+    }
+    let approvals = fs::read_dir(cluster.directory().join("archive/rebuilds")).expect("list");
+    assert_eq!(approvals.count(), 0);
+}
+
+fn rename(cluster: &Cluster, from: &str, to: &str) {
+    fs::rename(cluster.directory().join(from), cluster.directory().join(to)).expect("rename");
 }
 
 /// Three voters and their recorder.

@@ -12,22 +12,28 @@
 //!   fetch     wait for a remote source, while all nodes stay empty            only when joining
 //!   prepare   check the source, lock the directory, derive the cluster id     nothing is written
 //!             (the node compares itself with its peers)
+//!   permit    wait for an approval if the file was restored before            see `restore_guard`
 //!   write     the snapshot, `InitialState::claim`, then the log               see `Restore`
 //! ```
 //!
 //! A node sends no Raft messages until its log is recorded, so after a crash it can simply start
 //! over.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use balsa_raft_core::{Membership, NodeId, SnapshotMeta};
 use balsa_raft_net::Caller;
 use balsa_raft_storage::SnapshotStore;
 
+use super::survey::{WaitLog, poll_interval};
 use crate::directory::{DataDir, Origin, Owner, Restore};
-use crate::error::StartError;
+use crate::environment::BoxFuture;
+use crate::error::{NodeError, StartError};
 use crate::identity::ClusterRecord;
 use crate::membership::restored_cluster_id;
+use crate::replica::ReplicaHandle;
+use crate::restore_guard::{MarkerKey, RestoreGuard};
 use crate::runtime::NodeRuntime;
 use crate::settings::Settings;
 
@@ -36,6 +42,15 @@ pub trait InitialState: Send + Sync {
     /// The kind of this source. It determines which files are deleted if writing the initial state
     /// is interrupted.
     fn origin(&self) -> Origin;
+
+    /// The file that holds the state, if it comes from one. The last 32 bytes of that file must
+    /// include a checksum of its contents.
+    ///
+    /// A member restores the same contents a second time only after an
+    /// [approval](DataDir::approve_restore).
+    fn file(&self) -> Option<&Path> {
+        None
+    }
 
     /// Makes one attempt to obtain the state, for example by downloading it.
     ///
@@ -59,7 +74,8 @@ pub trait InitialState: Send + Sync {
         false
     }
 
-    /// Checks the source before the directory is touched.
+    /// Checks the source before the directory is touched. If the node has to wait afterwards, it
+    /// calls this again, and the source may have changed.
     ///
     /// # Errors
     ///
@@ -103,7 +119,8 @@ pub trait InitialState: Send + Sync {
     /// replaced it.
     ///
     /// The node calls this at every start with existing data, so do not wait long for an
-    /// unreachable source. `is_new` is true if the cluster may not have run yet: this node is the
+    /// unreachable source: return `Ok`, and keep asking in [`InitialState::finish_confirmation`].
+    /// `is_new` is true if the cluster may not have run yet: this node is the
     /// bootstrap member, and its log is still empty.
     ///
     /// # Errors
@@ -111,6 +128,12 @@ pub trait InitialState: Send + Sync {
     /// [`StartError::Superseded`], or those of [`InitialState::fetch`].
     fn confirm(&self, _cluster: u64, _is_new: bool) -> Result<(), StartError> {
         Ok(())
+    }
+
+    /// Completes a check that [`InitialState::confirm`] had to leave open. The future runs beside
+    /// the node, and must not block. If it fails, the node stops with that error.
+    fn finish_confirmation(&self) -> BoxFuture<Result<(), StartError>> {
+        Box::pin(async { Ok(()) })
     }
 }
 
@@ -127,16 +150,68 @@ pub enum Availability {
     Pending(String),
 }
 
-/// Calls [`InitialState::fetch`], if there is an initial state.
+/// Calls [`InitialState::fetch`], if there is an initial state, and checks that it may be restored.
 pub(crate) async fn fetch(
     runtime: &NodeRuntime,
     settings: &Settings,
     id: NodeId,
     callers: Vec<Caller>,
 ) -> Result<Availability, StartError> {
-    match settings.initial_state.clone() {
-        Some(state) => runtime.blocking(move || state.fetch(id, &callers)).await,
-        None => Ok(Availability::Ready),
+    let Some(state) = settings.initial_state.clone() else { return Ok(Availability::Ready) };
+    let guard = RestoreGuard::new(settings);
+    let fetch = move || match (state.fetch(id, &callers)?, guard) {
+        (Availability::Ready, Some(guard)) => guard.permit(guard.key()?),
+        (availability, _) => Ok(availability),
+    };
+    runtime.blocking(fetch).await
+}
+
+/// Spawns what a running member still has to do about the backup in its settings. None of it may
+/// delay the start, because a cluster must be able to run while its backups are out of reach.
+pub(crate) fn spawn_backup_checks<R: Send + 'static>(
+    node: &Arc<ReplicaHandle<R>>,
+    settings: &Settings,
+    record: &ClusterRecord,
+) {
+    let backup = settings.initial_state.as_ref().filter(|state| state.origin() == Origin::Backup);
+    let Some(backup) = backup else { return };
+
+    let confirmation = backup.finish_confirmation();
+    let workers = node.workers.clone();
+    node.spawn_until_ended(async move {
+        if let Err(error) = confirmation.await {
+            workers.stop_because(NodeError::Conflict(Arc::new(error)));
+        }
+    });
+
+    if let Some(guard) = RestoreGuard::new(settings) {
+        let is_restored = record.is_restored;
+        node.runtime.spawn_blocking(move || {
+            if let Err(error) = guard.end_attempt() {
+                tracing::warn!(%error, "cannot delete the approval of a restore");
+            }
+            if is_restored {
+                guard.mark_afterwards();
+            }
+        });
+    }
+}
+
+/// Waits until the backup file may be restored.
+async fn wait_for_approval(
+    runtime: &NodeRuntime,
+    settings: &Settings,
+    guard: RestoreGuard,
+) -> Result<(), StartError> {
+    let mut log = WaitLog::default();
+    loop {
+        let guard = guard.clone();
+        let permit = runtime.blocking(move || guard.permit(guard.key()?)).await?;
+        let Availability::Pending(why) = permit else { return Ok(()) };
+        if log.is_due(&why) {
+            tracing::warn!(why, "waiting to restore the cluster");
+        }
+        settings.wait(&runtime.handle(), poll_interval(settings.raft.election_timeout)).await?;
     }
 }
 
@@ -144,6 +219,8 @@ pub(crate) async fn fetch(
 pub(crate) struct PreparedState {
     state: Arc<dyn InitialState>,
     restore: Restore,
+    /// For a backup file: its guard, and the key of the contents that were verified.
+    guard: Option<(RestoreGuard, MarkerKey)>,
 }
 
 impl PreparedState {
@@ -173,7 +250,12 @@ impl PreparedState {
         }
 
         let source = Arc::clone(&state);
-        runtime.blocking(move || source.verify()).await?;
+        let guard = RestoreGuard::new(settings);
+        let verify = move || {
+            source.verify()?;
+            guard.map(|guard| guard.key().map(|key| (guard, key))).transpose()
+        };
+        let guard = runtime.blocking(verify).await?;
         record.is_restored = origin == Origin::Backup;
         let restore = Restore::during_start(settings, origin, record.clone())?;
 
@@ -190,15 +272,34 @@ impl PreparedState {
             owner.cluster = restored_cluster_id(owner.cluster, settings.random()?.into());
         }
 
-        Ok(Some(PreparedState { state, restore }))
+        Ok(Some(PreparedState { state, restore, guard }))
     }
 
-    /// Writes the snapshot, and an empty log after it. This call blocks.
+    /// Writes the snapshot, and an empty log after it.
     ///
-    /// Returns `false`, without creating the log, if [`InitialState::claim`] returns `false`. The
-    /// directory then remains marked as unfinished.
-    pub(crate) fn write(self, owner: &Owner, seed: u64) -> Result<bool, StartError> {
-        let PreparedState { state, restore } = self;
+    /// Returns `false`, without creating the log, if the start must begin again. That is the case if
+    /// [`InitialState::claim`] returns `false`, and the directory then remains marked as unfinished.
+    /// It is also the case after waiting for an approval, because a member with data may have come
+    /// back meanwhile.
+    pub(crate) async fn create(
+        self,
+        runtime: &NodeRuntime,
+        settings: &Settings,
+        owner: Owner,
+        seed: u64,
+    ) -> Result<bool, StartError> {
+        if let Some((guard, key)) = self.guard.clone() {
+            let asked = guard.clone();
+            if runtime.blocking(move || asked.permit(key)).await? != Availability::Ready {
+                drop(self);
+                return wait_for_approval(runtime, settings, guard).await.map(|()| false);
+            }
+        }
+        runtime.blocking(move || self.write(&owner, seed)).await
+    }
+
+    fn write(self, owner: &Owner, seed: u64) -> Result<bool, StartError> {
+        let PreparedState { state, restore, .. } = self;
         if state.origin() == Origin::Backup {
             tracing::info!("restoring the backup");
         }

@@ -325,9 +325,8 @@ impl Start {
         let data_dir = self.settings.data_dir.clone();
 
         if let Some(state) = initial_state {
-            let owner = owner.clone();
             let seed = self.directory.seed;
-            if !self.runtime.blocking(move || state.write(&owner, seed)).await? {
+            if !state.create(&self.runtime, &self.settings, owner.clone(), seed).await? {
                 return self.read_directory().await;
             }
         } else {

@@ -262,6 +262,7 @@ fn spawn_identity_checks<R: Send + 'static>(
         handle.observer.other_directory.subscribe(),
         settings.data_dir.clone(),
     ));
+    super::initial_state::spawn_backup_checks(handle, settings, record);
 }
 
 /// Spawns the tasks that monitor the node's data, disk, metrics and readiness.

@@ -222,6 +222,10 @@ impl<S: StateMachine> Builder<S> {
     ///
     /// If the node crashes during the restore, the next start repeats the restore. That start must
     /// have this setting too, or it fails.
+    ///
+    /// The member leaves a marker beside the file, so that missing volumes do not bring the backup
+    /// back unasked. If it finds its marker from an earlier restore with the same contents and token,
+    /// or cannot write one, the start waits for [`DataDir::approve_restore`].
     pub fn restore_from(mut self, backup: impl Into<PathBuf>) -> Self {
         self.config.backup = Some(backup.into());
         self

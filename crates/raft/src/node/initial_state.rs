@@ -2,7 +2,7 @@
 //! machine or from a backup.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 
 use crate::machine::{
     AnyProgram, AnyState, Applier, BoxError, Codec, KnownFields, Postcard, SnapshotCheck,
@@ -36,7 +36,7 @@ pub(crate) struct LazyState {
     state_dir: Option<PathBuf>,
     backup: Option<PathBuf>,
     /// The checksum of the backup, once it is verified.
-    checksum: OnceLock<u128>,
+    checksum: Mutex<Option<u128>>,
 }
 
 impl LazyState {
@@ -55,7 +55,7 @@ impl LazyState {
             data_dir: settings.data_dir.clone(),
             state_dir: config.state_dir.clone(),
             backup: config.backup.clone(),
-            checksum: OnceLock::new(),
+            checksum: Mutex::new(None),
         }
     }
 
@@ -149,7 +149,7 @@ impl LazyState {
     ) -> Result<SnapshotMeta, StartError> {
         let mut sink = snapshots.create()?;
         let backup = format::read(path, sink.as_mut())?;
-        if self.checksum.get() != Some(&backup.checksum) {
+        if *lock(&self.checksum) != Some(backup.checksum) {
             return Err(format::unusable(path, "it has changed during the restore"));
         }
 
@@ -176,6 +176,10 @@ impl InitialState for LazyState {
         if self.backup.is_some() { Origin::Backup } else { Origin::StateMachine }
     }
 
+    fn file(&self) -> Option<&Path> {
+        self.backup.as_deref()
+    }
+
     fn verify(&self) -> Result<(), StartError> {
         let Some(path) = &self.backup else { return Ok(()) };
         let mut check = Box::new(SnapshotCheck::new(self.program.release()));
@@ -191,13 +195,13 @@ impl InitialState for LazyState {
         let meta = SnapshotMeta { position: backup.position, ..SnapshotMeta::default() };
         check.finish(meta).map_err(|error| format::unusable(path, error))?;
 
-        self.checksum.get_or_init(|| backup.checksum);
+        *lock(&self.checksum) = Some(backup.checksum);
         Ok(())
     }
 
     fn digest(&self, bootstrap: &SnapshotMeta) -> Result<u128, StartError> {
-        if let Some(checksum) = self.checksum.get() {
-            return Ok(*checksum);
+        if let Some(checksum) = *lock(&self.checksum) {
+            return Ok(checksum);
         }
 
         self.with_new(bootstrap.clone(), |applier| {

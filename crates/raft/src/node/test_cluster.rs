@@ -344,7 +344,7 @@ impl<S: StateMachine> TestCluster<S> {
             .strict(self.is_strict)
             .state_dir(&state_dir)
             .name(format!("n{number}"))
-            .data_dir(DataDir::new(self.hosts[number].disk.clone()))
+            .data_dir(DataDir::transient(self.hosts[number].disk.clone()))
             .raft(|raft| raft.heartbeat_interval = Duration::from_millis(30))
             .raft(|raft| raft.election_timeout = Duration::from_millis(300))
             .request_timeout(TIMEOUT)

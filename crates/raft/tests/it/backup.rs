@@ -8,6 +8,7 @@ use balsa_raft::{BackupError, Builder, DataDir, ReplicatedNode, StartError};
 use balsa_raft_net::local::LocalNetwork;
 use balsa_raft_storage::testing::{Outage, SimFiles};
 use balsa_testkit::election::LONG_TIMEOUT;
+use balsa_testkit::wait::until;
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt;
 
@@ -254,6 +255,28 @@ async fn an_unfinished_restore_is_not_taken_for_an_empty_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_backup_is_restored_again_only_with_an_approval_or_a_new_token() {
+    let (directory, path) = backup_of(5).await;
+    let volume = |name| DataDir::from(directory.path().join(name));
+    let node = |name| single::<Counter>().data_dir(volume(name)).restore_from(&path);
+    assert_is_restored(&node("first").start().await.expect("restore")).await;
+
+    let starting = tokio::spawn(node("second").start());
+    let is_waiting = async || volume("second").pending_restore().expect("read the directory");
+    let pending = until("the wait for an approval", is_waiting).await;
+    assert!(pending.file == path && !starting.is_finished(), "{pending:?}");
+    volume("second").approve_restore().expect("approve");
+    assert_is_restored(&in_time("the start", starting).await.expect("no panic").expect("restore"))
+        .await;
+
+    volume("third").approve_restore().expect("approve before the start");
+    assert_is_restored(&in_time("the start", node("third").start()).await.expect("restore")).await;
+
+    let renamed = node("fourth").cluster(|cluster| cluster.token = "new".to_owned());
+    assert_is_restored(&in_time("the start", renamed.start()).await.expect("restore")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_restore_may_lose_power() {
     restore_through_power_failures(5).await;
 }
@@ -266,10 +289,14 @@ async fn a_restore_may_lose_power_at_any_point() {
 
 /// Cuts the power at every `step`th operation of the disk.
 async fn restore_through_power_failures(step: usize) {
-    let (_directory, path) = backup_of(5).await;
-    let start =
-        |files| single::<Counter>().data_dir(DataDir::new(files)).restore_from(&path).start();
+    let (directory, original) = backup_of(5).await;
     for operation in (1..).step_by(step) {
+        // Each copy has its own marker. The marker of the interrupted restore must not hold it up.
+        let path = directory.path().join(operation.to_string());
+        fs::copy(&original, &path).expect("copy the backup");
+        let start =
+            |files| single::<Counter>().data_dir(DataDir::new(files)).restore_from(&path).start();
+
         println!("the power fails at operation {operation}");
         let files = SimFiles::new(operation);
         files.crash_at(Some(operation));

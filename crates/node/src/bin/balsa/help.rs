@@ -32,6 +32,8 @@ pub(crate) fn usage() -> String {
          \x20 balsa [flags]      Run a node.\n\
          \x20 balsa --version    Print the versions.\n\
          \x20 balsa restore FILE Restore a data directory; see `balsa restore --help`.\n\
+         \x20 balsa approve-restore\n\
+         \x20                    Approve a restore at startup; see `balsa approve-restore --help`.\n\
          \x20 balsa inspect      Describe a stopped member; see `balsa inspect --help`.\n\
          \x20 balsa export FILE  Back up a stopped member; see `balsa export --help`.\n\
          \x20 balsa dev [flags]  Run a cluster on this machine; see `balsa dev --help`.\n\
@@ -98,6 +100,23 @@ pub(crate) fn inspect_usage() -> String {
          Flags:\n\n",
     );
     list(&mut text, crate::offline::INSPECT_FLAGS);
+    text
+}
+
+/// The text of `balsa approve-restore --help`.
+pub(crate) fn approve_restore_usage() -> String {
+    let mut text = String::from(
+        "Usage:\n\
+         \n\
+         \x20 balsa approve-restore --data-dir DIRECTORY [flags]\n\
+         \n\
+         Lets a waiting member restore the file in its --restore-from, although that file may\n\
+         have been restored before. Every write since the backup is lost. Run it on the member's\n\
+         machine, or in its container.\n\
+         \n\
+         Flags:\n\n",
+    );
+    list(&mut text, crate::approve_restore::FLAGS);
     text
 }
 

@@ -3,6 +3,7 @@
 //! ```text
 //! balsa [flags]            runs a node
 //! balsa restore FILE       creates a data directory from a snapshot
+//! balsa approve-restore    lets a waiting member restore its --restore-from
 //! balsa inspect            describes a stopped member's data directory
 //! balsa export FILE        writes a backup from it
 //! balsa dev --nodes 3      runs a local cluster for experiments
@@ -10,6 +11,7 @@
 //!
 //! Under the name `etcdutl`, the binary has [other commands](etcdutl).
 
+mod approve_restore;
 mod dev;
 mod discovery;
 mod etcdutl;
@@ -70,6 +72,9 @@ fn main() -> ExitCode {
     if line.next_if(|word| word == "restore").is_some() {
         return restore(line);
     }
+    if line.next_if(|word| word == "approve-restore").is_some() {
+        return print_output(approve_restore::run(line));
+    }
     if line.next_if(|word| word == "inspect").is_some() {
         return print_output(offline::inspect(line));
     }
@@ -91,8 +96,8 @@ fn main() -> ExitCode {
     }
     if let Some(word) = line.next_if(|word| !word.starts_with('-')) {
         let message = format!(
-            "{word:?} is not a valid flag or command. The commands are dev, restore, inspect, \
-             export and help; the client is kvctl"
+            "{word:?} is not a valid flag or command. The commands are dev, restore, \
+             approve-restore, inspect, export and help; the client is kvctl"
         );
         return reject(&message, EXIT_USAGE);
     }

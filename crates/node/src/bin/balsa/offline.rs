@@ -15,7 +15,8 @@ use crate::flags::table::{Flag, Kind, implemented};
 use crate::flags::{FlagError, Values, parse_args};
 use crate::help;
 
-const DATA_DIR: Flag = implemented("data-dir", Kind::Text, "", "the member's data directory");
+pub(crate) const DATA_DIR: Flag =
+    implemented("data-dir", Kind::Text, "", "the member's data directory");
 const WRITE_OUT: Flag =
     implemented("write-out", Kind::Text, "simple", "the output format: simple or json");
 const TO_INDEX: Flag =
@@ -121,14 +122,14 @@ fn describe_export(file: &str, report: &ExportReport) -> String {
     lines.join("\n") + "\n"
 }
 
-fn data_dir(values: &Values) -> Result<&str, FlagError> {
+pub(crate) fn data_dir(values: &Values) -> Result<&str, FlagError> {
     match values.text(DATA_DIR) {
         "" => Err(FlagError::Usage("name the member's data directory with --data-dir".to_owned())),
         directory => Ok(directory),
     }
 }
 
-fn unreadable(error: StorageError) -> FlagError {
+pub(crate) fn unreadable(error: StorageError) -> FlagError {
     FlagError::Unavailable(error.to_string())
 }
 

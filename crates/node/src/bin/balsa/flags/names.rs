@@ -23,6 +23,9 @@ pub(crate) const FLAGS: NodeSettingNames = NodeSettingNames {
         force_from_epoch: "--force-from-epoch",
         peer_tls: "--peer-cert-file and --peer-key-file",
         catch_up_log_bytes: "--catch-up-log-bytes",
+        approve_restore: |directory| {
+            format!("run `balsa approve-restore --data-dir {directory} --yes`")
+        },
         add_member: |member| {
             format!("kvctl member add {} --peer-urls={}", member.name, member.peer_urls.join(","))
         },
