@@ -9,6 +9,11 @@
 //! is done later by the apply worker. If the node crashes in between, [`recovery`](crate::recovery)
 //! completes the installation.
 //!
+//! A write is reported as persisted only if a restart would find it. If another program has deleted
+//! or replaced a file of the log, the store must first restore that file. Until it can, the worker
+//! is *suspended*: to the core, it looks like a disk that hangs. The node keeps running, because its
+//! open files and its state may be the last copy of the data.
+//!
 //! The worker also counts the bytes of entries that it writes. Each time they exceed a limit, it
 //! asks the apply worker to flush the state. The apply worker responds with a new purge bound: the
 //! index up to which entries may be deleted from the log.
@@ -22,7 +27,7 @@ use balsa_raft_core::{
 use balsa_raft_storage::{LogStore, LogWrite, SnapshotStore, StorageError};
 
 use crate::error::FatalError;
-use crate::queues::{ApplyItem, FetchItem, LogInbox, Output, PurgeBound};
+use crate::queues::{ApplyItem, FetchItem, LogInbox, Notice, Output, PurgeBound};
 
 /// Owns the log store.
 pub struct LogWorker {
@@ -30,8 +35,12 @@ pub struct LogWorker {
     snapshots: Arc<dyn SnapshotStore>,
     /// A write failed, so nothing more is written.
     has_failed: bool,
+    /// A restart may not find the log's files, so nothing is written until they are restored.
+    is_suspended: bool,
     /// The last write that was performed.
     last: WriteSeq,
+    /// The last write that was reported as persisted.
+    reported: WriteSeq,
     purge_bound: PurgeBound,
     /// The bytes of entries that were written since the apply worker last completed a flush
     /// request.
@@ -63,7 +72,9 @@ impl LogWorker {
             store,
             snapshots,
             has_failed: false,
+            is_suspended: false,
             last: WriteSeq(0),
+            reported: WriteSeq(0),
             purge_bound,
             unflushed_bytes: 0,
             unflushed_limit,
@@ -75,14 +86,15 @@ impl LogWorker {
 
     /// Whether a run would do something.
     pub fn has_work(&self, inbox: &LogInbox) -> bool {
-        let has_input = !inbox.purge_bounds.is_empty() || !inbox.writes.is_empty();
+        let can_write = !inbox.writes.is_empty() && !self.is_suspended;
+        let has_input = can_write || !inbox.purge_bounds.is_empty() || inbox.restores_files;
         has_input && !self.has_failed
     }
 
     /// Whether [`LogWorker::idle`] would do something.
     pub fn has_idle_work(&self, inbox: &LogInbox) -> bool {
         let is_needed = self.is_end_unrecorded || inbox.committed > self.noted_commit;
-        is_needed && !self.has_failed && !self.has_work(inbox)
+        is_needed && !self.has_failed && !self.is_suspended && !self.has_work(inbox)
     }
 
     /// Performs the writes in the inbox as one group. If one of them installs a snapshot, the
@@ -108,7 +120,23 @@ impl LogWorker {
                 self.unflushed_bytes = 0;
             }
         }
-        self.write_waiting(inbox, out)
+
+        if std::mem::take(&mut inbox.restores_files) {
+            self.restore_files(out);
+            self.report_persisted(out);
+        }
+        if self.is_suspended {
+            return Ok(());
+        }
+        match self.write_waiting(inbox, out) {
+            // The write has failed because the directory is gone, and not because the disk has.
+            Err(FatalError::Log(error)) if self.store.may_have_lost_files() => {
+                let lost = self.store.reader().verify_files().err().unwrap_or(error);
+                out.outgoing.notices.push(Notice::LogSuspended(lost));
+                Ok(())
+            }
+            written => written,
+        }
     }
 
     /// Lets the log store record the end of the log and the commit index. Call this when writes
@@ -118,7 +146,7 @@ impl LogWorker {
     ///
     /// [`FatalError::Log`] if a write fails. The worker does no further work.
     pub fn idle(&mut self, inbox: &LogInbox) -> Result<(), FatalError> {
-        if self.has_failed {
+        if self.has_failed || self.is_suspended {
             return Ok(());
         }
         self.note_committed(inbox)?;
@@ -138,16 +166,11 @@ impl LogWorker {
     ) -> Result<(), FatalError> {
         let before = self.last;
         let mut group = Vec::new();
-        let mut install = None;
         while let Some(Write { seq, op }) = inbox.writes.pop_front() {
             assert_eq!(seq.0, self.last.0 + 1, "writes come in order, without gaps");
             match op {
-                WriteOp::Install { from, id, meta } => {
-                    install = Some((seq, from, id, Some(meta)));
-                    break;
-                }
-                WriteOp::KeepSnapshot { from, id, .. } => {
-                    install = Some((seq, from, id, None));
+                WriteOp::Install { .. } | WriteOp::KeepSnapshot { .. } => {
+                    inbox.writes.push_front(Write { seq, op });
                     break;
                 }
                 WriteOp::HardState(hard_state) => {
@@ -169,7 +192,7 @@ impl LogWorker {
         if self.last > before {
             self.note_committed(inbox)?;
             self.write(&group)?;
-            out.completions.push(Event::Persisted(self.last));
+            self.report_persisted(out);
         }
 
         if self.unflushed_bytes > self.unflushed_limit && !self.is_flush_requested {
@@ -177,19 +200,44 @@ impl LogWorker {
             out.apply.push(ApplyItem::Flush);
         }
 
-        if let Some((seq, from, id, new_base)) = install {
-            match new_base {
-                Some(meta) => self.install(from, id, meta)?,
-                None => self.promote(from, id)?,
-            }
-            self.last = seq;
-            out.completions.push(Event::Persisted(seq));
-            // The received snapshot is this node's newest one now, so the fetch worker can forget
-            // it.
-            out.fetch.push(FetchItem::Discard { from, id });
+        if self.is_suspended {
+            return Ok(());
         }
-
+        let Some(Write { seq, op }) = inbox.writes.pop_front() else { return Ok(()) };
+        let (from, id) = match op {
+            WriteOp::Install { from, id, meta } => {
+                self.install(from, id, meta).map(|()| (from, id))
+            }
+            WriteOp::KeepSnapshot { from, id, .. } => self.promote(from, id).map(|()| (from, id)),
+            _ => unreachable!("a group ends only before a snapshot"),
+        }?;
+        self.last = seq;
+        self.report_persisted(out);
+        // The received snapshot is this node's newest one now, so the fetch worker can forget it.
+        out.fetch.push(FetchItem::Discard { from, id });
         Ok(())
+    }
+
+    /// Reports the writes so far as persisted, provided that a restart would find them.
+    fn report_persisted<R>(&mut self, out: &mut Output<R>) {
+        if !self.is_suspended && self.store.may_have_lost_files() {
+            self.restore_files(out);
+        }
+        if !self.is_suspended && self.reported < self.last {
+            self.reported = self.last;
+            out.completions.push(Event::Persisted(self.last));
+        }
+    }
+
+    fn restore_files<R>(&mut self, out: &mut Output<R>) {
+        planted!(IgnoresLostFiles, return);
+        let restored = self.store.restore_files();
+        let was_suspended = std::mem::replace(&mut self.is_suspended, restored.is_err());
+        match restored {
+            Ok(None) if !was_suspended => {}
+            Ok(restored) => out.outgoing.notices.push(Notice::LogResumed { restored }),
+            Err(error) => out.outgoing.notices.push(Notice::LogSuspended(error)),
+        }
     }
 
     /// Resets the log to begin after a received snapshot. The snapshot is saved as the node's
@@ -230,7 +278,14 @@ impl LogWorker {
 
     pub(crate) fn fail(&mut self, error: StorageError) -> FatalError {
         self.has_failed = true;
+        self.rescue_files();
         FatalError::Log(error)
+    }
+
+    /// Restores any file that was lost since the last check. The node is about to end, and the
+    /// contents of such a file would go with it.
+    pub(crate) fn rescue_files(&mut self) {
+        self.is_suspended |= self.store.restore_files().is_err();
     }
 
     /// Asserts that the entries to be purged are covered by both the durable state and a complete
@@ -256,6 +311,7 @@ impl fmt::Debug for LogWorker {
             .field("purge_bound", &self.purge_bound)
             .field("unflushed_bytes", &self.unflushed_bytes)
             .field("has_failed", &self.has_failed)
+            .field("is_suspended", &self.is_suspended)
             .finish_non_exhaustive()
     }
 }

@@ -35,6 +35,8 @@ pub enum Bug {
     /// The leader lets a damaged member replace itself, although the intact voters do not form a
     /// quorum.
     RepairsWithoutQuorum,
+    /// Writes are acknowledged although the log's files were deleted or replaced.
+    IgnoresLostFiles,
 }
 
 impl Bug {
@@ -48,6 +50,7 @@ impl Bug {
         Bug::WipedKeepsId,
         Bug::ForgetsForwardsOfGonePeer,
         Bug::RepairsWithoutQuorum,
+        Bug::IgnoresLostFiles,
     ];
 
     /// The name that selects the bug.
@@ -61,6 +64,7 @@ impl Bug {
             Bug::WipedKeepsId => "wiped-keeps-id",
             Bug::ForgetsForwardsOfGonePeer => "forgets-forwards-of-gone-peer",
             Bug::RepairsWithoutQuorum => "repairs-without-quorum",
+            Bug::IgnoresLostFiles => "ignores-lost-files",
         }
     }
 
@@ -75,6 +79,7 @@ impl Bug {
             Bug::WipedKeepsId => 62,
             Bug::ForgetsForwardsOfGonePeer => 70,
             Bug::RepairsWithoutQuorum => 80,
+            Bug::IgnoresLostFiles => 86,
         }
     }
 }

@@ -85,6 +85,8 @@ pub struct LogInbox {
     /// Entries up to this index are committed, and durable on this node. The log store records the
     /// index with the next write or when idle.
     pub committed: Index,
+    /// Whether the worker is asked to check the log's files, and to restore those that are lost.
+    pub restores_files: bool,
 }
 
 /// How far the log may be purged. The limit is the lower of `durable` and `snapshot`.
@@ -285,6 +287,7 @@ impl Inboxes {
                 append(&mut self.log.purge_bounds, &mut from.log.purge_bounds);
                 append(&mut self.log.writes, &mut from.log.writes);
                 self.log.committed = from.log.committed;
+                self.log.restores_files |= std::mem::take(&mut from.log.restores_files);
             }
             Worker::Apply => append(&mut self.apply.items, &mut from.apply.items),
             Worker::Fetch => append(&mut self.fetch.items, &mut from.fetch.items),
@@ -516,6 +519,15 @@ pub enum Notice {
     StateFailed(StorageError),
     /// Entries that a peer needs are corrupt in this node's log.
     LogDamaged(StorageError),
+    /// A restart may not find the log's files, and they cannot be restored now. Nothing is written
+    /// or acknowledged until [`Notice::LogResumed`]. The caller must keep setting
+    /// [`LogInbox::restores_files`], or stop the node.
+    LogSuspended(StorageError),
+    /// The log's files are in place again.
+    LogResumed {
+        /// What was lost and has been written again, if anything.
+        restored: Option<String>,
+    },
     /// The snapshot that a peer needs is corrupt.
     SnapshotDamaged(StorageError),
     /// A disk operation failed, and no other variant describes the failure. The operation can be

@@ -245,6 +245,7 @@ impl<R> AnyWorker<R> for LogWorker {
     }
 
     fn close(&mut self, inboxes: &Inboxes) -> Result<(), FatalError> {
+        self.rescue_files();
         self.idle(&inboxes.log)
     }
 }

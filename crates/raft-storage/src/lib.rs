@@ -69,6 +69,7 @@ mod encoding;
 mod error;
 pub mod files;
 mod log_factory;
+mod log_files;
 mod log_store;
 pub mod memory;
 #[cfg(feature = "planted-bugs")]

@@ -57,6 +57,27 @@ pub trait LogStore: Send {
     /// writes.
     fn write(&mut self, group: &[LogWrite]) -> Result<(), StorageError>;
 
+    /// Whether a restart may not find the last write, because another program has deleted or
+    /// replaced a file. This is called after each write, so it must be cheap.
+    ///
+    /// If it returns `true`, nothing more is acknowledged or written until
+    /// [`LogStore::restore_files`] succeeds. The default returns `false`.
+    fn may_have_lost_files(&self) -> bool {
+        false
+    }
+
+    /// Checks all files as [`LogReader::verify_files`] does, and durably writes those again that
+    /// are lost. Returns a description of the loss, or `None` if there was none. The default only
+    /// checks.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Corrupt`] if the files cannot be restored, for example because the whole
+    /// directory was replaced. No error is fatal: the call is repeated until it succeeds.
+    fn restore_files(&mut self) -> Result<Option<String>, StorageError> {
+        self.reader().verify_files().map(|()| None)
+    }
+
     /// Called when the writer is briefly idle: after startup, after writes, and when the commit
     /// index has advanced. The store may record what is durable, so that recovery can tell a
     /// corrupt tail from one that was never synced.
@@ -101,15 +122,15 @@ pub trait LogReader: Send + Sync {
     /// [`StorageError::Missing`] if `first` is purged or beyond the end.
     fn read(&self, first: Index, last: Index, max_bytes: u64) -> Result<Vec<Entry>, StorageError>;
 
-    /// Checks that the log's open files still exist under their names and have intact headers.
-    /// Writes to a file that was deleted or replaced would be lost at the next start.
+    /// Checks that a restart would find the log's files. Writes to a file that was deleted or
+    /// replaced would be lost at the next start.
     ///
-    /// The background check for disk corruption (the *scrub*) calls this. The default checks
-    /// nothing.
+    /// A node calls this every few seconds, so it should read little and write nothing. After an
+    /// error, the node calls [`LogStore::restore_files`]. The default checks nothing.
     ///
     /// # Errors
     ///
-    /// [`StorageError::Corrupt`] if a file is missing or its header is damaged.
+    /// [`StorageError::Corrupt`] if a file is missing, or was replaced or overwritten.
     fn verify_files(&self) -> Result<(), StorageError> {
         Ok(())
     }

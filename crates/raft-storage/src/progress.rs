@@ -71,6 +71,17 @@ impl ProgressFile {
         removed.map_err(|error| StorageError::io("remove", files.describe(FILE_NAME), error))
     }
 
+    /// Records the same progress in a new file, after this one was deleted or replaced.
+    pub(crate) fn recreate(&self, files: &dyn Files) -> Result<ProgressFile, StorageError> {
+        let mut new = ProgressFile::open(files, self.storage_id)?;
+        if new.file.is_some() {
+            ProgressFile::remove(files)?;
+            new = ProgressFile::open(files, self.storage_id)?;
+        }
+        new.raise(files, self.current)?;
+        Ok(new)
+    }
+
     /// The recorded progress.
     pub(crate) fn current(&self) -> LogProgress {
         self.current

@@ -16,6 +16,7 @@ mod checksummed;
 mod os;
 mod partial;
 mod read_only;
+pub(crate) mod tracked;
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -147,6 +148,19 @@ pub trait Files: Send + Sync {
     /// [`io::ErrorKind::NotFound`] if either does not exist, or another error of the file system.
     fn is_same_file(&self, one: &str, other: &str) -> io::Result<bool>;
 
+    /// Which file a name leads to. A log calls this after each sync, to notice a file that was
+    /// deleted or replaced.
+    ///
+    /// The default asks the operating system about the [real path](Files::real_path). Without one,
+    /// it returns `None`, which suits files that no other program can reach.
+    ///
+    /// # Errors
+    ///
+    /// [`io::ErrorKind::NotFound`] if it does not exist, or another error of the file system.
+    fn status(&self, name: &str) -> io::Result<Option<FileStatus>> {
+        self.real_path(name).map(|path| os::status(&path)).transpose()
+    }
+
     /// Fsyncs a directory, making the creations, renames and removals in it durable.
     ///
     /// # Errors
@@ -171,6 +185,24 @@ pub trait Files: Send + Sync {
 
     /// The OS path of `name`, or `None` for in-memory and simulated files.
     fn real_path(&self, name: &str) -> Option<PathBuf>;
+}
+
+/// What [`Files::status`] has found under a name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileStatus {
+    /// Which file it is.
+    pub id: FileId,
+    /// Its length in bytes.
+    pub length: u64,
+}
+
+/// Distinguishes a file from all others that exist or are open at the same time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileId {
+    /// The number of its file system.
+    pub device: u64,
+    /// Its number within that file system.
+    pub inode: u64,
 }
 
 /// An open file. Offsets and lengths are in bytes.

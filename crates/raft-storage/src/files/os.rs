@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use balsa_panics::lock;
 
-use super::{File, Files, Lock, bad_sectors};
+use super::{File, FileId, FileStatus, Files, Lock, bad_sectors};
 
 /// A real directory.
 #[derive(Clone, Debug)]
@@ -220,6 +220,30 @@ impl Drop for OsLock {
         // If unlocking fails, the lock is still released when the last descriptor is closed.
         let _ = self.file.unlock();
     }
+}
+
+/// Looks up a file. This does not ask for its times: since Linux 6.13, that would make the next
+/// write update the inode.
+#[cfg(target_os = "linux")]
+pub(super) fn status(path: &Path) -> io::Result<FileStatus> {
+    use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
+
+    let found = match statx(CWD, path, AtFlags::empty(), StatxFlags::INO | StatxFlags::SIZE) {
+        Err(rustix::io::Errno::NOSYS) => return portable_status(path),
+        found => found?,
+    };
+    let device = makedev(found.stx_dev_major, found.stx_dev_minor);
+    Ok(FileStatus { id: FileId { device, inode: found.stx_ino }, length: found.stx_size })
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn status(path: &Path) -> io::Result<FileStatus> {
+    portable_status(path)
+}
+
+fn portable_status(path: &Path) -> io::Result<FileStatus> {
+    let found = fs::metadata(path)?;
+    Ok(FileStatus { id: FileId { device: found.dev(), inode: found.ino() }, length: found.len() })
 }
 
 fn create_all(path: &Path) -> io::Result<()> {

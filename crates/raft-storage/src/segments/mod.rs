@@ -35,6 +35,9 @@
 //! freed gradually ([`Files::remove_gradually`]), because freeing a lot at once would delay the
 //! log's fsyncs.
 //!
+//! **Lost files.** After each fsync, the store checks that the segment still has its name and its
+//! previous frame. A segment that has only lost its name is copied back from the open file.
+//!
 //! After a failed write the store rejects all further writes.
 //!
 //! `docs/storage-format.md` describes the format, and tests compare it with recorded bytes.
@@ -43,6 +46,7 @@ mod buffered;
 mod frame;
 mod reader;
 mod recovery;
+mod restore;
 mod salvage;
 mod segment;
 #[cfg(test)]
@@ -60,8 +64,10 @@ use self::recovery::Recovery;
 use self::salvage::Salvage;
 use self::segment::{Chain, SegmentFile, SegmentHeader, SegmentName};
 use crate::error::StorageError;
+use crate::files::tracked::{Sample, is_missing};
 use crate::files::{Files, scaled};
 use crate::log_factory::{LogDirectory, LogFactory, LogLoss, ReadOnlyLog, SalvagedLog};
+use crate::log_files::LogFilesWriter;
 use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog, check_entry_sizes};
 use crate::progress::{LogProgress, ProgressFile};
 
@@ -224,7 +230,8 @@ pub struct SegmentLog {
     chain: Chain,
     /// Whether there is an idle marker at the end.
     has_marker: bool,
-    progress: ProgressFile,
+    /// Tracks the same files as `segments`, in the same order.
+    files: LogFilesWriter,
     /// The commit index to record in the next update of `progress`.
     committed: Index,
     failed: bool,
@@ -264,6 +271,7 @@ impl SegmentLog {
             log,
             mut index,
             segments,
+            last_frames,
             end,
             chain,
             has_marker,
@@ -274,6 +282,11 @@ impl SegmentLog {
         planted!(MarksEndOnlyAfterWrite, let last_frame = synced);
 
         progress.raise(files, LogProgress { synced: last_frame, committed })?;
+        restore::remove_unfinished(files).map_err(|error| {
+            StorageError::io("remove", files.describe(restore::TEMPORARY), error)
+        })?;
+        let tracked = segments.iter().zip(last_frames).map(|(file, last)| file.track(files, last));
+        let files = LogFilesWriter::new(&directory, progress, tracked.collect::<Result<_, _>>()?)?;
 
         let committed = committed.clamp(log.base().index, log.last().index);
         let mut store = SegmentLog {
@@ -287,7 +300,7 @@ impl SegmentLog {
             end,
             chain,
             has_marker,
-            progress,
+            files,
             committed,
             failed: false,
             buffer: Vec::new(),
@@ -307,6 +320,9 @@ impl SegmentLog {
         }
         let done = step(self);
         self.failed = done.is_err();
+        if self.failed {
+            self.files.on_failed_write();
+        }
         done
     }
 
@@ -346,6 +362,7 @@ impl SegmentLog {
         active.file.write_at(self.end, &bytes).map_err(failed)?;
 
         self.sync_group()?;
+        self.check_last_write(&bytes);
         self.publish(parts);
 
         self.end += length;
@@ -361,7 +378,7 @@ impl SegmentLog {
         let synced = self.chain.next_seq - 1;
         let committed = self.log.last().index;
         let committed = committed.min(self.committed);
-        self.progress.raise(&*self.directory.files, LogProgress { synced, committed })
+        self.files.note_progress(LogProgress { synced, committed })
     }
 
     /// Syncs the group that was just written, so that it can be reported as durable.
@@ -369,6 +386,32 @@ impl SegmentLog {
         planted!(SkipsSync, return Ok(()));
         let active = self.active();
         active.file.sync().map_err(|error| StorageError::io("sync", active.path.clone(), error))
+    }
+
+    /// Checks that a restart would find the frame that was just synced.
+    fn check_last_write(&mut self, frame: &[u8]) {
+        let bytes = *frame.first_chunk().expect("a frame fills a sector");
+        let mut tracked = self.files.shared.tracked();
+        let active = tracked.data.last_mut().expect("a log has a segment to write to");
+        let is_in_place =
+            active.on_write(&*self.directory.files, Sample { offset: self.end, bytes });
+        drop(tracked);
+        self.files.is_in_doubt |= !is_in_place;
+    }
+
+    /// Fails if the path of the log now leads to another directory, in which no segment may be
+    /// created or removed. Also checks the active segment once more, before the log moves on.
+    fn check_directory(&mut self) -> Result<(), StorageError> {
+        let shared = &self.files.shared;
+        let active = shared.tracked().data.last().cloned();
+        if active.is_some_and(|active| active.verify(&*shared.files).is_ok()) {
+            return Ok(());
+        }
+        self.files.is_in_doubt = true;
+        match shared.verify_directory() {
+            Err(error) if error.is_damage() => Err(error),
+            _ => Ok(()),
+        }
     }
 
     fn write_marker(&mut self) -> Result<(), StorageError> {
@@ -442,6 +485,8 @@ impl SegmentLog {
 
     /// Durably creates a new active segment with room for a frame of `frame_length` bytes.
     fn begin_segment(&mut self, frame_length: u64) -> Result<(), StorageError> {
+        self.check_directory()?;
+
         let base = self.log.base().index;
         let mut header = SegmentHeader {
             storage_id: self.storage_id(),
@@ -458,6 +503,8 @@ impl SegmentLog {
         header.length = length.max(header_length + frame_length + SECTOR).next_multiple_of(SECTOR);
 
         let segment = create_segment(&*self.directory.files, &header)?;
+        let tracked = segment.track(&*self.directory.files, 0)?;
+        self.files.shared.tracked().data.push(tracked);
         self.index.lock().add_segment(segment.clone());
         self.segments.push(segment);
         self.end = header_length;
@@ -475,13 +522,15 @@ impl SegmentLog {
             return Ok(());
         }
 
+        self.check_directory()?;
         self.index.lock().remove_segments_before(oldest);
+        self.files.shared.tracked().data.drain(..count);
         for segment in self.segments.drain(..count) {
             let failed = |error| StorageError::io("remove", segment.path.clone(), error);
-            self.directory
-                .files
-                .remove_gradually(&segment.name.file_name(), segment.file)
-                .map_err(failed)?;
+            match self.directory.files.remove_gradually(&segment.name.file_name(), segment.file) {
+                Err(error) if is_missing(&error) => {}
+                removed => removed.map_err(failed)?,
+            }
             self.directory.files.sync_dir("").map_err(failed)?;
         }
 
@@ -519,6 +568,15 @@ impl LogStore for SegmentLog {
         self.guarded(|store| store.write_group(group))
     }
 
+    fn may_have_lost_files(&self) -> bool {
+        self.files.is_in_doubt
+    }
+
+    fn restore_files(&mut self) -> Result<Option<String>, StorageError> {
+        let segments = self.restore_segments()?;
+        Ok(segments.or(self.files.restore_metadata()?))
+    }
+
     fn idle(&mut self) -> Result<(), StorageError> {
         planted!(MarksEndOnlyAfterWrite if self.buffer.is_empty(), return Ok(()));
         self.guarded(|store| {
@@ -535,7 +593,7 @@ impl LogStore for SegmentLog {
     fn reader(&self) -> Arc<dyn LogReader> {
         Arc::new(LiveReader {
             index: self.index.clone(),
-            files: Arc::clone(&self.directory.files),
+            files: Arc::clone(&self.files.shared),
             storage_id: self.directory.id.storage_id,
         })
     }

@@ -23,7 +23,7 @@ use super::buffered::BufferedFile;
 use super::frame::{self, DecodedWrite, RawEntry, Slot};
 use super::segment::SegmentFile;
 use crate::error::StorageError;
-use crate::files::Files;
+use crate::log_files::LogFiles;
 use crate::log_store::{LogReader, LogVerifier};
 
 /// How many bytes are read at a time.
@@ -45,8 +45,10 @@ impl SharedIndex {
     }
 
     fn note_error(&self, error: &StorageError) {
-        if matches!(error, StorageError::Corrupt { .. }) {
-            let mut index = self.lock();
+        let StorageError::Corrupt { file, .. } = error else { return };
+        let mut index = self.lock();
+        // A repair that has to wait finds the same damage again and again.
+        if index.damaged_file.replace(file.clone()).as_ref() != Some(file) {
             index.suspect_segment = index.segments.keys().next_back().copied();
         }
     }
@@ -75,7 +77,7 @@ impl LogReader for SharedIndex {
 /// The reader of a log that is open for writing.
 pub(super) struct LiveReader {
     pub(super) index: SharedIndex,
-    pub(super) files: Arc<dyn Files>,
+    pub(super) files: Arc<LogFiles>,
     pub(super) storage_id: u64,
 }
 
@@ -85,18 +87,15 @@ impl LogReader for LiveReader {
     }
 
     fn verify_files(&self) -> Result<(), StorageError> {
-        let names: Vec<_> = self.index.lock().segments.values().map(|open| open.name).collect();
-        for name in names {
-            let verified = SegmentFile::open(&*self.files, name).and_then(|segment| {
-                let header = segment.header(self.storage_id)?;
-                header.map_err(|what| segment.corrupt(0, None, what.to_owned()))
-            });
-            // A purged segment leaves the index before its file is removed.
-            if self.index.lock().segments.contains_key(&name.first_seq) {
-                verified?;
+        for segment in self.files.data() {
+            if let Err(error) = segment.verify(&*self.files.files) {
+                // A purged segment is no longer tracked when its file is removed.
+                if self.files.tracked().data.iter().any(|other| other.name == segment.name) {
+                    return Err(error);
+                }
             }
         }
-        Ok(())
+        self.files.verify_metadata()
     }
 
     fn verify_contents(&self) -> Option<LogVerifier> {
@@ -281,6 +280,8 @@ pub(super) struct LogIndex {
     /// The segment that was active when a read last found corruption. The writer moves on to a new
     /// segment, so that a later purge can remove the damaged one.
     pub(super) suspect_segment: Option<u64>,
+    /// The path of the segment in which that corruption was.
+    damaged_file: Option<String>,
 }
 
 impl LogIndex {

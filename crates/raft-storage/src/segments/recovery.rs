@@ -42,6 +42,8 @@ pub(super) struct Recovery {
     pub(super) index: LogIndex,
     /// All segments, in order. The last one is the active segment.
     pub(super) segments: Vec<SegmentFile>,
+    /// For each segment, the offset of its last frame, or 0 if it has none.
+    pub(super) last_frames: Vec<u64>,
     /// The offset of the next frame in the last segment.
     pub(super) end: u64,
     /// The sequence number and checksum that link the next frame to the last one.
@@ -136,6 +138,7 @@ fn scan_segments(
     let mut replay = Replay::new(&headers[0]);
     let mut chain = Chain { next_seq: oldest.name.first_seq, previous: headers[0].previous };
     let mut scanned = None;
+    let mut last_frames = Vec::new();
 
     for (at, (segment, header)) in segments.iter().zip(&headers).enumerate() {
         replay.index.add_segment(segment.clone());
@@ -151,6 +154,7 @@ fn scan_segments(
             let what = "its header contradicts the segments before it".to_owned();
             return Err(segments[at + 1].corrupt(0, Some(replay.last_index()), what));
         }
+        last_frames.push(end.last.0);
         scanned = Some((segment, end));
     }
 
@@ -178,6 +182,7 @@ fn scan_segments(
         log,
         index,
         segments,
+        last_frames,
         end: end.offset,
         chain,
         has_marker: end.has_marker,

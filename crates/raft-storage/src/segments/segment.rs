@@ -38,6 +38,7 @@ use super::buffered::BufferedFile;
 use super::frame::{self, Frame, SECTOR, Slot, read_hard_state};
 use crate::encoding::{Reader, put_hard_state, put_meta, put_position};
 use crate::error::StorageError;
+use crate::files::tracked::TrackedFile;
 use crate::files::{File, Files};
 
 const MAGIC: &[u8; 8] = b"BALSASEG";
@@ -187,6 +188,17 @@ impl SegmentFile {
         let length = file.length().map_err(failed)?;
         file.disable_readahead();
         Ok(SegmentFile { name, file, path, length })
+    }
+
+    /// Tracks this file, whose last frame or header begins at `last_write`.
+    pub(super) fn track(
+        &self,
+        files: &dyn Files,
+        last_write: u64,
+    ) -> Result<TrackedFile, StorageError> {
+        let name = self.name.file_name();
+        let lengths = self.length..=self.length;
+        TrackedFile::new(files, name, Arc::clone(&self.file), lengths, Some(last_write))
     }
 
     /// Reads the header. The inner error means that the header is unreadable: either the segment's

@@ -11,7 +11,7 @@ pub mod conformance;
 mod sim_disk;
 mod sim_files;
 
-pub use sim_disk::{Failure, Outage, SimCounters};
+pub use sim_disk::{Failure, Outage, SimCounters, Tampering};
 pub use sim_files::SimFiles;
 
 /// Runs `read`, and returns how many tombstones RocksDB skipped in scans on this thread meanwhile.

@@ -14,7 +14,7 @@ use std::io::{self, ErrorKind};
 
 use balsa_raft_core::Random;
 
-use crate::files::DiskSpace;
+use crate::files::{DiskSpace, FileId, FileStatus};
 use crate::segments::SECTOR;
 
 const ROOT: u64 = 0;
@@ -39,12 +39,25 @@ pub enum Failure {
 }
 
 impl Failure {
-    fn error(self) -> io::Error {
+    /// The error with which a call fails.
+    pub fn error(self) -> io::Error {
         match self {
             Failure::Device => io::Error::other("the simulated device failed"),
             Failure::NoSpace => io::ErrorKind::StorageFull.into(),
         }
     }
+}
+
+/// What another program does to a file; see [`tamper`](super::SimFiles::tamper).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Tampering {
+    /// Deletes the file, as `rm` does. Open handles keep its contents.
+    Delete,
+    /// Puts a new file with these contents in its place, as `mv` and `rsync` do. Open handles keep
+    /// the old file.
+    Replace(Vec<u8>),
+    /// Gives the same file these contents, as `cp` does. Open handles see them.
+    Overwrite(Vec<u8>),
 }
 
 /// The activity counters of a simulated disk.
@@ -57,6 +70,10 @@ pub struct SimCounters {
     /// The number of file reads. [`fail_read_at`](super::SimFiles::fail_read_at) identifies a read
     /// by this count, starting at 1.
     pub reads: u64,
+    /// The number of calls that can fail: operations, reads, and those that open, list or look up
+    /// something. [`fail_call_at`](super::SimFiles::fail_call_at) identifies a call by this count,
+    /// starting at 1.
+    pub calls: u64,
     /// Bytes written to files.
     pub written_bytes: u64,
     /// Successful syncs of files and directories.
@@ -85,6 +102,8 @@ pub(super) struct SimDisk {
     failures: BTreeMap<u64, Failure>,
     /// The numbers of the reads that fail.
     failing_reads: BTreeSet<u64>,
+    /// The numbers of the calls that fail.
+    failing_calls: BTreeSet<u64>,
     space_limit: Option<u64>,
     counters: SimCounters,
     /// Whether some inodes may have lost their last name. Garbage collection is skipped otherwise.
@@ -113,6 +132,7 @@ impl SimDisk {
             crash_at: None,
             failures: BTreeMap::new(),
             failing_reads: BTreeSet::new(),
+            failing_calls: BTreeSet::new(),
             space_limit: None,
             counters: SimCounters::default(),
             may_have_unreachable: false,
@@ -138,6 +158,10 @@ impl SimDisk {
 
     pub(super) fn schedule_read_failure(&mut self, read: u64) {
         self.failing_reads.insert(read);
+    }
+
+    pub(super) fn schedule_call_failure(&mut self, call: u64) {
+        self.failing_calls.insert(call);
     }
 
     pub(super) fn limit_space(&mut self, bytes: Option<u64>) {
@@ -184,6 +208,7 @@ impl SimDisk {
         self.crash_at = None;
         self.failures.clear();
         self.failing_reads.clear();
+        self.failing_calls.clear();
         self.may_have_unreachable = true;
         self.remove_unreachable();
     }
@@ -212,7 +237,7 @@ impl SimDisk {
     }
 
     pub(super) fn open(&mut self, incarnation: u64, path: &str) -> io::Result<u64> {
-        self.check(incarnation)?;
+        self.begin_call(incarnation)?;
         let inode = self.find(path)?;
         self.file(inode)?.handles += 1;
         Ok(inode)
@@ -290,8 +315,16 @@ impl SimDisk {
         Ok(self.find_for(incarnation, one)? == self.find_for(incarnation, other)?)
     }
 
+    pub(super) fn status(&mut self, incarnation: u64, path: &str) -> io::Result<FileStatus> {
+        self.begin_call(incarnation)?;
+        let inode = self.find(path)?;
+        let length = self.file(inode).map_or(0, |file| file.current.len() as u64);
+        Ok(FileStatus { id: FileId { device: 0, inode }, length })
+    }
+
     pub(super) fn list(&mut self, incarnation: u64, path: &str) -> io::Result<Vec<String>> {
-        let inode = self.find_for(incarnation, path)?;
+        self.begin_call(incarnation)?;
+        let inode = self.find(path)?;
         Ok(self.directory(inode)?.current.keys().cloned().collect())
     }
 
@@ -358,7 +391,7 @@ impl SimDisk {
         offset: u64,
         into: &mut [u8],
     ) -> io::Result<()> {
-        self.check(incarnation)?;
+        self.begin_call(incarnation)?;
         self.counters.reads += 1;
         if self.failing_reads.remove(&self.counters.reads) {
             return Err(Failure::Device.error());
@@ -376,7 +409,7 @@ impl SimDisk {
     }
 
     pub(super) fn length(&mut self, incarnation: u64, inode: u64) -> io::Result<u64> {
-        self.check(incarnation)?;
+        self.begin_call(incarnation)?;
         Ok(self.file(inode)?.current.len() as u64)
     }
 
@@ -391,10 +424,48 @@ impl SimDisk {
         Ok(())
     }
 
+    pub(super) fn tamper(&mut self, path: &str, tampering: Tampering) -> io::Result<()> {
+        let (parent, name) = self.parent_of(path)?;
+        let change = match tampering {
+            Tampering::Overwrite(contents) => {
+                let inode = self.find(path)?;
+                let file = self.file(inode)?;
+                *file = FileInode { handles: file.handles, ..FileInode::with_contents(contents) };
+                return Ok(());
+            }
+            Tampering::Delete => {
+                self.find(path)?;
+                DirectoryChange::Remove(name)
+            }
+            Tampering::Replace(contents) => {
+                let inode = self.next_inode;
+                self.next_inode += 1;
+                self.inodes.insert(inode, Inode::File(FileInode::with_contents(contents)));
+                DirectoryChange::Add(name, inode)
+            }
+        };
+
+        let directory = self.directory(parent)?;
+        directory.change(change);
+        directory.sync();
+        self.may_have_unreachable = true;
+        Ok(())
+    }
+
+    /// Counts a call, and fails it if that was scheduled.
+    fn begin_call(&mut self, incarnation: u64) -> io::Result<()> {
+        self.check(incarnation)?;
+        self.counters.calls += 1;
+        if self.failing_calls.remove(&self.counters.calls) {
+            return Err(Failure::Device.error());
+        }
+        Ok(())
+    }
+
     /// Counts an operation and injects the faults scheduled for it. Returns whether the machine
     /// crashes at this operation. The caller must pass that result to [`SimDisk::end`].
     fn begin(&mut self, incarnation: u64, kind: OperationKind) -> io::Result<bool> {
-        self.check(incarnation)?;
+        self.begin_call(incarnation)?;
         self.counters.operations += 1;
         let number = self.counters.operations;
         if let Some(failure) = self.failures.remove(&number) {
@@ -564,6 +635,11 @@ enum FileChange {
 }
 
 impl FileInode {
+    /// A file whose contents are durable.
+    fn with_contents(contents: Vec<u8>) -> FileInode {
+        FileInode { current: contents.clone(), durable: contents, ..FileInode::default() }
+    }
+
     pub(super) fn write(&mut self, offset: u64, bytes: &[u8]) {
         put(&mut self.current, offset, bytes);
         self.changes.push(FileChange::Write { offset, bytes: bytes.to_vec() });

@@ -15,8 +15,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::sim_disk::{Failure, Outage, SimCounters, SimDisk};
-use crate::files::{DiskSpace, File, Files, Lock};
+use super::sim_disk::{Failure, Outage, SimCounters, SimDisk, Tampering};
+use crate::files::{DiskSpace, File, FileStatus, Files, Lock};
 
 /// One process's view of a simulated disk. Clones share the disk.
 #[derive(Clone)]
@@ -57,6 +57,12 @@ impl SimFiles {
     /// Makes the given read (see [`SimCounters::reads`]) fail. A restart cancels the fault.
     pub fn fail_read_at(&self, read: u64) {
         self.disk().schedule_read_failure(read);
+    }
+
+    /// Makes the given call (see [`SimCounters::calls`]) fail once, whatever kind of call it is. A
+    /// restart cancels the fault.
+    pub fn fail_call_at(&self, call: u64) {
+        self.disk().schedule_call_failure(call);
     }
 
     /// Limits the total size of all files. Writes beyond the limit fail, and [`Files::disk_space`]
@@ -116,6 +122,16 @@ impl SimFiles {
     /// If there is no such file.
     pub fn damage(&self, name: &str, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.disk().damage(&self.path(name), offset, bytes)
+    }
+
+    /// Changes a file as another program would, while a process may have it open. The change is
+    /// durable at once, and is not subject to scheduled faults.
+    ///
+    /// # Errors
+    ///
+    /// If there is no such file. For [`Tampering::Replace`], only its directory must exist.
+    pub fn tamper(&self, name: &str, tampering: Tampering) -> io::Result<()> {
+        self.disk().tamper(&self.path(name), tampering)
     }
 
     /// Locks the disk. A poisoned lock is ignored, because a panic ends the simulation anyway.
@@ -190,6 +206,10 @@ impl Files for SimFiles {
 
     fn is_same_file(&self, one: &str, other: &str) -> io::Result<bool> {
         self.disk().is_same_file(self.incarnation, &self.path(one), &self.path(other))
+    }
+
+    fn status(&self, name: &str) -> io::Result<Option<FileStatus>> {
+        self.disk().status(self.incarnation, &self.path(name)).map(Some)
     }
 
     fn disk_space(&self, _name: &str) -> io::Result<Option<DiskSpace>> {

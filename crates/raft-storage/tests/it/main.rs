@@ -2,6 +2,7 @@
 
 mod conformance;
 mod faulty_stores;
+mod lost_files;
 #[cfg(feature = "rocksdb")]
 mod rocksdb_corruption;
 #[cfg(feature = "rocksdb")]

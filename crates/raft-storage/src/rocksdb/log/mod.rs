@@ -42,6 +42,7 @@
 //! by itself would keep the space until much more has been written.
 
 mod compactor;
+mod files;
 mod reader;
 mod recovery;
 mod rows;
@@ -61,6 +62,7 @@ use self::rows::{Group, HEAD, Head};
 use crate::error::StorageError;
 use crate::files::{OsFiles, scaled};
 use crate::log_factory::{LogDirectory, LogFactory, LogLoss, ReadOnlyLog};
+use crate::log_files::LogFilesWriter;
 use crate::log_store::{LogReader, LogStore, LogWrite, RecoveredLog, check_entry_sizes};
 use crate::progress::{LogProgress, ProgressFile};
 use crate::rocksdb::database::{RocksHandle, corrupt, failed, invalid_input};
@@ -99,7 +101,7 @@ impl RocksLogFactory {
         let Recovery { recovered, .. } = recovery::recover(&rocks, &path, progress)?;
 
         let shared = Arc::new(SharedLog::new(rocks, path, range_of(&recovered.log)));
-        Ok(ReadOnlyLog { recovered, reader: Arc::new(RocksLogReader { shared }) })
+        Ok(ReadOnlyLog { recovered, reader: Arc::new(RocksLogReader { shared, files: None }) })
     }
 }
 
@@ -184,11 +186,13 @@ pub struct RocksLog {
     recovered: RecoveredLog,
     log: LogSummary,
     head: Head,
-    progress: ProgressFile,
     /// The commit index to record in the next update of `progress`.
     committed: Index,
     failed: bool,
     compactor: Compactor,
+    /// The highest number of a WAL that was seen; 0 if none was.
+    newest_wal: u64,
+    files: LogFilesWriter,
     /// This field is declared last, so that the directory is unlocked after the database is closed.
     directory: LogDirectory,
 }
@@ -236,11 +240,13 @@ impl RocksLog {
             committed: recovered.committed,
             recovered,
             head,
-            progress,
+            newest_wal: 0,
+            files: LogFilesWriter::new(&directory, progress, Vec::new())?,
             failed: false,
             directory,
         };
 
+        store.track_new_wals()?;
         store.note_progress()?;
         Ok(store)
     }
@@ -255,6 +261,9 @@ impl RocksLog {
         }
         let done = step(self);
         self.failed = done.is_err();
+        if self.failed {
+            self.files.on_failed_write();
+        }
         done
     }
 
@@ -282,6 +291,7 @@ impl RocksLog {
         // once they are durable.
         self.shared.shrink(range_of(&self.log));
         write_synced(&self.shared.rocks, self.path(), batch)?;
+        self.check_last_write();
         self.shared.publish(range_of(&self.log));
 
         if writes.iter().any(|write| matches!(write, LogWrite::Purge(_) | LogWrite::Reset(_))) {
@@ -295,7 +305,7 @@ impl RocksLog {
     fn note_progress(&mut self) -> Result<(), StorageError> {
         let synced = self.head.group.number;
         let committed = self.committed.min(self.log.last().index);
-        self.progress.raise(&*self.directory.files, LogProgress { synced, committed })
+        self.files.note_progress(LogProgress { synced, committed })
     }
 
     /// Applies a write to the log summary and the batch, or rejects it as invalid.
@@ -391,6 +401,15 @@ impl LogStore for RocksLog {
         self.guarded(|store| store.write_group(group))
     }
 
+    fn may_have_lost_files(&self) -> bool {
+        self.files.is_in_doubt
+    }
+
+    fn restore_files(&mut self) -> Result<Option<String>, StorageError> {
+        let wals = self.restore_wals()?;
+        Ok(wals.or(self.files.restore_metadata()?))
+    }
+
     fn idle(&mut self) -> Result<(), StorageError> {
         self.guarded(RocksLog::note_progress)
     }
@@ -401,7 +420,8 @@ impl LogStore for RocksLog {
     }
 
     fn reader(&self) -> Arc<dyn LogReader> {
-        Arc::new(RocksLogReader { shared: self.shared.clone() })
+        let files = Some(Arc::clone(&self.files.shared));
+        Arc::new(RocksLogReader { shared: self.shared.clone(), files })
     }
 
     fn size_bytes(&self) -> u64 {

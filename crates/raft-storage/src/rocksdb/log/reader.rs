@@ -7,8 +7,10 @@ use balsa_panics::lock;
 use balsa_raft_core::{Entry, Index};
 use rocksdb::{IteratorMode, ReadOptions};
 
+use super::files::{verify_tables, verify_wals};
 use super::rows;
 use crate::error::StorageError;
+use crate::log_files::LogFiles;
 use crate::log_store::LogReader;
 use crate::rocksdb::database::{RocksHandle, corrupt, failed};
 
@@ -109,6 +111,8 @@ pub(super) fn scan(start: &[u8], end: &[u8]) -> ReadOptions {
 
 pub(super) struct RocksLogReader {
     pub(super) shared: Arc<SharedLog>,
+    /// `None` if the log is open for reading only.
+    pub(super) files: Option<Arc<LogFiles>>,
 }
 
 impl LogReader for RocksLogReader {
@@ -130,5 +134,12 @@ impl LogReader for RocksLogReader {
                 return Err(corrupt(&shared.directory, &format!("its entry {first} is missing")));
             }
         }
+    }
+
+    fn verify_files(&self) -> Result<(), StorageError> {
+        let Some(files) = &self.files else { return Ok(()) };
+        verify_wals(&self.shared, files)?;
+        verify_tables(&self.shared)?;
+        files.verify_metadata()
     }
 }

@@ -90,6 +90,8 @@ fn configure(options: &mut Options, write_buffer_bytes: usize) {
     options.set_write_buffer_size(write_buffer_bytes);
     options.set_max_background_jobs(2);
     options.set_max_open_files(64);
+    // The manifest is read every few seconds, to check the files.
+    options.set_max_manifest_file_size(256 * 1024);
     // Most entries are purged soon, and never read.
     options.set_compression_type(DBCompressionType::None);
 }
